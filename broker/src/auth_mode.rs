@@ -65,7 +65,10 @@ impl AuthMode {
         // grown.
         let is_single_broker =
             config.store.peers.len() <= 1 && !data_dir::has_peers(&*RealDisk::shared(), dir);
-        let file = args.cluster_secret_file.clone().unwrap_or_else(|| dir.join(SECRET_FILE));
+        let file = args
+            .cluster_secret_file
+            .clone()
+            .unwrap_or_else(|| dir.join(SECRET_FILE));
         let hint = if args.cluster_secret_file.is_some() {
             Some(". Or start without that flag and with --insecure, which turns authentication off")
         } else if !auth_disabled {
@@ -78,7 +81,10 @@ impl AuthMode {
         let secrets = match (hint, is_single_broker) {
             (Some(_), true) => Some(ClusterSecrets::read_or_create(&file)?),
             (Some(hint), false) => {
-                let missing = || AuthConfigError::NoSecret { file: file.clone(), hint };
+                let missing = || AuthConfigError::NoSecret {
+                    file: file.clone(),
+                    hint,
+                };
                 Some(ClusterSecrets::read(&file)?.ok_or_else(missing)?)
             }
             // A data directory that cannot be read is reported when the store opens it, with better advice.
@@ -98,7 +104,11 @@ impl AuthMode {
                 .or_else(|| is_single_broker.then(|| dir.join(aklight_auth::SETTINGS_SECRET_FILE))),
         };
         let authenticator = Authenticator::new(auth_config, clock);
-        Ok(Self { authenticator, sources, is_single_broker })
+        Ok(Self {
+            authenticator,
+            sources,
+            is_single_broker,
+        })
     }
 
     /// Logs which clients may connect. `client` is the address of the port for clients.
@@ -110,11 +120,16 @@ impl AuthMode {
             let text = "authentication is off, because only this host can connect (--require-auth requires it)";
             events.info("access", text);
         } else {
-            events.info("access", "authentication is required: clients need a key or a login");
+            events.info(
+                "access",
+                "authentication is required: clients need a key or a login",
+            );
         }
         let is_loopback_only = listen_addresses(config).all(|address| is_loopback(address.ip()));
-        if let Some(host) =
-            config.advertise.as_ref().filter(|host| is_loopback_only && !is_local(host))
+        if let Some(host) = config
+            .advertise
+            .as_ref()
+            .filter(|host| is_loopback_only && !is_local(host))
         {
             let text = format!(
                 "the advertised address is {host}, but only this host can connect to {client}: to allow other hosts, add --listen 0.0.0.0:{}",
@@ -130,8 +145,11 @@ impl AuthMode {
     /// clients can read. No link is written if the cluster has a user. A broker that has peers writes none either,
     /// because it may not know the users yet.
     pub(crate) fn log_login_link(&self, url: &str, now: u64) {
-        let Some(file) =
-            self.sources.secret_file.as_ref().filter(|_| !self.authenticator.allows_anonymous())
+        let Some(file) = self
+            .sources
+            .secret_file
+            .as_ref()
+            .filter(|_| !self.authenticator.allows_anonymous())
         else {
             return;
         };
@@ -141,7 +159,10 @@ impl AuthMode {
         );
         if self.is_single_broker && self.authenticator.user_count() == 0 {
             tracing::info!("the link below works once, within an hour; `{command}` prints another");
-            tracing::info!("to log in, open {}", self.authenticator.secrets().login_link(url, now));
+            tracing::info!(
+                "to log in, open {}",
+                self.authenticator.secrets().login_link(url, now)
+            );
         } else {
             tracing::info!("the web UI is at {url}; `{command}` prints a link to log in");
         }
@@ -149,20 +170,39 @@ impl AuthMode {
 }
 
 fn listen_addresses(config: &BrokerConfig) -> impl Iterator<Item = SocketAddr> {
-    let protocols = config.listeners.kafka.iter().chain(&config.listeners.mqtt).copied();
-    [config.listen, config.listen_http].into_iter().chain(config.listen_peer).chain(protocols)
+    let protocols = config
+        .listeners
+        .kafka
+        .iter()
+        .chain(&config.listeners.mqtt)
+        .copied();
+    [config.listen, config.listen_http]
+        .into_iter()
+        .chain(config.listen_peer)
+        .chain(protocols)
 }
 
 /// Returns the host names and addresses under which clients may reach this broker.
 fn certificate_hosts(config: &BrokerConfig, advertised: &str) -> Vec<String> {
-    let hostname = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
-    let addresses =
-        listen_addresses(config).map(|address| address.ip()).filter(|ip| !ip.is_unspecified());
+    let hostname = nix::unistd::gethostname()
+        .ok()
+        .and_then(|name| name.into_string().ok());
+    let addresses = listen_addresses(config)
+        .map(|address| address.ip())
+        .filter(|ip| !ip.is_unspecified());
     let names = ["localhost", "127.0.0.1", "::1", host_of(advertised)].into_iter();
-    let configured = config.http.hosts.iter().chain(&config.listeners.kafka_advertise);
-    let names = names.chain(configured.map(|host| host_of(host))).map(str::to_owned);
-    let mut hosts: Vec<_> =
-        names.chain(hostname).chain(addresses.map(|ip| ip.to_string())).collect();
+    let configured = config
+        .http
+        .hosts
+        .iter()
+        .chain(&config.listeners.kafka_advertise);
+    let names = names
+        .chain(configured.map(|host| host_of(host)))
+        .map(str::to_owned);
+    let mut hosts: Vec<_> = names
+        .chain(hostname)
+        .chain(addresses.map(|ip| ip.to_string()))
+        .collect();
     hosts.sort();
     hosts.dedup();
     hosts

@@ -134,8 +134,10 @@ impl Broker {
         }
         let listener = listen("--listen", config.listen)?;
         let http_listener = listen("--listen-http", config.listen_http)?;
-        let peer_listener =
-            config.listen_peer.map(|address| listen("--listen-peer", address)).transpose()?;
+        let peer_listener = config
+            .listen_peer
+            .map(|address| listen("--listen-peer", address))
+            .transpose()?;
         let protocols = ProtocolListeners::listen(&config)?;
         let (address, http_address) = (bound_address(&listener), bound_address(&http_listener));
         let advertised = advertised_address(config.advertise.as_deref(), address);
@@ -180,8 +182,12 @@ impl Broker {
             stopping.clone(),
             authenticator.clone(),
         );
-        let http_server =
-            http::serve(http_listener, acceptor.clone(), http_handler.clone(), clock.clone());
+        let http_server = http::serve(
+            http_listener,
+            acceptor.clone(),
+            http_handler.clone(),
+            clock.clone(),
+        );
         let http_server = tokio::spawn(http_server.map(Ok));
         let faults = Arc::new(FaultInjector::new(config.allow_faults));
         let handler = Arc::new(PeerRpcHandler::new(config.store.broker, faults));
@@ -204,8 +210,13 @@ impl Broker {
             // If the size of the disk cannot be read, the reason is reported later, when the directory is opened.
             Err(_) => config,
         };
-        let BrokerConfig { store: config, limits, client_keys_dir, self_scrape_interval, .. } =
-            config;
+        let BrokerConfig {
+            store: config,
+            limits,
+            client_keys_dir,
+            self_scrape_interval,
+            ..
+        } = config;
         let (id, dir) = (config.broker, config.data_dir.display().to_string());
         let segments = segments_max(&config);
         let listener = Arc::new(listener);
@@ -226,9 +237,14 @@ impl Broker {
             &events,
         );
         let needed = (connections_max * protocols.protocol_count()) as u64 + reserved;
-        let messaging_fds = fd_limit.saturating_sub(needed).min(http::MESSAGING_MAX as u64);
+        let messaging_fds = fd_limit
+            .saturating_sub(needed)
+            .min(http::MESSAGING_MAX as u64);
         http_handler.set_messaging_fd_budget(messaging_fds as usize);
-        let limits = ClientLimits { connections_max, ..limits };
+        let limits = ClientLimits {
+            connections_max,
+            ..limits
+        };
         // Setting the `OnceLock` cannot fail, because `store` is set only here.
         let _ = store.set(node.store().clone());
         let self_scrape = self_scrape_interval.map(|interval| {
@@ -238,8 +254,12 @@ impl Broker {
         let handler = LineServer::new(node.store().clone(), limits, clock.clone());
         let protocols = protocols.serve(node.store(), limits, &acceptor, &clock);
         let listeners = vec![listener];
-        let listener =
-            ClientListener { listeners, acceptor, connections_max, clock: clock.clone() };
+        let listener = ClientListener {
+            listeners,
+            acceptor,
+            connections_max,
+            clock: clock.clone(),
+        };
         let line_server = line::serve(listener, handler);
         let client_servers = tokio::spawn(join(line_server, protocols).map(drop));
         let text = format!(
@@ -252,7 +272,15 @@ impl Broker {
             .into_iter()
             .chain(self_scrape.map(AbortOnDropHandle::new))
             .collect();
-        Ok(Self { node, events, stopping, client_servers, http_server, peers, _background })
+        Ok(Self {
+            node,
+            events,
+            stopping,
+            client_servers,
+            http_server,
+            peers,
+            _background,
+        })
     }
 
     /// Shuts the broker down gracefully. No acknowledged record is lost, and pending replies are sent.
@@ -287,7 +315,10 @@ struct ProtocolListeners {
 impl ProtocolListeners {
     fn listen(config: &BrokerConfig) -> Result<Self, StartError> {
         let listen_all = |flag, addresses: &[SocketAddr]| {
-            addresses.iter().map(|address| listen(flag, *address)).collect::<Result<Vec<_>, _>>()
+            addresses
+                .iter()
+                .map(|address| listen(flag, *address))
+                .collect::<Result<Vec<_>, _>>()
         };
         let kafka = listen_all("--listen-kafka", &config.listeners.kafka)?;
         let mut advertised = config.listeners.kafka_advertise.clone();
@@ -301,7 +332,12 @@ impl ProtocolListeners {
             advertised = kafka.iter().map(bound_address).map(address).collect();
         }
         let mqtt = listen_all("--listen-mqtt", &config.listeners.mqtt)?;
-        Ok(Self { kafka, advertised, mqtt, mqtt_config: config.listeners.mqtt_server.clone() })
+        Ok(Self {
+            kafka,
+            advertised,
+            mqtt,
+            mqtt_config: config.listeners.mqtt_server.clone(),
+        })
     }
 
     /// Returns the number of protocols that `--max-connections` applies to: the line protocol, plus Kafka and MQTT if
@@ -318,13 +354,20 @@ impl ProtocolListeners {
         acceptor: &MaybeTlsAcceptor,
         clock: &SharedClock,
     ) -> impl Future<Output = ()> + use<> {
-        let Self { kafka, advertised, mqtt, mqtt_config } = self;
+        let Self {
+            kafka,
+            advertised,
+            mqtt,
+            mqtt_config,
+        } = self;
         for (bound, address) in kafka.iter().map(bound_address).zip(&advertised) {
             let text = format!("Kafka clients connect to {bound} (advertised as {address})");
             store.events().info("start", text);
         }
         for bound in mqtt.iter().map(bound_address) {
-            store.events().info("start", format!("MQTT clients connect to {bound}"));
+            store
+                .events()
+                .info("start", format!("MQTT clients connect to {bound}"));
         }
         let listener_for = |listeners: Vec<_>| ClientListener {
             listeners: listeners.into_iter().map(Arc::new).collect(),
@@ -332,10 +375,14 @@ impl ProtocolListeners {
             connections_max: limits.connections_max,
             clock: clock.clone(),
         };
-        let kafka =
-            kafka::serve(listener_for(kafka), KafkaServer::new(store.clone(), limits, advertised));
-        let mqtt =
-            mqtt::serve(listener_for(mqtt), MqttServer::new(store.clone(), limits, mqtt_config));
+        let kafka = kafka::serve(
+            listener_for(kafka),
+            KafkaServer::new(store.clone(), limits, advertised),
+        );
+        let mqtt = mqtt::serve(
+            listener_for(mqtt),
+            MqttServer::new(store.clone(), limits, mqtt_config),
+        );
         join(kafka, mqtt).map(drop)
     }
 }
@@ -439,7 +486,11 @@ fn listen(flag: &'static str, address: SocketAddr) -> Result<TcpListener, StartE
 }
 
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }?;
     // A restarted broker must be able to bind its port while old connections are in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
@@ -447,7 +498,9 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 fn bound_address(listener: &TcpListener) -> SocketAddr {
-    listener.local_addr().unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], 0)))
+    listener
+        .local_addr()
+        .unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], 0)))
 }
 
 /// Returns the address advertised to clients. Its host is the value of `--advertise`. Without
@@ -458,8 +511,14 @@ fn advertised_address(configured: Option<&str>, bound: SocketAddr) -> String {
         Some(configured) if configured.contains(':') => configured.to_owned(),
         Some(configured) => format!("{configured}:{}", bound.port()),
         None if bound.ip().is_unspecified() => {
-            let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
-            format!("{}:{}", host.as_deref().unwrap_or("localhost"), bound.port())
+            let host = nix::unistd::gethostname()
+                .ok()
+                .and_then(|name| name.into_string().ok());
+            format!(
+                "{}:{}",
+                host.as_deref().unwrap_or("localhost"),
+                bound.port()
+            )
         }
         None => bound.to_string(),
     }
@@ -467,7 +526,9 @@ fn advertised_address(configured: Option<&str>, bound: SocketAddr) -> String {
 
 /// Returns the advertised HTTP address. It has the same host as the address for clients.
 fn advertised_http_address(advertised: &str, http: SocketAddr) -> String {
-    let host = advertised.rsplit_once(':').map_or(advertised, |(host, _)| host);
+    let host = advertised
+        .rsplit_once(':')
+        .map_or(advertised, |(host, _)| host);
     format!("{host}:{}", http.port())
 }
 
@@ -483,7 +544,9 @@ fn segments_max(config: &StoreConfig) -> u64 {
 /// Raises the limit of open files as far as the system allows, because streams can be created at any time. Returns the
 /// new limit, or `u64::MAX` if it is not known.
 fn raise_fd_limit() -> u64 {
-    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return u64::MAX };
+    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
+        return u64::MAX;
+    };
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).map_or(soft, |()| hard)
 }
 
@@ -497,7 +560,9 @@ fn reserve_partition_fds(
 ) -> u64 {
     let partitions_max = u64::from(aklight_store::PARTITIONS_MAX);
     let affordable = configured.unwrap_or(fd_limit / PARTITION_FDS_DIVISOR / PARTITION_FDS);
-    let partitions = affordable.min(partitions_max).max(store.open_partitions() as u64);
+    let partitions = affordable
+        .min(partitions_max)
+        .max(store.open_partitions() as u64);
     store.set_partitions_max(partitions as usize);
     if partitions < partitions_max && configured.is_none() {
         events.info(

@@ -85,7 +85,12 @@ pub struct BrokerArgs {
 
     /// Where clients connect (line protocol); port 0 lets the system choose one. With 0.0.0.0:7000, other
     /// hosts can connect, and all clients need a key or a login
-    #[arg(long, env = "AKLIGHT_LISTEN", default_value = "127.0.0.1:7000", value_name = "ADDR")]
+    #[arg(
+        long,
+        env = "AKLIGHT_LISTEN",
+        default_value = "127.0.0.1:7000",
+        value_name = "ADDR"
+    )]
     pub listen: String,
 
     /// Where HTTP is served: the web UI, /metrics, /livez, /readyz and all else [default: the host of --listen, and
@@ -99,11 +104,22 @@ pub struct BrokerArgs {
     pub http_hosts: Option<String>,
 
     /// How the command line tool is started for this broker, in the examples of the web UI
-    #[arg(long, env = "AKLIGHT_CLI_COMMAND", default_value = "aklight", value_name = "COMMAND")]
+    #[arg(
+        long,
+        env = "AKLIGHT_CLI_COMMAND",
+        default_value = "aklight",
+        value_name = "COMMAND"
+    )]
     pub cli_command: String,
 
     /// Which names /metrics uses for container metrics
-    #[arg(long, env = "AKLIGHT_METRIC_NAMES", value_enum, default_value_t, value_name = "NAMES")]
+    #[arg(
+        long,
+        env = "AKLIGHT_METRIC_NAMES",
+        value_enum,
+        default_value_t,
+        value_name = "NAMES"
+    )]
     pub metric_names: MetricNamesArg,
 
     /// How long the samples of metrics are kept. 0 removes this limit
@@ -155,7 +171,12 @@ pub struct BrokerArgs {
     pub replica_rebuild_delay: Duration,
 
     /// How much existing data this broker receives in a second for replicas that are moved or rebuilt; at least 2MiB
-    #[arg(long, env = "AKLIGHT_REBALANCE_RATE", default_value = "64MiB", value_name = "SIZE")]
+    #[arg(
+        long,
+        env = "AKLIGHT_REBALANCE_RATE",
+        default_value = "64MiB",
+        value_name = "SIZE"
+    )]
     pub rebalance_rate: ByteSize,
 
     /// Where old records and samples are moved: s3://BUCKET/PREFIX, which is configured by the AWS_* environment
@@ -194,7 +215,12 @@ pub struct BrokerArgs {
     pub fsync_interval: Duration,
 
     /// Size at which a segment of the log is closed and the next one begins
-    #[arg(long, env = "AKLIGHT_SEGMENT_SIZE", default_value = "64MiB", value_name = "SIZE")]
+    #[arg(
+        long,
+        env = "AKLIGHT_SEGMENT_SIZE",
+        default_value = "64MiB",
+        value_name = "SIZE"
+    )]
     pub segment_size: ByteSize,
 
     /// How sealed segments are stored: compressed, if that saves at least a fifth, or as they were written
@@ -215,7 +241,12 @@ pub struct BrokerArgs {
 
     /// How long a persistent consumer may be without a connection, such as 12h or 30d. Its positions are then deleted
     /// after a grace period of up to two days. 0 keeps them for ever
-    #[arg(long, env = "AKLIGHT_CONSUMER_EXPIRY", default_value = "30d", value_name = "DURATION")]
+    #[arg(
+        long,
+        env = "AKLIGHT_CONSUMER_EXPIRY",
+        default_value = "30d",
+        value_name = "DURATION"
+    )]
     pub consumer_expiry: String,
 
     /// Maximum length of a line that a client sends
@@ -224,7 +255,12 @@ pub struct BrokerArgs {
 
     /// Maximum number of connections, for each of the line protocol, Kafka and MQTT; further connections are refused
     /// with a retryable error
-    #[arg(long, env = "AKLIGHT_MAX_CONNECTIONS", default_value_t = 4096, value_name = "N")]
+    #[arg(
+        long,
+        env = "AKLIGHT_MAX_CONNECTIONS",
+        default_value_t = 4096,
+        value_name = "N"
+    )]
     pub max_connections: usize,
 
     /// Maximum number of replicas of partitions on a broker. Clients cannot use the three open files of each [default: as
@@ -233,7 +269,12 @@ pub struct BrokerArgs {
     pub max_replicas: Option<u32>,
 
     /// Maximum memory for records that are not written to disk yet, for all connections together
-    #[arg(long, env = "AKLIGHT_MAX_INFLIGHT", default_value = "256MiB", value_name = "SIZE")]
+    #[arg(
+        long,
+        env = "AKLIGHT_MAX_INFLIGHT",
+        default_value = "256MiB",
+        value_name = "SIZE"
+    )]
     pub max_inflight: ByteSize,
 
     /// Time without progress after which a client that does not read is disconnected
@@ -317,7 +358,8 @@ impl BrokerArgs {
         };
         check(self.node_id > 0, "--node-id must be at least 1");
         check(
-            self.partitions.is_none_or(|n| (1..=PARTITIONS_MAX).contains(&n)),
+            self.partitions
+                .is_none_or(|n| (1..=PARTITIONS_MAX).contains(&n)),
             "--partitions must be a number from 1 to 256",
         );
         check(
@@ -332,9 +374,18 @@ impl BrokerArgs {
             self.max_inflight.0 >= self.max_line.0.saturating_mul(4),
             "--max-inflight must be at least four times --max-line",
         );
-        check(self.segment_size.0 >= SEGMENT_BYTES_MIN, "--segment-size must be at least 1MiB");
-        check(self.slow_client_timeout.as_secs() > 0, "--slow-client-timeout must be at least 1s");
-        check(self.rebalance_rate >= ByteSize::mib(2), "--rebalance-rate must be at least 2MiB");
+        check(
+            self.segment_size.0 >= SEGMENT_BYTES_MIN,
+            "--segment-size must be at least 1MiB",
+        );
+        check(
+            self.slow_client_timeout.as_secs() > 0,
+            "--slow-client-timeout must be at least 1s",
+        );
+        check(
+            self.rebalance_rate >= ByteSize::mib(2),
+            "--rebalance-rate must be at least 2MiB",
+        );
         check(
             self.replica_rebuild_delay.as_secs() >= 5,
             "--replica-rebuild-delay must be at least 5s",
@@ -347,19 +398,27 @@ impl BrokerArgs {
         );
         check(
             self.object_store.as_ref().is_some_and(|it| !it.is_empty())
-                || self.local_retention_size.or(self.object_store_cache_size).is_none()
+                || self
+                    .local_retention_size
+                    .or(self.object_store_cache_size)
+                    .is_none()
                     && self.local_series_retention.is_none(),
             "--local-retention-size, --local-series-retention and --object-store-cache-size need --object-store: without one, use --retention-size and --series-retention to limit the disk space",
         );
         check(
-            self.local_retention_size.is_none_or(|it| it >= ByteSize::mib(1)),
+            self.local_retention_size
+                .is_none_or(|it| it >= ByteSize::mib(1)),
             "--local-retention-size must be at least 1MiB",
         );
         check(
-            self.object_store_cache_size.is_none_or(|it| it >= ByteSize::mib(16)),
+            self.object_store_cache_size
+                .is_none_or(|it| it >= ByteSize::mib(16)),
             "--object-store-cache-size must be at least 16MiB",
         );
-        check(self.fsync_interval.as_millis() > 0, "--fsync-interval must be at least 1ms");
+        check(
+            self.fsync_interval.as_millis() > 0,
+            "--fsync-interval must be at least 1ms",
+        );
         check(
             self.retention.is_zero() || self.retention.as_secs() > 0,
             "--retention must be at least 1s, or 0 for no limit",
@@ -374,7 +433,8 @@ impl BrokerArgs {
             "--self-scrape-interval must be from 1s to 5m, or 0 to store no metrics of the broker",
         );
         check(
-            self.expiry().is_some_and(|time| time.is_zero() || time >= Duration::from_secs(1)),
+            self.expiry()
+                .is_some_and(|time| time.is_zero() || time >= Duration::from_secs(1)),
             "--consumer-expiry must be a time of at least 1s, such as 12h or 30d, or 0 for no expiry",
         );
         let listen = parse_address("--listen", &self.listen, &mut errors);
@@ -395,15 +455,19 @@ impl BrokerArgs {
             (None, listen) => {
                 let own = peers.iter().find(|peer| peer.id.0 == self.node_id);
                 let own = own.and_then(|peer| port_of(&peer.address));
-                let derived =
-                    listen.zip(own).map(|(address, port)| SocketAddr::new(address.ip(), port));
+                let derived = listen
+                    .zip(own)
+                    .map(|(address, port)| SocketAddr::new(address.ip(), port));
                 errors.extend(derived.and_then(|derived| unreachable_peer_error(derived, &peers)));
                 derived
             }
         };
         let listeners = self.listeners.resolve(&mut errors);
-        let object_store =
-            self.object_store.as_deref().filter(|it| !it.is_empty()).and_then(|url| {
+        let object_store = self
+            .object_store
+            .as_deref()
+            .filter(|it| !it.is_empty())
+            .and_then(|url| {
                 url.parse()
                     .map_err(|error| errors.push(format!("--object-store is invalid: {error}")))
                     .ok()
@@ -426,18 +490,27 @@ impl BrokerArgs {
 
     fn hosts(&self) -> Vec<String> {
         let names = split_list(self.http_hosts.as_deref());
-        names.chain(self.security.public_host()).map(str::to_owned).collect()
+        names
+            .chain(self.security.public_host())
+            .map(str::to_owned)
+            .collect()
     }
 
     fn series_config(&self) -> SeriesConfig {
         let memory_bytes = sysinfo::System::new().ok().and_then(|mut system| {
             system.refresh_memory();
             let cgroup_bytes = system.cgroup_limits().map(|limits| limits.total_memory);
-            cgroup_bytes.into_iter().chain([system.total_memory()]).filter(|bytes| *bytes > 0).min()
+            cgroup_bytes
+                .into_iter()
+                .chain([system.total_memory()])
+                .filter(|bytes| *bytes > 0)
+                .min()
         });
         let memory_bytes = memory_bytes.unwrap_or(u64::MAX);
-        let (share, defaults) =
-            (|divisor| to_usize(ByteSize(memory_bytes / divisor)), SeriesConfig::default());
+        let (share, defaults) = (
+            |divisor| to_usize(ByteSize(memory_bytes / divisor)),
+            SeriesConfig::default(),
+        );
         SeriesConfig {
             retention: Some(self.series_retention).filter(|retention| !retention.is_zero()),
             bytes_max: Some(self.series_retention_size.0).filter(|bytes| *bytes > 0),
@@ -465,7 +538,11 @@ impl BrokerArgs {
             data_dir: self.data_dir.clone(),
             peers,
             partitions: self.partitions,
-            log: LogOptions { segment_bytes: self.segment_size.0, fsync, ..LogOptions::default() },
+            log: LogOptions {
+                segment_bytes: self.segment_size.0,
+                fsync,
+                ..LogOptions::default()
+            },
             compression_enabled: self.compression == Compression::Lz4,
             consumer_expiry: self.expiry().filter(|time| !time.is_zero()),
             disk_bytes: None,
@@ -556,7 +633,11 @@ impl BrokerConfig {
 /// Returns the default address for HTTP, which depends on `--listen`. If the port of `--listen` is 0, the port for HTTP
 /// is 0 too, so that the system chooses both.
 fn default_http_address(listen: SocketAddr, errors: &mut Vec<String>) -> Option<SocketAddr> {
-    let offset = if listen.port() == 0 { 0 } else { HTTP_PORT_OFFSET };
+    let offset = if listen.port() == 0 {
+        0
+    } else {
+        HTTP_PORT_OFFSET
+    };
     let port = listen.port().checked_add(offset);
     if port.is_none() {
         errors.push(format!(
@@ -576,7 +657,10 @@ pub fn parse_peers(text: &str, own_id: BrokerId) -> Result<Vec<Peer>, String> {
         let peer = part.split_once('@').and_then(|(id, address)| {
             let id = id.parse().ok().filter(|id| *id > 0)?;
             let valid = !address.rsplit_once(':')?.0.is_empty() && port_of(address).is_some();
-            valid.then(|| Peer { id: BrokerId(id), address: address.to_owned() })
+            valid.then(|| Peer {
+                id: BrokerId(id),
+                address: address.to_owned(),
+            })
         });
         let peer = peer.ok_or_else(|| {
             format!("--peers: {part} is not a broker: write ID@HOST:PORT, as in 1@broker1:7090")
@@ -630,9 +714,17 @@ pub(crate) fn is_loopback(address: IpAddr) -> bool {
 }
 
 fn parse_election_timeout(text: &str) -> Result<ElectionTimeout, String> {
-    let timeout = humantime::parse_duration(text).ok().and_then(ElectionTimeout::new);
+    let timeout = humantime::parse_duration(text)
+        .ok()
+        .and_then(ElectionTimeout::new);
     let range = ElectionTimeout::RANGE;
-    timeout.ok_or_else(|| format!("write a duration from {:?} to {:?}", range.start(), range.end()))
+    timeout.ok_or_else(|| {
+        format!(
+            "write a duration from {:?} to {:?}",
+            range.start(),
+            range.end()
+        )
+    })
 }
 
 #[cfg(test)]
@@ -661,15 +753,28 @@ mod tests {
         assert_eq!(port(&["--listen-http", "127.0.0.1:8123"]), 8123);
         let high = ["--listen", "127.0.0.1:65500"];
         let error = resolve(&high).expect_err("no port so high");
-        assert!(error.to_string().contains("set one with --listen-http"), "{error}");
-        assert_eq!(port(&[&high[..], &["--listen-http", "127.0.0.1:1"]].concat()), 1);
+        assert!(
+            error.to_string().contains("set one with --listen-http"),
+            "{error}"
+        );
+        assert_eq!(
+            port(&[&high[..], &["--listen-http", "127.0.0.1:1"]].concat()),
+            1
+        );
     }
 
     #[test]
     fn peers_are_parsed_with_their_ids() {
         let peers = |text: &str| {
-            resolve(&["--node-id", "2", "--listen", "0.0.0.0:7000", "--peers", text])
-                .map(|config| (config.store.peers.len(), config.listen_peer))
+            resolve(&[
+                "--node-id",
+                "2",
+                "--listen",
+                "0.0.0.0:7000",
+                "--peers",
+                text,
+            ])
+            .map(|config| (config.store.peers.len(), config.listen_peer))
         };
         assert_eq!(
             peers("2@b:7090, 1@a:7090,3@[::1]:7090"),
@@ -696,18 +801,34 @@ mod tests {
     fn only_configured_ports_are_exposed_to_other_hosts() {
         let exposed = |flags: &[&str]| {
             let config = resolve(flags).expect("resolves");
-            let addresses = [Some(config.listen), Some(config.listen_http), config.listen_peer];
+            let addresses = [
+                Some(config.listen),
+                Some(config.listen_http),
+                config.listen_peer,
+            ];
             addresses.map(|address| address.is_some_and(|address| !is_loopback(address.ip())))
         };
         let local = "1@127.0.0.1:7090,2@localhost:7091,3@[::1]:7092";
-        for flags in [&[][..], &["--listen", "[::ffff:127.0.0.1]:7000"], &["--peers", local]] {
+        for flags in [
+            &[][..],
+            &["--listen", "[::ffff:127.0.0.1]:7000"],
+            &["--peers", local],
+        ] {
             assert_eq!(exposed(flags), [false; 3], "{flags:?}");
         }
         assert_eq!(exposed(&["--listen", "0.0.0.0:7000"]), [true, true, false]);
-        assert_eq!(exposed(&["--listen-http", "[::]:7070"]), [false, true, false]);
+        assert_eq!(
+            exposed(&["--listen-http", "[::]:7070"]),
+            [false, true, false]
+        );
         let remote = ["--peers", "1@127.0.0.1:7090,2@b:7090"];
-        let error = resolve(&remote).expect_err("broker 2 cannot connect").to_string();
-        assert!(error.contains("2@b:7090") && error.contains("--listen 0.0.0.0:7000"), "{error}");
+        let error = resolve(&remote)
+            .expect_err("broker 2 cannot connect")
+            .to_string();
+        assert!(
+            error.contains("2@b:7090") && error.contains("--listen 0.0.0.0:7000"),
+            "{error}"
+        );
         let for_brokers = [&remote[..], &["--listen-peer", "10.0.0.1:7090"]].concat();
         assert_eq!(exposed(&for_brokers), [false, false, true]);
     }
@@ -739,7 +860,10 @@ mod tests {
         assert_eq!(retention(&[]), (Some(4 << 30), Some(168)));
         let flags = ["--retention-size=2MiB", "--retention=1d"];
         assert_eq!(retention(&flags), (Some(2 << 20), Some(24)));
-        assert_eq!(retention(&["--retention-size=0", "--retention=0"]), (None, None));
+        assert_eq!(
+            retention(&["--retention-size=0", "--retention=0"]),
+            (None, None)
+        );
         assert!(Cli::try_parse_from(["broker", "--retention=24"]).is_err());
         assert!(Cli::try_parse_from(["broker", "--retention-size=0.5"]).is_err());
         let config = resolve(&["--mqtt-max-keepalive=2m"]).expect("resolves");
@@ -752,11 +876,18 @@ mod tests {
         let on_disk = |flags: &[&str], mib: u64| {
             let config = resolve(flags).expect("resolves").with_disk_size(mib << 20);
             let (log, disk_bytes) = (config.store.log, config.store.disk_bytes);
-            (log.segment_bytes >> 20, log.reserve_bytes >> 20, disk_bytes.map(|bytes| bytes >> 20))
+            (
+                log.segment_bytes >> 20,
+                log.reserve_bytes >> 20,
+                disk_bytes.map(|bytes| bytes >> 20),
+            )
         };
         assert_eq!(on_disk(&[], 1 << 20), (64, 65, Some(1 << 20)));
         assert_eq!(on_disk(&[], 458), (28, 29, Some(458)));
-        assert_eq!(on_disk(&["--segment-size", "2097152"], 458), (2, 3, Some(458)));
+        assert_eq!(
+            on_disk(&["--segment-size", "2097152"], 458),
+            (2, 3, Some(458))
+        );
         assert_eq!(on_disk(&["--retention-size", "0"], 8), (1, 2, None));
     }
 
@@ -766,7 +897,10 @@ mod tests {
             (&["--require-auth", "--insecure"][..], "contradict"),
             (&["--tls-cert", "cert.pem"], "give both"),
             (&["--public-url", "mon.example.com"], "--public-url must"),
-            (&["--public-url", "https://mon.example.com/#"], "--public-url must"),
+            (
+                &["--public-url", "https://mon.example.com/#"],
+                "--public-url must",
+            ),
         ] {
             let error = resolve(flags).expect_err(expected).to_string();
             assert!(error.contains(expected), "{error}");

@@ -53,7 +53,11 @@ impl FromStr for ObjectStoreUrl {
         };
         let Some(location) = text.strip_prefix("s3://") else {
             let path = PathBuf::from(text.strip_prefix("file://").unwrap_or(text));
-            return if path.is_absolute() { Ok(Self::Directory(path)) } else { Err(invalid()) };
+            return if path.is_absolute() {
+                Ok(Self::Directory(path))
+            } else {
+                Err(invalid())
+            };
         };
         let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
         if bucket.is_empty() || location.contains(['@', ':', '?', '#']) {
@@ -84,7 +88,10 @@ impl ObjectStoreClient {
     pub fn new(url: &ObjectStoreUrl, stopping: CancellationToken) -> io::Result<Self> {
         let store: Arc<dyn ObjectStore> = match url {
             ObjectStoreUrl::S3 { bucket, prefix } => {
-                let retry = RetryConfig { max_retries: 2, ..RetryConfig::default() };
+                let retry = RetryConfig {
+                    max_retries: 2,
+                    ..RetryConfig::default()
+                };
                 let s3 = AmazonS3Builder::from_env()
                     .with_bucket_name(bucket)
                     .with_retry(retry)
@@ -104,8 +111,10 @@ impl ObjectStoreClient {
                     .with_automatic_cleanup(true),
             ),
         };
-        let (runtime, stop) =
-            (Builder::new_current_thread().enable_all().build()?, CancellationToken::new());
+        let (runtime, stop) = (
+            Builder::new_current_thread().enable_all().build()?,
+            CancellationToken::new(),
+        );
         let (handle, stopped) = (runtime.handle().clone(), stop.clone().cancelled_owned());
         std::thread::Builder::new()
             .name("object-store".to_owned())
@@ -125,13 +134,18 @@ impl ObjectStoreClient {
     ) -> io::Result<T> {
         let timed_out =
             || io::Error::new(io::ErrorKind::TimedOut, "the object store does not respond");
-        if self.timed_out_at.lock().is_some_and(|at| at.elapsed() < BACKOFF) {
+        if self
+            .timed_out_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < BACKOFF)
+        {
             return Err(timed_out());
         }
         let ((sender, receiver), stopping) = (std::sync::mpsc::channel(), self.stopping.clone());
         self.runtime.spawn(async move {
-            if let Some(response) =
-                stopping.run_until_cancelled(tokio::time::timeout(REQUEST_TIMEOUT, request)).await
+            if let Some(response) = stopping
+                .run_until_cancelled(tokio::time::timeout(REQUEST_TIMEOUT, request))
+                .await
             {
                 drop(sender.send(response));
             }
@@ -152,7 +166,10 @@ impl ObjectStoreClient {
 
 fn read_part(content: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut part = Vec::new();
-    content.take(PART_BYTES).read_to_end(&mut part).map(|_| part)
+    content
+        .take(PART_BYTES)
+        .read_to_end(&mut part)
+        .map(|_| part)
 }
 
 impl ObjectStorage for ObjectStoreClient {
@@ -172,7 +189,9 @@ impl ObjectStorage for ObjectStoreClient {
         };
         match put_parts() {
             Ok(()) => self.request(async move { upload.complete().await.map(drop) }),
-            Err(error) => self.request(async move { upload.abort().await }).and(Err(error)),
+            Err(error) => self
+                .request(async move { upload.abort().await })
+                .and(Err(error)),
         }
     }
 
@@ -192,8 +211,13 @@ impl ObjectStorage for ObjectStoreClient {
     fn list(&self, directory: &str) -> io::Result<Vec<String>> {
         let (store, path) = (self.store.clone(), Path::from(directory));
         let listed = self.request(async move { store.list_with_delimiter(Some(&path)).await })?;
-        let paths =
-            listed.common_prefixes.iter().chain(listed.objects.iter().map(|it| &it.location));
-        Ok(paths.filter_map(Path::filename).map(str::to_owned).collect())
+        let paths = listed
+            .common_prefixes
+            .iter()
+            .chain(listed.objects.iter().map(|it| &it.location));
+        Ok(paths
+            .filter_map(Path::filename)
+            .map(str::to_owned)
+            .collect())
     }
 }

@@ -23,16 +23,21 @@ pub fn start() -> io::Result<Runtime> {
     let threads = available_parallelism().map_or(2, |cores| cores.get().max(2));
     // The main thread and the workers allocate first, so each gets an arena of its own.
     aklight_net::malloc::limit_arenas(threads + 1);
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads)
+        .enable_all()
+        .build()?;
     let handle = runtime.handle().clone();
-    Builder::new().name("runtime waker".to_owned()).stack_size(64 << 10).spawn(move || {
-        loop {
-            sleep(WAKE_INTERVAL);
-            // Spawning an empty task wakes one of the runtime's sleeping threads.
-            handle.spawn(async {});
-        }
-    })?;
+    Builder::new()
+        .name("runtime waker".to_owned())
+        .stack_size(64 << 10)
+        .spawn(move || {
+            loop {
+                sleep(WAKE_INTERVAL);
+                // Spawning an empty task wakes one of the runtime's sleeping threads.
+                handle.spawn(async {});
+            }
+        })?;
     Ok(runtime)
 }
 
@@ -68,7 +73,9 @@ mod tests {
     #[test]
     fn a_thread_that_hangs_stops_no_other_client() {
         let runtime = start().expect("it starts");
-        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).expect("a port");
+        let listener = runtime
+            .block_on(TcpListener::bind("127.0.0.1:0"))
+            .expect("a port");
         let address = listener.local_addr().expect("bound");
         let (unblock_disk, disk) = channel();
         runtime.spawn(serve(listener, disk));
@@ -79,7 +86,9 @@ mod tests {
         };
         let connect = || {
             let client = TcpStream::connect(address).expect("connected");
-            client.set_read_timeout(Some(Duration::from_secs(20))).expect("set");
+            client
+                .set_read_timeout(Some(Duration::from_secs(20)))
+                .expect("set");
             client
         };
         let mut first = connect();

@@ -53,7 +53,11 @@ fn no_frame_makes_a_decoder_panic_or_reserve_memory() {
         if let Ok((_, Request::Produce { topics, .. })) = decoded {
             for ProducePartition { batch: bytes, .. } in topics.flat_map(|topic| topic.1) {
                 // A decompressor has buffers of its own.
-                allowed += if bytes.get(22).is_some_and(|it| it & 7 != 0) { 16 << 20 } else { 0 };
+                allowed += if bytes.get(22).is_some_and(|it| it & 7 != 0) {
+                    16 << 20
+                } else {
+                    0
+                };
                 let batch = ProducedBatch::parse(bytes, 1 << 20);
                 valid[1] += u64::from(batch.and_then(|it| it.for_each(|_| Ok(()))).is_ok());
             }
@@ -62,7 +66,11 @@ fn no_frame_makes_a_decoder_panic_or_reserve_memory() {
         drop(packet::decode_connect(&mqtt));
         drop(packet::decode(&mqtt, false));
         valid[2] += u64::from(packet::decode(&mqtt, true).is_ok());
-        assert!(LARGEST.get() <= allowed, "seed {seed}: {} bytes", LARGEST.get());
+        assert!(
+            LARGEST.get() <= allowed,
+            "seed {seed}: {} bytes",
+            LARGEST.get()
+        );
         largest = largest.max(LARGEST.get());
     }
     println!(
@@ -74,14 +82,21 @@ fn no_frame_makes_a_decoder_panic_or_reserve_memory() {
 #[test]
 fn the_lists_of_an_mqtt_packet_take_no_memory() {
     // These are the shortest items of their lists, so a packet of 1 MB has as many as possible.
-    let (filters, user_properties) =
-        ([0, 1, b'a'].repeat(330_000), [0x26, 0, 0, 0, 0].repeat(200_000));
+    let (filters, user_properties) = (
+        [0, 1, b'a'].repeat(330_000),
+        [0x26, 0, 0, 0, 0].repeat(200_000),
+    );
     let length = frame(0, &[&user_properties])[1..4].to_vec();
     let unsubscribe = frame(0xa2, &[&[0, 1, 0], &filters]);
     let publish = frame(0x30, &[&[0, 1, b't'], &length, &user_properties]);
     for bytes in [unsubscribe, publish] {
         LARGEST.set(0);
         assert!(packet::decode(&bytes, true).is_ok());
-        assert!(LARGEST.get() <= 256, "{} bytes for a packet of {}", LARGEST.get(), bytes.len());
+        assert!(
+            LARGEST.get() <= 256,
+            "{} bytes for a packet of {}",
+            LARGEST.get(),
+            bytes.len()
+        );
     }
 }

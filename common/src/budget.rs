@@ -68,14 +68,25 @@ impl Budget {
     pub fn new(clock: SharedClock, timeout: Duration, bytes_max: usize) -> Self {
         let timeout_us = timeout.as_micros().try_into().unwrap_or(u64::MAX);
         let monotonic_us = clock.monotonic_us().saturating_add(timeout_us);
-        let deadline = Some(Deadline { clock, timeout, monotonic_us });
-        Self(Arc::new(BudgetState { deadline, bytes_max, ..BudgetState::default() }))
+        let deadline = Some(Deadline {
+            clock,
+            timeout,
+            monotonic_us,
+        });
+        Self(Arc::new(BudgetState {
+            deadline,
+            bytes_max,
+            ..BudgetState::default()
+        }))
     }
 
     /// Creates a budget without a deadline, for work whose time is proportional to the memory that it charges.
     #[must_use]
     pub fn from_bytes(bytes_max: usize) -> Self {
-        Self(Arc::new(BudgetState { bytes_max, ..BudgetState::default() }))
+        Self(Arc::new(BudgetState {
+            bytes_max,
+            ..BudgetState::default()
+        }))
     }
 
     /// Creates a budget without limits, for the program's own work.
@@ -104,7 +115,9 @@ impl Budget {
     /// Returns how much more memory can be charged, in bytes.
     #[must_use]
     pub fn bytes_left(&self) -> usize {
-        self.0.bytes_max.saturating_sub(self.0.bytes.load(Ordering::Relaxed))
+        self.0
+            .bytes_max
+            .saturating_sub(self.0.bytes.load(Ordering::Relaxed))
     }
 
     /// Adds to the memory that the work has taken, in bytes.
@@ -152,7 +165,9 @@ impl Drop for CancelGuard {
 
 impl fmt::Debug for Budget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Budget").field("bytes_left", &self.bytes_left()).finish_non_exhaustive()
+        f.debug_struct("Budget")
+            .field("bytes_left", &self.bytes_left())
+            .finish_non_exhaustive()
     }
 }
 
@@ -161,7 +176,11 @@ impl fmt::Debug for Budget {
 /// # Errors
 /// [`BudgetError::Depth`] beyond [`DEPTH_MAX`].
 pub const fn check_depth(depth: usize) -> Result<(), BudgetError> {
-    if depth > DEPTH_MAX { Err(BudgetError::Depth) } else { Ok(()) }
+    if depth > DEPTH_MAX {
+        Err(BudgetError::Depth)
+    } else {
+        Ok(())
+    }
 }
 
 #[cfg(test)]

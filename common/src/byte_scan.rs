@@ -11,7 +11,11 @@ const LANES: usize = 16;
 /// Whether `predicate` is false for every byte.
 #[inline]
 pub fn has_none(bytes: &[u8], predicate: impl Fn(u8) -> bool + Copy) -> bool {
-    let any = |bytes: &[u8]| bytes.iter().fold(0, |any, byte| any | u8::from(predicate(*byte)));
+    let any = |bytes: &[u8]| {
+        bytes
+            .iter()
+            .fold(0, |any, byte| any | u8::from(predicate(*byte)))
+    };
     if let Some(last) = bytes.last_chunk::<LANES>() {
         let (blocks, _) = bytes.as_chunks::<LANES>();
         return any(blocks.as_flattened()) | any(last) == 0;
@@ -27,7 +31,9 @@ pub fn has_none(bytes: &[u8], predicate: impl Fn(u8) -> bool + Copy) -> bool {
 pub fn has_no_pair(bytes: &[u8], predicate: impl Fn(u8, u8) -> bool + Copy) -> bool {
     let any = |firsts: &[u8], seconds: &[u8]| {
         let pairs = firsts.iter().zip(seconds);
-        pairs.fold(0, |any, (first, second)| any | u8::from(predicate(*first, *second)))
+        pairs.fold(0, |any, (first, second)| {
+            any | u8::from(predicate(*first, *second))
+        })
     };
     let (Some((_, seconds)), Some((_, firsts))) = (bytes.split_first(), bytes.split_last()) else {
         return true;

@@ -1,7 +1,10 @@
 //! The clock abstraction.
 //!
 //! Code that needs the time is given a [`Clock`]: the system clock, or a manual one in tests and simulations.
-#![expect(clippy::disallowed_methods, reason = "the clock that is passed to all other code")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the clock that is passed to all other code"
+)]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,7 +42,9 @@ impl SystemClock {
     /// A clock whose monotonic time starts at 0 now.
     #[must_use]
     pub fn new() -> Self {
-        Self { started: Instant::now() }
+        Self {
+            started: Instant::now(),
+        }
     }
 
     /// Returns a new system clock that can be shared.
@@ -77,7 +82,9 @@ impl ManualClock {
     /// Returns a clock that stays at `wall_us` until it is advanced.
     #[must_use]
     pub fn at(wall_us: u64) -> Arc<Self> {
-        Arc::new(Self { us: AtomicU64::new(wall_us) })
+        Arc::new(Self {
+            us: AtomicU64::new(wall_us),
+        })
     }
 
     /// Moves the clock forward.

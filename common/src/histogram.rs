@@ -94,7 +94,9 @@ impl Histogram {
         let sides = [&self.positive, &self.negative];
         let buckets = || sides.into_iter().flatten();
         let mut amounts =
-            buckets().map(|it| it.1).chain([self.count, self.zero_count, self.zero_threshold]);
+            buckets()
+                .map(|it| it.1)
+                .chain([self.count, self.zero_count, self.zero_threshold]);
         // The highest index of an exponential schema is that of the bucket for infinity.
         let indexes = match self.is_custom() {
             true => 0..=self.bounds.len().min(BUCKETS_MAX) as i32,
@@ -106,22 +108,24 @@ impl Histogram {
             }
             false => !self.bounds.is_empty(),
         };
-        Err(if !self.is_custom() && !EXPONENTIAL_SCHEMAS.contains(&self.schema) {
-            "the schema of a histogram must be from -4 to 8, or -53"
-        } else if buckets().count().max(self.bounds.len()) > BUCKETS_MAX {
-            "a histogram must have at most 4096 buckets"
-        } else if !amounts.all(|amount| amount.is_finite() && amount >= 0.0) {
-            "the counts of a histogram must be finite, and not negative"
-        } else if has_foreign_fields
-            || !buckets().all(|(index, _)| indexes.contains(index))
-            || !sides.iter().all(|side| side.is_sorted_by(|a, b| a.0 < b.0))
-            || !self.bounds.is_sorted_by(|a, b| a < b)
-            || !self.bounds.iter().all(|bound| bound.is_finite())
-        {
-            "the buckets of a histogram must be in ascending order, and fit its schema"
-        } else {
-            return Ok(());
-        })
+        Err(
+            if !self.is_custom() && !EXPONENTIAL_SCHEMAS.contains(&self.schema) {
+                "the schema of a histogram must be from -4 to 8, or -53"
+            } else if buckets().count().max(self.bounds.len()) > BUCKETS_MAX {
+                "a histogram must have at most 4096 buckets"
+            } else if !amounts.all(|amount| amount.is_finite() && amount >= 0.0) {
+                "the counts of a histogram must be finite, and not negative"
+            } else if has_foreign_fields
+                || !buckets().all(|(index, _)| indexes.contains(index))
+                || !sides.iter().all(|side| side.is_sorted_by(|a, b| a.0 < b.0))
+                || !self.bounds.is_sorted_by(|a, b| a < b)
+                || !self.bounds.iter().all(|bound| bound.is_finite())
+            {
+                "the buckets of a histogram must be in ascending order, and fit its schema"
+            } else {
+                return Ok(());
+            },
+        )
     }
 
     /// Returns the upper bound of the positive or custom bucket with this index.
@@ -132,29 +136,54 @@ impl Histogram {
         }
         let exponent = f64::from(index) * f64::from(-self.schema).exp2();
         // The bucket that would end at 2^1024 has no infinite observation. The next one does.
-        if exponent == 1024.0 { f64::MAX } else { exponent.exp2() }
+        if exponent == 1024.0 {
+            f64::MAX
+        } else {
+            exponent.exp2()
+        }
     }
 
     /// Returns the buckets in ascending order, including the zero bucket if it has observations.
     #[must_use]
     pub fn buckets(&self) -> Vec<Bucket> {
-        let floor = if self.is_custom() { f64::NEG_INFINITY } else { self.zero_threshold };
+        let floor = if self.is_custom() {
+            f64::NEG_INFINITY
+        } else {
+            self.zero_threshold
+        };
         let bucket = |&(index, count): &(i32, f64)| {
             let upper = self.upper_bound(index);
-            Bucket { lower: self.upper_bound(index - 1).max(floor.min(upper)), upper, count }
+            Bucket {
+                lower: self.upper_bound(index - 1).max(floor.min(upper)),
+                upper,
+                count,
+            }
         };
-        let mirror = |it: Bucket| Bucket { lower: -it.upper, upper: -it.lower, ..it };
-        let zero = Bucket { lower: -floor, upper: floor, count: self.zero_count };
+        let mirror = |it: Bucket| Bucket {
+            lower: -it.upper,
+            upper: -it.lower,
+            ..it
+        };
+        let zero = Bucket {
+            lower: -floor,
+            upper: floor,
+            count: self.zero_count,
+        };
         let negative = self.negative.iter().rev().map(bucket).map(mirror);
         let zero = Some(zero).filter(|zero| zero.count != 0.0);
-        negative.chain(zero).chain(self.positive.iter().map(bucket)).collect()
+        negative
+            .chain(zero)
+            .chain(self.positive.iter().map(bucket))
+            .collect()
     }
 
     /// Returns the counts of the buckets, in the order of [`Self::buckets`].
     pub fn bucket_counts_mut(&mut self) -> impl Iterator<Item = &mut f64> {
         let zero = Some(&mut self.zero_count).filter(|count| **count != 0.0);
         let negative = self.negative.iter_mut().rev().map(|bucket| &mut bucket.1);
-        negative.chain(zero).chain(self.positive.iter_mut().map(|bucket| &mut bucket.1))
+        negative
+            .chain(zero)
+            .chain(self.positive.iter_mut().map(|bucket| &mut bucket.1))
     }
 
     /// Removes the buckets that have no observations.
@@ -175,14 +204,19 @@ impl Histogram {
 
     /// Returns the sum and every count.
     pub fn amounts_mut(&mut self) -> impl Iterator<Item = &mut f64> {
-        let counts = self.positive.iter_mut().chain(&mut self.negative).map(|bucket| &mut bucket.1);
+        let counts = self
+            .positive
+            .iter_mut()
+            .chain(&mut self.negative)
+            .map(|bucket| &mut bucket.1);
         counts.chain([&mut self.count, &mut self.sum, &mut self.zero_count])
     }
 
     /// Applies a function to the sum and to every count.
     #[must_use]
     pub fn map(mut self, function: impl Fn(f64) -> f64) -> Self {
-        self.amounts_mut().for_each(|amount| *amount = function(*amount));
+        self.amounts_mut()
+            .for_each(|amount| *amount = function(*amount));
         self
     }
 
@@ -200,10 +234,17 @@ impl Histogram {
         if threshold <= self.zero_threshold {
             return;
         }
-        let populated = self.positive.iter().chain(&self.negative).filter(|it| it.1 != 0.0);
-        let split =
-            populated.map(|it| it.0).filter(|index| self.upper_bound(index - 1) < threshold);
-        let Some(last) = split.max() else { return self.zero_threshold = threshold };
+        let populated = self
+            .positive
+            .iter()
+            .chain(&self.negative)
+            .filter(|it| it.1 != 0.0);
+        let split = populated
+            .map(|it| it.0)
+            .filter(|index| self.upper_bound(index - 1) < threshold);
+        let Some(last) = split.max() else {
+            return self.zero_threshold = threshold;
+        };
         threshold = threshold.max(self.upper_bound(last));
         for side in [&mut self.positive, &mut self.negative] {
             let end = side.partition_point(|bucket| bucket.0 <= last);
@@ -219,13 +260,19 @@ impl Histogram {
         }
         let mut pair = [self, other].map(Cow::Borrowed);
         if self.bounds != other.bounds {
-            let is_common =
-                |bound: &f64| other.bounds.binary_search_by(|it| it.total_cmp(bound)).is_ok();
+            let is_common = |bound: &f64| {
+                other
+                    .bounds
+                    .binary_search_by(|it| it.total_cmp(bound))
+                    .is_ok()
+            };
             let common: Vec<_> = self.bounds.iter().copied().filter(is_common).collect();
             for (aligned, original) in pair.iter_mut().zip([self, other]) {
                 let position =
                     |index| common.partition_point(|it| *it < original.upper_bound(index));
-                remap(&mut aligned.to_mut().positive, |index| position(index) as i32);
+                remap(&mut aligned.to_mut().positive, |index| {
+                    position(index) as i32
+                });
                 aligned.to_mut().bounds.clone_from(&common);
             }
         }
@@ -235,7 +282,8 @@ impl Histogram {
             .is_some_and(Ordering::is_ne)
         {
             let threshold = pair[0].zero_threshold.max(pair[1].zero_threshold);
-            pair.iter_mut().for_each(|it| it.to_mut().widen_zero_bucket(threshold));
+            pair.iter_mut()
+                .for_each(|it| it.to_mut().widen_zero_bucket(threshold));
         }
         let schema = self.schema.min(other.schema);
         for finer in pair.iter_mut().filter(|it| it.schema > schema) {
@@ -250,9 +298,10 @@ impl Histogram {
     pub fn add(&self, other: &Self, factor: f64) -> Option<Self> {
         let [sum, other] = self.align(other)?;
         let mut sum = sum.into_owned();
-        for (side, other) in
-            [(&mut sum.positive, &other.positive), (&mut sum.negative, &other.negative)]
-        {
+        for (side, other) in [
+            (&mut sum.positive, &other.positive),
+            (&mut sum.negative, &other.negative),
+        ] {
             side.extend(other.iter().map(|(index, count)| (*index, factor * count)));
             side.sort_by_key(|bucket| bucket.0);
             remap(side, |index| index);
@@ -278,7 +327,9 @@ impl Histogram {
             ResetHint::NotReset => return false,
             ResetHint::Unknown | ResetHint::Gauge => {}
         }
-        let Some([current, aligned]) = self.align(previous) else { return true };
+        let Some([current, aligned]) = self.align(previous) else {
+            return true;
+        };
         let has_fallen = |current: &[(i32, f64)], previous: &[(i32, f64)]| {
             previous.iter().any(|(index, count)| {
                 let found = current.binary_search_by_key(index, |bucket| bucket.0);
@@ -297,9 +348,20 @@ impl Histogram {
     #[must_use]
     pub fn is_equal(&self, other: &Self) -> bool {
         let encode = |histogram: &Self| {
-            let mut histogram = Self { reset_hint: ResetHint::Unknown, ..histogram.clone() };
+            let mut histogram = Self {
+                reset_hint: ResetHint::Unknown,
+                ..histogram.clone()
+            };
             histogram.compact();
-            histogram.map(|amount| if amount.is_nan() { f64::NAN } else { amount + 0.0 }).encode()
+            histogram
+                .map(|amount| {
+                    if amount.is_nan() {
+                        f64::NAN
+                    } else {
+                        amount + 0.0
+                    }
+                })
+                .encode()
         };
         encode(self) == encode(other)
     }
@@ -318,7 +380,9 @@ impl Histogram {
         put_signed(&mut out, self.schema.into());
         put_float(&mut out, self.zero_threshold);
         put_varint(&mut out, self.bounds.len() as u64);
-        self.bounds.iter().for_each(|bound| put_float(&mut out, *bound));
+        self.bounds
+            .iter()
+            .for_each(|bound| put_float(&mut out, *bound));
         for side in [&self.positive, &self.negative] {
             put_varint(&mut out, side.len() as u64);
             side.iter().fold(0, |previous, (index, _)| {
@@ -326,7 +390,11 @@ impl Histogram {
                 i64::from(*index)
             });
         }
-        let counts = self.positive.iter().chain(&self.negative).map(|bucket| bucket.1);
+        let counts = self
+            .positive
+            .iter()
+            .chain(&self.negative)
+            .map(|bucket| bucket.1);
         counts
             .chain([self.zero_count, self.count, self.sum])
             .for_each(|it| put_float(&mut out, it));
@@ -340,7 +408,9 @@ impl Histogram {
         let mut reader = VarintReader::new(bytes);
         let reset_hint = *[Unknown, Reset, NotReset, Gauge].get(reader.unsigned()? as usize)?;
         let (schema, zero_threshold) = (reader.signed()?.try_into().ok()?, reader.float()?);
-        let bounds = (0..reader.unsigned()?).map(|_| reader.float()).collect::<Option<_>>()?;
+        let bounds = (0..reader.unsigned()?)
+            .map(|_| reader.float())
+            .collect::<Option<_>>()?;
         let mut side = || {
             let mut index = 0_i32;
             let count = reader.unsigned()?;
@@ -372,7 +442,9 @@ impl Histogram {
 
 /// Gives each bucket a new index, and merges the buckets that get the same one. The function must keep their order.
 fn remap(buckets: &mut Vec<(i32, f64)>, new_index: impl Fn(i32) -> i32) {
-    buckets.iter_mut().for_each(|bucket| bucket.0 = new_index(bucket.0));
+    buckets
+        .iter_mut()
+        .for_each(|bucket| bucket.0 = new_index(bucket.0));
     buckets.dedup_by(|next, previous| {
         if next.0 == previous.0 {
             previous.1 += next.1;
@@ -399,7 +471,9 @@ mod tests {
     #[test]
     fn a_sum_has_the_lower_schema_and_the_wider_zero_bucket() {
         let fine = histogram(1, 0.0, &[(-1, 1.0), (1, 2.0), (2, 4.0), (3, 8.0)]);
-        let sum = fine.add(&histogram(0, 0.6, &[(1, 16.0)]), 1.0).expect("both are exponential");
+        let sum = fine
+            .add(&histogram(0, 0.6, &[(1, 16.0)]), 1.0)
+            .expect("both are exponential");
         assert_eq!(
             (sum.schema, sum.zero_count, &sum.positive[..]),
             (0, 1.0, &[(1, 22.0), (2, 8.0)][..])
@@ -411,7 +485,10 @@ mod tests {
 
     #[test]
     fn an_invalid_histogram_is_refused() {
-        let custom = Histogram { bounds: vec![1.0], ..histogram(CUSTOM_SCHEMA, 0.0, &[(1, 1.0)]) };
+        let custom = Histogram {
+            bounds: vec![1.0],
+            ..histogram(CUSTOM_SCHEMA, 0.0, &[(1, 1.0)])
+        };
         assert_eq!(custom.validate(), Ok(()));
         for invalid in [
             histogram(9, 0.0, &[]),
@@ -419,8 +496,14 @@ mod tests {
             histogram(0, 0.0, &[(1, -1.0)]),
             histogram(0, 0.0, &[(2, 1.0), (1, 1.0)]),
             histogram(0, 0.0, &[(i32::MIN, 1.0)]),
-            Histogram { bounds: vec![], ..custom.clone() },
-            Histogram { bounds: vec![2.0, 1.0], ..custom },
+            Histogram {
+                bounds: vec![],
+                ..custom.clone()
+            },
+            Histogram {
+                bounds: vec![2.0, 1.0],
+                ..custom
+            },
         ] {
             assert!(invalid.validate().is_err(), "{invalid:?}");
         }

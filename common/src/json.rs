@@ -192,8 +192,12 @@ mod tests {
             state(r#"{"state":"a","x":{"state":"b"},"st\u0061te":"c"}"#).as_deref(),
             Some("c")
         );
-        for other in [r#"["a"]"#, r#"{"state":1}"#, r#"{"x":{"state":"a"}}"#, r#"{"state":"a"} x"#]
-        {
+        for other in [
+            r#"["a"]"#,
+            r#"{"state":1}"#,
+            r#"{"x":{"state":"a"}}"#,
+            r#"{"state":"a"} x"#,
+        ] {
             assert_eq!(state(other), None, "{other}");
         }
     }

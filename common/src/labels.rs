@@ -43,7 +43,11 @@ pub fn encode(out: &mut String, name: &str, value: &str) {
 #[cold]
 fn encode_long_length(out: &mut String, length: usize) {
     let length = u32::try_from(length).unwrap_or(u32::MAX / 2);
-    let shift = if length < SURROGATES.start { 0 } else { SURROGATES.end - SURROGATES.start };
+    let shift = if length < SURROGATES.start {
+        0
+    } else {
+        SURROGATES.end - SURROGATES.start
+    };
     out.push(char::from_u32(length + shift).expect("labels are limited where they enter"));
 }
 
@@ -54,7 +58,11 @@ pub fn decode(mut encoded: &str) -> impl Iterator<Item = (&str, &str)> + Clone {
     fn split(encoded: &str) -> Option<(&str, &str)> {
         let mut chars = encoded.chars();
         let length = u32::from(chars.next()?);
-        let shift = if length < SURROGATES.start { 0 } else { SURROGATES.end - SURROGATES.start };
+        let shift = if length < SURROGATES.start {
+            0
+        } else {
+            SURROGATES.end - SURROGATES.start
+        };
         chars.as_str().split_at_checked((length - shift) as usize)
     }
     std::iter::from_fn(move || {
@@ -69,7 +77,9 @@ pub fn decode(mut encoded: &str) -> impl Iterator<Item = (&str, &str)> + Clone {
 #[inline]
 #[must_use]
 pub fn value<'a>(encoded: &'a str, name: &str) -> &'a str {
-    decode(encoded).find(|label| label.0 == name).map_or("", |label| label.1)
+    decode(encoded)
+        .find(|label| label.0 == name)
+        .map_or("", |label| label.1)
 }
 
 impl Labels {
@@ -151,7 +161,11 @@ impl PartialOrd for Labels {
 impl fmt::Display for Labels {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut text = String::new();
-        put_text(&mut text, self.get(NAME), self.iter().filter(|label| label.0 != NAME));
+        put_text(
+            &mut text,
+            self.get(NAME),
+            self.iter().filter(|label| label.0 != NAME),
+        );
         f.write_str(&text)
     }
 }
@@ -171,10 +185,15 @@ impl Serialize for Labels {
 impl<'de> Deserialize<'de> for Labels {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let labels = BTreeMap::<String, String>::deserialize(deserializer)?;
-        if labels.iter().any(|(name, value)| name.len().max(value.len()) > 1 << 20) {
+        if labels
+            .iter()
+            .any(|(name, value)| name.len().max(value.len()) > 1 << 20)
+        {
             return Err(serde::de::Error::custom("a label has over 1 MiB"));
         }
-        Ok(Self::from_sorted(labels.iter().map(|(name, value)| (&**name, &**value))))
+        Ok(Self::from_sorted(
+            labels.iter().map(|(name, value)| (&**name, &**value)),
+        ))
     }
 }
 
@@ -193,7 +212,9 @@ const fn is_name_byte(byte: u8) -> bool {
 
 /// Whether the name of a metric or a label may be written without quotes.
 fn is_plain_name(name: &str) -> bool {
-    name.bytes().next().is_some_and(|first| !first.is_ascii_digit())
+    name.bytes()
+        .next()
+        .is_some_and(|first| !first.is_ascii_digit())
         && name.bytes().all(is_name_byte)
 }
 
@@ -229,10 +250,17 @@ pub fn put_text<'a>(
 
 fn put_quoted(out: &mut String, mut text: &str) {
     out.push('"');
-    while let Some(index) = text.bytes().position(|byte| matches!(byte, b'"' | b'\\' | b'\n')) {
+    while let Some(index) = text
+        .bytes()
+        .position(|byte| matches!(byte, b'"' | b'\\' | b'\n'))
+    {
         out.push_str(&text[..index]);
         out.push('\\');
-        out.push_str(if text[index..].starts_with('\n') { "n" } else { &text[index..=index] });
+        out.push_str(if text[index..].starts_with('\n') {
+            "n"
+        } else {
+            &text[index..=index]
+        });
         text = &text[index + 1..];
     }
     out.push_str(text);
@@ -279,13 +307,19 @@ pub fn parse_text<'a>(text: &'a str, labels: &mut Vec<ParsedLabel<'a>>) -> Optio
 }
 
 fn split_name(text: &str) -> (&str, &str) {
-    text.split_at(text.bytes().position(|byte| !is_name_byte(byte)).unwrap_or(text.len()))
+    text.split_at(
+        text.bytes()
+            .position(|byte| !is_name_byte(byte))
+            .unwrap_or(text.len()),
+    )
 }
 
 /// Returns the string in quotes at the beginning of `text`, and the text after it.
 fn split_quoted(text: &str) -> Option<(Cow<'_, str>, &str)> {
     let text = text.strip_prefix('"')?;
-    let end = text.bytes().position(|byte| byte == b'"' || byte == b'\\')?;
+    let end = text
+        .bytes()
+        .position(|byte| byte == b'"' || byte == b'\\')?;
     if text[end..].starts_with('"') {
         return Some((text[..end].into(), &text[end + 1..]));
     }
@@ -312,9 +346,18 @@ mod tests {
 
     #[test]
     fn a_label_set_is_sorted_and_has_no_empty_value() {
-        let labels = Labels::new([("b", "1"), (NAME, "up"), ("c", ""), ("b", "2"), ("a.b", "\"")]);
+        let labels = Labels::new([
+            ("b", "1"),
+            (NAME, "up"),
+            ("c", ""),
+            ("b", "2"),
+            ("a.b", "\""),
+        ]);
         assert_eq!(labels.to_string(), r#"up{"a.b"="\"",b="2"}"#);
-        assert_eq!(labels.with("b", "").with(NAME, "a b").to_string(), r#"{"a b","a.b"="\""}"#);
+        assert_eq!(
+            labels.with("b", "").with(NAME, "a b").to_string(),
+            r#"{"a b","a.b"="\""}"#
+        );
         assert_eq!(Labels::default().to_string(), "{}");
         let long = "x".repeat(0xD800);
         assert_eq!(labels.with("a", &long).get("a"), long);

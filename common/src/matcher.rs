@@ -37,7 +37,10 @@ impl TopicMatcher {
             (None, Some("")) => MatcherKind::All,
             (None, Some(prefix)) => MatcherKind::Prefix(bytes(prefix)),
             (Some((prefix, suffix)), None) if !prefix.is_empty() && !suffix.contains('+') => {
-                MatcherKind::SingleWildcard { prefix: bytes(prefix), suffix: bytes(suffix) }
+                MatcherKind::SingleWildcard {
+                    prefix: bytes(prefix),
+                    suffix: bytes(suffix),
+                }
             }
             _ => MatcherKind::General(pattern.clone()),
         })

@@ -97,7 +97,10 @@ impl Metric {
     /// Returns the metric whose topics end in the level `name`.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
-        Self::CONTAINER_METRICS.into_iter().chain([Self::Cost]).find(|metric| metric.name() == name)
+        Self::CONTAINER_METRICS
+            .into_iter()
+            .chain([Self::Cost])
+            .find(|metric| metric.name() == name)
     }
 
     /// Returns the metric's name, such as `cpu`. It is the last level of the metric's topic names.
@@ -140,7 +143,12 @@ impl Metric {
             Self::Disk => MetricDescriptor {
                 name: "disk",
                 unit: "bytes/s",
-                fields: &["read_bytes_s", "written_bytes_s", "read_bytes", "written_bytes"],
+                fields: &[
+                    "read_bytes_s",
+                    "written_bytes_s",
+                    "read_bytes",
+                    "written_bytes",
+                ],
                 directions: &["read_bytes_s", "written_bytes_s"],
                 phrase: "disk traffic",
                 title: "Disk",
@@ -250,8 +258,9 @@ impl Metric {
 /// Returns the fields that charts show as lines: `value`, and the fields for the two directions of a
 /// metric, such as bytes received and bytes sent.
 pub fn charted_fields() -> impl Iterator<Item = &'static str> {
-    let directions =
-        Metric::CONTAINER_METRICS.into_iter().flat_map(|metric| metric.descriptor().directions);
+    let directions = Metric::CONTAINER_METRICS
+        .into_iter()
+        .flat_map(|metric| metric.descriptor().directions);
     std::iter::once(VALUE).chain(directions.copied())
 }
 
@@ -271,9 +280,13 @@ pub fn field<'a>(payload: &'a [u8], name: &str) -> Option<&'a str> {
             (b'}' | b']', false) => depth = depth.saturating_sub(1),
             (b'"', false) => {
                 is_in_string = true;
-                let rest =
-                    payload[index + 1..].strip_prefix(name.as_bytes()).filter(|_| depth == 1)?;
-                return rest.strip_prefix(b"\"")?.trim_ascii_start().strip_prefix(b":");
+                let rest = payload[index + 1..]
+                    .strip_prefix(name.as_bytes())
+                    .filter(|_| depth == 1)?;
+                return rest
+                    .strip_prefix(b"\"")?
+                    .trim_ascii_start()
+                    .strip_prefix(b":");
             }
             _ => {}
         }
@@ -287,7 +300,9 @@ pub fn field<'a>(payload: &'a [u8], name: &str) -> Option<&'a str> {
 #[must_use]
 pub fn is_unix_ms(topic: &str, ts: u64) -> bool {
     (100_000_000_000..100_000_000_000_000).contains(&ts)
-        || ["metrics/docker/", "metrics/series/"].iter().any(|it| topic.starts_with(it))
+        || ["metrics/docker/", "metrics/series/"]
+            .iter()
+            .any(|it| topic.starts_with(it))
 }
 
 /// Returns the number in a field of a payload.
@@ -303,9 +318,19 @@ mod tests {
     #[test]
     fn a_metric_is_found_by_its_name_and_directions_are_fields() {
         for metric in Metric::CONTAINER_METRICS {
-            let MetricDescriptor { name, fields, directions, .. } = metric.descriptor();
+            let MetricDescriptor {
+                name,
+                fields,
+                directions,
+                ..
+            } = metric.descriptor();
             assert_eq!(Metric::from_name(name), Some(metric));
-            assert!(directions.iter().all(|direction| fields.contains(direction)), "{name}");
+            assert!(
+                directions
+                    .iter()
+                    .all(|direction| fields.contains(direction)),
+                "{name}"
+            );
         }
         assert_eq!(Metric::from_name("cost"), Some(Metric::Cost));
         assert_eq!(Metric::from_name("cpus"), None);

@@ -30,7 +30,8 @@ impl PartitionOffsets {
     #[inline]
     #[must_use]
     pub fn get(&self, partition: PartitionId) -> Offset {
-        self.search(partition).map_or(Offset(0), |index| self.0[index].1)
+        self.search(partition)
+            .map_or(Offset(0), |index| self.0[index].1)
     }
 
     /// Whether a partition has an entry.
@@ -56,7 +57,8 @@ impl PartitionOffsets {
 
     /// Removes the entries for which `predicate` returns false.
     pub fn retain(&mut self, mut predicate: impl FnMut(PartitionId, Offset) -> bool) {
-        self.0.retain(|(partition, offset)| predicate(*partition, *offset));
+        self.0
+            .retain(|(partition, offset)| predicate(*partition, *offset));
     }
 
     /// Returns the entries in the order of their partitions.
@@ -87,7 +89,9 @@ impl PartitionOffsets {
 impl FromIterator<(PartitionId, Offset)> for PartitionOffsets {
     fn from_iter<I: IntoIterator<Item = (PartitionId, Offset)>>(entries: I) -> Self {
         let mut positions = Self::default();
-        entries.into_iter().for_each(|(partition, offset)| positions.set(partition, offset));
+        entries
+            .into_iter()
+            .for_each(|(partition, offset)| positions.set(partition, offset));
         positions
     }
 }
@@ -95,7 +99,11 @@ impl FromIterator<(PartitionId, Offset)> for PartitionOffsets {
 impl fmt::Display for PartitionOffsets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (partition, offset)) in self.iter().enumerate() {
-            write!(f, "{}{partition}:{offset}", if index > 0 { "," } else { "" })?;
+            write!(
+                f,
+                "{}{partition}:{offset}",
+                if index > 0 { "," } else { "" }
+            )?;
         }
         Ok(())
     }
@@ -121,9 +129,10 @@ impl<'de> Deserialize<'de> for PartitionOffsets {
             Sparse(BTreeMap<String, u64>),
         }
         match StoredPositions::deserialize(deserializer)? {
-            StoredPositions::Dense(offsets) => {
-                Ok((0..).map(PartitionId).zip(offsets.into_iter().map(Offset)).collect())
-            }
+            StoredPositions::Dense(offsets) => Ok((0..)
+                .map(PartitionId)
+                .zip(offsets.into_iter().map(Offset))
+                .collect()),
             StoredPositions::Sparse(offsets) => offsets
                 .into_iter()
                 .map(|(id, offset)| id.parse().map(|id| (PartitionId(id), Offset(offset))))
@@ -139,7 +148,10 @@ mod tests {
 
     #[test]
     fn consecutive_partitions_are_an_array_and_others_an_object() {
-        for (json, text) in [("[7,0]", "0:7,1:0"), (r#"{"0":7,"2":1,"10":3}"#, "0:7,2:1,10:3")] {
+        for (json, text) in [
+            ("[7,0]", "0:7,1:0"),
+            (r#"{"0":7,"2":1,"10":3}"#, "0:7,2:1,10:3"),
+        ] {
             let positions: PartitionOffsets = serde_json::from_str(json).expect("decodes");
             assert_eq!(positions.to_string(), text);
             assert_eq!(serde_json::to_string(&positions).expect("encodes"), json);

@@ -15,7 +15,9 @@ use crate::PartitionId;
 /// Returns the DJB2 hash of a key's unescaped bytes.
 #[must_use]
 pub fn djb2(key: &[u8]) -> u32 {
-    key.iter().fold(5381_u32, |h, byte| h.wrapping_mul(33).wrapping_add(u32::from(*byte)))
+    key.iter().fold(5381_u32, |h, byte| {
+        h.wrapping_mul(33).wrapping_add(u32::from(*byte))
+    })
 }
 
 /// The maximum number of keys in the cache that maps keys to partitions. This is ample, because a key
@@ -37,7 +39,11 @@ impl Partitioner {
     #[must_use]
     pub fn new(partitions: u32) -> Self {
         assert!(partitions > 0, "a cluster has at least one partition");
-        Self { partitions, round_robin: AtomicU32::new(0), keys: RwLock::default() }
+        Self {
+            partitions,
+            round_robin: AtomicU32::new(0),
+            keys: RwLock::default(),
+        }
     }
 
     /// The number of partitions.

@@ -211,7 +211,11 @@ mod tests {
             ("+/#", "$SYS/x", false),
         ] {
             let pattern = |text: &str| Pattern::new(text).expect(text);
-            assert_eq!(pattern(one).covers(&pattern(other)), expect, "{one} covers {other}");
+            assert_eq!(
+                pattern(one).covers(&pattern(other)),
+                expect,
+                "{one} covers {other}"
+            );
         }
     }
 
@@ -220,21 +224,36 @@ mod tests {
         let texts = |levels: &[&str]| {
             let mut paths = vec![Vec::new()];
             for index in 0..1 + levels.len() + levels.len().pow(2) {
-                let longer = levels.iter().map(|level| [&paths[index][..], &[*level]].concat());
+                let longer = levels
+                    .iter()
+                    .map(|level| [&paths[index][..], &[*level]].concat());
                 paths.extend(longer.collect::<Vec<_>>());
             }
-            paths.iter().skip(1).map(|levels| levels.join("/")).collect::<Vec<_>>()
+            paths
+                .iter()
+                .skip(1)
+                .map(|levels| levels.join("/"))
+                .collect::<Vec<_>>()
         };
         let patterns = texts(&["a", "$s", "+", "#"]);
-        let patterns: Vec<_> = patterns.iter().flat_map(|text| Pattern::new(text)).collect();
+        let patterns: Vec<_> = patterns
+            .iter()
+            .flat_map(|text| Pattern::new(text))
+            .collect();
         let topics = texts(&["a", "b", "$s"]);
-        for (one, other) in patterns.iter().flat_map(|a| patterns.iter().map(move |b| (a, b))) {
+        for (one, other) in patterns
+            .iter()
+            .flat_map(|a| patterns.iter().map(move |b| (a, b)))
+        {
             let both = one.intersection(other);
             for topic in &topics {
                 let expect = one.matches(topic) && other.matches(topic);
                 let found = both.as_ref().is_some_and(|both| both.matches(topic));
                 assert_eq!(found, expect, "{one} and {other} over {topic}");
-                assert!(!one.covers(other) || expect == other.matches(topic), "{one}, {other}");
+                assert!(
+                    !one.covers(other) || expect == other.matches(topic),
+                    "{one}, {other}"
+                );
             }
         }
     }

@@ -93,7 +93,9 @@ impl QueueName {
     /// # Errors
     /// When `name` is not a valid queue name.
     pub fn check(name: &[u8]) -> Result<&str, QueueError> {
-        let stem = name.strip_suffix(DEAD_LETTER_SUFFIX.as_bytes()).unwrap_or(name);
+        let stem = name
+            .strip_suffix(DEAD_LETTER_SUFFIX.as_bytes())
+            .unwrap_or(name);
         let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"_-.".contains(byte);
         let is_valid = (1..=NAME_BYTES_MAX).contains(&stem.len())
             && stem[0] != b'.'
@@ -175,7 +177,11 @@ impl Receipt {
     /// Returns the receipt for one message.
     #[must_use]
     pub const fn new(id: u64, attempt: u32) -> Self {
-        Self { id, count: 1, attempt }
+        Self {
+            id,
+            count: 1,
+            attempt,
+        }
     }
 
     /// Returns the ids of the messages.
@@ -220,7 +226,13 @@ impl fmt::Display for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.count {
             1 => write!(f, "{}.{}", self.id, self.attempt),
-            _ => write!(f, "{}-{}.{}", self.id, self.ids().end.saturating_sub(1), self.attempt),
+            _ => write!(
+                f,
+                "{}-{}.{}",
+                self.id,
+                self.ids().end.saturating_sub(1),
+                self.attempt
+            ),
         }
     }
 }
@@ -312,14 +324,20 @@ impl QueueSettings {
     /// Returns the size of the labels. Each label counts eight bytes besides its name and value.
     #[must_use]
     pub fn labels_bytes(&self) -> usize {
-        self.labels.iter().map(|(name, value)| name.len() + value.len() + 8).sum()
+        self.labels
+            .iter()
+            .map(|(name, value)| name.len() + value.len() + 8)
+            .sum()
     }
 
     /// Returns the queue that gets the dead letters of the queue `name`, if there is one.
     #[must_use]
     pub fn dead_letter_queue_for(&self, name: &QueueName) -> Option<QueueName> {
-        self.max_attempts
-            .and_then(|_| self.dead_letter_queue.clone().or_else(|| name.dead_letter_queue()))
+        self.max_attempts.and_then(|_| {
+            self.dead_letter_queue
+                .clone()
+                .or_else(|| name.dead_letter_queue())
+        })
     }
 }
 
@@ -376,13 +394,30 @@ mod tests {
     #[test]
     fn the_longest_name_has_a_valid_dead_letter_queue() {
         let longest: QueueName = "x".repeat(80).parse().expect("a name");
-        let dead_letter_queue: QueueName =
-            longest.dead_letter_queue().expect("a name").as_str().parse().expect("a name");
+        let dead_letter_queue: QueueName = longest
+            .dead_letter_queue()
+            .expect("a name")
+            .as_str()
+            .parse()
+            .expect("a name");
         assert_eq!(
-            (dead_letter_queue.dead_letter_queue(), dead_letter_queue.source_queue()),
+            (
+                dead_letter_queue.dead_letter_queue(),
+                dead_letter_queue.source_queue()
+            ),
             (None, Some(longest))
         );
-        for invalid in ["", ".", "..", ".dead", "a/b", "a b", "ä", "#", &"x".repeat(81)] {
+        for invalid in [
+            "",
+            ".",
+            "..",
+            ".dead",
+            "a/b",
+            "a b",
+            "ä",
+            "#",
+            &"x".repeat(81),
+        ] {
             assert!(invalid.parse::<QueueName>().is_err(), "{invalid}");
         }
     }
@@ -390,7 +425,16 @@ mod tests {
     #[test]
     fn a_malformed_receipt_is_rejected() {
         let too_high = "18446744073709551615.1";
-        for invalid in ["", "17", "17.0", "18-17.1", "+1.1", "0-4294967295.1", "1.1.1", too_high] {
+        for invalid in [
+            "",
+            "17",
+            "17.0",
+            "18-17.1",
+            "+1.1",
+            "0-4294967295.1",
+            "1.1.1",
+            too_high,
+        ] {
             assert!(invalid.parse::<Receipt>().is_err(), "{invalid}");
         }
     }

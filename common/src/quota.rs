@@ -33,12 +33,33 @@ mod tests {
     fn each_account_gets_two_thirds_of_what_the_others_leave() {
         let mut used = 0;
         let taken = [(); 5].map(|()| {
-            let own = QuotaUsage { own: 0, used, limit: 90 }.remaining();
+            let own = QuotaUsage {
+                own: 0,
+                used,
+                limit: 90,
+            }
+            .remaining();
             used += own;
-            assert_eq!(QuotaUsage { own, used, limit: 90 }.remaining(), 0);
+            assert_eq!(
+                QuotaUsage {
+                    own,
+                    used,
+                    limit: 90
+                }
+                .remaining(),
+                0
+            );
             own
         });
         assert_eq!(taken, [60, 20, 7, 2, 1]);
-        assert!(QuotaUsage { own: 1, used: 1, limit: u64::MAX }.remaining() > u64::MAX / 2);
+        assert!(
+            QuotaUsage {
+                own: 1,
+                used: 1,
+                limit: u64::MAX
+            }
+            .remaining()
+                > u64::MAX / 2
+        );
     }
 }

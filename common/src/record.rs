@@ -80,7 +80,14 @@ impl<'a> Record<'a> {
     /// Creates a record that has only a topic, a key and a payload, and no time yet.
     #[must_use]
     pub const fn new(topic: &'a str, key: &'a [u8], payload: &'a [u8]) -> Self {
-        Self { time_us: 0, topic, key, payload, sequence: None, attributes: RecordAttributes::NONE }
+        Self {
+            time_us: 0,
+            topic,
+            key,
+            payload,
+            sequence: None,
+            attributes: RecordAttributes::NONE,
+        }
     }
 }
 
@@ -120,14 +127,32 @@ impl RecordBatchBuilder {
     /// record is stored with the time of the previous record.
     #[inline]
     pub fn push(&mut self, record: &Record<'_>) {
-        let Record { time_us, topic, key, payload, sequence, attributes } = *record;
+        let Record {
+            time_us,
+            topic,
+            key,
+            payload,
+            sequence,
+            attributes,
+        } = *record;
         let topic = topic.as_bytes();
-        self.push_raw(&RawRecord { time_us, topic, key, payload, sequence, attributes });
+        self.push_raw(&RawRecord {
+            time_us,
+            topic,
+            key,
+            payload,
+            sequence,
+            attributes,
+        });
     }
 
     /// Adds a record from the body of another batch. Its topic was checked when the record was received.
     pub fn push_raw(&mut self, record: &RawRecord<'_, &[u8]>) {
-        debug_assert!(check_topic(record.topic).is_ok(), "{}", record.topic.escape_ascii());
+        debug_assert!(
+            check_topic(record.topic).is_ok(),
+            "{}",
+            record.topic.escape_ascii()
+        );
         if self.records == 0 {
             self.first_time_us = record.time_us;
             self.last_time_us = record.time_us;
@@ -145,7 +170,9 @@ impl RecordBatchBuilder {
             flags |= INLINE_TOPIC;
         }
         let sequence = record.sequence.map(|sequence| {
-            let producer = self.producers.find(&self.bytes, sequence.producer.as_bytes());
+            let producer = self
+                .producers
+                .find(&self.bytes, sequence.producer.as_bytes());
             (sequence, producer)
         });
         if let Some((_, producer)) = &sequence {
@@ -162,7 +189,8 @@ impl RecordBatchBuilder {
         put_varint(&mut self.bytes, self.last_time_us - self.first_time_us);
         self.topics.put(&mut self.bytes, topic, record.topic);
         if let Some((sequence, producer)) = sequence {
-            self.producers.put(&mut self.bytes, producer, sequence.producer.as_bytes());
+            self.producers
+                .put(&mut self.bytes, producer, sequence.producer.as_bytes());
             put_varint(&mut self.bytes, sequence.sequence);
         }
         put_varint(&mut self.bytes, record.key.len() as u64);
@@ -232,7 +260,10 @@ pub struct RecordBatch {
 impl RecordBatch {
     /// Creates a body without records, for other content such as a command.
     pub fn opaque(bytes: impl Into<Bytes>) -> Self {
-        Self { bytes: bytes.into(), ..Self::default() }
+        Self {
+            bytes: bytes.into(),
+            ..Self::default()
+        }
     }
 
     /// The records in order.
@@ -259,7 +290,9 @@ impl<'a> Records<'a> {
     /// Reads `bytes`, the body of a batch whose first record has time `first_time_us`.
     #[must_use]
     pub fn new(bytes: &'a [u8], first_time_us: u64) -> Self {
-        Self { raw: RawRecords::new(bytes, first_time_us) }
+        Self {
+            raw: RawRecords::new(bytes, first_time_us),
+        }
     }
 
     /// Returns the next record, or `Some(Ok(None))` if `filter` rejects its topic. The names of rejected topics are not
@@ -269,11 +302,32 @@ impl<'a> Records<'a> {
         filter: impl Fn(&[u8]) -> bool,
     ) -> Option<Result<Option<Record<'a>>, BatchDecodeError>> {
         let text = |name| std::str::from_utf8(name).ok();
-        let read =
-            self.raw.next(|name| if filter(name) { text(name).map(Some) } else { Some(None) })?;
-        Some(read.map(|RawRecord { time_us, topic, key, payload, sequence, attributes }| {
-            topic.map(|topic| Record { time_us, topic, key, payload, sequence, attributes })
-        }))
+        let read = self.raw.next(|name| {
+            if filter(name) {
+                text(name).map(Some)
+            } else {
+                Some(None)
+            }
+        })?;
+        Some(read.map(
+            |RawRecord {
+                 time_us,
+                 topic,
+                 key,
+                 payload,
+                 sequence,
+                 attributes,
+             }| {
+                topic.map(|topic| Record {
+                    time_us,
+                    topic,
+                    key,
+                    payload,
+                    sequence,
+                    attributes,
+                })
+            },
+        ))
     }
 }
 
@@ -386,7 +440,10 @@ impl NameDictionary {
         while self.table[index].ordinal > 0 {
             index = (index + 1) % TABLE_SLOTS;
         }
-        self.table[index] = DictionarySlot { tag: tag_of(hash), ordinal: ordinal as u8 + 1 };
+        self.table[index] = DictionarySlot {
+            tag: tag_of(hash),
+            ordinal: ordinal as u8 + 1,
+        };
     }
 }
 
@@ -408,7 +465,10 @@ mod tests {
     use super::*;
 
     fn record<'a>(topic: &'a str, payload: &'a [u8], time_us: u64) -> Record<'a> {
-        Record { time_us, ..Record::new(topic, b"k", payload) }
+        Record {
+            time_us,
+            ..Record::new(topic, b"k", payload)
+        }
     }
 
     #[test]
@@ -423,7 +483,10 @@ mod tests {
         let body = builder.finish();
         let read: Vec<_> = body.records().map(|r| r.expect("decodes")).collect();
         assert_eq!(read[1], record("metrics/docker/web/cpu", b"2", 105));
-        assert_eq!((body.records, body.first_time_us, body.last_time_us), (2, 100, 105));
+        assert_eq!(
+            (body.records, body.first_time_us, body.last_time_us),
+            (2, 100, 105)
+        );
     }
 
     #[test]
@@ -436,8 +499,14 @@ mod tests {
                 builder.push(&record(&format!("metrics/docker/web{n}/cpu"), b"1", 7));
                 lens.push(builder.len() - before);
             }
-            assert!(lens[..names].iter().all(|len| *len > 20), "{names}: {lens:?}");
-            assert!(lens[names..].iter().all(|len| *len == 7), "{names}: {lens:?}");
+            assert!(
+                lens[..names].iter().all(|len| *len > 20),
+                "{names}: {lens:?}"
+            );
+            assert!(
+                lens[names..].iter().all(|len| *len == 7),
+                "{names}: {lens:?}"
+            );
         }
     }
 
@@ -463,7 +532,10 @@ mod tests {
         // a name: as its ordinal, and inline.
         for n in 0..400_u64 {
             builder.push(&Record {
-                sequence: Some(ProducerSequence { producer: "p", sequence: n }),
+                sequence: Some(ProducerSequence {
+                    producer: "p",
+                    sequence: n,
+                }),
                 ..record(&format!("t/{}", n % 100), b"x", n)
             });
         }
@@ -471,8 +543,13 @@ mod tests {
         let filter = |name: &[u8]| name.ends_with(b"7");
         let mut records = body.records();
         let read: Vec<_> = std::iter::from_fn(|| records.next_matching(filter)).collect();
-        let all: Vec<_> = body.records().map(|record| record.expect("decodes")).collect();
-        let expect = all.iter().map(|r| Ok(Some(*r).filter(|r| filter(r.topic.as_bytes()))));
+        let all: Vec<_> = body
+            .records()
+            .map(|record| record.expect("decodes"))
+            .collect();
+        let expect = all
+            .iter()
+            .map(|r| Ok(Some(*r).filter(|r| filter(r.topic.as_bytes()))));
         assert_eq!((read.len(), read), (400, expect.collect()));
     }
 
@@ -484,7 +561,10 @@ mod tests {
             for n in 0..1_000_u64 {
                 let producer = ["p", "q"][n as usize / 3 % 2];
                 builder.push(&Record {
-                    sequence: Some(ProducerSequence { producer, sequence: n }),
+                    sequence: Some(ProducerSequence {
+                        producer,
+                        sequence: n,
+                    }),
                     ..record(&format!("t/{}", n % names), &[b'x'; 70], n)
                 });
             }
@@ -514,13 +594,19 @@ mod tests {
     fn a_truncated_body_is_an_error_and_not_a_panic() {
         let mut builder = RecordBatchBuilder::new();
         builder.push(&Record {
-            sequence: Some(ProducerSequence { producer: "p", sequence: 9 }),
+            sequence: Some(ProducerSequence {
+                producer: "p",
+                sequence: 9,
+            }),
             ..record("a/b", b"payload", 1)
         });
         let body = builder.finish();
         for len in 1..body.bytes.len() {
             let read: Vec<_> = Records::new(&body.bytes[..len], 1).collect();
-            assert!(read.len() == 1 && read[0].is_err(), "truncated to {len} bytes");
+            assert!(
+                read.len() == 1 && read[0].is_err(),
+                "truncated to {len} bytes"
+            );
         }
     }
 }

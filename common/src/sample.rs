@@ -28,14 +28,22 @@ impl Value {
     #[inline]
     #[must_use]
     pub const fn float(&self) -> Option<f64> {
-        if let Self::Float(value) = self { Some(*value) } else { None }
+        if let Self::Float(value) = self {
+            Some(*value)
+        } else {
+            None
+        }
     }
 
     /// Returns the histogram, unless this is a number.
     #[inline]
     #[must_use]
     pub fn histogram(&self) -> Option<&Histogram> {
-        if let Self::Histogram(histogram) = self { Some(histogram) } else { None }
+        if let Self::Histogram(histogram) = self {
+            Some(histogram)
+        } else {
+            None
+        }
     }
 
     /// Whether this is the staleness marker.
@@ -81,9 +89,16 @@ impl CompensatedSum {
     #[inline]
     pub fn add(&mut self, value: f64) {
         let sum = self.sum + value;
-        let (larger, smaller) =
-            if self.sum.abs() >= value.abs() { (self.sum, value) } else { (value, self.sum) };
-        self.error = if sum.is_finite() { self.error + ((larger - sum) + smaller) } else { 0.0 };
+        let (larger, smaller) = if self.sum.abs() >= value.abs() {
+            (self.sum, value)
+        } else {
+            (value, self.sum)
+        };
+        self.error = if sum.is_finite() {
+            self.error + ((larger - sum) + smaller)
+        } else {
+            0.0
+        };
         self.sum = sum;
     }
 
@@ -132,22 +147,41 @@ impl Summary {
     #[must_use]
     pub const fn new(ms: i64, value: f64) -> Self {
         let [first, last, min, max, sum] = [value; 5];
-        Self { count: 1, first_ms: ms, last_ms: ms, first, last, min, max, sum, reset_sum: 0.0 }
+        Self {
+            count: 1,
+            first_ms: ms,
+            last_ms: ms,
+            first,
+            last,
+            min,
+            max,
+            sum,
+            reset_sum: 0.0,
+        }
     }
 
     /// Summarizes samples that are ordered by time. Returns `None` if there are none.
     pub fn from_samples(samples: impl Iterator<Item = (i64, f64)>) -> Option<Self> {
         let mut sum = CompensatedSum::default();
         let samples = samples.inspect(|(_, value)| sum.add(*value));
-        let summary = samples.map(|(ms, value)| Self::new(ms, value)).reduce(Self::merge)?;
-        Some(Self { sum: sum.value(), ..summary })
+        let summary = samples
+            .map(|(ms, value)| Self::new(ms, value))
+            .reduce(Self::merge)?;
+        Some(Self {
+            sum: sum.value(),
+            ..summary
+        })
     }
 
     /// Adds the summary of later samples.
     #[inline]
     #[must_use]
     pub fn merge(self, later: Self) -> Self {
-        let reset = if later.first < self.last { self.last } else { 0.0 };
+        let reset = if later.first < self.last {
+            self.last
+        } else {
+            0.0
+        };
         Self {
             count: self.count + later.count,
             last_ms: later.last_ms,

@@ -94,7 +94,9 @@ pub struct MetricMetadata {
 
 /// Returns the names under which the metadata of a series may be listed: its own, and that of its histogram or summary.
 pub fn family_names(name: &str) -> impl Iterator<Item = &str> {
-    ["", "_bucket", "_sum", "_count", "_total"].into_iter().filter_map(|it| name.strip_suffix(it))
+    ["", "_bucket", "_sum", "_count", "_total"]
+        .into_iter()
+        .filter_map(|it| name.strip_suffix(it))
 }
 
 /// The reason why a series cannot be stored.
@@ -120,8 +122,16 @@ pub enum SeriesError {
 /// The reason why the series cannot be stored.
 pub fn normalize<T: AsRef<str>>(labels: &mut Vec<(T, T)>) -> Result<(), SeriesError> {
     labels.retain(|(_, value)| !value.as_ref().is_empty());
-    let pairs = || labels.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
-    if pairs().map(|(name, value)| name.len() + value.len()).sum::<usize>() > LABELS_BYTES_MAX {
+    let pairs = || {
+        labels
+            .iter()
+            .map(|(name, value)| (name.as_ref(), value.as_ref()))
+    };
+    if pairs()
+        .map(|(name, value)| name.len() + value.len())
+        .sum::<usize>()
+        > LABELS_BYTES_MAX
+    {
         return Err(SeriesError::TooLong);
     } else if pairs().all(|(name, _)| name != NAME) {
         return Err(SeriesError::NoName);
@@ -129,7 +139,10 @@ pub fn normalize<T: AsRef<str>>(labels: &mut Vec<(T, T)>) -> Result<(), SeriesEr
         return Err(SeriesError::LabelName);
     }
     labels.sort_unstable_by(|one, other| one.0.as_ref().cmp(other.0.as_ref()));
-    match labels.array_windows().any(|[one, other]| one.0.as_ref() == other.0.as_ref()) {
+    match labels
+        .array_windows()
+        .any(|[one, other]| one.0.as_ref() == other.0.as_ref())
+    {
         true => Err(SeriesError::DuplicateLabel),
         false => Ok(()),
     }
@@ -163,7 +176,10 @@ pub fn split_pattern(pattern: &Pattern) -> Option<(Pattern, Option<String>)> {
 pub fn series_topic(labels: &Labels) -> String {
     let name = labels.get(NAME);
     let mut topic = join_levels(&[labels.get("job"), labels.get("instance"), name]);
-    let others = labels.iter().filter(|label| label.0 != NAME).flat_map(<[_; 2]>::from);
+    let others = labels
+        .iter()
+        .filter(|label| label.0 != NAME)
+        .flat_map(<[_; 2]>::from);
     // Writing to a string cannot fail.
     let _ = write!(topic, "/{:016x}", hash([name].into_iter().chain(others)));
     topic
@@ -173,7 +189,9 @@ pub fn series_topic(labels: &Labels) -> String {
 /// UTF-8. The hash is part of the topics in rules and alerts, so the algorithm must never change.
 fn hash<'a>(texts: impl Iterator<Item = &'a str>) -> u64 {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    texts.fold(0xcbf2_9ce4_8422_2325, |hash, text| step(text.bytes().fold(hash, step), 0xff))
+    texts.fold(0xcbf2_9ce4_8422_2325, |hash, text| {
+        step(text.bytes().fold(hash, step), 0xff)
+    })
 }
 
 /// Returns the topic for a job, an instance and possibly a name.
@@ -212,7 +230,12 @@ pub fn level_value(level: &str) -> Option<String> {
 #[must_use]
 pub fn parts(topic: &str) -> Option<[&str; 4]> {
     let mut levels = topic.strip_prefix(PREFIX)?.split('/');
-    let parts = [levels.next()?, levels.next()?, levels.next()?, levels.next()?];
+    let parts = [
+        levels.next()?,
+        levels.next()?,
+        levels.next()?,
+        levels.next()?,
+    ];
     levels.next().is_none().then_some(parts)
 }
 
@@ -282,7 +305,11 @@ pub(crate) mod json_float {
     }
 
     pub fn from_text(text: &str) -> Option<f64> {
-        if text == "stale" { Some(STALE) } else { text.parse().ok() }
+        if text == "stale" {
+            Some(STALE)
+        } else {
+            text.parse().ok()
+        }
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<f64, D::Error> {

@@ -35,8 +35,13 @@ pub fn escape_controls(text: &str) -> Cow<'_, str> {
     if !text.contains(is_escaped) {
         return Cow::Borrowed(text);
     }
-    let escape =
-        |c| if is_escaped(c) { format!("\\u{:04x}", u32::from(c)) } else { String::from(c) };
+    let escape = |c| {
+        if is_escaped(c) {
+            format!("\\u{:04x}", u32::from(c))
+        } else {
+            String::from(c)
+        }
+    };
     Cow::Owned(text.chars().map(escape).collect())
 }
 
@@ -48,11 +53,20 @@ pub fn shorten(text: &str, max_width: usize, width: impl Fn(char) -> usize) -> C
     if width_of(text) <= max_width {
         return Cow::Borrowed(text);
     }
-    let Some(remaining) = max_width.checked_sub(width('…')) else { return Cow::Borrowed("") };
+    let Some(remaining) = max_width.checked_sub(width('…')) else {
+        return Cow::Borrowed("");
+    };
     let prefix_len = fitting_len(text.chars(), remaining / 2, &width);
-    let suffix_len =
-        fitting_len(text.chars().rev(), remaining - width_of(&text[..prefix_len]), &width);
-    Cow::Owned(format!("{}…{}", &text[..prefix_len], &text[text.len() - suffix_len..]))
+    let suffix_len = fitting_len(
+        text.chars().rev(),
+        remaining - width_of(&text[..prefix_len]),
+        &width,
+    );
+    Cow::Owned(format!(
+        "{}…{}",
+        &text[..prefix_len],
+        &text[text.len() - suffix_len..]
+    ))
 }
 
 /// Returns the length, in bytes, of the longest run of leading characters whose total width is at most
@@ -90,7 +104,10 @@ mod tests {
 
     #[test]
     fn only_control_characters_are_replaced() {
-        assert_eq!(one_line("a\nb\u{1b}[2J\u{9b}\u{2028}c\u{202e}d"), "a�b�[2J��c�d");
+        assert_eq!(
+            one_line("a\nb\u{1b}[2J\u{9b}\u{2028}c\u{202e}d"),
+            "a�b�[2J��c�d"
+        );
         assert_eq!(one_line("naïve 数据库 ✓"), "naïve 数据库 ✓");
     }
 
@@ -101,7 +118,11 @@ mod tests {
         assert_eq!(shortened("shop-frontend-1", 9), "shop…nd-1");
         assert_eq!(shortened("shop-frontend-2", 8), "sho…nd-2");
         assert_eq!(
-            [shortened("abc", 2), shortened("abc", 1), shortened("abc", 0)],
+            [
+                shortened("abc", 2),
+                shortened("abc", 1),
+                shortened("abc", 0)
+            ],
             ["…c", "…", ""]
         );
     }

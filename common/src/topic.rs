@@ -117,7 +117,9 @@ const fn is_forbidden(byte: u8) -> bool {
 /// Whether the name is a valid topic in plain ASCII. This is a fast path: it checks many bytes at a
 /// time, and nearly every topic passes it. A name that fails this test may still be a valid topic.
 fn is_plain_ascii(name: &[u8]) -> bool {
-    let (Some(first), Some(last)) = (name.first(), name.last()) else { return false };
+    let (Some(first), Some(last)) = (name.first(), name.last()) else {
+        return false;
+    };
     let is_short = name.len() < 2 * TOPIC_LEVELS_MAX
         || name.len() <= TOPIC_BYTES_MAX && count_levels(name) <= TOPIC_LEVELS_MAX;
     is_short
@@ -165,7 +167,8 @@ pub(crate) fn check_levels(name: &[u8]) -> Result<&str, TopicError> {
 }
 
 pub(crate) fn has_c1(name: &[u8]) -> bool {
-    name.windows(2).any(|pair| pair[0] == 0xc2 && (0x80..=0x9f).contains(&pair[1]))
+    name.windows(2)
+        .any(|pair| pair[0] == 0xc2 && (0x80..=0x9f).contains(&pair[1]))
 }
 
 /// Decodes the percent escapes in one level of a topic, as in `%2Fdata`. An escape is `%` and two
@@ -175,7 +178,9 @@ pub fn unescape(level: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(level.len());
     let mut rest = level.as_bytes();
     while let Some((first, tail)) = rest.split_first() {
-        let digits = tail.get(..2).filter(|digits| digits.iter().all(u8::is_ascii_hexdigit));
+        let digits = tail
+            .get(..2)
+            .filter(|digits| digits.iter().all(u8::is_ascii_hexdigit));
         let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok());
         let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
         match (first, byte) {
@@ -197,7 +202,12 @@ mod tests {
     use super::*;
 
     fn check(name: &[u8], expect: Result<(), TopicError>) {
-        assert_eq!(check_topic(name).map(|_| ()), expect, "{}", name.escape_ascii());
+        assert_eq!(
+            check_topic(name).map(|_| ()),
+            expect,
+            "{}",
+            name.escape_ascii()
+        );
     }
 
     #[test]
@@ -228,7 +238,11 @@ mod tests {
                     *name.get_mut(index + 1).unwrap_or(&mut 0) = second;
                     for name in [&name[..], &name[..(index + 2).min(16)]] {
                         plain += usize::from(is_plain_ascii(name));
-                        assert!(!is_plain_ascii(name) || slow(name), "{}", name.escape_ascii());
+                        assert!(
+                            !is_plain_ascii(name) || slow(name),
+                            "{}",
+                            name.escape_ascii()
+                        );
                         let needs_slow_check = name.iter().any(|byte| matches!(byte, b'}' | b'~'));
                         assert!(
                             !slow(name)

@@ -45,13 +45,19 @@ struct TopicNode<T> {
 
 impl<T> Default for TopicNode<T> {
     fn default() -> Self {
-        Self { value: None, children: BTreeMap::new() }
+        Self {
+            value: None,
+            children: BTreeMap::new(),
+        }
     }
 }
 
 impl<T> Default for TopicTree<T> {
     fn default() -> Self {
-        Self { root: TopicNode::default(), len: 0 }
+        Self {
+            root: TopicNode::default(),
+            len: 0,
+        }
     }
 }
 
@@ -81,7 +87,10 @@ impl<T> TopicTree<T> {
     pub fn insert(&mut self, topic: &str, value: T) -> Option<T> {
         let mut node = &mut self.root;
         for (depth, level) in topic.split('/').enumerate() {
-            assert!(depth < TOPIC_LEVELS_MAX, "the topic has too many levels: {topic}");
+            assert!(
+                depth < TOPIC_LEVELS_MAX,
+                "the topic has too many levels: {topic}"
+            );
             // The level is looked up twice, because `entry` would allocate a key even if the level exists already.
             if !node.children.contains_key(level) {
                 node.children.insert(level.into(), TopicNode::default());
@@ -129,7 +138,10 @@ impl<T> TopicTree<T> {
         let levels: Vec<&str> = pattern.levels().collect();
         let from: Vec<&str> = from.map_or_else(Vec::new, |from| from.split('/').collect());
         let mut name = String::new();
-        let mut walk = TopicWalk { remaining: nodes_max, visit };
+        let mut walk = TopicWalk {
+            remaining: nodes_max,
+            visit,
+        };
         let walked = self.root.matching(&levels, &from, &mut name, &mut walk);
         walked.is_break().then_some(name)
     }
@@ -212,7 +224,9 @@ impl<T> TopicNode<T> {
         for (level, child) in self.children.range::<str, _>(range) {
             if !(is_root && level.starts_with('$')) {
                 let from = if &**level == *first { below } else { &[] };
-                with_level(name, level, |name| child.matching(pattern, from, name, walk))?;
+                with_level(name, level, |name| {
+                    child.matching(pattern, from, name, walk)
+                })?;
             }
         }
         ControlFlow::Continue(())
@@ -278,13 +292,21 @@ struct PatternNode<T> {
 
 impl<T> Default for PatternNode<T> {
     fn default() -> Self {
-        Self { value: None, multi_level: None, single_level: None, children: Vec::new() }
+        Self {
+            value: None,
+            multi_level: None,
+            single_level: None,
+            children: Vec::new(),
+        }
     }
 }
 
 impl<T> Default for PatternTree<T> {
     fn default() -> Self {
-        Self { root: PatternNode::default(), len: 0 }
+        Self {
+            root: PatternNode::default(),
+            len: 0,
+        }
     }
 }
 
@@ -318,7 +340,11 @@ impl<T> PatternTree<T> {
                 level => node = node.child_or_insert(level),
             }
         }
-        let slot = if is_multi_level { &mut node.multi_level } else { &mut node.value };
+        let slot = if is_multi_level {
+            &mut node.multi_level
+        } else {
+            &mut node.value
+        };
         let previous = slot.replace(value);
         self.len += usize::from(previous.is_none());
         previous
@@ -364,7 +390,9 @@ impl<T> PatternTree<T> {
             // The topic begins with `$`, so patterns that begin with a wildcard do not match it. The search
             // therefore skips the wildcards at the root.
             let (level, below) = first_level(topic);
-            let Some(child) = self.root.child(level) else { return };
+            let Some(child) = self.root.child(level) else {
+                return;
+            };
             (node, rest) = (child, below);
         }
         // The result is ignored. It only reports whether `visit` stopped the search, which the caller already
@@ -375,7 +403,8 @@ impl<T> PatternTree<T> {
 
 impl<T> PatternNode<T> {
     fn search(&self, level: &str) -> Result<usize, usize> {
-        self.children.binary_search_by(|(name, _)| (**name).cmp(level))
+        self.children
+            .binary_search_by(|(name, _)| (**name).cmp(level))
     }
 
     fn child(&self, level: &str) -> Option<&Self> {
@@ -384,7 +413,8 @@ impl<T> PatternNode<T> {
 
     fn child_or_insert(&mut self, level: &str) -> &mut Self {
         let index = self.search(level).unwrap_or_else(|index| {
-            self.children.reserve_exact(usize::from(self.children.is_empty()));
+            self.children
+                .reserve_exact(usize::from(self.children.is_empty()));
             self.children.insert(index, (level.into(), Box::default()));
             index
         });
@@ -403,7 +433,11 @@ impl<T> PatternNode<T> {
         if level == "#" {
             return self.multi_level.take();
         }
-        let index = if level == "+" { None } else { Some(self.search(level).ok()?) };
+        let index = if level == "+" {
+            None
+        } else {
+            Some(self.search(level).ok()?)
+        };
         let child = match index {
             None => self.single_level.as_deref_mut()?,
             Some(index) => &mut *self.children[index].1,
@@ -422,9 +456,16 @@ impl<T> PatternNode<T> {
     }
 
     fn for_each_mut(&mut self, update: &mut dyn FnMut(&mut T)) {
-        self.value.iter_mut().chain(&mut self.multi_level).for_each(&mut *update);
-        self.single_level.iter_mut().for_each(|child| child.for_each_mut(update));
-        self.children.iter_mut().for_each(|(_, child)| child.for_each_mut(update));
+        self.value
+            .iter_mut()
+            .chain(&mut self.multi_level)
+            .for_each(&mut *update);
+        self.single_level
+            .iter_mut()
+            .for_each(|child| child.for_each_mut(update));
+        self.children
+            .iter_mut()
+            .for_each(|(_, child)| child.for_each_mut(update));
     }
 
     fn matches<'a>(
@@ -453,7 +494,8 @@ impl<T> PatternNode<T> {
 }
 
 fn first_level(path: &str) -> (&str, Option<&str>) {
-    path.split_once('/').map_or((path, None), |(level, rest)| (level, Some(rest)))
+    path.split_once('/')
+        .map_or((path, None), |(level, rest)| (level, Some(rest)))
 }
 
 #[cfg(test)]
@@ -479,9 +521,20 @@ mod tests {
 
     #[test]
     fn matching_topics_are_visited_in_level_order() {
-        let topics = ["m/web/cpu", "m", "m/db/cpu", "m/db/memory", "$SYS/cpu", "x/web/cpu"];
+        let topics = [
+            "m/web/cpu",
+            "m",
+            "m/db/cpu",
+            "m/db/memory",
+            "$SYS/cpu",
+            "x/web/cpu",
+        ];
         check(&topics, "m/+/cpu", &["m/db/cpu", "m/web/cpu"]);
-        check(&topics, "m/#", &["m", "m/db/cpu", "m/db/memory", "m/web/cpu"]);
+        check(
+            &topics,
+            "m/#",
+            &["m", "m/db/cpu", "m/db/memory", "m/web/cpu"],
+        );
         check(&topics, "+/+/cpu", &["m/db/cpu", "m/web/cpu", "x/web/cpu"]);
         check(&topics, "+/cpu", &[]);
         check(&topics, "$SYS/#", &["$SYS/cpu"]);

@@ -1,8 +1,9 @@
 //! Variable-length encodings of numbers and strings, for the files of the log and of the series store.
 
 /// The powers of ten by which a decimal number is scaled to an integer.
-pub const POWERS_OF_TEN: [f64; 15] =
-    [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14];
+pub const POWERS_OF_TEN: [f64; 15] = [
+    1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14,
+];
 
 /// In place of an exponent: the eight bytes of the float follow.
 const RAW_FLOAT: u64 = 15;
@@ -169,7 +170,11 @@ mod tests {
             let mut bytes = Vec::new();
             put_float(&mut bytes, value);
             let read = VarintReader::new(&bytes).float().map(f64::to_bits);
-            assert_eq!((read, bytes.len()), (Some(value.to_bits()), length), "{value}");
+            assert_eq!(
+                (read, bytes.len()),
+                (Some(value.to_bits()), length),
+                "{value}"
+            );
         }
     }
 }

@@ -22,7 +22,9 @@ fn topic() -> impl Strategy<Value = String> {
 fn pattern() -> impl Strategy<Value = Pattern> {
     let level = prop_oneof![2 => level(), 1 => Just("+")];
     (vec(level, 0..6), any::<bool>())
-        .prop_filter("a pattern has a level", |(levels, hash)| *hash || !levels.is_empty())
+        .prop_filter("a pattern has a level", |(levels, hash)| {
+            *hash || !levels.is_empty()
+        })
         .prop_map(|(mut levels, hash)| {
             if hash {
                 levels.push("#");
@@ -122,19 +124,32 @@ fn matching_scales_to_thousands_of_topics_and_patterns() {
     for host in 0..2000 {
         topics.insert(&format!("metrics/docker/host{host}/cpu"), host);
         topics.insert(&format!("metrics/docker/host{host}/memory"), host);
-        patterns.insert(&Pattern::new(&format!("metrics/docker/host{host}/#")).expect("ok"), host);
-        patterns.insert(&Pattern::new(&format!("metrics/+/host{host}/cpu")).expect("ok"), host);
+        patterns.insert(
+            &Pattern::new(&format!("metrics/docker/host{host}/#")).expect("ok"),
+            host,
+        );
+        patterns.insert(
+            &Pattern::new(&format!("metrics/+/host{host}/cpu")).expect("ok"),
+            host,
+        );
     }
     for host in 0..2000 {
         let (mut found, mut visited) = (Vec::new(), 0);
-        patterns.matches(&format!("metrics/docker/host{host}/cpu"), &mut visited, &mut |h| {
-            found.push(*h);
-            ControlFlow::Continue(())
-        });
+        patterns.matches(
+            &format!("metrics/docker/host{host}/cpu"),
+            &mut visited,
+            &mut |h| {
+                found.push(*h);
+                ControlFlow::Continue(())
+            },
+        );
         assert_eq!(found, [host, host]);
         assert!(visited < 10, "{visited} nodes for one topic");
     }
     let mut count = 0;
-    topics.matching(&Pattern::new("metrics/+/+/cpu").expect("ok"), &mut |_, _| count += 1);
+    topics.matching(
+        &Pattern::new("metrics/+/+/cpu").expect("ok"),
+        &mut |_, _| count += 1,
+    );
     assert_eq!(count, 2000);
 }

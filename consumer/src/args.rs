@@ -26,7 +26,12 @@ pub struct ConsumerArgs {
     )]
     pub brokers: String,
     /// The name of this consumer, under which its offsets and alerts are stored
-    #[arg(long, env = "AKLIGHT_ID", default_value = "consumer1", value_name = "NAME")]
+    #[arg(
+        long,
+        env = "AKLIGHT_ID",
+        default_value = "consumer1",
+        value_name = "NAME"
+    )]
     pub id: String,
     /// The topics to subscribe to: '+' stands for one level, '#' for all below. Topics that rules name are added,
     /// unless you change the default: then only the given topics are read, so that consumers can share the work.
@@ -103,7 +108,10 @@ const GROUP_WAIT_MAX: Duration = Duration::from_secs(300);
 fn parse_group_wait(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(wait) if wait <= GROUP_WAIT_MAX => Ok(wait),
-        Ok(_) => Err(format!("must be at most {}", humantime::format_duration(GROUP_WAIT_MAX))),
+        Ok(_) => Err(format!(
+            "must be at most {}",
+            humantime::format_duration(GROUP_WAIT_MAX)
+        )),
         Err(error) => Err(format!("{error}: write 5s or 1m")),
     }
 }
@@ -117,11 +125,16 @@ const WATCHDOG_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
 /// Parses the watchdog's timeout. An empty value, which Docker Compose files may pass, means the default.
 fn parse_watchdog_timeout(text: &str) -> Result<Duration, String> {
-    match humantime::parse_duration(if text.is_empty() { WATCHDOG_TIMEOUT } else { text }) {
+    match humantime::parse_duration(if text.is_empty() {
+        WATCHDOG_TIMEOUT
+    } else {
+        text
+    }) {
         Ok(timeout) if timeout >= WATCHDOG_TIMEOUT_MIN => Ok(timeout),
-        Ok(_) => {
-            Err(format!("must be at least {}", humantime::format_duration(WATCHDOG_TIMEOUT_MIN)))
-        }
+        Ok(_) => Err(format!(
+            "must be at least {}",
+            humantime::format_duration(WATCHDOG_TIMEOUT_MIN)
+        )),
         Err(error) => Err(format!("{error}: write 30s or 2m")),
     }
 }
@@ -137,11 +150,17 @@ impl ConsumerArgs {
     /// Whether the user chose topics other than the default ones. If so, the consumer subscribes only to the
     /// chosen topics, and does not add the topics of its rules.
     pub(crate) fn has_custom_patterns(&self) -> bool {
-        !self.patterns.iter().map(Pattern::as_str).eq(DEFAULT_PATTERNS.split(','))
+        !self
+            .patterns
+            .iter()
+            .map(Pattern::as_str)
+            .eq(DEFAULT_PATTERNS.split(','))
     }
 
     /// Returns the rules file, if the user named one.
     pub(crate) fn rules_file(&self) -> Option<&std::path::Path> {
-        self.rules.as_deref().filter(|path| !path.as_os_str().is_empty())
+        self.rules
+            .as_deref()
+            .filter(|path| !path.as_os_str().is_empty())
     }
 }

@@ -60,7 +60,9 @@ impl Backtest {
     /// record that describes the container is replayed.
     #[must_use]
     pub fn new(rules: RuleSet) -> Self {
-        let RuleSet { list, quiet_hours, .. } = rules;
+        let RuleSet {
+            list, quiet_hours, ..
+        } = rules;
         Self {
             evaluator: RuleEvaluator::new(list),
             series: SeriesExpander::default(),
@@ -160,7 +162,9 @@ impl Backtest {
         budget: &Budget,
     ) -> Result<Vec<BacktestAlert>, String> {
         let (mut by_time, mut alerts) = (BTreeMap::<u64, Vec<_>>::new(), Vec::new());
-        samples.into_iter().for_each(|sample| by_time.entry(sample.ms).or_default().push(sample));
+        samples
+            .into_iter()
+            .for_each(|sample| by_time.entry(sample.ms).or_default().push(sample));
         for at_ms in times {
             self.now_ms = at_ms;
             let result = by_time.remove(&at_ms).unwrap_or_default();
@@ -203,7 +207,9 @@ impl Backtest {
     }
 
     fn to_alerts(&self, transitions: &[AlertTransition], unit: &str) -> Vec<BacktestAlert> {
-        let notifiable = transitions.iter().filter(|it| banner(it.change.kind).is_some());
+        let notifiable = transitions
+            .iter()
+            .filter(|it| banner(it.change.kind).is_some());
         let alerts = notifiable.map(|transition| {
             let mut alert = Alert::new(transition, unit);
             self.context.enrich(&mut alert, self.now_ms);
@@ -227,7 +233,9 @@ mod tests {
         let mut fired = Vec::new();
         let mut process_record = |topic: &str, payload: &str| {
             let topic = Topic::new(topic).expect(topic);
-            let at_ms = Sample::parse(payload.as_bytes()).ok().and_then(|sample| sample.at_ms);
+            let at_ms = Sample::parse(payload.as_bytes())
+                .ok()
+                .and_then(|sample| sample.at_ms);
             fired.extend(backtest.process_record(&topic, payload.as_bytes(), at_ms.expect("ts")));
         };
         let t0 = 1_795_229_527_000_u64;
@@ -235,19 +243,27 @@ mod tests {
         process_record("info/docker/p/web", &labels);
         for second in 0..5 {
             let ts = t0 + second * 1000;
-            process_record("metrics/docker/p/cpu", &format!(r#"{{"ts":{ts},"value":1}}"#));
+            process_record(
+                "metrics/docker/p/cpu",
+                &format!(r#"{{"ts":{ts},"value":1}}"#),
+            );
             let state = format!(r#"{{"ts":{ts},"value":60,"unit":"percent"}}"#);
             process_record("metrics/docker/p/web/memory", &state);
         }
         // The producer sends nothing for five minutes, so that the alert `producer-silent` fires. The next sample ends
         // that alert. The producer then reports that the container `web` was removed.
         let ts = t0 + 305_000;
-        process_record("metrics/docker/p/cpu", &format!(r#"{{"ts":{ts},"value":1}}"#));
+        process_record(
+            "metrics/docker/p/cpu",
+            &format!(r#"{{"ts":{ts},"value":1}}"#),
+        );
         process_record("info/docker/p/web", &format!(r#"{{"ts":{ts},"value":0}}"#));
         let actual: Vec<_> = fired
             .iter()
             .map(|fired| {
-                let Alert { kind, rule, at_ms, .. } = &fired.alert;
+                let Alert {
+                    kind, rule, at_ms, ..
+                } = &fired.alert;
                 (*kind, rule.as_str(), (at_ms - t0) / 1000)
             })
             .collect();

@@ -234,8 +234,11 @@ impl Lease {
     async fn attempt_with_timeout(&mut self, releasing: bool) -> Result<LeaseOutcome, LeaseError> {
         self.is_storing = false;
         let attempt = tokio::time::timeout(ATTEMPT_TIMEOUT, self.attempt(releasing)).await;
-        let timeout_error =
-            if self.is_storing { LeaseError::NotStored } else { LeaseError::Timeout };
+        let timeout_error = if self.is_storing {
+            LeaseError::NotStored
+        } else {
+            LeaseError::Timeout
+        };
         let outcome = attempt.unwrap_or(Err(timeout_error));
         if outcome.is_err() && !self.config.brokers.is_empty() {
             // A broker that hangs or is partitioned from the others would otherwise fail every attempt.
@@ -247,16 +250,23 @@ impl Lease {
     async fn attempt(&mut self, releasing: bool) -> Result<LeaseOutcome, LeaseError> {
         let mut client = Client::connect(self.config.clone()).await?;
         // The next attempt begins with the broker that has responded, and does not wait for the others again.
-        let connected_index =
-            self.config.brokers.iter().position(|broker| broker == client.broker());
-        self.config.brokers.rotate_left(connected_index.unwrap_or(0));
+        let connected_index = self
+            .config
+            .brokers
+            .iter()
+            .position(|broker| broker == client.broker());
+        self.config
+            .brokers
+            .rotate_left(connected_index.unwrap_or(0));
         let message = client.last(&self.pattern).await?.pop();
         let newest = message.as_ref().map(parse_record);
         let now_ms = self.clock.monotonic_ms();
         if self.last_seen.as_ref().map(|(record, _)| record) != newest.as_ref() {
             self.last_seen = newest.clone().map(|record| (record, now_ms));
         }
-        let is_holder = newest.as_ref().is_none_or(|record| record.instance == self.instance);
+        let is_holder = newest
+            .as_ref()
+            .is_none_or(|record| record.instance == self.instance);
         if releasing && !is_holder {
             return Ok(LeaseOutcome::HeldByOther);
         }
@@ -272,7 +282,9 @@ impl Lease {
         if !self.is_ready && !releasing {
             return Ok(LeaseOutcome::NotReady);
         }
-        let sequence = newest.as_ref().map_or(1, |record| record.sequence.saturating_add(1));
+        let sequence = newest
+            .as_ref()
+            .map_or(1, |record| record.sequence.saturating_add(1));
         let is_interrupted =
             self.sent_ms.is_none() && newest.as_ref().is_some_and(|it| it.restoring);
         let took_over = !is_holder || is_interrupted && !releasing;
@@ -283,8 +295,15 @@ impl Lease {
             Some((conflict, epoch)) if conflict == sequence => epoch.wrapping_add(1),
             _ => newest.as_ref().map_or(0, |record| record.epoch),
         };
-        let stored =
-            self.store(&mut client, (sequence, epoch), attempt, releasing, predecessor).await?;
+        let stored = self
+            .store(
+                &mut client,
+                (sequence, epoch),
+                attempt,
+                releasing,
+                predecessor,
+            )
+            .await?;
         // A competitor's record would be newer than the one that both have read. A topic moves to higher partition ids.
         let is_older = |stored: &LeaseRecord| {
             let is_before =
@@ -339,9 +358,10 @@ impl Lease {
             "evaluating": self.has_evaluated,
             "state": if releasing { "ended" } else { "working" },
         });
-        if let (Some(payload), Ok(Value::Object(status))) =
-            (payload.as_object_mut(), serde_json::to_value(&*self.status.borrow_and_update()))
-        {
+        if let (Some(payload), Ok(Value::Object(status))) = (
+            payload.as_object_mut(),
+            serde_json::to_value(&*self.status.borrow_and_update()),
+        ) {
             payload.extend(status);
             if let Some(predecessor) = predecessor {
                 let inherited: Value =
@@ -369,7 +389,9 @@ impl Lease {
             _ => Producer::open(config, sequence, Arc::clone(&self.clock)),
         };
         self.is_storing = true;
-        let sent = producer.send(&self.topic, self.topic.as_bytes(), payload.as_bytes()).await;
+        let sent = producer
+            .send(&self.topic, self.topic.as_bytes(), payload.as_bytes())
+            .await;
         self.is_storing = false;
         let stored = match sent {
             Err(error) if error.code() == Some(ErrorCode::BadSequence) => return Ok(None),
@@ -393,14 +415,23 @@ impl Lease {
         // The FETCH waits for the lease record, because the connected broker may be a follower that has not received it
         // yet.
         let wait_ms = 2_000;
-        let request = FetchRequest { pattern, offset, partition, max: 1, wait_ms };
+        let request = FetchRequest {
+            pattern,
+            offset,
+            partition,
+            max: 1,
+            wait_ms,
+        };
         let fetched = match client.fetch(&request).await {
             Err(ClientError::Rejected(error)) if error.code == ErrorCode::OffsetOutOfRange => {
                 return Ok(None);
             }
             fetched => fetched?,
         };
-        let message = fetched.messages.iter().find(|message| message.offset == offset);
+        let message = fetched
+            .messages
+            .iter()
+            .find(|message| message.offset == offset);
         // A broker that has not read past the offset may simply lack the record, which may be a competitor's.
         if message.is_none() && fetched.next.iter().all(|(_, next)| *next <= offset) {
             return Err(LeaseError::Unreadable(offset));
@@ -412,12 +443,17 @@ impl Lease {
 /// Parses a lease record, which is stored under `consumers/{id}`. A record that names no consumer process (`instance`)
 /// is treated as a released lease, so any consumer may take over.
 fn parse_record(message: &Message) -> LeaseRecord {
-    let Message { partition, offset, .. } = *message;
+    let Message {
+        partition, offset, ..
+    } = *message;
     let record: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
     let instance = record["instance"].as_str().unwrap_or_default().to_owned();
     let released = instance.is_empty() || record["state"] == "ended";
     let attempt = record["attempt"].as_u64().unwrap_or_default();
-    let sequence = record["sequence"].as_u64().unwrap_or(u64::MAX).min(offset.0 + 1);
+    let sequence = record["sequence"]
+        .as_u64()
+        .unwrap_or(u64::MAX)
+        .min(offset.0 + 1);
     let epoch = record["epoch"].as_u64().unwrap_or_default();
     let evaluating = !released && record["evaluating"] == true;
     let restoring = record["restoring"] == true;
@@ -461,19 +497,28 @@ pub(crate) async fn run_lease_task(
     loop {
         lease.is_ready = progress.ready_ms() >= lease.sent_ms;
         lease.has_evaluated = lease.sent_ms.is_some() && progress.evaluated_ms() >= lease.sent_ms;
-        let previous = lease.last_seen.as_ref().map(|(it, _)| (it.partition, it.offset));
+        let previous = lease
+            .last_seen
+            .as_ref()
+            .map(|(it, _)| (it.partition, it.offset));
         let outcome = tokio::select! {
             outcome = lease.acquire_or_renew() => outcome,
             _ = &mut stop => break,
         };
-        progress.set_error(FailureSource::Lease, outcome.as_ref().err().map(ToString::to_string));
+        progress.set_error(
+            FailureSource::Lease,
+            outcome.as_ref().err().map(ToString::to_string),
+        );
         if outcome.is_ok() {
             (failing, last_login_error, login_failures) = (false, None, 0);
         }
         let wait = match outcome {
             Ok(LeaseOutcome::Acquired { .. }) => {
                 let (until_ms, takeovers) = (lease.valid_until_ms(), lease.takeovers);
-                status_tx.send_replace(LeaseStatus::Active { until_ms, takeovers });
+                status_tx.send_replace(LeaseStatus::Active {
+                    until_ms,
+                    takeovers,
+                });
                 RENEW_INTERVAL
             }
             Ok(LeaseOutcome::HeldByOther) => {

@@ -11,7 +11,10 @@
 //! three, and [`run()`] provides sockets, signals and the time. [`alerts`] describes how alerts survive a crash without
 //! being lost or duplicated. [`backtest`] tests rules on stored records. [`watchdog`] sends a notification when no
 //! rules are evaluated.
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
+#![cfg_attr(
+    test,
+    allow(clippy::disallowed_methods, reason = "tests use real files and time")
+)]
 
 pub mod alerts;
 mod args;

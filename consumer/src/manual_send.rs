@@ -44,8 +44,10 @@ fn cli_retry_policy() -> RetryPolicy {
 /// When the notifications cannot be read, or no channel is configured.
 pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<(usize, usize)> {
     let (policy, clock) = (cli_retry_policy(), SystemClock::shared());
-    let notifiers =
-        args.channels.resolve(&policy, &clock).map_err(|errors| anyhow!(errors.join("\n")))?;
+    let notifiers = args
+        .channels
+        .resolve(&policy, &clock)
+        .map_err(|errors| anyhow!(errors.join("\n")))?;
     if notifiers.is_empty() {
         bail!(
             "no channel is set up: set the variables that the consumer has (TWILIO_…, AKLIGHT_WEBHOOK_URL, AKLIGHT_SMTP_…)"
@@ -58,7 +60,13 @@ pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<(usize, usize)> {
         return Ok((0, 0));
     }
     let dead_letters = remove_outdated(dead_letters, &args.offsets_dir);
-    let failed = block_on(resend(&dead_letters, &notifiers, policy, &dead_letter_file, clock))?;
+    let failed = block_on(resend(
+        &dead_letters,
+        &notifiers,
+        policy,
+        &dead_letter_file,
+        clock,
+    ))?;
     dead_letter_file.remove_taken()?;
     Ok((dead_letters.len() - failed, failed))
 }
@@ -85,16 +93,23 @@ pub fn test_channels(
     filter: impl Fn(Channel) -> bool,
 ) -> anyhow::Result<Vec<ChannelTestResult>> {
     let (policy, clock) = (cli_retry_policy(), SystemClock::shared());
-    let notifiers =
-        channels.resolve(&policy, &clock).map_err(|errors| anyhow!(errors.join("\n")))?;
+    let notifiers = channels
+        .resolve(&policy, &clock)
+        .map_err(|errors| anyhow!(errors.join("\n")))?;
     let alert = Alert::test("this command", by, clock.wall_ms());
     block_on(async {
         let mut results = Vec::new();
-        for notifier in notifiers.iter().filter(|notifier| filter(notifier.channel())) {
+        for notifier in notifiers
+            .iter()
+            .filter(|notifier| filter(notifier.channel()))
+        {
             for destination in notifier.destinations() {
                 let (channel, to) = (notifier.channel(), destination.display_name());
                 let notification = PendingNotification::new(1, destination, alert.clone());
-                let request = SendRequest { notification, maybe_sent: false };
+                let request = SendRequest {
+                    notification,
+                    maybe_sent: false,
+                };
                 let error = send(request, "test", notifier, &policy, &clock).await?;
                 results.push(ChannelTestResult { channel, to, error });
             }
@@ -104,7 +119,9 @@ pub fn test_channels(
 }
 
 fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     runtime.context("cannot start the runtime")?.block_on(work)
 }
 
@@ -119,9 +136,16 @@ async fn send(
 ) -> anyhow::Result<Option<String>> {
     let (requests, queue) = mpsc::channel(1);
     let (events_tx, mut events) = mpsc::channel(1);
-    let sender =
-        NotificationSender::new(consumer, notifier.clone(), policy.clone(), Arc::clone(clock));
-    requests.send(request).await.context("the queue is closed")?;
+    let sender = NotificationSender::new(
+        consumer,
+        notifier.clone(),
+        policy.clone(),
+        Arc::clone(clock),
+    );
+    requests
+        .send(request)
+        .await
+        .context("the queue is closed")?;
     drop(requests);
     let task = tokio::spawn(sender.run(queue, events_tx));
     let mut error = None;
@@ -143,7 +167,9 @@ fn remove_outdated(dead_letters: Vec<DeadLetter>, dir: &Path) -> Vec<DeadLetter>
     let mut remaining = Vec::new();
     for dead_letter in dead_letters {
         let load_state = || state_file::read_unlocked(dir, &dead_letter.consumer);
-        let state = states.entry(dead_letter.consumer.clone()).or_insert_with(load_state);
+        let state = states
+            .entry(dead_letter.consumer.clone())
+            .or_insert_with(load_state);
         let is_current = |alert: &&Alert| {
             let Some(state) = state else { return true };
             let mut entries = state.alert_states.iter();
@@ -152,14 +178,24 @@ fn remove_outdated(dead_letters: Vec<DeadLetter>, dir: &Path) -> Vec<DeadLetter>
             });
             alert.is_test() || fires != (alert.kind == ChangeKind::Resolved)
         };
-        let alerts: Vec<_> =
-            dead_letter.notification.alerts().filter(is_current).cloned().collect();
+        let alerts: Vec<_> = dead_letter
+            .notification
+            .alerts()
+            .filter(is_current)
+            .cloned()
+            .collect();
         if alerts.len() == dead_letter.notification.alerts().count() {
             remaining.push(dead_letter);
             continue;
         }
-        match dead_letter.notification.with_alerts(alerts, &dead_letter.consumer) {
-            Some(notification) => remaining.push(DeadLetter { notification, ..dead_letter }),
+        match dead_letter
+            .notification
+            .with_alerts(alerts, &dead_letter.consumer)
+        {
+            Some(notification) => remaining.push(DeadLetter {
+                notification,
+                ..dead_letter
+            }),
             None => anstream::eprintln!(
                 "not sent, out of date: {}",
                 describe(&dead_letter.notification.alert)
@@ -175,9 +211,14 @@ fn route<'a>(
     notifiers: &'a [Notifier],
     destination: &Destination,
 ) -> Option<(&'a Notifier, Destination)> {
-    let exact = notifiers.iter().find(|notifier| notifier.destinations().contains(destination));
-    let notifier =
-        exact.or_else(|| notifiers.iter().find(|it| it.channel() == destination.channel()))?;
+    let exact = notifiers
+        .iter()
+        .find(|notifier| notifier.destinations().contains(destination));
+    let notifier = exact.or_else(|| {
+        notifiers
+            .iter()
+            .find(|it| it.channel() == destination.channel())
+    })?;
     match notifier {
         Notifier::Webhook(_) => Some((notifier, notifier.destinations().pop()?)),
         Notifier::Twilio(_) | Notifier::Email(_) => Some((notifier, destination.clone())),
@@ -206,14 +247,23 @@ pub async fn resend(
         let Some((notifier, destination)) = route(notifiers, &dead_letter.notification.destination)
         else {
             failed += 1;
-            anstream::println!("kept, {to}: {description}: {} is not set up", channel.as_str());
+            anstream::println!(
+                "kept, {to}: {description}: {} is not set up",
+                channel.as_str()
+            );
             dead_letter_file.append(dead_letter)?;
             continue;
         };
         let to = destination.display_name();
-        let notification =
-            PendingNotification { sid: None, destination, ..dead_letter.notification.clone() };
-        let request = SendRequest { notification, maybe_sent: true };
+        let notification = PendingNotification {
+            sid: None,
+            destination,
+            ..dead_letter.notification.clone()
+        };
+        let request = SendRequest {
+            notification,
+            maybe_sent: true,
+        };
         let reason = send(request, &dead_letter.consumer, notifier, &policy, &clock).await?;
         match reason {
             None => anstream::println!("sent to {to}: {description}"),
@@ -221,7 +271,11 @@ pub async fn resend(
                 failed += 1;
                 anstream::println!("kept, {to}: {description}: {reason}");
                 let at = format_time(clock.wall_ms());
-                dead_letter_file.append(&DeadLetter { at, reason, ..dead_letter.clone() })?;
+                dead_letter_file.append(&DeadLetter {
+                    at,
+                    reason,
+                    ..dead_letter.clone()
+                })?;
             }
         }
     }
@@ -238,7 +292,11 @@ mod tests {
     fn an_outdated_dead_letter_is_not_sent() {
         let dir = tempfile::tempdir().expect("a directory");
         let dead_letter = |rule: &str, kind: ChangeKind| {
-            let alert = Alert { rule: rule.to_owned(), kind, ..Alert::example() };
+            let alert = Alert {
+                rule: rule.to_owned(),
+                kind,
+                ..Alert::example()
+            };
             DeadLetter {
                 at: "2026-11-21T02:52:07Z".to_owned(),
                 consumer: "c".to_owned(),
@@ -262,7 +320,10 @@ mod tests {
             rule: "firing".to_owned(),
             topic: Alert::example().topic,
             state: AlertInstanceState {
-                phase: AlertPhase::Firing { since_ms: 1, notified_ms: 1 },
+                phase: AlertPhase::Firing {
+                    since_ms: 1,
+                    notified_ms: 1,
+                },
                 ..AlertInstanceState::default()
             },
         });
@@ -270,7 +331,12 @@ mod tests {
         let remaining = remove_outdated(dead_letters, dir.path());
         let remaining: Vec<_> = remaining
             .iter()
-            .map(|it| (it.notification.alert.rule.as_str(), it.notification.alert.kind))
+            .map(|it| {
+                (
+                    it.notification.alert.rule.as_str(),
+                    it.notification.alert.kind,
+                )
+            })
             .collect();
         assert_eq!(
             remaining,

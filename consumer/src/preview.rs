@@ -87,7 +87,10 @@ impl RulePreview {
                 .into_iter()
                 .any(|it| threshold.matches(it))
         };
-        steps.iter().find(may_fire).map(|step| step.0.saturating_sub(2 * window_ms.cast_signed()))
+        steps
+            .iter()
+            .find(may_fire)
+            .map(|step| step.0.saturating_sub(2 * window_ms.cast_signed()))
     }
 
     /// Replays a sample. All samples of a topic must come in the order of their times, followed by [`Self::end_topic`].
@@ -102,7 +105,9 @@ impl RulePreview {
 
     /// Ends the samples of a topic. `now_ms` is the end of the preview.
     pub fn end_topic(&mut self, now_ms: u64) {
-        let Some((topic, last_ms)) = self.current.take() else { return };
+        let Some((topic, last_ms)) = self.current.take() else {
+            return;
+        };
         // A container that sends no more samples has usually been removed, which ends its alerts.
         let is_container = container_of(&topic).is_some();
         if !is_container {
@@ -126,9 +131,15 @@ impl RulePreview {
         times: impl Iterator<Item = u64>,
         samples: Vec<QuerySample>,
     ) -> Result<(), String> {
-        let Some(group) = self.rules.groups.first() else { return Ok(()) };
-        let Some(rule) = group.rules.first() else { return Ok(()) };
-        let alerts = self.backtest.process_results((group, rule), times, samples, &self.budget)?;
+        let Some(group) = self.rules.groups.first() else {
+            return Ok(());
+        };
+        let Some(rule) = group.rules.first() else {
+            return Ok(());
+        };
+        let alerts = self
+            .backtest
+            .process_results((group, rule), times, samples, &self.budget)?;
         self.record(alerts);
         Ok(())
     }

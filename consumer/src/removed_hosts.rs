@@ -26,8 +26,9 @@ impl RemovedHosts {
             let Some(TopicSubject::Host(producer)) = TopicSubject::from_topic(&info.topic) else {
                 continue;
             };
-            let Some(marker) =
-                Sample::parse(&info.payload).ok().filter(|marker| marker.value == 0.0)
+            let Some(marker) = Sample::parse(&info.payload)
+                .ok()
+                .filter(|marker| marker.value == 0.0)
             else {
                 continue;
             };
@@ -101,7 +102,11 @@ mod tests {
                 "events/docker/old/web",
                 "alerts/cpu-high/metrics/docker/old/cpu",
             ] {
-                assert_eq!(removed.covers(topic), is_removed, "{partition} {offset} {topic}");
+                assert_eq!(
+                    removed.covers(topic),
+                    is_removed,
+                    "{partition} {offset} {topic}"
+                );
             }
             assert!(!removed.covers("metrics/docker/older/cpu") && !removed.covers("a/b"));
         }

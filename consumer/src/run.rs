@@ -83,7 +83,15 @@ impl ConsumerSettings {
         signals: &mut SignalHandlers,
         progress: EvalProgress,
     ) -> anyhow::Result<ExitCode> {
-        let Self { args, config, rules, notifiers, heartbeat, policy, clock } = self;
+        let Self {
+            args,
+            config,
+            rules,
+            notifiers,
+            heartbeat,
+            policy,
+            clock,
+        } = self;
         let dead_letter_file = DeadLetterFile::new(&args.offsets_dir);
         dead_letter_file.check_version()?;
 
@@ -114,17 +122,26 @@ impl ConsumerSettings {
             id = args.id,
             brokers = args.brokers,
             rules = rules.list.len(),
-            channels =
-                channels.iter().map(|channel| channel.as_str()).collect::<Vec<_>>().join(","),
+            channels = channels
+                .iter()
+                .map(|channel| channel.as_str())
+                .collect::<Vec<_>>()
+                .join(","),
             "consumer started"
         );
         let (alert_events, queue) = mpsc::channel(ALERT_EVENTS_MAX);
         let (published_tx, published) = mpsc::channel(ALERT_EVENTS_MAX);
-        let first_sequence = state.alert_events.front().map_or(state.next_sequence, |a| a.sequence);
+        let first_sequence = state
+            .alert_events
+            .front()
+            .map_or(state.next_sequence, |a| a.sequence);
         // An access key with the role `consumer` may use only producer ids that begin with the key's id. `prefixes_id`
         // adds that prefix.
-        let producer =
-            ClientConfig { id: state.producer.clone(), prefixes_id: true, ..config.clone() };
+        let producer = ClientConfig {
+            id: state.producer.clone(),
+            prefixes_id: true,
+            ..config.clone()
+        };
         let mut tasks = JoinSet::new();
         tasks.spawn(publish_alert_events(
             producer,
@@ -135,13 +152,22 @@ impl ConsumerSettings {
         ));
         let (brokers_tx, brokers) = mpsc::channel(1);
         let probe = probe::PartitionProbe::new(&args, Arc::clone(&clock));
-        tasks.spawn(cluster::poll(config.clone(), probe, progress.clone(), brokers_tx));
+        tasks.spawn(cluster::poll(
+            config.clone(),
+            probe,
+            progress.clone(),
+            brokers_tx,
+        ));
         let (updates_tx, settings_updates) = mpsc::channel(1);
         if args.persistent {
             tasks.spawn(settings.poller(updates_tx));
         }
         if let Some(heartbeat) = heartbeat {
-            tasks.spawn(send_heartbeats(heartbeat, progress.clone(), Arc::clone(&clock)));
+            tasks.spawn(send_heartbeats(
+                heartbeat,
+                progress.clone(),
+                Arc::clone(&clock),
+            ));
         }
         let out = anstream::AutoStream::auto(std::io::stdout());
         let console = Console::new(Box::new(out), args.output, args.samples);
@@ -169,9 +195,18 @@ impl ConsumerSettings {
                     Lease::new(&config, &args.id, &instance, Arc::clone(&clock), status_rx)?;
                 let (lease_status_tx, lease_status) = watch::channel(LeaseStatus::Unknown);
                 let (stop, stopped) = oneshot::channel();
-                let handle =
-                    tokio::spawn(run_lease_task(lease, lease_status_tx, progress.clone(), stopped));
-                Some(LeaseTask { lease_status, stop, handle, status_tx })
+                let handle = tokio::spawn(run_lease_task(
+                    lease,
+                    lease_status_tx,
+                    progress.clone(),
+                    stopped,
+                ));
+                Some(LeaseTask {
+                    lease_status,
+                    stop,
+                    handle,
+                    status_tx,
+                })
             }
             false => {
                 engine.activate(now_ms);
@@ -327,7 +362,10 @@ impl MainLoop {
                 self.engine.set_receiving_since(None);
             }
             ConsumerEvent::Stalled(Some(reason)) => {
-                warn!(reason, "alerting paused for a partition that cannot be read")
+                warn!(
+                    reason,
+                    "alerting paused for a partition that cannot be read"
+                )
             }
             ConsumerEvent::Stalled(None) => info!("all partitions can be read again"),
             ConsumerEvent::Rejected(error) if is_permanent(&error) => {
@@ -350,9 +388,12 @@ impl MainLoop {
     async fn catch_up(&mut self, positions: &[(PartitionId, Offset)]) {
         let partitions = self.partitions().await;
         // For a partition without a known leader, the broker reports the end of its own replica, which may lag.
-        let with_leader = partitions.iter().filter(|partition| partition.leader.is_some());
-        let end_offsets: Vec<_> =
-            with_leader.map(|partition| (partition.id, partition.end)).collect();
+        let with_leader = partitions
+            .iter()
+            .filter(|partition| partition.leader.is_some());
+        let end_offsets: Vec<_> = with_leader
+            .map(|partition| (partition.id, partition.end))
+            .collect();
         let is_complete = !partitions.is_empty() && end_offsets.len() == partitions.len();
         self.engine.set_backlog(&end_offsets);
         let lagging = self.engine.lagging_partitions(positions);
@@ -361,7 +402,10 @@ impl MainLoop {
         }
         self.commit();
         for (partition, position, next) in lagging {
-            let end = end_offsets.iter().find(|(p, _)| *p == partition).map(|(_, end)| *end);
+            let end = end_offsets
+                .iter()
+                .find(|(p, _)| *p == partition)
+                .map(|(_, end)| *end);
             if end.is_none() && is_complete {
                 self.engine.reset_partition(partition, position);
             } else if end.is_some_and(|end| end < next) {
@@ -477,7 +521,10 @@ impl MainLoop {
             }
             is_confirmed
         };
-        if !tokio::time::timeout(CLOSE_GRACE, is_confirmed).await.unwrap_or(false) {
+        if !tokio::time::timeout(CLOSE_GRACE, is_confirmed)
+            .await
+            .unwrap_or(false)
+        {
             info!("the broker's committed offsets may lag the state file");
         }
         self.engine.log_totals();

@@ -23,8 +23,12 @@ pub(crate) const VALUE: &str = "value";
 pub(crate) const INTERVAL_MS_DEFAULT: u64 = 1_000;
 
 /// The prefixes of the topics whose payloads have the format of docs/reference/monitoring.md.
-const NATIVE_PREFIXES: [&str; 4] =
-    ["metrics/docker/", "info/docker/", "events/docker/", "consumers/"];
+const NATIVE_PREFIXES: [&str; 4] = [
+    "metrics/docker/",
+    "info/docker/",
+    "events/docker/",
+    "consumers/",
+];
 
 /// The same for a series. It is the default of OpenTelemetry and of Prometheus.
 pub(crate) const SERIES_INTERVAL_MS_DEFAULT: u64 = 60_000;
@@ -77,12 +81,18 @@ impl Sample {
     /// # Errors
     /// When the topic is one of AKLight's own and the payload is invalid, or when the payload is a staleness marker.
     pub fn from_record(topic: &Topic, payload: &[u8]) -> Result<Self, SampleError> {
-        if NATIVE_PREFIXES.iter().any(|prefix| topic.as_str().starts_with(prefix)) {
+        if NATIVE_PREFIXES
+            .iter()
+            .any(|prefix| topic.as_str().starts_with(prefix))
+        {
             let sample = Self::parse(payload)?;
             // A producer always states its interval, but a script may write to these topics too.
             let irregular = topic.as_str().starts_with("metrics/")
                 && !sample.fields.contains_key("interval_ms");
-            return Ok(Self { irregular, ..sample });
+            return Ok(Self {
+                irregular,
+                ..sample
+            });
         }
         let as_text = || std::str::from_utf8(payload).ok().map(str::trim).into();
         let fields = match serde_json::from_slice(payload).unwrap_or_else(|_| as_text()) {
@@ -116,17 +126,26 @@ impl Sample {
             Ok(other) => return Err(SampleError::NotJson(format!("it is {other}"))),
             Err(error) => return Err(SampleError::NotJson(error.to_string())),
         };
-        fields.get(VALUE).and_then(Value::as_f64).ok_or(SampleError::NoValue)?;
+        fields
+            .get(VALUE)
+            .and_then(Value::as_f64)
+            .ok_or(SampleError::NoValue)?;
         Ok(Self::from_fields(fields))
     }
 
     fn from_fields(fields: Map<String, Value>) -> Self {
-        let value = fields.get(VALUE).and_then(Value::as_f64).unwrap_or_default();
+        let value = fields
+            .get(VALUE)
+            .and_then(Value::as_f64)
+            .unwrap_or_default();
         let at_ms = fields.get("ts").and_then(Value::as_u64);
         let late = fields.get("late").and_then(Value::as_bool).unwrap_or(false);
         let interval_ms = fields.get("interval_ms").and_then(Value::as_u64);
         let interval_ms = interval_ms.unwrap_or(INTERVAL_MS_DEFAULT);
-        let unit = fields.get("unit").and_then(Value::as_str).unwrap_or_default();
+        let unit = fields
+            .get("unit")
+            .and_then(Value::as_str)
+            .unwrap_or_default();
         let unit = unit.chars().take(UNIT_CHARS_MAX).collect();
         Self {
             at_ms,
@@ -147,7 +166,9 @@ impl Sample {
             let mut path = field.split('.');
             let first = self.fields.get(path.next()?)?;
             path.try_fold(first, |value, name| {
-                value.get(name).or_else(|| value.get(name.parse::<usize>().ok()?))
+                value
+                    .get(name)
+                    .or_else(|| value.get(name.parse::<usize>().ok()?))
             })
         })
     }
@@ -215,7 +236,9 @@ impl Sample {
 
     /// Returns the name and the text of every field whose value is a text.
     pub(crate) fn text_fields(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.fields.iter().filter_map(|(name, value)| Some((name.as_str(), value.as_str()?)))
+        self.fields
+            .iter()
+            .filter_map(|(name, value)| Some((name.as_str(), value.as_str()?)))
     }
 }
 
@@ -226,7 +249,13 @@ mod tests {
     #[test]
     fn a_long_unit_is_truncated() {
         let payload = format!(r#"{{"value":1,"unit":"{}"}}"#, "x".repeat(1 << 20));
-        assert_eq!(Sample::parse(payload.as_bytes()).expect("a sample").unit.len(), UNIT_CHARS_MAX);
+        assert_eq!(
+            Sample::parse(payload.as_bytes())
+                .expect("a sample")
+                .unit
+                .len(),
+            UNIT_CHARS_MAX
+        );
     }
 
     #[test]
@@ -234,22 +263,37 @@ mod tests {
         let sample =
             Sample::parse(br#"{"ts":5,"value":12,"unit":"%","fs_used_percent":3.5,"late":true}"#)
                 .expect("a sample");
-        assert_eq!((sample.at_ms, sample.value, sample.unit.as_str()), (Some(5), 12.0, "%"));
+        assert_eq!(
+            (sample.at_ms, sample.value, sample.unit.as_str()),
+            (Some(5), 12.0, "%")
+        );
         assert_eq!((sample.late, sample.interval_ms), (true, 1_000));
         assert_eq!(sample.number("fs_used_percent"), Some(3.5));
         assert_eq!(sample.number("late"), None);
-        assert_eq!((sample.text("late"), sample.text("unit")), (Some("true"), Some("%")));
-        assert_eq!((sample.flag("late"), sample.flag("value")), (Some(true), None));
+        assert_eq!(
+            (sample.text("late"), sample.text("unit")),
+            (Some("true"), Some("%"))
+        );
+        assert_eq!(
+            (sample.flag("late"), sample.flag("value")),
+            (Some(true), None)
+        );
         assert_eq!((sample.text("value"), sample.text("none")), (None, None));
         let bare = Sample::parse(br#"{"value":1,"interval_ms":60000}"#).expect("a sample");
-        assert_eq!((bare.at_ms, bare.late, bare.interval_ms), (None, false, 60_000));
+        assert_eq!(
+            (bare.at_ms, bare.late, bare.interval_ms),
+            (None, false, 60_000)
+        );
     }
 
     #[test]
     fn an_invalid_payload_gives_the_reason() {
         assert_eq!(Sample::parse(b" 42").expect("a sample").value, 42.0);
         for invalid in [&b""[..], b"{", b"[1]", b"\xff", b"null"] {
-            assert!(matches!(Sample::parse(invalid), Err(SampleError::NotJson(_))));
+            assert!(matches!(
+                Sample::parse(invalid),
+                Err(SampleError::NotJson(_))
+            ));
         }
         for invalid in [&b"{}"[..], br#"{"value":"1"}"#, br#"{"value":null}"#] {
             assert_eq!(Sample::parse(invalid), Err(SampleError::NoValue));
@@ -263,6 +307,9 @@ mod tests {
             Sample::from_record(&topic, payload.as_bytes()).map(|sample| sample.irregular)
         };
         assert_eq!(is_irregular(r#"{"ts":1,"value":95}"#), Ok(true));
-        assert_eq!(is_irregular(r#"{"ts":1,"value":95,"interval_ms":1000}"#), Ok(false));
+        assert_eq!(
+            is_irregular(r#"{"ts":1,"value":95,"interval_ms":1000}"#),
+            Ok(false)
+        );
     }
 }

@@ -29,11 +29,15 @@ const ERROR_BYTES_MAX: usize = 1024;
 
 /// Returns the patterns of the topics in which the records for the series topics of a pattern are stored.
 pub(crate) fn source_patterns(pattern: &Pattern) -> Vec<Pattern> {
-    let Some((sources, name)) = series::split_pattern(pattern) else { return Vec::new() };
+    let Some((sources, name)) = series::split_pattern(pattern) else {
+        return Vec::new();
+    };
     let is_own = name.is_some_and(|name| name.starts_with(&format!("{OWN_JOB}_")))
         || series::source(sources.as_str())
             .is_some_and(|source| source.starts_with(&format!("{OWN_JOB}/")));
-    let others = [Some(RULES_PREFIX), is_own.then_some(OWN_PREFIX)].into_iter().flatten();
+    let others = [Some(RULES_PREFIX), is_own.then_some(OWN_PREFIX)]
+        .into_iter()
+        .flatten();
     [sources]
         .into_iter()
         .chain(others.filter_map(|prefix| Pattern::new(&format!("{prefix}+")).ok()))
@@ -80,7 +84,9 @@ impl SeriesExpander {
 
     /// Whether a rule is meant for the records of this source's topic, and not for its series.
     pub(crate) fn has_source_rule(&self, topic: &Topic) -> bool {
-        self.other_patterns.iter().any(|pattern| pattern.matches(topic.as_str()))
+        self.other_patterns
+            .iter()
+            .any(|pattern| pattern.matches(topic.as_str()))
     }
 
     /// Parses a record, and keeps its metadata. Returns `None` if the record is not that of a source.
@@ -103,8 +109,15 @@ impl SeriesExpander {
             });
             if may_match && self.metadata_count < TOPICS_MAX && name.len() <= NAME_BYTES_MAX {
                 let unit = metadata.unit.chars().take(UNIT_CHARS_MAX).collect();
-                let kept = MetricMetadata { r#type: metadata.r#type, unit, help: String::new() };
-                let of_source = self.metadata.entry(record.source_topic.clone()).or_default();
+                let kept = MetricMetadata {
+                    r#type: metadata.r#type,
+                    unit,
+                    help: String::new(),
+                };
+                let of_source = self
+                    .metadata
+                    .entry(record.source_topic.clone())
+                    .or_default();
                 self.metadata_count += usize::from(of_source.insert(name.clone(), kept).is_none());
             }
         }
@@ -137,7 +150,12 @@ impl SeriesExpander {
                 .scope
                 .iter()
                 .any(|scope| scope.matches(&series_topic) || scope.matches(topic.as_str()));
-        if !in_scope || !self.selectors.iter().any(|(pattern, _)| pattern.matches(&series_topic)) {
+        if !in_scope
+            || !self
+                .selectors
+                .iter()
+                .any(|(pattern, _)| pattern.matches(&series_topic))
+        {
             return None;
         }
 
@@ -162,7 +180,11 @@ impl SeriesExpander {
                 // The metadata is repeated only once an hour, and remote write 1.0 has none.
                 let is_counter = series::family_names(name).nth(1).is_some();
                 MetricMetadata {
-                    r#type: if is_counter { MetricType::Counter } else { MetricType::Unknown },
+                    r#type: if is_counter {
+                        MetricType::Counter
+                    } else {
+                        MetricType::Unknown
+                    },
                     ..MetricMetadata::default()
                 }
             });

@@ -47,12 +47,26 @@ impl ConsumerSettings {
             .channels
             .resolve(&policy, &clock)
             .map_err(|channel_errors| channel_errors.into_iter().for_each(&mut add_error));
-        let heartbeat = args.heartbeat.resolve(&policy).map_err(|e| add_error(with_causes(&e)));
+        let heartbeat = args
+            .heartbeat
+            .resolve(&policy)
+            .map_err(|e| add_error(with_causes(&e)));
         match (brokers, rules, notifiers, heartbeat) {
             (Ok(brokers), Ok(rules), Ok(notifiers), Ok(heartbeat)) if errors.is_empty() => {
                 let login = args.login.login();
-                let config = ClientConfig { login, ..ClientConfig::new(brokers, &args.id) };
-                Ok(Self { args, config, rules, notifiers, heartbeat, policy, clock })
+                let config = ClientConfig {
+                    login,
+                    ..ClientConfig::new(brokers, &args.id)
+                };
+                Ok(Self {
+                    args,
+                    config,
+                    rules,
+                    notifiers,
+                    heartbeat,
+                    policy,
+                    clock,
+                })
             }
             _ => Err(anyhow!(errors.join("\n"))),
         }
@@ -66,14 +80,20 @@ pub(crate) fn warn_unconfigured_channels(rules: &[Rule], configured: &[Channel])
         (Channel::Webhook, "set AKLIGHT_WEBHOOK_URL"),
         (Channel::Email, "set the AKLIGHT_SMTP_ variables"),
     ];
-    for (channel, hint) in hint.into_iter().filter(|(channel, _)| !configured.contains(channel)) {
+    for (channel, hint) in hint
+        .into_iter()
+        .filter(|(channel, _)| !configured.contains(channel))
+    {
         let uses_channel = |rule: &&Rule| {
             let notify = rule.notify.iter().flatten();
             notify.chain(&rule.fallback).any(|used| *used == channel)
         };
         if let Some(rule) = rules.iter().find(uses_channel) {
             let channel = channel.as_str();
-            warn!(rule = rule.name, channel, "rules name a channel that is not set up: {hint}");
+            warn!(
+                rule = rule.name,
+                channel, "rules name a channel that is not set up: {hint}"
+            );
         }
     }
 }

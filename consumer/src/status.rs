@@ -94,7 +94,11 @@ impl fmt::Display for ConsumerStatus {
             let suffix = if number == 1 { "" } else { "s" };
             format!("{number} {noun}{suffix}")
         };
-        let channels: Vec<_> = self.channels.iter().map(|channel| channel.as_str()).collect();
+        let channels: Vec<_> = self
+            .channels
+            .iter()
+            .map(|channel| channel.as_str())
+            .collect();
         write!(
             f,
             "alerting active: {}, {}, {}; channels: {}",
@@ -118,8 +122,20 @@ pub struct MuteStatus {
 
 impl MuteStatus {
     pub(crate) fn into_mute(self) -> Option<Mute> {
-        let Self { rule, r#match, by, until, reason } = self;
-        Some(Mute { rule, pattern: Pattern::new(&r#match).ok()?, by, until_ms: until, reason })
+        let Self {
+            rule,
+            r#match,
+            by,
+            until,
+            reason,
+        } = self;
+        Some(Mute {
+            rule,
+            pattern: Pattern::new(&r#match).ok()?,
+            by,
+            until_ms: until,
+            reason,
+        })
     }
 }
 

@@ -35,8 +35,12 @@ pub(crate) fn load(args: &ConsumerArgs, kind: SettingKind) -> Vec<SettingView> {
     let read = || {
         let bytes = state_file::read_companion(&path(&args.offsets_dir, &args.id, kind)).ok()?;
         let key = args.login.login().key_material();
-        serde_json::from_slice(&decrypt(&key, kind.as_str(), std::str::from_utf8(&bytes).ok()?)?)
-            .ok()
+        serde_json::from_slice(&decrypt(
+            &key,
+            kind.as_str(),
+            std::str::from_utf8(&bytes).ok()?,
+        )?)
+        .ok()
     };
     args.persistent.then(read).flatten().unwrap_or_default()
 }
@@ -54,8 +58,11 @@ pub(crate) fn save(
     if load(args, kind) == settings {
         return Ok(());
     }
-    let text =
-        encrypt(&args.login.login().key_material(), kind.as_str(), &serde_json::to_vec(settings)?);
+    let text = encrypt(
+        &args.login.login().key_material(),
+        kind.as_str(),
+        &serde_json::to_vec(settings)?,
+    );
     state_file::write_companion(&path, Some(text.as_bytes()))
 }
 
@@ -75,7 +82,11 @@ impl ChannelClient {
             Notifier::Webhook(webhook) => webhook.name(),
             other => other.channel().as_str(),
         };
-        Self { name: name.to_owned(), notifier, ui_url: args.channels.ui_url() }
+        Self {
+            name: name.to_owned(),
+            notifier,
+            ui_url: args.channels.ui_url(),
+        }
     }
 
     /// Creates the client of a stored channel, or returns why it cannot be used.
@@ -89,7 +100,9 @@ impl ChannelClient {
         // The error of the parser may quote a secret.
         let setting = ChannelSetting::deserialize(&view.value)
             .map_err(|_| "this consumer does not know all fields of the channel: upgrade it")?;
-        let notifier = args.channels.resolve_stored(&view.name, &setting, policy, clock);
+        let notifier = args
+            .channels
+            .resolve_stored(&view.name, &setting, policy, clock);
         let ui_url = setting.link_url.or_else(|| args.channels.ui_url());
         Ok(Self {
             name: view.name.clone(),

@@ -67,14 +67,29 @@ pub(crate) async fn read_predecessor_state(
             }
         }
     }
-    last_samples.retain(|message| subscribed.iter().any(|it| it.matches(message.topic.as_str())));
+    last_samples.retain(|message| {
+        subscribed
+            .iter()
+            .any(|it| it.matches(message.topic.as_str()))
+    });
     series.retain(|topic| subscribed.iter().any(|it| it.matches(topic.as_str())));
     let alerts = client.last(&Pattern::new("alerts/#")?).await?;
-    let status = client.last(&Pattern::new(&format!("consumers/{consumer}"))?).await?.pop();
+    let status = client
+        .last(&Pattern::new(&format!("consumers/{consumer}"))?)
+        .await?
+        .pop();
     // Fetches all records about users' actions and about notification deliveries. There are few such records, because
     // each one is either written by a user or describes a notification.
     let actions = client.fetch_all(&Pattern::new(actions::TOPIC)?).await?;
     let deliveries = Pattern::new(&format!("deliveries/{consumer}/#"))?;
     let deliveries = client.fetch_all(&deliveries).await?;
-    Ok(PredecessorState { infos, last_samples, series, alerts, status, actions, deliveries })
+    Ok(PredecessorState {
+        infos,
+        last_samples,
+        series,
+        alerts,
+        status,
+        actions,
+        deliveries,
+    })
 }

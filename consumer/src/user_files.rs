@@ -1,7 +1,10 @@
 //! Reads the files that users write: the rules, a webhook's template, a secret.
 //!
 //! The code for rules and notifications accesses the disk only through this module.
-#![expect(clippy::disallowed_methods, reason = "reads the rules file and token files")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "reads the rules file and token files"
+)]
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -50,39 +53,60 @@ pub fn load_rules(path: &Path) -> Result<RuleSet, LoadError> {
     if !path.is_dir() {
         return load_file(path).map(RuleSet::with_defaults);
     }
-    let list =
-        || std::fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>();
-    let mut files = list().map_err(|source| LoadError::Read { path: path.to_owned(), source })?;
+    let list = || {
+        std::fs::read_dir(path)?
+            .map(|entry| Ok(entry?.path()))
+            .collect::<io::Result<Vec<_>>>()
+    };
+    let mut files = list().map_err(|source| LoadError::Read {
+        path: path.to_owned(),
+        source,
+    })?;
     // Editors and Kubernetes keep hidden files beside the real ones.
     let is_hidden = |file: &Path| {
-        file.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
+        file.file_name()
+            .is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
     };
     files.retain(|file| {
         !is_hidden(file)
-            && ["toml", "yml", "yaml", "rules"].iter().any(|it| has_extension(file, it))
+            && ["toml", "yml", "yaml", "rules"]
+                .iter()
+                .any(|it| has_extension(file, it))
     });
     files.sort();
     let mut rules = RuleSet::default();
     for path in files {
-        rules.merge(load_file(&path)?).map_err(|reason| LoadError::Conflict { path, reason })?;
+        rules
+            .merge(load_file(&path)?)
+            .map_err(|reason| LoadError::Conflict { path, reason })?;
     }
     Ok(rules.with_defaults())
 }
 
 fn has_extension(path: &Path, extension: &str) -> bool {
-    path.extension().is_some_and(|it| it.eq_ignore_ascii_case(extension))
+    path.extension()
+        .is_some_and(|it| it.eq_ignore_ascii_case(extension))
 }
 
 fn load_file(path: &Path) -> Result<RuleSet, LoadError> {
-    let read_error = |source| LoadError::Read { path: path.to_owned(), source };
+    let read_error = |source| LoadError::Read {
+        path: path.to_owned(),
+        source,
+    };
     if std::fs::metadata(path).map_err(read_error)?.len() > BYTES_MAX {
-        return Err(LoadError::TooLong { path: path.to_owned() });
+        return Err(LoadError::TooLong {
+            path: path.to_owned(),
+        });
     }
     let text = std::fs::read_to_string(path).map_err(read_error)?;
     let is_yaml = has_extension(path, "yml")
         || has_extension(path, "yaml")
         || text.lines().any(|it| it.starts_with("groups:"));
-    let parse = if is_yaml { prometheus_file::parse } else { file::parse };
+    let parse = if is_yaml {
+        prometheus_file::parse
+    } else {
+        file::parse
+    };
     parse(path, &text).map_err(LoadError::Invalid)
 }
 
@@ -97,7 +121,9 @@ pub(crate) fn load_secret(path: &Path) -> io::Result<String> {
 /// If the file cannot be read or is too long for a template.
 pub(crate) fn load_template(path: &Path) -> io::Result<String> {
     if std::fs::metadata(path)?.len() > BYTES_MAX {
-        return Err(io::Error::other(format!("it has more than {BYTES_MAX} bytes")));
+        return Err(io::Error::other(format!(
+            "it has more than {BYTES_MAX} bytes"
+        )));
     }
     std::fs::read_to_string(path)
 }
@@ -112,9 +138,15 @@ pub fn check_rules(file: &Path) -> anyhow::Result<Result<usize, String>> {
             // A consumer accepts such rules, so that an upgrade does not stop all other alerts.
             let errors: Vec<_> = rules.list.iter().filter_map(Rule::pattern_error).collect();
             let grouped = rules.groups.iter().flat_map(|it| &it.rules);
-            let count =
-                rules.list.len() + grouped.filter(|it| it.definition.alert_id.is_none()).count();
-            Ok(if errors.is_empty() { Ok(count) } else { Err(errors.join("\n")) })
+            let count = rules.list.len()
+                + grouped
+                    .filter(|it| it.definition.alert_id.is_none())
+                    .count();
+            Ok(if errors.is_empty() {
+                Ok(count)
+            } else {
+                Err(errors.join("\n"))
+            })
         }
         Err(LoadError::Invalid(errors)) => Ok(Err(errors.to_string())),
         Err(error) => Err(error.into()),

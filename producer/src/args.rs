@@ -45,7 +45,12 @@ pub struct ProducerArgs {
 
     /// The token that Add host in the web UI or `aklight hosts add` prints. It gives the name, the brokers and their
     /// certificate authority, and is exchanged once for a key, which is kept in --spool-dir. It replaces --key and --ca
-    #[arg(long, env = "AKLIGHT_JOIN", value_name = "TOKEN", hide_env_values = true)]
+    #[arg(
+        long,
+        env = "AKLIGHT_JOIN",
+        value_name = "TOKEN",
+        hide_env_values = true
+    )]
     pub join: Option<String>,
 
     /// The name of this producer in topics: one level of a topic [default: the hostname; in a container that of
@@ -68,7 +73,12 @@ pub struct ProducerArgs {
     pub spool_size: ByteSize,
 
     /// Whether to watch the containers of a Docker or Podman engine; auto watches them if there is an engine
-    #[arg(long, env = "AKLIGHT_DOCKER", value_name = "WHEN", default_value = "auto")]
+    #[arg(
+        long,
+        env = "AKLIGHT_DOCKER",
+        value_name = "WHEN",
+        default_value = "auto"
+    )]
     pub docker: DockerMode,
 
     /// The addresses of the engines: unix:///PATH or tcp://HOST:PORT; may be repeated [default: the sockets of Docker
@@ -77,11 +87,21 @@ pub struct ProducerArgs {
     pub docker_host: Vec<DockerHostArg>,
 
     /// Watch only containers that match: web-*, image=nginx*, label=KEY[=VALUE]; may be repeated
-    #[arg(long, env = "AKLIGHT_INCLUDE", value_name = "PATTERN", value_delimiter = ',')]
+    #[arg(
+        long,
+        env = "AKLIGHT_INCLUDE",
+        value_name = "PATTERN",
+        value_delimiter = ','
+    )]
     pub include: Vec<ContainerPattern>,
 
     /// Do not watch containers that match; may be repeated
-    #[arg(long, env = "AKLIGHT_EXCLUDE", value_name = "PATTERN", value_delimiter = ',')]
+    #[arg(
+        long,
+        env = "AKLIGHT_EXCLUDE",
+        value_name = "PATTERN",
+        value_delimiter = ','
+    )]
     pub exclude: Vec<ContainerPattern>,
 
     /// Whether to send the last log lines of a failed container; they may contain secrets
@@ -91,16 +111,31 @@ pub struct ProducerArgs {
 
     /// Measure only file systems that match: /data, /mnt/*, type=nfs4; may be repeated [default: all that can be
     /// written to and are on local disks]
-    #[arg(long, env = "AKLIGHT_DISK_INCLUDE", value_name = "PATTERN", value_delimiter = ',')]
+    #[arg(
+        long,
+        env = "AKLIGHT_DISK_INCLUDE",
+        value_name = "PATTERN",
+        value_delimiter = ','
+    )]
     pub disk_include: Vec<file_systems::MountPattern>,
 
     /// Do not measure file systems that match; may be repeated
-    #[arg(long, env = "AKLIGHT_DISK_EXCLUDE", value_name = "PATTERN", value_delimiter = ',')]
+    #[arg(
+        long,
+        env = "AKLIGHT_DISK_EXCLUDE",
+        value_name = "PATTERN",
+        value_delimiter = ','
+    )]
     pub disk_exclude: Vec<file_systems::MountPattern>,
 
     /// Where the host's /proc and /sys/fs/cgroup are mounted, for a producer in a container; if the host's / is mounted
     /// there, its disks are measured, too
-    #[arg(long, env = "AKLIGHT_HOST_ROOT", value_name = "DIR", default_value = "/")]
+    #[arg(
+        long,
+        env = "AKLIGHT_HOST_ROOT",
+        value_name = "DIR",
+        default_value = "/"
+    )]
     pub host_root: PathBuf,
 
     /// Scrape a Prometheus exporter, as in node=http://127.0.0.1:9100/metrics; may be repeated. A container is scraped
@@ -181,7 +216,11 @@ fn parse_id(text: &str) -> Result<String, String> {
 
 fn parse_spool_size(text: &str) -> Result<ByteSize, String> {
     let (size, min) = (text.parse()?, ByteSize(SPOOL_BYTES_MIN));
-    if size < min { Err(format!("the size must be at least {min}")) } else { Ok(size) }
+    if size < min {
+        Err(format!("the size must be at least {min}"))
+    } else {
+        Ok(size)
+    }
 }
 
 pub(crate) fn parse_interval(text: &str) -> Result<Duration, String> {
@@ -222,8 +261,14 @@ impl ProducerArgs {
     /// or the token is refused.
     pub(crate) fn resolve(self) -> Result<ProducerSettings, anyhow::Error> {
         let host = FsRoot::new(&self.host_root);
-        let token = self.join.as_deref().filter(|it| !it.is_empty()).map(str::parse::<JoinToken>);
-        let token = token.transpose().map_err(|hint| anyhow!("--join (AKLIGHT_JOIN): {hint}"))?;
+        let token = self
+            .join
+            .as_deref()
+            .filter(|it| !it.is_empty())
+            .map(str::parse::<JoinToken>);
+        let token = token
+            .transpose()
+            .map_err(|hint| anyhow!("--join (AKLIGHT_JOIN): {hint}"))?;
         let id = match (self.id, &token) {
             (Some(id), Some(JoinToken { host, .. })) if id != *host => {
                 bail!("--id is {id}, but the join token is for {host}: remove --id (AKLIGHT_ID)")
@@ -236,26 +281,49 @@ impl ProducerArgs {
                 .and_then(|name| parse_id(&name).map_err(anyhow::Error::msg))
                 .context("the host's name cannot be the producer's name: set one with --id")?,
         };
-        let spool_dir = self.spool_dir.unwrap_or_else(|| state_dir().join("spool").join(&id));
+        let spool_dir = self
+            .spool_dir
+            .unwrap_or_else(|| state_dir().join("spool").join(&id));
         let interval_us = u64::try_from(self.interval.as_micros()).unwrap_or(u64::MAX);
         let brokers = match self.brokers {
             Some(BrokerList(brokers)) => brokers,
-            None => parse_brokers(token.as_ref().map_or(DEFAULT_BROKER, |token| &token.brokers))?,
+            None => parse_brokers(
+                token
+                    .as_ref()
+                    .map_or(DEFAULT_BROKER, |token| &token.brokers),
+            )?,
         };
-        let mount_filter = MountFilter { include: self.disk_include, exclude: self.disk_exclude };
-        let disks = DiskConfig { producer: id.clone(), host: host.clone(), filter: mount_filter };
+        let mount_filter = MountFilter {
+            include: self.disk_include,
+            exclude: self.disk_exclude,
+        };
+        let disks = DiskConfig {
+            producer: id.clone(),
+            host: host.clone(),
+            filter: mount_filter,
+        };
         let docker = (self.docker == DockerMode::Auto).then(|| DockerConfig {
             producer: id.clone(),
-            addresses: self.docker_host.into_iter().filter_map(|DockerHostArg(it)| it).collect(),
-            filter: ContainerFilter { include: self.include, exclude: self.exclude },
+            addresses: self
+                .docker_host
+                .into_iter()
+                .filter_map(|DockerHostArg(it)| it)
+                .collect(),
+            filter: ContainerFilter {
+                include: self.include,
+                exclude: self.exclude,
+            },
             host,
             state_dir: spool_dir.clone(),
             send_logs: self.container_output,
             scrape_interval: self.scrape_interval,
         });
         let interval = self.scrape_interval;
-        let mut targets: Vec<_> =
-            self.scrape.into_iter().map(|arg| arg.into_target(&id, interval)).collect();
+        let mut targets: Vec<_> = self
+            .scrape
+            .into_iter()
+            .map(|arg| arg.into_target(&id, interval))
+            .collect();
         if let Some(path) = &self.scrape_config {
             let loaded = config_file::load(path, &id, interval);
             targets.extend(loaded.with_context(|| format!("--scrape-config {}", path.display()))?);
@@ -271,9 +339,17 @@ impl ProducerArgs {
             Some(token) => crate::join::login(token, &brokers, &spool_dir)?,
             None => self.login.login(),
         };
-        let config =
-            ClientConfig { login: login.clone(), ..ClientConfig::new(brokers.clone(), &id) };
-        let apps = AppsConfig { producer, targets, brokers: config, interval, statsd };
+        let config = ClientConfig {
+            login: login.clone(),
+            ..ClientConfig::new(brokers.clone(), &id)
+        };
+        let apps = AppsConfig {
+            producer,
+            targets,
+            brokers: config,
+            interval,
+            statsd,
+        };
         Ok(ProducerSettings {
             brokers,
             login,
@@ -316,37 +392,66 @@ mod tests {
             settings.spool_dir.is_absolute() && settings.spool_dir.ends_with("aklight/spool/web")
         );
         assert_eq!(settings.spool_bytes, 64 << 20);
-        assert_eq!(parse_flags(&[]).expect("settings").id, System::host_name().expect("a name"));
+        assert_eq!(
+            parse_flags(&[]).expect("settings").id,
+            System::host_name().expect("a name")
+        );
         // In a container, the container's own host name has no meaning. So the name is read from the host's file tree,
         // which is mounted at `--host-root`.
         let host = tempfile::tempdir().expect("a directory");
         std::fs::create_dir(host.path().join("etc")).expect("made");
         std::fs::write(host.path().join("etc/hostname"), "nas\n").expect("written");
         let root = host.path().to_str().expect("text");
-        assert_eq!(parse_flags(&["--host-root", root]).expect("settings").id, "nas");
+        assert_eq!(
+            parse_flags(&["--host-root", root]).expect("settings").id,
+            "nas"
+        );
     }
 
     #[test]
     fn an_invalid_id_or_broker_is_rejected() {
         let error = parse_flags(&["--id", "a/b"]).expect_err("no id");
-        assert!(error.contains("a/b") && error.contains("one topic level"), "{error}");
+        assert!(
+            error.contains("a/b") && error.contains("one topic level"),
+            "{error}"
+        );
         let error = parse_flags(&["--brokers", "ok:7000,x:y"]).expect_err("no broker");
         assert!(error.contains("'x:y' is not a broker address"), "{error}");
     }
 
     #[test]
     fn docker_flags_are_applied() {
-        let config =
-            parse_flags(&["--id", "web"]).expect("settings").docker.expect("a Docker config");
-        assert_eq!((config.producer.as_str(), config.addresses), ("web", vec![]));
-        assert_eq!((config.filter, config.host), (ContainerFilter::default(), FsRoot::system()));
-        assert_eq!(parse_flags(&["--docker=off"]).expect("settings").docker, None);
-        let flags =
-            ["--docker-host=tcp://proxy,unix:///a", "--include=a,image=b", "--include=label=c"];
-        let config = parse_flags(&flags).expect("settings").docker.expect("a Docker config");
+        let config = parse_flags(&["--id", "web"])
+            .expect("settings")
+            .docker
+            .expect("a Docker config");
+        assert_eq!(
+            (config.producer.as_str(), config.addresses),
+            ("web", vec![])
+        );
+        assert_eq!(
+            (config.filter, config.host),
+            (ContainerFilter::default(), FsRoot::system())
+        );
+        assert_eq!(
+            parse_flags(&["--docker=off"]).expect("settings").docker,
+            None
+        );
+        let flags = [
+            "--docker-host=tcp://proxy,unix:///a",
+            "--include=a,image=b",
+            "--include=label=c",
+        ];
+        let config = parse_flags(&flags)
+            .expect("settings")
+            .docker
+            .expect("a Docker config");
         assert_eq!(
             config.addresses,
-            [EngineAddress::Tcp("proxy:2375".to_owned()), EngineAddress::Unix("/a".into())]
+            [
+                EngineAddress::Tcp("proxy:2375".to_owned()),
+                EngineAddress::Unix("/a".into())
+            ]
         );
         assert_eq!(config.filter.include.len(), 3);
         let error = parse_flags(&["--exclude=colour=red"]).expect_err("no pattern");
@@ -355,9 +460,17 @@ mod tests {
 
     #[test]
     fn values_out_of_range_are_rejected() {
-        assert!(parse_flags(&["--interval", "1ms"]).expect_err("short").contains("100ms"));
+        assert!(
+            parse_flags(&["--interval", "1ms"])
+                .expect_err("short")
+                .contains("100ms")
+        );
         assert!(parse_flags(&["--interval", "soon"]).is_err());
-        assert!(parse_flags(&["--interval", "500000000000y"]).expect_err("long").contains("1d"));
+        assert!(
+            parse_flags(&["--interval", "500000000000y"])
+                .expect_err("long")
+                .contains("1d")
+        );
         assert!(parse_flags(&["--spool-size", "1"]).is_err());
     }
 }

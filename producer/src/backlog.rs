@@ -54,7 +54,10 @@ impl Backlog {
     /// Creates a backlog with the samples that an earlier process left in the spool. Without a spool,
     /// samples are kept in memory only.
     pub fn new(spool: Option<Spool>) -> Self {
-        Self { spool, ..Self::default() }
+        Self {
+            spool,
+            ..Self::default()
+        }
     }
 
     /// Adds the newest sample.
@@ -76,21 +79,38 @@ impl Backlog {
             self.sending = spool.load_next().into();
         }
         if let Some(record) = self.sending.pop_front() {
-            return Some(BacklogEntry { record, spooled: true });
+            return Some(BacklogEntry {
+                record,
+                spooled: true,
+            });
         }
-        self.pop_memory().map(|record| BacklogEntry { record, spooled: false })
+        self.pop_memory().map(|record| BacklogEntry {
+            record,
+            spooled: false,
+        })
     }
 
     /// Puts back the sample that [`Self::pop_oldest`] returned last, if it could not be sent.
     pub fn push_front(&mut self, entry: BacklogEntry) {
-        self.memory_bytes += if entry.spooled { 0 } else { entry.record.payload.len() };
-        let queue = if entry.spooled { &mut self.sending } else { &mut self.memory };
+        self.memory_bytes += if entry.spooled {
+            0
+        } else {
+            entry.record.payload.len()
+        };
+        let queue = if entry.spooled {
+            &mut self.sending
+        } else {
+            &mut self.memory
+        };
         queue.push_front(entry.record);
     }
 
     /// Returns the highest sequence number of the samples on disk, or 0 if there are none.
     pub fn last_sequence(&self) -> u64 {
-        self.spool.as_ref().and_then(Spool::last_sequence).unwrap_or(0)
+        self.spool
+            .as_ref()
+            .and_then(Spool::last_sequence)
+            .unwrap_or(0)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -129,7 +149,9 @@ impl Backlog {
 
     /// Spools the in-flight samples, so that they survive the end of this process. Returns whether they are on disk.
     pub fn spool_in_flight(&mut self, records: &[OutgoingRecord]) -> bool {
-        let Some(spool) = &mut self.spool else { return false };
+        let Some(spool) = &mut self.spool else {
+            return false;
+        };
         let result = spool.save_in_flight(records);
         self.count_evicted();
         self.track_write_result(result)
@@ -141,7 +163,9 @@ impl Backlog {
     }
 
     fn pop_memory(&mut self) -> Option<OutgoingRecord> {
-        self.memory.pop_front().inspect(|record| self.memory_bytes -= record.payload.len())
+        self.memory
+            .pop_front()
+            .inspect(|record| self.memory_bytes -= record.payload.len())
     }
 
     fn flush_to_spool(&mut self) {
@@ -176,7 +200,11 @@ impl Backlog {
     }
 
     fn count_evicted(&mut self) {
-        let evicted = self.spool.as_mut().map(Spool::take_evicted).unwrap_or_default();
+        let evicted = self
+            .spool
+            .as_mut()
+            .map(Spool::take_evicted)
+            .unwrap_or_default();
         for segment in evicted {
             let unsent = self.sending.len();
             self.sending.retain(|record| record.sequence > segment.last);
@@ -220,7 +248,10 @@ mod tests {
         backlog.push_front(first);
         backlog.push(OutgoingRecord::example(4));
         assert_eq!(backlog.len(), 4);
-        assert_eq!(take_all(&mut backlog), [(1, true), (2, true), (3, true), (4, true)]);
+        assert_eq!(
+            take_all(&mut backlog),
+            [(1, true), (2, true), (3, true), (4, true)]
+        );
         assert!(backlog.is_empty());
     }
 
@@ -231,7 +262,10 @@ mod tests {
         (1..=pushed).for_each(|n| backlog.push(OutgoingRecord::example(n)));
         assert_eq!(backlog.take_lost(), 10);
         assert_eq!(backlog.take_lost(), 0);
-        let oldest = BacklogEntry { record: OutgoingRecord::example(11), spooled: false };
+        let oldest = BacklogEntry {
+            record: OutgoingRecord::example(11),
+            spooled: false,
+        };
         assert_eq!(backlog.pop_oldest(), Some(oldest));
         assert_eq!(backlog.len(), pushed - 11);
     }
@@ -244,7 +278,10 @@ mod tests {
         backlog.push(OutgoingRecord::example(1));
         // The test simulates a failing disk by moving the directory away, so that no file can be created. It first
         // removes a sample from the backlog. This closes the current file, so the next sample needs a new file.
-        assert_eq!(backlog.pop_oldest().map(|entry| entry.record.sequence), Some(1));
+        assert_eq!(
+            backlog.pop_oldest().map(|entry| entry.record.sequence),
+            Some(1)
+        );
         std::fs::rename(&spool_dir, dir.path().join("away")).expect("moved");
         backlog.push(OutgoingRecord::example(2));
         backlog.push(OutgoingRecord::example(3));
@@ -260,7 +297,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let mut backlog = backlog_in(dir.path());
         (1..=10).for_each(|n| backlog.push(OutgoingRecord::example(n)));
-        assert_eq!(backlog.pop_oldest().map(|entry| entry.record.sequence), Some(1));
+        assert_eq!(
+            backlog.pop_oldest().map(|entry| entry.record.sequence),
+            Some(1)
+        );
         (11..=3000).for_each(|n| backlog.push(OutgoingRecord::example(n)));
         let remaining = take_all(&mut backlog);
         assert_eq!(backlog.take_lost() + remaining.len() as u64, 2999);

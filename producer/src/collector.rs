@@ -14,7 +14,10 @@
 //!
 //! Forking duplicates only one thread. A lock held by another thread would stay locked in the child forever. [`fork`]
 //! therefore refuses if the process has more than one thread.
-#![expect(clippy::disallowed_methods, reason = "counts its threads in /proc/self before it forks")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "counts its threads in /proc/self before it forks"
+)]
 
 use std::convert::Infallible;
 use std::ffi::CStr;
@@ -155,7 +158,11 @@ pub fn fork(
     let (read_end, write_end) = create_pipe(collector)?;
     let parent = getpid();
     let pid = fork_process(|| run_child(collector, config, &write_end, parent))?;
-    Ok(CollectorProcess { pid, pipe: Some(read_end), partial_line: Vec::new() })
+    Ok(CollectorProcess {
+        pid,
+        pipe: Some(read_end),
+        partial_line: Vec::new(),
+    })
 }
 
 /// Runs a function in a child process, which exits with its result.
@@ -188,8 +195,9 @@ fn create_pipe(collector: CollectorKind) -> Result<(OwnedFd, OwnedFd), Errno> {
 
 fn count_threads() -> io::Result<usize> {
     let status = std::fs::read_to_string("/proc/self/status")?;
-    let threads =
-        status.lines().find_map(|line| line.strip_prefix("Threads:")?.trim().parse().ok());
+    let threads = status
+        .lines()
+        .find_map(|line| line.strip_prefix("Threads:")?.trim().parse().ok());
     threads.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no line 'Threads:'"))
 }
 
@@ -227,7 +235,11 @@ fn run_child(
                 let mut lines = Vec::new();
                 for (topic, sample) in reader.read(wall_ms)? {
                     let mut line = Vec::new();
-                    write_line(&mut line, &topic, &sample.with_interval(period_us).to_json());
+                    write_line(
+                        &mut line,
+                        &topic,
+                        &sample.with_interval(period_us).to_json(),
+                    );
                     lines.push(line);
                 }
                 Ok(lines)
@@ -238,9 +250,15 @@ fn run_child(
             let period_us = round_up_to_ticks(SYSTEM_INTERVAL_US, config.interval_us);
             collect(collector, config, pipe, period_us, |wall_ms| {
                 let line = |(name, sample): (&str, Sample)| {
-                    let (mut line, topic) =
-                        (Vec::new(), format!("metrics/docker/{}/{name}", config.disks.producer));
-                    write_line(&mut line, &topic, &sample.with_interval(period_us).to_json());
+                    let (mut line, topic) = (
+                        Vec::new(),
+                        format!("metrics/docker/{}/{name}", config.disks.producer),
+                    );
+                    write_line(
+                        &mut line,
+                        &topic,
+                        &sample.with_interval(period_us).to_json(),
+                    );
                     line
                 };
                 Ok(reader.read(wall_ms).into_iter().map(line).collect())
@@ -250,9 +268,10 @@ fn run_child(
             let run = |settings| docker::run(settings, &config.clock, config.interval_us, pipe);
             exit_code(collector, config.docker.as_ref().map(run))
         }
-        CollectorKind::Apps => {
-            exit_code(collector, Some(apps::run(&config.apps, &config.clock, pipe)))
-        }
+        CollectorKind::Apps => exit_code(
+            collector,
+            Some(apps::run(&config.apps, &config.clock, pipe)),
+        ),
     }
 }
 
@@ -281,7 +300,10 @@ fn init_child(collector: CollectorKind, pipe: &OwnedFd) -> io::Result<()> {
     // replaces.
     unsafe { signal(Signal::SIGINT, SigHandler::SigIgn) }?;
     if let Err(error) = proctitle::set(collector.title()) {
-        warn!("{} may have another name in `ps aux`: {error}", collector.name());
+        warn!(
+            "{} may have another name in `ps aux`: {error}",
+            collector.name()
+        );
     }
     Ok(())
 }
@@ -333,8 +355,9 @@ fn collect(
     let mut dropped = 0_u64;
     loop {
         let is_tick = ticker.try_tick(clock.monotonic_us());
-        let lines =
-            is_tick.then(|| failure_log.observe(read(aligner.align(clock.wall_ms())))).flatten();
+        let lines = is_tick
+            .then(|| failure_log.observe(read(aligner.align(clock.wall_ms()))))
+            .flatten();
         for line in lines.into_iter().flatten() {
             match write_atomic(pipe, &line) {
                 Ok(()) => {
@@ -357,9 +380,17 @@ fn collect(
 }
 
 fn write_atomic(pipe: &OwnedFd, line: &[u8]) -> Result<(), Errno> {
-    assert!(line.len() <= libc::PIPE_BUF, "too long for one write: {}", line.escape_ascii());
+    assert!(
+        line.len() <= libc::PIPE_BUF,
+        "too long for one write: {}",
+        line.escape_ascii()
+    );
     let written = nix::unistd::write(pipe, line)?;
-    assert_eq!(written, line.len(), "a write of up to PIPE_BUF bytes is atomic");
+    assert_eq!(
+        written,
+        line.len(),
+        "a write of up to PIPE_BUF bytes is atomic"
+    );
     Ok(())
 }
 
@@ -385,7 +416,10 @@ pub struct FailureLogLimiter {
 impl FailureLogLimiter {
     /// Creates an instance that has logged no failure yet. `name` names the measurement in log messages.
     pub fn new(name: &'static str) -> Self {
-        Self { name, failing: false }
+        Self {
+            name,
+            failing: false,
+        }
     }
 
     /// Logs when readings begin to fail, and when they succeed again. Returns the reading if it succeeded.
@@ -484,7 +518,11 @@ mod tests {
             let (_read_end, write_end) = create_pipe(collector).expect("a pipe");
             fcntl(&write_end, FcntlArg::F_GETPIPE_SZ).expect("a size")
         };
-        assert!(size(CollectorKind::Docker) >= 1 << 20, "{}", size(CollectorKind::Docker));
+        assert!(
+            size(CollectorKind::Docker) >= 1 << 20,
+            "{}",
+            size(CollectorKind::Docker)
+        );
         assert!(size(CollectorKind::Cpu) <= 64 << 10);
     }
 
@@ -492,13 +530,20 @@ mod tests {
     fn lines_are_reassembled_across_reads() {
         let input = b"one\ntwo\nthree\nrest";
         for step in 1..=input.len() {
-            let mut child =
-                CollectorProcess { pid: Pid::from_raw(1), pipe: None, partial_line: Vec::new() };
+            let mut child = CollectorProcess {
+                pid: Pid::from_raw(1),
+                pipe: None,
+                partial_line: Vec::new(),
+            };
             let mut lines = Vec::new();
             for part in input.chunks(step) {
                 child.split_lines(part, &mut lines);
             }
-            assert_eq!(lines, [&b"one"[..], b"two", b"three"], "{step} bytes at a time");
+            assert_eq!(
+                lines,
+                [&b"one"[..], b"two", b"three"],
+                "{step} bytes at a time"
+            );
             assert_eq!(child.partial_line, b"rest");
         }
     }
@@ -519,7 +564,10 @@ mod tests {
         while write_atomic(&write_end, &encode_line(&sample)).is_ok() {
             written += 1;
         }
-        assert_eq!(write_atomic(&write_end, &encode_line(&sample)), Err(Errno::EAGAIN));
+        assert_eq!(
+            write_atomic(&write_end, &encode_line(&sample)),
+            Err(Errno::EAGAIN)
+        );
         let mut child = CollectorProcess {
             pid: Pid::from_raw(1),
             pipe: Some(read_end),
@@ -527,7 +575,11 @@ mod tests {
         };
         let samples = child.take_lines();
         assert_eq!(samples.len(), written);
-        assert!(samples.iter().all(|line| line == sample.to_json().as_bytes()));
+        assert!(
+            samples
+                .iter()
+                .all(|line| line == sample.to_json().as_bytes())
+        );
         assert!(child.partial_line.is_empty());
     }
 }

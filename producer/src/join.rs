@@ -26,10 +26,15 @@ const KEY_FILE: &str = "join.key";
 /// When no broker accepts the token, or the key cannot be saved.
 pub(crate) fn login(token: &JoinToken, brokers: &[String], dir: &Path) -> anyhow::Result<Login> {
     let login = Login::default().or_ca_pem(token.ca_pem.clone());
-    let (path, checksum) =
-        (dir.join(KEY_FILE), format!("{:08x}\n", crc32c::crc32c(token.secret.as_bytes())));
+    let (path, checksum) = (
+        dir.join(KEY_FILE),
+        format!("{:08x}\n", crc32c::crc32c(token.secret.as_bytes())),
+    );
     let saved = fs::read_to_string(&path).unwrap_or_default();
-    let read_key = |text: &str| text.strip_prefix(&checksum).map(|key| key.trim().to_owned());
+    let read_key = |text: &str| {
+        text.strip_prefix(&checksum)
+            .map(|key| key.trim().to_owned())
+    };
     if let Some(key) = read_key(&saved) {
         return Ok(login.or_key(key));
     }
@@ -37,26 +42,43 @@ pub(crate) fn login(token: &JoinToken, brokers: &[String], dir: &Path) -> anyhow
         let written =
             fs::create_dir_all(dir).and_then(|()| atomic_file::write(&path, text.as_bytes()));
         written.with_context(|| {
-            format!("{} cannot be written: name a writable --spool-dir", path.display())
+            format!(
+                "{} cannot be written: name a writable --spool-dir",
+                path.display()
+            )
         })
     };
     // The token works once, so it is not used before it is known that the key can be saved.
     save(&saved)?;
-    let config =
-        ClientConfig { login: login.clone(), ..ClientConfig::new(brokers.to_vec(), &token.host) };
+    let config = ClientConfig {
+        login: login.clone(),
+        ..ClientConfig::new(brokers.to_vec(), &token.host)
+    };
     let join = || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        save(&format!("{checksum}{}\n", runtime.block_on(Client::join(config, &token.secret))?))
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        save(&format!(
+            "{checksum}{}\n",
+            runtime.block_on(Client::join(config, &token.secret))?
+        ))
     };
     // A runtime leaves descriptors in global state, which collectors would inherit. So a child process has it.
     let (reader, mut writer) = io::pipe()?;
     let child = fork_process(move || {
-        join().map_or_else(|error| i32::from(write!(writer, "{error:#}").is_err()), |()| 0)
+        join().map_or_else(
+            |error| i32::from(write!(writer, "{error:#}").is_err()),
+            |()| 0,
+        )
     })?;
     let error = io::read_to_string(reader)?;
     waitpid(child, None)?;
     let key = read_key(&fs::read_to_string(&path)?)
         .with_context(|| format!("cannot join the cluster: {error}"))?;
-    info!("joined the cluster as {}; the key is in {}", token.host, path.display());
+    info!(
+        "joined the cluster as {}; the key is in {}",
+        token.host,
+        path.display()
+    );
     Ok(login.or_key(key))
 }

@@ -15,7 +15,10 @@
 //! By design, the process that forks has no extra threads and no async runtime. (The collectors for containers and
 //! applications have a runtime, but do not fork.) The producer never changes a container, and does not smooth the
 //! measured values.
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
+#![cfg_attr(
+    test,
+    allow(clippy::disallowed_methods, reason = "tests use real files and time")
+)]
 
 pub mod apps;
 mod args;
@@ -84,7 +87,11 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
     info!(
         "producer {} is monitoring this {} ({}, kernel {}, cgroups {}), sending to {}",
         settings.id,
-        if groups.is_container { "container" } else { "host" },
+        if groups.is_container {
+            "container"
+        } else {
+            "host"
+        },
         System::long_os_version().unwrap_or_else(|_| "unknown system".to_owned()),
         System::kernel_version().unwrap_or_else(|_| "unknown".to_owned()),
         groups.layout.name(),
@@ -100,5 +107,9 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
         apps: settings.apps.clone(),
     };
     let signal = Supervisor::start(&settings, config)?.run()?;
-    Ok(ExitCode::from(if signal == Signal::SIGINT { EXIT_INTERRUPTED } else { EXIT_SUCCESS }))
+    Ok(ExitCode::from(if signal == Signal::SIGINT {
+        EXIT_INTERRUPTED
+    } else {
+        EXIT_SUCCESS
+    }))
 }

@@ -93,9 +93,18 @@ impl Outbox {
         self.next_sequence += 1;
         let key = record.key().to_owned();
         let Record { topic, payload } = record;
-        let mut record = OutgoingRecord { producer_id, sequence, topic, key, payload };
+        let mut record = OutgoingRecord {
+            producer_id,
+            sequence,
+            topic,
+            key,
+            payload,
+        };
         if self.link.is_connected() && self.backlog.is_empty() && self.is_in_window(sequence) {
-            let Some(unsent) = self.try_send(BacklogEntry { record, spooled: false }) else {
+            let Some(unsent) = self.try_send(BacklogEntry {
+                record,
+                spooled: false,
+            }) else {
                 return;
             };
             record = unsent.record;
@@ -213,7 +222,11 @@ impl Outbox {
     /// id. Records that were already sent are sent again, after the outstanding replies have arrived.
     fn rotate_producer_id(&mut self) {
         let old = self.registered.clone();
-        if !self.in_flight.values().any(|sent| sent.record.producer_id == old) {
+        if !self
+            .in_flight
+            .values()
+            .any(|sent| sent.record.producer_id == old)
+        {
             return;
         }
         let new = producer_id::generate(&self.name);
@@ -231,7 +244,9 @@ impl Outbox {
     /// their id. The key may be valid for the present name only, and these records would then block all later ones.
     fn replace_foreign_producer_id(&mut self) {
         let (foreign, own) = (self.registered.clone(), self.producer_id.clone());
-        let has_own_name = foreign.rsplit_once('.').is_some_and(|(name, _)| name == self.name);
+        let has_own_name = foreign
+            .rsplit_once('.')
+            .is_some_and(|(name, _)| name == self.name);
         if foreign == own
             || has_own_name
             || self.link.is_connected()
@@ -242,21 +257,33 @@ impl Outbox {
         warn!(
             "the key does not allow '{foreign}', the id of spooled samples: they are sent as '{own}'"
         );
-        self.in_flight.values_mut().for_each(|sent| sent.record.producer_id = own.clone());
+        self.in_flight
+            .values_mut()
+            .for_each(|sent| sent.record.producer_id = own.clone());
         self.backlog.reassign_producer_id(&foreign, &own);
         self.registered = own;
     }
 
     fn resend_in_flight(&mut self) {
-        let Some((_, first)) = self.in_flight.first_key_value() else { return };
+        let Some((_, first)) = self.in_flight.first_key_value() else {
+            return;
+        };
         let producer_id = first.record.producer_id.clone();
         if producer_id == self.registered || self.link.unacked() > 0 || !self.register(&producer_id)
         {
             return;
         }
         for sent in self.in_flight.values() {
-            let OutgoingRecord { sequence, topic, key, payload, .. } = &sent.record;
-            let sent = self.link.send_with_sequence(*sequence, topic, key.as_bytes(), payload);
+            let OutgoingRecord {
+                sequence,
+                topic,
+                key,
+                payload,
+                ..
+            } = &sent.record;
+            let sent = self
+                .link
+                .send_with_sequence(*sequence, topic, key.as_bytes(), payload);
             debug_assert!(sent.is_ok(), "the link had capacity for all of them before");
         }
     }
@@ -293,13 +320,23 @@ impl Outbox {
 
     /// Passes a sample to the connection to the broker. Returns the sample if the connection cannot accept it now.
     fn try_send(&mut self, entry: BacklogEntry) -> Option<BacklogEntry> {
-        let OutgoingRecord { producer_id, sequence, topic, key, payload } = &entry.record;
+        let OutgoingRecord {
+            producer_id,
+            sequence,
+            topic,
+            key,
+            payload,
+        } = &entry.record;
         if *producer_id != self.registered
             && (!self.in_flight.is_empty() || !self.register(producer_id))
         {
             return Some(entry);
         }
-        if self.link.send_with_sequence(*sequence, topic, key.as_bytes(), payload).is_err() {
+        if self
+            .link
+            .send_with_sequence(*sequence, topic, key.as_bytes(), payload)
+            .is_err()
+        {
             return Some(entry);
         }
         self.in_flight.insert(entry.record.sequence, entry);
@@ -317,7 +354,9 @@ impl Outbox {
         if !self.backlog.spool_in_flight(&unspooled) {
             return unspooled.len() as u64;
         }
-        self.in_flight.values_mut().for_each(|sent| sent.spooled = true);
+        self.in_flight
+            .values_mut()
+            .for_each(|sent| sent.spooled = true);
         0
     }
 }
@@ -346,8 +385,10 @@ mod tests {
         broker.write_all(b"OK\n").expect("written");
         while !outbox.link.is_connected() {
             let (socket, _) = outbox.fd().expect("a connection");
-            let ready =
-                poll(&mut [PollFd::new(socket, PollFlags::POLLIN)], PollTimeout::from(200_u8));
+            let ready = poll(
+                &mut [PollFd::new(socket, PollFlags::POLLIN)],
+                PollTimeout::from(200_u8),
+            );
             ready.expect("waited");
             outbox.drive();
         }
@@ -355,7 +396,10 @@ mod tests {
         // marked as late, even though the broker has acknowledged none yet.
         for n in 0..3600_u64 {
             let payload = Sample::new(n, n, "percent").to_json().into_bytes();
-            outbox.submit(Record { topic: "metrics/docker/p1/web/cpu".to_owned(), payload });
+            outbox.submit(Record {
+                topic: "metrics/docker/p1/web/cpu".to_owned(),
+                payload,
+            });
         }
         assert_eq!((outbox.in_flight.len(), outbox.backlog.len()), (3600, 0));
         let late = |sent: &&BacklogEntry| sent.record.payload.ends_with(b"\"late\":true}");

@@ -45,7 +45,10 @@ impl PipeBuffer {
         let mut line = Vec::new();
         write_line(&mut line, topic, &record.to_json());
         if line.len() > libc::PIPE_BUF {
-            warn!("a record of {topic} is too long for a pipe: {} bytes", line.len());
+            warn!(
+                "a record of {topic} is too long for a pipe: {} bytes",
+                line.len()
+            );
             return;
         }
         if self.retained.len() == RETAINED_MAX {
@@ -63,7 +66,11 @@ impl PipeBuffer {
 
     /// Adds the samples of a scrape or of StatsD. They are dropped if the pipe is full.
     pub(crate) fn push_record(&mut self, record: &Record) {
-        write_line(&mut self.samples, &record.topic, &String::from_utf8_lossy(&record.payload));
+        write_line(
+            &mut self.samples,
+            &record.topic,
+            &String::from_utf8_lossy(&record.payload),
+        );
         self.ends.push(self.samples.len());
     }
 
@@ -84,7 +91,11 @@ impl PipeBuffer {
     /// When the pipe has no reader.
     pub fn write(&mut self, pipe: BorrowedFd<'_>, clock: &SharedClock) -> Result<(), Errno> {
         let deadline_ms = clock.monotonic_ms() + WAIT_MS_MAX;
-        let writer = DeadlineWriter { pipe, clock, deadline_ms };
+        let writer = DeadlineWriter {
+            pipe,
+            clock,
+            deadline_ms,
+        };
         let finished = writer.write(&self.unfinished)?;
         self.unfinished.drain(..finished);
         if !self.unfinished.is_empty() {
@@ -105,7 +116,9 @@ impl PipeBuffer {
             let end = self.ends[written + packed - 1];
             match writer.write(&self.samples[start..end])? {
                 0 => break,
-                count => self.unfinished.extend_from_slice(&self.samples[start + count..end]),
+                count => self
+                    .unfinished
+                    .extend_from_slice(&self.samples[start + count..end]),
             }
             written += packed;
             start = end;
@@ -185,7 +198,9 @@ mod tests {
         let mut file = std::fs::File::from(read_end.try_clone().expect("a clone"));
         let end = file.read_to_end(&mut bytes).expect_err("nothing more now");
         assert_eq!(end.kind(), std::io::ErrorKind::WouldBlock);
-        let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+        let lines = bytes
+            .split(|byte| *byte == b'\n')
+            .filter(|line| !line.is_empty());
         lines
             .map(|line| match parse_line(line) {
                 Some(PipeMessage::Record(record)) => record.topic,
@@ -205,10 +220,15 @@ mod tests {
         let mut lines = PipeBuffer::default();
         fill(&mut lines, 100);
         lines.push_retained("events/x", &Sample::new(1, 1_u64, "event"));
-        lines.write(write_end.as_fd(), &SystemClock::shared()).expect("written");
+        lines
+            .write(write_end.as_fd(), &SystemClock::shared())
+            .expect("written");
         let topics = topics(&read_end);
         assert_eq!(topics.len(), 101);
-        assert_eq!((topics[0].as_str(), topics[100].as_str()), ("events/x", "metrics/99"));
+        assert_eq!(
+            (topics[0].as_str(), topics[100].as_str()),
+            ("events/x", "metrics/99")
+        );
         assert_eq!(lines.dropped(), 0);
     }
 
@@ -228,7 +248,10 @@ mod tests {
         fill(&mut lines, 3);
         let start_ms = clock.monotonic_ms();
         lines.write(write_end.as_fd(), &clock).expect("waited");
-        assert!(clock.monotonic_ms() < start_ms + 10 * WAIT_MS_MAX, "the wait is limited");
+        assert!(
+            clock.monotonic_ms() < start_ms + 10 * WAIT_MS_MAX,
+            "the wait is limited"
+        );
         assert_eq!(lines.dropped(), dropped + 3);
         assert_eq!(topics(&read_end).len() as u64 + dropped, 1000);
         fill(&mut lines, 1);
@@ -240,15 +263,24 @@ mod tests {
     fn a_line_that_is_longer_than_the_pipe_is_finished_before_the_next() {
         let (read_end, write_end) = new_pipe();
         let (mut lines, mut received) = (PipeBuffer::default(), Vec::new());
-        lines.push_record(&Record { topic: "long".to_owned(), payload: vec![b'x'; 100_000] });
+        lines.push_record(&Record {
+            topic: "long".to_owned(),
+            payload: vec![b'x'; 100_000],
+        });
         lines.push_retained("events/x", &Sample::new(1, 1_u64, "event"));
         let mut file = std::fs::File::from(read_end);
         for _ in 0..2 {
-            lines.write(write_end.as_fd(), &SystemClock::shared()).expect("written");
-            file.read_to_end(&mut received).expect_err("nothing more now");
+            lines
+                .write(write_end.as_fd(), &SystemClock::shared())
+                .expect("written");
+            file.read_to_end(&mut received)
+                .expect_err("nothing more now");
             lines.push_retained("events/y", &Sample::new(1, 1_u64, "event"));
         }
-        let lengths: Vec<_> = received.split(|byte| *byte == b'\n').map(<[u8]>::len).collect();
+        let lengths: Vec<_> = received
+            .split(|byte| *byte == b'\n')
+            .map(<[u8]>::len)
+            .collect();
         assert_eq!((lengths, lines.dropped()), (vec![42, 100_005, 42, 0], 0));
     }
 
@@ -267,7 +299,9 @@ mod tests {
                 received += chunk[..read].iter().filter(|byte| **byte == b'\n').count();
             }
         });
-        lines.write(write_end.as_fd(), &SystemClock::shared()).expect("written");
+        lines
+            .write(write_end.as_fd(), &SystemClock::shared())
+            .expect("written");
         reader.join().expect("all were read");
         assert_eq!(lines.dropped(), 0);
     }
@@ -278,6 +312,9 @@ mod tests {
         drop(read_end);
         let mut lines = PipeBuffer::default();
         fill(&mut lines, 1);
-        assert_eq!(lines.write(write_end.as_fd(), &SystemClock::shared()), Err(Errno::EPIPE));
+        assert_eq!(
+            lines.write(write_end.as_fd(), &SystemClock::shared()),
+            Err(Errno::EPIPE)
+        );
     }
 }

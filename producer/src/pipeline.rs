@@ -25,13 +25,21 @@ impl RecordPipeline {
     /// Creates a pipeline, which passes the measurements of the producer `id` to `outbox`. The collectors measure
     /// every `interval_us` microseconds.
     pub fn new(id: &str, interval_us: u64, outbox: Outbox) -> Self {
-        Self { id: id.to_owned(), outbox, interval_us, collector_stats: CollectorStats::default() }
+        Self {
+            id: id.to_owned(),
+            outbox,
+            interval_us,
+            collector_stats: CollectorStats::default(),
+        }
     }
 
     /// Accepts a sample that this process measured itself.
     pub fn on_sample(&mut self, metric: Metric, sample: &Sample) {
         let payload = sample.to_json().into_bytes();
-        self.submit(Record { topic: metric.topic(&self.id), payload });
+        self.submit(Record {
+            topic: metric.topic(&self.id),
+            payload,
+        });
     }
 
     /// Accepts a line that a collector process wrote into its pipe.
@@ -39,15 +47,26 @@ impl RecordPipeline {
         if let Some(metric) = collector.metric() {
             return if is_payload(&line) {
                 let topic = metric.topic(&self.id);
-                self.submit(Record { topic, payload: line });
+                self.submit(Record {
+                    topic,
+                    payload: line,
+                });
             } else {
-                warn!("{} wrote an invalid sample: {}", collector.name(), line.escape_ascii());
+                warn!(
+                    "{} wrote an invalid sample: {}",
+                    collector.name(),
+                    line.escape_ascii()
+                );
             };
         }
         match parse_line(&line) {
             Some(PipeMessage::Record(record)) => self.submit(record),
             Some(PipeMessage::Stats(collector_stats)) => self.collector_stats = collector_stats,
-            None => warn!("{} wrote an invalid record: {}", collector.name(), line.escape_ascii()),
+            None => warn!(
+                "{} wrote an invalid record: {}",
+                collector.name(),
+                line.escape_ascii()
+            ),
         }
     }
 

@@ -24,7 +24,10 @@ pub fn set(name: &CStr) -> io::Result<()> {
     prctl::set_name(name)?;
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     let (start, end) = argv_range(&stat).ok_or_else(|| {
-        io::Error::new(io::ErrorKind::InvalidData, "/proc/self/stat does not locate the arguments")
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            "/proc/self/stat does not locate the arguments",
+        )
     })?;
     overwrite(start, end, name.to_bytes());
     Ok(())
@@ -34,7 +37,9 @@ pub fn set(name: &CStr) -> io::Result<()> {
 /// the addresses are hidden (zero) or there are no arguments.
 fn argv_range(stat: &str) -> Option<(usize, usize)> {
     let (_, after_name) = stat.rsplit_once(')')?;
-    let mut fields = after_name.split_ascii_whitespace().skip(ARG_START_AFTER_NAME);
+    let mut fields = after_name
+        .split_ascii_whitespace()
+        .skip(ARG_START_AFTER_NAME);
     let start: usize = fields.next()?.parse().ok()?;
     let end: usize = fields.next()?.parse().ok()?;
     (start != 0 && start < end).then_some((start, end))
@@ -67,7 +72,10 @@ mod tests {
         let cmdline = std::fs::read("/proc/self/cmdline").expect("cmdline");
         assert_eq!(end - start, cmdline.len());
         let tail = stat.rsplit_once(')').expect("a name").1;
-        assert_eq!(argv_range(&format!("1 (a) b (c)) {tail}")), Some((start, end)));
+        assert_eq!(
+            argv_range(&format!("1 (a) b (c)) {tail}")),
+            Some((start, end))
+        );
     }
 
     #[test]

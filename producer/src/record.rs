@@ -69,7 +69,10 @@ impl Record {
         if let Some(source) = series::source(&self.topic) {
             return source;
         }
-        let (kind, source) = self.topic.split_once("/docker/").unwrap_or(("", &self.topic));
+        let (kind, source) = self
+            .topic
+            .split_once("/docker/")
+            .unwrap_or(("", &self.topic));
         match source.rsplit_once('/') {
             Some((source, _)) if kind == "metrics" => source,
             _ => source,
@@ -102,8 +105,12 @@ pub fn parse_line(line: &[u8]) -> Option<PipeMessage> {
     if topic.is_empty() {
         return serde_json::from_slice(payload).ok().map(PipeMessage::Stats);
     }
-    is_payload(payload)
-        .then(|| PipeMessage::Record(Record { topic: topic.to_owned(), payload: payload.to_vec() }))
+    is_payload(payload).then(|| {
+        PipeMessage::Record(Record {
+            topic: topic.to_owned(),
+            payload: payload.to_vec(),
+        })
+    })
 }
 
 #[cfg(test)]
@@ -125,8 +132,14 @@ mod tests {
 
     #[test]
     fn the_key_is_the_source() {
-        let key =
-            |topic: &str| Record { topic: topic.to_owned(), payload: Vec::new() }.key().to_owned();
+        let key = |topic: &str| {
+            Record {
+                topic: topic.to_owned(),
+                payload: Vec::new(),
+            }
+            .key()
+            .to_owned()
+        };
         assert_eq!(key("metrics/docker/p/cpu"), "p");
         assert_eq!(key("metrics/docker/p/web/cpu"), "p/web");
         assert_eq!(key("info/docker/p/web"), "p/web");
@@ -138,11 +151,17 @@ mod tests {
         let mut line = Vec::new();
         write_line(&mut line, "info/docker/p/c", "{\"ts\":1}");
         assert_eq!(line.pop(), Some(b'\n'));
-        let record =
-            Record { topic: "info/docker/p/c".to_owned(), payload: b"{\"ts\":1}".to_vec() };
+        let record = Record {
+            topic: "info/docker/p/c".to_owned(),
+            payload: b"{\"ts\":1}".to_vec(),
+        };
         assert_eq!(parse_line(&line), Some(PipeMessage::Record(record)));
         let engine_error = "permission denied\n".to_owned();
-        let stats = CollectorStats { containers: 3, dropped: 7, engine_error };
+        let stats = CollectorStats {
+            containers: 3,
+            dropped: 7,
+            engine_error,
+        };
         let mut line = stats_line(&stats);
         assert_eq!(line.pop(), Some(b'\n'));
         assert_eq!(parse_line(&line), Some(PipeMessage::Stats(stats)));
@@ -150,9 +169,14 @@ mod tests {
 
     #[test]
     fn invalid_lines_are_rejected() {
-        for line in
-            [&b""[..], b"x", b"{\"ts\":1}", b"topic\tgarbage", b"\t{}x", b"\xff\t{\"ts\":1}"]
-        {
+        for line in [
+            &b""[..],
+            b"x",
+            b"{\"ts\":1}",
+            b"topic\tgarbage",
+            b"\t{}x",
+            b"\xff\t{\"ts\":1}",
+        ] {
             assert_eq!(parse_line(line), None, "{}", line.escape_ascii());
         }
     }

@@ -51,7 +51,11 @@ impl FieldValue {
 
 /// Rounds to two decimals, because counters that are read once a second are not more precise.
 fn rounded(x: f64) -> f64 {
-    if x.is_finite() { (x * 100.0).round() / 100.0 } else { 0.0 }
+    if x.is_finite() {
+        (x * 100.0).round() / 100.0
+    } else {
+        0.0
+    }
 }
 
 impl From<u64> for FieldValue {
@@ -103,7 +107,12 @@ impl Sample {
         value: impl Into<FieldValue>,
         unit: impl Into<Cow<'static, str>>,
     ) -> Self {
-        Self { ts_ms, value: value.into(), unit: unit.into(), fields: Vec::new() }
+        Self {
+            ts_ms,
+            value: value.into(),
+            unit: unit.into(),
+            fields: Vec::new(),
+        }
     }
 
     /// Adds a further field.
@@ -143,7 +152,10 @@ impl Sample {
     }
 
     pub(crate) fn field(&self, name: &str) -> Option<f64> {
-        self.fields.iter().find(|(field, _)| *field == name).map(|(_, value)| as_f64(value))
+        self.fields
+            .iter()
+            .find(|(field, _)| *field == name)
+            .map(|(_, value)| as_f64(value))
     }
 
     /// Returns the payload: one line of JSON, without a newline.
@@ -166,7 +178,10 @@ impl Sample {
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "for comparing only; the JSON is written exactly")]
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "for comparing only; the JSON is written exactly"
+)]
 fn as_f64(value: &FieldValue) -> f64 {
     match value {
         FieldValue::Integer(n) => *n as f64,
@@ -194,7 +209,10 @@ const INTERVAL_FIELD: &str = "interval_ms";
 /// that is the default interval or if the sample already contains the field (`Sample::with_interval`).
 pub fn mark_interval(payload: &mut Vec<u8>, interval_us: u64) {
     if interval_us != INTERVAL_US_DEFAULT && number(payload, INTERVAL_FIELD).is_none() {
-        append_field(payload, &format!("\"{INTERVAL_FIELD}\":{}", interval_us.div_ceil(1000)));
+        append_field(
+            payload,
+            &format!("\"{INTERVAL_FIELD}\":{}", interval_us.div_ceil(1000)),
+        );
     }
 }
 
@@ -224,8 +242,16 @@ mod tests {
 
     #[test]
     fn non_finite_numbers_are_written_as_zero() {
-        assert!(Sample::new(1, f64::NAN, "percent").to_json().contains("\"value\":0,"));
-        assert!(Sample::new(1, f64::INFINITY, "percent").to_json().contains("\"value\":0,"));
+        assert!(
+            Sample::new(1, f64::NAN, "percent")
+                .to_json()
+                .contains("\"value\":0,")
+        );
+        assert!(
+            Sample::new(1, f64::INFINITY, "percent")
+                .to_json()
+                .contains("\"value\":0,")
+        );
     }
 
     #[test]
@@ -260,21 +286,32 @@ mod tests {
         let mut payload = Sample::new(7, 1_u64, "bytes/s").to_json().into_bytes();
         mark_late(&mut payload);
         let read: serde_json::Value = serde_json::from_slice(&payload).expect("JSON");
-        assert_eq!(read, serde_json::json!({"ts":7,"value":1,"unit":"bytes/s","late":true}));
+        assert_eq!(
+            read,
+            serde_json::json!({"ts":7,"value":1,"unit":"bytes/s","late":true})
+        );
     }
 
     #[test]
     fn a_sample_has_its_interval_unless_it_is_one_second() {
         for (interval_us, expect) in [
             (1_000_000, r#"{"ts":7,"value":1,"unit":"x"}"#),
-            (100_000, r#"{"ts":7,"value":1,"unit":"x","interval_ms":100}"#),
-            (60_000_000, r#"{"ts":7,"value":1,"unit":"x","interval_ms":60000}"#),
+            (
+                100_000,
+                r#"{"ts":7,"value":1,"unit":"x","interval_ms":100}"#,
+            ),
+            (
+                60_000_000,
+                r#"{"ts":7,"value":1,"unit":"x","interval_ms":60000}"#,
+            ),
         ] {
             let mut payload = Sample::new(7, 1_u64, "x").to_json().into_bytes();
             mark_interval(&mut payload, interval_us);
             assert_eq!(String::from_utf8_lossy(&payload), expect);
         }
-        let slow = Sample::new(7, 1_u64, "x").with_interval(5_000_000).to_json();
+        let slow = Sample::new(7, 1_u64, "x")
+            .with_interval(5_000_000)
+            .to_json();
         assert_eq!(slow, r#"{"ts":7,"value":1,"unit":"x","interval_ms":5000}"#);
         let mut payload = slow.clone().into_bytes();
         mark_interval(&mut payload, 100_000);

@@ -118,7 +118,11 @@ impl Supervisor {
         let now_us = config.clock.monotonic_us();
         let fork = |collector| -> Result<CollectorSlot, ForkError> {
             let child = Some(collector::fork(collector, &config)?);
-            Ok(CollectorSlot { collector, child, restart_at_us: now_us + RESTART_DELAY_US })
+            Ok(CollectorSlot {
+                collector,
+                child,
+                restart_at_us: now_us + RESTART_DELAY_US,
+            })
         };
         // If a later step fails, this process exits and the kernel ends its children.
         let mut slots = vec![
@@ -173,20 +177,32 @@ impl Supervisor {
         let now_us = self.config.clock.monotonic_us();
         let forks = self.slots.iter().filter(|slot| slot.child.is_none());
         let forks = forks.map(|slot| slot.restart_at_us.saturating_sub(now_us).div_ceil(1000));
-        let link =
-            self.pipeline.outbox.next_wake_ms().map(|wake| wake.saturating_sub(now_us / 1000));
-        forks.chain(link).fold(self.ticker.wait_ms(now_us), u64::min)
+        let link = self
+            .pipeline
+            .outbox
+            .next_wake_ms()
+            .map(|wake| wake.saturating_sub(now_us / 1000));
+        forks
+            .chain(link)
+            .fold(self.ticker.wait_ms(now_us), u64::min)
     }
 
     /// Waits for a signal, data from a collector or the broker, or the time of the next measurement. The caller then
     /// checks all of these sources, which costs little, because none of the checks blocks.
     fn wait(&self, wait_ms: u64) -> Result<(), Errno> {
         let mut fds = vec![PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
-        let pipes = self.slots.iter().filter_map(|slot| slot.child.as_ref()?.pipe());
+        let pipes = self
+            .slots
+            .iter()
+            .filter_map(|slot| slot.child.as_ref()?.pipe());
         fds.extend(pipes.map(|pipe| PollFd::new(pipe, PollFlags::POLLIN)));
         let pipes = 1..fds.len();
         if let Some((socket, for_writing)) = self.pipeline.outbox.fd() {
-            let writing = if for_writing { PollFlags::POLLOUT } else { PollFlags::empty() };
+            let writing = if for_writing {
+                PollFlags::POLLOUT
+            } else {
+                PollFlags::empty()
+            };
             fds.push(PollFd::new(socket, PollFlags::POLLIN | writing));
         }
         let wait = PollTimeout::try_from(wait_ms.min(POLL_MS_MAX)).unwrap_or(PollTimeout::MAX);
@@ -282,9 +298,9 @@ impl Supervisor {
                 let self_usage = match stats.engine_error.as_str() {
                     "" => self_usage.with("engine_lost", 0_u64),
                     // A host without containers may have no engine at all.
-                    error if stats.containers > 0 => {
-                        self_usage.with("engine_lost", 1_u64).with("engine_error", error)
-                    }
+                    error if stats.containers > 0 => self_usage
+                        .with("engine_lost", 1_u64)
+                        .with("engine_error", error),
                     error => self_usage.with("engine_error", error),
                 };
                 let interval_us =
@@ -381,11 +397,18 @@ fn create_outbox(settings: &ProducerSettings, clock: &SharedClock) -> Result<Out
     };
     let producer_id = producer_id::generate(&settings.id);
     let login = settings.login.clone();
-    let config =
-        ClientConfig { login, ..ClientConfig::new(settings.brokers.clone(), &producer_id) };
+    let config = ClientConfig {
+        login,
+        ..ClientConfig::new(settings.brokers.clone(), &producer_id)
+    };
     // The argument 1 is the connection's first sequence number. It is never used, because `Outbox` numbers the records.
     let link = ProducerLink::new(config, 1, clock.clone());
-    Ok(Outbox::new(link, &settings.id, producer_id, Backlog::new(spool)))
+    Ok(Outbox::new(
+        link,
+        &settings.id,
+        producer_id,
+        Backlog::new(spool),
+    ))
 }
 
 fn describe_exit(status: WaitStatus) -> String {

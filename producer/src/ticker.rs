@@ -28,7 +28,9 @@ impl TimestampAligner {
     /// Returns the timestamp of a measurement that begins at `wall_ms`. It is never in the future.
     pub fn align(&mut self, wall_ms: u64) -> u64 {
         let wall_us = wall_ms * 1000;
-        let delay_us = wall_us.checked_sub(self.origin_us).map(|it| it % self.interval_us);
+        let delay_us = wall_us
+            .checked_sub(self.origin_us)
+            .map(|it| it % self.interval_us);
         let delay_us =
             delay_us.filter(|it| *it <= ALIGNMENT_TOLERANCE_US.min(self.interval_us / 10));
         self.origin_us = wall_us - delay_us.unwrap_or(0);
@@ -45,7 +47,10 @@ pub struct Ticker {
 
 impl Ticker {
     pub fn new(first_us: u64, interval_us: u64) -> Self {
-        Self { interval_us: interval_us.max(1), next_us: first_us }
+        Self {
+            interval_us: interval_us.max(1),
+            next_us: first_us,
+        }
     }
 
     /// Consumes the next tick if its time has come, and returns whether it has.

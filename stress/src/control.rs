@@ -44,8 +44,14 @@ pub(crate) struct RunControl {
 
 impl RunControl {
     pub(crate) fn shared() -> Arc<Self> {
-        let state = Mutex::new(RunState { phase: CpuPhase::Busy, stop_reason: None });
-        Arc::new(Self { state, changed: Condvar::new() })
+        let state = Mutex::new(RunState {
+            phase: CpuPhase::Busy,
+            stop_reason: None,
+        });
+        Arc::new(Self {
+            state,
+            changed: Condvar::new(),
+        })
     }
 
     pub(crate) fn set_phase(&self, phase: CpuPhase) {
@@ -72,15 +78,17 @@ impl RunControl {
     /// Blocks during the idle phase. Returns false if the run has ended.
     pub(crate) fn wait_while_idle(&self) -> bool {
         let mut state = self.state.lock();
-        self.changed
-            .wait_while(&mut state, |s| s.stop_reason.is_none() && s.phase == CpuPhase::Idle);
+        self.changed.wait_while(&mut state, |s| {
+            s.stop_reason.is_none() && s.phase == CpuPhase::Idle
+        });
         state.stop_reason.is_none()
     }
 
     /// Waits for the end of the run, but no longer than `timeout`.
     pub(crate) fn wait_for_stop(&self, timeout: Duration) -> Option<StopReason> {
         let mut state = self.state.lock();
-        self.changed.wait_while_for(&mut state, |s| s.stop_reason.is_none(), timeout);
+        self.changed
+            .wait_while_for(&mut state, |s| s.stop_reason.is_none(), timeout);
         state.stop_reason
     }
 }
@@ -92,14 +100,16 @@ pub(crate) fn stop_on_signals(control: &Arc<RunControl>) -> io::Result<()> {
     signals.thread_block()?;
     let control = Arc::clone(control);
     // This thread is never joined. It ends with the process, shortly after the run.
-    thread::Builder::new().name("signals".to_owned()).spawn(move || {
-        let reason = match signals.wait() {
-            Ok(Signal::SIGINT) => StopReason::Interrupted,
-            Ok(_) => StopReason::Terminated,
-            Err(_) => StopReason::Failed,
-        };
-        control.stop(reason);
-    })?;
+    thread::Builder::new()
+        .name("signals".to_owned())
+        .spawn(move || {
+            let reason = match signals.wait() {
+                Ok(Signal::SIGINT) => StopReason::Interrupted,
+                Ok(_) => StopReason::Terminated,
+                Err(_) => StopReason::Failed,
+            };
+            control.stop(reason);
+        })?;
     Ok(())
 }
 
@@ -115,7 +125,10 @@ mod tests {
         control.stop(StopReason::Completed);
         control.set_phase(CpuPhase::Idle);
         assert!(!control.wait_while_idle() && control.is_stopped());
-        assert_eq!(control.wait_for_stop(Duration::ZERO), Some(StopReason::Interrupted));
+        assert_eq!(
+            control.wait_for_stop(Duration::ZERO),
+            Some(StopReason::Interrupted)
+        );
     }
 
     #[test]

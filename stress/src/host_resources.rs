@@ -2,7 +2,10 @@
 //!
 //! Everything is read from the kernel's own files. A file that is missing or has unexpected content is ignored,
 //! because a container may hide any of them.
-#![expect(clippy::disallowed_methods, reason = "the limits of a container are files")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the limits of a container are files"
+)]
 
 use std::num::NonZero;
 use std::path::Path;
@@ -39,8 +42,10 @@ pub(crate) fn peak_rss() -> u64 {
 /// on the host and in each cgroup of this process. It returns the smallest amount, minus a reserve.
 pub(crate) fn memory_available() -> u64 {
     let host = field_kib(&read(Path::new("/proc/meminfo")), "MemAvailable:");
-    let groups =
-        cgroup_available(Path::new("/sys/fs/cgroup"), &read(Path::new("/proc/self/cgroup")));
+    let groups = cgroup_available(
+        Path::new("/sys/fs/cgroup"),
+        &read(Path::new("/proc/self/cgroup")),
+    );
     let min = host.into_iter().chain(groups).min().unwrap_or(u64::MAX);
     min.saturating_sub(RESERVE_BYTES)
 }
@@ -60,7 +65,11 @@ fn cgroup_available(root: &Path, proc_cgroup: &str) -> Option<u64> {
             if !is_v1 && !controllers.is_empty() {
                 return None;
             }
-            let mount = if is_v1 { root.join("memory") } else { root.to_owned() };
+            let mount = if is_v1 {
+                root.join("memory")
+            } else {
+                root.to_owned()
+            };
             let files = if is_v1 { V1 } else { V2 };
             Path::new(path.trim_start_matches('/'))
                 .ancestors()
@@ -78,8 +87,11 @@ struct CgroupFiles {
     cache: &'static str,
 }
 
-const V2: CgroupFiles =
-    CgroupFiles { limit: "memory.max", used: "memory.current", cache: "inactive_file " };
+const V2: CgroupFiles = CgroupFiles {
+    limit: "memory.max",
+    used: "memory.current",
+    cache: "inactive_file ",
+};
 const V1: CgroupFiles = CgroupFiles {
     limit: "memory.limit_in_bytes",
     used: "memory.usage_in_bytes",
@@ -105,7 +117,12 @@ fn read(path: &Path) -> String {
 /// Returns a field of a file such as /proc/meminfo, in bytes.
 fn field_kib(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok().map(|kib| kib * 1024)
+    line.trim()
+        .strip_suffix("kB")?
+        .trim()
+        .parse::<u64>()
+        .ok()
+        .map(|kib| kib * 1024)
 }
 
 #[cfg(test)]
@@ -119,7 +136,11 @@ mod tests {
             fs::create_dir_all(path.parent().expect("a parent")).expect("made");
             fs::write(path, content).expect("written");
         }
-        assert_eq!(cgroup_available(root.path(), proc_cgroup), expect, "{proc_cgroup}");
+        assert_eq!(
+            cgroup_available(root.path(), proc_cgroup),
+            expect,
+            "{proc_cgroup}"
+        );
     }
 
     #[test]
@@ -144,7 +165,10 @@ mod tests {
             &[
                 ("memory/memory.limit_in_bytes", "1000\n"),
                 ("memory/memory.usage_in_bytes", "400\n"),
-                ("memory/memory.stat", "inactive_file 7\ntotal_inactive_file 100\n"),
+                (
+                    "memory/memory.stat",
+                    "inactive_file 7\ntotal_inactive_file 100\n",
+                ),
             ],
             Some(700),
         );

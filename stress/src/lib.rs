@@ -8,7 +8,10 @@
 //!
 //! Invariant: when [`run`] returns, no CPU thread runs and no block is allocated, however the run ended. The command
 //! puts no load on disks and networks, because that would wear out the disks or disturb other users.
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
+#![cfg_attr(
+    test,
+    allow(clippy::disallowed_methods, reason = "tests use real files and time")
+)]
 
 mod control;
 mod cpu_load;
@@ -101,13 +104,21 @@ struct SizeArg {
 
 fn parse_seconds(text: &str) -> Result<u64, &'static str> {
     let duration = humantime::parse_duration(&with_default_unit(text, "s")).ok();
-    let seconds = duration.filter(|it| it.subsec_nanos() == 0).map(|it| it.as_secs());
-    seconds.filter(|it| (1..=SECONDS_MAX).contains(it)).ok_or("write whole seconds from 1s to 1d")
+    let seconds = duration
+        .filter(|it| it.subsec_nanos() == 0)
+        .map(|it| it.as_secs());
+    seconds
+        .filter(|it| (1..=SECONDS_MAX).contains(it))
+        .ok_or("write whole seconds from 1s to 1d")
 }
 
 fn parse_mib(text: &str) -> Result<u64, &'static str> {
-    let mib = with_default_unit(text, "MiB").parse().ok().map(|size: ByteSize| size.0 / MIB);
-    mib.filter(|it| (1..=MIB_MAX).contains(it)).ok_or("write a size from 1MiB to 1TiB")
+    let mib = with_default_unit(text, "MiB")
+        .parse()
+        .ok()
+        .map(|size: ByteSize| size.0 / MIB);
+    mib.filter(|it| (1..=MIB_MAX).contains(it))
+        .ok_or("write a size from 1MiB to 1TiB")
 }
 
 /// The load to create, as the command line describes it.
@@ -128,13 +139,22 @@ impl LoadPlan {
             LoadCommand::Both { time, size } => (time.seconds, all_cores, size.mib, false),
             LoadCommand::Spike { time } => (time.seconds, all_cores, 0, true),
         };
-        Self { seconds, cores, mib, bursts }
+        Self {
+            seconds,
+            cores,
+            mib,
+            bursts,
+        }
     }
 
     /// Returns whether the threads that load the CPU are busy or idle after `elapsed_ms` milliseconds.
     fn phase(&self, elapsed_ms: u64) -> CpuPhase {
         let phase_index = elapsed_ms / 1000 / BURST_SECONDS;
-        if self.bursts && phase_index % 2 == 1 { CpuPhase::Idle } else { CpuPhase::Busy }
+        if self.bursts && phase_index % 2 == 1 {
+            CpuPhase::Idle
+        } else {
+            CpuPhase::Busy
+        }
     }
 }
 
@@ -146,7 +166,11 @@ pub fn run(args: StressArgs) -> anyhow::Result<ExitCode> {
     let plan = LoadPlan::new(&args.load);
     let available = host_resources::memory_available();
     if plan.mib > available / MIB {
-        bail!("{} MiB were requested, but only {} MiB are available", plan.mib, available / MIB);
+        bail!(
+            "{} MiB were requested, but only {} MiB are available",
+            plan.mib,
+            available / MIB
+        );
     }
     let control = RunControl::shared();
     control::stop_on_signals(&control).context("cannot wait for signals")?;
@@ -176,7 +200,13 @@ pub fn run(args: StressArgs) -> anyhow::Result<ExitCode> {
     let touched = memory.touched_mib();
     drop(memory);
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
-    print_summary(&plan, reason, seconds, host_resources::cpu_seconds() - cpu_before, touched);
+    print_summary(
+        &plan,
+        reason,
+        seconds,
+        host_resources::cpu_seconds() - cpu_before,
+        touched,
+    );
     Ok(ExitCode::from(match reason {
         StopReason::Completed | StopReason::Terminated => EXIT_SUCCESS,
         StopReason::Interrupted => EXIT_INTERRUPTED,
@@ -241,8 +271,16 @@ mod tests {
 
     #[test]
     fn only_a_spike_alternates_between_busy_and_idle() {
-        let steady = LoadPlan { seconds: 60, cores: 1, mib: 0, bursts: false };
-        let spike = LoadPlan { bursts: true, ..steady };
+        let steady = LoadPlan {
+            seconds: 60,
+            cores: 1,
+            mib: 0,
+            bursts: false,
+        };
+        let spike = LoadPlan {
+            bursts: true,
+            ..steady
+        };
         let phases = |plan: &LoadPlan| [0, 9_999, 10_000, 19_999, 20_000].map(|ms| plan.phase(ms));
         use CpuPhase::{Busy, Idle};
         assert_eq!(phases(&steady), [Busy; 5]);

@@ -38,11 +38,18 @@ pub(crate) struct MemoryLoad {
 
 impl MemoryLoad {
     pub(crate) fn new(requested_mib: u64) -> Self {
-        Self { requested_mib, blocks: Mutex::new(Vec::new()) }
+        Self {
+            requested_mib,
+            blocks: Mutex::new(Vec::new()),
+        }
     }
 
     pub(crate) fn touched_mib(&self) -> u64 {
-        self.blocks.lock().iter().map(|block| block.len() as u64 / MIB).sum()
+        self.blocks
+            .lock()
+            .iter()
+            .map(|block| block.len() as u64 / MIB)
+            .sum()
     }
 
     /// Fills memory and keeps it resident until the run ends.
@@ -53,15 +60,20 @@ impl MemoryLoad {
                 return Ok(());
             }
             let mib = BLOCK_MIB.min(self.requested_mib - allocated);
-            let block = allocate_block(mib)
-                .ok_or(AllocError { allocated, requested: self.requested_mib })?;
+            let block = allocate_block(mib).ok_or(AllocError {
+                allocated,
+                requested: self.requested_mib,
+            })?;
             self.blocks.lock().push(block);
             allocated += mib;
         }
         let mut round = 0_u8;
         while self.requested_mib > 0 && control.wait_for_stop(TOUCH_INTERVAL).is_none() {
             round = round.wrapping_add(1);
-            self.blocks.lock().iter_mut().for_each(|block| touch(block, round));
+            self.blocks
+                .lock()
+                .iter_mut()
+                .for_each(|block| touch(block, round));
         }
         Ok(())
     }

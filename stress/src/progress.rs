@@ -32,7 +32,13 @@ impl Progress {
             bar
         });
         let last_reading = (0, host_resources::cpu_seconds());
-        Self { seconds, bar, next_line_ms: LINE_INTERVAL_MS, last_reading, cpu_percent: 0.0 }
+        Self {
+            seconds,
+            bar,
+            next_line_ms: LINE_INTERVAL_MS,
+            last_reading,
+            cpu_percent: 0.0,
+        }
     }
 
     pub(crate) fn show(&mut self, elapsed_ms: u64, touched_mib: u64) {

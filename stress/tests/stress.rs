@@ -43,7 +43,12 @@ fn wait_until(child: &Child, what: &str, mut condition: impl FnMut(u32) -> bool)
 
 fn resident_mib(pid: u32) -> u64 {
     let statm = fs::read_to_string(format!("/proc/{pid}/statm")).expect("running");
-    let pages: u64 = statm.split(' ').nth(1).expect("a field").parse().expect("a number");
+    let pages: u64 = statm
+        .split(' ')
+        .nth(1)
+        .expect("a field")
+        .parse()
+        .expect("a number");
     (pages * 4096) >> 20
 }
 
@@ -52,15 +57,27 @@ fn cpu_ticks(pid: u32) -> u64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("running");
     let after_name = stat.rsplit(')').next().expect("fields");
     let number = |n: usize| -> u64 {
-        after_name.split_whitespace().nth(n).expect("a field").parse().expect("a number")
+        after_name
+            .split_whitespace()
+            .nth(n)
+            .expect("a field")
+            .parse()
+            .expect("a number")
     };
     number(11) + number(12)
 }
 
 fn field(output: &Output, name: &str) -> f64 {
     let text = String::from_utf8_lossy(&output.stdout);
-    let rest = text.lines().find_map(|line| line.strip_prefix(name)).expect(name);
-    rest.split_whitespace().next().expect("a value").parse().expect("a number")
+    let rest = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name))
+        .expect(name);
+    rest.split_whitespace()
+        .next()
+        .expect("a value")
+        .parse()
+        .expect("a number")
 }
 
 #[test]
@@ -95,10 +112,15 @@ fn memory_is_resident_and_reported_after_sigint() {
 #[test]
 fn both_loads_run_together_and_sigterm_exits_with_0() {
     let child = start(&["both", "600", "16"]);
-    wait_until(&child, "CPU and memory", |pid| cpu_ticks(pid) >= 20 && resident_mib(pid) >= 16);
+    wait_until(&child, "CPU and memory", |pid| {
+        cpu_ticks(pid) >= 20 && resident_mib(pid) >= 16
+    });
     let output = stop(child, Signal::SIGTERM);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
-    assert!(String::from_utf8_lossy(&output.stdout).contains("terminated"), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("terminated"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -132,6 +154,9 @@ fn invalid_arguments_are_a_usage_error() {
         let output = run(args);
         assert_eq!(output.status.code(), Some(2), "{args:?}");
         let text = String::from_utf8_lossy(&output.stderr);
-        assert!(text.contains("Usage") || text.contains("try '--help'"), "{args:?}: {text}");
+        assert!(
+            text.contains("Usage") || text.contains("try '--help'"),
+            "{args:?}: {text}"
+        );
     }
 }

@@ -56,12 +56,15 @@ impl ListenerArgs {
     /// Checks the settings, and adds their errors to `errors`.
     pub fn resolve(&self, errors: &mut Vec<String>) -> ListenerConfig {
         let mut addresses = |flag, list| {
-            split_list(list).filter_map(|it| parse_address(flag, it, errors)).collect()
+            split_list(list)
+                .filter_map(|it| parse_address(flag, it, errors))
+                .collect()
         };
         let kafka: Vec<_> = addresses("--listen-kafka", self.listen_kafka.as_deref());
         let mqtt = addresses("--listen-mqtt", self.listen_mqtt.as_deref());
-        let kafka_advertise: Vec<_> =
-            split_list(self.kafka_advertise.as_deref()).map(str::to_owned).collect();
+        let kafka_advertise: Vec<_> = split_list(self.kafka_advertise.as_deref())
+            .map(str::to_owned)
+            .collect();
         let listeners = split_list(self.listen_kafka.as_deref()).count();
         if !kafka_advertise.is_empty() && kafka_advertise.len() != listeners {
             let text = "--kafka-advertise needs one HOST:PORT for each address of --listen-kafka";
@@ -77,9 +80,13 @@ impl ListenerArgs {
             }
         }
         let origins = split_list(self.mqtt_origins.as_deref());
-        let origins: Vec<_> = origins.map(|it| it.trim_end_matches('/').to_owned()).collect();
-        let is_origin =
-            |it: &str| it.split_once("://").is_some_and(|(_, host)| !host.contains('/'));
+        let origins: Vec<_> = origins
+            .map(|it| it.trim_end_matches('/').to_owned())
+            .collect();
+        let is_origin = |it: &str| {
+            it.split_once("://")
+                .is_some_and(|(_, host)| !host.contains('/'))
+        };
         for invalid in origins.iter().filter(|it| *it != "*" && !is_origin(it)) {
             errors.push(format!("--mqtt-origins has '{invalid}': write a scheme and a host, as in https://dashboard.example.com"));
         }
@@ -97,21 +104,31 @@ impl ListenerArgs {
 }
 
 fn parse_packet_size(text: &str) -> Result<usize, &'static str> {
-    let bytes = text.parse::<bytesize::ByteSize>().ok().and_then(|it| usize::try_from(it.0).ok());
-    bytes.filter(|it| (64 << 10..=16 << 20).contains(it)).ok_or("write a size from 64KiB to 16MiB")
+    let bytes = text
+        .parse::<bytesize::ByteSize>()
+        .ok()
+        .and_then(|it| usize::try_from(it.0).ok());
+    bytes
+        .filter(|it| (64 << 10..=16 << 20).contains(it))
+        .ok_or("write a size from 64KiB to 16MiB")
 }
 
 /// Returns the duration in seconds, the unit of MQTT.
 fn parse_keep_alive(text: &str) -> Result<u16, &'static str> {
     let duration = humantime::parse_duration(&with_default_unit(text, "s")).ok();
-    let seconds = duration.filter(|it| it.subsec_nanos() == 0).map(|it| it.as_secs());
+    let seconds = duration
+        .filter(|it| it.subsec_nanos() == 0)
+        .map(|it| it.as_secs());
     seconds
         .and_then(|it| it.try_into().ok())
         .ok_or("write whole seconds up to 65535s, as in 90s or 5m")
 }
 
 pub(super) fn split_list(list: Option<&str>) -> impl Iterator<Item = &str> {
-    list.unwrap_or_default().split(',').map(str::trim).filter(|item| !item.is_empty())
+    list.unwrap_or_default()
+        .split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty())
 }
 
 /// Returns the address for `HOST:PORT`, or adds the error to `errors`.
@@ -134,5 +151,10 @@ pub(super) fn parse_address(
 
 /// Returns the port of `HOST:PORT`, unless it is missing or 0.
 pub(super) fn port_of(address: &str) -> Option<u16> {
-    address.rsplit_once(':')?.1.parse().ok().filter(|port| *port > 0)
+    address
+        .rsplit_once(':')?
+        .1
+        .parse()
+        .ok()
+        .filter(|port| *port > 0)
 }

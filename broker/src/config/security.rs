@@ -42,7 +42,13 @@ pub struct SecurityArgs {
     pub insecure: bool,
 
     /// Whether clients must use TLS
-    #[arg(long, env = "AKLIGHT_TLS", value_enum, default_value_t, value_name = "MODE")]
+    #[arg(
+        long,
+        env = "AKLIGHT_TLS",
+        value_enum,
+        default_value_t,
+        value_name = "MODE"
+    )]
     pub tls: TlsMode,
 
     /// Your own certificate for clients, followed by its chain (PEM); read again when it changes [default: a
@@ -88,8 +94,12 @@ impl SecurityArgs {
     /// Returns the host of `--public-url`, or `None` if there is no valid one.
     pub(super) fn public_host(&self) -> Option<&str> {
         let url = self.public_url.as_deref()?;
-        let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"))?;
-        let is_plain = rest.chars().all(|c| c.is_ascii_graphic() && !"#?@".contains(c));
+        let rest = url
+            .strip_prefix("https://")
+            .or_else(|| url.strip_prefix("http://"))?;
+        let is_plain = rest
+            .chars()
+            .all(|c| c.is_ascii_graphic() && !"#?@".contains(c));
         let host = host_of(rest.split('/').next()?);
         (is_plain && !host.is_empty()).then_some(host)
     }

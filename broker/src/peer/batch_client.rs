@@ -34,7 +34,10 @@ impl BatchClient {
     pub(super) fn new(client: PeerClient<H2Service>) -> Self {
         let table = Arc::new(CallTable::default());
         let task = tokio::spawn(run(client, table.clone()));
-        Self { table, _task: AbortOnDropHandle::new(task) }
+        Self {
+            table,
+            _task: AbortOnDropHandle::new(task),
+        }
     }
 
     /// Sends a request and waits for its reply. The caller must drop this future after `ttl`.
@@ -43,7 +46,11 @@ impl BatchClient {
     /// When the stream fails. The outcome is then unknown.
     pub(super) async fn call(&self, envelope: Envelope, ttl: Duration) -> Result<Reply, Status> {
         let (sender, receiver) = oneshot::channel();
-        let request = UnsentRequest { envelope, started: Instant::now(), ttl };
+        let request = UnsentRequest {
+            envelope,
+            started: Instant::now(),
+            ttl,
+        };
         let _guard = self.table.insert(request, sender)?;
         match receiver.await {
             Ok(result) => result,
@@ -112,18 +119,32 @@ impl CallTable {
         state.callers.insert(id, caller);
         drop(state);
         self.has_unsent.notify_one();
-        Ok(CallGuard { table: self.clone(), id })
+        Ok(CallGuard {
+            table: self.clone(),
+            id,
+        })
     }
 
     /// Takes the oldest unsent request whose time limit has not expired.
     fn pop_unsent(&self) -> Option<CallRequest> {
         let mut state = self.state.lock();
         loop {
-            let (id, UnsentRequest { envelope, started, ttl }) = state.unsent.pop_first()?;
+            let (
+                id,
+                UnsentRequest {
+                    envelope,
+                    started,
+                    ttl,
+                },
+            ) = state.unsent.pop_first()?;
             if let Some(remaining) = ttl.checked_sub(started.elapsed()) {
                 // The time is rounded up, so that the receiver does not give up before the caller.
                 let timeout_ms = u32::try_from(remaining.as_millis() + 1).unwrap_or(u32::MAX);
-                return Some(CallRequest { id, envelope: Some(envelope), timeout_ms });
+                return Some(CallRequest {
+                    id,
+                    envelope: Some(envelope),
+                    timeout_ms,
+                });
             }
         }
     }

@@ -85,13 +85,23 @@ async fn read_requests(
             let bytes = permit_count(request.encoded_len().max(CALL_BYTES_MIN));
             let permit = request_bytes.clone().acquire_many_owned(bytes).await;
             let permit = permit.map_err(|error| Status::internal(error.to_string()))?;
-            let CallRequest { id, envelope, timeout_ms } = request;
+            let CallRequest {
+                id,
+                envelope,
+                timeout_ms,
+            } = request;
             let mut envelope =
                 envelope.ok_or_else(|| Status::invalid_argument("a request has no envelope"))?;
             // A slice would keep the whole batch in memory, which the permit does not cover.
             envelope.body = Bytes::copy_from_slice(&envelope.body);
             let (responses, response_bytes) = (responses.clone(), response_bytes.clone());
-            let call = Call { id, timeout_ms, permit, responses, response_bytes };
+            let call = Call {
+                id,
+                timeout_ms,
+                permit,
+                responses,
+                response_bytes,
+            };
             tokio::spawn(call.run(respond(envelope)));
         }
     }
@@ -109,7 +119,13 @@ struct Call {
 
 impl Call {
     async fn run(self, handler: BoxFuture<'static, Reply>) {
-        let Self { id, timeout_ms, permit, responses, response_bytes } = self;
+        let Self {
+            id,
+            timeout_ms,
+            permit,
+            responses,
+            response_bytes,
+        } = self;
         let ttl = Duration::from_millis(u64::from(timeout_ms));
         let handled = tokio::select! {
             biased;
@@ -129,7 +145,10 @@ impl Call {
         }
         // Sending fails only if the stream has ended.
         let _ = responses.send(PendingResponse {
-            response: CallResponse { id, reply: Some(reply) },
+            response: CallResponse {
+                id,
+                reply: Some(reply),
+            },
             _request_permit: permit,
             _response_permit: response_permit,
         });

@@ -35,7 +35,9 @@ pub struct GrpcTransport {
 impl GrpcTransport {
     /// Creates a transport that uses TLS if `tls` is given, that is, if the broker has a secret.
     pub(crate) fn with_tls(tls: Option<PeerTls>) -> Self {
-        Self { links: Arc::new(LinkPool::with_tls(tls)) }
+        Self {
+            links: Arc::new(LinkPool::with_tls(tls)),
+        }
     }
 }
 
@@ -72,7 +74,11 @@ impl PeerTransport for GrpcTransport {
             let messages = until_oversized(messages, oversize_error.clone());
             let opened = timeout(ttl, link.client().stream(messages)).await;
             let replies = check_result(&links, &link, opened, ttl)?.into_inner();
-            let reader = ReplyReader { link, replies, oversize_error };
+            let reader = ReplyReader {
+                link,
+                replies,
+                oversize_error,
+            };
             Ok(stream::unfold(Some(reader), ReplyReader::next).boxed())
         }
         .boxed()
@@ -97,7 +103,10 @@ impl ReplyReader {
                 let rest = response.is_ok().then_some(reader);
                 Some((response, rest))
             }
-            Ok(None) => reader.oversize_error.get().map(|error| (Err(error.clone()), None)),
+            Ok(None) => reader
+                .oversize_error
+                .get()
+                .map(|error| (Err(error.clone()), None)),
             Err(status) => Some((Err(unreachable_error(&reader.link, &status)), None)),
         }
     }
@@ -127,7 +136,11 @@ fn check_result<T>(
         Ok(Err(status)) => Err(unreachable_error(link, &status)),
         Err(_) => {
             links.record_timeout(link, Instant::now());
-            let message = format!("{}: no response within {} ms", link.address, ttl.as_millis());
+            let message = format!(
+                "{}: no response within {} ms",
+                link.address,
+                ttl.as_millis()
+            );
             Err(PeerError::Unreachable(message))
         }
     }

@@ -65,9 +65,17 @@ impl H2Connection {
     pub(super) fn new(address: &str, tls: Option<PeerTls>) -> Self {
         let broken = CancellationToken::new();
         let connecting = tokio::spawn(connect(address.to_owned(), tls, broken.clone()));
-        let connected =
-            async move { connecting.await.map_err(io::Error::other)?.map_err(Arc::new) };
-        Self { connected: connected.boxed().shared(), broken, first_timeout: Mutex::new(None) }
+        let connected = async move {
+            connecting
+                .await
+                .map_err(io::Error::other)?
+                .map_err(Arc::new)
+        };
+        Self {
+            connected: connected.boxed().shared(),
+            broken,
+            first_timeout: Mutex::new(None),
+        }
     }
 
     /// Returns whether the connection could not be made, has ended, or accepts no new streams because the other side is
@@ -104,7 +112,10 @@ async fn connect(
     broken: CancellationToken,
 ) -> io::Result<SendRequest<Bytes>> {
     let broken_guard = broken.drop_guard();
-    let PeerTlsStream { stream: socket, revoked } = open(&address, tls).await?;
+    let PeerTlsStream {
+        stream: socket,
+        revoked,
+    } = open(&address, tls).await?;
     let mut builder = h2::client::Builder::new();
     builder
         .initial_window_size(STREAM_WINDOW)
@@ -141,21 +152,28 @@ async fn open(address: &str, tls: Option<PeerTls>) -> io::Result<PeerTlsStream<B
     if let Some(tls) = tls {
         match tls.dial(dial(address).await?).await {
             Ok(PeerTlsStream { stream, revoked }) => {
-                return Ok(PeerTlsStream { stream: Box::new(stream), revoked });
+                return Ok(PeerTlsStream {
+                    stream: Box::new(stream),
+                    revoked,
+                });
             }
             Err(DialError::NoTls) if tls.allows_plain() => {}
             Err(error) => return Err(io::Error::other(error)),
         }
     }
-    Ok(PeerTlsStream { stream: Box::new(dial(address).await?), revoked: CancellationToken::new() })
+    Ok(PeerTlsStream {
+        stream: Box::new(dial(address).await?),
+        revoked: CancellationToken::new(),
+    })
 }
 
 /// Connects to one of the addresses of a name.
 async fn dial(address: &str) -> io::Result<TcpStream> {
     let timed_out = |what: &str| io::Error::new(io::ErrorKind::TimedOut, what.to_owned());
     let addresses = timeout(CONNECT_TIMEOUT, lookup_host(address)).await;
-    let addresses: Vec<_> =
-        addresses.map_err(|_| timed_out("its name is not resolved in time"))??.collect();
+    let addresses: Vec<_> = addresses
+        .map_err(|_| timed_out("its name is not resolved in time"))??
+        .collect();
     let mut last_error = io::Error::new(io::ErrorKind::NotFound, "its name has no address");
     let attempt_timeout =
         CONNECT_TIMEOUT / u32::try_from(addresses.len().max(1)).unwrap_or(u32::MAX);
@@ -182,7 +200,9 @@ pub(super) fn configure_socket(socket: &TcpStream) -> io::Result<()> {
 
 /// Pings the other side periodically. Returns only when a ping gets no reply in time.
 async fn ping_timeout(pings: Option<PingPong>) {
-    let Some(mut pings) = pings else { return std::future::pending().await };
+    let Some(mut pings) = pings else {
+        return std::future::pending().await;
+    };
     loop {
         sleep(PING_INTERVAL).await;
         match timeout(PING_TIMEOUT, pings.ping(Ping::opaque())).await {
@@ -219,20 +239,29 @@ async fn send(
     let sender = connection.connected.clone().await?;
     let (parts, body) = request.into_parts();
     // This waits if the other side's limit on open streams has been reached.
-    let (response, stream) =
-        sender.ready().await?.send_request(Request::from_parts(parts, ()), false)?;
+    let (response, stream) = sender
+        .ready()
+        .await?
+        .send_request(Request::from_parts(parts, ()), false)?;
     let ended = CancellationToken::new();
     let guard = ended.clone().drop_guard();
     tokio::spawn(async move {
         let mut stream = stream;
-        let sent = ended.run_until_cancelled(send_body(body, &mut stream)).await;
+        let sent = ended
+            .run_until_cancelled(send_body(body, &mut stream))
+            .await;
         if !matches!(sent, Some(Ok(()))) {
             stream.send_reset(Reason::CANCEL);
         }
     });
     let response = response.await?;
     connection.record_response();
-    Ok(response.map(|stream| ResponseBody { connection, stream, data_done: false, _guard: guard }))
+    Ok(response.map(|stream| ResponseBody {
+        connection,
+        stream,
+        data_done: false,
+        _guard: guard,
+    }))
 }
 
 async fn send_body(body: RequestBody, stream: &mut SendStream<Bytes>) -> Result<(), BoxError> {
@@ -248,7 +277,9 @@ async fn send_body(body: RequestBody, stream: &mut SendStream<Bytes>) -> Result<
         });
         let Some(frame) = frame.await? else { break };
         // A frame without data would hold HTTP trailers. Requests have no trailers, so nothing is lost by skipping it.
-        let Ok(mut data) = frame?.into_data() else { continue };
+        let Ok(mut data) = frame?.into_data() else {
+            continue;
+        };
         while !data.is_empty() {
             stream.reserve_capacity(data.len());
             let capacity = poll_fn(|context| stream.poll_capacity(context)).await;
@@ -300,7 +331,9 @@ mod tests {
 
     #[tokio::test]
     async fn all_waiters_for_a_connection_get_the_same_error() {
-        let address = aklight_app::port_reservation::reserve(0).expect("a port").to_string();
+        let address = aklight_app::port_reservation::reserve(0)
+            .expect("a port")
+            .to_string();
         let connection = H2Connection::new(&address, None);
         let (one, two) = tokio::join!(connection.connected.clone(), connection.connected.clone());
         let (one, two) = (one.expect_err("an error"), two.expect_err("an error"));
@@ -324,13 +357,17 @@ mod tests {
         assert!(connection.connected.clone().await.is_ok());
         assert!(!connection.is_broken());
         drop(server_socket);
-        timeout(time_limit, connection.until_broken()).await.expect("it breaks");
+        timeout(time_limit, connection.until_broken())
+            .await
+            .expect("it breaks");
     }
 
     #[tokio::test]
     async fn an_unknown_host_name_is_reported() {
-        let error =
-            H2Connection::new("nobody.invalid:1", None).connected.await.expect_err("an error");
+        let error = H2Connection::new("nobody.invalid:1", None)
+            .connected
+            .await
+            .expect_err("an error");
         assert!(!error.to_string().is_empty());
     }
 }

@@ -71,7 +71,10 @@ struct PoolEntry {
 
 impl LinkPool {
     pub(super) fn with_tls(tls: Option<PeerTls>) -> Self {
-        Self { state: Mutex::default(), tls }
+        Self {
+            state: Mutex::default(),
+            tls,
+        }
     }
 
     /// Returns the connection for this address and lane. If no connection works, creates
@@ -97,7 +100,13 @@ impl LinkPool {
             return Ok(entry.link.clone());
         }
         let link = Arc::new(PeerLink::new(address, lane, self.tls.clone(), now)?);
-        state.links.insert(key, PoolEntry { link: link.clone(), last_used: use_counter });
+        state.links.insert(
+            key,
+            PoolEntry {
+                link: link.clone(),
+                last_used: use_counter,
+            },
+        );
         if state.links.len() > LINKS_MAX {
             let oldest = state.links.iter().min_by_key(|(_, entry)| entry.last_used);
             if let Some(key) = oldest.map(|(key, _)| key.clone()) {
@@ -114,7 +123,11 @@ impl LinkPool {
         }
         let key = (link.address.clone(), link.lane);
         let mut state = self.state.lock();
-        if state.links.get(&key).is_some_and(|entry| Arc::ptr_eq(&entry.link, link)) {
+        if state
+            .links
+            .get(&key)
+            .is_some_and(|entry| Arc::ptr_eq(&entry.link, link))
+        {
             state.links.remove(&key);
         }
     }
@@ -134,12 +147,22 @@ impl PeerLink {
         let client = PeerClient::with_origin(H2Service(connection.clone()), origin)
             .max_decoding_message_size(WIRE_BYTES_MAX);
         let batch_client = (lane == RpcLane::Control).then(|| BatchClient::new(client.clone()));
-        Ok(Self { address: address.to_owned(), lane, client, connection, batch_client, created })
+        Ok(Self {
+            address: address.to_owned(),
+            lane,
+            client,
+            connection,
+            batch_client,
+            created,
+        })
     }
 
     fn is_broken(&self) -> bool {
         self.connection.is_broken()
-            || self.batch_client.as_ref().is_some_and(BatchClient::is_broken)
+            || self
+                .batch_client
+                .as_ref()
+                .is_some_and(BatchClient::is_broken)
     }
 
     /// Returns a client that sends messages over this connection.
@@ -179,15 +202,24 @@ mod tests {
     async fn a_link_is_cached_for_each_address_and_lane() {
         let (_listener, address) = listener().await;
         let links = LinkPool::default();
-        let first = links.get(&address(0), RpcLane::Control).expect("an address");
+        let first = links
+            .get(&address(0), RpcLane::Control)
+            .expect("an address");
         assert!(Arc::ptr_eq(
             &first,
-            &links.get(&address(0), RpcLane::Control).expect("an address")
+            &links
+                .get(&address(0), RpcLane::Control)
+                .expect("an address")
         ));
-        assert!(!Arc::ptr_eq(&first, &links.get(&address(0), RpcLane::Bulk).expect("an address")));
         assert!(!Arc::ptr_eq(
             &first,
-            &links.get(&address(1), RpcLane::Control).expect("an address")
+            &links.get(&address(0), RpcLane::Bulk).expect("an address")
+        ));
+        assert!(!Arc::ptr_eq(
+            &first,
+            &links
+                .get(&address(1), RpcLane::Control)
+                .expect("an address")
         ));
     }
 
@@ -208,7 +240,11 @@ mod tests {
     async fn a_link_that_keeps_timing_out_is_dropped_and_a_slow_one_is_not() {
         let (_listener, address) = listener().await;
         let links = LinkPool::default();
-        let get = || links.get(&address(0), RpcLane::Control).expect("an address");
+        let get = || {
+            links
+                .get(&address(0), RpcLane::Control)
+                .expect("an address")
+        };
         let link = get();
         let mut now = Instant::now();
         for _ in 0..3 {
@@ -231,12 +267,26 @@ mod tests {
     async fn a_broken_link_is_replaced_once_the_connect_interval_has_passed() {
         let (listener, address) = listener().await;
         let links = LinkPool::default();
-        let link = links.get(&address(0), RpcLane::Control).expect("an address");
+        let link = links
+            .get(&address(0), RpcLane::Control)
+            .expect("an address");
         drop(listener.accept().await.expect("connected"));
-        timeout(TEST_TIMEOUT, link.connection.until_broken()).await.expect("it breaks");
-        let get = |now| links.get_at(&address(0), RpcLane::Control, now).expect("an address");
-        assert!(Arc::ptr_eq(&link, &get(link.created + CONNECT_INTERVAL_MIN / 2)));
-        assert!(!Arc::ptr_eq(&link, &get(link.created + CONNECT_INTERVAL_MIN)));
+        timeout(TEST_TIMEOUT, link.connection.until_broken())
+            .await
+            .expect("it breaks");
+        let get = |now| {
+            links
+                .get_at(&address(0), RpcLane::Control, now)
+                .expect("an address")
+        };
+        assert!(Arc::ptr_eq(
+            &link,
+            &get(link.created + CONNECT_INTERVAL_MIN / 2)
+        ));
+        assert!(!Arc::ptr_eq(
+            &link,
+            &get(link.created + CONNECT_INTERVAL_MIN)
+        ));
     }
 
     #[tokio::test]

@@ -83,7 +83,11 @@ impl PeerRpcServer {
     /// `stopping` is cancelled.
     #[must_use]
     pub fn new(handler: Arc<dyn PeerHandler>, stopping: CancellationToken) -> Self {
-        Self { handler, stopping, first_message_timeout: FIRST_MESSAGE_TIMEOUT }
+        Self {
+            handler,
+            stopping,
+            first_message_timeout: FIRST_MESSAGE_TIMEOUT,
+        }
     }
 }
 
@@ -115,8 +119,19 @@ pub async fn serve(
     // Closes all connections when this function ends, even if its future is dropped.
     let _abort_guard = abort.clone().drop_guard();
     let listeners = vec![Arc::new(listener)];
-    let accept_loop = AcceptLoop { listeners, admission, stopping, drain_timeout: DRAIN_TIMEOUT };
-    let handler = PeerConnectionHandler { server, tls, limiter, abort, failure: failure.clone() };
+    let accept_loop = AcceptLoop {
+        listeners,
+        admission,
+        stopping,
+        drain_timeout: DRAIN_TIMEOUT,
+    };
+    let handler = PeerConnectionHandler {
+        server,
+        tls,
+        limiter,
+        abort,
+        failure: failure.clone(),
+    };
     let remaining = accept_loop.run(handler).await;
     if remaining > 0 {
         tracing::debug!(remaining, "closing peer connections");
@@ -136,8 +151,13 @@ struct PeerConnectionHandler {
 
 impl ConnectionHandler for PeerConnectionHandler {
     async fn serve(&self, AcceptedConnection { socket, permit, .. }: AcceptedConnection) {
-        let served =
-            authenticate(socket, permit, self.tls.as_ref(), &self.limiter, self.server.clone());
+        let served = authenticate(
+            socket,
+            permit,
+            self.tls.as_ref(),
+            &self.limiter,
+            self.server.clone(),
+        );
         if let Some(Err(error)) = self.abort.run_until_cancelled(served).await {
             tracing::debug!(%error, "a peer connection failed");
         }
@@ -177,7 +197,9 @@ async fn authenticate(
         () = server.stopping.cancelled() => None,
     };
     drop(permit);
-    let Some((stream, permit)) = authenticated else { return Ok(()) };
+    let Some((stream, permit)) = authenticated else {
+        return Ok(());
+    };
     permit.set_busy(false);
     serve_stream(stream, server, permit).await
 }
@@ -205,11 +227,22 @@ pub async fn serve_connection(
     server: PeerRpcServer,
     permit: Arc<ConnectionPermit>,
 ) -> io::Result<()> {
-    let PeerRpcServer { handler, stopping, first_message_timeout } = server;
-    let socket = ActivityTracker { inner: tokio::io::join(reader, writer), permit: permit.clone() };
+    let PeerRpcServer {
+        handler,
+        stopping,
+        first_message_timeout,
+    } = server;
+    let socket = ActivityTracker {
+        inner: tokio::io::join(reader, writer),
+        permit: permit.clone(),
+    };
     let has_batch_stream = AtomicBool::new(false);
-    let peer_service =
-        PeerService { handler, stopping: stopping.clone(), permit, has_batch_stream };
+    let peer_service = PeerService {
+        handler,
+        stopping: stopping.clone(),
+        permit,
+        has_batch_stream,
+    };
     let has_message = Arc::new(AtomicBool::new(false));
     let peer = PeerServer::new(peer_service).max_decoding_message_size(WIRE_BYTES_MAX);
     let service = {
@@ -264,7 +297,12 @@ impl Peer for PeerService {
     type CallsStream = BoxStream<'static, Result<Batch, Status>>;
 
     async fn call(&self, request: Request<wire::Envelope>) -> Result<Response<Reply>, Status> {
-        let reply = respond(self.handler.clone(), self.permit.clone(), request.into_inner()).await;
+        let reply = respond(
+            self.handler.clone(),
+            self.permit.clone(),
+            request.into_inner(),
+        )
+        .await;
         Ok(Response::new(reply))
     }
 
@@ -282,7 +320,11 @@ impl Peer for PeerService {
         let respond_to = move |message: wire::Envelope| {
             respond(handler.clone(), permit.clone(), message).boxed()
         };
-        Ok(Response::new(serve_batches(request.into_inner(), respond_to, self.stopping.clone())))
+        Ok(Response::new(serve_batches(
+            request.into_inner(),
+            respond_to,
+            self.stopping.clone(),
+        )))
     }
 
     async fn stream(
@@ -299,8 +341,14 @@ impl Peer for PeerService {
             }
         });
         let responses = responses.boxed();
-        let replies = ReplyStream { responses, read_error, stopping: self.stopping.clone() };
-        Ok(Response::new(stream::unfold(Some(replies), ReplyStream::next).boxed()))
+        let replies = ReplyStream {
+            responses,
+            read_error,
+            stopping: self.stopping.clone(),
+        };
+        Ok(Response::new(
+            stream::unfold(Some(replies), ReplyStream::next).boxed(),
+        ))
     }
 }
 
@@ -328,7 +376,12 @@ fn until_error(
 ) -> impl Stream<Item = Envelope> + Send {
     messages.scan(read_error, |read_error, message| {
         // The stream ends at the first error, so `read_error` is set only once.
-        ready(message.map_err(|status| read_error.set(status)).ok().map(Envelope::from))
+        ready(
+            message
+                .map_err(|status| read_error.set(status))
+                .ok()
+                .map(Envelope::from),
+        )
     })
 }
 
@@ -343,12 +396,19 @@ struct ReplyStream {
 impl ReplyStream {
     async fn next(replies: Option<Self>) -> Option<(Result<Reply, Status>, Option<Self>)> {
         let mut replies = replies?;
-        match replies.stopping.run_until_cancelled(replies.responses.next()).await {
+        match replies
+            .stopping
+            .run_until_cancelled(replies.responses.next())
+            .await
+        {
             Some(Some(response)) => {
                 let rest = response.is_ok().then_some(replies);
                 Some((Ok(Reply::from(response)), rest))
             }
-            Some(None) => replies.read_error.get().map(|status| (Err(status.clone()), None)),
+            Some(None) => replies
+                .read_error
+                .get()
+                .map(|status| (Err(status.clone()), None)),
             None => Some((Err(stopping_status()), None)),
         }
     }

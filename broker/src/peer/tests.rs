@@ -71,7 +71,9 @@ impl TestHandler {
         self.received.fetch_add(1, Ordering::SeqCst);
         let response = match &message.body[..] {
             b"refuse" => Err(PeerError::Refused("not the leader".to_owned())),
-            b"fail" => Err(PeerError::Unreachable("the leader is unreachable".to_owned())),
+            b"fail" => Err(PeerError::Unreachable(
+                "the leader is unreachable".to_owned(),
+            )),
             b"wait" => std::future::pending().await,
             b"later" => {
                 self.released.cancelled().await;
@@ -133,7 +135,10 @@ impl TestServer {
     }
 
     async fn start_at(address: SocketAddr) -> Self {
-        Self::spawn(TcpListener::bind(address).await.expect("a port"), TEST_TIMEOUT)
+        Self::spawn(
+            TcpListener::bind(address).await.expect("a port"),
+            TEST_TIMEOUT,
+        )
     }
 
     fn spawn(listener: TcpListener, first_message_timeout: Duration) -> Self {
@@ -143,11 +148,19 @@ impl TestServer {
         let mut server = PeerRpcServer::new(peer_handler, stopping.clone());
         server.first_message_timeout = first_message_timeout;
         let serving = tokio::spawn(serve(listener, None, server, SystemClock::shared()));
-        Self { handler, address, stopping, serving }
+        Self {
+            handler,
+            address,
+            stopping,
+            serving,
+        }
     }
 
     fn peer(&self) -> Peer {
-        Peer { id: BrokerId(1), address: self.address.to_string() }
+        Peer {
+            id: BrokerId(1),
+            address: self.address.to_string(),
+        }
     }
 
     /// Stops the broker as `kill -9` would: the kernel closes its connections.
@@ -160,7 +173,15 @@ impl TestServer {
 
 fn envelope(kind: RpcKind, body: impl Into<Bytes>) -> Envelope {
     let (cluster, kind, body) = ("c".to_owned(), kind as u32, body.into());
-    Envelope { version: 1, cluster, from: 2, to: 1, group: 3, kind, body }
+    Envelope {
+        version: 1,
+        cluster,
+        from: 2,
+        to: 1,
+        group: 3,
+        kind,
+        body,
+    }
 }
 
 fn command(body: &'static str) -> Envelope {
@@ -188,21 +209,31 @@ async fn call_until(
             yield_now().await;
         }
     };
-    timeout(TEST_TIMEOUT / 2, repeated).await.expect("before the ttl of a call is over");
+    timeout(TEST_TIMEOUT / 2, repeated)
+        .await
+        .expect("before the ttl of a call is over");
 }
 
 /// Returns a stream that sends one message, and then stays open.
 fn one_then_pending() -> BoxStream<'static, Envelope> {
-    stream::iter([command("one")]).chain(stream::pending()).boxed()
+    stream::iter([command("one")])
+        .chain(stream::pending())
+        .boxed()
 }
 
 fn channel() -> (mpsc::Sender<Envelope>, BoxStream<'static, Envelope>) {
     let (sender, mut receiver) = mpsc::channel(1);
-    (sender, stream::poll_fn(move |context| receiver.poll_recv(context)).boxed())
+    (
+        sender,
+        stream::poll_fn(move |context| receiver.poll_recv(context)).boxed(),
+    )
 }
 
 async fn next(responses: &mut ResponseStream) -> Result<Bytes, PeerError> {
-    timeout(TEST_TIMEOUT, responses.next()).await.expect("in time").expect("a response")
+    timeout(TEST_TIMEOUT, responses.next())
+        .await
+        .expect("in time")
+        .expect("a response")
 }
 
 async fn call(from: &GrpcTransport, to: &Peer, message: Envelope) -> Result<Bytes, PeerError> {
@@ -214,7 +245,9 @@ async fn open(
     to: &Peer,
     messages: impl Stream<Item = Envelope> + Send + 'static,
 ) -> ResponseStream {
-    from.stream(to, RpcKind::Produce, messages.boxed(), TEST_TIMEOUT).await.expect("opened")
+    from.stream(to, RpcKind::Produce, messages.boxed(), TEST_TIMEOUT)
+        .await
+        .expect("opened")
 }
 
 fn unreachable(response: Result<Bytes, PeerError>) -> String {
@@ -237,17 +270,33 @@ async fn brokers_call_one_another() {
     let (transport_one, transport_two) = (GrpcTransport::default(), GrpcTransport::default());
     let message = command("who");
     let expected = Bytes::from(format!("{message:?}"));
-    assert_eq!(call(&transport_one, &two.peer(), message.clone()).await, Ok(expected.clone()));
-    assert_eq!(call(&transport_two, &one.peer(), message).await, Ok(expected));
-    assert_eq!(call(&transport_two, &one.peer(), command("")).await, Ok(Bytes::new()));
+    assert_eq!(
+        call(&transport_one, &two.peer(), message.clone()).await,
+        Ok(expected.clone())
+    );
+    assert_eq!(
+        call(&transport_two, &one.peer(), message).await,
+        Ok(expected)
+    );
+    assert_eq!(
+        call(&transport_two, &one.peer(), command("")).await,
+        Ok(Bytes::new())
+    );
 }
 
 #[tokio::test]
 async fn a_host_name_is_resolved() {
     let broker = TestServer::start().await;
     let address = format!("localhost:{}", broker.address.port());
-    let peer = Peer { id: BrokerId(1), address };
-    assert!(call(&GrpcTransport::default(), &peer, command("hello")).await.is_ok());
+    let peer = Peer {
+        id: BrokerId(1),
+        address,
+    };
+    assert!(
+        call(&GrpcTransport::default(), &peer, command("hello"))
+            .await
+            .is_ok()
+    );
 }
 
 #[tokio::test]
@@ -277,7 +326,9 @@ async fn a_response_comes_before_the_next_message_is_sent() {
     let mut responses = open(&GrpcTransport::default(), &broker.peer(), messages).await;
     for body in ["one", "two", "three"] {
         sender.send(command(body)).await.expect("sent");
-        let response = timeout(TEST_TIMEOUT, responses.next()).await.expect("in time");
+        let response = timeout(TEST_TIMEOUT, responses.next())
+            .await
+            .expect("in time");
         assert_eq!(response, Some(Ok(Bytes::from(body))));
     }
     drop(sender);
@@ -307,8 +358,12 @@ async fn a_stalled_lane_blocks_no_other() {
     for _ in 0..10 {
         let parts = iter::once("wait".into()).chain(iter::repeat(Bytes::from(vec![0; MIB])));
         let messages = stream::iter(parts).map(|body| envelope(RpcKind::Snapshot, body));
-        let opened =
-            transport.stream(&broker.peer(), RpcKind::Snapshot, messages.boxed(), TEST_TIMEOUT);
+        let opened = transport.stream(
+            &broker.peer(),
+            RpcKind::Snapshot,
+            messages.boxed(),
+            TEST_TIMEOUT,
+        );
         stalled.push(opened.await.expect("opened"));
     }
     let body = Bytes::from(vec![0; 1000]);
@@ -342,7 +397,9 @@ async fn a_handler_that_does_not_read_makes_the_sender_wait() {
     let window = STREAM_WINDOW as usize / MIB;
     until("the window fills", || sent.load(Ordering::SeqCst) >= window).await;
     for _ in 0..100 {
-        call(&transport, &broker.peer(), command("ping")).await.expect("a response");
+        call(&transport, &broker.peer(), command("ping"))
+            .await
+            .expect("a response");
     }
     let sent = sent.load(Ordering::SeqCst);
     assert!(sent <= 2 * window + 2, "{sent} messages of 1 MiB");
@@ -361,12 +418,24 @@ async fn unread_responses_make_the_handler_wait() {
     until("the window fills", || responded() >= window).await;
     let before = responded();
     for _ in 0..100 {
-        call(&transport, &broker.peer(), command("ping")).await.expect("a response");
+        call(&transport, &broker.peer(), command("ping"))
+            .await
+            .expect("a response");
     }
     let additional = responded() - before - 100;
-    assert!(before + additional <= 2 * window + 2, "{before} and {additional} responses of 1 MiB");
+    assert!(
+        before + additional <= 2 * window + 2,
+        "{before} and {additional} responses of 1 MiB"
+    );
     // The handler had to wait because its responses were not read. They must all arrive once the test reads them.
-    assert_eq!(responses.take(20).map(|it| it.expect("a response")).count().await, 20);
+    assert_eq!(
+        responses
+            .take(20)
+            .map(|it| it.expect("a response"))
+            .count()
+            .await,
+        20
+    );
 }
 
 #[tokio::test]
@@ -380,7 +449,10 @@ async fn dropping_the_responses_cancels_the_request_stream_and_the_handler() {
     });
     let mut responses = open(&GrpcTransport::default(), &broker.peer(), messages).await;
     assert!(next(&mut responses).await.is_ok());
-    assert_eq!((alive.load(Ordering::SeqCst), broker.handler.active_count()), (1, 1));
+    assert_eq!(
+        (alive.load(Ordering::SeqCst), broker.handler.active_count()),
+        (1, 1)
+    );
     drop(responses);
     until("messages are dropped", || alive.load(Ordering::SeqCst) == 0).await;
     until("the handler ends", || broker.handler.active_count() == 0).await;
@@ -390,7 +462,9 @@ async fn dropping_the_responses_cancels_the_request_stream_and_the_handler() {
 async fn a_sender_timeout_cancels_the_handler() {
     let broker = TestServer::start().await;
     let ttl = Duration::from_millis(50);
-    let response = GrpcTransport::default().call(&broker.peer(), command("wait"), ttl).await;
+    let response = GrpcTransport::default()
+        .call(&broker.peer(), command("wait"), ttl)
+        .await;
     assert!(unreachable(response).contains("within 50 ms"));
     until("the handler ends", || broker.handler.active_count() == 0).await;
 }
@@ -412,7 +486,10 @@ async fn a_dead_broker_is_reported_at_once_and_a_new_one_is_found() {
             })
             .await;
             broker = TestServer::start_at(address).await;
-            call_until(&transport, &peer, message.clone(), |response| response.is_ok()).await;
+            call_until(&transport, &peer, message.clone(), |response| {
+                response.is_ok()
+            })
+            .await;
         }
     }
 }
@@ -421,7 +498,13 @@ async fn a_dead_broker_is_reported_at_once_and_a_new_one_is_found() {
 async fn calls_to_a_failing_broker_share_their_connection_attempts() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
-    let (peer, transport) = (Peer { id: BrokerId(1), address }, GrpcTransport::default());
+    let (peer, transport) = (
+        Peer {
+            id: BrokerId(1),
+            address,
+        },
+        GrpcTransport::default(),
+    );
     let accepted = Arc::new(AtomicUsize::new(0));
     let counting = accepted.clone();
     tokio::spawn(async move {
@@ -436,7 +519,10 @@ async fn calls_to_a_failing_broker_share_their_connection_attempts() {
     // This bound holds however slowly the test runs.
     let allowed = 1 + started.elapsed().as_millis() / CONNECT_INTERVAL_MIN.as_millis();
     let accepted = accepted.load(Ordering::SeqCst);
-    assert!(accepted as u128 <= allowed, "{accepted} connections, {allowed} allowed");
+    assert!(
+        accepted as u128 <= allowed,
+        "{accepted} connections, {allowed} allowed"
+    );
 }
 
 #[tokio::test]
@@ -449,12 +535,22 @@ async fn a_stream_reports_that_its_broker_died() {
     let address = broker.kill().await;
     unreachable(next(&mut responses).await);
     assert_eq!(responses.next().await, None);
-    let opened = transport.stream(&peer, RpcKind::Produce, one_then_pending(), TEST_TIMEOUT).await;
+    let opened = transport
+        .stream(&peer, RpcKind::Produce, one_then_pending(), TEST_TIMEOUT)
+        .await;
     assert!(matches!(opened, Err(PeerError::Unreachable(_))));
     let _broker = TestServer::start_at(address).await;
-    call_until(&transport, &peer, command("hello"), |response| response.is_ok()).await;
+    call_until(&transport, &peer, command("hello"), |response| {
+        response.is_ok()
+    })
+    .await;
     assert!(
-        open(&transport, &peer, one_then_pending()).await.next().await.expect("a response").is_ok()
+        open(&transport, &peer, one_then_pending())
+            .await
+            .next()
+            .await
+            .expect("a response")
+            .is_ok()
     );
 }
 
@@ -463,7 +559,13 @@ async fn a_peer_that_never_responds_is_reconnected() {
     for message in [command("hello"), heartbeat("hello")] {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
-        let (peer, transport) = (Peer { id: BrokerId(1), address }, GrpcTransport::default());
+        let (peer, transport) = (
+            Peer {
+                id: BrokerId(1),
+                address,
+            },
+            GrpcTransport::default(),
+        );
         let three_connects = async {
             // The listener keeps the accepted `connections` open but never responds. So `transport` can detect the
             // failure only by the missing responses.
@@ -474,7 +576,9 @@ async fn a_peer_that_never_responds_is_reconnected() {
                 connections.extend(listener.accept().now_or_never());
             }
         };
-        timeout(TEST_TIMEOUT, three_connects).await.expect("it connects again");
+        timeout(TEST_TIMEOUT, three_connects)
+            .await
+            .expect("it connects again");
     }
 }
 
@@ -485,7 +589,10 @@ async fn long_bodies_pass_and_too_long_ones_are_refused() {
     for length in [8 * MIB, MESSAGE_BYTES_MAX] {
         let body = Bytes::from(vec![5; length]);
         let message = envelope(RpcKind::Append, body.clone());
-        assert!(call(&transport, &broker.peer(), message).await == Ok(body), "{length}");
+        assert!(
+            call(&transport, &broker.peer(), message).await == Ok(body),
+            "{length}"
+        );
     }
     let too_long = envelope(RpcKind::Append, vec![5; MESSAGE_BYTES_MAX + 1]);
     let reason = refused(call(&transport, &broker.peer(), too_long.clone()).await);
@@ -499,15 +606,23 @@ async fn long_bodies_pass_and_too_long_ones_are_refused() {
     assert_eq!(broker.handler.received.load(Ordering::SeqCst), 3);
 
     // The server also refuses messages that are too long, in case the sender does not check them.
-    let link =
-        LinkPool::default().get(&broker.peer().address, RpcLane::Append).expect("an address");
+    let link = LinkPool::default()
+        .get(&broker.peer().address, RpcLane::Append)
+        .expect("an address");
     let mut unchecked = link.client();
     let too_long = envelope(RpcKind::Append, vec![5; MESSAGE_BYTES_MAX + MIB]);
     let message = wire::Envelope::from(too_long);
-    let status = unchecked.call(message.clone()).await.expect_err("too large");
+    let status = unchecked
+        .call(message.clone())
+        .await
+        .expect_err("too large");
     assert!(status.message().contains("too large"), "{status:?}");
     let messages = stream::iter([wire::Envelope::from(command("one")), message]);
-    let mut replies = unchecked.stream(messages).await.expect("opened").into_inner();
+    let mut replies = unchecked
+        .stream(messages)
+        .await
+        .expect("opened")
+        .into_inner();
     assert!(replies.message().await.expect("a response").is_some());
     let status = replies.message().await.expect_err("too large");
     assert!(status.message().contains("too large"), "{status:?}");
@@ -526,17 +641,28 @@ async fn a_handler_panic_fails_only_its_own_call() {
     let mut failing = open(&transport, &broker.peer(), messages).await;
     failing_sender.send(command("panic")).await.expect("sent");
     unreachable(next(&mut failing).await);
-    assert!(Arc::ptr_eq(&link, &current_link(&transport, &broker.peer(), RpcLane::Forward)));
+    assert!(Arc::ptr_eq(
+        &link,
+        &current_link(&transport, &broker.peer(), RpcLane::Forward)
+    ));
     sender.send(command("still there?")).await.expect("sent");
     assert!(next(&mut responses).await.is_ok());
-    assert!(call(&transport, &broker.peer(), command("hello")).await.is_ok());
+    assert!(
+        call(&transport, &broker.peer(), command("hello"))
+            .await
+            .is_ok()
+    );
 }
 
 #[tokio::test]
 async fn garbage_closes_only_its_own_connection() {
     let broker = TestServer::start().await;
     let transport = GrpcTransport::default();
-    assert!(call(&transport, &broker.peer(), command("before")).await.is_ok());
+    assert!(
+        call(&transport, &broker.peer(), command("before"))
+            .await
+            .is_ok()
+    );
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let garbage: [&[u8]; 4] = [
         b"GET / HTTP/1.1\r\nHost: a\r\n\r\n",
@@ -549,9 +675,15 @@ async fn garbage_closes_only_its_own_connection() {
         socket.write_all(bytes).await.expect("sent");
         let mut rest = Vec::new();
         // A read error is ignored, because the broker may either close or reset the connection.
-        let _ = timeout(TEST_TIMEOUT, socket.read_to_end(&mut rest)).await.expect("closed");
+        let _ = timeout(TEST_TIMEOUT, socket.read_to_end(&mut rest))
+            .await
+            .expect("closed");
     }
-    assert!(call(&transport, &broker.peer(), command("after")).await.is_ok());
+    assert!(
+        call(&transport, &broker.peer(), command("after"))
+            .await
+            .is_ok()
+    );
 }
 
 #[tokio::test]
@@ -564,8 +696,17 @@ async fn idle_unauthenticated_clients_do_not_lock_brokers_out() {
     for _ in 0..200 {
         no_data.push(TcpStream::connect(address).await.expect("connected"));
     }
-    assert!(call(&transport, &peer, command("still there")).await.is_ok(), "it is not evicted");
-    assert!(call(&GrpcTransport::default(), &peer, command("a new one")).await.is_ok());
+    assert!(
+        call(&transport, &peer, command("still there"))
+            .await
+            .is_ok(),
+        "it is not evicted"
+    );
+    assert!(
+        call(&GrpcTransport::default(), &peer, command("a new one"))
+            .await
+            .is_ok()
+    );
     // Anybody may send a Handshake message. A connection that has sent only Handshake messages is therefore not
     // trusted, and cannot displace the connection of a real broker.
     let mut responses = open(&transport, &peer, one_then_pending()).await;
@@ -573,10 +714,21 @@ async fn idle_unauthenticated_clients_do_not_lock_brokers_out() {
     let mut outsiders = Vec::new();
     for _ in 0..200 {
         let outsider = GrpcTransport::default();
-        assert!(call(&outsider, &peer, envelope(RpcKind::Handshake, "who are you?")).await.is_ok());
+        assert!(
+            call(
+                &outsider,
+                &peer,
+                envelope(RpcKind::Handshake, "who are you?")
+            )
+            .await
+            .is_ok()
+        );
         outsiders.push(outsider);
     }
-    assert!(responses.next().now_or_never().is_none(), "the stream stays open");
+    assert!(
+        responses.next().now_or_never().is_none(),
+        "the stream stays open"
+    );
 }
 
 #[tokio::test]
@@ -588,7 +740,9 @@ async fn a_connection_that_never_sends_is_closed_and_an_idle_one_is_not() {
     let mut idle = open(&GrpcTransport::default(), &peer, messages).await;
 
     let mut no_data = TcpStream::connect(address).await.expect("connected");
-    let _ = timeout(TEST_TIMEOUT, no_data.read_to_end(&mut Vec::new())).await.expect("closed");
+    let _ = timeout(TEST_TIMEOUT, no_data.read_to_end(&mut Vec::new()))
+        .await
+        .expect("closed");
     // The connection `no_data` never sent anything, so it timed out. The connection `idle` has been idle for longer,
     // but it has opened a stream, so it must still work.
     sender.send(command("still there?")).await.expect("sent");
@@ -604,15 +758,23 @@ async fn shutdown_does_not_wait_for_streams_hung_calls_or_unused_connections() {
     let _no_data = TcpStream::connect(broker.address).await.expect("connected");
     let pending_call = transport.call(&peer, command("wait"), TEST_TIMEOUT);
     let pending_call = tokio::spawn(pending_call);
-    until("both are in progress", || broker.handler.active_count() == 2).await;
+    until("both are in progress", || {
+        broker.handler.active_count() == 2
+    })
+    .await;
 
     broker.stopping.cancel();
     let reason = unreachable(next(&mut responses).await);
     assert!(reason.contains("stopping"), "{reason}");
-    let served = timeout(TEST_TIMEOUT, broker.serving).await.expect("it ends");
+    let served = timeout(TEST_TIMEOUT, broker.serving)
+        .await
+        .expect("it ends");
     served.expect("no panic").expect("no failure");
     unreachable(pending_call.await.expect("no panic"));
-    until("handlers end", || broker.handler.active.load(Ordering::SeqCst) == 0).await;
+    until("handlers end", || {
+        broker.handler.active.load(Ordering::SeqCst) == 0
+    })
+    .await;
     let reason = unreachable(call(&transport, &peer, command("hello")).await);
     assert!(reason.contains("refused"), "{reason}");
 }
@@ -622,20 +784,37 @@ async fn calls_in_progress_at_shutdown_are_completed() {
     let broker = TestServer::start().await;
     let (transport, peer) = (GrpcTransport::default(), broker.peer());
     let call = tokio::spawn(transport.call(&peer, command("a MiB"), TEST_TIMEOUT));
-    until("it is received", || broker.handler.received.load(Ordering::SeqCst) == 1).await;
+    until("it is received", || {
+        broker.handler.received.load(Ordering::SeqCst) == 1
+    })
+    .await;
     broker.stopping.cancel();
-    assert_eq!(call.await.expect("no panic").map(|body| body.len()), Ok(MIB));
+    assert_eq!(
+        call.await.expect("no panic").map(|body| body.len()),
+        Ok(MIB)
+    );
     broker.serving.await.expect("no panic").expect("no failure");
 }
 
 #[tokio::test]
 async fn a_broken_listener_is_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    SockRef::from(&listener).shutdown(std::net::Shutdown::Both).expect("shut");
+    SockRef::from(&listener)
+        .shutdown(std::net::Shutdown::Both)
+        .expect("shut");
     let broker = TestServer::spawn(listener, TEST_TIMEOUT);
-    let served = timeout(TEST_TIMEOUT, broker.serving).await.expect("reported").expect("no panic");
-    assert_eq!(served.expect_err("broken").kind(), io::ErrorKind::InvalidInput);
-    assert!(!broker.stopping.is_cancelled(), "the broker itself is not stopped");
+    let served = timeout(TEST_TIMEOUT, broker.serving)
+        .await
+        .expect("reported")
+        .expect("no panic");
+    assert_eq!(
+        served.expect_err("broken").kind(),
+        io::ErrorKind::InvalidInput
+    );
+    assert!(
+        !broker.stopping.is_cancelled(),
+        "the broker itself is not stopped"
+    );
 }
 
 #[tokio::test]
@@ -656,7 +835,10 @@ async fn thousands_of_streams_are_opened_and_cancelled_on_one_connection() {
         assert!(opening.now_or_never().is_none());
     }
     assert!(call(&transport, &peer, command("hello")).await.is_ok());
-    assert!(Arc::ptr_eq(&link, &current_link(&transport, &peer, RpcLane::Forward)));
+    assert!(Arc::ptr_eq(
+        &link,
+        &current_link(&transport, &peer, RpcLane::Forward)
+    ));
 }
 
 /// A server that returns the body of each request, and counts what arrives.
@@ -680,7 +862,13 @@ impl EchoServer {
                 tokio::spawn(builder.serve_connection(TokioIo::new(socket), service));
             }
         });
-        (server, Peer { id: BrokerId(1), address })
+        (
+            server,
+            Peer {
+                id: BrokerId(1),
+                address,
+            },
+        )
     }
 }
 
@@ -690,9 +878,10 @@ fn echo(message: wire::Envelope) -> Reply {
 
 fn echo_batch(mut batch: Batch) -> Batch {
     let requests = iter::from_fn(|| batch.pop::<CallRequest>().expect("readable"));
-    Batch::from_messages(
-        requests.map(|request| CallResponse { id: request.id, reply: request.envelope.map(echo) }),
-    )
+    Batch::from_messages(requests.map(|request| CallResponse {
+        id: request.id,
+        reply: request.envelope.map(echo),
+    }))
 }
 
 #[tonic::async_trait]
@@ -739,18 +928,29 @@ fn request_batch(count: usize, body: &'static str) -> Batch {
     let mut messages = Vec::<u8>::new();
     for id in 0..count as u64 {
         let envelope = Some(wire::Envelope::from(heartbeat(body)));
-        let request = CallRequest { id, envelope, timeout_ms: u32::MAX };
+        let request = CallRequest {
+            id,
+            envelope,
+            timeout_ms: u32::MAX,
+        };
         messages.extend_from_slice(&Batch::from_messages(iter::once(request)).messages);
     }
-    Batch { messages: Bytes::from(messages) }
+    Batch {
+        messages: Bytes::from(messages),
+    }
 }
 
 /// Reads a stream of batches to its end. Returns the number of batches, and all responses.
 async fn read_batches(mut batches: Streaming<Batch>) -> (usize, Vec<CallResponse>) {
     let (mut count, mut responses) = (0, Vec::new());
-    while let Some(batch) = timeout(TEST_TIMEOUT, batches.next()).await.expect("in time") {
+    while let Some(batch) = timeout(TEST_TIMEOUT, batches.next())
+        .await
+        .expect("in time")
+    {
         let mut batch = batch.expect("a batch");
-        responses.extend(iter::from_fn(|| batch.pop::<CallResponse>().expect("readable")));
+        responses.extend(iter::from_fn(|| {
+            batch.pop::<CallResponse>().expect("readable")
+        }));
         count += 1;
     }
     (count, responses)
@@ -778,7 +978,11 @@ async fn concurrent_requests_share_batches_and_one_stream() {
 async fn ready_responses_share_batches() {
     let broker = TestServer::start().await;
     let requests = stream::iter([request_batch(1000, "hello")]);
-    let opened = unused_link(&broker).client().calls(requests).await.expect("opened");
+    let opened = unused_link(&broker)
+        .client()
+        .calls(requests)
+        .await
+        .expect("opened");
     let (batches, responses) = read_batches(opened.into_inner()).await;
     assert_eq!(responses.len(), 1000);
     assert!(batches <= 100, "{batches} batches");
@@ -788,7 +992,11 @@ async fn ready_responses_share_batches() {
 async fn unary_calls_of_the_control_lane_are_still_served() {
     let broker = TestServer::start().await;
     let message = wire::Envelope::from(heartbeat("hello"));
-    let reply = unused_link(&broker).client().call(message.clone()).await.expect("a reply");
+    let reply = unused_link(&broker)
+        .client()
+        .call(message.clone())
+        .await
+        .expect("a reply");
     assert_eq!(reply.into_inner(), echo(message));
 }
 
@@ -799,7 +1007,10 @@ async fn batched_calls_complete_out_of_order_and_fail_separately() {
     let first = tokio::spawn(transport.call(&peer, heartbeat("later"), TEST_TIMEOUT));
     until("it is received", || broker.handler.active_count() == 1).await;
     assert_echoed(&transport, &peer, 1000).await;
-    assert_eq!(refused(call(&transport, &peer, heartbeat("refuse")).await), "not the leader");
+    assert_eq!(
+        refused(call(&transport, &peer, heartbeat("refuse")).await),
+        "not the leader"
+    );
     let response = call(&transport, &peer, heartbeat("fail")).await;
     assert_eq!(unreachable(response), "the leader is unreachable");
     assert!(unreachable(call(&transport, &peer, heartbeat("panic")).await).contains("panicked"));
@@ -824,7 +1035,10 @@ async fn timeouts_of_batched_calls_end_their_handlers_but_not_the_connection() {
         assert_echoed(&transport, &peer, 1).await;
     }
     until("the handlers end", || broker.handler.active_count() == 1).await;
-    assert!(Arc::ptr_eq(&link, &current_link(&transport, &peer, RpcLane::Control)));
+    assert!(Arc::ptr_eq(
+        &link,
+        &current_link(&transport, &peer, RpcLane::Control)
+    ));
     broker.handler.released.cancel();
     assert!(first.await.expect("no panic").is_ok());
 }
@@ -833,7 +1047,12 @@ async fn timeouts_of_batched_calls_end_their_handlers_but_not_the_connection() {
 async fn a_call_that_expires_or_is_dropped_before_it_is_sent_is_not_sent() {
     let broker = TestServer::start().await;
     let (transport, peer) = (GrpcTransport::default(), broker.peer());
-    assert!(transport.call(&peer, heartbeat("dropped"), TEST_TIMEOUT).now_or_never().is_none());
+    assert!(
+        transport
+            .call(&peer, heartbeat("dropped"), TEST_TIMEOUT)
+            .now_or_never()
+            .is_none()
+    );
     // This call is polled only once, so it is still in the table when its time limit has expired.
     let mut expired = transport.call(&peer, heartbeat("expired"), Duration::ZERO);
     let _ = (&mut expired).now_or_never();
@@ -847,11 +1066,20 @@ async fn the_longest_body_passes_in_a_batch_with_other_calls() {
     let (transport, peer) = (GrpcTransport::default(), broker.peer());
     let bodies =
         [60_000, MESSAGE_BYTES_MAX, 3 * MIB, 1].map(|length| Bytes::from(vec![5_u8; length]));
-    let calls = bodies.iter().map(|body| call(&transport, &peer, heartbeat(body.clone())));
+    let calls = bodies
+        .iter()
+        .map(|body| call(&transport, &peer, heartbeat(body.clone())));
     for (response, body) in join_all(calls).await.into_iter().zip(&bodies) {
         assert!(response.as_ref() == Ok(body), "{}", body.len());
     }
-    refused(call(&transport, &peer, heartbeat(vec![5_u8; MESSAGE_BYTES_MAX + 1])).await);
+    refused(
+        call(
+            &transport,
+            &peer,
+            heartbeat(vec![5_u8; MESSAGE_BYTES_MAX + 1]),
+        )
+        .await,
+    );
 }
 
 #[tokio::test]
@@ -860,25 +1088,48 @@ async fn a_connection_has_a_limited_number_of_batched_calls_in_progress() {
     let mut client = unused_link(&broker).client();
     let requests = stream::iter([request_batch(CALLS_MAX + 10, "later")]);
     let opened = client.calls(requests).await.expect("opened");
-    until("the limit is reached", || broker.handler.active_count() >= CALLS_MAX).await;
-    let second = client.calls(stream::iter([request_batch(1, "later")])).await;
-    assert_eq!(second.map(drop).expect_err("refused").code(), Code::ResourceExhausted);
+    until("the limit is reached", || {
+        broker.handler.active_count() >= CALLS_MAX
+    })
+    .await;
+    let second = client
+        .calls(stream::iter([request_batch(1, "later")]))
+        .await;
+    assert_eq!(
+        second.map(drop).expect_err("refused").code(),
+        Code::ResourceExhausted
+    );
     assert_eq!(broker.handler.active_count(), CALLS_MAX);
     broker.handler.released.cancel();
-    assert_eq!(read_batches(opened.into_inner()).await.1.len(), CALLS_MAX + 10);
+    assert_eq!(
+        read_batches(opened.into_inner()).await.1.len(),
+        CALLS_MAX + 10
+    );
 }
 
 #[tokio::test]
 async fn unread_batched_responses_are_limited() {
     let broker = TestServer::start().await;
     let requests = stream::iter([request_batch(200, "a MiB")]);
-    let opened = unused_link(&broker).client().calls(requests).await.expect("opened");
-    until("all are handled", || broker.handler.responded.load(Ordering::SeqCst) == 200).await;
+    let opened = unused_link(&broker)
+        .client()
+        .calls(requests)
+        .await
+        .expect("opened");
+    until("all are handled", || {
+        broker.handler.responded.load(Ordering::SeqCst) == 200
+    })
+    .await;
     let (_, responses) = read_batches(opened.into_inner()).await;
     assert_eq!(responses.len(), 200);
-    let replies = responses.into_iter().map(|response| response.reply.expect("a reply"));
+    let replies = responses
+        .into_iter()
+        .map(|response| response.reply.expect("a reply"));
     let results = replies.map(Result::<Bytes, PeerError>::from);
-    let errors: Vec<_> = results.filter(|result| result.is_err()).map(unreachable).collect();
+    let errors: Vec<_> = results
+        .filter(|result| result.is_err())
+        .map(unreachable)
+        .collect();
     assert!((1..100).contains(&errors.len()), "{} errors", errors.len());
 }
 
@@ -887,8 +1138,14 @@ async fn an_invalid_batch_ends_its_stream() {
     let broker = TestServer::start().await;
     // Each zero is a request without an envelope.
     for byte in [0x00_u8, 0xFF] {
-        let requests = stream::iter([Batch { messages: Bytes::from(vec![byte; MIB]) }]);
-        let opened = unused_link(&broker).client().calls(requests).await.expect("opened");
+        let requests = stream::iter([Batch {
+            messages: Bytes::from(vec![byte; MIB]),
+        }]);
+        let opened = unused_link(&broker)
+            .client()
+            .calls(requests)
+            .await
+            .expect("opened");
         let status = opened.into_inner().message().await.expect_err("invalid");
         assert_eq!(status.code(), Code::InvalidArgument);
     }
@@ -901,13 +1158,21 @@ async fn shutdown_completes_batched_calls_and_does_not_wait_for_hung_ones() {
     let (transport, peer) = (GrpcTransport::default(), broker.peer());
     let slow = tokio::spawn(transport.call(&peer, heartbeat("later"), TEST_TIMEOUT));
     let hung = tokio::spawn(transport.call(&peer, heartbeat("wait"), TEST_TIMEOUT * 2));
-    until("both are in progress", || broker.handler.active_count() == 2).await;
+    until("both are in progress", || {
+        broker.handler.active_count() == 2
+    })
+    .await;
     let link = current_link(&transport, &peer, RpcLane::Control);
     broker.stopping.cancel();
     let is_replaced = || !Arc::ptr_eq(&link, &current_link(&transport, &peer, RpcLane::Control));
     until("new calls avoid the closing connection", is_replaced).await;
     broker.handler.released.cancel();
     assert_eq!(slow.await.expect("no panic"), Ok(Bytes::from("later")));
-    unreachable(timeout(TEST_TIMEOUT, hung).await.expect("it ends").expect("no panic"));
+    unreachable(
+        timeout(TEST_TIMEOUT, hung)
+            .await
+            .expect("it ends")
+            .expect("no panic"),
+    );
     until("the handlers end", || broker.handler.active_count() == 0).await;
 }

@@ -57,12 +57,16 @@ impl Batch {
     pub(super) fn from_messages<M: prost::Message>(messages: impl Iterator<Item = M>) -> Self {
         let mut encoded = Vec::<u8>::new();
         for message in messages {
-            message.encode_length_delimited(&mut encoded).expect("a vector grows as needed");
+            message
+                .encode_length_delimited(&mut encoded)
+                .expect("a vector grows as needed");
             if encoded.len() >= BATCH_BYTES {
                 break;
             }
         }
-        Self { messages: Bytes::from(encoded) }
+        Self {
+            messages: Bytes::from(encoded),
+        }
     }
 
     /// Removes and decodes the first message.
@@ -71,21 +75,55 @@ impl Batch {
             return Ok(None);
         }
         let message = M::decode_length_delimited(&mut self.messages);
-        message.map(Some).map_err(|error| Status::invalid_argument(error.to_string()))
+        message
+            .map(Some)
+            .map_err(|error| Status::invalid_argument(error.to_string()))
     }
 }
 
 impl From<Message> for Envelope {
     fn from(message: Message) -> Self {
-        let Message { version, cluster, from, to, group, kind, body } = message;
-        Self { version, cluster, from, to, group, kind, body }
+        let Message {
+            version,
+            cluster,
+            from,
+            to,
+            group,
+            kind,
+            body,
+        } = message;
+        Self {
+            version,
+            cluster,
+            from,
+            to,
+            group,
+            kind,
+            body,
+        }
     }
 }
 
 impl From<Envelope> for Message {
     fn from(envelope: Envelope) -> Self {
-        let Envelope { version, cluster, from, to, group, kind, body } = envelope;
-        Self { version, cluster, from, to, group, kind, body }
+        let Envelope {
+            version,
+            cluster,
+            from,
+            to,
+            group,
+            kind,
+            body,
+        } = envelope;
+        Self {
+            version,
+            cluster,
+            from,
+            to,
+            group,
+            kind,
+            body,
+        }
     }
 }
 
@@ -99,7 +137,9 @@ impl From<Result<Bytes, PeerError>> for Reply {
             Err(PeerError::Refused(reason)) => Answer::Refused(reason),
             Err(PeerError::Unreachable(reason)) => Answer::Unknown(reason),
         };
-        Self { answer: Some(response) }
+        Self {
+            answer: Some(response),
+        }
     }
 }
 
@@ -201,7 +241,9 @@ mod tests {
     #[test]
     fn a_response_that_is_too_long_has_an_unknown_outcome() {
         let read = Reply::from(Ok(Bytes::from(vec![0; MESSAGE_BYTES_MAX + 1])));
-        let Err(PeerError::Unreachable(reason)) = Result::from(read) else { panic!("it passed") };
+        let Err(PeerError::Unreachable(reason)) = Result::from(read) else {
+            panic!("it passed")
+        };
         assert!(reason.contains(&MESSAGE_BYTES_MAX.to_string()), "{reason}");
     }
 }

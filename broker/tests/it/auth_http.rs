@@ -28,8 +28,12 @@ const PUBLIC_ROUTES: [&str; 9] = [
     "GET /.well-known/jwks.json",
     "GET /auth/ca.pem",
 ];
-const LOGINS: [&str; 4] =
-    ["POST /oauth/token", "POST /auth/login", "POST /auth/link", "POST /auth/password"];
+const LOGINS: [&str; 4] = [
+    "POST /oauth/token",
+    "POST /auth/login",
+    "POST /auth/link",
+    "POST /auth/password",
+];
 const ANY_ACCOUNT_ROUTES: [&str; 6] = [
     "GET /api/server",
     "GET /cluster",
@@ -69,18 +73,29 @@ impl HttpResponse {
     }
 
     fn header(&self, name: &str) -> Option<&str> {
-        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+        self.head
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
     }
 
     /// Returns the headers with which the web UI would present the session of this response.
     fn cookie(&self) -> String {
-        format!("X-AKLight-Session: {}\r\n{}", self.field("session_secret"), self.bare_cookie())
+        format!(
+            "X-AKLight-Session: {}\r\n{}",
+            self.field("session_secret"),
+            self.bare_cookie()
+        )
     }
 
     /// Returns the header that a browser sends to every port of the host.
     fn bare_cookie(&self) -> String {
-        let cookie = self.header("set-cookie").and_then(|cookie| cookie.split(';').next());
-        format!("Cookie: other=1; aklight_other=x; {}\r\n", cookie.expect("a cookie"))
+        let cookie = self
+            .header("set-cookie")
+            .and_then(|cookie| cookie.split(';').next());
+        format!(
+            "Cookie: other=1; aklight_other=x; {}\r\n",
+            cookie.expect("a cookie")
+        )
     }
 
     #[track_caller]
@@ -129,7 +144,11 @@ impl TestBroker {
         .expect("a response");
         let (head, text) = response.split_once("\r\n\r\n").expect("a head");
         let status = head[9..12].parse().expect("a status");
-        HttpResponse { status, head: head.to_owned(), text: text.to_owned() }
+        HttpResponse {
+            status,
+            head: head.to_owned(),
+            text: text.to_owned(),
+        }
     }
 
     fn request(&self, request: &str, headers: &str) -> HttpResponse {
@@ -143,13 +162,16 @@ impl TestBroker {
     /// Creates a key, and returns it as `id.secret`.
     fn create_key(&self, id: &str, permissions: &[&str]) -> String {
         let key = json!({"id": id, "permissions": permissions});
-        self.request_json("POST /auth/keys", &self.root(), key).expect_status(201).field("key")
+        self.request_json("POST /auth/keys", &self.root(), key)
+            .expect_status(201)
+            .field("key")
     }
 
     /// Creates a user, and returns the response to a login with a session.
     fn create_user(&self, name: &str, permissions: &[&str]) -> HttpResponse {
         let user = json!({"username": name, "password": PASSWORD, "permissions": permissions});
-        self.request_json("POST /auth/register", &self.root(), user).expect_status(201);
+        self.request_json("POST /auth/register", &self.root(), user)
+            .expect_status(201);
         self.log_in(name, PASSWORD).expect_status(200)
     }
 
@@ -159,19 +181,30 @@ impl TestBroker {
     }
 
     fn post_metric(&self, name: &str) {
-        self.raw(&format!("POST /metrics/{name}"), &self.root(), "1").expect_status(200);
+        self.raw(&format!("POST /metrics/{name}"), &self.root(), "1")
+            .expect_status(200);
     }
 
     fn link_token(&self, name: &str) -> String {
         let link = self.request_json("POST /auth/links", &self.root(), json!({"username": name}));
-        link.expect_status(200).field("link").split_once("/#login=").expect("a link").1.to_owned()
+        link.expect_status(200)
+            .field("link")
+            .split_once("/#login=")
+            .expect("a link")
+            .1
+            .to_owned()
     }
 
     fn audit(&self) -> Vec<Value> {
         let response = self.request("GET /api/records?match=$SYS/audit&limit=1000", &self.root());
-        let response =
-            response.expect_status(200).json()["records"].as_array().cloned().expect("records");
-        response.into_iter().map(|record| record["payload"].clone()).collect()
+        let response = response.expect_status(200).json()["records"]
+            .as_array()
+            .cloned()
+            .expect("records");
+        response
+            .into_iter()
+            .map(|record| record["payload"].clone())
+            .collect()
     }
 
     fn wait_for_audit(&self, account: &str, action: &str, allowed: bool) {
@@ -191,7 +224,10 @@ fn bearer(text: &str) -> String {
 
 fn basic(key: &str) -> String {
     let (id, secret) = key.rsplit_once('.').expect("a key");
-    format!("Authorization: Basic {}\r\n", STANDARD.encode(format!("{id}:{secret}")))
+    format!(
+        "Authorization: Basic {}\r\n",
+        STANDARD.encode(format!("{id}:{secret}"))
+    )
 }
 
 /// Whether the route is a query of the Prometheus API, or the preview of a rule. Such a route only reads, even if its
@@ -208,33 +244,51 @@ fn route_name(route: &Route) -> String {
 /// Returns headers with credentials that must get status 401. All of them claim to be an administrator's.
 fn invalid_credentials(fixture: &TestBroker) -> Vec<(&'static str, String)> {
     let (root, foreign) = (fixture.root(), ClusterSecrets::random().key("root", 0));
-    let (deleted_user, deleted) =
-        (fixture.create_user("gone", &["admin"]), fixture.create_key("deleted", &["admin"]));
-    fixture.request("DELETE /auth/users/gone", &root).expect_status(200);
-    fixture.request("DELETE /auth/keys/deleted", &root).expect_status(200);
+    let (deleted_user, deleted) = (
+        fixture.create_user("gone", &["admin"]),
+        fixture.create_key("deleted", &["admin"]),
+    );
+    fixture
+        .request("DELETE /auth/users/gone", &root)
+        .expect_status(200);
+    fixture
+        .request("DELETE /auth/keys/deleted", &root)
+        .expect_status(200);
     let ada = fixture.create_user("ada", &["admin"]);
     let cookie = ada.cookie();
     let session = cookie.trim().rsplit_once('=').expect("a token").1;
-    let now = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
+    let now = jiff::Timestamp::now()
+        .strftime("%Y%m%dT%H%M%SZ")
+        .to_string();
     let signed = format!(
         "X-Amz-Date: {now}\r\nAuthorization: AWS4-HMAC-SHA256 Credential=root/{}/r/s/aws4_request, SignedHeaders=host, Signature=00\r\n",
         &now[..8]
     );
-    let tokens =
-        invalid_tokens(&fixture.secrets()).into_iter().map(|(case, token)| (case, bearer(&token)));
+    let tokens = invalid_tokens(&fixture.secrets())
+        .into_iter()
+        .map(|(case, token)| (case, bearer(&token)));
     let others = [
         ("nothing", String::new()),
         ("a key of another cluster", bearer(&foreign)),
         ("the same as Basic", basic(&foreign)),
         ("a wrong signature", signed),
-        ("an unknown scheme", "Authorization: Digest x\r\n".to_owned()),
-        ("a deleted user's token", bearer(&deleted_user.field("access_token"))),
+        (
+            "an unknown scheme",
+            "Authorization: Digest x\r\n".to_owned(),
+        ),
+        (
+            "a deleted user's token",
+            bearer(&deleted_user.field("access_token")),
+        ),
         ("a deleted user's cookie", deleted_user.cookie()),
         ("a deleted key", bearer(&deleted)),
         ("a password as Basic", basic(&format!("ada.{PASSWORD}"))),
         ("a link's token", bearer(&fixture.link_token("ada"))),
         ("a cookie's token", bearer(session)),
-        ("an access token as a cookie", cookie.replace(session, &ada.field("access_token"))),
+        (
+            "an access token as a cookie",
+            cookie.replace(session, &ada.field("access_token")),
+        ),
     ];
     tokens.chain(others).collect()
 }
@@ -249,8 +303,10 @@ fn invalid_credentials_are_rejected_and_audited() {
 fn assert_auth_required(routes: &[Route]) {
     let fixture = TestBroker::with_auth();
     let invalid = invalid_credentials(&fixture);
-    let (no_permissions, viewer) =
-        (fixture.create_key("nothing", &[]), fixture.create_key("viewer", &["viewer"]));
+    let (no_permissions, viewer) = (
+        fixture.create_key("nothing", &[]),
+        fixture.create_key("viewer", &["viewer"]),
+    );
     let cross_site = format!("{}Sec-Fetch-Site: same-site\r\n", fixture.root());
     let mut rejected: BTreeMap<String, usize> = BTreeMap::new();
     for route in routes {
@@ -266,7 +322,11 @@ fn assert_auth_required(routes: &[Route]) {
         }
         let mut attempts = vec![("a cross-site request", cross_site.clone(), 403)];
         if !LOGINS.contains(&action.as_str()) {
-            attempts.extend(invalid.iter().map(|(case, headers)| (*case, headers.clone(), 401)));
+            attempts.extend(
+                invalid
+                    .iter()
+                    .map(|(case, headers)| (*case, headers.clone(), 401)),
+            );
             if ANY_ACCOUNT_ROUTES.contains(&action.as_str()) {
                 let response = fixture.request(&request, &bearer(&no_permissions));
                 assert!(matches!(response.status, 200 | 404));
@@ -285,8 +345,15 @@ fn assert_auth_required(routes: &[Route]) {
         for (case, headers, status) in attempts {
             // The query and the body are not valid. The rejection must come before they are parsed.
             let response = fixture.raw(&format!("{request}?wrong"), &headers, "{");
-            assert_eq!(response.status, status, "{request} with {case}: {}", response.text);
-            assert_eq!(response.header("www-authenticate"), (status == 401).then_some("Bearer"));
+            assert_eq!(
+                response.status, status,
+                "{request} with {case}: {}",
+                response.text
+            );
+            assert_eq!(
+                response.header("www-authenticate"),
+                (status == 401).then_some("Bearer")
+            );
             assert!(!response.field("error").is_empty());
         }
     }
@@ -294,11 +361,20 @@ fn assert_auth_required(routes: &[Route]) {
     fixture.create_key("last", &[]);
     fixture.wait_for_audit("root", "see the secret of the key last", true);
     let mut recorded = BTreeMap::new();
-    for entry in fixture.audit().iter().filter(|entry| entry["allowed"] == false) {
-        *recorded.entry(entry["action"].as_str().expect("an action").to_owned()).or_default() += 1;
+    for entry in fixture
+        .audit()
+        .iter()
+        .filter(|entry| entry["allowed"] == false)
+    {
+        *recorded
+            .entry(entry["action"].as_str().expect("an action").to_owned())
+            .or_default() += 1;
     }
     let ends_a_session = rejected.contains_key("DELETE /auth/sessions/{id}");
-    assert_eq!(recorded.remove("end a session"), ends_a_session.then_some(1));
+    assert_eq!(
+        recorded.remove("end a session"),
+        ends_a_session.then_some(1)
+    );
     assert_eq!(recorded, rejected);
 }
 
@@ -307,9 +383,14 @@ fn unauthenticated_clients_cannot_flood_the_audit_log() {
     let fixture = TestBroker::with_auth();
     let viewer = fixture.create_key("viewer", &["viewer"]);
     (0..1020).for_each(|_| _ = fixture.request("GET /auth/me", "").expect_status(401));
-    fixture.request("GET /auth/users", &bearer(&viewer)).expect_status(403);
+    fixture
+        .request("GET /auth/users", &bearer(&viewer))
+        .expect_status(403);
     let mut client = fixture.broker.connect();
-    assert_eq!(client.request(&format!("AUTH|{}", fixture.secrets().key("root", 0))), "OK");
+    assert_eq!(
+        client.request(&format!("AUTH|{}", fixture.secrets().key("root", 0))),
+        "OK"
+    );
     wait_until("the refusal is recorded", || {
         client.listing("LAST|$SYS/audit")[0].contains("GET /auth/users")
     });
@@ -321,9 +402,15 @@ fn only_a_few_long_bodies_are_read_before_their_signatures_are_checked() {
     // The broker responds to `Expect` when it begins to read the body.
     let begin = |credential: &str| {
         let head = "POST /v1/metrics HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n";
-        let mut lines =
-            fixture.send(&format!("{head}{credential}Content-Length: 3000000\r\n\r\n")).lines();
-        assert_eq!(lines.next().expect("a line").expect("read"), "HTTP/1.1 100 Continue");
+        let mut lines = fixture
+            .send(&format!(
+                "{head}{credential}Content-Length: 3000000\r\n\r\n"
+            ))
+            .lines();
+        assert_eq!(
+            lines.next().expect("a line").expect("read"),
+            "HTTP/1.1 100 Continue"
+        );
         lines
     };
     let signed = "Authorization: AWS4-HMAC-SHA256 x\r\n";
@@ -332,7 +419,10 @@ fn only_a_few_long_bodies_are_read_before_their_signatures_are_checked() {
     // The fifth times out waiting for a permit. The broker reads its body only to discard it.
     let rejected = begin(signed).skip(1).map(|line| line.expect("read"));
     let head: Vec<_> = rejected.take_while(|line| !line.is_empty()).collect();
-    assert!(head[0].contains("503") && head.contains(&"retry-after: 1".to_owned()), "{head:?}");
+    assert!(
+        head[0].contains("503") && head.contains(&"retry-after: 1".to_owned()),
+        "{head:?}"
+    );
 }
 
 #[test]
@@ -341,35 +431,66 @@ fn an_sqs_client_is_rejected_in_its_own_protocol() {
     let sender = bearer(&fixture.create_key("sender", &["write $queue/jobs"]));
     let queue = r#"{"QueueName":"jobs","QueueUrl":"jobs"}"#;
     let send_action = |credential: &str, action: &str| {
-        fixture.raw("POST /", &format!("{credential}X-Amz-Target: AmazonSQS.{action}\r\n"), queue)
+        fixture.raw(
+            "POST /",
+            &format!("{credential}X-Amz-Target: AmazonSQS.{action}\r\n"),
+            queue,
+        )
     };
     send_action(&sender, "CreateQueue").expect_status(200);
     for (credential, code) in [("", "InvalidClientTokenId"), (&sender, "AccessDenied")] {
         let response = send_action(credential, "ReceiveMessage").expect_status(403);
-        assert_eq!(response.header("x-amzn-query-error"), Some(&*format!("{code};Sender")));
-        assert_eq!(response.field("__type"), format!("com.amazonaws.sqs#{code}"));
+        assert_eq!(
+            response.header("x-amzn-query-error"),
+            Some(&*format!("{code};Sender"))
+        );
+        assert_eq!(
+            response.field("__type"),
+            format!("com.amazonaws.sqs#{code}")
+        );
     }
 }
 
 #[test]
 fn login_routes_reject_other_kinds_of_credentials() {
     let fixture = TestBroker::with_auth();
-    let (tokens, grant) = (invalid_tokens(&fixture.secrets()), "grant_type=client_credentials");
+    let (tokens, grant) = (
+        invalid_tokens(&fixture.secrets()),
+        "grant_type=client_credentials",
+    );
     let valid = token_of(&fixture.secrets(), 800);
-    fixture.request("GET /auth/me", &bearer(&valid)).expect_status(200);
+    fixture
+        .request("GET /auth/me", &bearer(&valid))
+        .expect_status(200);
     let old = fixture.secrets().login_link("", 1).replace("/#login=", "");
     for token in tokens.iter().map(|(_, token)| token).chain([&valid, &old]) {
-        fixture.request_json("POST /auth/link", "", json!({ "token": token })).expect_status(401);
+        fixture
+            .request_json("POST /auth/link", "", json!({ "token": token }))
+            .expect_status(401);
     }
     let invalid = invalid_credentials(&fixture);
-    for headers in invalid.iter().map(|(_, headers)| headers).chain([&bearer(&valid)]) {
-        let response = fixture.raw("POST /oauth/token", headers, grant).expect_status(401);
+    for headers in invalid
+        .iter()
+        .map(|(_, headers)| headers)
+        .chain([&bearer(&valid)])
+    {
+        let response = fixture
+            .raw("POST /oauth/token", headers, grant)
+            .expect_status(401);
         assert_eq!(response.field("error"), "invalid_client");
     }
     let unknown = fixture.log_in("gone", PASSWORD).expect_status(401);
-    assert_eq!(fixture.log_in("ada", "not the password").expect_status(401).text, unknown.text);
+    assert_eq!(
+        fixture
+            .log_in("ada", "not the password")
+            .expect_status(401)
+            .text,
+        unknown.text
+    );
     let change = json!({"username": "ada", "password": "wrong", "new_password": "long enough"});
-    fixture.request_json("POST /auth/password", &fixture.root(), change).expect_status(401);
+    fixture
+        .request_json("POST /auth/password", &fixture.root(), change)
+        .expect_status(401);
     let expected = [
         ("log in with a link", tokens.len() + 2),
         ("POST /oauth/token", invalid.len() + 1),
@@ -379,23 +500,34 @@ fn login_routes_reject_other_kinds_of_credentials() {
         let audit = fixture.audit();
         expected.iter().all(|(action, count)| {
             let rejections = audit.iter().filter(|entry| entry["allowed"] == false);
-            rejections.filter(|entry| entry["action"] == *action).count() == *count
+            rejections
+                .filter(|entry| entry["action"] == *action)
+                .count()
+                == *count
         })
     });
 }
 
 #[test]
 fn openapi_lists_every_route_and_marks_public_ones() {
-    let document =
-        TestBroker::with_auth().request("GET /openapi.json", "").expect_status(200).json();
+    let document = TestBroker::with_auth()
+        .request("GET /openapi.json", "")
+        .expect_status(200)
+        .json();
     let is_public = |operation: &Value| operation["security"] == json!([]);
     let mut documented = BTreeSet::new();
     for (path, methods) in document["paths"].as_object().expect("paths") {
         for (method, operation) in methods.as_object().expect("methods") {
-            assert!(operation["summary"].is_string(), "{method} {path} has no summary");
+            assert!(
+                operation["summary"].is_string(),
+                "{method} {path} has no summary"
+            );
             let has_401 = operation["responses"]["401"].is_object();
             assert!(is_public(operation) || has_401, "{method} {path}");
-            documented.insert((format!("{} {path}", method.to_uppercase()), is_public(operation)));
+            documented.insert((
+                format!("{} {path}", method.to_uppercase()),
+                is_public(operation),
+            ));
         }
     }
     let routes = routes().into_iter().map(|route| {
@@ -404,10 +536,18 @@ fn openapi_lists_every_route_and_marks_public_ones() {
     });
     assert_eq!(documented, routes.collect());
     let forbidden = &document["paths"]["/fault"]["post"]["responses"]["403"]["description"];
-    assert!(forbidden.as_str().is_some_and(|text| text.contains("`admin #`")), "{forbidden}");
+    assert!(
+        forbidden
+            .as_str()
+            .is_some_and(|text| text.contains("`admin #`")),
+        "{forbidden}"
+    );
     for rest in document.to_string().split("\"$ref\":\"#").skip(1) {
         let (reference, _) = rest.split_once('"').expect("a whole text");
-        assert!(document.pointer(reference).is_some(), "{reference} is not defined");
+        assert!(
+            document.pointer(reference).is_some(),
+            "{reference} is not defined"
+        );
     }
 }
 
@@ -420,12 +560,18 @@ fn a_key_works_as_bearer_as_basic_and_for_a_token() {
     let token = |headers: &str, form: &str| fixture.raw("POST /oauth/token", headers, form);
     let grant = "grant_type=client_credentials";
     let by_basic = token(&basic(&encoded), grant).expect_status(200);
-    let by_form =
-        token("", &format!("client_id={id}&client_secret={secret}&{grant}")).expect_status(200);
+    let by_form = token(
+        "",
+        &format!("client_id={id}&client_secret={secret}&{grant}"),
+    )
+    .expect_status(200);
     assert_eq!(by_form.header("cache-control"), Some("no-store"));
     let tokens = [by_basic, by_form].map(|response| bearer(&response.field("access_token")));
     for headers in [bearer(&key), basic(&key)].iter().chain(&tokens) {
-        assert_eq!(fixture.request("GET /auth/me", headers).field("name"), "scraper@home");
+        assert_eq!(
+            fixture.request("GET /auth/me", headers).field("name"),
+            "scraper@home"
+        );
     }
     let invalid = token(&basic(&key), "grant_type=password").expect_status(400);
     assert_eq!(invalid.field("error"), "unsupported_grant_type");
@@ -435,28 +581,48 @@ fn a_key_works_as_bearer_as_basic_and_for_a_token() {
 fn a_key_that_renews_itself_receives_its_new_secret() {
     let fixture = TestBroker::with_auth();
     let old = bearer(&fixture.create_key("ops", &["admin"]));
-    let new =
-        fixture.request_json("PATCH /auth/keys/ops", &old, json!({"renew": true})).field("key");
+    let new = fixture
+        .request_json("PATCH /auth/keys/ops", &old, json!({"renew": true}))
+        .field("key");
     fixture.request("GET /auth/me", &old).expect_status(401);
-    assert_eq!(fixture.request("GET /auth/keys/ops", &bearer(&new)).field("key"), new);
+    assert_eq!(
+        fixture
+            .request("GET /auth/keys/ops", &bearer(&new))
+            .field("key"),
+        new
+    );
 }
 
 #[test]
 fn a_link_opens_one_session_and_a_logout_ends_it() {
     let fixture = TestBroker::start(&["--require-auth", "--public-url", "https://mon.example.com"]);
-    let link = fixture.request_json("POST /auth/links", &fixture.root(), json!({})).field("link");
-    let token = link.strip_prefix("https://mon.example.com/#login=").expect("the public URL");
+    let link = fixture
+        .request_json("POST /auth/links", &fixture.root(), json!({}))
+        .field("link");
+    let token = link
+        .strip_prefix("https://mon.example.com/#login=")
+        .expect("the public URL");
     let origin = "Origin: https://mon.example.com\r\n";
     let use_link = || fixture.request_json("POST /auth/link", origin, json!({ "token": token }));
     let login = use_link().expect_status(200);
     use_link().expect_status(401);
-    let (cookie, set) = (login.cookie(), login.header("set-cookie").expect("a cookie"));
+    let (cookie, set) = (
+        login.cookie(),
+        login.header("set-cookie").expect("a cookie"),
+    );
     let cluster = fixture.request("GET /cluster", &cookie).field("cluster");
     assert!(set.starts_with(&format!("aklight_{cluster}=")), "{set}");
-    assert!(set.ends_with("; HttpOnly; SameSite=Strict; Path=/; Max-Age=2592000; Secure"), "{set}");
-    fixture.request("GET /auth/me", &format!("{cookie}{}", basic("of-a.proxy"))).expect_status(200);
+    assert!(
+        set.ends_with("; HttpOnly; SameSite=Strict; Path=/; Max-Age=2592000; Secure"),
+        "{set}"
+    );
+    fixture
+        .request("GET /auth/me", &format!("{cookie}{}", basic("of-a.proxy")))
+        .expect_status(200);
     let cross_site = format!("{cookie}Origin: http://x:3000\r\n");
-    fixture.request("POST /auth/logout", &cross_site).expect_status(403);
+    fixture
+        .request("POST /auth/logout", &cross_site)
+        .expect_status(403);
 
     let bob = fixture.create_user("bob", &["viewer"]).cookie();
     let sessions = |cookie: &str| fixture.request("GET /auth/sessions", cookie).json();
@@ -470,8 +636,14 @@ fn a_link_opens_one_session_and_a_logout_ends_it() {
     end(&bob, &cookie).expect_status(200);
     fixture.request("GET /auth/me", &bob).expect_status(401);
 
-    let logout = fixture.request_json("POST /auth/logout", &cookie, json!({})).expect_status(200);
-    assert!(logout.header("set-cookie").is_some_and(|set| set.contains("Max-Age=0")));
+    let logout = fixture
+        .request_json("POST /auth/logout", &cookie, json!({}))
+        .expect_status(200);
+    assert!(
+        logout
+            .header("set-cookie")
+            .is_some_and(|set| set.contains("Max-Age=0"))
+    );
     fixture.request("GET /auth/me", &cookie).expect_status(401);
 }
 
@@ -479,11 +651,21 @@ fn a_link_opens_one_session_and_a_logout_ends_it() {
 fn a_new_password_ends_sessions_and_tokens() {
     let fixture = TestBroker::with_auth();
     let old = fixture.create_user("ada", &["viewer"]);
-    assert!(!old.header("set-cookie").expect("a cookie").contains("Secure"));
+    assert!(
+        !old.header("set-cookie")
+            .expect("a cookie")
+            .contains("Secure")
+    );
     let change = json!({"username": "ada", "password": PASSWORD, "new_password": "another one"});
-    fixture.request_json("POST /auth/password", "", change).expect_status(200);
-    fixture.request("GET /auth/me", &old.cookie()).expect_status(401);
-    fixture.request("GET /auth/me", &bearer(&old.field("access_token"))).expect_status(401);
+    fixture
+        .request_json("POST /auth/password", "", change)
+        .expect_status(200);
+    fixture
+        .request("GET /auth/me", &old.cookie())
+        .expect_status(401);
+    fixture
+        .request("GET /auth/me", &bearer(&old.field("access_token")))
+        .expect_status(401);
     fixture.log_in("ada", PASSWORD).expect_status(401);
     fixture.log_in("ada", "another one").expect_status(200);
 }
@@ -494,14 +676,20 @@ fn logins_are_limited_however_a_name_is_spelled() {
     fixture.create_user("ada", &["viewer"]);
     fixture.log_in(" ADA", "a wrong guess").expect_status(401);
     let rejected = fixture.log_in("Ada\t", PASSWORD).expect_status(429);
-    assert!(rejected.header("retry-after").is_some_and(|wait| wait.parse::<u32>().is_ok()));
+    assert!(
+        rejected
+            .header("retry-after")
+            .is_some_and(|wait| wait.parse::<u32>().is_ok())
+    );
     fixture.log_in("bob", PASSWORD).expect_status(401);
 }
 
 /// Reads lines until one contains `text`, and returns it.
 fn read_until(reader: &mut BufReader<TcpStream>, text: &str) -> String {
     let mut lines = reader.lines().map_while(Result::ok);
-    lines.find(|line| line.contains(text)).unwrap_or_else(|| panic!("no line with {text}"))
+    lines
+        .find(|line| line.contains(text))
+        .unwrap_or_else(|| panic!("no line with {text}"))
 }
 
 #[test]
@@ -509,8 +697,9 @@ fn one_account_cannot_take_all_event_streams() {
     let fixture = TestBroker::with_auth();
     let [hog, shop] = ["hog", "shop"].map(|name| bearer(&fixture.create_key(name, &["read a"])));
     let open = |key: &str, expected| {
-        let mut stream =
-            fixture.send(&format!("GET /api/live?match=a HTTP/1.1\r\nHost: x\r\n{key}\r\n"));
+        let mut stream = fixture.send(&format!(
+            "GET /api/live?match=a HTTP/1.1\r\nHost: x\r\n{key}\r\n"
+        ));
         assert!(read_until(&mut stream, "HTTP/1.1").contains(expected));
         stream
     };
@@ -523,14 +712,20 @@ fn one_account_cannot_take_all_event_streams() {
 fn a_stream_shows_what_may_be_read_and_ends_when_its_key_is_deleted() {
     let fixture = TestBroker::with_auth();
     let key = bearer(&fixture.create_key("shop", &["read metrics/shop/#"]));
-    let mut stream =
-        fixture.send(&format!("GET /api/live?match=%23 HTTP/1.1\r\nHost: x\r\n{key}\r\n"));
+    let mut stream = fixture.send(&format!(
+        "GET /api/live?match=%23 HTTP/1.1\r\nHost: x\r\n{key}\r\n"
+    ));
     read_until(&mut stream, "event: hello");
     fixture.post_metric("hidden/a");
     fixture.post_metric("shop/a");
     let records = read_until(&mut stream, "\"topic\"");
-    assert!(records.contains("metrics/shop/a") && !records.contains("hidden"), "{records}");
-    fixture.request("DELETE /auth/keys/shop", &fixture.root()).expect_status(200);
+    assert!(
+        records.contains("metrics/shop/a") && !records.contains("hidden"),
+        "{records}"
+    );
+    fixture
+        .request("DELETE /auth/keys/shop", &fixture.root())
+        .expect_status(200);
     assert_eq!(read_until(&mut stream, "event: "), "event: cut");
     assert!(read_until(&mut stream, "data: ").contains("deleted"));
     fixture.wait_for_audit("shop", "stay connected", false);
@@ -539,20 +734,36 @@ fn a_stream_shows_what_may_be_read_and_ends_when_its_key_is_deleted() {
 #[test]
 fn a_scrape_shows_what_may_be_read() {
     let fixture = TestBroker::with_auth();
-    for name in ["mine/web/cpu", "mine/web/state", "theirs/web/cpu", "theirs/web/state"] {
+    for name in [
+        "mine/web/cpu",
+        "mine/web/state",
+        "theirs/web/cpu",
+        "theirs/web/state",
+    ] {
         fixture.post_metric(&format!("docker/{name}"));
     }
     let scrape = |id, permission| {
-        fixture.request("GET /metrics", &bearer(&fixture.create_key(id, &[permission])))
+        fixture.request(
+            "GET /metrics",
+            &bearer(&fixture.create_key(id, &[permission])),
+        )
     };
     let visible =
         |text: &str| ["\"mine\"", "\"theirs\"", "aklight_build"].map(|it| text.contains(it));
     assert_eq!(visible(&scrape("all", "read #").text), [true; 3]);
-    assert_eq!(visible(&scrape("one", "read metrics/docker/mine/#").text), [true, false, false]);
-    assert_eq!(visible(&scrape("jobs", "read jobs/status/a").expect_status(200).text), [false; 3]);
+    assert_eq!(
+        visible(&scrape("one", "read metrics/docker/mine/#").text),
+        [true, false, false]
+    );
+    assert_eq!(
+        visible(&scrape("jobs", "read jobs/status/a").expect_status(200).text),
+        [false; 3]
+    );
     scrape("none", "read shop/#").expect_status(403);
     let narrow = bearer(&fixture.create_key("narrow", &["read metrics/#"]));
-    fixture.request("GET /debug/events", &narrow).expect_status(403);
+    fixture
+        .request("GET /debug/events", &narrow)
+        .expect_status(403);
 }
 
 #[test]
@@ -560,26 +771,38 @@ fn user_actions_are_attributed_and_never_partly_applied() {
     let fixture = TestBroker::with_auth();
     let ada = fixture.create_user("ada", &["admin"]).cookie();
     let action = json!({"action": "acknowledge", "rule": "cpu", "match": "#", "by": "bob"});
-    fixture.request_json("POST /api/alerts/actions", &ada, action).expect_status(200);
-    let stored = fixture.request("GET /api/last?match=actions/alerts", &ada).json();
+    fixture
+        .request_json("POST /api/alerts/actions", &ada, action)
+        .expect_status(200);
+    let stored = fixture
+        .request("GET /api/last?match=actions/alerts", &ada)
+        .json();
     assert_eq!(stored["records"][0]["payload"]["by"], "ada");
     fixture.wait_for_audit("ada", "act on alerts: acknowledge cpu for #", true);
 
     // Each of these keys has one of the two permissions that it takes to forget a consumer.
     let (id, topic) = (["consumer *", "write metrics/a"], ["write consumers/#"]);
-    let (id, topic) =
-        (bearer(&fixture.create_key("id", &id)), bearer(&fixture.create_key("topic", &topic)));
+    let (id, topic) = (
+        bearer(&fixture.create_key("id", &id)),
+        bearer(&fixture.create_key("topic", &topic)),
+    );
     let forget = |by: &str| fixture.request_json("POST /api/forget", by, json!({"consumer": "c1"}));
     forget(&id).expect_status(403);
     forget(&topic).expect_status(403);
-    fixture.raw("POST /metrics/b", &id, "not a number").expect_status(403);
-    let stored = fixture.request("GET /api/last?match=consumers/c1", &ada).json();
+    fixture
+        .raw("POST /metrics/b", &id, "not a number")
+        .expect_status(403);
+    let stored = fixture
+        .request("GET /api/last?match=consumers/c1", &ada)
+        .json();
     assert_eq!(stored["records"], json!([]));
     forget(&ada).expect_status(200);
     fixture.wait_for_audit("ada", "forget consumers/c1", true);
     assert!(!fixture.audit().iter().any(|entry| {
         entry["account"] == "id"
-            && entry["action"].as_str().is_some_and(|action| action.starts_with("forget"))
+            && entry["action"]
+                .as_str()
+                .is_some_and(|action| action.starts_with("forget"))
     }));
 }
 
@@ -611,7 +834,11 @@ fn an_account_cannot_grant_permissions_that_it_lacks() {
         ("POST /auth/links", json!({"username": "root"})),
         ("POST /cluster/remove", json!({"id": 1})),
     ] {
-        assert_eq!(fixture.request_json(request, &shop, body).status, 403, "{request}");
+        assert_eq!(
+            fixture.request_json(request, &shop, body).status,
+            403,
+            "{request}"
+        );
     }
     assert_eq!(fixture.request("GET /auth/users", &shop).json(), json!([]));
 }
@@ -621,9 +848,16 @@ fn account_limits_are_enforced() {
     let fixture = TestBroker::with_auth();
     let limited = |id: &str, limits: Value| {
         let key = json!({"id": id, "permissions": ["admin"], "limits": limits});
-        bearer(&fixture.request_json("POST /auth/keys", &fixture.root(), key).field("key"))
+        bearer(
+            &fixture
+                .request_json("POST /auth/keys", &fixture.root(), key)
+                .field("key"),
+        )
     };
-    for (id, limit) in [("slow", "requests_per_second"), ("thin", "bytes_per_second")] {
+    for (id, limit) in [
+        ("slow", "requests_per_second"),
+        ("thin", "bytes_per_second"),
+    ] {
         let key = limited(id, json!({ limit: 1 }));
         let rejected = wait_until(limit, || {
             Some(fixture.raw("POST /metrics/a", &key, "1"))
@@ -636,14 +870,18 @@ fn account_limits_are_enforced() {
     read_until(&mut first, "HTTP/1.1 200");
     fixture.request("GET /auth/me", &single).expect_status(429);
     drop(first);
-    wait_until("the connection is free", || fixture.request("GET /auth/me", &single).status == 200);
+    wait_until("the connection is free", || {
+        fixture.request("GET /auth/me", &single).status == 200
+    });
 }
 
 #[test]
 fn any_host_name_is_accepted_when_auth_is_required() {
     let fixture = TestBroker::with_auth();
-    for (credential, status) in [(fixture.root(), "HTTP/1.1 200"), (String::new(), "HTTP/1.1 401")]
-    {
+    for (credential, status) in [
+        (fixture.root(), "HTTP/1.1 200"),
+        (String::new(), "HTTP/1.1 401"),
+    ] {
         let request = format!("GET /metrics HTTP/1.1\r\nHost: mon.example.com\r\n{credential}\r\n");
         read_until(&mut fixture.send(&request), status);
     }
@@ -659,16 +897,22 @@ fn unauthenticated_clients_evict_no_authenticated_one_and_use_little_memory() {
         authenticated.push(fixture.send(&request));
         read_until(authenticated.last_mut().expect("pushed"), "HTTP/1.1 200");
     }
-    let unauthenticated: Vec<_> =
-        (0..100).map(|_| fixture.send("GET /cluster HTTP/1.1\r\n")).collect();
+    let unauthenticated: Vec<_> = (0..100)
+        .map(|_| fixture.send("GET /cluster HTTP/1.1\r\n"))
+        .collect();
     fixture.request("GET /livez", "").expect_status(200);
     for connection in &mut authenticated {
-        connection.get_mut().write_all(request.as_bytes()).expect("sent");
+        connection
+            .get_mut()
+            .write_all(request.as_bytes())
+            .expect("sent");
         read_until(connection, "HTTP/1.1 200");
     }
     drop(unauthenticated);
-    let mut long =
-        fixture.send(&format!("GET /livez HTTP/1.1\r\nLong: {}\r\n\r\n", "x".repeat(8200)));
+    let mut long = fixture.send(&format!(
+        "GET /livez HTTP/1.1\r\nLong: {}\r\n\r\n",
+        "x".repeat(8200)
+    ));
     read_until(&mut long, "HTTP/1.1 431");
     // The broker must reject the request even if its body never arrives.
     let mut endless =
@@ -685,19 +929,35 @@ fn a_starting_broker_shows_its_events_to_root() {
         [(); 3].map(|()| aklight_app::port_reservation::reserve(0).expect("a port"));
     let (listen, peers) = (http.to_string(), format!("1@{own},2@{absent}"));
     let own = own.to_string();
-    let flags =
-        ["--require-auth", "--listen-http", &listen, "--listen-peer", &own, "--peers", &peers];
-    let mut fixture = TestBroker { broker: BrokerProcess::spawn(dir.path(), &flags), dir };
+    let flags = [
+        "--require-auth",
+        "--listen-http",
+        &listen,
+        "--listen-peer",
+        &own,
+        "--peers",
+        &peers,
+    ];
+    let mut fixture = TestBroker {
+        broker: BrokerProcess::spawn(dir.path(), &flags),
+        dir,
+    };
     fixture.broker.http = http;
     wait_until("it listens", || TcpStream::connect(http).is_ok());
     fixture.request("GET /readyz", "").expect_status(503);
     fixture.request("GET /debug/events", "").expect_status(401);
-    fixture.request("GET /debug/events", &bearer(&secrets.key("root", 0))).expect_status(200);
-    fixture.request("GET /auth/me", "Cookie: aklight_0123=x\r\n").expect_status(503);
+    fixture
+        .request("GET /debug/events", &bearer(&secrets.key("root", 0)))
+        .expect_status(200);
+    fixture
+        .request("GET /auth/me", "Cookie: aklight_0123=x\r\n")
+        .expect_status(503);
 }
 
 fn files_with(dir: &Path, text: &str) -> Vec<String> {
-    let paths = std::fs::read_dir(dir).expect("a directory").map(|it| it.expect("listed").path());
+    let paths = std::fs::read_dir(dir)
+        .expect("a directory")
+        .map(|it| it.expect("listed").path());
     let found = paths.flat_map(|path| match path.is_dir() {
         true => files_with(&path, text),
         false if file_contains(&path, text.as_bytes()) => vec![path.display().to_string()],
@@ -708,17 +968,27 @@ fn files_with(dir: &Path, text: &str) -> Vec<String> {
 
 #[test]
 fn a_secret_appears_in_no_response_log_line_or_file() {
-    let mut fixture =
-        TestBroker::start(&["--require-auth", "--compression", "none", "--log-level", "debug"]);
+    let mut fixture = TestBroker::start(&[
+        "--require-auth",
+        "--compression",
+        "none",
+        "--log-level",
+        "debug",
+    ]);
     let (root, ada, key) = (
         fixture.root(),
         fixture.create_user("ada", &["admin"]),
         fixture.create_key("k", &["admin"]),
     );
-    let (link, cookie, token) =
-        (fixture.link_token("ada"), ada.cookie(), ada.field("access_token"));
+    let (link, cookie, token) = (
+        fixture.link_token("ada"),
+        ada.cookie(),
+        ada.field("access_token"),
+    );
     let secret_of = |text: &str| text.trim().rsplit('.').next().expect("a secret").to_owned();
-    let mut canaries = [&root, &key, &link, &cookie, &token].map(|text| secret_of(text)).to_vec();
+    let mut canaries = [&root, &key, &link, &cookie, &token]
+        .map(|text| secret_of(text))
+        .to_vec();
     canaries.extend([PASSWORD.to_owned(), ada.field("session_secret")]);
     let mut output = String::new();
     let mut capture = |response: HttpResponse| output += &(response.head + &response.text);
@@ -734,21 +1004,38 @@ fn a_secret_appears_in_no_response_log_line_or_file() {
             capture(fixture.request_json("POST /auth/login", "", body.clone()));
             capture(fixture.request_json("POST /auth/link", "", body.clone()));
             capture(fixture.request_json("POST /auth/password", "", body.clone()));
-            capture(fixture.request_json("POST /auth/register", &root, body).expect_status(400));
+            capture(
+                fixture
+                    .request_json("POST /auth/register", &root, body)
+                    .expect_status(400),
+            );
         }
-        for headers in
-            [bearer(canary), basic(&format!("{canary}.x")), basic(&format!("k.{canary}x"))]
-        {
+        for headers in [
+            bearer(canary),
+            basic(&format!("{canary}.x")),
+            basic(&format!("k.{canary}x")),
+        ] {
             let request = format!("GET /auth/keys/{canary}?{canary}");
             capture(fixture.request(&request, &headers).expect_status(401));
-            capture(fixture.request("POST /oauth/token", &headers).expect_status(401));
+            capture(
+                fixture
+                    .request("POST /oauth/token", &headers)
+                    .expect_status(401),
+            );
         }
     }
-    fixture.request_json("POST /auth/link", "", json!({ "token": link })).expect_status(200);
+    fixture
+        .request_json("POST /auth/link", "", json!({ "token": link }))
+        .expect_status(200);
     fixture.wait_for_audit("ada", "log in with a link", true);
-    for route in routes().iter().filter(|route| route.method == "GET" && route.path != "/api/live")
+    for route in routes()
+        .iter()
+        .filter(|route| route.method == "GET" && route.path != "/api/live")
     {
-        let request = format!("{}?match=%23|$SYS/%23", route_name(route).replace(['{', '}'], ""));
+        let request = format!(
+            "{}?match=%23|$SYS/%23",
+            route_name(route).replace(['{', '}'], "")
+        );
         for headers in [&cookie, &bearer(&token), &bearer(&key)] {
             capture(fixture.request(&request, headers));
         }
@@ -756,9 +1043,18 @@ fn a_secret_appears_in_no_response_log_line_or_file() {
     assert!(output.contains("log in with a password") && !output.contains("argon2"));
     fixture.broker.signal(Signal::SIGTERM);
     output += &fixture.broker.wait_for_exit().1;
-    let (dir, cluster) = (fixture.dir.path(), fixture.secrets().text().trim().to_owned());
-    assert!(!files_with(dir, "log in with a password").is_empty(), "the files can be searched");
-    assert_eq!(files_with(dir, &cluster), [dir.join(SECRET_FILE).display().to_string()]);
+    let (dir, cluster) = (
+        fixture.dir.path(),
+        fixture.secrets().text().trim().to_owned(),
+    );
+    assert!(
+        !files_with(dir, "log in with a password").is_empty(),
+        "the files can be searched"
+    );
+    assert_eq!(
+        files_with(dir, &cluster),
+        [dir.join(SECRET_FILE).display().to_string()]
+    );
     assert!(!output.contains(&cluster));
     for canary in canaries {
         assert!(!output.contains(&canary), "{canary}");
@@ -770,38 +1066,70 @@ fn a_secret_appears_in_no_response_log_line_or_file() {
 fn anyone_can_register_and_log_in_when_auth_is_off() {
     let fixture = TestBroker::start(&[]);
     let ada = json!({"username": "ada", "password": PASSWORD});
-    fixture.request_json("POST /auth/register", "", ada.clone()).expect_status(201);
-    let login = fixture.request_json("POST /auth/login", "", ada).expect_status(200);
+    fixture
+        .request_json("POST /auth/register", "", ada.clone())
+        .expect_status(201);
+    let login = fixture
+        .request_json("POST /auth/login", "", ada)
+        .expect_status(200);
     assert_eq!(login.header("set-cookie"), None);
-    let users = fixture.request("GET /auth/users", &bearer(&login.field("access_token"))).json();
+    let users = fixture
+        .request("GET /auth/users", &bearer(&login.field("access_token")))
+        .json();
     assert_eq!(
         (&users[0]["username"], &users[0]["permissions"]),
         (&json!("ada"), &json!(["viewer"]))
     );
-    let me = fixture.request("GET /auth/me", "Authorization: anything\r\n").json();
-    assert_eq!([&me["allows_anonymous"], &me["unlimited"], &me["insecure"]], [true, true, false]);
-    fixture.raw("POST /oauth/token", "", "grant_type=client_credentials").expect_status(200);
+    let me = fixture
+        .request("GET /auth/me", "Authorization: anything\r\n")
+        .json();
+    assert_eq!(
+        [&me["allows_anonymous"], &me["unlimited"], &me["insecure"]],
+        [true, true, false]
+    );
+    fixture
+        .raw("POST /oauth/token", "", "grant_type=client_credentials")
+        .expect_status(200);
     let insecure = TestBroker::start(&["--insecure"]);
-    assert!(insecure.request("GET /readyz", "").text.contains("--insecure"));
+    assert!(
+        insecure
+            .request("GET /readyz", "")
+            .text
+            .contains("--insecure")
+    );
 }
 
 #[test]
 fn a_cookie_without_the_session_header_is_rejected() {
     let fixture = TestBroker::with_auth();
-    let (ada, bob) =
-        (fixture.create_user("ada", &["admin"]), fixture.create_user("bob", &["viewer"]));
+    let (ada, bob) = (
+        fixture.create_user("ada", &["admin"]),
+        fixture.create_user("bob", &["viewer"]),
+    );
     let cookie = ada.bare_cookie();
     let key = json!({"id": "x", "permissions": ["admin"]});
-    fixture.request_json("POST /auth/keys", &cookie, key).expect_status(401);
-    for request in ["GET /auth/keys/producer", "GET /api/last?match=%23", "POST /auth/logout"] {
+    fixture
+        .request_json("POST /auth/keys", &cookie, key)
+        .expect_status(401);
+    for request in [
+        "GET /auth/keys/producer",
+        "GET /api/last?match=%23",
+        "POST /auth/logout",
+    ] {
         fixture.request(request, &cookie).expect_status(401);
     }
     let header = |secret: &str| format!("X-AKLight-Session: {secret}\r\n");
     for secret in ["", &bob.field("session_secret")] {
-        fixture.request("GET /auth/me", &(header(secret) + &cookie)).expect_status(401);
+        fixture
+            .request("GET /auth/me", &(header(secret) + &cookie))
+            .expect_status(401);
     }
-    fixture.request("GET /auth/me", &header(&ada.field("session_secret"))).expect_status(401);
-    fixture.request("GET /auth/keys/producer", &ada.cookie()).expect_status(200);
+    fixture
+        .request("GET /auth/me", &header(&ada.field("session_secret")))
+        .expect_status(401);
+    fixture
+        .request("GET /auth/keys/producer", &ada.cookie())
+        .expect_status(200);
 }
 
 #[test]
@@ -815,7 +1143,10 @@ fn logins_at_two_ports_of_a_host_do_not_replace_each_other() {
     });
     let cookies = logins.each_ref().map(HttpResponse::bare_cookie).concat();
     for login in &logins {
-        let headers = format!("{cookies}X-AKLight-Session: {}\r\n", login.field("session_secret"));
+        let headers = format!(
+            "{cookies}X-AKLight-Session: {}\r\n",
+            login.field("session_secret")
+        );
         fixture.request("GET /auth/me", &headers).expect_status(200);
     }
 }

@@ -103,7 +103,13 @@ impl AuthFixture {
 
     fn start(&self) -> BrokerProcess {
         let file = self.file().display().to_string();
-        let flags = ["--require-auth", "--cluster-secret-file", &file, "--partitions", "1"];
+        let flags = [
+            "--require-auth",
+            "--cluster-secret-file",
+            &file,
+            "--partitions",
+            "1",
+        ];
         BrokerProcess::start_with(&self.dir.path().join("data"), &flags)
     }
 
@@ -134,7 +140,9 @@ impl AuthFixture {
             r#""account":"{account}","from":"127.0.0.1","action":"{action}","allowed":true"#
         );
         wait_until(&entry, || {
-            root.listing("FETCH|$SYS/audit|0").iter().any(|it| it.contains(&entry))
+            root.listing("FETCH|$SYS/audit|0")
+                .iter()
+                .any(|it| it.contains(&entry))
         });
     }
 
@@ -149,7 +157,10 @@ impl AuthFixture {
             let refused: Vec<_> = entries
                 .filter(|entry| entry["allowed"] == false && entry["from"] == "127.0.0.1")
                 .map(|entry| {
-                    (entry["account"].clone(), entry["action"].as_str().expect("text").to_owned())
+                    (
+                        entry["account"].clone(),
+                        entry["action"].as_str().expect("text").to_owned(),
+                    )
                 })
                 .collect();
             (refused.len() >= count).then_some(refused)
@@ -172,13 +183,18 @@ fn logged_in(broker: SocketAddr, credential: &str) -> LineClient {
 /// Returns the topics in the lines of a listing.
 fn topics(lines: &[String]) -> Vec<&str> {
     let listed = lines.iter().filter(|line| !line.starts_with("END|"));
-    listed.map(|line| line.split('|').nth(1).expect("a topic")).collect()
+    listed
+        .map(|line| line.split('|').nth(1).expect("a topic"))
+        .collect()
 }
 
 #[test]
 fn no_command_is_executed_without_a_valid_credential_and_permission() {
     for (index, (line, _)) in COMMANDS.iter().enumerate() {
-        assert_eq!(command_index(&Command::decode(line.as_bytes()).expect(line)), Some(index));
+        assert_eq!(
+            command_index(&Command::decode(line.as_bytes()).expect(line)),
+            Some(index)
+        );
     }
     let (fixture, broker) = start_with_auth();
     let user = json!({ "username": "gone", "password": "correct horse" });
@@ -188,13 +204,19 @@ fn no_command_is_executed_without_a_valid_credential_and_permission() {
     fixture.request(&broker, "DELETE /auth/users/gone", &json!({}));
     let others = [
         ClusterSecrets::random().key(ROOT, 0),
-        deleted_user_login["access_token"].as_str().expect("a token").to_owned(),
+        deleted_user_login["access_token"]
+            .as_str()
+            .expect("a token")
+            .to_owned(),
     ];
     let invalid = invalid_tokens(&fixture.secrets).map(|(_, token)| token);
     let invalid = [&invalid[..], &others].concat();
     let without_permissions = fixture.add_key(&broker, &json!({ "id": "none", "permissions": [] }));
     let valid = token_of(&fixture.secrets, 0);
-    assert_eq!(logged_in(broker.address, &valid).request("PING|1"), "PONG|1");
+    assert_eq!(
+        logged_in(broker.address, &valid).request("PING|1"),
+        "PONG|1"
+    );
 
     let mut expected_actions = Vec::new();
     for (line, expected) in COMMANDS {
@@ -209,12 +231,18 @@ fn no_command_is_executed_without_a_valid_credential_and_permission() {
         let response = logged_in(broker.address, &without_permissions).request(line);
         assert!(response.starts_with(expected), "{line}: {response}");
     }
-    let forbidden = COMMANDS.iter().filter(|(_, response)| *response == "ERR|forbidden").count();
+    let forbidden = COMMANDS
+        .iter()
+        .filter(|(_, response)| *response == "ERR|forbidden")
+        .count();
     let denials = fixture.denials(&broker, expected_actions.len() + forbidden);
     let (authenticated, unauthenticated): (Vec<_>, Vec<_>) =
         denials.iter().partition(|(account, _)| account == "none");
     assert_eq!(
-        unauthenticated.iter().map(|(_, action)| action).collect::<Vec<_>>(),
+        unauthenticated
+            .iter()
+            .map(|(_, action)| action)
+            .collect::<Vec<_>>(),
         expected_actions
     );
     assert_eq!(authenticated.len(), forbidden, "{authenticated:?}");
@@ -225,9 +253,16 @@ fn no_command_is_executed_without_a_valid_credential_and_permission() {
 fn an_unauthenticated_client_gets_a_few_lines_and_a_few_kilobytes() {
     let (fixture, broker) = start_with_auth();
     let mut client = broker.connect();
-    assert!(client.refused("ping", "unauthorized").contains("AUTH|id.secret"));
+    assert!(
+        client
+            .refused("ping", "unauthorized")
+            .contains("AUTH|id.secret")
+    );
     let key = fixture.secrets.key(ROOT, 0);
-    assert_eq!(client.request(&format!("\r\nAUTH|{key}\r\nPING|1\nPING")), "OK");
+    assert_eq!(
+        client.request(&format!("\r\nAUTH|{key}\r\nPING|1\nPING")),
+        "OK"
+    );
     client.expect("PONG|1");
 
     let mut client = broker.connect();
@@ -241,15 +276,25 @@ fn an_unauthenticated_client_gets_a_few_lines_and_a_few_kilobytes() {
 #[test]
 fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
     let (fixture, broker) = start_with_auth();
-    let permissions =
-        ["read shop/#", "read +/cpu", "write shop/+", "producer till-*", "consumer c1"];
-    let key = fixture.add_key(&broker, &json!({ "id": "shop", "permissions": permissions }));
+    let permissions = [
+        "read shop/#",
+        "read +/cpu",
+        "write shop/+",
+        "producer till-*",
+        "consumer c1",
+    ];
+    let key = fixture.add_key(
+        &broker,
+        &json!({ "id": "shop", "permissions": permissions }),
+    );
     let mut live = logged_in(broker.address, &key);
     assert_eq!(live.request("SUBSCRIBE|#"), "OK");
     let mut root = fixture.root(broker.address);
     root.refused("PRODUCE|$SYS/audit||forged", "forbidden");
     root.send(
-        &["bank/a", "shop/cpu", "bank/cpu", "bank/b"].map(|t| format!("PRODUCE|{t}||1")).join("\n"),
+        &["bank/a", "shop/cpu", "bank/cpu", "bank/b"]
+            .map(|t| format!("PRODUCE|{t}||1"))
+            .join("\n"),
     );
     root.expect_acks(4);
 
@@ -258,7 +303,10 @@ fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
     let responses = [(); 4].map(|()| client.line().expect("a reply")[..3].to_owned());
     assert_eq!(responses, ["ACK", "ERR", "ERR", "ACK"]);
     let allowed = ["shop/cpu", "bank/cpu", "shop/a", "shop/b"];
-    assert_eq!(topics(&[(); 4].map(|()| live.line().expect("a record"))), allowed);
+    assert_eq!(
+        topics(&[(); 4].map(|()| live.line().expect("a record"))),
+        allowed
+    );
     assert_eq!(topics(&client.listing("FETCH|#|0")), allowed);
     for listing in ["LAST|#", "TOPICS|#"] {
         assert_eq!(
@@ -268,18 +316,32 @@ fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
         );
     }
     assert_eq!(topics(&client.listing("FETCH|bank/#|0")), ["bank/cpu"]);
-    for line in ["FETCH|bank/a|0", "LAST|$SYS/#", "REGISTER_PRODUCER|p1", "REGISTER_CONSUMER|c2|1"]
-    {
+    for line in [
+        "FETCH|bank/a|0",
+        "LAST|$SYS/#",
+        "REGISTER_PRODUCER|p1",
+        "REGISTER_CONSUMER|c2|1",
+    ] {
         client.refused(line, "forbidden");
     }
-    for line in ["REGISTER_PRODUCER|shop:1", "REGISTER_PRODUCER|till-1", "REGISTER_CONSUMER|c1|1"] {
+    for line in [
+        "REGISTER_PRODUCER|shop:1",
+        "REGISTER_PRODUCER|till-1",
+        "REGISTER_CONSUMER|c1|1",
+    ] {
         assert!(client.request(line).starts_with("OK"), "{line}");
     }
     let mut many = logged_in(broker.address, &key);
-    let is_registered =
-        |n: &u32| many.request(&format!("REGISTER_CONSUMER|shop:{n}|1")).starts_with("OK");
+    let is_registered = |n: &u32| {
+        many.request(&format!("REGISTER_CONSUMER|shop:{n}|1"))
+            .starts_with("OK")
+    };
     assert_eq!((0..20).chain([0]).filter(is_registered).count(), 16 + 1);
-    fixture.request(&broker, "PATCH /auth/keys/shop", &json!({ "permissions": ["write shop/+"] }));
+    fixture.request(
+        &broker,
+        "PATCH /auth/keys/shop",
+        &json!({ "permissions": ["write shop/+"] }),
+    );
     client.refused("PRODUCE_ONCE|1|shop/a||1", "forbidden");
     client.refused("ACK|shop/a|0|0", "forbidden");
 }
@@ -290,21 +352,35 @@ fn a_key_sends_to_and_works_on_its_own_queues_only() {
     let mut sender = fixture.log_in_with(&broker, "s", &["write $queue/jobs"]);
     let mut worker = fixture.log_in_with(&broker, "w", &["work jobs"]);
     // The refusal for one queue must not be applied to the next line, which names another queue.
-    sender.refused("PRODUCE|$queue/other||a\nPRODUCE|$queue/jobs||a", "forbidden");
+    sender.refused(
+        "PRODUCE|$queue/other||a\nPRODUCE|$queue/jobs||a",
+        "forbidden",
+    );
     let ack = sender.line().expect("a reply");
-    let id =
-        ack.strip_prefix("ACK|$queue/jobs|").and_then(|rest| rest.strip_suffix("|0")).expect(&ack);
+    let id = ack
+        .strip_prefix("ACK|$queue/jobs|")
+        .and_then(|rest| rest.strip_suffix("|0"))
+        .expect(&ack);
     sender.refused("RECEIVE|jobs", "forbidden");
-    for line in ["PRODUCE|$queue/jobs||b", "RECEIVE|other", "FETCH|$queue/jobs|0"] {
+    for line in [
+        "PRODUCE|$queue/jobs||b",
+        "RECEIVE|other",
+        "FETCH|$queue/jobs|0",
+    ] {
         worker.refused(line, "forbidden");
     }
-    assert_eq!(worker.listing("RECEIVE|jobs"), [&format!("TASK|jobs|{id}.1|1||a"), "END|1"]);
+    assert_eq!(
+        worker.listing("RECEIVE|jobs"),
+        [&format!("TASK|jobs|{id}.1|1||a"), "END|1"]
+    );
     let done = format!("DONE|jobs|{id}.1");
     sender.refused(&done, "forbidden");
     assert_eq!(worker.request(&done), "OK");
     worker.acked("PRODUCE|workers/jobs/w||{}");
-    let text =
-        worker.refused(&format!("PRODUCE|workers/jobs/w||{}", "x".repeat(5000)), "forbidden");
+    let text = worker.refused(
+        &format!("PRODUCE|workers/jobs/w||{}", "x".repeat(5000)),
+        "forbidden",
+    );
     assert!(text.contains("only reports of up to 4096 bytes"), "{text}");
 }
 
@@ -323,7 +399,10 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
         Some(fixture.http(cluster.http_address(1), "POST /auth/keys", &new))
             .filter(|(status, _)| *status != 503)
     });
-    let key = success_json(created)["key"].as_str().expect("a key").to_owned();
+    let key = success_json(created)["key"]
+        .as_str()
+        .expect("a key")
+        .to_owned();
     let [mut live, mut waiting, mut writer] = [(); 3].map(|()| logged_in(cluster.client(3), &key));
     assert_eq!(live.request("SUBSCRIBE|#"), "OK");
     writer.acked("PRODUCE|bank|k|before");
@@ -341,12 +420,20 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
         root.acked(&format!("PRODUCE|{topic}|k|after"));
     }
     for reader in [&mut live, &mut waiting] {
-        assert!(reader.line().is_some_and(|line| line.starts_with("MESSAGE|shop/later|")));
+        assert!(
+            reader
+                .line()
+                .is_some_and(|line| line.starts_with("MESSAGE|shop/later|"))
+        );
     }
 
     success_json(fixture.http(cluster.http_address(2), "DELETE /auth/keys/shop", ""));
     for mut client in [live, writer] {
-        assert!(client.line().is_some_and(|line| line.starts_with("ERR|unauthorized|")));
+        assert!(
+            client
+                .line()
+                .is_some_and(|line| line.starts_with("ERR|unauthorized|"))
+        );
         assert_eq!(client.line(), None);
     }
 }
@@ -355,20 +442,30 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
 fn accounts_and_their_deletion_survive_a_kill() {
     let (fixture, broker) = start_with_auth();
     let key = fixture.add_key(&broker, &json!({ "id": "shop", "permissions": ["viewer"] }));
-    let deleted = fixture.add_key(&broker, &json!({ "id": "deleted", "permissions": ["viewer"] }));
+    let deleted = fixture.add_key(
+        &broker,
+        &json!({ "id": "deleted", "permissions": ["viewer"] }),
+    );
     fixture.request(&broker, "DELETE /auth/keys/deleted", &json!({}));
     broker.kill();
     let broker = fixture.start();
-    assert_eq!(logged_in(broker.address, &key).listing("TOPICS|#"), ["END|0"]);
-    broker.connect().refused(&format!("AUTH|{deleted}"), "unauthorized");
+    assert_eq!(
+        logged_in(broker.address, &key).listing("TOPICS|#"),
+        ["END|0"]
+    );
+    broker
+        .connect()
+        .refused(&format!("AUTH|{deleted}"), "unauthorized");
 }
 
 #[test]
 fn an_account_over_its_limits_waits_or_gets_a_retryable_error() {
     let (fixture, broker) = start_with_auth();
     let limits = json!({ "connections": 1, "bytes_per_second": 10 });
-    let key =
-        fixture.add_key(&broker, &json!({ "id": "slow", "permissions": [], "limits": limits }));
+    let key = fixture.add_key(
+        &broker,
+        &json!({ "id": "slow", "permissions": [], "limits": limits }),
+    );
     let mut slow = logged_in(broker.address, &key);
     broker.connect().refused(&format!("AUTH|{key}"), "busy");
     // At ten bytes a second, this line would take a quarter of an hour.
@@ -389,7 +486,13 @@ fn a_wildcard_does_not_cover_the_ids_of_other_accounts_or_of_jobs() {
     let mut other =
         fixture.log_in_with(&broker, "other", &["producer", "consumer", "producer con*"]);
     // The consumer's lease, a Kafka producer, an MQTT session, and a job's commits and output.
-    for id in ["consumer:consumer1.turns.259f391e", "shop:k.1.0.1", "root:mqtt.1", &job, &rows] {
+    for id in [
+        "consumer:consumer1.turns.259f391e",
+        "shop:k.1.0.1",
+        "root:mqtt.1",
+        &job,
+        &rows,
+    ] {
         other.refused(&format!("REGISTER_PRODUCER|{id}"), "forbidden");
     }
     other.refused("REGISTER_CONSUMER|shop:c|1", "forbidden");
@@ -398,9 +501,10 @@ fn a_wildcard_does_not_cover_the_ids_of_other_accounts_or_of_jobs() {
     for id in ["other:1", "jobs.0123456789abcdef", "web1.0123456789abcdef"] {
         assert_eq!(other.request(&format!("REGISTER_PRODUCER|{id}")), "OK");
     }
-    for (id, permissions) in
-        [("named", &["producer shop:*", "producer jobs.*"][..]), ("ops", &["admin"])]
-    {
+    for (id, permissions) in [
+        ("named", &["producer shop:*", "producer jobs.*"][..]),
+        ("ops", &["admin"]),
+    ] {
         let mut client = fixture.log_in_with(&broker, id, permissions);
         for id in ["shop:k.1.0.1", &job, &rows] {
             assert_eq!(client.request(&format!("REGISTER_PRODUCER|{id}")), "OK");
@@ -430,7 +534,11 @@ fn the_key_of_a_host_writes_only_about_that_host() {
     let sample = |instance| line(&series(instance), &series(instance));
     // The topic of such an instance is truncated before the host's name.
     let [own, foreign] = ["web1", "db1"].map(|it| format!("{}@{it}:80", "container".repeat(6)));
-    let topics = ["metrics/docker/web1/c/cpu", "info/docker/web1/c", "events/docker/web1/c"];
+    let topics = [
+        "metrics/docker/web1/c/cpu",
+        "info/docker/web1/c",
+        "events/docker/web1/c",
+    ];
     let topics = topics.into_iter().map(plain);
     for line in topics.chain(["web1", "web1:9100", "c@web1:80", &own].map(sample)) {
         assert!(client.request(&line).starts_with("ACK|"), "{line}");
@@ -441,8 +549,14 @@ fn the_key_of_a_host_writes_only_about_that_host() {
     for line in topics.map(plain).into_iter().chain(samples).chain([forged]) {
         client.refused(&line, "forbidden");
     }
-    assert_eq!(client.request("REGISTER_PRODUCER|web1.0123456789abcdef"), "OK");
-    client.refused("REGISTER_PRODUCER|web1.example.com.0123456789abcdef", "forbidden");
+    assert_eq!(
+        client.request("REGISTER_PRODUCER|web1.0123456789abcdef"),
+        "OK"
+    );
+    client.refused(
+        "REGISTER_PRODUCER|web1.example.com.0123456789abcdef",
+        "forbidden",
+    );
 }
 
 #[test]
@@ -459,7 +573,10 @@ fn actions_are_audited_and_stored_with_the_account_that_wrote_them() {
         assert!(stored.contains(&by) && !stored.contains("ada"), "{stored}");
         fixture.wait_for_audit(&broker, account, "act on alerts: mute + for # until 5");
         // A consumer would read this array as the fields of an action.
-        client.refused(r##"PRODUCE|actions/alerts||["test","+","#","ada"]"##, "bad_command");
+        client.refused(
+            r##"PRODUCE|actions/alerts||["test","+","#","ada"]"##,
+            "bad_command",
+        );
     }
 }
 
@@ -473,10 +590,18 @@ fn forgetting_a_host_or_a_consumer_is_audited() {
         ("consumers/gone", "forgotten"),
         ("info/docker/db1", ""),
     ] {
-        client.acked(&format!(r#"PRODUCE|{topic}||{{"value":0,"state":"{state}"}}"#));
+        client.acked(&format!(
+            r#"PRODUCE|{topic}||{{"value":0,"state":"{state}"}}"#
+        ));
     }
     fixture.wait_for_audit(&broker, "ops", "forget consumers/gone");
     fixture.wait_for_audit(&broker, "ops", "forget info/docker/db1");
     let audit = fixture.root(broker.address).listing("FETCH|$SYS/audit|0");
-    assert_eq!(audit.iter().filter(|entry| entry.contains("forget ")).count(), 2);
+    assert_eq!(
+        audit
+            .iter()
+            .filter(|entry| entry.contains("forget "))
+            .count(),
+        2
+    );
 }

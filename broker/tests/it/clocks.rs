@@ -40,7 +40,9 @@ fn clock_skew_evicts_no_consumer_at_the_consumer_limit() {
                 let mut client = LineClient::connect(address);
                 for id in ids {
                     assert!(
-                        client.request(&format!("REGISTER_CONSUMER|c{id}|1")).starts_with("OK|")
+                        client
+                            .request(&format!("REGISTER_CONSUMER|c{id}|1"))
+                            .starts_with("OK|")
                     );
                 }
             });
@@ -80,15 +82,26 @@ fn a_clock_that_was_wrong_hides_and_deletes_nothing() {
         broker.produce(CPU, 2);
         broker.produce("events/x", 3);
         let first = LineClient::connect(broker.address).listing("FETCH|#|0|*|1|0");
-        assert!(first[0].starts_with("MESSAGE|old/0|0|"), "{skew_days}: {first:?}");
+        assert!(
+            first[0].starts_with("MESSAGE|old/0|0|"),
+            "{skew_days}: {first:?}"
+        );
         let chart = json(broker.http, &format!("/api/history?match={CPU}"));
-        assert!(chart["series"][0]["points"].to_string().contains(",2"), "{skew_days}: {chart}");
+        assert!(
+            chart["series"][0]["points"].to_string().contains(",2"),
+            "{skew_days}: {chart}"
+        );
         let newest = json(broker.http, "/api/records?match=%23&limit=1");
-        assert_eq!(newest["records"][0]["topic"], "events/x", "{skew_days}: {newest}");
+        assert_eq!(
+            newest["records"][0]["topic"], "events/x",
+            "{skew_days}: {newest}"
+        );
         let time = newest["records"][0]["time"].as_u64().expect("a time");
         assert!(time.abs_diff(now_ms()) < 60_000, "{skew_days}: {newest}");
         wait_until("the container is shown", || {
-            get(broker.http, "/metrics").1.contains("container_name=\"web\"")
+            get(broker.http, "/metrics")
+                .1
+                .contains("container_name=\"web\"")
         });
         broker.shutdown();
     }
@@ -106,12 +119,16 @@ fn a_record_with_a_timestamp_in_the_past_does_not_age_the_records_before_it() {
     broker.shutdown();
 
     let broker = InProcessBroker::start(dir.path(), -9 * DAY_MS);
-    ["recent/a", "old/a"].iter().for_each(|topic| broker.produce(topic, 2));
+    ["recent/a", "old/a"]
+        .iter()
+        .for_each(|topic| broker.produce(topic, 2));
     broker.shutdown();
 
     let broker = InProcessBroker::start(dir.path(), 0);
     // A round cleans the partitions in the order of their ids.
-    wait_until("the stream `old` is emptied", || offsets(broker.http, "old")[0].is_empty());
+    wait_until("the stream `old` is emptied", || {
+        offsets(broker.http, "old")[0].is_empty()
+    });
     assert_eq!(offsets(broker.http, "recent").remove(0), 0..2);
     broker.shutdown();
 }
@@ -126,7 +143,9 @@ fn the_newest_record_is_found_however_often_the_clock_was_set() {
             broker.produce(&topic, value);
         }
         let newest = json(broker.http, "/api/records?match=%23&limit=4");
-        let topics: Vec<_> = (0..4).map(|n| newest["records"][n]["topic"].as_str()).collect();
+        let topics: Vec<_> = (0..4)
+            .map(|n| newest["records"][n]["topic"].as_str())
+            .collect();
         assert_eq!(topics, [Some(topic.as_str()); 4], "{skew_days}");
         broker.shutdown();
     }
@@ -143,7 +162,11 @@ fn offset_for_time_tolerates_skewed_timestamps() {
     for n in 0..4000_u64 {
         let skew = [-DAY_MS, DAY_MS][usize::from(n % 10 == 0)];
         let ts = now - (4000 - n) * 1000;
-        let ts = if n % 5 == 0 { ts.saturating_add_signed(skew) } else { ts };
+        let ts = if n % 5 == 0 {
+            ts.saturating_add_signed(skew)
+        } else {
+            ts
+        };
         line_client.send(&format!("PRODUCE|m/{}|k|{{\"ts\":{ts}}}", n % 5));
     }
     line_client.expect_acks(4000);
@@ -151,9 +174,15 @@ fn offset_for_time_tolerates_skewed_timestamps() {
     let found = broker.runtime.block_on(async {
         let mut client = Client::connect(config).await.expect("connected");
         let partitions = client.cluster().await.expect("a reply").partitions;
-        let partition = partitions.iter().find(|p| p.end.0 == 4000).expect("one has all");
+        let partition = partitions
+            .iter()
+            .find(|p| p.end.0 == 4000)
+            .expect("one has all");
         let pattern = "m/#".parse().expect("a pattern");
-        client.offset_for_time(&pattern, partition, now - 1_000_000, time_of).await.expect("found")
+        client
+            .offset_for_time(&pattern, partition, now - 1_000_000, time_of)
+            .await
+            .expect("found")
     });
     // The record at offset 3000 has the requested timestamp. The search may return a slightly lower offset, because
     // some earlier samples come from a host whose clock is a day ahead.

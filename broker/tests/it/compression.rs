@@ -17,11 +17,19 @@ fn payload(n: u64) -> String {
 
 fn produce(client: &mut LineClient, numbers: std::ops::Range<u64>) {
     let lines = numbers.clone().map(|n| {
-        format!("PRODUCE|metrics/docker/web{}/cpu|web{}|{}\n", n % 50, n % 50, payload(n))
+        format!(
+            "PRODUCE|metrics/docker/web{}/cpu|web{}|{}\n",
+            n % 50,
+            n % 50,
+            payload(n)
+        )
     });
     client.send(&lines.collect::<String>());
     for n in numbers {
-        assert_eq!(client.line(), Some(format!("ACK|metrics/docker/web{}/cpu|{n}|0", n % 50)));
+        assert_eq!(
+            client.line(),
+            Some(format!("ACK|metrics/docker/web{}/cpu|{n}|0", n % 50))
+        );
     }
 }
 
@@ -34,7 +42,9 @@ fn bytes(dir: &Path) -> u64 {
     let files = std::fs::read_dir(dir.join("partition_0.log")).expect("a log");
     let files = files.map(|file| file.expect("a file"));
     let segments = files.filter(|file| file.path().extension().is_some_and(|e| e == "log"));
-    segments.map(|file| file.metadata().map_or(0, |metadata| metadata.len())).sum()
+    segments
+        .map(|file| file.metadata().map_or(0, |metadata| metadata.len()))
+        .sum()
 }
 
 #[test]
@@ -57,13 +67,18 @@ fn history_takes_less_space_and_reads_as_before_across_kills() {
     broker.kill();
     let broker = BrokerProcess::start_with(dir.path(), &FLAGS);
     let mut client = broker.connect();
-    wait_within(LONG_TIMEOUT, "segments are compressed", || bytes(dir.path()) * 2 < before);
+    wait_within(LONG_TIMEOUT, "segments are compressed", || {
+        bytes(dir.path()) * 2 < before
+    });
     let is_web7 = |record: &&FetchedRecord| record.topic.ends_with("/web7/cpu");
     let web7_records: Vec<_> = stored.iter().filter(is_web7).cloned().collect();
     assert_eq!(web7_records.len() as u64, COUNT / 50);
 
     assert_eq!(records(&mut client, "#"), stored);
-    assert_eq!(records(&mut client, "metrics/docker/web7/cpu"), web7_records);
+    assert_eq!(
+        records(&mut client, "metrics/docker/web7/cpu"),
+        web7_records
+    );
     broker.kill();
     // Compressed segments can still be read after compression was turned off.
     let broker = BrokerProcess::start_with(dir.path(), &uncompressed);

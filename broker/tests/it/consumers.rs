@@ -24,7 +24,10 @@ impl Api<'_> {
     }
 
     fn request(&self, method: &str, id: &str, action: &str, body: &str) -> (u16, String) {
-        let selector = ConsumerSelector { id: id.to_owned(), ..ConsumerSelector::default() };
+        let selector = ConsumerSelector {
+            id: id.to_owned(),
+            ..ConsumerSelector::default()
+        };
         self.send(&format!("{method} {}", selector.path(action)), body)
     }
 
@@ -48,11 +51,15 @@ impl Api<'_> {
 
     /// Waits until the lag of a consumer is known, and returns the consumer.
     fn counted(&self, id: &str) -> ConsumerView {
-        wait_until("the lag is known", || Some(self.show(id)).filter(|it| it.lag.is_some()))
+        wait_until("the lag is known", || {
+            Some(self.show(id)).filter(|it| it.lag.is_some())
+        })
     }
 
     fn wait_until_disconnected(&self, id: &str) {
-        wait_until("it has disconnected", || self.show(id).connected == Some(false));
+        wait_until("it has disconnected", || {
+            self.show(id).connected == Some(false)
+        });
     }
 }
 
@@ -71,7 +78,13 @@ fn produce_among_others(writer: &mut LineClient, payloads: &[&str]) {
 
 fn commit(server: &KafkaMqttBroker, group: &str, topic: &str, offset: i64) {
     let commit = request(ApiKey::OffsetCommit, 0, |out| {
-        out.string(group).count(1).string(topic).count(1).i32(0).i64(offset).string("")
+        out.string(group)
+            .count(1)
+            .string(topic)
+            .count(1)
+            .i32(0)
+            .i64(offset)
+            .string("")
     });
     let code = server.kafka_client().call(&commit, |r| {
         let _partition = (r.take(4)?, r.string()?, r.take(8)?);
@@ -91,7 +104,11 @@ fn committed(server: &KafkaMqttBroker, group: &str, topic: &str) -> i64 {
 }
 
 fn subscribe(client: &mut LineClient, id: &str, patterns: &[&str]) {
-    assert!(client.request(&format!("REGISTER_CONSUMER|{id}|1")).starts_with("OK"));
+    assert!(
+        client
+            .request(&format!("REGISTER_CONSUMER|{id}|1"))
+            .starts_with("OK")
+    );
     for pattern in patterns {
         assert_eq!(client.request(&format!("SUBSCRIBE|{pattern}")), "OK");
     }
@@ -142,13 +159,19 @@ fn the_lag_of_each_kind_counts_only_its_own_messages() {
         assert!(metrics.lines().any(|it| it == line), "{line}\n{metrics}");
     }
     // The counts so far are cached, and a new stream is counted from its start.
-    success_json(api.send("POST /streams", r#"{"name": "carts", "topics": ["shop/carts"]}"#));
+    success_json(api.send(
+        "POST /streams",
+        r#"{"name": "carts", "topics": ["shop/carts"]}"#,
+    ));
     let mut writer = server.broker.connect();
     produce_among_others(&mut writer, &["6"]);
     produce(&mut writer, "shop/carts", "x", 2);
     assert_eq!(ids.map(|id| api.counted(id).lag), [4, 4, 6, 6].map(Some));
     let server = server.kill_and_restart(FLAGS);
-    assert_eq!(ids.map(|id| Api(&server, "-").counted(id).lag), [4, 4, 6, 6].map(Some));
+    assert_eq!(
+        ids.map(|id| Api(&server, "-").counted(id).lag),
+        [4, 4, 6, 6].map(Some)
+    );
 }
 
 #[test]
@@ -156,10 +179,19 @@ fn each_kind_is_reset_in_both_directions_and_continues_there() {
     let (server, ids) = start_with_consumers();
     let api = Api(&server, "-");
     for id in ids {
-        for (to, lag) in [("latest", 0), ("earliest", 5), ("2999-01-01T00:00:00Z", 0), ("1h", 5)] {
+        for (to, lag) in [
+            ("latest", 0),
+            ("earliest", 5),
+            ("2999-01-01T00:00:00Z", 0),
+            ("1h", 5),
+        ] {
             assert_eq!(api.lag_after(id, json!({"to": to})), lag, "{id} to {to}");
         }
-        assert_eq!(api.lag_after(id, json!({"offsets": {"0": 1001}})), 4, "{id}");
+        assert_eq!(
+            api.lag_after(id, json!({"offsets": {"0": 1001}})),
+            4,
+            "{id}"
+        );
         for invalid in [
             json!({}),
             json!({"to": "soon"}),
@@ -182,8 +214,16 @@ fn each_kind_is_reset_in_both_directions_and_continues_there() {
         assert_eq!(messages, [2, 3, 4, 5].map(|n| format!("shop/orders={n}")));
     }
     for id in ["reader", "device", SHARED] {
-        assert_eq!(api.reset(id, json!({"to": "latest"})).0, 409, "{id} is connected");
-        assert_eq!(api.request("DELETE", id, "", "").0, 409, "{id} is connected");
+        assert_eq!(
+            api.reset(id, json!({"to": "latest"})).0,
+            409,
+            "{id} is connected"
+        );
+        assert_eq!(
+            api.request("DELETE", id, "", "").0,
+            409,
+            "{id} is connected"
+        );
     }
     // No message was acknowledged.
     clients.into_iter().for_each(|client| client.disconnect());
@@ -192,7 +232,11 @@ fn each_kind_is_reset_in_both_directions_and_continues_there() {
         api.wait_until_disconnected(id);
         let consumer = api.counted(id);
         let in_flight = if consumer.kind.is_per_account() { 4 } else { 0 };
-        assert_eq!((consumer.lag, consumer.in_flight), (Some(4), in_flight), "{id}");
+        assert_eq!(
+            (consumer.lag, consumer.in_flight),
+            (Some(4), in_flight),
+            "{id}"
+        );
         success_json(api.request("DELETE", id, "", ""));
         assert_eq!(api.request("GET", id, "", "").0, 404, "{id}");
     }
@@ -202,18 +246,27 @@ fn each_kind_is_reset_in_both_directions_and_continues_there() {
 #[test]
 fn a_native_consumer_has_the_patterns_of_its_last_connection() {
     let server = KafkaMqttBroker::start(FLAGS);
-    let (api, mut writer, mut reader) =
-        (Api(&server, "-"), server.broker.connect(), server.broker.connect());
+    let (api, mut writer, mut reader) = (
+        Api(&server, "-"),
+        server.broker.connect(),
+        server.broker.connect(),
+    );
     subscribe(&mut reader, "c", &[]);
     let unknown = api.show("c");
-    assert!(unknown.lag.is_none() && unknown.lag_unknown_reason.is_some(), "{unknown:?}");
+    assert!(
+        unknown.lag.is_none() && unknown.lag_unknown_reason.is_some(),
+        "{unknown:?}"
+    );
     for (topic, count) in [("a/b", 1), ("a/c", 2), ("d/b", 4), ("e", 8)] {
         produce(&mut writer, topic, "x", count);
     }
     let wait_for = |total: u64, expected: &[(&str, u64)]| {
         wait_until("the patterns are stored", || {
             let consumer = api.show("c");
-            let lags = consumer.subscriptions.iter().map(|it| (it.pattern.as_str(), it.lag));
+            let lags = consumer
+                .subscriptions
+                .iter()
+                .map(|it| (it.pattern.as_str(), it.lag));
             lags.eq(expected.iter().copied()) && consumer.lag == Some(total)
         });
     };
@@ -233,7 +286,13 @@ fn a_kafka_group_is_reset_only_after_its_members_have_expired() {
     produce(&mut server.broker.connect(), "t", "x", 2);
     commit(&server, "g", "t", 2);
     let join = request(ApiKey::JoinGroup, 0, |out| {
-        out.string("g").i32(6000).string("").string("consumer").count(1).string("range").bytes(&[])
+        out.string("g")
+            .i32(6000)
+            .string("")
+            .string("consumer")
+            .count(1)
+            .string("range")
+            .bytes(&[])
     });
     let (generation, member) = kafka.call(&join, |r| {
         let (_code, generation, _protocol, _leader) =
@@ -241,12 +300,19 @@ fn a_kafka_group_is_reset_only_after_its_members_have_expired() {
         Some((generation, r.string()?.to_owned()))
     });
     let sync = request(ApiKey::SyncGroup, 0, |out| {
-        out.string("g").i32(generation).string(&member).count(1).string(&member).bytes(&[])
+        out.string("g")
+            .i32(generation)
+            .string(&member)
+            .count(1)
+            .string(&member)
+            .bytes(&[])
     });
     assert_eq!(kafka.call(&sync, |r| r.i16()), 0);
     assert_eq!(api.reset("g", json!({"to": "earliest"})).0, 409);
     // The member neither leaves nor sends a heartbeat, as after a crash.
-    wait_within(LONG_TIMEOUT, "the member expires", || api.show("g").connected == Some(false));
+    wait_within(LONG_TIMEOUT, "the member expires", || {
+        api.show("g").connected == Some(false)
+    });
     assert_eq!(api.lag_after("g", json!({"to": "earliest"})), 2);
 }
 
@@ -258,7 +324,10 @@ fn a_stream_does_not_take_over_a_topic_with_committed_offsets() {
     commit(&server, "billing", "shop.orders", 1);
     let create = || api.send("POST /streams", r#"{"name": "shop", "topics": ["shop/#"]}"#);
     let (status, text) = create();
-    assert!(status == 409 && text.contains("billing"), "{status}: {text}");
+    assert!(
+        status == 409 && text.contains("billing"),
+        "{status}: {text}"
+    );
     success_json(api.request("DELETE", "billing", "", ""));
     success_json(create());
 }
@@ -279,7 +348,10 @@ fn an_account_sees_and_changes_only_what_it_may() {
         client
     };
     subscribe(&mut connect(), "c", &["#", "secret"]);
-    let options = ConnectOptions { key: Some(&fleet), ..session("device", PERSISTENT) };
+    let options = ConnectOptions {
+        key: Some(&fleet),
+        ..session("device", PERSISTENT)
+    };
     let mut device = server.mqtt_client(options);
     assert_eq!(device.subscribe("#", 1), 1);
     device.disconnect();
@@ -287,7 +359,9 @@ fn an_account_sees_and_changes_only_what_it_may() {
         produce(&mut connect(), topic, "x", count);
     }
     let [root, fleet, shop, viewer] = [&root, &fleet, &shop, &viewer].map(|key| Api(&server, key));
-    wait_until("both patterns are stored", || root.show("c").subscriptions.len() == 2);
+    wait_until("both patterns are stored", || {
+        root.show("c").subscriptions.len() == 2
+    });
     let lags = |api: &Api<'_>| {
         let row = |it: ConsumerView| format!("{} {:?} {}", it.id, it.lag, it.subscriptions.len());
         api.list().into_iter().map(row).collect::<Vec<_>>()
@@ -300,10 +374,16 @@ fn an_account_sees_and_changes_only_what_it_may() {
     for (api, status) in [(&shop, 404), (&viewer, 403), (&fleet, 200), (&root, 200)] {
         assert_eq!(api.reset("device", json!({"to": "latest"})).0, status);
     }
-    assert_eq!(root.show("device").account, "fleet", "a reset keeps the account");
+    assert_eq!(
+        root.show("device").account,
+        "fleet",
+        "a reset keeps the account"
+    );
     assert_eq!(viewer.request("DELETE", "c", "", "").0, 403);
     wait_until("the reset is audited", || {
-        let audit = root.send("GET /api/records?match=$SYS/audit&limit=1000", "").1;
+        let audit = root
+            .send("GET /api/records?match=$SYS/audit&limit=1000", "")
+            .1;
         audit.contains("of fleet to the latest offsets")
     });
 }

@@ -50,12 +50,18 @@ fn acknowledged_records_and_deduplication_survive_killing_all_brokers() {
     let stored = cluster.records(2);
     acks.iter().for_each(|acks| acks.check(&stored));
     // The PRODUCE_ONCE producer sends all its records again, to each broker. No record may be stored twice.
-    let once = acks.iter().find(|acks| acks.name == "once").expect("it worked");
+    let once = acks
+        .iter()
+        .find(|acks| acks.name == "once")
+        .expect("it worked");
     for id in cluster.ids() {
         let mut client = cluster.connect(id);
         assert_eq!(client.request("REGISTER_PRODUCER|once"), "OK");
         for number in once.numbers() {
-            assert_eq!(client.request(&once.line(number)), once.expected_ack(number));
+            assert_eq!(
+                client.request(&once.line(number)),
+                once.expected_ack(number)
+            );
         }
     }
     assert_same(&cluster.records(1), &stored);
@@ -65,7 +71,11 @@ fn acknowledged_records_and_deduplication_survive_killing_all_brokers() {
 fn a_consumer_resumes_at_another_broker_exactly_where_it_was() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     let broker_id = cluster.agreed_leader("metadata");
-    let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != broker_id).collect();
+    let others: Vec<_> = cluster
+        .ids()
+        .into_iter()
+        .filter(|id| *id != broker_id)
+        .collect();
     let mut client = cluster.connect(broker_id);
     assert_eq!(client.request("REGISTER_CONSUMER|reader|1"), "OK|0:0,1:0");
     assert_eq!(client.request("SUBSCRIBE|t"), "OK");
@@ -89,7 +99,10 @@ fn a_consumer_resumes_at_another_broker_exactly_where_it_was() {
         let position = format!("OK|0:{},1:{}", next[0], next[1]);
         wait_until("the metadata has a leader again", || {
             let response = client.request("REGISTER_CONSUMER|reader|1");
-            assert!(response == position || response.starts_with("ERR|unavailable|"), "{response}");
+            assert!(
+                response == position || response.starts_with("ERR|unavailable|"),
+                "{response}"
+            );
             response == position
         });
         assert_eq!(client.request("SUBSCRIBE|t"), "OK");
@@ -97,7 +110,10 @@ fn a_consumer_resumes_at_another_broker_exactly_where_it_was() {
         let mut rest = received[10..].to_vec();
         redelivered.sort();
         rest.sort();
-        assert_eq!(redelivered, rest, "only the records that were not acknowledged");
+        assert_eq!(
+            redelivered, rest,
+            "only the records that were not acknowledged"
+        );
     }
 }
 
@@ -105,9 +121,17 @@ fn a_consumer_resumes_at_another_broker_exactly_where_it_was() {
 fn an_ack_beyond_the_log_of_an_isolated_broker_is_retryable() {
     let cluster = Cluster::start(3, &["--partitions", "1", "--allow-faults"]);
     let leader = cluster.agreed_leader("partition 0");
-    let broker_id = cluster.ids().into_iter().find(|id| *id != leader).expect("three");
+    let broker_id = cluster
+        .ids()
+        .into_iter()
+        .find(|id| *id != leader)
+        .expect("three");
     let fault = |fault: &str| {
-        cluster.post_ok(leader, "/fault", &json!({ "broker": broker_id, "fault": fault }));
+        cluster.post_ok(
+            leader,
+            "/fault",
+            &json!({ "broker": broker_id, "fault": fault }),
+        );
     };
     let mut client = cluster.connect(broker_id);
     assert_eq!(client.request("REGISTER_CONSUMER|reader|1"), "OK|0:0");
@@ -115,7 +139,9 @@ fn an_ack_beyond_the_log_of_an_isolated_broker_is_retryable() {
     // A consumer may read a record at one broker and acknowledge it at another one. Here, the isolated broker gets the
     // acknowledgement before it has the record. It must reply with `unavailable`, so that the consumer tries again.
     let mut producer = cluster.connect(leader);
-    wait_until("the others accept records", || producer.request("PRODUCE|t|k|v") == "ACK|t|0|0");
+    wait_until("the others accept records", || {
+        producer.request("PRODUCE|t|k|v") == "ACK|t|0|0"
+    });
     client.refused("ACK|t|0|0", "unavailable");
     fault("alive");
     wait_until("the ACK is accepted", || {
@@ -131,19 +157,26 @@ fn an_ack_beyond_the_log_of_an_isolated_broker_is_retryable() {
     wait_until("the leader confirms that the offset does not exist", || {
         let response = client.request("ACK|t|7|0");
         let is_final = response.starts_with("ERR|offset_out_of_range|");
-        assert!(is_final || response.starts_with("ERR|unavailable|"), "{response}");
+        assert!(
+            is_final || response.starts_with("ERR|unavailable|"),
+            "{response}"
+        );
         is_final
     });
 }
 
 fn wait_for_end_offset(cluster: &Cluster, id: u64, end: usize) {
     wait_until(&format!("broker {id} has {end} records"), || {
-        cluster.group(id, "partition 0").is_some_and(|group| group["end"] == end)
+        cluster
+            .group(id, "partition 0")
+            .is_some_and(|group| group["end"] == end)
     });
 }
 
 fn partition_log(cluster: &Cluster, id: u64) -> PathBuf {
-    cluster.data_dir(id).join("partition_0.log/00000000000000000000.log")
+    cluster
+        .data_dir(id)
+        .join("partition_0.log/00000000000000000000.log")
 }
 
 /// Isolates the leader and sends it three records, which no other broker receives. Each record is
@@ -152,10 +185,16 @@ fn partition_log(cluster: &Cluster, id: u64) -> PathBuf {
 fn write_while_isolated(cluster: &Cluster, attempt: u32) -> Option<(u64, [String; 3])> {
     let leader = cluster.agreed_leader("partition 0");
     let fault = |fault: &str| {
-        cluster.post_ok(leader, "/fault", &json!({ "broker": leader, "fault": fault }));
+        cluster.post_ok(
+            leader,
+            "/fault",
+            &json!({ "broker": leader, "fault": fault }),
+        );
     };
     let mut isolated = cluster.connect(leader);
-    wait_until("it accepts records", || isolated.request("PRODUCE|t|k|before").starts_with("ACK|"));
+    wait_until("it accepts records", || {
+        isolated.request("PRODUCE|t|k|before").starts_with("ACK|")
+    });
     let log = partition_log(cluster, leader);
     fault("isolate");
     let texts = [0, 1, 2].map(|n| format!("alone-{attempt}-{n}"));
@@ -181,7 +220,11 @@ fn uncommitted_entries_of_an_isolated_leader_are_dropped_even_if_corrupt() {
     let (leader, texts) = (0..20)
         .find_map(|attempt| write_while_isolated(&cluster, attempt))
         .expect("a leader writes three records while it is isolated");
-    let other = cluster.ids().into_iter().find(|id| *id != leader).expect("three");
+    let other = cluster
+        .ids()
+        .into_iter()
+        .find(|id| *id != leader)
+        .expect("three");
     let log = partition_log(&cluster, leader);
     let mut client = cluster.connect(other);
     wait_until("the others accept records", || {
@@ -197,9 +240,15 @@ fn uncommitted_entries_of_an_isolated_leader_are_dropped_even_if_corrupt() {
     cluster.process(leader).wait_for_log("serves clients on ");
     cluster.wait_until_ready();
     let stored = cluster.records(other);
-    assert!(stored.iter().any(|(_, _, text)| text.contains("without-19")));
     assert!(
-        !stored.iter().any(|(_, _, text)| texts.iter().any(|isolated| text.contains(isolated)))
+        stored
+            .iter()
+            .any(|(_, _, text)| text.contains("without-19"))
+    );
+    assert!(
+        !stored
+            .iter()
+            .any(|(_, _, text)| texts.iter().any(|isolated| text.contains(isolated)))
     );
     wait_for_end_offset(&cluster, leader, stored.len());
     assert_same(&cluster.records(leader), &stored);
@@ -219,7 +268,9 @@ fn a_restarted_broker_catches_up_from_the_log() {
     let mut client = cluster.connect(1);
     client.acked("PRODUCE|t|k|before");
     cluster.kill(3);
-    wait_until("two brokers work", || client.request("PRODUCE|t|k|between").starts_with("ACK|"));
+    wait_until("two brokers work", || {
+        client.request("PRODUCE|t|k|between").starts_with("ACK|")
+    });
     for n in 0..500 {
         client.send(&format!("PRODUCE|t|key{n}|{n}"));
     }
@@ -235,18 +286,25 @@ fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
     let mut cluster = Cluster::start(3, &TWO_SEGMENTS);
     let mut client = cluster.connect(1);
     assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
-    assert_eq!(client.request("PRODUCE_ONCE|1|first|k|kept in no log"), "ACK|first|0|0");
+    assert_eq!(
+        client.request("PRODUCE_ONCE|1|first|k|kept in no log"),
+        "ACK|first|0|0"
+    );
     wait_for_end_offset(&cluster, 3, 1);
     cluster.kill(3);
     let payload = "x".repeat(64 << 10);
     for n in 2..100 {
         wait_until("two brokers work", || {
-            client.request(&format!("PRODUCE_ONCE|{n}|t|k|{payload}")).starts_with("ACK|")
+            client
+                .request(&format!("PRODUCE_ONCE|{n}|t|k|{payload}"))
+                .starts_with("ACK|")
         });
     }
     // The limit holds 32 records. Above it, retention could delete records while they are read below.
     wait_until("retention drops what broker 3 lacks", || {
-        [1, 2].iter().all(|id| log_range(&mut cluster.connect(*id)).count() <= 32)
+        [1, 2]
+            .iter()
+            .all(|id| log_range(&mut cluster.connect(*id)).count() <= 32)
     });
     cluster.start_all();
     let retained = cluster.records(1);
@@ -256,7 +314,11 @@ fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
     // must be identical from the higher of the two start offsets.
     let start = on_broker_3[0].1.max(on_broker_1[0].1);
     let from_start = |records: &[(u32, u64, String)]| -> Vec<_> {
-        records.iter().filter(|record| record.1 >= start).cloned().collect()
+        records
+            .iter()
+            .filter(|record| record.1 >= start)
+            .cloned()
+            .collect()
     };
     assert_same(&from_start(&on_broker_3), &from_start(&on_broker_1));
     // Broker 3 also has a copy of the producers' sequence numbers. So when it becomes the leader,
@@ -265,17 +327,32 @@ fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
     cluster.post_ok(1, "/cluster/transfer-leader", &transfer);
     let mut client = cluster.connect(3);
     assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
-    assert_eq!(client.request("PRODUCE_ONCE|1|first|k|kept in no log"), "ACK|first|0|0");
-    assert_eq!(client.request("PRODUCE_ONCE|2|t|k|nor is this"), "ACK|t|1|0");
+    assert_eq!(
+        client.request("PRODUCE_ONCE|1|first|k|kept in no log"),
+        "ACK|first|0|0"
+    );
+    assert_eq!(
+        client.request("PRODUCE_ONCE|2|t|k|nor is this"),
+        "ACK|t|1|0"
+    );
 }
 
 #[test]
 fn corruption_that_a_reader_finds_is_repaired_and_reported() {
-    let flags = ["--partitions", "1", "--segment-size", "1048576", "--compression", "none"];
+    let flags = [
+        "--partitions",
+        "1",
+        "--segment-size",
+        "1048576",
+        "--compression",
+        "none",
+    ];
     let mut cluster = Cluster::start(3, &flags);
     let payload = "x".repeat(64 << 10);
     for n in 0..20 {
-        cluster.connect(1).acked(&format!("PRODUCE|t|k|number {n} {payload}"));
+        cluster
+            .connect(1)
+            .acked(&format!("PRODUCE|t|k|number {n} {payload}"));
     }
     wait_for_end_offset(&cluster, 3, 20);
     // A broker reads records from memory if it has just written them. So broker 3 is restarted, to make it read the

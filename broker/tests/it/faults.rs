@@ -59,7 +59,10 @@ fn a_directory_without_permission_is_named() {
         // the copy could not be run (ETXTBSY).
         let command = command(&locked.join("data"), &[]);
         let program = dir.path().join("broker");
-        let copied = Command::new("cp").arg(command.get_program()).arg(&program).status();
+        let copied = Command::new("cp")
+            .arg(command.get_program())
+            .arg(&program)
+            .status();
         assert!(copied.expect("cp is installed").success());
         let mut as_nobody = Command::new(program);
         as_nobody.args(command.get_args());
@@ -76,7 +79,11 @@ fn a_directory_of_another_broker_or_another_number_of_partitions_is_refused() {
     let dir = tempfile::tempdir().expect("a directory");
     BrokerProcess::start_with(dir.path(), &["--partitions", "3"]).terminate();
     assert_start_fails(dir.path(), &["--node-id", "2"], &["belongs to broker 1"]);
-    assert_start_fails(dir.path(), &["--partitions", "2"], &["created with 3 partitions"]);
+    assert_start_fails(
+        dir.path(),
+        &["--partitions", "2"],
+        &["created with 3 partitions"],
+    );
     let broker = BrokerProcess::start(dir.path());
     assert_eq!(broker.connect().listing("CLUSTER").len(), 5);
 }
@@ -99,7 +106,10 @@ fn one_connection_too_many_gets_a_retryable_error() {
 fn five_thousand_connections_leave_the_broker_serving() {
     let dir = tempfile::tempdir().expect("a directory");
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("known");
-    assert!(hard >= 6000, "this test needs 6,000 file handles, the system allows {hard}");
+    assert!(
+        hard >= 6000,
+        "this test needs 6,000 file handles, the system allows {hard}"
+    );
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("raised");
     let broker = BrokerProcess::start(dir.path());
     let mut first = broker.connect();
@@ -113,11 +123,15 @@ fn five_thousand_connections_leave_the_broker_serving() {
     }
     // The 5,000 connections deliberately exceed the default limit of 4,096. A surplus client gets an error. On a slow
     // host it may instead evict an earlier one, which has sent nothing and is closed without a message.
-    sockets.iter().for_each(|socket| socket.set_nonblocking(true).expect("set"));
+    sockets
+        .iter()
+        .for_each(|socket| socket.set_nonblocking(true).expect("set"));
     wait_until("clients beyond the limit are disconnected", || {
         let rejected = sockets.iter().filter(|socket| {
             let mut text = [0; 9];
-            socket.peek(&mut text).is_ok_and(|len| len == 0 || &text == b"ERR|busy|")
+            socket
+                .peek(&mut text)
+                .is_ok_and(|len| len == 0 || &text == b"ERR|busy|")
         });
         rejected.count() > 5000 - 4096
     });
@@ -139,7 +153,11 @@ fn a_client_that_never_reads_is_disconnected_and_blocks_nobody() {
     // full. The test sends 30 MB of records to fill them.
     for n in 0..300 {
         producer.acked(&format!("PRODUCE|t|k|{payload}"));
-        assert!(fast.line().expect("pushed").starts_with(&format!("MESSAGE|t|{n}|")));
+        assert!(
+            fast.line()
+                .expect("pushed")
+                .starts_with(&format!("MESSAGE|t|{n}|"))
+        );
     }
     broker.wait_for_log("was disconnected: it read nothing");
     let rss = resident_bytes(broker.pid());
@@ -150,7 +168,10 @@ fn a_client_that_never_reads_is_disconnected_and_blocks_nobody() {
     while let Ok(Some(line)) = stalled.try_line() {
         last = line;
     }
-    assert!(last.starts_with("MESSAGE|") || last.starts_with("ERR|busy|cut off"), "{last:.40}");
+    assert!(
+        last.starts_with("MESSAGE|") || last.starts_with("ERR|busy|cut off"),
+        "{last:.40}"
+    );
     assert_eq!(fast.request("PING|x"), "PONG|x");
 }
 
@@ -175,18 +196,29 @@ fn a_client_that_reads_slowly_is_not_disconnected() {
 
 fn resident_bytes(pid: u32) -> u64 {
     let statm = fs::read_to_string(format!("/proc/{pid}/statm")).expect("it runs");
-    let pages: u64 = statm.split(' ').nth(1).and_then(|p| p.parse().ok()).expect("a number");
+    let pages: u64 = statm
+        .split(' ')
+        .nth(1)
+        .and_then(|p| p.parse().ok())
+        .expect("a number");
     pages * 4096
 }
 
 /// Returns the path of the only log segment of the partition that the key `k` selects.
 fn segment(dir: &Path) -> std::path::PathBuf {
-    dir.join(format!("partition_{}.log/00000000000000000000.log", partition_of("k")))
+    dir.join(format!(
+        "partition_{}.log/00000000000000000000.log",
+        partition_of("k")
+    ))
 }
 
 /// Returns the length of a segment without the preallocated zeros at its end.
 fn written_bytes(segment: &[u8]) -> usize {
-    segment.iter().rposition(|byte| *byte != 0).expect("not empty") + 1
+    segment
+        .iter()
+        .rposition(|byte| *byte != 0)
+        .expect("not empty")
+        + 1
 }
 
 /// Returns a data directory in which a killed broker has stored `count` records, each in a batch of its own.
@@ -209,15 +241,36 @@ fn a_corrupt_batch_is_reported_quarantined_and_skipped() {
     assert!(events.contains(r#""kind":"corruption""#), "{events}");
     let is_quarantined = fs::read_dir(path.parent().expect("a directory"))
         .expect("listed")
-        .any(|entry| entry.expect("read").file_name().to_string_lossy().contains(".damaged-"));
+        .any(|entry| {
+            entry
+                .expect("read")
+                .file_name()
+                .to_string_lossy()
+                .contains(".damaged-")
+        });
     assert!(is_quarantined, "the corrupt bytes are quarantined");
     let partition = partition_of("k");
     let listing = client.listing(&format!("FETCH|t|0|{partition}|1000|0"));
-    assert_eq!(listing.last().expect("an END"), &format!("END|50|{partition}:50"));
-    let text = client.refused(&format!("FETCH|t|50|{partition}|1000|0"), "offset_out_of_range");
+    assert_eq!(
+        listing.last().expect("an END"),
+        &format!("END|50|{partition}:50")
+    );
+    let text = client.refused(
+        &format!("FETCH|t|50|{partition}|1000|0"),
+        "offset_out_of_range",
+    );
     assert!(text.contains("51"), "{text}");
-    assert_eq!(client.listing(&format!("FETCH|t|51|{partition}|1000|0")).len(), 50);
-    assert!(client.request("PRODUCE|t|k|goes on").starts_with("ACK|t|100|"));
+    assert_eq!(
+        client
+            .listing(&format!("FETCH|t|51|{partition}|1000|0"))
+            .len(),
+        50
+    );
+    assert!(
+        client
+            .request("PRODUCE|t|k|goes on")
+            .starts_with("ACK|t|100|")
+    );
 }
 
 #[test]
@@ -232,7 +285,11 @@ fn a_torn_tail_is_truncated_and_acknowledged_records_remain() {
     let broker = BrokerProcess::start(dir.path());
     let mut client = broker.connect();
     assert_eq!(client.listing("FETCH|t|0").len(), 11);
-    assert!(client.request("PRODUCE|t|k|goes on").starts_with("ACK|t|10|"));
+    assert!(
+        client
+            .request("PRODUCE|t|k|goes on")
+            .starts_with("ACK|t|10|")
+    );
 }
 
 #[test]
@@ -253,21 +310,36 @@ fn a_full_disk_refuses_records_and_accepts_them_again_when_there_is_space() {
         }
         break response;
     };
-    assert!(refused.starts_with("ERR|busy|") && refused.contains("free"), "{refused}");
+    assert!(
+        refused.starts_with("ERR|busy|") && refused.contains("free"),
+        "{refused}"
+    );
     // The broker still serves reads, registrations of consumers, and PING.
-    assert_eq!(client.listing("TOPICS|#")[0], format!("TOPIC|t|{acknowledged}"));
+    assert_eq!(
+        client.listing("TOPICS|#")[0],
+        format!("TOPIC|t|{acknowledged}")
+    );
     assert!(client.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
     assert_eq!(client.request("PING|x"), "PONG|x");
     let (status, reasons) = get(broker.http, "/readyz");
-    assert!(status == 503 && reasons.contains("disk is full"), "{status} {reasons}");
+    assert!(
+        status == 503 && reasons.contains("disk is full"),
+        "{status} {reasons}"
+    );
     mounted.resize("64m");
     assert_eq!(get(broker.http, "/readyz").0, 200);
     let response = client.request(&format!("PRODUCE|t|k|{payload}"));
-    assert!(response.starts_with(&format!("ACK|t|{acknowledged}|")), "{response}");
+    assert!(
+        response.starts_with(&format!("ACK|t|{acknowledged}|")),
+        "{response}"
+    );
     drop(client);
     broker.kill();
     let broker = BrokerProcess::start(&dir.path().join("data"));
-    assert_eq!(broker.connect().listing("TOPICS|#")[0], format!("TOPIC|t|{}", acknowledged + 1));
+    assert_eq!(
+        broker.connect().listing("TOPICS|#")[0],
+        format!("TOPIC|t|{}", acknowledged + 1)
+    );
     broker.terminate();
 }
 
@@ -280,7 +352,11 @@ fn a_broker_is_not_ready_while_it_knows_consumers_and_none_of_them_works() {
         LineClient::connect(broker.address).acked(&record);
         get(broker.http, "/readyz").0
     };
-    assert_eq!(get(broker.http, "/readyz").0, 200, "there has never been a consumer");
+    assert_eq!(
+        get(broker.http, "/readyz").0,
+        200,
+        "there has never been a consumer"
+    );
     assert_eq!(status_after("a", "ended"), 503);
     let starting = r#"PRODUCE|consumers/b|k|{"state":"working","evaluating":false}"#;
     LineClient::connect(broker.address).acked(starting);
@@ -288,7 +364,10 @@ fn a_broker_is_not_ready_while_it_knows_consumers_and_none_of_them_works() {
     assert_eq!(status_after("b", "working"), 200);
     broker.set_clock(now_ms() + 60_000);
     let (status, reasons) = get(broker.http, "/readyz");
-    assert!(status == 503 && reasons.contains("alerting is down"), "{status} {reasons}");
+    assert!(
+        status == 503 && reasons.contains("alerting is down"),
+        "{status} {reasons}"
+    );
     assert_eq!(get(broker.http, "/readyz?exclude=alerting").0, 200);
     assert_eq!(get(broker.http, "/readyz?exclude=writes").0, 400);
     assert_eq!(status_after("a", "forgotten"), 503);
@@ -310,7 +389,12 @@ fn sigterm_shuts_down_cleanly_while_clients_are_connected() {
     producer.acked("PRODUCE|t|k|v");
     // This wait fails before the FETCH would end.
     assert_eq!(broker.terminate().code(), Some(0));
-    assert!(subscriber.line().expect("pushed").starts_with("MESSAGE|t|0|"));
+    assert!(
+        subscriber
+            .line()
+            .expect("pushed")
+            .starts_with("MESSAGE|t|0|")
+    );
     assert_eq!(subscriber.line(), None);
 }
 
@@ -334,7 +418,10 @@ fn wait_for_checkpoint_of_consumer(dir: &Path) {
 fn corruption_covered_by_a_checkpoint_changes_nothing() {
     let (dir, broker) = start_broker(&["--partitions", "5"]);
     let mut client = broker.connect();
-    assert_eq!(client.request("REGISTER_CONSUMER|c|1"), "OK|0:0,1:0,2:0,3:0,4:0");
+    assert_eq!(
+        client.request("REGISTER_CONSUMER|c|1"),
+        "OK|0:0,1:0,2:0,3:0,4:0"
+    );
     for n in 0..50 {
         client.acked(&format!("PRODUCE|t||{n}"));
     }
@@ -342,15 +429,24 @@ fn corruption_covered_by_a_checkpoint_changes_nothing() {
     broker.kill();
     let segment = "00000000000000000000.log";
     corrupt(&dir.path().join("metadata.log").join(segment), b"create");
-    corrupt(&dir.path().join("metadata.log").join(segment), b"\"consumer\"");
+    corrupt(
+        &dir.path().join("metadata.log").join(segment),
+        b"\"consumer\"",
+    );
     // The text `configs` selects the log's first entry, which lists the members of the Raft group. The broker must work
     // despite the corruption, because a checkpoint also holds that list.
-    corrupt(&dir.path().join("partition_0.log").join(segment), b"configs");
+    corrupt(
+        &dir.path().join("partition_0.log").join(segment),
+        b"configs",
+    );
     let broker = BrokerProcess::start(dir.path());
     let mut client = broker.connect();
     assert_eq!(client.listing("CLUSTER").len(), 7);
     assert_eq!(client.listing("TOPICS|t"), ["TOPIC|t|50", "END|1"]);
-    assert_eq!(client.request("REGISTER_CONSUMER|c|1"), "OK|0:0,1:0,2:0,3:0,4:0");
+    assert_eq!(
+        client.request("REGISTER_CONSUMER|c|1"),
+        "OK|0:0,1:0,2:0,3:0,4:0"
+    );
 }
 
 #[test]
@@ -367,7 +463,11 @@ fn corrupt_metadata_after_the_checkpoint_fails_the_start() {
     broker.kill();
     let metadata = dir.path().join("metadata.log");
     corrupt(&metadata.join("00000000000000000000.log"), b"acknowledged");
-    assert_start_fails(dir.path(), &[], &["the metadata is corrupt", "move that directory away"]);
+    assert_start_fails(
+        dir.path(),
+        &[],
+        &["the metadata is corrupt", "move that directory away"],
+    );
     fs::rename(&metadata, dir.path().join("aside")).expect("set aside");
     let broker = BrokerProcess::start(dir.path());
     assert_eq!(broker.connect().listing("TOPICS|t"), ["TOPIC|t|3", "END|1"]);
@@ -385,10 +485,21 @@ fn a_zeroed_page_loses_only_its_own_records() {
         let lost_from = before.len() - 1;
         let request = format!("FETCH|t|{lost_from}|{partition}|1000|0");
         let text = client.refused(&request, "offset_out_of_range");
-        let resume: usize = text.rsplit(' ').next().and_then(|n| n.parse().ok()).expect(&text);
+        let resume: usize = text
+            .rsplit(' ')
+            .next()
+            .and_then(|n| n.parse().ok())
+            .expect(&text);
         let after = client.listing(&format!("FETCH|t|{resume}|{partition}|1000|0"));
-        assert!(after.len() > 400 - resume, "{} records after {resume}", after.len());
-        assert_eq!(after[0].split('|').nth(5), Some(resume.to_string().as_str()));
+        assert!(
+            after.len() > 400 - resume,
+            "{} records after {resume}",
+            after.len()
+        );
+        assert_eq!(
+            after[0].split('|').nth(5),
+            Some(resume.to_string().as_str())
+        );
         assert!(client.request("PRODUCE|t|k|more").starts_with("ACK|t|40"));
         broker.kill();
     }
@@ -397,17 +508,37 @@ fn a_zeroed_page_loses_only_its_own_records() {
 #[test]
 fn a_lost_tail_is_reported_and_its_offsets_are_not_used_again() {
     let dir = data_dir_after_kill(100, "");
-    edit_file(&segment(dir.path()), |bytes| bytes.truncate(written_bytes(bytes) / 2));
+    edit_file(&segment(dir.path()), |bytes| {
+        bytes.truncate(written_bytes(bytes) / 2)
+    });
     let broker = BrokerProcess::start(dir.path());
     let mut client = broker.connect();
     let partition = partition_of("k");
     // The broker reports the lost records at once, even though no new record has been written yet.
-    let text = client.refused(&format!("FETCH|t|99|{partition}|1000|0"), "offset_out_of_range");
+    let text = client.refused(
+        &format!("FETCH|t|99|{partition}|1000|0"),
+        "offset_out_of_range",
+    );
     assert!(text.contains("corrupt") && text.contains("100"), "{text}");
-    assert!(client.request("PRODUCE|t|k|after").starts_with("ACK|t|100|"));
-    let retained = client.listing(&format!("FETCH|t|0|{partition}|1000|0")).len() - 1;
+    assert!(
+        client
+            .request("PRODUCE|t|k|after")
+            .starts_with("ACK|t|100|")
+    );
+    let retained = client
+        .listing(&format!("FETCH|t|0|{partition}|1000|0"))
+        .len()
+        - 1;
     assert!((40..60).contains(&retained), "{retained}");
-    client.refused(&format!("FETCH|t|{retained}|{partition}|1000|0"), "offset_out_of_range");
-    assert_eq!(client.listing(&format!("FETCH|t|100|{partition}|10|0")).len(), 2);
+    client.refused(
+        &format!("FETCH|t|{retained}|{partition}|1000|0"),
+        "offset_out_of_range",
+    );
+    assert_eq!(
+        client
+            .listing(&format!("FETCH|t|100|{partition}|10|0"))
+            .len(),
+        2
+    );
     assert_eq!(broker.terminate().code(), Some(0));
 }

@@ -12,8 +12,11 @@ use crate::support::{
 
 /// Returns the whole response to a request, including its headers.
 fn raw(address: SocketAddr, head: &str) -> String {
-    std::io::read_to_string(send_raw(address, format!("{head}Connection: close\r\n\r\n")))
-        .expect("it responds")
+    std::io::read_to_string(send_raw(
+        address,
+        format!("{head}Connection: close\r\n\r\n"),
+    ))
+    .expect("it responds")
 }
 
 /// A stream of server-sent events.
@@ -51,8 +54,18 @@ fn last_shows_the_newest_record_of_each_topic() {
     produce(&mut client, "b/z", &json!({"value": 4}));
     let last = json(broker.http, "/api/last?match=a/%2B|b/%23");
     let returned: Vec<_> = last["records"].as_array().expect("a list").iter().collect();
-    let payloads: Vec<_> = returned.iter().map(|record| record["payload"].clone()).collect();
-    assert_eq!(payloads, [json!({"value": 2}), json!("<b>no JSON</b>"), json!({"value": 4})]);
+    let payloads: Vec<_> = returned
+        .iter()
+        .map(|record| record["payload"].clone())
+        .collect();
+    assert_eq!(
+        payloads,
+        [
+            json!({"value": 2}),
+            json!("<b>no JSON</b>"),
+            json!({"value": 4})
+        ]
+    );
     assert_eq!(returned[0]["topic"], "a/x");
     assert!(returned[0]["time"].as_u64() <= last["now"].as_u64());
     assert_eq!(last["omitted"], 0);
@@ -61,17 +74,29 @@ fn last_shows_the_newest_record_of_each_topic() {
     let last = json(broker.http, "/api/last?match=a/%2B|b/%23&limit=2");
     let returned = last["records"].as_array().expect("a list").iter();
     let returned: Vec<_> = returned.map(|record| record["topic"].clone()).collect();
-    assert_eq!((returned, &last["omitted"]), (vec![json!("a/x"), json!("b/z")], &json!(1)));
+    assert_eq!(
+        (returned, &last["omitted"]),
+        (vec![json!("a/x"), json!("b/z")], &json!(1))
+    );
     // With a `where` condition, a topic is shown if its newest record meets the condition, however
     // old that record is.
     produce(&mut client, "b/y", &json!({"state": "firing"}));
     produce(&mut client, "b/z", &json!({"state": "ok"}));
-    let last = json(broker.http, "/api/last?match=a/%2B|b/%23&where=state%3Dfiring");
+    let last = json(
+        broker.http,
+        "/api/last?match=a/%2B|b/%23&where=state%3Dfiring",
+    );
     assert_eq!(last["records"].as_array().expect("a list").len(), 1);
     assert_eq!(last["records"][0]["topic"], "b/y");
     // Topics that do not meet the condition do not count towards the limit.
-    let last = json(broker.http, "/api/last?match=a/%2B|b/%23&where=state%3Dfiring&limit=1");
-    assert_eq!((&last["records"][0]["topic"], &last["omitted"]), (&json!("b/y"), &json!(0)));
+    let last = json(
+        broker.http,
+        "/api/last?match=a/%2B|b/%23&where=state%3Dfiring&limit=1",
+    );
+    assert_eq!(
+        (&last["records"][0]["topic"], &last["omitted"]),
+        (&json!("b/y"), &json!(0))
+    );
 }
 
 #[test]
@@ -97,7 +122,10 @@ fn a_short_history_buckets_samples_by_their_timestamps() {
     assert_eq!(series[0]["points"], points);
     assert_eq!(series[0]["unit"], "percent");
     assert_eq!(series[1]["field"], "bytes");
-    assert_eq!(series[1]["points"][0], json!([from, 2000.0, 1000.0, 3000.0]));
+    assert_eq!(
+        series[1]["points"][0],
+        json!([from, 2000.0, 1000.0, 3000.0])
+    );
 }
 
 #[test]
@@ -118,16 +146,25 @@ fn a_short_peak_is_in_the_chart_of_any_range() {
     }
     for is_flushed in [false, true] {
         if is_flushed {
-            assert_eq!(post(broker.http, "/api/series/flush?compact=true", "").0, 200);
+            assert_eq!(
+                post(broker.http, "/api/series/flush?compact=true", "").0,
+                200
+            );
         }
         for length_ms in [300_000, DAY_MS / 24, DAY_MS, 30 * DAY_MS, 365 * DAY_MS] {
             let history = json(
                 broker.http,
-                &format!("/api/history?match=metrics/%23&from={}&to={now}", now - length_ms),
+                &format!(
+                    "/api/history?match=metrics/%23&from={}&to={now}",
+                    now - length_ms
+                ),
             );
             let points = history["series"][0]["points"].as_array().expect("points");
-            let peaks: Vec<_> =
-                points.iter().map(|point| &point[3]).filter(|max| **max != 1.0).collect();
+            let peaks: Vec<_> = points
+                .iter()
+                .map(|point| &point[3])
+                .filter(|max| **max != 1.0)
+                .collect();
             assert_eq!(peaks, [99.0], "{length_ms}");
         }
     }
@@ -146,14 +183,22 @@ fn records_come_newest_first_from_every_partition() {
     }
     let records = json(broker.http, "/api/records?match=events/%23&limit=5");
     let numbers = records["records"].as_array().expect("a list").iter();
-    let numbers: Vec<_> = numbers.map(|record| record["payload"]["n"].as_u64()).collect();
+    let numbers: Vec<_> = numbers
+        .map(|record| record["payload"]["n"].as_u64())
+        .collect();
     assert_eq!(numbers, [Some(19), Some(18), Some(17), Some(16), Some(15)]);
     assert_eq!(records["whole"], true);
     let before = records["records"][4]["time"].as_u64().expect("a time");
-    let older = json(broker.http, &format!("/api/records?match=events/%23&to={before}&limit=1000"));
+    let older = json(
+        broker.http,
+        &format!("/api/records?match=events/%23&to={before}&limit=1000"),
+    );
     assert!(older["records"].as_array().expect("a list").len() <= 15);
     let later = before + 3_600_000;
-    let none = json(broker.http, &format!("/api/records?match=events/%23&from={later}"));
+    let none = json(
+        broker.http,
+        &format!("/api/records?match=events/%23&from={later}"),
+    );
     assert_eq!(none["records"], json!([]));
 }
 
@@ -175,7 +220,10 @@ fn a_stream_delivers_committed_records_and_ends_with_the_broker() {
     let shutdown = std::thread::spawn(move || broker.terminate());
     let (name, text) = events.next().expect("a last event");
     assert_eq!(name, "cut");
-    assert!(text["error"].as_str().expect("a text").contains("stopping"), "{text}");
+    assert!(
+        text["error"].as_str().expect("a text").contains("stopping"),
+        "{text}"
+    );
     assert_eq!(events.next(), None);
     assert!(shutdown.join().expect("it ends").success());
 }
@@ -198,9 +246,18 @@ fn a_slow_stream_client_is_notified_and_disconnected() {
     // The broker must disconnect this slow client, so the event after the records must be `cut`. If the connection
     // stayed open, that event would be `alive`.
     let mut rest = std::iter::from_fn(|| events.next());
-    let last = rest.find(|(name, _)| name != "records").expect("a last event");
+    let last = rest
+        .find(|(name, _)| name != "records")
+        .expect("a last event");
     assert_eq!(last.0, "cut");
-    assert!(last.1["error"].as_str().expect("a text").contains("too slowly"), "{}", last.1);
+    assert!(
+        last.1["error"]
+            .as_str()
+            .expect("a text")
+            .contains("too slowly"),
+        "{}",
+        last.1
+    );
 }
 
 #[test]
@@ -210,19 +267,31 @@ fn a_query_over_the_read_budget_is_marked_partial() {
     let fill = "x".repeat(1_000_000);
     let line = format!("PRODUCE|t|k|{}", json!({"value": 1, "fill": fill}));
     (0..72).for_each(|_| client.send(&line));
-    (0..72)
-        .for_each(|n| assert_eq!(client.line(), Some(format!("ACK|t|{n}|{}", partition_of("k")))));
+    (0..72).for_each(|n| {
+        assert_eq!(
+            client.line(),
+            Some(format!("ACK|t|{n}|{}", partition_of("k")))
+        )
+    });
     let records = json(broker.http, "/api/records?match=t&limit=1000");
     assert_eq!(records["whole"], false);
-    assert!(records["omitted"].as_u64() > Some(0), "{}", records["omitted"]);
+    assert!(
+        records["omitted"].as_u64() > Some(0),
+        "{}",
+        records["omitted"]
+    );
 }
 
 #[test]
 fn streams_never_take_every_connection() {
     let (_dir, broker) = start_broker(&[]);
-    let streams: Vec<_> =
-        (0..32).map(|_| SseClient::open(broker.http, "/api/live?match=a")).collect();
-    let one_more = send_raw(broker.http, "GET /api/live?match=a HTTP/1.1\r\nHost: x\r\n\r\n");
+    let streams: Vec<_> = (0..32)
+        .map(|_| SseClient::open(broker.http, "/api/live?match=a"))
+        .collect();
+    let one_more = send_raw(
+        broker.http,
+        "GET /api/live?match=a HTTP/1.1\r\nHost: x\r\n\r\n",
+    );
     assert_eq!(read_status(&one_more), 503);
     assert_eq!(get(broker.http, "/livez").0, 200);
     drop(streams);
@@ -234,17 +303,28 @@ fn an_alert_action_becomes_a_record() {
     let until = now_ms() + 3_600_000;
     let action = json!({"action": "mute", "rule": "cpu-high", "match": "metrics/docker/+/cpu", "until": until, "reason": "a \\ night"});
     let (status, text) = post(broker.http, "/api/alerts/actions", &action.to_string());
-    assert_eq!((status, text.contains("muted: cpu-high")), (200, true), "{text}");
+    assert_eq!(
+        (status, text.contains("muted: cpu-high")),
+        (200, true),
+        "{text}"
+    );
     let last = json(broker.http, "/api/last?match=actions/alerts");
     let mut stored = last["records"][0]["payload"].clone();
-    let ts = stored.as_object_mut().expect("an object").remove("ts").expect("a time");
+    let ts = stored
+        .as_object_mut()
+        .expect("an object")
+        .remove("ts")
+        .expect("a time");
     assert!(ts.as_u64() <= last["now"].as_u64());
     let mut expected = action;
     expected["by"] = json!("page");
     assert_eq!(stored, expected);
     // The action is stored as an ordinary record.
     let line = broker.connect().listing("LAST|actions/alerts").remove(0);
-    assert!(line.starts_with("MESSAGE|actions/alerts|0|") && line.contains("|alerts|{"), "{line}");
+    assert!(
+        line.starts_with("MESSAGE|actions/alerts|0|") && line.contains("|alerts|{"),
+        "{line}"
+    );
 }
 
 #[test]
@@ -260,8 +340,14 @@ fn invalid_requests_get_a_reason() {
         ("/api/history?match=a&from=2&to=1", "before to"),
         ("/api/history?match=a&from=yesterday", "from"),
         ("/api/history?match=a&from=-1", "from"),
-        ("/api/history?match=a&from=0&to=18446744073709551615&points=1", "the year 9999"),
-        ("/api/last?match=a&from=18446744073709551615", "the year 9999"),
+        (
+            "/api/history?match=a&from=0&to=18446744073709551615&points=1",
+            "the year 9999",
+        ),
+        (
+            "/api/last?match=a&from=18446744073709551615",
+            "the year 9999",
+        ),
         ("/api/last?match=a&limit=18446744073709551616", "limit"),
         ("/api/records?match=a&to=253402300800000", "the year 9999"),
         ("/api/records?match=a&limit=1001", "from 1 to 1000"),
@@ -270,10 +356,16 @@ fn invalid_requests_get_a_reason() {
         let (status, body) = get(broker.http, path);
         assert_eq!(status, 400, "{path}: {body}");
         let body: Value = serde_json::from_str(&body).expect("JSON");
-        assert!(body["error"].as_str().expect("a text").contains(text), "{path}: {body}");
+        assert!(
+            body["error"].as_str().expect("a text").contains(text),
+            "{path}: {body}"
+        );
     }
-    let (status, text) =
-        post(broker.http, "/api/alerts/actions", r#"{"action":"mute","rule":"a","match":"a"}"#);
+    let (status, text) = post(
+        broker.http,
+        "/api/alerts/actions",
+        r#"{"action":"mute","rule":"a","match":"a"}"#,
+    );
     assert_eq!((status, text.contains("set until")), (400, true), "{text}");
 }
 
@@ -286,18 +378,40 @@ fn every_error_has_problem_details() {
         ("GET /nowhere", 404, "Not Found", "/docs"),
         ("GET /page/none.js", 404, "Not Found", "no such file"),
         ("PUT /auth/keys", 405, "Method Not Allowed", "Allow"),
-        ("POST /api/forget", 415, "Unsupported Media Type", "Content-Type"),
+        (
+            "POST /api/forget",
+            415,
+            "Unsupported Media Type",
+            "Content-Type",
+        ),
     ] {
         let response = raw(broker.http, &format!("{request} HTTP/1.1\r\nHost: x\r\n"));
         let (head, body) = response.split_once("\r\n\r\n").expect("a head");
         let header = |name| head.lines().find_map(|line| line.strip_prefix(name));
-        assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
-        assert_eq!(header("content-type: "), Some("application/problem+json"), "{response}");
-        assert_eq!(header("content-length: "), Some(&*body.len().to_string()), "{response}");
-        assert_eq!(header("allow: "), (status == 405).then_some("POST,GET,HEAD"), "{response}");
+        assert!(
+            head.starts_with(&format!("HTTP/1.1 {status}")),
+            "{response}"
+        );
+        assert_eq!(
+            header("content-type: "),
+            Some("application/problem+json"),
+            "{response}"
+        );
+        assert_eq!(
+            header("content-length: "),
+            Some(&*body.len().to_string()),
+            "{response}"
+        );
+        assert_eq!(
+            header("allow: "),
+            (status == 405).then_some("POST,GET,HEAD"),
+            "{response}"
+        );
         let body: Value = serde_json::from_str(body).expect("JSON");
-        let text =
-            body["detail"].as_str().filter(|text| text.contains(expected_text)).expect(&response);
+        let text = body["detail"]
+            .as_str()
+            .filter(|text| text.contains(expected_text))
+            .expect(&response);
         let expected = json!({
             "type": "about:blank", "title": title, "status": status, "detail": text, "error": text,
         });
@@ -309,12 +423,20 @@ fn every_error_has_problem_details() {
 fn the_docs_load_everything_from_this_broker() {
     let (_dir, broker) = start_broker(&[]);
     let page = raw(broker.http, "GET /docs HTTP/1.1\r\nHost: x\r\n");
-    assert!(page.contains("policy: default-src 'none'; script-src 'self';"), "{page}");
-    let links = ["href=\"", "src=\""].into_iter().flat_map(|start| page.split(start).skip(1));
+    assert!(
+        page.contains("policy: default-src 'none'; script-src 'self';"),
+        "{page}"
+    );
+    let links = ["href=\"", "src=\""]
+        .into_iter()
+        .flat_map(|start| page.split(start).skip(1));
     let links: Vec<_> = links.filter_map(|rest| rest.split('"').next()).collect();
     assert!(links.contains(&"docs/swagger-ui-bundle.js"), "{page}");
     for link in links {
-        let response = raw(broker.http, &format!("HEAD /{link} HTTP/1.1\r\nHost: x\r\n"));
+        let response = raw(
+            broker.http,
+            &format!("HEAD /{link} HTTP/1.1\r\nHost: x\r\n"),
+        );
         assert!(response.starts_with("HTTP/1.1 200"), "{link}: {response}");
     }
 }
@@ -326,7 +448,9 @@ fn cross_site_requests_are_rejected() {
     let json_type = "Content-Type: application/json\r\n";
     let post = |headers: &str| {
         let head = format!("POST /api/alerts/actions HTTP/1.1\r\n{headers}");
-        try_http(broker.http, &head, action).expect("HTTP is served").0
+        try_http(broker.http, &head, action)
+            .expect("HTTP is served")
+            .0
     };
     for (host, origin, status) in [
         ("localhost:1", "http://localhost:1", 200),
@@ -344,10 +468,17 @@ fn cross_site_requests_are_rejected() {
     };
     // One request uses a host name that a third party could register. The other request loads an
     // image for a page of another site.
-    let cross_site =
-        ["Host: evil.com:7070\r\n", "Host: localhost\r\nSec-Fetch-Site: cross-site\r\n"];
-    for path in ["/api/last?match=a", "/api/live?match=a", "/cluster", "/debug/events", "/metrics"]
-    {
+    let cross_site = [
+        "Host: evil.com:7070\r\n",
+        "Host: localhost\r\nSec-Fetch-Site: cross-site\r\n",
+    ];
+    for path in [
+        "/api/last?match=a",
+        "/api/live?match=a",
+        "/cluster",
+        "/debug/events",
+        "/metrics",
+    ] {
         for headers in cross_site {
             assert_eq!(get(path, headers), 403, "{path} {headers}");
         }
@@ -359,11 +490,19 @@ fn cross_site_requests_are_rejected() {
             assert_eq!(get(path, headers), 200, "{path} {headers}");
         }
     }
-    for host in
-        ["127.0.0.1:7070", "localhost:7070", "broker1:7070", "[::1]:7070", "mon.example.com"]
-    {
+    for host in [
+        "127.0.0.1:7070",
+        "localhost:7070",
+        "broker1:7070",
+        "[::1]:7070",
+        "mon.example.com",
+    ] {
         for path in ["/metrics", "/debug/events"] {
-            assert_eq!(get(path, &format!("Host: {host}\r\n")), 200, "{path} {host}");
+            assert_eq!(
+                get(path, &format!("Host: {host}\r\n")),
+                200,
+                "{path} {host}"
+            );
         }
     }
 }
@@ -373,11 +512,23 @@ fn the_web_ui_has_a_csp_and_an_etag() {
     let (_dir, broker) = start_broker(&[]);
     let page = raw(broker.http, "GET / HTTP/1.1\r\nHost: x\r\n");
     assert!(page.starts_with("HTTP/1.1 200"), "{page}");
-    let policy = page.lines().find_map(|line| line.strip_prefix("content-security-policy: "));
-    assert!(policy.expect("a policy").starts_with("default-src 'none'; script-src 'self';"));
+    let policy = page
+        .lines()
+        .find_map(|line| line.strip_prefix("content-security-policy: "));
+    assert!(
+        policy
+            .expect("a policy")
+            .starts_with("default-src 'none'; script-src 'self';")
+    );
     assert!(page.contains("nosniff"), "{page}");
-    let tag = page.lines().find_map(|line| line.strip_prefix("etag: ")).expect("a tag");
-    let again = raw(broker.http, &format!("GET / HTTP/1.1\r\nHost: x\r\nIf-None-Match: {tag}\r\n"));
+    let tag = page
+        .lines()
+        .find_map(|line| line.strip_prefix("etag: "))
+        .expect("a tag");
+    let again = raw(
+        broker.http,
+        &format!("GET / HTTP/1.1\r\nHost: x\r\nIf-None-Match: {tag}\r\n"),
+    );
     assert!(again.starts_with("HTTP/1.1 304"), "{again}");
     // The broker serves every file of the web UI, and none of them refers to another site.
     let web = Path::new(env!("CARGO_MANIFEST_DIR")).join("../web");
@@ -398,11 +549,21 @@ fn the_web_ui_has_a_csp_and_an_etag() {
             };
             let (status, body) = get(broker.http, &path);
             assert_eq!(status, 200, "{path}");
-            let external = not_requested.iter().fold(body, |body, url| body.replace(url, ""));
-            assert!(!external.contains("http://") && !external.contains("https://"), "{path}");
+            let external = not_requested
+                .iter()
+                .fold(body, |body, url| body.replace(url, ""));
+            assert!(
+                !external.contains("http://") && !external.contains("https://"),
+                "{path}"
+            );
         }
     }
-    for name in ["none.js", "tsconfig.json", "lib", "../crates/http/src/docs/main.js"] {
+    for name in [
+        "none.js",
+        "tsconfig.json",
+        "lib",
+        "../crates/http/src/docs/main.js",
+    ] {
         assert_eq!(get(broker.http, &format!("/page/{name}")).0, 404, "{name}");
     }
 }
@@ -426,21 +587,41 @@ fn containers_have_the_names_that_dashboards_expect() {
         let memory = |bytes: u32| json!({"ts": ts, "value": 1, "unit": "percent", "bytes": bytes});
         for (topic, payload) in [
             ("metrics/docker/h/a%2Fb/memory", memory(1024)),
-            ("metrics/docker/h/a%2Fb/cpu", json!({"ts": ts, "value": 50, "unit": "percent"})),
-            ("info/docker/h/a%2Fb", json!({"ts": ts, "value": 1, "id": "abc", "image": "nginx"})),
+            (
+                "metrics/docker/h/a%2Fb/cpu",
+                json!({"ts": ts, "value": 50, "unit": "percent"}),
+            ),
+            (
+                "info/docker/h/a%2Fb",
+                json!({"ts": ts, "value": 1, "id": "abc", "image": "nginx"}),
+            ),
             ("metrics/docker/h/gone/memory", memory(1)),
-            ("info/docker/h/gone", json!({"ts": ts, "value": 0, "id": "def", "image": "nginx"})),
+            (
+                "info/docker/h/gone",
+                json!({"ts": ts, "value": 0, "id": "def", "image": "nginx"}),
+            ),
         ] {
             produce(&mut client, topic, &payload);
         }
-        let response =
-            raw(broker.http, "GET /metrics HTTP/1.1\r\nHost: prometheus.example.com\r\n");
-        assert!(response.contains("content-type: text/plain; version=0.0.4"), "{response}");
+        let response = raw(
+            broker.http,
+            "GET /metrics HTTP/1.1\r\nHost: prometheus.example.com\r\n",
+        );
+        assert!(
+            response.contains("content-type: text/plain; version=0.0.4"),
+            "{response}"
+        );
         assert!(response.contains(expected), "{response}");
         assert!(!response.contains("gone"), "{response}");
         // The samples contain no total CPU time, and the broker must not estimate one from the percentages.
-        assert!(!response.contains("container_cpu_usage_seconds_total"), "{response}");
-        assert!(!response.contains("container_cpu_time_seconds_total"), "{response}");
+        assert!(
+            !response.contains("container_cpu_usage_seconds_total"),
+            "{response}"
+        );
+        assert!(
+            !response.contains("container_cpu_time_seconds_total"),
+            "{response}"
+        );
         let by_address = get(broker.http, "/metrics").1;
         assert!(by_address.contains(expected), "{by_address}");
     }
@@ -461,7 +642,11 @@ fn a_forgotten_host_has_no_containers_until_it_reports_again() {
     sample();
     assert!(is_exported());
     let (status, text) = post(broker.http, "/api/forget", r#"{"producer":"old"}"#);
-    assert_eq!((status, text.contains("forgotten: old")), (200, true), "{text}");
+    assert_eq!(
+        (status, text.contains("forgotten: old")),
+        (200, true),
+        "{text}"
+    );
     assert!(!is_exported());
     let stored = json(broker.http, "/api/last?match=info/docker/%2B");
     let record = &stored["records"][0];
@@ -472,9 +657,16 @@ fn a_forgotten_host_has_no_containers_until_it_reports_again() {
     let (status, text) = post(broker.http, "/api/forget", r#"{"consumer":"night"}"#);
     assert_eq!(status, 200, "{text}");
     let (_, last) = get(broker.http, "/api/last?match=consumers/%2B");
-    assert!(last.contains("consumers/night") && last.contains("forgotten"), "{last}");
+    assert!(
+        last.contains("consumers/night") && last.contains("forgotten"),
+        "{last}"
+    );
     let (status, text) = post(broker.http, "/api/forget", r#"{"producer":"a/b"}"#);
-    assert_eq!((status, text.contains("is not a valid name")), (400, true), "{text}");
+    assert_eq!(
+        (status, text.contains("is not a valid name")),
+        (400, true),
+        "{text}"
+    );
 }
 
 #[test]
@@ -482,27 +674,56 @@ fn idle_topics_do_not_count_towards_the_series_limit() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
     for n in 0..2100 {
-        client.send(&format!("PRODUCE|metrics/docker/h/old{n:04}/cpu|k|{{\"value\":{n}}}"));
+        client.send(&format!(
+            "PRODUCE|metrics/docker/h/old{n:04}/cpu|k|{{\"value\":{n}}}"
+        ));
     }
     client.expect_acks(2100);
     let all_records = json(broker.http, "/api/last?match=metrics/%23");
     let all_records = all_records["records"].as_array().expect("a list");
-    let values: Vec<_> =
-        all_records.iter().map(|record| record["payload"]["value"].as_u64()).collect();
-    assert_eq!(values, (0..2100).map(Some).collect::<Vec<_>>(), "sorted by topic");
-    let newest =
-        all_records.iter().filter_map(|record| record["time"].as_u64()).max().expect("some");
+    let values: Vec<_> = all_records
+        .iter()
+        .map(|record| record["payload"]["value"].as_u64())
+        .collect();
+    assert_eq!(
+        values,
+        (0..2100).map(Some).collect::<Vec<_>>(),
+        "sorted by topic"
+    );
+    let newest = all_records
+        .iter()
+        .filter_map(|record| record["time"].as_u64())
+        .max()
+        .expect("some");
     while now_ms() <= newest {
         std::hint::spin_loop();
     }
     let from = now_ms();
-    produce(&mut client, "metrics/docker/h/new/cpu", &json!({"value": 7}));
-    let last = json(broker.http, &format!("/api/last?match=metrics/%23&from={from}"));
-    assert_eq!(last["records"].as_array().expect("a list").len(), 1, "{last}");
+    produce(
+        &mut client,
+        "metrics/docker/h/new/cpu",
+        &json!({"value": 7}),
+    );
+    let last = json(
+        broker.http,
+        &format!("/api/last?match=metrics/%23&from={from}"),
+    );
+    assert_eq!(
+        last["records"].as_array().expect("a list").len(),
+        1,
+        "{last}"
+    );
     assert_eq!(last["records"][0]["payload"]["value"], 7);
-    let path = format!("/api/history?match=metrics/%23&from={from}&to={}", from + 600_000);
+    let path = format!(
+        "/api/history?match=metrics/%23&from={from}&to={}",
+        from + 600_000
+    );
     let history = json(broker.http, &path);
-    assert_eq!(history["series"].as_array().expect("a list").len(), 1, "{history}");
+    assert_eq!(
+        history["series"].as_array().expect("a list").len(),
+        1,
+        "{history}"
+    );
 }
 
 #[test]
@@ -510,7 +731,9 @@ fn a_history_of_many_series_has_fewer_steps() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
     for n in 0..300 {
-        client.send(&format!("PRODUCE|metrics/many/{n}|k|{{\"value\":1,\"a\":2}}"));
+        client.send(&format!(
+            "PRODUCE|metrics/many/{n}|k|{{\"value\":1,\"a\":2}}"
+        ));
     }
     client.expect_acks(300);
     let (from, to) = (now_ms() - 300_000, now_ms() + 100_000);
@@ -532,9 +755,12 @@ fn a_history_of_all_time_has_no_more_steps_than_requested() {
     for ts in [0, 1, now_ms(), u64::MAX - 1, u64::MAX] {
         produce(&mut client, "metrics/t", &json!({"ts": ts, "value": 1}));
     }
-    for (from, to) in
-        [(0, 253_402_300_799_999), (1, 253_402_300_799_999), (0, 1), (59_999, 999_999)]
-    {
+    for (from, to) in [
+        (0, 253_402_300_799_999),
+        (1, 253_402_300_799_999),
+        (0, 1),
+        (59_999, 999_999),
+    ] {
         for points in [1, 2, 7, 1000] {
             let path = format!("/api/history?match=metrics/t&from={from}&to={to}&points={points}");
             let history = json(broker.http, &path);
@@ -542,7 +768,10 @@ fn a_history_of_all_time_has_no_more_steps_than_requested() {
             let steps = (to - begin.expect("a time")).div_ceil(step.expect("a length"));
             assert!(steps <= points, "{path}: {steps} steps of {step:?}");
             for line in history["series"].as_array().expect("lines") {
-                assert!(line["points"].as_array().expect("steps").len() as u64 <= points, "{path}");
+                assert!(
+                    line["points"].as_array().expect("steps").len() as u64 <= points,
+                    "{path}"
+                );
             }
         }
     }
@@ -558,10 +787,19 @@ fn records_are_paged_without_losing_one() {
     client.expect_acks(300);
     let (mut numbers, mut before) = (Vec::new(), String::new());
     for _ in 0..100 {
-        let page = json(broker.http, &format!("/api/records?match=events/%23&limit=7{before}"));
+        let page = json(
+            broker.http,
+            &format!("/api/records?match=events/%23&limit=7{before}"),
+        );
         let records = page["records"].as_array().expect("a list");
-        numbers.extend(records.iter().map(|r| r["payload"]["n"].as_u64().expect("a number")));
-        let Some(next) = page["next"].as_str() else { break };
+        numbers.extend(
+            records
+                .iter()
+                .map(|r| r["payload"]["n"].as_u64().expect("a number")),
+        );
+        let Some(next) = page["next"].as_str() else {
+            break;
+        };
         before = format!("&before={next}");
     }
     assert_eq!(numbers.len(), 300);
@@ -584,11 +822,17 @@ fn records_over_the_read_budget_come_with_the_next_request() {
     let returned = page["records"].as_array().expect("a list").len();
     // If the writes were slow, the read limit ends the search at the boundary of a period, before 20 records are found.
     let omitted = page["omitted"].as_u64().expect("a count") as usize;
-    assert!(returned < 20 && returned + omitted <= 20, "{returned} and {omitted}");
+    assert!(
+        returned < 20 && returned + omitted <= 20,
+        "{returned} and {omitted}"
+    );
     let number = |record: &Value| record["payload"]["n"].as_u64().expect("a number");
     let oldest = number(&page["records"][returned - 1]);
     let next = page["next"].as_str().expect("more");
-    let older = json(broker.http, &format!("/api/records?match=t&limit=1&before={next}"));
+    let older = json(
+        broker.http,
+        &format!("/api/records?match=t&limit=1&before={next}"),
+    );
     assert_eq!(number(&older["records"][0]), oldest - 1);
 }
 
@@ -603,11 +847,21 @@ fn records_that_do_not_fit_into_a_response_are_not_buffered() {
     }
     let before = broker.peak_kib();
     let reply = json(broker.http, "/api/last?match=t/%23");
-    let topics = reply["records"].as_array().expect("a list").iter().map(|it| &it["topic"]);
-    assert_eq!(json!(topics.collect::<Vec<_>>()), json!(["t/55", "t/56", "t/57", "t/58", "t/59"]));
+    let topics = reply["records"]
+        .as_array()
+        .expect("a list")
+        .iter()
+        .map(|it| &it["topic"]);
+    assert_eq!(
+        json!(topics.collect::<Vec<_>>()),
+        json!(["t/55", "t/56", "t/57", "t/58", "t/59"])
+    );
     assert_eq!(reply["omitted"], 55);
     let reply = json(broker.http, "/api/records?match=t/%23");
-    assert_eq!((&reply["records"][0]["topic"], &reply["omitted"]), (&json!("t/59"), &json!(55)));
+    assert_eq!(
+        (&reply["records"][0]["topic"], &reply["omitted"]),
+        (&json!("t/59"), &json!(55))
+    );
     let after = broker.peak_kib();
     assert!(after < before + 130_000, "{before} KiB became {after}");
 }
@@ -622,19 +876,37 @@ fn post_as(address: SocketAddr, path: &str, kind: &str, body: &str) -> (u16, Str
 fn a_custom_metric_is_stored_by_one_post_and_has_a_history() {
     let (_dir, broker) = start_broker(&[]);
     let (status, text) = post_as(broker.http, "/metrics/shop/orders", "text/plain", "42");
-    assert_eq!((status, text.contains("metrics/shop/orders is 42")), (200, true), "{text}");
+    assert_eq!(
+        (status, text.contains("metrics/shop/orders is 42")),
+        (200, true),
+        "{text}"
+    );
     // A plain number must also be accepted in two other ways. The test sends 43 with curl's default content type, and 7
     // over the line protocol.
     let form = "application/x-www-form-urlencoded";
-    assert_eq!(post_as(broker.http, "/metrics/shop/orders", form, "43").0, 200);
+    assert_eq!(
+        post_as(broker.http, "/metrics/shop/orders", form, "43").0,
+        200
+    );
     broker.connect().request("PRODUCE|metrics/shop/carts|k|7");
-    let custom = json(broker.http, "/api/last?match=metrics/%23&except=metrics/docker/%23");
+    let custom = json(
+        broker.http,
+        "/api/last?match=metrics/%23&except=metrics/docker/%23",
+    );
     assert_eq!(custom["records"][1]["payload"]["value"], 43);
     let history = json(broker.http, "/api/history?match=metrics/shop/%2B");
-    let newest = |n: usize| history["series"][n]["points"][0][1].as_f64().expect("a value");
+    let newest = |n: usize| {
+        history["series"][n]["points"][0][1]
+            .as_f64()
+            .expect("a value")
+    };
     assert!(newest(0) == 7.0 && newest(1) >= 42.0, "{history}");
     let (status, text) = post_as(broker.http, "/metrics/shop/orders", form, "orders=1");
-    assert_eq!((status, text.contains("send a number")), (400, true), "{text}");
+    assert_eq!(
+        (status, text.contains("send a number")),
+        (400, true),
+        "{text}"
+    );
     let (status, _) = post_as(broker.http, "/metrics/shop//orders", form, "1");
     assert_eq!(status, 400);
 }
@@ -677,7 +949,11 @@ fn metrics_show_jobs_and_the_workers_of_a_live_server() {
         );
     }
     assert!(!text.contains(r#""odd""#), "{text}");
-    produce(&mut client, "jobs/server", &server_status(now_ms() - 700_000));
+    produce(
+        &mut client,
+        "jobs/server",
+        &server_status(now_ms() - 700_000),
+    );
     let text = scrape();
     assert!(text.contains("aklight_jobs_server_present{} 0\n"), "{text}");
     assert!(!text.contains("aklight_jobs_worker"), "{text}");

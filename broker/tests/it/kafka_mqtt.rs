@@ -35,10 +35,18 @@ impl KafkaMqttBroker {
 
     fn start_in(dir: TempDir, flags: &[&str]) -> Self {
         let [kafka, mqtt] = [(); 2].map(|()| port_reservation::reserve(0).expect("a port"));
-        let listeners = [format!("--listen-kafka={kafka}"), format!("--listen-mqtt={mqtt}")];
+        let listeners = [
+            format!("--listen-kafka={kafka}"),
+            format!("--listen-mqtt={mqtt}"),
+        ];
         let flags = [flags, &[&listeners[0], &listeners[1]]].concat();
         let broker = BrokerProcess::start_with(dir.path(), &flags);
-        Self { broker, kafka, mqtt, dir }
+        Self {
+            broker,
+            kafka,
+            mqtt,
+            dir,
+        }
     }
 
     pub fn kafka_client(&self) -> KafkaTestClient {
@@ -57,7 +65,12 @@ impl KafkaMqttBroker {
 
 /// Writes to a broker with `TWO_SEGMENTS` until retention has deleted all records that it has now.
 fn outlive_retention(client: &mut LineClient) {
-    let (end, filler) = (log_range(client).end, format!("PRODUCE|filler||{}", "x".repeat(100_000)));
+    let (end, filler) = (
+        log_range(client).end,
+        format!("PRODUCE|filler||{}", "x".repeat(100_000)),
+    );
     (0..40).for_each(|_| client.acked(&filler));
-    wait_until("retention deletes the records", || log_range(client).start >= end);
+    wait_until("retention deletes the records", || {
+        log_range(client).start >= end
+    });
 }

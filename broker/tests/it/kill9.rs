@@ -36,6 +36,10 @@ fn no_acknowledged_record_is_lost_duplicated_or_reordered_over_many_kills() {
             let (_key, number) = record.strip_prefix(&prefix)?.split_once('|')?;
             Some((*partition, number.parse::<u64>().expect("a number")))
         });
-        assert!(numbers.is_sorted(), "{}: in the order in which they were sent", client.name);
+        assert!(
+            numbers.is_sorted(),
+            "{}: in the order in which they were sent",
+            client.name
+        );
     }
 }

@@ -19,7 +19,11 @@ fn wait_for_voters(cluster: &Cluster, broker_id: u64, voters: &[u64]) {
                 let actual: Vec<u64> =
                     serde_json::from_value(group["voters"].clone()).expect("ids");
                 let is_placed = matches!(group["stream"].as_str(), Some("audit" | "series"));
-                let count = if is_placed { voters.len().min(3) } else { voters.len() };
+                let count = if is_placed {
+                    voters.len().min(3)
+                } else {
+                    voters.len()
+                };
                 actual.len() == count && actual.iter().all(|id| voters.contains(id))
             })
         })
@@ -37,9 +41,15 @@ fn a_broker_is_added_and_another_is_removed_under_load() {
     assert!(reported.contains(&format!("4@{peer}")), "{reported}");
     let state = |view: &Value| {
         let brokers = view["brokers"].as_array().expect("a list").clone();
-        brokers.iter().find(|b| b["id"] == 4).map(|b| b["state"].clone())
+        brokers
+            .iter()
+            .find(|b| b["id"] == 4)
+            .map(|b| b["state"].clone())
     };
-    assert_eq!(state(&cluster.view(2).expect("shown")), Some(json!("expected")));
+    assert_eq!(
+        state(&cluster.view(2).expect("shown")),
+        Some(json!("expected"))
+    );
     cluster.start_one(4);
     wait_for_voters(&cluster, 1, &[1, 2, 3, 4]);
     load.wait_for_more(20);
@@ -49,7 +59,9 @@ fn a_broker_is_added_and_another_is_removed_under_load() {
     cluster.post_ok(3, "/cluster/remove", &json!({ "id": 2 }));
     wait_for_voters(&cluster, 3, &[1, 3, 4]);
     // No Raft group needs broker 2 any more after its removal, so its process exits.
-    cluster.process(2).expect_failure(&["broker 2 was removed from its cluster and has ended"]);
+    cluster
+        .process(2)
+        .expect_failure(&["broker 2 was removed from its cluster and has ended"]);
     load.wait_for_more(20);
     for used_id in [2, 3] {
         let body = json!({ "id": used_id, "peer": "127.0.0.1:9" });
@@ -68,7 +80,9 @@ fn a_broker_is_added_and_another_is_removed_under_load() {
     // Broker 2 must have stored its removal. To check this, stop all other brokers, so that none can notify it again.
     [1, 3, 4].into_iter().for_each(|id| cluster.kill(id));
     cluster.spawn(2);
-    cluster.process(2).expect_failure(&["was removed", "according to", "broker.json"]);
+    cluster
+        .process(2)
+        .expect_failure(&["was removed", "according to", "broker.json"]);
 }
 
 /// Clears a flag in a broker's `broker.json`. Returns whether it was set.
@@ -103,7 +117,9 @@ fn a_lost_broker_is_replaced_by_an_empty_one() {
     // broker.
     cluster.kill(3);
     let mut client = cluster.connect(4);
-    wait_until("two brokers work", || client.request("PRODUCE|t|k|after").starts_with("ACK|"));
+    wait_until("two brokers work", || {
+        client.request("PRODUCE|t|k|after").starts_with("ACK|")
+    });
 }
 
 #[test]
@@ -113,7 +129,10 @@ fn a_copy_of_a_data_directory_does_not_join_while_the_original_runs() {
     let dir = copy.path().join("broker2");
     // The copy would fail if the broker renamed a file meanwhile, as it does after it has created the built-in streams.
     cluster.process(2).signal(Signal::SIGSTOP);
-    let copied = Command::new("cp").arg("-r").args([&cluster.data_dir(2), &dir]).status();
+    let copied = Command::new("cp")
+        .arg("-r")
+        .args([&cluster.data_dir(2), &dir])
+        .status();
     cluster.process(2).signal(Signal::SIGCONT);
     assert!(copied.expect("cp is there").success());
     let free = aklight_app::port_reservation::reserve(0).expect("a port");
@@ -159,11 +178,20 @@ fn a_member_that_names_only_itself_is_not_treated_as_a_single_broker() {
     wait_for_voters(&cluster, 1, &[1, 2, 3]);
     wait_until("the other members are recorded", || {
         let identity = read_identity(&cluster.data_dir(1));
-        identity["peers"].as_array().is_some_and(|others| others.len() == 2)
+        identity["peers"]
+            .as_array()
+            .is_some_and(|others| others.len() == 2)
     });
     cluster.stop(1);
     std::fs::remove_dir_all(cluster.data_dir(1).join("metadata.log")).expect("removed");
-    let flags = ["--node-id", "1", "--listen", "127.0.0.1:0", "--peers", "1@127.0.0.1:1"];
+    let flags = [
+        "--node-id",
+        "1",
+        "--listen",
+        "127.0.0.1:0",
+        "--peers",
+        "1@127.0.0.1:1",
+    ];
     BrokerProcess::spawn(&cluster.data_dir(1), &flags).expect_failure(&["metadata.log is missing"]);
 }
 
@@ -175,9 +203,15 @@ fn a_single_broker_records_its_identity_and_that_its_partitions_exist() {
     // checks them at once. It stores the other fields later, so the test waits for `is_complete`.
     let initial = stored();
     for name in ["incarnation", "cluster"] {
-        assert_eq!(initial[name].as_str().map(str::len), Some(32), "{name} of {initial}");
+        assert_eq!(
+            initial[name].as_str().map(str::len),
+            Some(32),
+            "{name} of {initial}"
+        );
     }
-    wait_until("all partitions are recorded as created", || stored()["is_complete"] == true);
+    wait_until("all partitions are recorded as created", || {
+        stored()["is_complete"] == true
+    });
 }
 
 #[test]
@@ -189,7 +223,10 @@ fn an_interrupted_first_start_does_not_fix_the_number_of_partitions() {
         std::fs::write(partial_log.join("vote.new"), b"").expect("written");
         let broker = BrokerProcess::start_with(dir.path(), flags);
         let output = broker.connect().listing("CLUSTER");
-        let partitions = output.iter().filter(|line| line.starts_with("PARTITION|")).count();
+        let partitions = output
+            .iter()
+            .filter(|line| line.starts_with("PARTITION|"))
+            .count();
         assert_eq!(partitions, expected, "{flags:?}: {output:?}");
     }
 }
@@ -222,5 +259,7 @@ fn the_last_broker_cannot_be_removed() {
     wait_for_voters(&cluster, 1, &[1]);
     cluster.post_refused(1, "/cluster/remove", &json!({ "id": 1 }), 409, "");
     let mut client = cluster.connect(1);
-    wait_until("one broker works", || client.request("PRODUCE|t|k|v").starts_with("ACK|"));
+    wait_until("one broker works", || {
+        client.request("PRODUCE|t|k|v").starts_with("ACK|")
+    });
 }

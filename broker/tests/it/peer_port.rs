@@ -23,7 +23,10 @@ const UNKNOWN_BROKER: u64 = 99;
 fn every_message_of_another_protocol_version_is_refused() {
     let cluster = Cluster::start(3, TWO_PARTITIONS);
     let member = TestPeerClient::new(cluster_id(&cluster));
-    let target = peers(&cluster).into_iter().find(|peer| peer.id.0 == 1).expect("broker 1");
+    let target = peers(&cluster)
+        .into_iter()
+        .find(|peer| peer.id.0 == 1)
+        .expect("broker 1");
 
     for kind in rpc_kinds() {
         let current = member.envelope(2, 1, 0, kind, b"");
@@ -31,8 +34,14 @@ fn every_message_of_another_protocol_version_is_refused() {
             let mut message = current.clone();
             message.version = version;
 
-            let error = member.call(&target, message).expect_err("refused").to_string();
-            assert!(error.contains("run the same release on both"), "{kind:?}: {error}");
+            let error = member
+                .call(&target, message)
+                .expect_err("refused")
+                .to_string();
+            assert!(
+                error.contains("run the same release on both"),
+                "{kind:?}: {error}"
+            );
         }
     }
 }
@@ -49,16 +58,21 @@ fn a_non_member_learns_nothing_and_changes_nothing() {
         for from in [UNKNOWN_BROKER, 2, target.id.0] {
             let message =
                 |kind, body: &str| anonymous.envelope(from, target.id.0, 0, kind, body.as_bytes());
-            let response =
-                anonymous.call(&target, message(RpcKind::Handshake, &handshake)).expect("a reply");
+            let response = anonymous
+                .call(&target, message(RpcKind::Handshake, &handshake))
+                .expect("a reply");
             let response = String::from_utf8(response.to_vec()).expect("text");
             assert!(!response.contains(&id), "{response}");
-            assert!(!response.contains(&cluster.peer(1).to_string()), "names a member: {response}");
+            assert!(
+                !response.contains(&cluster.peer(1).to_string()),
+                "names a member: {response}"
+            );
             anonymous
                 .call(&target, message(RpcKind::Bootstrap, &bootstrap))
                 .expect_err("it is formed");
-            let refused =
-                anonymous.call(&target, message(RpcKind::Status, "")).expect_err("refused");
+            let refused = anonymous
+                .call(&target, message(RpcKind::Status, ""))
+                .expect_err("refused");
             assert!(!refused.to_string().contains(&id), "{refused}");
         }
         assert!(!cluster.get(target.id.0, "/cluster").1.contains(&id));
@@ -69,9 +83,12 @@ fn a_non_member_learns_nothing_and_changes_nothing() {
     let non_member = TestPeerClient::new(id);
     let body = vote_request(u64::MAX, UNKNOWN_BROKER);
     for target in peers(&cluster) {
-        for (from, group) in
-            [(UNKNOWN_BROKER, 0), (UNKNOWN_BROKER, 1), (UNKNOWN_BROKER, 2), (target.id.0, 1)]
-        {
+        for (from, group) in [
+            (UNKNOWN_BROKER, 0),
+            (UNKNOWN_BROKER, 1),
+            (UNKNOWN_BROKER, 2),
+            (target.id.0, 1),
+        ] {
             for kind in rpc_kinds() {
                 if matches!(kind, RpcKind::Handshake | RpcKind::Bootstrap) {
                     continue;
@@ -79,10 +96,15 @@ fn a_non_member_learns_nothing_and_changes_nothing() {
                 let message = || non_member.envelope(from, target.id.0, group, kind, &body);
                 let refused = [
                     non_member.call(&target, message()).expect_err("refused"),
-                    non_member.stream(&target, kind, message()).expect_err("refused"),
+                    non_member
+                        .stream(&target, kind, message())
+                        .expect_err("refused"),
                 ];
                 for refused in refused {
-                    assert!(refused.to_string().contains("is not a member"), "{kind:?}: {refused}");
+                    assert!(
+                        refused.to_string().contains("is not a member"),
+                        "{kind:?}: {refused}"
+                    );
                 }
             }
         }
@@ -107,13 +129,23 @@ fn an_implausibly_high_term_is_rejected() {
                     (RpcKind::PreVote, vote_request(term, from)),
                     (RpcKind::Heartbeat, heartbeat.clone()),
                     (RpcKind::Append, heartbeat),
-                    (RpcKind::TransferLeader, [vote(term, from, true), vec![0; 9]].concat()),
+                    (
+                        RpcKind::TransferLeader,
+                        [vote(term, from, true), vec![0; 9]].concat(),
+                    ),
                 ] {
                     let message = peer_client.envelope(from, target.id.0, group, kind, &body);
-                    let refused = peer_client.call(&target, message.clone()).expect_err("refused");
-                    assert!(matches!(refused, PeerError::Refused(_)), "{kind:?} {term}: {refused}");
+                    let refused = peer_client
+                        .call(&target, message.clone())
+                        .expect_err("refused");
+                    assert!(
+                        matches!(refused, PeerError::Refused(_)),
+                        "{kind:?} {term}: {refused}"
+                    );
                     if kind == RpcKind::Append {
-                        peer_client.stream(&target, kind, message).expect_err("refused");
+                        peer_client
+                            .stream(&target, kind, message)
+                            .expect_err("refused");
                     }
                 }
             }
@@ -128,8 +160,11 @@ fn garbage_on_the_peer_port_leaves_the_cluster_healthy() {
     let peer_client = TestPeerClient::new(cluster_id(&cluster));
     let mut connections = Vec::new();
     for target in peers(&cluster) {
-        for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 4096], b"PRI * HTTP/2.0\r\n\r\nSM"]
-        {
+        for garbage in [
+            &b"GET / HTTP/1.1\r\n\r\n"[..],
+            &[0xff; 4096],
+            b"PRI * HTTP/2.0\r\n\r\nSM",
+        ] {
             let mut socket = TcpStream::connect(&target.address).expect("it listens");
             // The broker may close the connection before it has read everything.
             let _ = socket.write_all(garbage);
@@ -137,7 +172,13 @@ fn garbage_on_the_peer_port_leaves_the_cluster_healthy() {
         }
         let from = target.id.0 % 3 + 1;
         for kind in rpc_kinds() {
-            for body in [&b""[..], &[0; 64], &[0xff; 64], &[0xff; 1 << 20], b"{\"from\":-1}"] {
+            for body in [
+                &b""[..],
+                &[0; 64],
+                &[0xff; 64],
+                &[0xff; 1 << 20],
+                b"{\"from\":-1}",
+            ] {
                 let message = || peer_client.envelope(from, target.id.0, 1, kind, body);
                 // The results are ignored, because not every message is refused: some kinds need no body, so garbage in
                 // the body does not matter.
@@ -149,7 +190,11 @@ fn garbage_on_the_peer_port_leaves_the_cluster_healthy() {
     for mut socket in connections {
         socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         if let Err(error) = socket.read_to_end(&mut Vec::new()) {
-            assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "the broker closes it");
+            assert_eq!(
+                error.kind(),
+                std::io::ErrorKind::ConnectionReset,
+                "the broker closes it"
+            );
         }
     }
     assert_healthy(&cluster);

@@ -11,9 +11,14 @@ fn the_generated_code_is_up_to_date() {
     let descriptors = protox::compile(["peer.proto"], [&proto]).expect("it compiles");
     // Every field of the type `bytes` becomes a `Bytes`, which is a slice of the received data and
     // not a copy.
-    let generator = tonic_prost_build::configure().bytes(".").build_transport(false);
+    let generator = tonic_prost_build::configure()
+        .bytes(".")
+        .build_transport(false);
     let generator = generator.codec_path("crate::peer::wire::Codec");
-    generator.out_dir(out.path()).compile_fds(descriptors).expect("it is generated");
+    generator
+        .out_dir(out.path())
+        .compile_fds(descriptors)
+        .expect("it is generated");
     let generated = fs::read_to_string(out.path().join("aklight.peer.v1.rs")).expect("it is there");
     let checked_in = proto.join("peer.rs");
     if fs::read_to_string(&checked_in).ok().as_ref() != Some(&generated) {

@@ -52,10 +52,18 @@ fn keys_and_payloads_are_binary_safe() {
     assert!(client.line().expect("a reply").starts_with("ACK|t|0|"));
     client.send("LAST|t");
     let mut line = Vec::new();
-    std::io::BufRead::read_until(&mut std::io::BufReader::new(&client.socket), b'\n', &mut line)
-        .expect("read");
+    std::io::BufRead::read_until(
+        &mut std::io::BufReader::new(&client.socket),
+        b'\n',
+        &mut line,
+    )
+    .expect("read");
     let text = b"|k\\p\\\\|raw\\ppipe \\n\\r\\\\ \x00\xff\n";
-    assert!(line.windows(text.len()).any(|w| w == text), "{}", line.escape_ascii());
+    assert!(
+        line.windows(text.len()).any(|w| w == text),
+        "{}",
+        line.escape_ascii()
+    );
 }
 
 #[test]
@@ -79,7 +87,12 @@ fn bad_input_gets_its_code_and_the_connection_continues() {
         client.refused(command, code);
     }
     client.send_bytes(b"PRODUCE|bad\xff|k|v\n");
-    assert!(client.line().expect("a reply").starts_with("ERR|bad_topic|"));
+    assert!(
+        client
+            .line()
+            .expect("a reply")
+            .starts_with("ERR|bad_topic|")
+    );
     assert_eq!(client.request("\r\nPING|still here"), "PONG|still here");
 }
 
@@ -87,7 +100,10 @@ fn bad_input_gets_its_code_and_the_connection_continues() {
 fn the_broker_reports_its_time() {
     let (_dir, broker) = start_broker(&[]);
     let (before, time, after) = (now_ms(), broker.connect().request("TIME"), now_ms());
-    let time = time.strip_prefix("TIME|").and_then(|ms| ms.parse::<u64>().ok()).expect("a time");
+    let time = time
+        .strip_prefix("TIME|")
+        .and_then(|ms| ms.parse::<u64>().ok())
+        .expect("a time");
     assert!((before..=after).contains(&time), "{before} {time} {after}");
 }
 
@@ -111,16 +127,32 @@ fn a_consumer_that_was_forgotten_begins_at_the_end() {
     let (mut client, mut consumer) = (broker.connect(), broker.connect());
     let first = consumer.request("REGISTER_CONSUMER|c|1");
     let refused = client.refused("FORGET_CONSUMER|c", "forbidden");
-    assert!(refused.starts_with("the consumer 'c' is connected"), "{refused}");
+    assert!(
+        refused.starts_with("the consumer 'c' is connected"),
+        "{refused}"
+    );
     consumer.request("QUIT");
     client.acked("PRODUCE|t|k|v");
-    assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), first, "it is known");
+    assert_eq!(
+        broker.connect().request("REGISTER_CONSUMER|c|1"),
+        first,
+        "it is known"
+    );
     // The broker may take some time to notice that the consumer has disconnected, and refuses FORGET_CONSUMER until
     // then. So the command is retried.
-    wait_until("it is forgotten", || client.request("FORGET_CONSUMER|c") == "OK");
+    wait_until("it is forgotten", || {
+        client.request("FORGET_CONSUMER|c") == "OK"
+    });
     let refused = client.refused("FORGET_CONSUMER|c", "not_registered");
-    assert!(refused.starts_with("no persistent consumer is called"), "{refused}");
-    assert_ne!(broker.connect().request("REGISTER_CONSUMER|c|1"), first, "it is new");
+    assert!(
+        refused.starts_with("no persistent consumer is called"),
+        "{refused}"
+    );
+    assert_ne!(
+        broker.connect().request("REGISTER_CONSUMER|c|1"),
+        first,
+        "it is new"
+    );
 }
 
 #[test]
@@ -135,13 +167,21 @@ fn headers_and_null_are_shown_on_request_also_after_a_restart() {
     let mut reader = broker.connect();
     assert_eq!(reader.request("HEADERS"), "OK");
     assert_eq!(reader.request("SUBSCRIBE|t"), "OK");
-    assert_eq!(client.request("PRODUCE_WITH|a=1&a=x%7Cy&b|t|k|v|w"), format!("ACK|t|0|{p}"));
+    assert_eq!(
+        client.request("PRODUCE_WITH|a=1&a=x%7Cy&b|t|k|v|w"),
+        format!("ACK|t|0|{p}")
+    );
     assert_eq!(client.request("REGISTER_PRODUCER|nc"), "OK");
     for _ in 0..2 {
-        assert_eq!(client.request("PRODUCE_ONCE_WITH|1||t|k|\\0"), format!("ACK|t|1|{p}"));
+        assert_eq!(
+            client.request("PRODUCE_ONCE_WITH|1||t|k|\\0"),
+            format!("ACK|t|1|{p}")
+        );
     }
-    let (first, second) =
-        (format!("MESSAGE|t|0|{p}|k|v\\pw|a=1&a=x%7Cy&b="), format!("MESSAGE|t|1|{p}|k|\\0"));
+    let (first, second) = (
+        format!("MESSAGE|t|0|{p}|k|v\\pw|a=1&a=x%7Cy&b="),
+        format!("MESSAGE|t|1|{p}|k|\\0"),
+    );
     reader.expect(&first);
     reader.expect(&second);
     assert_eq!(broker.terminate().code(), Some(0));
@@ -149,7 +189,10 @@ fn headers_and_null_are_shown_on_request_also_after_a_restart() {
     let mut reader = broker.connect();
     assert_eq!(
         reader.listing("FETCH|t|0")[..2],
-        [format!("MESSAGE|t|0|{p}|k|v\\pw"), format!("MESSAGE|t|1|{p}|k|")]
+        [
+            format!("MESSAGE|t|0|{p}|k|v\\pw"),
+            format!("MESSAGE|t|1|{p}|k|")
+        ]
     );
     assert_eq!(reader.request("HEADERS"), "OK");
     assert_eq!(reader.listing("FETCH|t|0")[..2], [first, second.clone()]);
@@ -165,8 +208,13 @@ fn the_largest_numbers_get_a_reply() {
     assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
     client.acked("PRODUCE|a|k|v");
     assert!(client.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
-    for number in ["0", "4294967295", "4294967296", "18446744073709551615", "18446744073709551616"]
-    {
+    for number in [
+        "0",
+        "4294967295",
+        "4294967296",
+        "18446744073709551615",
+        "18446744073709551616",
+    ] {
         for command in [
             format!("FETCH|a|{number}"),
             format!("FETCH|a|{number}|{number}|{number}|0"),
@@ -177,7 +225,9 @@ fn the_largest_numbers_get_a_reply() {
         ] {
             client.send(&command);
             client.send("PING|behind");
-            while client.line().unwrap_or_else(|| panic!("{command} ends the connection"))
+            while client
+                .line()
+                .unwrap_or_else(|| panic!("{command} ends the connection"))
                 != "PONG|behind"
             {}
         }
@@ -188,12 +238,24 @@ fn the_largest_numbers_get_a_reply() {
 fn a_line_of_two_mebibytes_is_refused_in_order() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
-    client.send(&format!("PING|before\nPRODUCE|t|k|{}\nPING|after", "x".repeat(2 << 20)));
+    client.send(&format!(
+        "PING|before\nPRODUCE|t|k|{}\nPING|after",
+        "x".repeat(2 << 20)
+    ));
     client.expect("PONG|before");
-    assert!(client.line().expect("a reply").starts_with("ERR|too_large|"));
+    assert!(
+        client
+            .line()
+            .expect("a reply")
+            .starts_with("ERR|too_large|")
+    );
     client.expect("PONG|after");
     let payload = "x".repeat((1 << 20) - "PRODUCE|t|k|".len());
-    assert!(client.request(&format!("PRODUCE|t|k|{payload}")).starts_with("ACK|t|0|"));
+    assert!(
+        client
+            .request(&format!("PRODUCE|t|k|{payload}"))
+            .starts_with("ACK|t|0|")
+    );
     client.refused(&format!("PRODUCE|t|k|{payload}x"), "too_large");
 }
 
@@ -201,12 +263,24 @@ fn a_line_of_two_mebibytes_is_refused_in_order() {
 fn replies_come_in_the_order_of_the_commands() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
-    let commands: String = (0..500).map(|n| format!("PRODUCE|t|k|{n}\nPING|{n}\nNOPE\n")).collect();
+    let commands: String = (0..500)
+        .map(|n| format!("PRODUCE|t|k|{n}\nPING|{n}\nNOPE\n"))
+        .collect();
     client.send_bytes(commands.as_bytes());
     for n in 0..500 {
-        assert!(client.line().expect("a reply").starts_with(&format!("ACK|t|{n}|")));
+        assert!(
+            client
+                .line()
+                .expect("a reply")
+                .starts_with(&format!("ACK|t|{n}|"))
+        );
         client.expect(&format!("PONG|{n}"));
-        assert!(client.line().expect("a reply").starts_with("ERR|bad_command|"));
+        assert!(
+            client
+                .line()
+                .expect("a reply")
+                .starts_with("ERR|bad_command|")
+        );
     }
 }
 
@@ -257,7 +331,11 @@ fn produce_once_appends_once_whatever_the_connection() {
     assert!(client.request("PRODUCE_ONCE|10002|x||v").ends_with("|0"));
     // Each producer has its own sequences.
     assert_eq!(other.request("REGISTER_PRODUCER|q"), "OK");
-    assert!(other.request("PRODUCE_ONCE|1|t|k|v").starts_with("ACK|t|3|"));
+    assert!(
+        other
+            .request("PRODUCE_ONCE|1|t|k|v")
+            .starts_with("ACK|t|3|")
+    );
 }
 
 #[test]
@@ -265,7 +343,9 @@ fn a_sequence_below_the_deduplication_window_is_refused() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
     assert_eq!(client.request("REGISTER_PRODUCER|p|cumulative"), "OK");
-    let records: Vec<_> = (1..=8_192 + 5).map(|n| format!("PRODUCE_ONCE|{n}|t|k|v")).collect();
+    let records: Vec<_> = (1..=8_192 + 5)
+        .map(|n| format!("PRODUCE_ONCE|{n}|t|k|v"))
+        .collect();
     client.send(&records.join("\n"));
     client.send("PING|all");
     while client.line().as_deref() != Some("PONG|all") {}
@@ -278,11 +358,18 @@ fn subscribers_get_each_new_matching_record_once() {
     let (_dir, broker) = start_broker(&[]);
     let (mut consumer, mut producer) = (broker.connect(), broker.connect());
     producer.request("PRODUCE|metrics/a|k|old");
-    assert!(consumer.request("REGISTER_CONSUMER|c|0").starts_with("OK|0:"));
+    assert!(
+        consumer
+            .request("REGISTER_CONSUMER|c|0")
+            .starts_with("OK|0:")
+    );
     assert_eq!(consumer.request("SUBSCRIBE|metrics/#"), "OK");
     assert_eq!(consumer.request("SUBSCRIBE|metrics/+"), "OK");
     for n in 0..100 {
-        producer.request(&format!("PRODUCE|metrics/{}|k|{n}", if n % 2 == 0 { "a" } else { "b" }));
+        producer.request(&format!(
+            "PRODUCE|metrics/{}|k|{n}",
+            if n % 2 == 0 { "a" } else { "b" }
+        ));
         producer.request(&format!("PRODUCE|other/{n}|k|no"));
     }
     producer.request("PRODUCE|metrics|k|parent");
@@ -319,11 +406,18 @@ fn a_persistent_consumer_resumes_where_it_acknowledged() {
     let mut producer = broker.connect();
     let p = partition_of("k");
     let positions_reply = |position: u64| {
-        if p == 0 { format!("OK|0:{position},1:0") } else { format!("OK|0:0,1:{position}") }
+        if p == 0 {
+            format!("OK|0:{position},1:0")
+        } else {
+            format!("OK|0:0,1:{position}")
+        }
     };
     producer.request("PRODUCE|t|k|before");
     let mut consumer = broker.connect();
-    assert_eq!(consumer.request("REGISTER_CONSUMER|c|1"), positions_reply(1));
+    assert_eq!(
+        consumer.request("REGISTER_CONSUMER|c|1"),
+        positions_reply(1)
+    );
     for n in 0..10 {
         producer.request(&format!("PRODUCE|t|k|{n}"));
     }
@@ -340,7 +434,10 @@ fn a_persistent_consumer_resumes_where_it_acknowledged() {
     broker.kill();
     let broker = BrokerProcess::start(dir.path());
     let mut consumer = broker.connect();
-    assert_eq!(consumer.request("REGISTER_CONSUMER|c|persistent"), positions_reply(5));
+    assert_eq!(
+        consumer.request("REGISTER_CONSUMER|c|persistent"),
+        positions_reply(5)
+    );
     assert_eq!(consumer.request("SUBSCRIBE|#"), "OK");
     for n in 4..10 {
         consumer.expect(&format!("MESSAGE|t|{}|{p}|k|{n}", n + 1));
@@ -362,8 +459,14 @@ fn fetch_pages_waits_and_returns_the_next_offsets() {
     assert_eq!(listing.len(), 101);
     assert_eq!(listing[0], format!("MESSAGE|t/1|1000|{p}|k|1000"));
     assert_eq!(listing[100], format!("END|100|{p}:1298"));
-    assert_eq!(client.listing(&format!("FETCH|#|1500|{p}|10|0")), [format!("END|0|{p}:1500")]);
-    assert_eq!(client.listing(&format!("FETCH|none|0|{p}|10|0")), [format!("END|0|{p}:1500")]);
+    assert_eq!(
+        client.listing(&format!("FETCH|#|1500|{p}|10|0")),
+        [format!("END|0|{p}:1500")]
+    );
+    assert_eq!(
+        client.listing(&format!("FETCH|none|0|{p}|10|0")),
+        [format!("END|0|{p}:1500")]
+    );
     // A waiting FETCH returns when a record comes in.
     client.send(&format!("FETCH|#|1500|{p}|10|20000"));
     let mut other = broker.connect();
@@ -371,7 +474,10 @@ fn fetch_pages_waits_and_returns_the_next_offsets() {
     client.expect(&format!("MESSAGE|late|1500|{p}|k|x"));
     client.expect(&format!("END|1|{p}:1501"));
     // If no record comes in, the FETCH returns when its time limit ends.
-    assert_eq!(client.listing(&format!("FETCH|none|1501|{p}|10|50")), [format!("END|0|{p}:1501")]);
+    assert_eq!(
+        client.listing(&format!("FETCH|none|1501|{p}|10|50")),
+        [format!("END|0|{p}:1501")]
+    );
 }
 
 #[test]
@@ -384,10 +490,19 @@ fn last_and_topics_know_every_matching_topic() {
     client.request("PRODUCE|a/y|k|only");
     client.request("PRODUCE|$hidden|k|h");
     let check = |client: &mut LineClient| {
-        assert_eq!(client.listing("TOPICS|#"), ["TOPIC|a/x|4", "TOPIC|a/y|1", "END|2"]);
-        assert_eq!(client.listing("TOPICS|$hidden"), ["TOPIC|$hidden|1", "END|1"]);
+        assert_eq!(
+            client.listing("TOPICS|#"),
+            ["TOPIC|a/x|4", "TOPIC|a/y|1", "END|2"]
+        );
+        assert_eq!(
+            client.listing("TOPICS|$hidden"),
+            ["TOPIC|$hidden|1", "END|1"]
+        );
         let last = client.listing("LAST|a/+");
-        assert!(last[0].starts_with("MESSAGE|a/x|") && last[0].ends_with("||3"), "{last:?}");
+        assert!(
+            last[0].starts_with("MESSAGE|a/x|") && last[0].ends_with("||3"),
+            "{last:?}"
+        );
         assert!(last[1].ends_with("|k|only"), "{last:?}");
         assert_eq!(last[2], "END|2");
     };
@@ -407,7 +522,11 @@ fn cluster_names_the_broker_and_its_partitions() {
     client.request("PRODUCE|t|k|v");
     let listing = client.listing("CLUSTER");
     assert_eq!(listing[0], format!("BROKER|1|{}|alive", broker.address));
-    let ends = if partition_of("k") == 0 { [1, 0] } else { [0, 1] };
+    let ends = if partition_of("k") == 0 {
+        [1, 0]
+    } else {
+        [0, 1]
+    };
     assert_eq!(listing[1], format!("PARTITION|0|1|0|{}", ends[0]));
     assert_eq!(listing[2], format!("PARTITION|1|1|0|{}", ends[1]));
     assert_eq!(listing[3], "END|3");
@@ -421,7 +540,10 @@ fn http_reports_liveness_readiness_and_metrics() {
     assert_eq!(get(broker.http, "/readyz"), (200, "ready\n".to_owned()));
     let (status, metrics) = get(broker.http, "/metrics");
     assert_eq!(status, 200);
-    assert!(metrics.contains("aklight_records_stored_total 1"), "{metrics}");
+    assert!(
+        metrics.contains("aklight_records_stored_total 1"),
+        "{metrics}"
+    );
     assert!(metrics.contains("aklight_build_info{"), "{metrics}");
     let (_, events) = get(broker.http, "/debug/events");
     assert!(events.contains("serves clients on"), "{events}");
@@ -434,7 +556,10 @@ fn a_second_pattern_delivers_its_backlog_without_duplicates() {
     consumer.request("REGISTER_CONSUMER|c|1");
     let p = partition_of("k");
     for n in 0..6 {
-        producer.request(&format!("PRODUCE|{}|k|{n}", if n % 2 == 0 { "a" } else { "b" }));
+        producer.request(&format!(
+            "PRODUCE|{}|k|{n}",
+            if n % 2 == 0 { "a" } else { "b" }
+        ));
     }
     assert_eq!(consumer.request("SUBSCRIBE|a"), "OK");
     for n in [0, 2, 4] {
@@ -454,7 +579,10 @@ fn commands_sent_before_a_half_close_get_replies() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
     client.send_bytes(b"PRODUCE|t|k|v\nFETCH|none|0|0|1|100\nPING|x\nPING|not a line");
-    client.socket.shutdown(std::net::Shutdown::Write).expect("shut");
+    client
+        .socket
+        .shutdown(std::net::Shutdown::Write)
+        .expect("shut");
     assert!(client.line().expect("a reply").starts_with("ACK|t|0|"));
     assert!(client.line().expect("a reply").starts_with("END|0|"));
     client.expect("PONG|x");
@@ -465,13 +593,19 @@ fn commands_sent_before_a_half_close_get_replies() {
 fn last_finds_every_topic_of_a_batch() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
-    let lines: String = (0..500).map(|n| format!("PRODUCE|many/{}|k|{n}\n", n % 100)).collect();
+    let lines: String = (0..500)
+        .map(|n| format!("PRODUCE|many/{}|k|{n}\n", n % 100))
+        .collect();
     client.send_bytes(lines.as_bytes());
     client.expect_acks(500);
     let last = client.listing("LAST|many/#");
     assert_eq!(last.len(), 101);
     assert!(last.iter().take(100).all(|line| {
-        let number: u32 = line.rsplit('|').next().and_then(|n| n.parse().ok()).expect("a number");
+        let number: u32 = line
+            .rsplit('|')
+            .next()
+            .and_then(|n| n.parse().ok())
+            .expect("a number");
         line.contains(&format!("|many/{}|", number % 100)) && number >= 400
     }));
 }
@@ -483,16 +617,23 @@ fn last_finds_a_topic_that_is_being_written() {
     let (mut reader, mut writer) = (broker.connect(), broker.connect());
     writer.request("PRODUCE|busy|k|v");
     let others = (0..2_000).map(|n| format!("PRODUCE_ONCE|{{}}|other/{n}|k|v\n"));
-    let batch: Vec<_> =
-        ["PRODUCE_ONCE|{}|busy|k|v\n".to_owned()].into_iter().chain(others).collect();
+    let batch: Vec<_> = ["PRODUCE_ONCE|{}|busy|k|v\n".to_owned()]
+        .into_iter()
+        .chain(others)
+        .collect();
     assert_eq!(writer.request("REGISTER_PRODUCER|writer"), "OK");
     std::thread::scope(|scope| {
         let writing = scope.spawn(|| {
             let mut sequences = (1..).map(|n: u64| n.to_string());
             for _ in 0..30 {
-                let lines = batch.iter().zip(&mut sequences).map(|(it, n)| it.replace("{}", &n));
+                let lines = batch
+                    .iter()
+                    .zip(&mut sequences)
+                    .map(|(it, n)| it.replace("{}", &n));
                 writer.send_bytes(lines.collect::<String>().as_bytes());
-                batch.iter().for_each(|_| drop(writer.line().expect("a reply")));
+                batch
+                    .iter()
+                    .for_each(|_| drop(writer.line().expect("a reply")));
             }
         });
         while !writing.is_finished() {
@@ -508,7 +649,9 @@ fn a_partition_of_another_stream_is_named_once_it_has_records() {
     create_stream(&broker, "logs", "logs/#");
     let named = |client: &mut LineClient| {
         let cluster = client.listing("CLUSTER");
-        let ids = cluster.iter().filter_map(|it| it.strip_prefix("PARTITION|")?.split('|').next());
+        let ids = cluster
+            .iter()
+            .filter_map(|it| it.strip_prefix("PARTITION|")?.split('|').next());
         [
             ids.collect::<Vec<_>>().join(","),
             client.request("REGISTER_CONSUMER|c|0"),
@@ -516,17 +659,29 @@ fn a_partition_of_another_stream_is_named_once_it_has_records() {
             client.listing("FETCH|#|0").pop().expect("an END"),
         ]
     };
-    assert_eq!(named(&mut client), ["0,1", "OK|0:0,1:0", "OK|0:0,1:0", "END|0|0:0,1:0"]);
+    assert_eq!(
+        named(&mut client),
+        ["0,1", "OK|0:0,1:0", "OK|0:0,1:0", "END|0|0:0,1:0"]
+    );
     // One read has records for two streams.
     client.send("PRODUCE|logs/a||1\nPRODUCE|alerts/a||2\nPRODUCE|logs/a||3");
     for ack in ["ACK|logs/a|0|5", "ACK|alerts/a|0|3", "ACK|logs/a|1|5"] {
         client.expect(ack);
     }
     let ends = "OK|0:0,1:0,3:1,5:2";
-    assert_eq!(named(&mut client), ["0,1,3,5", ends, ends, "END|3|0:0,1:0,3:1,5:2"]);
+    assert_eq!(
+        named(&mut client),
+        ["0,1,3,5", ends, ends, "END|3|0:0,1:0,3:1,5:2"]
+    );
     assert_eq!(client.listing("FETCH|other|0"), ["END|0|0:0,1:0"]);
-    assert_eq!(client.listing("LAST|logs/#"), ["MESSAGE|logs/a|1|5||3", "END|1"]);
-    assert_eq!(client.listing("TOPICS|#"), ["TOPIC|alerts/a|1", "TOPIC|logs/a|2", "END|2"]);
+    assert_eq!(
+        client.listing("LAST|logs/#"),
+        ["MESSAGE|logs/a|1|5||3", "END|1"]
+    );
+    assert_eq!(
+        client.listing("TOPICS|#"),
+        ["TOPIC|alerts/a|1", "TOPIC|logs/a|2", "END|2"]
+    );
 }
 
 #[test]
@@ -542,16 +697,28 @@ fn a_persistent_consumer_follows_streams_that_are_created_and_deleted() {
     assert_eq!(consumer.request("SUBSCRIBE|logs/#"), "OK");
     for offset in 0..10 {
         let line = consumer.line().expect("a record");
-        assert!(line.starts_with(&format!("MESSAGE|logs/a|{offset}|0|a|x")), "{line:.40}");
+        assert!(
+            line.starts_with(&format!("MESSAGE|logs/a|{offset}|0|a|x")),
+            "{line:.40}"
+        );
     }
     consumer.expect("MESSAGE|logs/a|0|5|a|new");
-    assert_eq!(consumer.request("ACK|logs/a|9|0\nACK|logs/a|0|5\nPING|1"), "PONG|1");
-    assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), "OK|0:10,1:0,5:1");
+    assert_eq!(
+        consumer.request("ACK|logs/a|9|0\nACK|logs/a|0|5\nPING|1"),
+        "PONG|1"
+    );
+    assert_eq!(
+        broker.connect().request("REGISTER_CONSUMER|c|1"),
+        "OK|0:10,1:0,5:1"
+    );
     delete_stream(&broker, "logs");
     assert_eq!(consumer.request("ACK|logs/a|0|5\nPING|2"), "PONG|2");
     producer.acked("PRODUCE|logs/a|a|back");
     consumer.expect("MESSAGE|logs/a|10|0|a|back");
-    assert_eq!(broker.connect().request("REGISTER_CONSUMER|c|1"), "OK|0:10,1:0");
+    assert_eq!(
+        broker.connect().request("REGISTER_CONSUMER|c|1"),
+        "OK|0:10,1:0"
+    );
     producer.refused("FETCH|logs/#|0|5|10|0", "bad_number");
 }
 
@@ -573,7 +740,10 @@ fn a_waiting_fetch_finds_a_stream_that_is_created_meanwhile() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
     // The broker sends the PONG when the FETCH begins to wait, or earlier.
-    assert_eq!(client.request("PING|1\nFETCH|logs/#|0|*|10|300000"), "PONG|1");
+    assert_eq!(
+        client.request("PING|1\nFETCH|logs/#|0|*|10|300000"),
+        "PONG|1"
+    );
     create_stream(&broker, "logs", "logs/#");
     broker.connect().acked("PRODUCE|logs/a||1");
     client.expect("MESSAGE|logs/a|0|5||1");
@@ -586,12 +756,20 @@ fn fetch_passes_the_offsets_that_compaction_has_removed() {
     let stream = r#"{"name": "kv", "topics": ["kv"], "settings": {"cleanup": "compact", "compaction_lag_ms_max": 1}}"#;
     assert_eq!(post(broker.http, "/streams", stream).0, 201);
     let mut client = broker.connect();
-    ["a", "a", "b", "b"].iter().for_each(|key| client.acked(&format!("PRODUCE|kv|{key}|v")));
+    ["a", "a", "b", "b"]
+        .iter()
+        .for_each(|key| client.acked(&format!("PRODUCE|kv|{key}|v")));
     wait_within(LONG_TIMEOUT, "the stream is compacted", || {
         client.listing("FETCH|kv|0").len() == 3
     });
-    assert_eq!(client.listing("FETCH|kv|0|5|1|0"), ["MESSAGE|kv|1|5|a|v", "END|1|5:2"]);
-    assert_eq!(client.listing("FETCH|kv|2|5|9|0"), ["MESSAGE|kv|3|5|b|v", "END|1|5:4"]);
+    assert_eq!(
+        client.listing("FETCH|kv|0|5|1|0"),
+        ["MESSAGE|kv|1|5|a|v", "END|1|5:2"]
+    );
+    assert_eq!(
+        client.listing("FETCH|kv|2|5|9|0"),
+        ["MESSAGE|kv|3|5|b|v", "END|1|5:4"]
+    );
     assert_eq!(client.listing("FETCH|none|0|5|9|0"), ["END|0|5:4"]);
 }
 
@@ -599,14 +777,24 @@ fn fetch_passes_the_offsets_that_compaction_has_removed() {
 fn a_stream_that_a_client_may_not_read_does_not_affect_it() {
     let (dir, broker) = start_broker(&["--require-auth"]);
     let root = root_key(dir.path());
-    let key = create_key(broker.http, &root, r#"{"id": "k", "permissions": ["read shown"]}"#);
+    let key = create_key(
+        broker.http,
+        &root,
+        r#"{"id": "k", "permissions": ["read shown"]}"#,
+    );
     let [mut admin, mut limited] = [&root, &key].map(|key| {
         let mut client = broker.connect();
         assert_eq!(client.request(&format!("AUTH|{key}")), "OK");
         client
     });
     let status = |request, body| request_with_key(broker.http, &root, request, body).0;
-    assert_eq!(status("POST /streams", r#"{"name": "hidden", "topics": ["hidden"]}"#), 201);
+    assert_eq!(
+        status(
+            "POST /streams",
+            r#"{"name": "hidden", "topics": ["hidden"]}"#
+        ),
+        201
+    );
     admin.acked("PRODUCE|hidden||1");
     assert_eq!(status("DELETE /streams/hidden/records", ""), 200);
     admin.refused("FETCH|#|0", "offset_out_of_range");
@@ -711,12 +899,20 @@ fn records_of_an_earlier_connection_may_be_acknowledged_on_the_next() {
     let mut next = broker.connect();
     // The commands are sent together, so that the broker reads the ACK before it has sent any record on this
     // connection. It must still accept the ACK, because it sent the record on the earlier connection.
-    next.send(&format!("REGISTER_CONSUMER|c|1\nSUBSCRIBE|a\nACK|a|1989|{p}\nPING|x"));
-    assert!(next.line().expect("its position").contains(&format!("{p}:0")));
+    next.send(&format!(
+        "REGISTER_CONSUMER|c|1\nSUBSCRIBE|a\nACK|a|1989|{p}\nPING|x"
+    ));
+    assert!(
+        next.line()
+            .expect("its position")
+            .contains(&format!("{p}:0"))
+    );
     next.expect("OK");
     let mut sent: Vec<_> = (0..11).map(|_| next.line().expect("the rest")).collect();
     sent.retain(|line| line != "PONG|x");
-    let expected: Vec<_> = (1990..2000).map(|n| format!("MESSAGE|a|{n}|{p}|k|{n}")).collect();
+    let expected: Vec<_> = (1990..2000)
+        .map(|n| format!("MESSAGE|a|{n}|{p}|k|{n}"))
+        .collect();
     assert_eq!(sent, expected);
     let positions = broker.connect().request("REGISTER_CONSUMER|c|1");
     assert!(positions.contains(&format!("{p}:1990")), "{positions}");
@@ -729,7 +925,10 @@ fn an_acknowledgement_does_not_skip_pending_records_of_another_pattern() {
     let p = partition_of("k");
     consumer.request("REGISTER_CONSUMER|c|1");
     for n in 0..1000 {
-        producer.send(&format!("PRODUCE|{}|k|{n}", if n % 2 == 0 { "a" } else { "b" }));
+        producer.send(&format!(
+            "PRODUCE|{}|k|{n}",
+            if n % 2 == 0 { "a" } else { "b" }
+        ));
     }
     producer.expect_acks(1000);
     assert_eq!(consumer.request("SUBSCRIBE|a"), "OK");

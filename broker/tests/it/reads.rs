@@ -18,16 +18,23 @@ fn count(listing: &[String]) -> u64 {
 #[test]
 fn an_acknowledged_record_is_readable_at_every_broker() {
     let cluster = Cluster::start(3, &["--partitions", "2"]);
-    let mut brokers: Vec<_> =
-        cluster.ids().into_iter().map(|id| (id, cluster.connect(id))).collect();
+    let mut brokers: Vec<_> = cluster
+        .ids()
+        .into_iter()
+        .map(|id| (id, cluster.connect(id)))
+        .collect();
     for round in 0..ROUNDS {
         // The brokers' roles rotate in each round. So every broker must return a record that was
         // produced through another broker.
         brokers.rotate_left(1);
-        let [(_, producer), (id, reader), (_, other)] = &mut brokers[..] else { panic!("three") };
+        let [(_, producer), (id, reader), (_, other)] = &mut brokers[..] else {
+            panic!("three")
+        };
         let acked = producer.request(&format!("PRODUCE|seen/t|key|{round}"));
         let fields: Vec<_> = acked.split('|').collect();
-        let [_, _, offset, partition] = fields[..] else { panic!("{acked}") };
+        let [_, _, offset, partition] = fields[..] else {
+            panic!("{acked}")
+        };
         let stored = format!("MESSAGE|seen/t|{offset}|{partition}|key|{round}");
         let has_record = |listing: &[String]| listing.contains(&stored);
         match round % 6 {
@@ -49,7 +56,10 @@ fn an_acknowledged_record_is_readable_at_every_broker() {
             4 => {
                 let (status, last) = cluster.get(*id, "/api/last?match=seen/t");
                 assert_eq!(status, 200, "{last}");
-                assert!(last.contains(&format!("\"payload\":{round}")), "{round}: {last}");
+                assert!(
+                    last.contains(&format!("\"payload\":{round}")),
+                    "{round}: {last}"
+                );
             }
             _ => {
                 // A new subscription must begin after the record that was just stored, whichever broker serves it. So
@@ -82,7 +92,9 @@ fn an_acknowledged_record_is_readable_during_an_election() {
     }
     // After this kill only one broker is left. It still serves the records in its own replica.
     cluster.kill(followers[0]);
-    wait_until("it is not ready", || cluster.get(followers[1], "/readyz").0 == 503);
+    wait_until("it is not ready", || {
+        cluster.get(followers[1], "/readyz").0 == 503
+    });
     assert_eq!(count(&readers[1].listing("FETCH|t|0")), 20);
     assert_eq!(count(&readers[1].listing("LAST|#")), 1);
 }

@@ -21,7 +21,13 @@ fn topics(client: &mut LineClient) -> Vec<(String, u64)> {
     let count = |line: String| {
         let mut fields = line.split('|').skip(1);
         let name = fields.next().expect("a name").to_owned();
-        (name, fields.next().and_then(|n| n.parse().ok()).expect("a number"))
+        (
+            name,
+            fields
+                .next()
+                .and_then(|n| n.parse().ok())
+                .expect("a number"),
+        )
     };
     listing.into_iter().map(count).collect()
 }
@@ -39,14 +45,25 @@ fn records_beyond_the_limit_are_deleted_and_readers_get_an_error() {
     let start = wait_until("8 MB exceed the limit", || {
         let response = client.listing("FETCH|#|0|0|1|0").swap_remove(0);
         let text = response.strip_prefix("ERR|offset_out_of_range|")?;
-        let start: u64 = text.rsplit(' ').next().and_then(|n| n.parse().ok()).expect(text);
+        let start: u64 = text
+            .rsplit(' ')
+            .next()
+            .and_then(|n| n.parse().ok())
+            .expect(text);
         // Retention may have run before the last records arrived. Its next run then deletes more.
         ((2001 - start) * payload.len() as u64 <= RETENTION_BYTES).then_some(start)
     });
     assert!(start > 500 && start < 2001, "{start}");
     let counts = count_by_reading(&mut client, start);
-    assert_eq!(counts.iter().map(|(_, count)| count).sum::<u64>(), 2001 - start);
-    assert_eq!(topics(&mut client), counts, "TOPICS counts what is kept, and `early` is gone");
+    assert_eq!(
+        counts.iter().map(|(_, count)| count).sum::<u64>(),
+        2001 - start
+    );
+    assert_eq!(
+        topics(&mut client),
+        counts,
+        "TOPICS counts what is kept, and `early` is gone"
+    );
     assert_eq!(client.listing("LAST|early"), ["END|0"]);
     // Readers see the new start before it is durable.
     broker.wait_for_log(&format!("partition 0 now starts at offset {start}"));
@@ -62,5 +79,10 @@ fn records_beyond_the_limit_are_deleted_and_readers_get_an_error() {
     assert_eq!(first.split('|').nth(2), Some(start.to_string().as_str()));
     broker.terminate();
     let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
-    assert!(broker.connect().request("PRODUCE|t/0|k|more").starts_with("ACK|t/0|2001|"));
+    assert!(
+        broker
+            .connect()
+            .request("PRODUCE|t/0|k|more")
+            .starts_with("ACK|t/0|2001|")
+    );
 }

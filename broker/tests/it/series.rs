@@ -60,14 +60,26 @@ fn promql(http: SocketAddr, path: &str, query: &str) -> Value {
 /// Returns the values of an instant query, in the order of their labels.
 fn instant_query(http: SocketAddr, query: &str, ms: u64) -> Vec<f64> {
     let response = promql(http, &format!("query?time={}", ms as f64 / 1000.0), query);
-    let number =
-        |it: &Value| it["value"][1].as_str().and_then(|text| text.parse().ok()).expect("a number");
-    response["data"]["result"].as_array().expect("a vector").iter().map(number).collect()
+    let number = |it: &Value| {
+        it["value"][1]
+            .as_str()
+            .and_then(|text| text.parse().ok())
+            .expect("a number")
+    };
+    response["data"]["result"]
+        .as_array()
+        .expect("a vector")
+        .iter()
+        .map(number)
+        .collect()
 }
 
 /// Sends a POST request with a binary body. Returns the status.
 fn post_bytes(http: SocketAddr, path: &str, content_type: &str, body: &[u8]) -> u16 {
-    let headers = format!("Content-Type: {content_type}\r\nContent-Length: {}", body.len());
+    let headers = format!(
+        "Content-Type: {content_type}\r\nContent-Length: {}",
+        body.len()
+    );
     let head = format!("POST {path} HTTP/1.1\r\nHost: x\r\n{headers}\r\n\r\n");
     read_status(&send_raw(http, [head.as_bytes(), body].concat()))
 }
@@ -75,14 +87,24 @@ fn post_bytes(http: SocketAddr, path: &str, content_type: &str, body: &[u8]) -> 
 #[test]
 fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
     let (dir, ms) = (tempfile::tempdir().expect("a directory"), hour_start_ms());
-    let first = orders_request("shop", 1, &[point(ms + 1000, 4, "Ipoh"), point(ms, 3, "Ipoh")]);
+    let first = orders_request(
+        "shop",
+        1,
+        &[point(ms + 1000, 4, "Ipoh"), point(ms, 3, "Ipoh")],
+    );
     let broker = BrokerProcess::start(dir.path());
     assert_eq!(export(broker.http, &first), json!({}));
     broker.kill();
     let broker = BrokerProcess::start(dir.path());
     export(broker.http, &first);
-    export(broker.http, &orders_request("shop", 1, &[point(ms + 2000, 5, "Ipoh")]));
-    assert_eq!(instant_query(broker.http, "count_over_time(orders_total[1m])", ms + 2000), [4.0]);
+    export(
+        broker.http,
+        &orders_request("shop", 1, &[point(ms + 2000, 5, "Ipoh")]),
+    );
+    assert_eq!(
+        instant_query(broker.http, "count_over_time(orders_total[1m])", ms + 2000),
+        [4.0]
+    );
     let values = [ms - 1, ms, ms + 1000, ms + 2000]
         .map(|ms| instant_query(broker.http, "orders_total{town='Ipoh'}", ms));
     assert_eq!(values, [[0.0], [3.0], [7.0], [12.0]]);
@@ -92,14 +114,23 @@ fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
     std::thread::scope(|scope| {
         for nth in 0..20 {
             scope.spawn(move || {
-                export(http, &orders_request("shop", 1, &[point(ms + 3000 + nth, 1, "Ipoh")]))
+                export(
+                    http,
+                    &orders_request("shop", 1, &[point(ms + 3000 + nth, 1, "Ipoh")]),
+                )
             });
         }
     });
     assert_eq!(instant_query(http, "orders_total", ms + 4000), [32.0]);
     // An older sample that is not a duplicate is kept.
-    export(broker.http, &orders_request("shop", 2, &[point(ms + 500, 6, "Ipoh")]));
-    assert_eq!(instant_query(broker.http, "count_over_time(orders_total[1m])", ms + 2000), [5.0]);
+    export(
+        broker.http,
+        &orders_request("shop", 2, &[point(ms + 500, 6, "Ipoh")]),
+    );
+    assert_eq!(
+        instant_query(broker.http, "count_over_time(orders_total[1m])", ms + 2000),
+        [5.0]
+    );
 }
 
 #[test]
@@ -108,8 +139,18 @@ fn series_beyond_a_limit_are_named_and_the_others_are_stored() {
     let (_dir, broker) = start_broker(&["--max-series=4", "--max-source-series=2"]);
     let ms = hour_start_ms();
     for (service, ms, count, expected) in [
-        ("shop", ms, 1, "2 active series (--max-source-series): orders_total."),
-        ("bank", ms, 2, "4 active series (--max-series): orders_total."),
+        (
+            "shop",
+            ms,
+            1,
+            "2 active series (--max-source-series): orders_total.",
+        ),
+        (
+            "bank",
+            ms,
+            2,
+            "4 active series (--max-series): orders_total.",
+        ),
         ("shop", ms + 1, 1, "--max-series"),
         ("shop", ms * 5, 3, "over a day ahead"),
     ] {
@@ -118,7 +159,14 @@ fn series_beyond_a_limit_are_named_and_the_others_are_stored() {
         assert!(rejected.to_string().contains(expected), "{rejected}");
         assert_eq!(rejected["rejectedDataPoints"], count, "{rejected}");
     }
-    assert_eq!(instant_query(broker.http, "sum(count_over_time(orders_total[1m]))", ms + 1), [5.0]);
+    assert_eq!(
+        instant_query(
+            broker.http,
+            "sum(count_over_time(orders_total[1m]))",
+            ms + 1
+        ),
+        [5.0]
+    );
 }
 
 #[test]
@@ -126,9 +174,16 @@ fn an_invalid_or_oversized_body_is_rejected() {
     let (_dir, broker) = start_broker(&[]);
     let gzip = |bytes: &[u8]| {
         let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
-        compressed.write_all(bytes).and_then(|()| compressed.finish()).expect("in memory")
+        compressed
+            .write_all(bytes)
+            .and_then(|()| compressed.finish())
+            .expect("in memory")
     };
-    let snappy = |bytes: &[u8]| snap::raw::Encoder::new().compress_vec(bytes).expect("in memory");
+    let snappy = |bytes: &[u8]| {
+        snap::raw::Encoder::new()
+            .compress_vec(bytes)
+            .expect("in memory")
+    };
     let (empty_messages, protobuf) = ([0x0a, 0].repeat(1_100_000), "application/x-protobuf");
     let with_metrics = |list: &str| {
         format!(r#"{{"resourceMetrics":[{{"scopeMetrics":[{{"metrics":[{list}]}}]}}]}}"#)
@@ -140,16 +195,31 @@ fn an_invalid_or_oversized_body_is_rejected() {
         ("/v1/metrics", "text/plain", Vec::new(), 415),
         ("/v1/metrics", "application/json", b"{".to_vec(), 400),
         ("/v1/metrics", "application/json", with_metrics("0"), 400),
-        ("/v1/metrics", "application/json", with_metrics(r#"{"name":1}"#), 400),
+        (
+            "/v1/metrics",
+            "application/json",
+            with_metrics(r#"{"name":1}"#),
+            400,
+        ),
         ("/v1/metrics", "application/json", with_metrics("{}"), 200),
-        ("/v1/metrics", protobuf, vec![0x0a, 5, 0x12, 3, 0x12, 1, 0xff], 400),
+        (
+            "/v1/metrics",
+            protobuf,
+            vec![0x0a, 5, 0x12, 3, 0x12, 1, 0xff],
+            400,
+        ),
         ("/api/v1/write", protobuf, snappy(&[0x0a, 1, 0xff]), 400),
         ("/v1/metrics", compressed, gzip(&[0x0a, 0]), 200),
         ("/v1/metrics", compressed, gzip(&vec![0; 17 << 20]), 413),
         ("/v1/metrics", protobuf, empty_messages.clone(), 413),
         ("/api/v1/write", protobuf, snappy(&[]), 204),
         ("/api/v1/write", protobuf, snappy(&empty_messages), 413),
-        ("/api/v1/write", protobuf, vec![0xff, 0xff, 0xff, 0xff, 0x07], 413),
+        (
+            "/api/v1/write",
+            protobuf,
+            vec![0xff, 0xff, 0xff, 0xff, 0x07],
+            413,
+        ),
         (
             "/api/v1/write",
             "application/x-protobuf;proto=io.prometheus.write.v2.Request",
@@ -168,19 +238,37 @@ fn a_principal_writes_and_reads_only_the_series_in_its_acl() {
     let ms = hour_start_ms();
     let send = |key: &str, path: &str, body: &str| {
         let (status, response) = request_with_key(broker.http, key, &format!("POST {path}"), body);
-        (status, serde_json::from_str::<Value>(&response).expect("JSON"))
+        (
+            status,
+            serde_json::from_str::<Value>(&response).expect("JSON"),
+        )
     };
     let root = root_key(dir.path());
     let new_key = json!({"id": "shop", "permissions": ["write metrics/series/shop/#", "read metrics/series/shop/#"]});
     let key = create_key(broker.http, &root, &new_key.to_string());
     let statuses = [(&key, "shop"), (&key, "bank"), (&root, "bank")].map(|(key, service)| {
-        send(key, "/v1/metrics", &orders_request(service, 2, &[point(ms, 1, "a")])).0
+        send(
+            key,
+            "/v1/metrics",
+            &orders_request(service, 2, &[point(ms, 1, "a")]),
+        )
+        .0
     });
     assert_eq!(statuses, [200, 403, 200]);
-    assert_eq!(send(&root, "/api/v1/label/job/values", "").1["data"], json!(["bank", "shop"]));
-    assert_eq!(send(&key, "/api/v1/label/job/values", "").1["data"], json!(["shop"]));
-    let response =
-        send(&key, "/api/v1/query", &format!("query=count(%7Bjob!%3D''%7D)&time={}", ms / 1000)).1;
+    assert_eq!(
+        send(&root, "/api/v1/label/job/values", "").1["data"],
+        json!(["bank", "shop"])
+    );
+    assert_eq!(
+        send(&key, "/api/v1/label/job/values", "").1["data"],
+        json!(["shop"])
+    );
+    let response = send(
+        &key,
+        "/api/v1/query",
+        &format!("query=count(%7Bjob!%3D''%7D)&time={}", ms / 1000),
+    )
+    .1;
     assert_eq!(response["data"]["result"][0]["value"][1], "1");
 }
 
@@ -207,7 +295,11 @@ fn containers_have_the_names_of_both_schemes() {
     let later = instant_query(broker.http, "container_cpu_usage", end_ms + 20_000);
     assert_eq!(later, [0.0; 0], "its samples have stopped");
     assert_eq!(
-        instant_query(broker.http, "count_over_time(container_cpu_usage[4h])", end_ms),
+        instant_query(
+            broker.http,
+            "count_over_time(container_cpu_usage[4h])",
+            end_ms
+        ),
         [181.0]
     );
     broker.shutdown();
@@ -223,11 +315,18 @@ fn late_and_future_samples_are_found() {
     export(broker.http, &orders_request("late", 2, &late));
     let ahead = [point(ms + HOUR_MS, 2, "a"), point(ms + HOUR_MS + 1, 3, "a")];
     export(broker.http, &orders_request("ahead", 2, &ahead));
-    let counts =
-        instant_query(broker.http, "count_over_time(orders_total[1h])", ms - 5 * HOUR_MS + 499_000);
+    let counts = instant_query(
+        broker.http,
+        "count_over_time(orders_total[1h])",
+        ms - 5 * HOUR_MS + 499_000,
+    );
     assert_eq!(counts, [500.0]);
     assert_eq!(
-        instant_query(broker.http, "sum_over_time(orders_total[1m])", ms + HOUR_MS + 1),
+        instant_query(
+            broker.http,
+            "sum_over_time(orders_total[1m])",
+            ms + HOUR_MS + 1
+        ),
         [5.0]
     );
     broker.shutdown();
@@ -237,16 +336,27 @@ fn late_and_future_samples_are_found() {
 fn samples_outlive_their_records() {
     let (dir, broker) = start_broker(&TWO_SEGMENTS);
     let (mut client, ms) = (broker.connect(), now_ms());
-    produce(&mut client, "metrics/shop/orders", &json!({"ts": ms - 90 * 24 * HOUR_MS, "value": 7}));
+    produce(
+        &mut client,
+        "metrics/shop/orders",
+        &json!({"ts": ms - 90 * 24 * HOUR_MS, "value": 7}),
+    );
     wait_until("the record is deleted", || {
-        produce(&mut client, "metrics/shop/orders", &json!("x".repeat(500_000)));
+        produce(
+            &mut client,
+            "metrics/shop/orders",
+            &json!("x".repeat(500_000)),
+        );
         json(broker.http, "/api/records?match=metrics/%23&limit=1000")["records"]
             .as_array()
             .is_some_and(|it| it.iter().all(|it| it["payload"].is_string()))
     });
     broker.kill();
     let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
-    assert_eq!(instant_query(broker.http, "sum_over_time(aklight_value[91d])", ms), [7.0]);
+    assert_eq!(
+        instant_query(broker.http, "sum_over_time(aklight_value[91d])", ms),
+        [7.0]
+    );
 }
 
 #[test]
@@ -270,8 +380,14 @@ fn one_account_cannot_use_up_the_series_of_the_others() {
         );
         serde_json::from_str::<Value>(&response).expect("JSON")["partialSuccess"].take()
     });
-    assert!(rejected[0].to_string().contains("flood has used its quota"), "{rejected:?}");
-    assert_eq!((&rejected[0]["rejectedDataPoints"], &rejected[1]), (&json!(80), &Value::Null));
+    assert!(
+        rejected[0].to_string().contains("flood has used its quota"),
+        "{rejected:?}"
+    );
+    assert_eq!(
+        (&rejected[0]["rejectedDataPoints"], &rejected[1]),
+        (&json!(80), &Value::Null)
+    );
 }
 
 #[test]
@@ -291,7 +407,10 @@ fn the_byte_rate_of_an_account_counts_what_is_stored() {
     let request = json!({"resourceMetrics": [resource]}).to_string();
     let (status, response) = request_with_key(broker.http, &key, "POST /v1/metrics", &request);
     assert_eq!(status, 400, "{response}");
-    assert!(response.contains("the account may store 10000 a second"), "{response}");
+    assert!(
+        response.contains("the account may store 10000 a second"),
+        "{response}"
+    );
 }
 
 #[test]
@@ -320,18 +439,25 @@ fn series_that_the_sender_distinguishes_stay_distinct_or_are_reported() {
     };
     let request = json!({"resourceMetrics": ([("shop", 100), ("blog", 7)].map(resource))});
     assert_eq!(export(broker.http, &request.to_string()), json!({}));
-    assert_eq!(instant_query(broker.http, "size{postgresql_database_name='blog'}", ms), [7.0]);
+    assert_eq!(
+        instant_query(broker.http, "size{postgresql_database_name='blog'}", ms),
+        [7.0]
+    );
 
     // Two processes without an instance id take turns. Their totals stand still.
-    let responses = [(1, 100), (2, 10), (1, 100), (2, 10)].into_iter().zip(ms..).map(
-        |((process, total), ms)| {
+    let responses = [(1, 100), (2, 10), (1, 100), (2, 10)]
+        .into_iter()
+        .zip(ms..)
+        .map(|((process, total), ms)| {
             let mut point = point(ms, total, "a");
             point["startTimeUnixNano"] = json!(process);
             export(broker.http, &orders_request("shop", 2, &[point])).to_string()
-        },
-    );
+        });
     let responses: Vec<_> = responses.collect();
-    assert!(responses[2].contains("service.instance.id"), "{responses:?}");
+    assert!(
+        responses[2].contains("service.instance.id"),
+        "{responses:?}"
+    );
 }
 
 #[test]
@@ -350,11 +476,20 @@ fn alerts_are_rules_and_series() {
         &json!({"state": "working", "rule_names": ["cold", "hot"]}),
     );
     let counts = [10, 7, 4, 0].map(|hours_ago| {
-        instant_query(broker.http, "ALERTS{alertname='hot'}", ms - hours_ago * HOUR_MS).len()
+        instant_query(
+            broker.http,
+            "ALERTS{alertname='hot'}",
+            ms - hours_ago * HOUR_MS,
+        )
+        .len()
     });
     assert_eq!(counts, [0, 1, 0, 1]);
     let rules = &json(broker.http, "/api/v1/rules")["data"]["groups"][0]["rules"];
-    let actual = json!([rules[0]["state"], rules[1]["state"], rules[1]["alerts"][0]["labels"]]);
+    let actual = json!([
+        rules[0]["state"],
+        rules[1]["state"],
+        rules[1]["alerts"][0]["labels"]
+    ]);
     assert_eq!(
         actual,
         json!(["inactive", "firing", {"alertname": "hot", "severity": "info", "topic": "metrics/a"}])
@@ -378,8 +513,14 @@ fn an_alert_keeps_firing_when_only_its_newest_record_outlives_retention() {
     wait_until("retention passes the alert", || {
         json(broker.http, "/streams/state")["partitions"][0]["start"] != 0
     });
-    assert_eq!(json(broker.http, "/api/last?match=alerts/%23")["records"][0]["payload"], alert);
-    assert_eq!(instant_query(broker.http, "ALERTS{alertname='hot'}", now_ms()), [1.0]);
+    assert_eq!(
+        json(broker.http, "/api/last?match=alerts/%23")["records"][0]["payload"],
+        alert
+    );
+    assert_eq!(
+        instant_query(broker.http, "ALERTS{alertname='hot'}", now_ms()),
+        [1.0]
+    );
     let rules = json(broker.http, "/api/v1/rules");
     assert_eq!(rules["data"]["groups"][0]["rules"][0]["state"], "firing");
 }
@@ -391,7 +532,9 @@ fn payloads_that_are_forged_or_would_fill_the_memory_are_refused() {
     let mut client = broker.connect();
     for (value, job, length) in [(1, "shop", 1), (2, "bank", 2), (3, "shop", 100_000)] {
         let field = format!("m{{n=\"{}\"}}", "n".repeat(length));
-        let payload = json!({"ts": ms, "job": job, field: value}).to_string().replace('\\', r"\\");
+        let payload = json!({"ts": ms, "job": job, field: value})
+            .to_string()
+            .replace('\\', r"\\");
         let reply = client.request(&format!("PRODUCE|metrics/series/shop/-||{payload}"));
         assert_eq!(reply.starts_with("ACK"), value == 1, "{reply}");
     }
@@ -403,21 +546,33 @@ fn a_new_series_has_an_increase_over_a_long_range() {
     let (_dir, broker) = start_broker(&[]);
     let ms = now_ms();
     let points = (0..=240).map(|nth| point(ms - HOUR_MS + nth * 15_000, nth.cast_signed(), "a"));
-    export(broker.http, &orders_request("shop", 2, &points.collect::<Vec<_>>()));
-    assert_eq!(instant_query(broker.http, "round(increase(orders_total[30d]))", ms), [240.0]);
+    export(
+        broker.http,
+        &orders_request("shop", 2, &points.collect::<Vec<_>>()),
+    );
+    assert_eq!(
+        instant_query(broker.http, "round(increase(orders_total[30d]))", ms),
+        [240.0]
+    );
 }
 
 #[test]
 fn a_conflicting_value_for_the_newest_timestamp_is_rejected() {
     let (_dir, broker) = start_broker(&[]);
     let ms = hour_start_ms();
-    export(broker.http, &orders_request("shop", 2, &[point(ms, 1, "a")]));
+    export(
+        broker.http,
+        &orders_request("shop", 2, &[point(ms, 1, "a")]),
+    );
     let response = export(
         broker.http,
         &orders_request("shop", 2, &[point(ms - 9, 20, "a"), point(ms, 300, "a")]),
     );
     assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1);
-    assert_eq!(instant_query(broker.http, "sum_over_time(orders_total[1m])", ms), [21.0]);
+    assert_eq!(
+        instant_query(broker.http, "sum_over_time(orders_total[1m])", ms),
+        [21.0]
+    );
 }
 
 #[test]
@@ -433,7 +588,10 @@ fn no_attribute_is_lost_and_a_point_that_cannot_be_converted_is_refused() {
     ]);
     let empty = json!({"timeUnixNano": format!("{ms}000000")});
     let response = export(broker.http, &orders_request("shop", 2, &[labelled, empty]));
-    assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1, "{response}");
+    assert_eq!(
+        response["partialSuccess"]["rejectedDataPoints"], 1,
+        "{response}"
+    );
     let query = r#"orders_total{a_b='first;second',id='AQI=',map='{"k":1}'}"#;
     assert_eq!(instant_query(broker.http, query, ms), [7.0]);
 
@@ -441,7 +599,10 @@ fn no_attribute_is_lost_and_a_point_that_cannot_be_converted_is_refused() {
     let scope = json!({"metrics": [{"name": "size", "histogram": {"dataPoints": [point]}}]});
     let request = json!({"resourceMetrics": [{"scopeMetrics": [scope]}]});
     let response = export(broker.http, &request.to_string());
-    assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1, "{response}");
+    assert_eq!(
+        response["partialSuccess"]["rejectedDataPoints"], 1,
+        "{response}"
+    );
 }
 
 /// Returns a request with one metric `m`. `data` is the text of its other fields, with `NOW` for the time of a point.
@@ -500,10 +661,20 @@ fn every_valid_form_of_json_is_stored_exactly() {
         ),
     ];
     // The cases are half an hour apart, so that a query does not see the samples of another case.
-    for ((data, query, value), ms) in cases.into_iter().zip((ms - 5 * HOUR_MS..).step_by(1_800_000))
+    for ((data, query, value), ms) in cases
+        .into_iter()
+        .zip((ms - 5 * HOUR_MS..).step_by(1_800_000))
     {
-        assert_eq!(export(broker.http, &single_metric(data, ms)), json!({}), "{data}");
-        assert_eq!(instant_query(broker.http, query, ms + 1000), [value], "{data}");
+        assert_eq!(
+            export(broker.http, &single_metric(data, ms)),
+            json!({}),
+            "{data}"
+        );
+        assert_eq!(
+            instant_query(broker.http, query, ms + 1000),
+            [value],
+            "{data}"
+        );
     }
 }
 
@@ -511,8 +682,11 @@ fn every_valid_form_of_json_is_stored_exactly() {
 fn json_that_cannot_be_read_or_would_fill_the_memory_is_an_error() {
     let (_dir, broker) = start_broker(&[]);
     let point = |fields: &str| format!(r#""gauge":{{"dataPoints":[{{NOW,{fields}}}]}}"#);
-    let attribute =
-        |value: &str| point(&format!(r#""asInt":1,"attributes":[{{"key":"a","value":{value}}}]"#));
+    let attribute = |value: &str| {
+        point(&format!(
+            r#""asInt":1,"attributes":[{{"key":"a","value":{value}}}]"#
+        ))
+    };
     let nested = r#"{"arrayValue":{"values":["#.repeat(20) + &"]}}".repeat(20);
     for (data, expected) in [
         (point(r#""asInt":"many""#), "asInt: expected a number"),
@@ -524,14 +698,29 @@ fn json_that_cannot_be_read_or_would_fill_the_memory_is_an_error() {
             point(&format!(r#""asInt":1,"new":[{}0]"#, "0,".repeat(70_000))),
             "more than 65536 values",
         ),
-        (r#""sum":{"aggregationTemporality":"DELTA"}"#.to_owned(), "aggregationTemporality"),
-        (r#""histogram":{"dataPoints":[{NOW,"count":-1}]}"#.to_owned(), "count"),
-        (r#""gauge":{"dataPoints":[],"dataPoints":[]}"#.to_owned(), "duplicate field"),
+        (
+            r#""sum":{"aggregationTemporality":"DELTA"}"#.to_owned(),
+            "aggregationTemporality",
+        ),
+        (
+            r#""histogram":{"dataPoints":[{NOW,"count":-1}]}"#.to_owned(),
+            "count",
+        ),
+        (
+            r#""gauge":{"dataPoints":[],"dataPoints":[]}"#.to_owned(),
+            "duplicate field",
+        ),
         (r#""gauge":{},"sum":{}"#.to_owned(), "only one kind of data"),
     ] {
-        let (status, response) =
-            post(broker.http, "/v1/metrics", &single_metric(&data, hour_start_ms()));
-        assert!(status == 400 && response.contains(expected), "{expected}: {status} {response}");
+        let (status, response) = post(
+            broker.http,
+            "/v1/metrics",
+            &single_metric(&data, hour_start_ms()),
+        );
+        assert!(
+            status == 400 && response.contains(expected),
+            "{expected}: {status} {response}"
+        );
     }
 }
 
@@ -540,20 +729,43 @@ fn a_custom_metric_keeps_its_own_value_and_is_found_whatever_unit_its_time_has()
     let (_dir, broker) = start_broker(&[]);
     let ms = now_ms();
     for (name, body, value) in [
-        ("nested", r#"{"note":"\"{","previous":{"ts":5,"value":7},"value":42}"#.to_owned(), 42.0),
-        ("seconds", format!(r#"{{"ts":{},"value":21.5}}"#, ms / 1000), 21.5),
-        ("digits", "7.3739881123282665".to_owned(), 7.373_988_112_328_266_5),
+        (
+            "nested",
+            r#"{"note":"\"{","previous":{"ts":5,"value":7},"value":42}"#.to_owned(),
+            42.0,
+        ),
+        (
+            "seconds",
+            format!(r#"{{"ts":{},"value":21.5}}"#, ms / 1000),
+            21.5,
+        ),
+        (
+            "digits",
+            "7.3739881123282665".to_owned(),
+            7.373_988_112_328_266_5,
+        ),
     ] {
-        assert_eq!(post(broker.http, &format!("/metrics/shop/{name}"), &body).0, 200);
+        assert_eq!(
+            post(broker.http, &format!("/metrics/shop/{name}"), &body).0,
+            200
+        );
         let query = format!("aklight_value{{topic='metrics/shop/{name}'}}");
-        assert_eq!(instant_query(broker.http, &query, now_ms() + 1), [value], "{name}");
+        assert_eq!(
+            instant_query(broker.http, &query, now_ms() + 1),
+            [value],
+            "{name}"
+        );
     }
 }
 
 #[test]
 fn a_scrape_of_a_host_whose_clock_is_not_set_gets_the_time_of_its_arrival() {
     let (_dir, broker) = start_broker(&[]);
-    produce(&mut broker.connect(), "metrics/series/node/pi", &json!({"ts": 5000, "load": 2}));
+    produce(
+        &mut broker.connect(),
+        "metrics/series/node/pi",
+        &json!({"ts": 5000, "load": 2}),
+    );
     assert_eq!(instant_query(broker.http, "load", now_ms() + 1), [2.0]);
 }
 
@@ -562,9 +774,17 @@ fn a_custom_metric_cannot_get_a_second_value_for_the_same_time() {
     let (_dir, broker) = start_broker(&[]);
     let ms = now_ms() - HOUR_MS;
     let send = |ms: u64, value: u8| {
-        post(broker.http, "/metrics/shop/orders", &format!(r#"{{"ts":{ms},"value":{value}}}"#)).0
+        post(
+            broker.http,
+            "/metrics/shop/orders",
+            &format!(r#"{{"ts":{ms},"value":{value}}}"#),
+        )
+        .0
     };
-    assert_eq!([send(ms, 1), send(ms, 1), send(ms, 2), send(ms + 1, 2)], [200, 200, 409, 200]);
+    assert_eq!(
+        [send(ms, 1), send(ms, 1), send(ms, 2), send(ms + 1, 2)],
+        [200, 200, 409, 200]
+    );
     flush(broker.http);
     assert_eq!([send(ms, 1), send(ms, 2)], [200, 409]);
 }
@@ -580,17 +800,30 @@ fn deltas_differ_by_their_start_and_cannot_lower_a_counter() {
         assert_eq!(response["partialSuccess"]["rejectedDataPoints"], rejected);
     }
     assert_eq!(instant_query(broker.http, "orders_total", ms + 1000), [2.0]);
-    assert_eq!(post(broker.http, "/v1/metrics", r#"{"resource_metrics":[{}]}"#).0, 400);
+    assert_eq!(
+        post(broker.http, "/v1/metrics", r#"{"resource_metrics":[{}]}"#).0,
+        400
+    );
 }
 
 #[test]
 fn a_sample_ahead_of_the_clock_is_still_found_after_an_older_one() {
     let (_dir, broker) = start_broker(&[]);
     let ms = now_ms();
-    export(broker.http, &orders_request("shop", 2, &[point(ms + HOUR_MS, 5, "a")]));
-    export(broker.http, &orders_request("shop", 2, &[point(ms, 6, "a")]));
+    export(
+        broker.http,
+        &orders_request("shop", 2, &[point(ms + HOUR_MS, 5, "a")]),
+    );
+    export(
+        broker.http,
+        &orders_request("shop", 2, &[point(ms, 6, "a")]),
+    );
     assert_eq!(
-        instant_query(broker.http, "sum_over_time(orders_total[1m])", ms + HOUR_MS + 1000),
+        instant_query(
+            broker.http,
+            "sum_over_time(orders_total[1m])",
+            ms + HOUR_MS + 1000
+        ),
         [5.0]
     );
 }
@@ -599,10 +832,22 @@ fn a_sample_ahead_of_the_clock_is_still_found_after_an_older_one() {
 fn a_long_description_of_a_container_is_not_repeated_in_every_series() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
-    produce(&mut client, "info/docker/nas/web", &json!({"value": 1, "image": "a".repeat(500_000)}));
-    produce(&mut client, "metrics/docker/nas/web/cpu", &json!({"value": 50}));
+    produce(
+        &mut client,
+        "info/docker/nas/web",
+        &json!({"value": 1, "image": "a".repeat(500_000)}),
+    );
+    produce(
+        &mut client,
+        "metrics/docker/nas/web/cpu",
+        &json!({"value": 50}),
+    );
     let response = promql(broker.http, "query?timeout=10s", "container_cpu_usage").to_string();
-    assert!(response.contains("aaa…aaa") && response.len() < 5_000, "{}", response.len());
+    assert!(
+        response.contains("aaa…aaa") && response.len() < 5_000,
+        "{}",
+        response.len()
+    );
 }
 
 #[test]
@@ -611,8 +856,15 @@ fn a_total_survives_a_delta_from_the_future_and_one_without_a_value() {
     let ms = now_ms();
     let mut without_value = point(ms + MINUTE_MS, 0, "a");
     without_value["flags"] = 1.into();
-    for point in [point(ms + HOUR_MS, 100, "a"), without_value, point(ms + 1, 1, "a")] {
+    for point in [
+        point(ms + HOUR_MS, 100, "a"),
+        without_value,
+        point(ms + 1, 1, "a"),
+    ] {
         export(broker.http, &orders_request("shop", 1, &[point]));
     }
-    assert_eq!(instant_query(broker.http, "orders_total", ms + 2 * MINUTE_MS), [101.0]);
+    assert_eq!(
+        instant_query(broker.http, "orders_total", ms + 2 * MINUTE_MS),
+        [101.0]
+    );
 }

@@ -45,11 +45,16 @@ fn a_broker_that_has_deleted_old_records_grows_to_a_cluster_under_load() {
         wait_until("the new broker votes", || {
             let is_voter = |group| {
                 cluster.group(1, group).is_some_and(|group| {
-                    group["voters"].as_array().expect("a list").contains(&json!(id))
+                    group["voters"]
+                        .as_array()
+                        .expect("a list")
+                        .contains(&json!(id))
                 })
             };
             // The partitions 1 and 2 are those of the streams `audit` and `state`.
-            ["metadata", "partition 0", "partition 1", "partition 2"].into_iter().all(is_voter)
+            ["metadata", "partition 0", "partition 1", "partition 2"]
+                .into_iter()
+                .all(is_voter)
         });
     }
     load.wait_for_more(50);
@@ -68,11 +73,21 @@ fn no_broker_is_added_while_the_only_replica_is_corrupt() {
         client.acked(&format!("PRODUCE|t|k|{payload}"));
     }
     cluster.kill(1);
-    let segment = cluster.data_dir(1).join("partition_0.log/00000000000000000000.log");
+    let segment = cluster
+        .data_dir(1)
+        .join("partition_0.log/00000000000000000000.log");
     corrupt(&segment, b"damaged payload");
     cluster.start_one(1);
     let peer = cluster.plan([2]).to_string();
     let (status, text) = cluster.post(1, "/cluster/add", &json!({ "id": 2, "peer": peer }));
-    assert!(status == 409 && text.contains(&segment.display().to_string()), "{status} {text}");
-    assert!(cluster.connect(1).request("PRODUCE|t|k|goes on").starts_with("ACK|t|3|"));
+    assert!(
+        status == 409 && text.contains(&segment.display().to_string()),
+        "{status} {text}"
+    );
+    assert!(
+        cluster
+            .connect(1)
+            .request("PRODUCE|t|k|goes on")
+            .starts_with("ACK|t|3|")
+    );
 }

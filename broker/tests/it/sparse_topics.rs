@@ -25,7 +25,10 @@ fn produce(client: &mut LineClient) {
 fn offsets(client: &mut LineClient, topic: &str, next: u64, max: usize) -> Vec<u64> {
     let records = client.fetch_all(topic, 0, next, max);
     for record in &records {
-        assert_eq!((record.topic.as_str(), record.payload.parse()), (topic, Ok(record.offset)));
+        assert_eq!(
+            (record.topic.as_str(), record.payload.parse()),
+            (topic, Ok(record.offset))
+        );
     }
     records.iter().map(|record| record.offset).collect()
 }
@@ -38,15 +41,32 @@ fn a_sparse_topic_is_read_completely_from_any_offset() {
     let mut client = broker.connect();
     produce(&mut client);
     let topic = "metrics/docker/web700/cpu";
-    let expect =
-        |from: u64| (0..COUNT).filter(|n| n % TOPICS == 700 && *n >= from).collect::<Vec<_>>();
+    let expect = |from: u64| {
+        (0..COUNT)
+            .filter(|n| n % TOPICS == 700 && *n >= from)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(expect(0).len() as u64, COUNT / TOPICS);
-    for (from, max) in [(0, 10_000), (0, 1), (0, 7), (700, 3), (701, 3), (20_123, 100), (59_701, 5)]
-    {
-        assert_eq!(offsets(&mut client, topic, from, max), expect(from), "from {from}, {max} each");
+    for (from, max) in [
+        (0, 10_000),
+        (0, 1),
+        (0, 7),
+        (700, 3),
+        (701, 3),
+        (20_123, 100),
+        (59_701, 5),
+    ] {
+        assert_eq!(
+            offsets(&mut client, topic, from, max),
+            expect(from),
+            "from {from}, {max} each"
+        );
     }
     assert!(offsets(&mut client, "metrics/docker/web1000/cpu", 0, 10).is_empty());
     let sparse = client.listing("FETCH|metrics/docker/+/cpu|31234|0|4|0");
     assert_eq!(sparse.len(), 5, "four records and an END: {sparse:?}");
-    assert!(sparse[0].starts_with("MESSAGE|metrics/docker/web234/cpu|31234|0|"), "{sparse:?}");
+    assert!(
+        sparse[0].starts_with("MESSAGE|metrics/docker/web234/cpu|31234|0|"),
+        "{sparse:?}"
+    );
 }

@@ -26,7 +26,11 @@ const KEYS: [&str; 2] = ["a", "d"];
 #[track_caller]
 fn request(http: SocketAddr, request: &str, body: Value) -> Value {
     let head = format!("{request} HTTP/1.1\r\nContent-Type: application/json\r\n");
-    let body = if body.is_null() { String::new() } else { body.to_string() };
+    let body = if body.is_null() {
+        String::new()
+    } else {
+        body.to_string()
+    };
     let (status, response) = try_http(http, &head, &body).expect("HTTP is served");
     assert!(status < 300, "{request}: {status} {response}");
     serde_json::from_str(&response).unwrap_or_default()
@@ -44,7 +48,10 @@ pub fn create(http: SocketAddr, name: &str, partitions: u32, settings: Value) ->
 /// Returns a number of each partition of a stream.
 fn partition_field(stream: &Value, field: &str) -> Vec<u64> {
     let partitions = stream["partitions"].as_array().expect("a list");
-    partitions.iter().map(|partition| partition[field].as_u64().expect("a number")).collect()
+    partitions
+        .iter()
+        .map(|partition| partition[field].as_u64().expect("a number"))
+        .collect()
 }
 
 /// Returns the start offset and the end offset of each partition of a stream.
@@ -52,7 +59,11 @@ fn partition_field(stream: &Value, field: &str) -> Vec<u64> {
 pub fn offsets(http: SocketAddr, name: &str) -> Vec<Range<u64>> {
     let stream = request(http, &format!("GET /streams/{name}"), Value::Null);
     let [starts, ends] = ["start", "end"].map(|field| partition_field(&stream, field));
-    starts.into_iter().zip(ends).map(|(start, end)| start..end).collect()
+    starts
+        .into_iter()
+        .zip(ends)
+        .map(|(start, end)| start..end)
+        .collect()
 }
 
 /// Returns a command that stores 100 kB.
@@ -85,5 +96,8 @@ fn partition_dir(data_dir: &Path, partition: u64) -> PathBuf {
 fn partition_files(data_dir: &Path, partition: u64) -> Vec<(PathBuf, u64)> {
     let files = std::fs::read_dir(partition_dir(data_dir, partition)).expect("a directory");
     // A file may be deleted while the directory is listed.
-    files.flatten().filter_map(|file| Some((file.path(), file.metadata().ok()?.len()))).collect()
+    files
+        .flatten()
+        .filter_map(|file| Some((file.path(), file.metadata().ok()?.len())))
+        .collect()
 }

@@ -16,23 +16,35 @@ fn definition(name: &str, claim: &str, partitions: u32) -> Value {
 
 #[track_caller]
 fn create(client: &RestClient, name: &str, claim: &str, partitions: u32) -> Value {
-    client.with_header(JSON).request("POST /streams", definition(name, claim, partitions), 201)
+    client
+        .with_header(JSON)
+        .request("POST /streams", definition(name, claim, partitions), 201)
 }
 
 #[track_caller]
 fn delete(client: &RestClient, name: &str) {
-    assert_eq!(client.raw(&format!("DELETE /streams/{name}"), ""), (204, String::new()));
+    assert_eq!(
+        client.raw(&format!("DELETE /streams/{name}"), ""),
+        (204, String::new())
+    );
 }
 
 /// Returns one field of each object in a list.
 fn column(list: &Value, field: &str) -> Value {
-    list.as_array().expect("a list").iter().map(|item| item[field].clone()).collect()
+    list.as_array()
+        .expect("a list")
+        .iter()
+        .map(|item| item[field].clone())
+        .collect()
 }
 
 /// Publishes numbers with one key, so that they must keep their order.
 #[track_caller]
 fn publish(client: &RestClient, topic: &str, numbers: Range<u32>) {
-    client.post(&format!("{TOPIC}/{topic}"), numbers.map(|n| json!({"data": n})).collect());
+    client.post(
+        &format!("{TOPIC}/{topic}"),
+        numbers.map(|n| json!({"data": n})).collect(),
+    );
 }
 
 #[track_caller]
@@ -43,11 +55,15 @@ fn expect_numbers(events: &mut SseClient, numbers: Range<u32>) {
 }
 
 fn resume(client: &RestClient, id: &str, pattern: &str) -> SseClient {
-    client.with_header(&format!("Last-Event-ID: {id}")).subscribe(pattern)
+    client
+        .with_header(&format!("Last-Event-ID: {id}"))
+        .subscribe(pattern)
 }
 
 fn partitions_of(id: &str) -> Vec<&str> {
-    id.split(',').map(|pair| pair.split_once(':').expect("a position").0).collect()
+    id.split(',')
+        .map(|pair| pair.split_once(':').expect("a position").0)
+        .collect()
 }
 
 #[test]
@@ -56,9 +72,15 @@ fn a_stream_is_created_changed_and_deleted() {
     let client = plain.with_header(JSON);
     let new = json!({"name": "logs", "topics": ["logs/#"], "settings": {"retention_ms": 60_000}});
     let created = client.request("POST /streams", new, 201);
-    assert_eq!(created["settings"], json!({"cleanup": "delete", "retention_ms": 60_000}));
+    assert_eq!(
+        created["settings"],
+        json!({"cleanup": "delete", "retention_ms": 60_000})
+    );
     let names = || column(&client.get("/streams")["streams"], "name");
-    assert_eq!(names(), json!(["default", "audit", "state", "series", "logs"]));
+    assert_eq!(
+        names(),
+        json!(["default", "audit", "state", "series", "logs"])
+    );
 
     let patch = |patch: Value| client.request("PATCH /streams/logs", patch, 200);
     assert_eq!(
@@ -66,9 +88,14 @@ fn a_stream_is_created_changed_and_deleted() {
         json!({"cleanup": "compact,delete", "retention_ms": 60_000})
     );
     // Every setting that a response shows can be set.
-    assert_eq!(patch(created["effective"].clone())["settings"], created["effective"]);
+    assert_eq!(
+        patch(created["effective"].clone())["settings"],
+        created["effective"]
+    );
     let names_of_settings = created["effective"].as_object().expect("an object").keys();
-    let nulls: Value = names_of_settings.map(|name| (name.clone(), Value::Null)).collect();
+    let nulls: Value = names_of_settings
+        .map(|name| (name.clone(), Value::Null))
+        .collect();
     let merge_patch = plain.with_header("Content-Type: application/merge-patch+json");
     let restored = merge_patch.request("PATCH /streams/logs", nulls, 200);
     assert_eq!(restored["settings"], json!({"cleanup": "delete"}));
@@ -102,14 +129,20 @@ fn a_refused_request_names_the_cause_and_changes_nothing() {
     let client = plain.with_header(JSON);
     create(&client, "logs", "logs/+/debug", 2);
     // The keys `a` and `d` select the first and the second partition. Only the first gets an offset 2.
-    let records: Value =
-        ["a", "a", "a", "d"].iter().map(|key| json!({"data": "", "key": key})).collect();
+    let records: Value = ["a", "a", "a", "d"]
+        .iter()
+        .map(|key| json!({"data": "", "key": key}))
+        .collect();
     client.post(&format!("{TOPIC}/logs/web/debug"), records);
     let state = || {
         let streams = client.get("/streams")["streams"].clone();
         let partitions = &streams[4]["partitions"];
         let offsets = [column(partitions, "start"), column(partitions, "end")];
-        (column(&streams, "name"), column(&streams, "settings"), offsets)
+        (
+            column(&streams, "name"),
+            column(&streams, "settings"),
+            offsets,
+        )
     };
     let before = state();
     assert_eq!(before.2, [json!([0, 0]), json!([3, 1])]);
@@ -125,33 +158,121 @@ fn a_refused_request_names_the_cause_and_changes_nothing() {
         (post, with("partitions", json!(0)), 400, "partitions"),
         (post, with("replicas", json!(2)), 400, "replicas"),
         (post, with("retention_ms", json!(1)), 400, "retention_ms"),
-        (post, with("settings", json!({"retention": 1})), 400, "'retention'"),
-        (post, with("settings", json!({"kafka_configs": {"a": "b"}})), 400, "kafka_configs"),
+        (
+            post,
+            with("settings", json!({"retention": 1})),
+            400,
+            "'retention'",
+        ),
+        (
+            post,
+            with("settings", json!({"kafka_configs": {"a": "b"}})),
+            400,
+            "kafka_configs",
+        ),
         (post, with("name", json!("logs")), 409, "exists"),
         (post, with("topics", json!(["logs/web/+"])), 409, "overlaps"),
-        ("POST /streams?validate_only=1", definition("new", "new/#", 1), 400, "validate_only"),
-        (patch, json!({"retention_ms": 1, "unknown": null}), 400, "'unknown'"),
-        (patch, json!({"cleanup": "compact", "retention_ms": -1}), 400, "retention_ms"),
-        (patch, json!({"cleanup": "compact", "retention_bytes": 1 << 30}), 400, "compact,delete"),
+        (
+            "POST /streams?validate_only=1",
+            definition("new", "new/#", 1),
+            400,
+            "validate_only",
+        ),
+        (
+            patch,
+            json!({"retention_ms": 1, "unknown": null}),
+            400,
+            "'unknown'",
+        ),
+        (
+            patch,
+            json!({"cleanup": "compact", "retention_ms": -1}),
+            400,
+            "retention_ms",
+        ),
+        (
+            patch,
+            json!({"cleanup": "compact", "retention_bytes": 1 << 30}),
+            400,
+            "compact,delete",
+        ),
         (patch, json!({"segment_bytes": 1}), 400, "segment size"),
-        ("PATCH /streams/default", json!({"retention_ms": 1}), 409, "--retention"),
-        ("PUT /streams/logs/partitions", json!({"count": 1}), 400, "only be raised"),
-        ("PUT /streams/state/partitions", json!({"count": 2}), 409, "built in"),
-        ("DELETE /streams/logs/records?before=2", Value::Null, 400, "no offset 2"),
-        ("DELETE /streams/logs/records?partition=0", Value::Null, 400, "no partition 0"),
-        ("DELETE /streams/logs/records?offset=1", Value::Null, 400, "offset"),
-        ("DELETE /streams/logs/records", json!({"before": 0}), 400, "no body"),
-        ("DELETE /streams/default/records", Value::Null, 409, "built in"),
-        ("DELETE /streams/logs?partition=5", Value::Null, 400, "partition"),
+        (
+            "PATCH /streams/default",
+            json!({"retention_ms": 1}),
+            409,
+            "--retention",
+        ),
+        (
+            "PUT /streams/logs/partitions",
+            json!({"count": 1}),
+            400,
+            "only be raised",
+        ),
+        (
+            "PUT /streams/state/partitions",
+            json!({"count": 2}),
+            409,
+            "built in",
+        ),
+        (
+            "DELETE /streams/logs/records?before=2",
+            Value::Null,
+            400,
+            "no offset 2",
+        ),
+        (
+            "DELETE /streams/logs/records?partition=0",
+            Value::Null,
+            400,
+            "no partition 0",
+        ),
+        (
+            "DELETE /streams/logs/records?offset=1",
+            Value::Null,
+            400,
+            "offset",
+        ),
+        (
+            "DELETE /streams/logs/records",
+            json!({"before": 0}),
+            400,
+            "no body",
+        ),
+        (
+            "DELETE /streams/default/records",
+            Value::Null,
+            409,
+            "built in",
+        ),
+        (
+            "DELETE /streams/logs?partition=5",
+            Value::Null,
+            400,
+            "partition",
+        ),
         ("DELETE /streams/audit", Value::Null, 409, "built in"),
         ("GET /streams/none", Value::Null, 404, "no stream"),
         ("PATCH /streams/none", json!({}), 404, "no stream"),
-        ("PUT /streams/none/partitions", json!({"count": 2}), 404, "no stream"),
-        ("DELETE /streams/none/records", Value::Null, 404, "no stream"),
+        (
+            "PUT /streams/none/partitions",
+            json!({"count": 2}),
+            404,
+            "no stream",
+        ),
+        (
+            "DELETE /streams/none/records",
+            Value::Null,
+            404,
+            "no stream",
+        ),
         ("DELETE /streams/none", Value::Null, 404, "no stream"),
     ] {
         let problem = client.request(request, body, status);
-        assert!(text(&problem["detail"]).contains(cause), "{request}: {problem}");
+        assert!(
+            text(&problem["detail"]).contains(cause),
+            "{request}: {problem}"
+        );
     }
     plain.request(post, definition("new", "new/#", 1), 415);
     assert_eq!(state(), before);
@@ -163,25 +284,62 @@ fn permissions_and_the_quota_apply_to_streams() {
     let key = |id: &str, permission: &str| root.with_permissions(id, &[permission]);
     let owner = root.with_permissions("owner", &["read shop/#", "write shop/#"]);
     let other = key("other", "write shop/#");
-    let (admin, outsider) = (key("manager", "admin shop/#"), key("outsider", "write bank/#"));
+    let (admin, outsider) = (
+        key("manager", "admin shop/#"),
+        key("outsider", "write bank/#"),
+    );
     let refuse = |client: &RestClient, request: &str, body: Value, status: u16| {
         text(&client.with_header(JSON).request(request, body, status)["detail"]).to_owned()
     };
-    assert_eq!(create(&owner, "orders", "shop/orders/#", 2)["owner"], "owner");
-    refuse(&outsider, "POST /streams", definition("new", "shop/new", 1), 403);
-    let cause = refuse(&owner, "POST /streams", definition("new", "shop/new", 255), 409);
-    assert!(cause.contains("owner has used its quota of the 256 partitions"), "{cause}");
-    refuse(&owner, "PUT /streams/orders/partitions", json!({"count": 257}), 409);
+    assert_eq!(
+        create(&owner, "orders", "shop/orders/#", 2)["owner"],
+        "owner"
+    );
+    refuse(
+        &outsider,
+        "POST /streams",
+        definition("new", "shop/new", 1),
+        403,
+    );
+    let cause = refuse(
+        &owner,
+        "POST /streams",
+        definition("new", "shop/new", 255),
+        409,
+    );
+    assert!(
+        cause.contains("owner has used its quota of the 256 partitions"),
+        "{cause}"
+    );
+    refuse(
+        &owner,
+        "PUT /streams/orders/partitions",
+        json!({"count": 257}),
+        409,
+    );
 
-    let cause = refuse(&other, "POST /streams", definition("new", "shop/orders/a", 1), 403);
+    let cause = refuse(
+        &other,
+        "POST /streams",
+        definition("new", "shop/orders/a", 1),
+        403,
+    );
     assert!(cause.contains("from the stream orders"), "{cause}");
 
     // Only an administrator may take over topics that have records.
     publish(&owner, "shop/old/a", 0..1);
-    refuse(&owner, "POST /streams", definition("old", "shop/old/#", 1), 403);
+    refuse(
+        &owner,
+        "POST /streams",
+        definition("old", "shop/old/#", 1),
+        403,
+    );
     create(&admin, "old", "shop/old/#", 1);
 
-    assert_eq!(column(&outsider.get("/streams")["streams"], "name"), json!(["default"]));
+    assert_eq!(
+        column(&outsider.get("/streams")["streams"], "name"),
+        json!(["default"])
+    );
     for (request, body) in [
         ("PATCH /streams/orders", json!({"retention_ms": 1})),
         ("PUT /streams/orders/partitions", json!({"count": 3})),
@@ -209,17 +367,27 @@ fn a_created_topic_has_a_stream_that_is_deleted_with_it() {
     client.request("DELETE /messages/topics/shop/orders", Value::Null, 200);
     client.request("GET /streams/shop.orders", Value::Null, 404);
     let lines = broker.connect().listing("TOPICS|shop/orders");
-    assert!(!lines.iter().any(|line| line.starts_with("TOPIC|")), "{lines:?}");
+    assert!(
+        !lines.iter().any(|line| line.starts_with("TOPIC|")),
+        "{lines:?}"
+    );
 }
 
 #[test]
 fn a_topic_that_a_stream_names_beside_others_is_not_reported_as_deleted() {
     let (_dir, _broker, client) = start(&[]);
     let stream = json!({"name": "shop", "topics": ["orders", "refunds"]});
-    client.with_header(JSON).request("POST /streams", stream, 201);
+    client
+        .with_header(JSON)
+        .request("POST /streams", stream, 201);
     publish(&client, "orders", 0..1);
     let refusal = client.request("DELETE /messages/topics/orders", Value::Null, 409);
-    assert!(refusal.to_string().contains("the stream shop claims orders"), "{refusal}");
+    assert!(
+        refusal
+            .to_string()
+            .contains("the stream shop claims orders"),
+        "{refusal}"
+    );
     expect_numbers(&mut client.subscribe("orders?from=start"), 0..1);
 }
 
@@ -237,7 +405,12 @@ fn subscriptions_keep_their_order_across_new_streams_and_survive_deleted_ones() 
     let mut resumed = resume(&client, &first_id, "logs/%23");
     expect_numbers(&mut open, 0..2010);
     expect_numbers(&mut resumed, 0..2005);
-    assert_eq!(partitions_of(&open.id).len(), 3, "no empty or unrelated partition: {}", open.id);
+    assert_eq!(
+        partitions_of(&open.id).len(),
+        3,
+        "no empty or unrelated partition: {}",
+        open.id
+    );
     let middle_id = resumed.id;
     expect_numbers(&mut resume(&client, &middle_id, "logs/%23"), 2005..2010);
 
@@ -285,7 +458,10 @@ fn an_event_id_names_no_partition_that_the_account_may_not_read() {
         Value::Null,
         400,
     );
-    assert!(text(&problem["detail"]).contains("narrower patterns"), "{problem}");
+    assert!(
+        text(&problem["detail"]).contains("narrower patterns"),
+        "{problem}"
+    );
 }
 
 #[test]
@@ -303,9 +479,18 @@ fn the_api_of_the_web_ui_reads_across_streams() {
         payloads.extend(records.iter().map(|record| record["payload"].clone()));
     }
     assert_eq!(payloads, [0, 1, 2, 3]);
-    assert_eq!(column(&client.get("/api/last?match=logs/%23")["records"], "payload"), json!([3]));
+    assert_eq!(
+        column(
+            &client.get("/api/last?match=logs/%23")["records"],
+            "payload"
+        ),
+        json!([3])
+    );
     let page = client.get("/api/records?match=logs/%23&limit=1");
-    let older = client.get(&format!("/api/records?match=logs/%23&before={}", text(&page["next"])));
+    let older = client.get(&format!(
+        "/api/records?match=logs/%23&before={}",
+        text(&page["next"])
+    ));
     assert_eq!(column(&older["records"], "payload"), json!([2, 1, 0]));
 }
 
@@ -313,19 +498,26 @@ fn the_api_of_the_web_ui_reads_across_streams() {
 fn every_broker_serves_a_stream_that_another_has_created() {
     let cluster = Cluster::start(3, &[]);
     let [first, second, third] = [1, 2, 3].map(|id| RestClient::for_broker(&cluster, id));
-    wait_until("the built-in streams exist", || first.raw("GET /streams/state", "").0 == 200);
+    wait_until("the built-in streams exist", || {
+        first.raw("GET /streams/state", "").0 == 200
+    });
     let mut events = third.subscribe("logs/%23");
     let first_id = events.id.clone();
     let new = definition("logs", "logs/#", 1);
     // Status 409 is accepted too, because the first attempt of a retried request may already have succeeded.
-    let (status, response) = first.with_header(JSON).request_with_retry("POST /streams", &new);
+    let (status, response) = first
+        .with_header(JSON)
+        .request_with_retry("POST /streams", &new);
     assert!([201, 409].contains(&status), "{response}");
     let (status, stream) = second.request_with_retry("GET /streams/logs", &Value::Null);
     assert_eq!(status, 200, "{stream}");
     let (status, stored) =
         second.request_with_retry(&format!("POST {TOPIC}/logs/a"), &json!({"data": 0}));
     assert_eq!(status, 200, "{stored}");
-    assert_eq!(stored["records"][0]["partition"], stream["partitions"][0]["id"]);
+    assert_eq!(
+        stored["records"][0]["partition"],
+        stream["partitions"][0]["id"]
+    );
     expect_numbers(&mut events, 0..1);
     expect_numbers(&mut resume(&first, &first_id, "logs/%23"), 0..1);
 }

@@ -45,17 +45,25 @@ fn text(path: &Path) -> &str {
 
 /// Writes a file of secrets in place, as an editor does.
 fn write_secrets(file: &Path, secrets: &[&ClusterSecrets]) {
-    fs::write(file, secrets.iter().map(|one| one.text()).collect::<String>()).expect("written");
+    fs::write(
+        file,
+        secrets.iter().map(|one| one.text()).collect::<String>(),
+    )
+    .expect("written");
     fs::set_permissions(file, fs::Permissions::from_mode(0o600)).expect("closed");
 }
 
 /// Returns the settings of a client that trusts the authority of `trusted`, and perhaps presents a certificate.
 fn client_config(trusted: &ClusterSecrets, own: Option<IssuedCertificate>) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().expect("versions");
+    let builder = builder
+        .with_safe_default_protocol_versions()
+        .expect("versions");
     let builder = builder.with_root_certificates(trusted.root_store());
     Arc::new(match own {
-        Some(own) => builder.with_client_auth_cert(vec![own.certificate], own.key).expect("a key"),
+        Some(own) => builder
+            .with_client_auth_cert(vec![own.certificate], own.key)
+            .expect("a key"),
         None => builder.with_no_client_auth(),
     })
 }
@@ -86,7 +94,10 @@ impl TlsClient {
     }
 
     fn send_line(&mut self, line: &str) -> String {
-        self.0.get_mut().write_all(format!("{line}\n").as_bytes()).expect("the broker reads");
+        self.0
+            .get_mut()
+            .write_all(format!("{line}\n").as_bytes())
+            .expect("the broker reads");
         self.line()
     }
 
@@ -98,15 +109,25 @@ impl TlsClient {
 
     /// Sends an HTTP request, and reads the head of its response. Returns the status and the length of the body.
     fn request(&mut self, request: &str, key: &str, body: &str) -> (u16, usize) {
-        let head =
-            format!("Host: x\r\nAuthorization: Bearer {key}\r\nContent-Length: {}", body.len());
+        let head = format!(
+            "Host: x\r\nAuthorization: Bearer {key}\r\nContent-Length: {}",
+            body.len()
+        );
         let request = format!("{request} HTTP/1.1\r\n{head}\r\n\r\n{body}");
-        self.0.get_mut().write_all(request.as_bytes()).expect("the broker reads");
-        let head: Vec<_> =
-            std::iter::repeat_with(|| self.line()).take_while(|line| !line.is_empty()).collect();
-        let length =
-            head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-        (head[0][9..12].parse().expect("a status"), length.unwrap_or(0))
+        self.0
+            .get_mut()
+            .write_all(request.as_bytes())
+            .expect("the broker reads");
+        let head: Vec<_> = std::iter::repeat_with(|| self.line())
+            .take_while(|line| !line.is_empty())
+            .collect();
+        let length = head
+            .iter()
+            .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+        (
+            head[0][9..12].parse().expect("a status"),
+            length.unwrap_or(0),
+        )
     }
 
     /// Sends an HTTP request that must succeed. Returns the JSON of its response.
@@ -123,7 +144,10 @@ impl TlsClient {
         let mut events = Vec::new();
         while !events.ends_with(b"\n\n") {
             let length = u64::from_str_radix(&self.line(), 16).expect("the length of a chunk");
-            (&mut self.0).take(length).read_to_end(&mut events).expect("a chunk");
+            (&mut self.0)
+                .take(length)
+                .read_to_end(&mut events)
+                .expect("a chunk");
             assert_eq!(self.line(), "");
             if length == 0 {
                 return None;
@@ -142,16 +166,30 @@ fn a_broker_on_loopback_requires_authentication_only_if_configured() {
     let (dir, file) = secret_dir();
     let broker = BrokerProcess::start(dir.path());
     broker.connect().acked("PRODUCE|t|k|v");
-    assert!(get(broker.http, "/debug/events").1.contains("authentication is off"));
+    assert!(
+        get(broker.http, "/debug/events")
+            .1
+            .contains("authentication is off")
+    );
     assert!(!file.exists());
     let error =
         TlsClient::connect(broker.address, BROKER_NAME, &ClusterSecrets::random()).map(drop);
-    assert!(error.expect_err("no certificate").to_string().contains("HandshakeFailure"));
+    assert!(
+        error
+            .expect_err("no certificate")
+            .to_string()
+            .contains("HandshakeFailure")
+    );
     broker.terminate();
 
     let broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
     broker.connect().refused("PRODUCE|t|k|v", "unauthorized");
-    assert_eq!(broker.connect().request(&auth_line(&read_secrets(dir.path()))), "OK");
+    assert_eq!(
+        broker
+            .connect()
+            .request(&auth_line(&read_secrets(dir.path()))),
+        "OK"
+    );
     broker.terminate();
 
     let broker = BrokerProcess::start(dir.path());
@@ -170,9 +208,16 @@ fn a_reachable_single_broker_requires_authentication_and_prints_a_link() {
         let (dir, file) = secret_dir();
         let flags = [flags, &["--public-url", "http://mon.example.com:7070"]].concat();
         let broker = BrokerProcess::start_with(dir.path(), &flags);
-        assert!(broker.wait_for_log("aklight users login-link").contains(text(&file)));
+        assert!(
+            broker
+                .wait_for_log("aklight users login-link")
+                .contains(text(&file))
+        );
         broker.wait_for_log("http://mon.example.com:7070/#login=eyJ");
-        assert_eq!(fs::metadata(&file).expect("created").permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(&file).expect("created").permissions().mode() & 0o777,
+            0o600
+        );
         broker.connect().refused("PRODUCE|t|k|v", "unauthorized");
         let key = root_key(dir.path());
         let (_, events) = request_with_key(broker.http, &key, "GET /debug/events", "");
@@ -186,12 +231,21 @@ fn no_link_is_printed_once_there_is_a_user() {
     let (dir, broker) = start_broker(&["--require-auth"]);
     let key = root_key(dir.path());
     wait_until("a user is created", || {
-        request_with_key(broker.http, &key, "POST /auth/register", r#"{"username":"ada"}"#).0 == 201
+        request_with_key(
+            broker.http,
+            &key,
+            "POST /auth/register",
+            r#"{"username":"ada"}"#,
+        )
+        .0 == 201
     });
     broker.kill();
     let mut broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
     let line = broker.wait_for_log("aklight users login-link");
-    assert!(line.contains("the web UI is at http://127.0.0.1:"), "{line}");
+    assert!(
+        line.contains("the web UI is at http://127.0.0.1:"),
+        "{line}"
+    );
     broker.signal(Signal::SIGTERM);
     assert!(!broker.wait_for_exit().1.contains("#login="));
 }
@@ -199,7 +253,10 @@ fn no_link_is_printed_once_there_is_a_user() {
 #[test]
 fn a_cluster_member_does_not_start_without_a_required_secret() {
     let (dir, file) = secret_dir();
-    let both = format!("1@{},2@127.0.0.1:1", port_reservation::reserve(0).expect("a port"));
+    let both = format!(
+        "1@{},2@127.0.0.1:1",
+        port_reservation::reserve(0).expect("a port")
+    );
     for flags in [
         &["--listen", "0.0.0.0:0"][..],
         &["--require-auth"],
@@ -213,9 +270,16 @@ fn a_cluster_member_does_not_start_without_a_required_secret() {
     // The cluster has grown, but --peers still names only its first broker.
     let identity = r#"{"format_version":13,"broker":1,"peers":[[2,"127.0.0.1:1"]]}"#;
     fs::write(dir.path().join("broker.json"), identity).expect("written");
-    let flags = ["--require-auth", "--peers", both.split(',').next().expect("the first")];
+    let flags = [
+        "--require-auth",
+        "--peers",
+        both.split(',').next().expect("the first"),
+    ];
     let (_, output) = BrokerProcess::spawn(dir.path(), &flags).wait_for_exit();
-    assert!(output.contains("needs the cluster's secret") && !file.exists(), "{output}");
+    assert!(
+        output.contains("needs the cluster's secret") && !file.exists(),
+        "{output}"
+    );
 }
 
 #[test]
@@ -223,7 +287,11 @@ fn an_insecure_broker_has_authentication_off_and_warns() {
     let (dir, file) = secret_dir();
     let broker = BrokerProcess::start_with(dir.path(), &["--listen", "0.0.0.0:0", "--insecure"]);
     broker.connect().acked("PRODUCE|t|k|v");
-    assert!(get(broker.http, "/debug/events").1.contains("runs with --insecure"));
+    assert!(
+        get(broker.http, "/debug/events")
+            .1
+            .contains("runs with --insecure")
+    );
     assert!(!file.exists());
 }
 
@@ -245,7 +313,10 @@ fn tls_and_plain_text_share_a_port() {
         assert!(tls.send_line("LAST|t").ends_with(&long));
     }
     let mut https = TlsClient::connect(broker.http, "localhost", &secrets).expect("a handshake");
-    assert_eq!(https.send_line("GET /livez HTTP/1.1\r\nHost: x\r\n\r"), "HTTP/1.1 200 OK");
+    assert_eq!(
+        https.send_line("GET /livez HTTP/1.1\r\nHost: x\r\n\r"),
+        "HTTP/1.1 200 OK"
+    );
     assert_eq!(get(broker.http, "/livez").0, 200);
 
     // The end of the handshake and a long command arrive together.
@@ -253,21 +324,30 @@ fn tls_and_plain_text_share_a_port() {
     let mut eager = ClientConnection::new(client_config(&secrets, None), name).expect("settings");
     let (mut socket, mut bytes) = (broker.connect().socket, Vec::new());
     writeln!(eager.writer(), "PRODUCE|t|k|{}", &long[..20_000]).expect("buffered");
-    eager.write_tls(&mut socket).expect("the ClientHello is sent");
+    eager
+        .write_tls(&mut socket)
+        .expect("the ClientHello is sent");
     while eager.is_handshaking() {
         assert!(eager.read_tls(&mut socket).expect("the broker responds") > 0);
         eager.process_new_packets().expect("a handshake");
     }
     while eager.write_tls(&mut bytes).expect("encrypted") > 0 {}
     socket.write_all(&bytes).expect("the broker reads");
-    assert!(TlsClient(BufReader::new(StreamOwned::new(eager, socket))).line().starts_with("ACK|"));
+    assert!(
+        TlsClient(BufReader::new(StreamOwned::new(eager, socket)))
+            .line()
+            .starts_with("ACK|")
+    );
 
     // A ClientHello that announces 16 KiB is rejected before it is complete.
     let mut oversized = broker.connect();
     oversized.send_bytes(&[&[22, 3, 1, 0x40, 0][..], &[1; 9000]].concat());
     let began = std::time::Instant::now();
     let _ = oversized.socket.read_to_end(&mut Vec::new());
-    assert!(began.elapsed().as_secs() < 8, "only the time limit ended it");
+    assert!(
+        began.elapsed().as_secs() < 8,
+        "only the time limit ended it"
+    );
 
     assert!(broker.terminate().success());
     while idle.line().is_some() {}
@@ -278,18 +358,28 @@ fn plain_text_is_refused_if_tls_is_required() {
     let (dir, broker) = start_broker(&["--tls", "required"]);
     let secrets = read_secrets(dir.path());
     let mut plain = broker.connect();
-    assert!(plain.refused("PRODUCE|t|k|v", "unauthorized").contains("--tls required"));
+    assert!(
+        plain
+            .refused("PRODUCE|t|k|v", "unauthorized")
+            .contains("--tls required")
+    );
     assert_eq!(plain.line(), None);
     for path in ["/", "/cluster", "/metrics"] {
         let (status, output) = get(broker.http, path);
-        assert!(status == 403 && output.contains("https://"), "{path}: {status} {output}");
+        assert!(
+            status == 403 && output.contains("https://"),
+            "{path}: {status} {output}"
+        );
     }
     assert_eq!(get(broker.http, "/livez").0, 200);
     wait_until("it is ready", || get(broker.http, "/readyz").0 == 200);
     let mut tls = TlsClient::connect(broker.address, BROKER_NAME, &secrets).expect("a handshake");
     assert!(tls.send_line("PRODUCE|t|k|v").starts_with("ACK|"));
     let mut https = TlsClient::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
-    assert_eq!(https.send_line("GET /cluster HTTP/1.1\r\nHost: x\r\n\r"), "HTTP/1.1 200 OK");
+    assert_eq!(
+        https.send_line("GET /cluster HTTP/1.1\r\nHost: x\r\n\r"),
+        "HTTP/1.1 200 OK"
+    );
 }
 
 #[test]
@@ -298,17 +388,24 @@ fn topics_and_queues_are_served_over_https() {
     let secrets = read_secrets(dir.path());
     let key = secrets.key(ROOT, 0);
     let connect = || TlsClient::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
-    let (topic, queue) = ("/messages/messages/topic/t", "/messages/messages/queue/jobs");
+    let (topic, queue) = (
+        "/messages/messages/topic/t",
+        "/messages/messages/queue/jobs",
+    );
     let (mut stream, mut client) = (connect(), connect());
-    assert_eq!(connect().request(&format!("GET {topic}"), "wrong", "").0, 401);
+    assert_eq!(
+        connect().request(&format!("GET {topic}"), "wrong", "").0,
+        401
+    );
     assert_eq!(stream.request(&format!("GET {topic}"), &key, "").0, 200);
     assert!(stream.events().expect("an event").contains("event: hello"));
     // The long text needs many TLS records, and its end must not stay in a buffer.
     for data in ["short".to_owned(), "x".repeat(900_000)] {
         let body = json!({"data": data}).to_string();
         client.json(&format!("POST {topic}"), &key, &body);
-        let event =
-            wait_until("a record", || stream.events().filter(|all| all.contains("\"topic\"")));
+        let event = wait_until("a record", || {
+            stream.events().filter(|all| all.contains("\"topic\""))
+        });
         assert!(event.contains(&format!("\"data\":\"{data}\"")));
         client.json(&format!("POST {queue}"), &key, &body);
         let message = client.json(&format!("GET {queue}"), &key, "")["messages"][0].take();
@@ -326,7 +423,10 @@ fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
     let (dir, file) = secret_dir();
     let (certificate, key) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
     let pem = |label, der: &[u8]| {
-        format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der))
+        format!(
+            "-----BEGIN {label}-----\n{}\n-----END {label}-----\n",
+            STANDARD.encode(der)
+        )
     };
     // The certificate authorities of two other clusters stand in for public authorities.
     let (first, second) = (ClusterSecrets::random(), ClusterSecrets::random());
@@ -336,8 +436,16 @@ fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
         |own: &IssuedCertificate| fs::write(&certificate, pem("CERTIFICATE", &own.certificate));
     let put_key =
         |own: &IssuedCertificate| fs::write(&key, pem("PRIVATE KEY", own.key.secret_der()));
-    put_certificate(&first_cert).and(put_key(&first_cert)).expect("written");
-    let flags = ["--require-auth", "--tls-cert", text(&certificate), "--tls-key", text(&key)];
+    put_certificate(&first_cert)
+        .and(put_key(&first_cert))
+        .expect("written");
+    let flags = [
+        "--require-auth",
+        "--tls-cert",
+        text(&certificate),
+        "--tls-key",
+        text(&key),
+    ];
     let broker = BrokerProcess::start_with(dir.path(), &flags);
     let connect =
         |name, trusted: &ClusterSecrets| TlsClient::connect(broker.address, name, trusted);
@@ -363,7 +471,9 @@ fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
     broker.wait_for_log("secret was read again");
     assert!(open.line().starts_with("ERR|unauthorized|"));
     assert_eq!(
-        connect(BROKER_NAME, &new).expect("a new certificate").send_line(&auth_line(&new)),
+        connect(BROKER_NAME, &new)
+            .expect("a new certificate")
+            .send_line(&auth_line(&new)),
         "OK"
     );
 }
@@ -378,9 +488,14 @@ impl TlsTunnels {
 
     /// Returns an address whose connections lead to the broker `to`, with TLS.
     fn to(&self, to: &Peer, config: Arc<ClientConfig>) -> Peer {
-        let listener =
-            self.0.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("a port");
-        let local = Peer { id: to.id, address: listener.local_addr().expect("bound").to_string() };
+        let listener = self
+            .0
+            .block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))
+            .expect("a port");
+        let local = Peer {
+            id: to.id,
+            address: listener.local_addr().expect("bound").to_string(),
+        };
         let remote = to.address.clone();
         self.0.spawn(async move {
             while let Ok((mut plain, _)) = listener.accept().await {
@@ -409,8 +524,12 @@ fn status(peer_client: &TestPeerClient, target: &Peer) -> Result<(), PeerError> 
 fn records(mut client: LineClient, pattern: &str) -> Vec<(u32, u64, String)> {
     let mut records = Vec::new();
     for partition in 0..3 {
-        for FetchedRecord { topic, offset, key, payload } in
-            client.fetch_all(pattern, partition, 0, 1000)
+        for FetchedRecord {
+            topic,
+            offset,
+            key,
+            payload,
+        } in client.fetch_all(pattern, partition, 0, 1000)
         {
             records.push((partition, offset, format!("{topic}|{key}|{payload}")));
         }
@@ -438,12 +557,18 @@ fn the_secret_is_rotated_while_records_are_produced() {
         cluster.set_flags(&["--cluster-secret-file", text(&copy(id))]);
         cluster.spawn(id);
     }
-    cluster.ids().into_iter().for_each(|id| drop(cluster.process(id).wait_for_log(READY_LOG_TEXT)));
+    cluster
+        .ids()
+        .into_iter()
+        .for_each(|id| drop(cluster.process(id).wait_for_log(READY_LOG_TEXT)));
     cluster.wait_until_ready();
     let (peer_client, tunnels) = (TestPeerClient::new(cluster_id(&cluster)), TlsTunnels::new());
     let both = ClusterSecrets::parse(&(old.text() + &new.text())).expect("two secrets");
     let signed_by = |by: &ClusterSecrets| {
-        tunnels.to(&peers(&cluster)[0], client_config(&both, Some(by.issue_certificate(&[], 0))))
+        tunnels.to(
+            &peers(&cluster)[0],
+            client_config(&both, Some(by.issue_certificate(&[], 0))),
+        )
     };
     let (with_old, with_new) = (signed_by(&old), signed_by(&new));
     status(&peer_client, &with_old).expect("a member");
@@ -474,12 +599,19 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
     let load = LoadGenerator::start(&cluster.clients());
     for target in peers(&cluster) {
         let with = |own: Option<&ClusterSecrets>| {
-            tunnels.to(&target, client_config(&secrets, own.map(|by| by.issue_certificate(&[], 0))))
+            tunnels.to(
+                &target,
+                client_config(&secrets, own.map(|by| by.issue_certificate(&[], 0))),
+            )
         };
         let member = with(Some(&secrets));
         status(&peer_client, &member).expect("only the certificate makes the difference");
         let from = target.id.0 % 3 + 1;
-        for route in [target.clone(), with(None), with(Some(&ClusterSecrets::random()))] {
+        for route in [
+            target.clone(),
+            with(None),
+            with(Some(&ClusterSecrets::random())),
+        ] {
             for kind in rpc_kinds() {
                 let message =
                     peer_client.envelope(from, target.id.0, 1, kind, &vote_request(u64::MAX, from));
@@ -510,10 +642,19 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
         })
         .collect();
     let after = tunnels.to(target, member);
-    wait_until("a member connects during the flood", || status(&peer_client, &after).is_ok());
+    wait_until("a member connects during the flood", || {
+        status(&peer_client, &after).is_ok()
+    });
     before.0.get_ref().sock.set_nonblocking(true).expect("set");
-    let end = before.0.read_to_end(&mut Vec::new()).expect_err("the connection is open");
-    assert_eq!(end.kind(), io::ErrorKind::WouldBlock, "a member lost its connection");
+    let end = before
+        .0
+        .read_to_end(&mut Vec::new())
+        .expect_err("the connection is open");
+    assert_eq!(
+        end.kind(),
+        io::ErrorKind::WouldBlock,
+        "a member lost its connection"
+    );
     load.wait_for_more(50);
     drop(flood);
 
@@ -521,7 +662,11 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
     assert_nothing_is_lost(&cluster, load);
     wait_until("all three reasons are in the audit log", || {
         let entries = format!("{:?}", records(cluster.connect(1), AUDIT_TOPIC));
-        let reasons = ["it sent plain text", "it has no certificate", "it has another secret"];
+        let reasons = [
+            "it sent plain text",
+            "it has no certificate",
+            "it has another secret",
+        ];
         reasons.iter().all(|reason| entries.contains(reason))
     });
 }
@@ -539,7 +684,11 @@ fn brokers_whose_secrets_differ_report_it() {
     }
     let wait_for_event = |id, text: &str| {
         wait_until(text, || {
-            let events = try_http(cluster.http_address(id), "GET /debug/events HTTP/1.1\r\n", "");
+            let events = try_http(
+                cluster.http_address(id),
+                "GET /debug/events HTTP/1.1\r\n",
+                "",
+            );
             events.is_ok_and(|(_, events)| events.contains(text))
         });
     };

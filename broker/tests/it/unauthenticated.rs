@@ -16,7 +16,9 @@ use crate::support::{
 fn connect_from(last: u8, to: SocketAddr) -> LineClient {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
     let local = SocketAddr::from((Ipv4Addr::new(127, 0, 0, last), 0));
-    socket.bind(&local.into()).expect("all of 127.0.0.0/8 is this host");
+    socket
+        .bind(&local.into())
+        .expect("all of 127.0.0.0/8 is this host");
     socket.connect(&to.into()).expect("it listens");
     LineClient::from_socket(socket.into()).expect("a connection")
 }
@@ -53,9 +55,20 @@ fn http_is_served_however_many_connections_are_stalled() {
         format!("POST /cluster/add HTTP/1.1\r\n{post_head}"),
         "GET /livez HTTP/1.1\r\nHost: x\r\n\r\n".to_owned(),
     ];
-    let idle: Vec<_> =
-        kinds.iter().cycle().take(200).map(|text| send_raw(broker.http, text)).collect();
-    for path in ["/livez", "/readyz", "/metrics", "/", "/cluster", "/api/last?match=t"] {
+    let idle: Vec<_> = kinds
+        .iter()
+        .cycle()
+        .take(200)
+        .map(|text| send_raw(broker.http, text))
+        .collect();
+    for path in [
+        "/livez",
+        "/readyz",
+        "/metrics",
+        "/",
+        "/cluster",
+        "/api/last?match=t",
+    ] {
         assert_eq!(get(broker.http, path).0, 200, "{path}");
     }
     drop((idle, not_reading));
@@ -72,7 +85,9 @@ fn http_is_served_however_many_requests_are_queued() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
     for n in 0..500 {
-        client.send(&format!("PRODUCE|metrics/docker/host/{n}/cpu|k|{{\"value\":1}}"));
+        client.send(&format!(
+            "PRODUCE|metrics/docker/host/{n}/cpu|k|{{\"value\":1}}"
+        ));
     }
     client.expect_acks(500);
     let scrapes = "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".repeat(30);
@@ -81,7 +96,9 @@ fn http_is_served_however_many_requests_are_queued() {
     let mut probe = send_raw(broker.http, request);
     probe.set_read_timeout(Some(PROBE_TIMEOUT)).expect("set");
     let mut response = String::new();
-    probe.read_to_string(&mut response).expect("a prompt response");
+    probe
+        .read_to_string(&mut response)
+        .expect("a prompt response");
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
@@ -99,7 +116,10 @@ fn an_idle_connection_is_evicted_and_one_in_use_is_not() {
     let second = connect_until_accepted(&broker);
     let mut reply = String::new();
     unused.read_to_string(&mut reply).expect("it ends");
-    assert!(reply.starts_with("ERR|busy|") && reply.contains("connect again"), "{reply}");
+    assert!(
+        reply.starts_with("ERR|busy|") && reply.contains("connect again"),
+        "{reply}"
+    );
     producer.acked("PRODUCE|other|k|v");
     // For another client, the broker evicts `second`, which has sent only a PING.
     let mut third = connect_until_accepted(&broker);
@@ -117,7 +137,9 @@ fn one_address_cannot_take_all_connections() {
         assert_eq!(client.request("SUBSCRIBE|#"), "OK");
         client
     };
-    let _greedy: Vec<_> = (0..8).map(|_| subscribed(connect_from(2, broker.address))).collect();
+    let _greedy: Vec<_> = (0..8)
+        .map(|_| subscribed(connect_from(2, broker.address)))
+        .collect();
     let mut refused = connect_from(2, broker.address);
     assert!(refused.line().expect("a reply").starts_with("ERR|busy|"));
     for _ in 0..4 {
@@ -132,19 +154,30 @@ fn unfinished_long_lines_are_evicted_for_others() {
     let flags = ["--max-line", "67108864", "--max-inflight", "268435456"];
     let (_dir, broker) = start_broker(&flags);
     let partial_line = format!("PRODUCE|t|k|{}", "x".repeat(100_000));
-    let mut partial_senders: Vec<_> =
-        (0..3).map(|_| send_raw(broker.address, &partial_line)).collect();
+    let mut partial_senders: Vec<_> = (0..3)
+        .map(|_| send_raw(broker.address, &partial_line))
+        .collect();
     // Each client in `partial_senders` has sent an unfinished line. The clients continue to send single bytes, so that none of
     // them is idle. The broker must still disconnect one, in favour of other long lines.
     wait_until("one of them is disconnected", || {
-        partial_senders.iter_mut().any(|partial_line| partial_line.write_all(b"x").is_err())
+        partial_senders
+            .iter_mut()
+            .any(|partial_line| partial_line.write_all(b"x").is_err())
     });
-    assert!(broker.connect().request(&partial_line).starts_with("ACK|t|"));
+    assert!(
+        broker
+            .connect()
+            .request(&partial_line)
+            .starts_with("ACK|t|")
+    );
     drop(partial_senders);
     // These limits allow a line whose record does not fit into a batch.
     let mut client = broker.connect();
     let response = client.request(&format!("PRODUCE|t|k|{}", "x".repeat(33 << 20)));
-    assert!(response.contains("a record must have at most"), "{response}");
+    assert!(
+        response.contains("a record must have at most"),
+        "{response}"
+    );
     assert!(client.request(&partial_line).starts_with("ACK|t|"));
 }
 
@@ -156,10 +189,19 @@ fn expensive_patterns_delay_only_their_subscribers() {
     let (_dir, broker) = start_broker(&[]);
     let mut subscribes = String::new();
     for n in 0..1 << LEVELS {
-        let level =
-            |index: u32| if n >> index & 1 == 0 { "+".to_owned() } else { index.to_string() };
+        let level = |index: u32| {
+            if n >> index & 1 == 0 {
+                "+".to_owned()
+            } else {
+                index.to_string()
+            }
+        };
         let levels: Vec<_> = (0..LEVELS - 1).map(level).collect();
-        let last = if n >> (LEVELS - 1) == 0 { "end" } else { "other" };
+        let last = if n >> (LEVELS - 1) == 0 {
+            "end"
+        } else {
+            "other"
+        };
         subscribes += &format!("SUBSCRIBE|{}/{last}\n", levels.join("/"));
     }
     let mut subscribers: Vec<_> = (0..4).map(|_| broker.connect()).collect();
@@ -170,7 +212,9 @@ fn expensive_patterns_delay_only_their_subscribers() {
     let parents: Vec<_> = (0..LEVELS - 1).map(|index| index.to_string()).collect();
     let parents = parents.join("/");
     let mut outsider = broker.connect();
-    let mut lines: String = (0..3000).map(|n| format!("PRODUCE|{parents}/{n}|k|v\n")).collect();
+    let mut lines: String = (0..3000)
+        .map(|n| format!("PRODUCE|{parents}/{n}|k|v\n"))
+        .collect();
     lines += &format!("PRODUCE|{parents}/end|k|v\n");
     outsider.send_bytes(lines.as_bytes());
     let mut producer = broker.connect();
@@ -204,5 +248,8 @@ fn compose_publishes_ports_on_loopback_only() {
         .filter(|line| line.trim().starts_with("- \"") && line.contains("_PORT:-"))
         .collect();
     assert_eq!(published.len(), 12, "{published:#?}");
-    assert!(published.iter().all(|line| line.contains("\"127.0.0.1:")), "{published:#?}");
+    assert!(
+        published.iter().all(|line| line.contains("\"127.0.0.1:")),
+        "{published:#?}"
+    );
 }

@@ -62,14 +62,19 @@ impl<'a> RecordAttributes<'a> {
     #[inline]
     #[must_use]
     pub fn is_none(self) -> bool {
-        self.0.first().is_none_or(|flags| flags & NULLS == 0 && self.header_bytes().is_empty())
+        self.0
+            .first()
+            .is_none_or(|flags| flags & NULLS == 0 && self.header_bytes().is_empty())
     }
 
     /// Returns the producer's timestamp, in milliseconds since the Unix epoch. It can have any value.
     #[inline]
     #[must_use]
     pub fn timestamp_ms(self) -> Option<i64> {
-        let (_, rest) = self.0.split_first().filter(|(flags, _)| **flags & HAS_TIMESTAMP != 0)?;
+        let (_, rest) = self
+            .0
+            .split_first()
+            .filter(|(flags, _)| **flags & HAS_TIMESTAMP != 0)?;
         BodyReader(rest).varint().map(u64::cast_signed)
     }
 
@@ -127,7 +132,9 @@ impl<'a> RecordAttributes<'a> {
             return rest;
         }
         // Only the last byte of a varint is below 0x80.
-        rest.iter().position(|byte| *byte < 0x80).map_or(rest, |last| &rest[last + 1..])
+        rest.iter()
+            .position(|byte| *byte < 0x80)
+            .map_or(rest, |last| &rest[last + 1..])
     }
 
     /// Whether the key is null, and not just empty.
@@ -154,7 +161,9 @@ impl<'a> RecordAttributes<'a> {
     /// Returns the value of the first header with this name.
     #[must_use]
     pub fn header(self, name: &str) -> Option<&'a [u8]> {
-        self.headers().find(|(header_name, _)| *header_name == name).map(|(_, value)| value)
+        self.headers()
+            .find(|(header_name, _)| *header_name == name)
+            .map(|(_, value)| value)
     }
 
     /// Returns the number of bytes that are stored.
@@ -234,7 +243,10 @@ mod tests {
         let branch_only = RecordAttributes::NONE.with_branch(7, &mut first);
         assert!(branch_only.is_none() && branch_only.branch() == Some(7));
         RecordAttributesBuf::push(&mut attributes, "a", b"b");
-        let both = attributes.get().with_timestamp(300, &mut first).with_branch(129, &mut second);
+        let both = attributes
+            .get()
+            .with_timestamp(300, &mut first)
+            .with_branch(129, &mut second);
         assert_eq!(both.bytes(), [12, 0xac, 2, 0x81, 1, 1, b'a', 1, b'b']);
         assert_eq!(RecordAttributes::read(both.bytes()), Some(both));
         assert_eq!((both.timestamp_ms(), both.branch()), (Some(300), Some(129)));
@@ -251,9 +263,17 @@ mod tests {
             for time_ms in [0, 1_800_000_000_000, -2, i64::MIN, i64::MAX] {
                 let (mut builder, mut buffer) = (RecordBatchBuilder::new(), Vec::new());
                 let attributes = plain.get().with_timestamp(time_ms, &mut buffer);
-                builder.push(&Record { attributes, ..Record::new("t", b"", b"") });
+                builder.push(&Record {
+                    attributes,
+                    ..Record::new("t", b"", b"")
+                });
                 let batch = builder.finish();
-                let read = batch.records().next().expect("a record").expect("valid").attributes;
+                let read = batch
+                    .records()
+                    .next()
+                    .expect("a record")
+                    .expect("valid")
+                    .attributes;
                 assert_eq!(read.timestamp_ms(), Some(time_ms));
                 assert_eq!(read.is_none(), plain.get().is_none());
                 assert_eq!(read.has_null_payload(), plain.get().has_null_payload());

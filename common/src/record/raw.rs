@@ -40,7 +40,9 @@ impl<T> RawRecord<'_, T> {
     #[inline]
     #[must_use]
     pub fn create_time_ms(&self) -> i64 {
-        self.attributes.timestamp_ms().unwrap_or_else(|| self.log_append_time_ms())
+        self.attributes
+            .timestamp_ms()
+            .unwrap_or_else(|| self.log_append_time_ms())
     }
 }
 
@@ -79,7 +81,10 @@ impl<'a, T: Copy> RawRecords<'a, T> {
     #[inline]
     #[must_use]
     pub fn begins_part(&self) -> bool {
-        self.reader.0.first().is_some_and(|flags| flags & BEGINS_PART != 0)
+        self.reader
+            .0
+            .first()
+            .is_some_and(|flags| flags & BEGINS_PART != 0)
     }
 
     /// Returns the next record. `resolve_topic` converts a topic's name to the caller's representation of the topic. If
@@ -125,15 +130,25 @@ impl<'a, T: Copy> RawRecords<'a, T> {
             add_to_dictionary(&mut self.topics, topic);
             topic
         };
-        let sequence =
-            if flags & HAS_SEQUENCE == 0 { None } else { Some(self.read_sequence(flags)?) };
+        let sequence = if flags & HAS_SEQUENCE == 0 {
+            None
+        } else {
+            Some(self.read_sequence(flags)?)
+        };
         let key = self.reader.length_prefixed()?;
         let payload = self.reader.length_prefixed()?;
         let attributes = match flags & HAS_ATTRIBUTES {
             0 => RecordAttributes::NONE,
             _ => RecordAttributes::read(self.reader.length_prefixed()?)?,
         };
-        Some(RawRecord { time_us, topic, key, payload, sequence, attributes })
+        Some(RawRecord {
+            time_us,
+            topic,
+            key,
+            payload,
+            sequence,
+            attributes,
+        })
     }
 
     fn read_sequence(&mut self, flags: u8) -> Option<ProducerSequence<'a>> {
@@ -146,7 +161,10 @@ impl<'a, T: Copy> RawRecords<'a, T> {
             add_to_dictionary(&mut self.producers, id);
             id
         };
-        Some(ProducerSequence { producer, sequence: self.reader.varint()? })
+        Some(ProducerSequence {
+            producer,
+            sequence: self.reader.varint()?,
+        })
     }
 }
 

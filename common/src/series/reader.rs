@@ -32,9 +32,14 @@ impl SeriesRecord {
     /// Permissions are checked only for the topic, so a client could otherwise forge the series of another client.
     #[must_use]
     pub fn parse(topic: &str, payload: &[u8]) -> Option<Self> {
-        let mut record = Self { fields: String::with_capacity(payload.len()), ..Self::default() };
+        let mut record = Self {
+            fields: String::with_capacity(payload.len()),
+            ..Self::default()
+        };
         let mut json = serde_json::Deserializer::from_str(std::str::from_utf8(payload).ok()?);
-        json.deserialize_map(&mut record).and_then(|()| json.end()).ok()?;
+        json.deserialize_map(&mut record)
+            .and_then(|()| json.end())
+            .ok()?;
         record.source_topic = topic
             .strip_prefix(OWN_PREFIX)
             .map_or_else(|| topic.to_owned(), |broker| source_topic(OWN_JOB, broker));
@@ -44,7 +49,9 @@ impl SeriesRecord {
             return (job.is_empty() && instance.is_empty() && !group.contains('/'))
                 .then_some(record);
         }
-        for (label, level) in [&mut *job, &mut *instance].into_iter().zip(source(topic)?.split('/'))
+        for (label, level) in [&mut *job, &mut *instance]
+            .into_iter()
+            .zip(source(topic)?.split('/'))
         {
             if label.is_empty() {
                 *label = level_value(level)?;
@@ -56,7 +63,10 @@ impl SeriesRecord {
     /// Returns the name of each field that is a sample, and its value if that is valid.
     pub fn samples(&self) -> impl Iterator<Item = (&str, Option<&Value>)> {
         self.samples.iter().scan(0, |start, (end, value)| {
-            Some((&self.fields[std::mem::replace(start, *end)..*end], value.as_ref()))
+            Some((
+                &self.fields[std::mem::replace(start, *end)..*end],
+                value.as_ref(),
+            ))
         })
     }
 
@@ -65,7 +75,9 @@ impl SeriesRecord {
         labels.clear();
         let mut is_valid = parse_text(field, labels) == Some("");
         if !self.source_topic.starts_with(RULES_PREFIX) {
-            is_valid &= labels.iter().all(|(name, _)| name != "job" && name != "instance");
+            is_valid &= labels
+                .iter()
+                .all(|(name, _)| name != "job" && name != "instance");
             labels.push(("instance".into(), self.header.instance.as_str().into()));
             labels.push(("job".into(), self.header.job.as_str().into()));
         }
@@ -149,6 +161,10 @@ pub fn value_from_json(json: &str) -> Option<Value> {
             .ok()
             .filter(|it| it.validate().is_ok())
             .map(Value::from),
-        _ => json.parse().ok().filter(|value: &f64| value.is_finite()).map(Value::Float),
+        _ => json
+            .parse()
+            .ok()
+            .filter(|value: &f64| value.is_finite())
+            .map(Value::Float),
     }
 }

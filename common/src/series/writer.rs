@@ -12,8 +12,17 @@ use crate::sample::Value;
 const PAYLOAD_BYTES: usize = 256 << 10;
 
 /// The fields of a record that are not samples. A metric with such a name and no labels is written as `name{}`.
-const HEADER_FIELDS: [&str; 9] =
-    ["ts", "job", "instance", "interval_ms", "late", "repeated", "delta", "error", "metadata"];
+const HEADER_FIELDS: [&str; 9] = [
+    "ts",
+    "job",
+    "instance",
+    "interval_ms",
+    "late",
+    "repeated",
+    "delta",
+    "error",
+    "metadata",
+];
 
 /// What the samples of a record share.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -49,9 +58,19 @@ pub struct RecordHeader {
 
 /// Appends the name of the field for a series. `labels` must be [normalized](super::normalize).
 pub fn put_field<'a>(out: &mut String, labels: impl Iterator<Item = (&'a str, &'a str)> + Clone) {
-    let (start, name) =
-        (out.len(), labels.clone().find(|label| label.0 == NAME).unwrap_or_default().1);
-    put_text(out, name, labels.filter(|label| !matches!(label.0, NAME | "job" | "instance")));
+    let (start, name) = (
+        out.len(),
+        labels
+            .clone()
+            .find(|label| label.0 == NAME)
+            .unwrap_or_default()
+            .1,
+    );
+    put_text(
+        out,
+        name,
+        labels.filter(|label| !matches!(label.0, NAME | "job" | "instance")),
+    );
     if HEADER_FIELDS.contains(&&out[start..]) {
         out.push_str("{}");
     }
@@ -61,7 +80,11 @@ pub fn put_field<'a>(out: &mut String, labels: impl Iterator<Item = (&'a str, &'
 #[must_use]
 pub fn recorded_field(labels: &Labels) -> String {
     let field = labels.to_string();
-    if HEADER_FIELDS.contains(&&*field) { field + "{}" } else { field }
+    if HEADER_FIELDS.contains(&&*field) {
+        field + "{}"
+    } else {
+        field
+    }
 }
 
 /// Builds the payloads for the samples that a source has measured at one time.
@@ -80,7 +103,10 @@ impl RecordWriter {
     pub fn new(mut header: RecordHeader) -> Self {
         let topic = source_topic(&header.job, &header.instance);
         let levels = source(&topic).unwrap_or_default().split('/');
-        for (label, level) in [&mut header.job, &mut header.instance].into_iter().zip(levels) {
+        for (label, level) in [&mut header.job, &mut header.instance]
+            .into_iter()
+            .zip(levels)
+        {
             if level_value(level).as_ref() == Some(label) {
                 label.clear();
             }
@@ -91,8 +117,10 @@ impl RecordWriter {
             bytes
         };
         // Each part of the metadata begins a payload, to which samples are added if there is space.
-        let (mut metadata, mut payloads) =
-            (std::mem::take(&mut header.metadata).into_iter().peekable(), Vec::new());
+        let (mut metadata, mut payloads) = (
+            std::mem::take(&mut header.metadata).into_iter().peekable(),
+            Vec::new(),
+        );
         while metadata.peek().is_some() {
             let mut bytes = 0;
             while let Some((name, it)) = metadata.next_if(|_| bytes < PAYLOAD_BYTES / 4) {
@@ -102,7 +130,11 @@ impl RecordWriter {
             payloads.push(encode(&header));
             header.metadata.clear();
         }
-        Self { topic, header: encode(&header), payloads }
+        Self {
+            topic,
+            header: encode(&header),
+            payloads,
+        }
     }
 
     /// Returns the topic of the records.
@@ -113,9 +145,14 @@ impl RecordWriter {
 
     /// Adds a sample. `field` is the result of [`put_field`]. Returns the number of bytes that were added.
     pub fn push(&mut self, field: &str, value: &Value) -> usize {
-        let is_full = self.payloads.last().is_none_or(|payload| payload.len() >= PAYLOAD_BYTES);
+        let is_full = self
+            .payloads
+            .last()
+            .is_none_or(|payload| payload.len() >= PAYLOAD_BYTES);
         self.payloads.extend(is_full.then(|| self.header.clone()));
-        let Some(payload) = self.payloads.last_mut() else { return 0 };
+        let Some(payload) = self.payloads.last_mut() else {
+            return 0;
+        };
         let start = if is_full { 0 } else { payload.len() };
         payload.push(b',');
         let _ = serde_json::to_writer(&mut *payload, field);
@@ -127,7 +164,9 @@ impl RecordWriter {
     /// Returns the topic and the payloads.
     #[must_use]
     pub fn finish(mut self) -> (String, Vec<Vec<u8>>) {
-        self.payloads.iter_mut().for_each(|payload| payload.push(b'}'));
+        self.payloads
+            .iter_mut()
+            .for_each(|payload| payload.push(b'}'));
         (self.topic, self.payloads)
     }
 }
@@ -167,7 +206,13 @@ pub fn sample_payload(
         labels: Labels,
     }
     let (value, metric, labels) = (JsonValue(value), labels.get(NAME), labels.with(NAME, ""));
-    let payload =
-        SamplePayload { ts, value, unit: &metadata.unit, metric, r#type: metadata.r#type, labels };
+    let payload = SamplePayload {
+        ts,
+        value,
+        unit: &metadata.unit,
+        metric,
+        r#type: metadata.r#type,
+        labels,
+    };
     serde_json::to_vec(&payload).unwrap_or_default()
 }

@@ -35,13 +35,21 @@ impl CertificateVerifier {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
         let provider = Arc::new(aws_lc_rs::default_provider());
-        Self { trusted, roots, provider, skips_verification: false }
+        Self {
+            trusted,
+            roots,
+            provider,
+            skips_verification: false,
+        }
     }
 
     /// Trusts every certificate, for the setting `insecure_skip_verify`.
     #[must_use]
     pub fn insecure() -> Self {
-        Self { skips_verification: true, ..Self::new(Vec::new()) }
+        Self {
+            skips_verification: true,
+            ..Self::new(Vec::new())
+        }
     }
 
     /// Returns the trusted authorities.
@@ -94,7 +102,11 @@ fn version_1_key(der: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfoDer<'st
     let certificate = Certificate::from_der(der).ok()?;
     let certificate =
         Some(certificate.tbs_certificate()).filter(|it| it.version() == Version::V1)?;
-    certificate.subject_public_key_info().to_der().ok().map(Into::into)
+    certificate
+        .subject_public_key_info()
+        .to_der()
+        .ok()
+        .map(Into::into)
 }
 
 impl ServerCertVerifier for CertificateVerifier {
@@ -150,6 +162,8 @@ impl ServerCertVerifier for CertificateVerifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }

@@ -161,14 +161,27 @@ impl AlertAction {
                     (Some(now_ms), Some(ts)) => now_ms.saturating_add(until_ms.saturating_sub(ts)),
                     _ => until_ms,
                 };
-                Ok(Self::Mute(Mute { rule, pattern, by, until_ms, reason }))
+                Ok(Self::Mute(Mute {
+                    rule,
+                    pattern,
+                    by,
+                    until_ms,
+                    reason,
+                }))
             }
             "unmute" => Ok(Self::Unmute { rule, pattern }),
             "test" => Ok(Self::Test { by, channel }),
             "add_rule" => {
                 let fire = fire.ok_or(ActionError::MissingFire)?;
                 let r#match = pattern.to_string();
-                Ok(Self::AddRule(RuntimeRule { rule, r#match, fire, r#for, severity, by }))
+                Ok(Self::AddRule(RuntimeRule {
+                    rule,
+                    r#match,
+                    fire,
+                    r#for,
+                    severity,
+                    by,
+                }))
             }
             "remove_rule" => Ok(Self::RemoveRule { rule }),
             other => Err(ActionError::Unknown(other.to_owned())),
@@ -196,7 +209,9 @@ mod as_text {
         T: FromStr<Err: Display>,
         D: Deserializer<'de>,
     {
-        String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
+        String::deserialize(deserializer)?
+            .parse()
+            .map_err(D::Error::custom)
     }
 }
 
@@ -208,29 +223,51 @@ mod tests {
     fn valid_actions_are_parsed_and_others_rejected() {
         let parse = |text: &str| AlertAction::parse(text.as_bytes(), None);
         let bare = |action: &str, pattern: &str| {
-            parse(&format!(r#"{{"action":"{action}","rule":"r","match":"{pattern}"}}"#))
+            parse(&format!(
+                r#"{{"action":"{action}","rule":"r","match":"{pattern}"}}"#
+            ))
         };
         let mute =
             parse(r#"{"ts":1,"action":"mute","rule":"+","match":"metrics/#","by":"a","until":5}"#);
-        let Ok(AlertAction::Mute(mute)) = mute else { panic!("{mute:?}") };
+        let Ok(AlertAction::Mute(mute)) = mute else {
+            panic!("{mute:?}")
+        };
         assert!(mute.covers("cpu-high", "metrics/docker/web/cpu") && !mute.covers("x", "a/b"));
         let text = br#"{"ts":1,"action":"mute","rule":"+","match":"a","until":5}"#;
         let Ok(AlertAction::Mute(received)) = AlertAction::parse(text, Some(1_000)) else {
             panic!("a mute")
         };
-        assert_eq!((mute.until_ms, received.until_ms), (5, 1_004), "the duration stays the same");
-        let named = Mute { rule: "cpu-high".to_owned(), ..mute };
+        assert_eq!(
+            (mute.until_ms, received.until_ms),
+            (5, 1_004),
+            "the duration stays the same"
+        );
+        let named = Mute {
+            rule: "cpu-high".to_owned(),
+            ..mute
+        };
         assert!(named.covers("cpu-high", "metrics/a") && !named.covers("other", "metrics/a"));
         assert!(matches!(
             parse(r#"{"action":"acknowledge","rule":"r","match":"a/b","by":"me"}"#),
             Ok(AlertAction::Acknowledge { .. })
         ));
-        assert!(matches!(bare("unmute", "a/b"), Ok(AlertAction::Unmute { .. })));
+        assert!(matches!(
+            bare("unmute", "a/b"),
+            Ok(AlertAction::Unmute { .. })
+        ));
         let test = parse(r##"{"action":"test","rule":"+","match":"#","by":"me"}"##);
-        assert_eq!(test, Ok(AlertAction::Test { by: "me".to_owned(), channel: None }));
+        assert_eq!(
+            test,
+            Ok(AlertAction::Test {
+                by: "me".to_owned(),
+                channel: None
+            })
+        );
         let rule =
             parse(r#"{"action":"add_rule","rule":"r","match":"a/b","fire":"> 2","by":"me"}"#);
-        let Ok(AlertAction::AddRule(rule)) = rule else { panic!("{rule:?}") };
+        let Ok(AlertAction::AddRule(rule)) = rule else {
+            panic!("{rule:?}")
+        };
         assert_eq!((rule.r#match.as_str(), rule.fire.as_str()), ("a/b", "> 2"));
         assert_eq!(bare("add_rule", "a/b"), Err(ActionError::MissingFire));
         assert_eq!(bare("mute", "a"), Err(ActionError::MissingUntil));

@@ -85,14 +85,25 @@ pub struct Alert {
 impl Alert {
     /// Creates an alert from a transition. `unit` is the unit of the sample.
     pub(crate) fn new(transition: &AlertTransition, unit: &str) -> Self {
-        let AlertTransition { rule, topic, change } = transition;
-        let ConditionText { value_kind, measure, unit, limit } =
-            ConditionText::new(topic.as_str(), &rule.condition, change.kind, unit);
+        let AlertTransition {
+            rule,
+            topic,
+            change,
+        } = transition;
+        let ConditionText {
+            value_kind,
+            measure,
+            unit,
+            limit,
+        } = ConditionText::new(topic.as_str(), &rule.condition, change.kind, unit);
         Self {
             kind: change.kind,
             rule: rule.name.clone(),
             topic: topic.to_string(),
-            severity: change.details.as_ref().map_or(rule.severity, |it| it.severity()),
+            severity: change
+                .details
+                .as_ref()
+                .map_or(rule.severity, |it| it.severity()),
             value: change.value,
             unit,
             measure,
@@ -111,7 +122,9 @@ impl Alert {
 
     /// Names what the alert is about, as in `web on nas`.
     pub(crate) fn subject(&self) -> String {
-        let Some(details) = &self.details else { return describe_subject(&self.topic) };
+        let Some(details) = &self.details else {
+            return describe_subject(&self.topic);
+        };
         match details.labels.get("instance") {
             "" => self.rule.clone(),
             instance => format!("{} on {instance}", self.rule),
@@ -124,7 +137,15 @@ impl Alert {
             format!("Test notification from AKLight (consumer {consumer}, requested by {by})");
         let (rule, topic) = ("test".to_owned(), actions::TOPIC.to_owned());
         let (severity, at_ms) = (Severity::Info, now_ms);
-        Self { rule, topic, severity, at_ms, since_ms: None, custom_text, ..Self::example() }
+        Self {
+            rule,
+            topic,
+            severity,
+            at_ms,
+            since_ms: None,
+            custom_text,
+            ..Self::example()
+        }
     }
 
     /// Whether this is a test notification. A test notification is recognized by its special topic, to which no rule
@@ -145,9 +166,10 @@ impl Alert {
         match (self.kind, later.kind) {
             (ChangeKind::Fired, ChangeKind::Resolved)
             | (ChangeKind::Resolved, ChangeKind::Fired) => None,
-            (ChangeKind::Fired, ChangeKind::Reminder) => {
-                Some(Self { kind: ChangeKind::Fired, ..later.clone() })
-            }
+            (ChangeKind::Fired, ChangeKind::Reminder) => Some(Self {
+                kind: ChangeKind::Fired,
+                ..later.clone()
+            }),
             _ => Some(later.clone()),
         }
     }
@@ -257,16 +279,36 @@ struct ConditionText {
 impl ConditionText {
     /// Returns the description of what a condition compares. `unit` is the unit of the sample's `value`.
     fn new(topic: &str, condition: &Condition, kind: ChangeKind, unit: &str) -> Self {
-        let ValueCondition { field, fire, window, .. } = match condition {
+        let ValueCondition {
+            field,
+            fire,
+            window,
+            ..
+        } = match condition {
             Condition::Value(condition) => condition,
             Condition::Query(_) => {
                 let [measure, unit, limit] = Default::default();
-                return Self { value_kind: ValueKind::Value, measure, unit, limit };
+                return Self {
+                    value_kind: ValueKind::Value,
+                    measure,
+                    unit,
+                    limit,
+                };
             }
             Condition::Absent { after_ms } => {
-                let unit = if kind == ChangeKind::Resolved { unit } else { "s" }.to_owned();
+                let unit = if kind == ChangeKind::Resolved {
+                    unit
+                } else {
+                    "s"
+                }
+                .to_owned();
                 let (value_kind, measure) = (ValueKind::Value, String::new());
-                return Self { value_kind, measure, unit, limit: format_duration(*after_ms) };
+                return Self {
+                    value_kind,
+                    measure,
+                    unit,
+                    limit: format_duration(*after_ms),
+                };
             }
         };
         let description = || subject::value_description(topic).to_owned();
@@ -279,28 +321,45 @@ impl ConditionText {
         let (value_kind, limit) = match (fire, window) {
             (Predicate::Number(threshold), Some(WindowFunction::Increase(ms))) => (
                 ValueKind::Increase,
-                format!("{} in {}", format_threshold(threshold, unit), format_duration(*ms)),
+                format!(
+                    "{} in {}",
+                    format_threshold(threshold, unit),
+                    format_duration(*ms)
+                ),
             ),
             (Predicate::Number(threshold), Some(WindowFunction::Average(ms))) => (
                 ValueKind::Mean,
-                format!("{} over {}", format_threshold(threshold, unit), format_duration(*ms)),
+                format!(
+                    "{} over {}",
+                    format_threshold(threshold, unit),
+                    format_duration(*ms)
+                ),
             ),
             (Predicate::Number(threshold), None) if !fire.is_equality() => {
                 (ValueKind::Value, format_threshold(threshold, unit))
             }
             (Predicate::Number(Threshold { comparison, limit }), None) => {
                 let is_equal = *comparison == Comparison::Equal;
-                (ValueKind::Equality, describe_equality(field, is_equal, &limit.to_string()))
+                (
+                    ValueKind::Equality,
+                    describe_equality(field, is_equal, &limit.to_string()),
+                )
             }
-            (Predicate::Text { is_equal, word }, _) => {
-                (ValueKind::Equality, describe_equality(field, *is_equal, word))
-            }
+            (Predicate::Text { is_equal, word }, _) => (
+                ValueKind::Equality,
+                describe_equality(field, *is_equal, word),
+            ),
         };
         if value_kind == ValueKind::Equality {
             measure =
                 describe_condition(field, &limit, kind == ChangeKind::Resolved).unwrap_or_default();
         }
-        Self { value_kind, measure, unit: unit.to_owned(), limit }
+        Self {
+            value_kind,
+            measure,
+            unit: unit.to_owned(),
+            limit,
+        }
     }
 }
 
@@ -309,7 +368,11 @@ impl ConditionText {
 fn format_threshold(threshold: &Threshold, unit: &str) -> String {
     match unit {
         "bytes" | "bytes/s" | "us" => {
-            format!("{} {}", threshold.comparison.symbol(), format_value(threshold.limit, unit))
+            format!(
+                "{} {}",
+                threshold.comparison.symbol(),
+                format_value(threshold.limit, unit)
+            )
         }
         _ => threshold.to_string(),
     }
@@ -347,21 +410,36 @@ pub fn describe(alert: &Alert) -> String {
         _ => String::new(),
     };
     // The description has the value of the last result in which the condition held, so it is omitted at the end.
-    let details = alert.details.as_ref().filter(|_| alert.kind != ChangeKind::Resolved);
+    let details = alert
+        .details
+        .as_ref()
+        .filter(|_| alert.kind != ChangeKind::Resolved);
     let context = details.and_then(|it| annotation_texts(it).nth(1));
     let context = context.as_ref().unwrap_or(&alert.context);
-    let context = if context.is_empty() { String::new() } else { format!("; {context}") };
+    let context = if context.is_empty() {
+        String::new()
+    } else {
+        format!("; {context}")
+    };
     truncate_line(&format!("{}{elapsed}{late}{context}", summarize(alert)))
 }
 
 /// Describes what happened in a few words, without the duration and without the container's details in `alert.context`.
 pub(crate) fn summarize(alert: &Alert) -> String {
-    let Alert { limit, measure, reason, custom_text, .. } = alert;
+    let Alert {
+        limit,
+        measure,
+        reason,
+        custom_text,
+        ..
+    } = alert;
     let name = alert.subject();
     let value = format_value(alert.value, &alert.unit);
     let is_resolved = alert.kind == ChangeKind::Resolved;
-    if let Some(details) =
-        alert.details.as_ref().filter(|_| custom_text.is_empty() && reason.is_empty())
+    if let Some(details) = alert
+        .details
+        .as_ref()
+        .filter(|_| custom_text.is_empty() && reason.is_empty())
     {
         return match annotation_texts(details).next() {
             // Many summaries are the same for all series, and the description then names the series.
@@ -370,7 +448,11 @@ pub(crate) fn summarize(alert: &Alert) -> String {
             }
             Some(summary) => summary,
             None if is_resolved => {
-                format!("{}{} is no longer in the result", alert.rule, details.identity())
+                format!(
+                    "{}{} is no longer in the result",
+                    alert.rule,
+                    details.identity()
+                )
             }
             None => format!(
                 "{}{} is {}",
@@ -380,7 +462,11 @@ pub(crate) fn summarize(alert: &Alert) -> String {
             ),
         };
     }
-    let measured = if measure.is_empty() { name.clone() } else { format!("{name}: {measure}") };
+    let measured = if measure.is_empty() {
+        name.clone()
+    } else {
+        format!("{name}: {measure}")
+    };
     match (alert.is_absence_rule, alert.value_kind) {
         _ if !custom_text.is_empty() => custom_text.clone(),
         _ if !reason.is_empty() => format!("{name}: {reason}"),

@@ -6,7 +6,10 @@
 //! file stays, and the next retry begins with it.
 //!
 //! The file contains complete phone numbers, because a retry needs them. So only the owner of the file can read it.
-#![expect(clippy::disallowed_methods, reason = "appends to the file of undelivered alerts")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "appends to the file of undelivered alerts"
+)]
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -44,25 +47,39 @@ pub struct DeadLetterFile {
 #[derive(Debug, thiserror::Error)]
 pub enum DeadLetterError {
     #[error("cannot {operation} {}: {source}", path.display())]
-    Io { operation: &'static str, path: PathBuf, source: io::Error },
+    Io {
+        operation: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
     #[error("{} is full: resend its notifications with `aklight alerts retry`, or move it away", path.display())]
     Full { path: PathBuf },
     #[error("{} holds notifications of another version of AKLight: resend them with that version, or move the file away", path.display())]
     OtherVersion { path: PathBuf },
     /// `line` counts from 1.
     #[error("line {line} of {} is not valid ({source}): remove it and retry", path.display())]
-    Line { path: PathBuf, line: usize, source: serde_json::Error },
+    Line {
+        path: PathBuf,
+        line: usize,
+        source: serde_json::Error,
+    },
 }
 
 fn io_error(operation: &'static str, path: &Path, source: io::Error) -> DeadLetterError {
-    DeadLetterError::Io { operation, path: path.to_owned(), source }
+    DeadLetterError::Io {
+        operation,
+        path: path.to_owned(),
+        source,
+    }
 }
 
 /// Refuses a file with a line of another format version. A file that cannot be read is left to the caller.
 fn check_version(path: &Path) -> Result<(), DeadLetterError> {
     let content = std::fs::read(path).unwrap_or_default();
     if content.split(|byte| *byte == b'\n').any(has_other_version) {
-        return Err(DeadLetterError::OtherVersion { path: path.to_owned() });
+        return Err(DeadLetterError::OtherVersion {
+            path: path.to_owned(),
+        });
     }
     Ok(())
 }
@@ -71,7 +88,9 @@ impl DeadLetterFile {
     /// Returns the dead letter file in `dir`. The file need not exist yet.
     #[must_use]
     pub fn new(dir: &Path) -> Self {
-        Self { path: dir.join("alerts.dead") }
+        Self {
+            path: dir.join("alerts.dead"),
+        }
     }
 
     /// Returns the path of the file.
@@ -107,9 +126,13 @@ impl DeadLetterFile {
             .open(&self.path)
             .map_err(error)?;
         if file.metadata().map_err(error)?.len() + line.len() as u64 > BYTES_MAX {
-            return Err(DeadLetterError::Full { path: self.path.clone() });
+            return Err(DeadLetterError::Full {
+                path: self.path.clone(),
+            });
         }
-        file.write_all(&line).and_then(|()| file.sync_all()).map_err(error)
+        file.write_all(&line)
+            .and_then(|()| file.sync_all())
+            .map_err(error)
     }
 
     /// Moves the dead letters to the file `alerts.dead.retrying` and returns them, so that they can be resent. If that
@@ -130,7 +153,10 @@ impl DeadLetterFile {
             }
         }
         let text = std::fs::read_to_string(&path).map_err(|it| io_error("read", &path, it))?;
-        let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
+        let lines = text
+            .lines()
+            .enumerate()
+            .filter(|(_, line)| !line.trim().is_empty());
         lines
             .map(|(n, line)| {
                 serde_json::from_str(line).map_err(|source| DeadLetterError::Line {
@@ -179,13 +205,22 @@ mod tests {
         assert_eq!(file.take().expect("none yet"), []);
         file.append(&dead_letter("one")).expect("appended");
         file.append(&dead_letter("two")).expect("appended");
-        let mode = std::fs::metadata(file.path()).expect("metadata").permissions().mode();
+        let mode = std::fs::metadata(file.path())
+            .expect("metadata")
+            .permissions()
+            .mode();
         assert_eq!(mode & 0o777, 0o600);
-        assert_eq!(file.take().expect("taken"), [dead_letter("one"), dead_letter("two")]);
+        assert_eq!(
+            file.take().expect("taken"),
+            [dead_letter("one"), dead_letter("two")]
+        );
         // Simulate an `alerts retry` that is killed after taking two dead letters. Its next run
         // must get the same two, although the consumer has appended a third.
         file.append(&dead_letter("three")).expect("appended");
-        assert_eq!(file.take().expect("taken again"), [dead_letter("one"), dead_letter("two")]);
+        assert_eq!(
+            file.take().expect("taken again"),
+            [dead_letter("one"), dead_letter("two")]
+        );
         file.remove_taken().expect("removed");
         assert_eq!(file.take().expect("the rest"), [dead_letter("three")]);
     }
@@ -211,7 +246,10 @@ mod tests {
 
         let error = file.take().expect_err("refused");
 
-        assert!(matches!(error, DeadLetterError::OtherVersion { .. }), "{error}");
+        assert!(
+            matches!(error, DeadLetterError::OtherVersion { .. }),
+            "{error}"
+        );
         assert_eq!(std::fs::read(file.path()).expect("read"), without_version);
     }
 }

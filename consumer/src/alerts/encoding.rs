@@ -110,7 +110,10 @@ fn write_json_lines<'a, T: serde::Serialize + 'a>(
 /// Reads the state of a consumer from the content of its state file.
 pub(super) fn decode(content: &[u8]) -> Result<ConsumerState, DecodeError> {
     let text = std::str::from_utf8(content).map_err(|_| DecodeError::NotText)?;
-    let version = text.lines().next().and_then(|line| line.strip_prefix(HEADER)?.parse().ok());
+    let version = text
+        .lines()
+        .next()
+        .and_then(|line| line.strip_prefix(HEADER)?.parse().ok());
     let version: u32 = version.ok_or(DecodeError::Header)?;
 
     let body_end = text.trim_end().rfind('\n').ok_or(DecodeError::Checksum)? + 1;
@@ -147,7 +150,9 @@ fn parse_line(state: &mut ConsumerState, line: &str) -> Option<()> {
         }
         "partition" => {
             let partition = PartitionId(fields.next()?.parse().ok()?);
-            state.next_offsets.insert(partition, Offset(fields.next()?.parse().ok()?));
+            state
+                .next_offsets
+                .insert(partition, Offset(fields.next()?.parse().ok()?));
         }
         "topic" => {
             let topic = Topic::new(fields.next()?).ok()?;
@@ -163,7 +168,9 @@ fn parse_line(state: &mut ConsumerState, line: &str) -> Option<()> {
         "fallback" => state.fallbacks.push_back(serde_json::from_str(rest).ok()?),
         "state" => state.alert_states.push(serde_json::from_str(rest).ok()?),
         "notification" => state.notifications.push(serde_json::from_str(rest).ok()?),
-        "event" => state.alert_events.push_back(serde_json::from_str(rest).ok()?),
+        "event" => state
+            .alert_events
+            .push_back(serde_json::from_str(rest).ok()?),
         _ => return None,
     }
     Some(())
@@ -215,7 +222,10 @@ pub(super) mod tests {
             rule: "cpu-high".to_owned(),
             topic: topic.to_string(),
             state: AlertInstanceState {
-                phase: AlertPhase::Firing { since_ms: 7, notified_ms: 9 },
+                phase: AlertPhase::Firing {
+                    since_ms: 7,
+                    notified_ms: 9,
+                },
                 firing_notified: true,
                 sample_ms: 8,
                 last_seen_ms: 9,
@@ -241,8 +251,14 @@ pub(super) mod tests {
             context: "exit code 137".to_owned(),
             ..alert(ChangeKind::Fired)
         };
-        state.add_notification(PendingNotification::new(0, Destination::Console, alert.clone()));
-        let anna = Destination::WhatsApp { to: "whatsapp:+34600000089".to_owned() };
+        state.add_notification(PendingNotification::new(
+            0,
+            Destination::Console,
+            alert.clone(),
+        ));
+        let anna = Destination::WhatsApp {
+            to: "whatsapp:+34600000089".to_owned(),
+        };
         state.add_notification(PendingNotification {
             other_alerts: vec![alert.clone()],
             due_ms: 12,
@@ -257,7 +273,10 @@ pub(super) mod tests {
             labels: [("aklight.alert.memory".to_owned(), "> 90 | \n".to_owned())].into(),
         });
         let mut names = ContainerNames::default();
-        names.on_info(&web, &Sample::parse(br#"{"value":1,"id":"a"}"#).expect("a sample"));
+        names.on_info(
+            &web,
+            &Sample::parse(br#"{"value":1,"id":"a"}"#).expect("a sample"),
+        );
         state.names = names.iter().collect();
         state.runtime_rules.push(RuntimeRule {
             rule: "shop-orders".to_owned(),
@@ -303,7 +322,10 @@ pub(super) mod tests {
     #[test]
     fn topic_partition_and_offset_are_human_readable() {
         let text = String::from_utf8(encode(&example_state())).expect("text");
-        assert!(text.contains("\ntopic|metrics/docker/producer 1/cpu|1|41\n"), "{text}");
+        assert!(
+            text.contains("\ntopic|metrics/docker/producer 1/cpu|1|41\n"),
+            "{text}"
+        );
         assert!(text.contains("\npartition|1|42\n"), "{text}");
     }
 

@@ -92,7 +92,8 @@ impl Destination {
     /// Returns the destination, masked for logs.
     #[must_use]
     pub fn display_name(&self) -> String {
-        self.recipient().unwrap_or_else(|| self.channel().as_str().to_owned())
+        self.recipient()
+            .unwrap_or_else(|| self.channel().as_str().to_owned())
     }
 }
 
@@ -178,7 +179,8 @@ impl PendingNotification {
             true => alert.merge(later),
             false => Some(alert.clone()),
         };
-        self.contains(later).then(|| self.alerts().filter_map(after).collect())
+        self.contains(later)
+            .then(|| self.alerts().filter_map(after).collect())
     }
 
     /// Returns this notification with `alerts` instead of its own alerts; `None` if `alerts` is empty. The reference
@@ -187,7 +189,12 @@ impl PendingNotification {
     pub(crate) fn with_alerts(&self, alerts: Vec<Alert>, consumer: &str) -> Option<Self> {
         let mut alerts = alerts.into_iter();
         let (alert, other_alerts) = (alerts.next()?, alerts.collect());
-        Some(Self { alert, other_alerts, reference: self.reference(consumer), ..self.clone() })
+        Some(Self {
+            alert,
+            other_alerts,
+            reference: self.reference(consumer),
+            ..self.clone()
+        })
     }
 }
 
@@ -291,11 +298,16 @@ impl ConsumerState {
     }
 
     pub(crate) fn has_processed(&self, partition: PartitionId, offset: Offset) -> bool {
-        self.next_offsets.get(&partition).is_some_and(|next| offset < *next)
+        self.next_offsets
+            .get(&partition)
+            .is_some_and(|next| offset < *next)
     }
 
     pub(crate) fn mark_processed(&mut self, topic: &Topic, partition: PartitionId, offset: Offset) {
-        debug_assert!(!self.has_processed(partition, offset), "p{partition}@{offset} twice");
+        debug_assert!(
+            !self.has_processed(partition, offset),
+            "p{partition}@{offset} twice"
+        );
         self.next_offsets.insert(partition, offset.next());
         self.processed.insert((topic.clone(), partition), offset);
         if self.processed.len() > TOPICS_MAX {
@@ -306,12 +318,18 @@ impl ConsumerState {
     /// Evicts the tenth of `processed` that lags furthest behind the read positions.
     fn evict_stale_topics(&mut self) {
         let lag = |partition: &PartitionId, offset: &Offset| {
-            self.next_offsets.get(partition).map_or(u64::MAX, |next| next.0 - offset.0)
+            self.next_offsets
+                .get(partition)
+                .map_or(u64::MAX, |next| next.0 - offset.0)
         };
-        let mut lags: Vec<_> =
-            self.processed.iter().map(|((_, p), offset)| lag(p, offset)).collect();
+        let mut lags: Vec<_> = self
+            .processed
+            .iter()
+            .map(|((_, p), offset)| lag(p, offset))
+            .collect();
         let (_, max_lag, _) = lags.select_nth_unstable(TOPICS_MAX / 10 * 9);
-        self.processed.retain(|(_, partition), offset| lag(partition, offset) < *max_lag);
+        self.processed
+            .retain(|(_, partition), offset| lag(partition, offset) < *max_lag);
     }
 
     /// Sets the read position of a partition to `offset`. This is needed when the partition's log was
@@ -328,7 +346,8 @@ impl ConsumerState {
     pub fn add_notification(&mut self, notification: PendingNotification) -> u64 {
         let id = self.next_notification_id;
         self.next_notification_id += 1;
-        self.notifications.push(PendingNotification { id, ..notification });
+        self.notifications
+            .push(PendingNotification { id, ..notification });
         id
     }
 }
@@ -359,7 +378,10 @@ mod tests {
         assert!((9_000..=TOPICS_MAX).contains(&state.processed.len()));
         let listed = |n: u64| state.processed.contains_key(&(topic(n), PartitionId(0)));
         assert!(listed(0) && listed(24_999) && listed(20_000) && !listed(1) && !listed(10_000));
-        assert!(state.has_processed(PartitionId(0), Offset(20_001)), "also for unlisted topics");
+        assert!(
+            state.has_processed(PartitionId(0), Offset(20_001)),
+            "also for unlisted topics"
+        );
     }
 
     #[test]
@@ -373,6 +395,9 @@ mod tests {
         }
         state.reset_partition(PartitionId(0), Offset(2));
         assert!(!state.has_processed(PartitionId(0), Offset(2)));
-        assert_eq!(state.processed.keys().map(|(_, p)| p.0).collect::<Vec<_>>(), [1]);
+        assert_eq!(
+            state.processed.keys().map(|(_, p)| p.0).collect::<Vec<_>>(),
+            [1]
+        );
     }
 }

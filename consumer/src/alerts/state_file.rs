@@ -29,7 +29,11 @@ pub enum StateFileError {
          position that the broker knows, which may repeat alerts of the last seconds; or repair \
          the file, end it with the line 'end|edited', and move it back", path.display(), moved_to.display()
     )]
-    Corrupt { path: PathBuf, moved_to: PathBuf, source: DecodeError },
+    Corrupt {
+        path: PathBuf,
+        moved_to: PathBuf,
+        source: DecodeError,
+    },
     #[error("{} was written by another version of AKLight: run that version, or choose another directory with --offsets-dir", path.display())]
     OtherVersion { path: PathBuf, source: DecodeError },
     /// Another process holds the lock file `path`.
@@ -70,7 +74,11 @@ pub(crate) fn read_companion(path: &Path) -> io::Result<Vec<u8>> {
 /// Replaces a file that is kept beside the state file, or removes it if there is no content.
 pub(crate) fn write_companion(path: &Path, content: Option<&[u8]>) -> io::Result<()> {
     let Some(content) = content else {
-        return if path.exists() { std::fs::remove_file(path) } else { Ok(()) };
+        return if path.exists() {
+            std::fs::remove_file(path)
+        } else {
+            Ok(())
+        };
     };
     path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
     aklight_app::atomic_file::write(path, content)
@@ -96,10 +104,15 @@ impl StateFile {
         consumer: &str,
         now_ms: u64,
     ) -> Result<(Self, ConsumerState), StateFileError> {
-        std::fs::create_dir_all(dir)
-            .map_err(|source| StateFileError::CreateDir { path: dir.to_owned(), source })?;
+        std::fs::create_dir_all(dir).map_err(|source| StateFileError::CreateDir {
+            path: dir.to_owned(),
+            source,
+        })?;
         let path = path(dir, consumer);
-        let store = Self { path, _lock: lock(dir, consumer)? };
+        let store = Self {
+            path,
+            _lock: lock(dir, consumer)?,
+        };
         let content = match std::fs::read(&store.path) {
             Ok(content) => content,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -107,16 +120,23 @@ impl StateFile {
                 store.write(&state)?;
                 return Ok((store, state));
             }
-            Err(source) => return Err(StateFileError::Read { path: store.path, source }),
+            Err(source) => {
+                return Err(StateFileError::Read {
+                    path: store.path,
+                    source,
+                });
+            }
         };
         match decode(&content) {
             Ok(state) if state.consumer == consumer => Ok((store, state)),
-            Ok(state) => {
-                Err(StateFileError::WrongOwner { path: store.path, owner: state.consumer })
-            }
-            Err(source @ DecodeError::Version(_)) => {
-                Err(StateFileError::OtherVersion { path: store.path, source })
-            }
+            Ok(state) => Err(StateFileError::WrongOwner {
+                path: store.path,
+                owner: state.consumer,
+            }),
+            Err(source @ DecodeError::Version(_)) => Err(StateFileError::OtherVersion {
+                path: store.path,
+                source,
+            }),
             Err(source) => Err(store.quarantine(source, now_ms)),
         }
     }
@@ -126,8 +146,12 @@ impl StateFile {
     /// # Errors
     /// If the file cannot be written. The old file is then still there.
     pub fn write(&self, state: &ConsumerState) -> Result<(), StateFileError> {
-        aklight_app::atomic_file::write(&self.path, &encode(state))
-            .map_err(|source| StateFileError::Write { path: self.path.clone(), source })
+        aklight_app::atomic_file::write(&self.path, &encode(state)).map_err(|source| {
+            StateFileError::Write {
+                path: self.path.clone(),
+                source,
+            }
+        })
     }
 
     fn quarantine(self, cause: DecodeError, now_ms: u64) -> StateFileError {
@@ -135,8 +159,15 @@ impl StateFile {
         moved_to.push(format!(".damaged-{now_ms}"));
         let moved_to = PathBuf::from(moved_to);
         match std::fs::rename(&self.path, &moved_to) {
-            Ok(()) => StateFileError::Corrupt { path: self.path, moved_to, source: cause },
-            Err(source) => StateFileError::Write { path: moved_to, source },
+            Ok(()) => StateFileError::Corrupt {
+                path: self.path,
+                moved_to,
+                source: cause,
+            },
+            Err(source) => StateFileError::Write {
+                path: moved_to,
+                source,
+            },
         }
     }
 }
@@ -144,7 +175,10 @@ impl StateFile {
 /// Locks the state of a consumer, because two consumers with the same id would overwrite each other's state file.
 fn lock(dir: &Path, consumer: &str) -> Result<Flock<File>, StateFileError> {
     let path = dir.join(format!("{consumer}.lock"));
-    let write_error = |source| StateFileError::Write { path: path.clone(), source };
+    let write_error = |source| StateFileError::Write {
+        path: path.clone(),
+        source,
+    };
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
@@ -153,9 +187,10 @@ fn lock(dir: &Path, consumer: &str) -> Result<Flock<File>, StateFileError> {
         .map_err(write_error)?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
         Ok(lock) => Ok(lock),
-        Err((_, Errno::EWOULDBLOCK)) => {
-            Err(StateFileError::InUse { consumer: consumer.to_owned(), path })
-        }
+        Err((_, Errno::EWOULDBLOCK)) => Err(StateFileError::InUse {
+            consumer: consumer.to_owned(),
+            path,
+        }),
         Err((_, errno)) => Err(write_error(errno.into())),
     }
 }
@@ -177,8 +212,11 @@ mod tests {
         drop(store);
         let (_, read) = StateFile::open(&nested, "consumer1", 6).expect("opened again");
         assert_eq!(read, example_state());
-        std::fs::rename(nested.join("consumer1.offsets"), nested.join("other.offsets"))
-            .expect("moved");
+        std::fs::rename(
+            nested.join("consumer1.offsets"),
+            nested.join("other.offsets"),
+        )
+        .expect("moved");
         let error = StateFile::open(&nested, "other", 6).expect_err("foreign");
         assert!(error.to_string().contains("--id consumer1"), "{error}");
     }
@@ -201,7 +239,10 @@ mod tests {
         std::fs::write(&path, b"AKLIGHT-CONSUMER|1\nconsumer|c\nend|00000000\n").expect("written");
         let error = StateFile::open(dir.path(), "c", 77).expect_err("corrupt");
         let text = error.to_string();
-        assert!(text.contains("c.offsets.damaged-77") && text.contains("Start again"), "{text}");
+        assert!(
+            text.contains("c.offsets.damaged-77") && text.contains("Start again"),
+            "{text}"
+        );
         assert!(dir.path().join("c.offsets.damaged-77").exists());
         StateFile::open(dir.path(), "c", 78).expect("opened");
     }
@@ -216,7 +257,10 @@ mod tests {
 
             let error = StateFile::open(dir.path(), "c", 1).expect_err("refused");
 
-            assert!(matches!(error, StateFileError::OtherVersion { .. }), "{error}");
+            assert!(
+                matches!(error, StateFileError::OtherVersion { .. }),
+                "{error}"
+            );
             assert_eq!(std::fs::read_to_string(&path).expect("read"), content);
         }
     }

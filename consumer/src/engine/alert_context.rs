@@ -105,8 +105,14 @@ impl AlertContext {
         if !matches!(metric, "cpu" | "memory") {
             return;
         }
-        let Some(history) = self.history_mut(container) else { return };
-        let series = if metric == "cpu" { &mut history.cpu } else { &mut history.memory };
+        let Some(history) = self.history_mut(container) else {
+            return;
+        };
+        let series = if metric == "cpu" {
+            &mut history.cpu
+        } else {
+            &mut history.memory
+        };
         if series.len() == SAMPLES_MAX {
             series.pop_front();
         }
@@ -123,7 +129,10 @@ impl AlertContext {
             sample.and_then(|sample| sample.text("error").or(sample.text("engine_error")))
             && self.errors.len() < CONTAINERS_MAX
         {
-            self.errors.insert(topic.clone(), shorten(error, ERROR_CHARS_MAX, |_| 1).into_owned());
+            self.errors.insert(
+                topic.clone(),
+                shorten(error, ERROR_CHARS_MAX, |_| 1).into_owned(),
+            );
         }
     }
 
@@ -134,10 +143,15 @@ impl AlertContext {
         if !matches!(kind, "die" | "oom" | "restart" | "health") {
             return;
         }
-        let Some(history) = self.history_mut(container) else { return };
+        let Some(history) = self.history_mut(container) else {
+            return;
+        };
         // The event's own timestamp is used only if the event reached this consumer with a delay (`delayed`). Otherwise
         // the current time is used, because the sender's clock may be wrong.
-        let at_ms = event.at_ms.filter(|_| event.delayed).map_or(now_ms, |ms| ms.min(now_ms));
+        let at_ms = event
+            .at_ms
+            .filter(|_| event.delayed)
+            .map_or(now_ms, |ms| ms.min(now_ms));
         let mut merged = history.event.take().unwrap_or_default();
         if at_ms.saturating_sub(merged.at_ms) > EVENT_AGE_MS_MAX {
             merged = ExitEvent::default();
@@ -150,8 +164,10 @@ impl AlertContext {
         }
         merged.oom_killed |= kind == "oom" || event.flag("oom_killed") == Some(true);
         merged.restarts = event.number("restarts").or(merged.restarts);
-        for (field, series) in [("last_cpu", &mut merged.cpu), ("last_memory", &mut merged.memory)]
-        {
+        for (field, series) in [
+            ("last_cpu", &mut merged.cpu),
+            ("last_memory", &mut merged.memory),
+        ] {
             let last: Vec<f64> = event.numbers(field).take(SAMPLES_MAX).collect();
             if !last.is_empty() {
                 *series = last;
@@ -172,13 +188,16 @@ impl AlertContext {
 
     /// Removes the details about the containers for which `is_removed` returns true.
     pub fn remove(&mut self, is_removed: impl Fn(&Container) -> bool) {
-        self.containers.retain(|container, _| !is_removed(container));
+        self.containers
+            .retain(|container, _| !is_removed(container));
     }
 
     /// Adds to an alert the details about its container: how it ended, and its CPU and memory use in the last minute
     /// (`3 restarts; cpu ▁▂ 12.0 %, memory ▅█ 98.0 %`).
     pub fn enrich(&self, alert: &mut Alert, now_ms: u64) {
-        let Ok(topic) = Topic::new(&alert.topic) else { return };
+        let Ok(topic) = Topic::new(&alert.topic) else {
+            return;
+        };
         if alert.kind == ChangeKind::Resolved {
             return;
         }
@@ -204,23 +223,35 @@ impl AlertContext {
         let is_recent = |event: &&ExitEvent| now_ms.saturating_sub(event.at_ms) <= EVENT_AGE_MS_MAX;
         // There is no event if the container exited before this consumer began to watch it. In that case, its last
         // `state` sample (`history.failed`) says how it exited.
-        let event = history.event.as_ref().filter(is_recent).or(history.failed.as_ref());
-        let event = history.failed_exit.as_ref().filter(|_| alert.measure == FAILED).or(event);
+        let event = history
+            .event
+            .as_ref()
+            .filter(is_recent)
+            .or(history.failed.as_ref());
+        let event = history
+            .failed_exit
+            .as_ref()
+            .filter(|_| alert.measure == FAILED)
+            .or(event);
         let (mut exit, mut restarts, mut output) = (None, None, None);
         let (mut cpu, mut memory) = (Vec::new(), Vec::new());
         if let Some(event) = event {
             // An `oom` event has no exit code. The `die` event has one, but may not have arrived yet. In that case the
             // exit code is taken from the failure that the container's last `state` sample reported (`failed`).
             let failed = history.failed.as_ref();
-            let exit_code = event.exit_code.or(failed.and_then(|failed| failed.exit_code));
+            let exit_code = event
+                .exit_code
+                .or(failed.and_then(|failed| failed.exit_code));
             let oom_killed = event.oom_killed || failed.is_some_and(|failed| failed.oom_killed);
             exit = match (exit_code, oom_killed) {
                 (_, true) => Some("was OOM-killed".to_owned()),
                 (Some(code), false) => Some(format!("stopped with exit code {code}")),
                 (None, false) => None,
             };
-            restarts =
-                event.restarts.filter(|restarts| *restarts > 0.0).map(|restarts| match restarts {
+            restarts = event
+                .restarts
+                .filter(|restarts| *restarts > 0.0)
+                .map(|restarts| match restarts {
                     1.0 => "1 restart".to_owned(),
                     restarts => format!("{restarts} restarts"),
                 });
@@ -235,8 +266,10 @@ impl AlertContext {
             memory = history.memory.iter().copied().collect();
         }
         // The last measurement may have been taken after the exit had freed the memory.
-        let usage =
-            [format_usage("cpu", &cpu, false), format_usage("memory", &memory, exit.is_some())];
+        let usage = [
+            format_usage("cpu", &cpu, false),
+            format_usage("memory", &memory, exit.is_some()),
+        ];
         let usage: Vec<_> = usage.into_iter().flatten().collect();
         let usage = (!usage.is_empty()).then(|| usage.join(", "));
         let output = output.map(|output| format!("last log lines: {output}"));
@@ -244,7 +277,10 @@ impl AlertContext {
             .then(|| format!("health check: {}", history.health_output));
         ContainerDetails {
             exit,
-            extra: [health, restarts, output, usage].into_iter().flatten().collect(),
+            extra: [health, restarts, output, usage]
+                .into_iter()
+                .flatten()
+                .collect(),
         }
     }
 
@@ -259,10 +295,20 @@ impl AlertContext {
 /// Draws percentages of the container's limit or of one CPU, followed by the last value or by the peak. Returns `None`
 /// if they stay near zero, because that does not help to explain an alert.
 fn format_usage(name: &str, series: &[f64], with_peak: bool) -> Option<String> {
-    let peak =
-        series.iter().copied().reduce(f64::max).filter(|peak| *peak >= SPARKLINE_MIN_PERCENT)?;
-    let (value, suffix) = if with_peak { (peak, " (peak)") } else { (*series.last()?, "") };
-    Some(format!("{name} {} {value:.1} %{suffix}", sparkline(series, 100.0)))
+    let peak = series
+        .iter()
+        .copied()
+        .reduce(f64::max)
+        .filter(|peak| *peak >= SPARKLINE_MIN_PERCENT)?;
+    let (value, suffix) = if with_peak {
+        (peak, " (peak)")
+    } else {
+        (*series.last()?, "")
+    };
+    Some(format!(
+        "{name} {} {value:.1} %{suffix}",
+        sparkline(series, 100.0)
+    ))
 }
 
 /// Returns the last lines of a text, joined into one line. Takes only as many lines as fit into a notification.
@@ -296,7 +342,11 @@ mod tests {
     /// container. Returns the alert's fields `measure` and `context`.
     fn enriched(context: &AlertContext, measure: &str, now_ms: u64) -> (String, String) {
         let topic = web().topic_of("state");
-        let mut alert = Alert { topic, measure: measure.to_owned(), ..Alert::example() };
+        let mut alert = Alert {
+            topic,
+            measure: measure.to_owned(),
+            ..Alert::example()
+        };
         context.enrich(&mut alert, now_ms);
         (alert.measure, alert.context)
     }
@@ -334,8 +384,15 @@ mod tests {
         let mut context = AlertContext::default();
         let state = r#"{"ts":2,"value":0,"state":"exited","failed":1,"exit_code":137}"#;
         context.record_sample(web(), "state", &sample(state));
-        assert_eq!(enriched(&context, FAILED, 9).0, "stopped with exit code 137");
-        context.record_event(web(), &sample(r#"{"ts":1,"value":1,"event":"oom","restarts":0}"#), 9);
+        assert_eq!(
+            enriched(&context, FAILED, 9).0,
+            "stopped with exit code 137"
+        );
+        context.record_event(
+            web(),
+            &sample(r#"{"ts":1,"value":1,"event":"oom","restarts":0}"#),
+            9,
+        );
         assert_eq!(enriched(&context, FAILED, 9).0, "was OOM-killed");
     }
 }

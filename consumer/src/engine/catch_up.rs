@@ -39,12 +39,17 @@ impl CatchUpTracker {
 
     /// Creates a tracker whose end offsets a broker has yet to report.
     pub(super) fn awaiting_end_offsets() -> Self {
-        Self { awaiting_end_offsets: true, ..Self::new(&[]) }
+        Self {
+            awaiting_end_offsets: true,
+            ..Self::new(&[])
+        }
     }
 
     /// Advances past a record. Returns whether it belongs to the backlog.
     pub(super) fn on_record(&mut self, partition: PartitionId, offset: Offset) -> bool {
-        let Some(end) = self.end_offsets.get(&partition).copied() else { return false };
+        let Some(end) = self.end_offsets.get(&partition).copied() else {
+            return false;
+        };
         if offset.next() >= end {
             self.end_offsets.remove(&partition);
         }

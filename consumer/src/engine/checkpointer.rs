@@ -61,7 +61,8 @@ impl Checkpointer {
             return false;
         }
         self.state.mark_processed(topic, partition, offset);
-        self.unacknowledged.insert(partition, (topic.clone(), offset));
+        self.unacknowledged
+            .insert(partition, (topic.clone(), offset));
         self.mark_dirty();
         true
     }
@@ -81,7 +82,11 @@ impl Checkpointer {
         if self.is_dirty || self.store.is_none() {
             return None;
         }
-        let in_partition = self.state.processed.iter().filter(|((_, p), _)| *p == partition);
+        let in_partition = self
+            .state
+            .processed
+            .iter()
+            .filter(|((_, p), _)| *p == partition);
         let ((topic, _), offset) = in_partition.max_by_key(|(_, offset)| **offset)?;
         Some((topic.clone(), *offset, partition))
     }
@@ -106,16 +111,23 @@ impl Checkpointer {
 
     /// Stops listing the offsets of these topics in the state file.
     pub(super) fn remove_topics(&mut self, is_removed: impl Fn(&Topic) -> bool) {
-        self.state.processed.retain(|(topic, _), _| !is_removed(topic));
+        self.state
+            .processed
+            .retain(|(topic, _), _| !is_removed(topic));
     }
 
     /// Writes the state file if the state has changed. `save` adds the state of the other components.
     pub(super) fn write_if_dirty(&mut self, now_ms: u64, save: impl FnOnce(&mut ConsumerState)) {
-        let (true, Some(store)) = (self.is_dirty, &self.store) else { return };
+        let (true, Some(store)) = (self.is_dirty, &self.store) else {
+            return;
+        };
         save(&mut self.state);
         let result = store.write(&self.state);
         self.is_dirty = result.is_err();
-        match (std::mem::replace(&mut self.is_failing, result.is_err()), result) {
+        match (
+            std::mem::replace(&mut self.is_failing, result.is_err()),
+            result,
+        ) {
             (true, Ok(())) => info!("the state file can be written again"),
             // Alerts are still sent, because the most important alert may be about a full disk.
             (false, Err(cause)) => {
@@ -145,8 +157,12 @@ impl Checkpointer {
     /// Returns the records that may now be acknowledged. The broker has stored all alert events with a sequence number
     /// below `first_unpublished`.
     pub(super) fn take_ackable(&mut self, first_unpublished: u64) -> Vec<ProcessedRecord> {
-        let ackable = self.awaiting_publish.take_if(|(sequence, _)| first_unpublished >= *sequence);
+        let ackable = self
+            .awaiting_publish
+            .take_if(|(sequence, _)| first_unpublished >= *sequence);
         let ackable = ackable.into_iter().flat_map(|(_, processed)| processed);
-        ackable.map(|(p, (topic, offset))| (topic, offset, p)).collect()
+        ackable
+            .map(|(p, (topic, offset))| (topic, offset, p))
+            .collect()
     }
 }

@@ -98,7 +98,12 @@ impl Dispatcher {
         group_wait_ms: u64,
         state: &mut ConsumerState,
     ) -> Self {
-        let DispatcherOutputs { console, notifiers, alert_events, dead_letter_file } = outputs;
+        let DispatcherOutputs {
+            console,
+            notifiers,
+            alert_events,
+            dead_letter_file,
+        } = outputs;
         let notifications = std::mem::take(&mut state.notifications);
         Self {
             suppressions: Suppressions::new(quiet_hours, state),
@@ -111,7 +116,11 @@ impl Dispatcher {
             group_wait_ms,
             floods: floods::Floods::new(),
             in_flight: HashSet::new(),
-            in_doubt: notifications.iter().filter(|it| !it.unsent).map(|it| it.id).collect(),
+            in_doubt: notifications
+                .iter()
+                .filter(|it| !it.unsent)
+                .map(|it| it.id)
+                .collect(),
             notifications,
             next_notification_id: state.next_notification_id,
             fallbacks: std::mem::take(&mut state.fallbacks),
@@ -134,7 +143,10 @@ impl Dispatcher {
         let was_active = std::mem::replace(&mut self.is_active, true);
         let notifications = self.notifications.len();
         if !was_active && notifications > 0 {
-            info!(notifications, "sending the pending notifications of the previous run");
+            info!(
+                notifications,
+                "sending the pending notifications of the previous run"
+            );
         }
         !was_active
     }
@@ -152,7 +164,9 @@ impl Dispatcher {
     /// Replaces the channels. The notifications that an ended sender task had are dispatched again.
     pub(super) fn replace_notifiers(&mut self, notifiers: Vec<NotifierHandle>) {
         let is_running = |old: &NotifierHandle| {
-            notifiers.iter().any(|it| it.requests.same_channel(&old.requests))
+            notifiers
+                .iter()
+                .any(|it| it.requests.same_channel(&old.requests))
         };
         let interrupted = self.notifications.iter().filter(|it| {
             self.in_flight.contains(&it.id)
@@ -171,11 +185,16 @@ impl Dispatcher {
 
     pub(super) fn notification_ids(&self) -> NotificationIds {
         let pending = self.notifications.iter().map(|it| it.id).collect();
-        NotificationIds { next: self.next_notification_id, pending }
+        NotificationIds {
+            next: self.next_notification_id,
+            pending,
+        }
     }
 
     pub(super) fn has_due(&self, now_ms: u64) -> bool {
-        self.notifications.iter().any(|it| it.due_ms <= now_ms && !self.in_flight.contains(&it.id))
+        self.notifications
+            .iter()
+            .any(|it| it.due_ms <= now_ms && !self.in_flight.contains(&it.id))
     }
 
     pub(super) fn is_busy(&self) -> bool {
@@ -215,7 +234,11 @@ impl Dispatcher {
         transition: &AlertTransition,
         now_ms: u64,
     ) {
-        let AlertTransition { rule, topic, change } = transition;
+        let AlertTransition {
+            rule,
+            topic,
+            change,
+        } = transition;
         let alert = evaluator.build_alert(transition, now_ms);
         // Once an alert is acknowledged, users get no reminders of it. They also get no `Fired` notification that was
         // delayed by a mute or by quiet hours. Such a notification has the scope `AllButConsole`.
@@ -281,12 +304,17 @@ impl Dispatcher {
         let alert = Alert::test(&self.consumer, by, now_ms);
         self.add_immediate(Destination::Console, &alert);
         let is_named = |to: &Destination| {
-            let mut named =
-                self.notifiers.iter().filter(|it| name.is_none_or(|name| it.name == name));
+            let mut named = self
+                .notifiers
+                .iter()
+                .filter(|it| name.is_none_or(|name| it.name == name));
             named.any(|it| it.destinations.contains(to))
         };
-        for destination in
-            self.destinations(|_| true).into_iter().filter(is_named).collect::<Vec<_>>()
+        for destination in self
+            .destinations(|_| true)
+            .into_iter()
+            .filter(is_named)
+            .collect::<Vec<_>>()
         {
             let id = self.add_immediate(destination, &alert);
             self.publish_delivery(
@@ -312,7 +340,10 @@ impl Dispatcher {
 
     /// Returns the recipients of the selected channels.
     fn destinations(&self, is_selected: impl Fn(Channel) -> bool) -> Vec<Destination> {
-        let notifiers = self.notifiers.iter().filter(|notifier| is_selected(notifier.channel));
+        let notifiers = self
+            .notifiers
+            .iter()
+            .filter(|notifier| is_selected(notifier.channel));
         let mut destinations = Vec::new();
         for destination in notifiers.flat_map(|notifier| &notifier.destinations) {
             // Two channels may have the same recipient.
@@ -324,7 +355,9 @@ impl Dispatcher {
     }
 
     fn notification(&self, id: u64) -> Option<&PendingNotification> {
-        self.notifications.iter().find(|notification| notification.id == id)
+        self.notifications
+            .iter()
+            .find(|notification| notification.id == id)
     }
 
     /// Returns the notifications that may still be changed, because no delivery service can have them.
@@ -340,7 +373,8 @@ impl Dispatcher {
     fn add(&mut self, notification: PendingNotification) -> u64 {
         let id = self.next_notification_id;
         self.next_notification_id += 1;
-        self.notifications.push(PendingNotification { id, ..notification });
+        self.notifications
+            .push(PendingNotification { id, ..notification });
         id
     }
 
@@ -351,7 +385,8 @@ impl Dispatcher {
 
     fn remove(&mut self, id: u64) {
         self.in_flight.remove(&id);
-        self.notifications.retain(|notification| notification.id != id);
+        self.notifications
+            .retain(|notification| notification.id != id);
     }
 
     /// Queues one notification about `alert` for each recipient of `rule`. The notifications are not sent before
@@ -369,7 +404,14 @@ impl Dispatcher {
             if self.coalesce(&destination, alert, now_ms).is_none()
                 && !self.summarize_flood(&destination, alert, &rule.fallback, (due_ms, now_ms))
             {
-                self.enqueue(evaluator, destination, alert, rule.fallback.clone(), due_ms, now_ms);
+                self.enqueue(
+                    evaluator,
+                    destination,
+                    alert,
+                    rule.fallback.clone(),
+                    due_ms,
+                    now_ms,
+                );
             }
         }
     }
@@ -400,17 +442,28 @@ impl Dispatcher {
                 && notification.other_alerts.len() + 1 < GROUP_MAX
         });
         let group_id = group.map(|notification| notification.id);
-        if let Some(notification) = self.notifications.iter_mut().find(|it| Some(it.id) == group_id)
+        if let Some(notification) = self
+            .notifications
+            .iter_mut()
+            .find(|it| Some(it.id) == group_id)
         {
             notification.other_alerts.push(alert.clone());
             return notification.reference(&self.consumer);
         }
         let channel = destination.channel();
-        let pending = self.notifications.iter().filter(|it| it.destination.channel() == channel);
+        let pending = self
+            .notifications
+            .iter()
+            .filter(|it| it.destination.channel() == channel);
         let is_full = pending.count() >= NOTIFICATIONS_MAX;
         let new = PendingNotification::new(self.next_notification_id, destination, alert.clone());
         let reference = new.reference(&self.consumer);
-        let id = self.add(PendingNotification { due_ms, fallback, unsent: true, ..new });
+        let id = self.add(PendingNotification {
+            due_ms,
+            fallback,
+            unsent: true,
+            ..new
+        });
         self.publish_delivery(id, "queued", json!({}), now_ms);
         if is_full {
             self.dead_letter(evaluator, id, "too many notifications are pending", now_ms);
@@ -441,7 +494,9 @@ impl Dispatcher {
     fn withdraw(&mut self, alert: &Alert, now_ms: u64) {
         let affected = self.mutable_notifications().filter(|it| it.contains(alert));
         for notification in affected.cloned().collect::<Vec<_>>() {
-            let others = notification.alerts().filter(|other| !other.has_same_identity(alert));
+            let others = notification
+                .alerts()
+                .filter(|other| !other.has_same_identity(alert));
             self.update_notification(notification.id, others.cloned().collect(), now_ms);
         }
     }
@@ -462,8 +517,10 @@ impl Dispatcher {
 
     /// Brings deferred notifications forward after a mute is removed, the quiet hours change, or the clock jumps back.
     pub(super) fn reschedule(&mut self, now_ms: u64) {
-        let deferred =
-            self.notifications.iter_mut().filter(|it| it.due_ms > now_ms + self.group_wait_ms);
+        let deferred = self
+            .notifications
+            .iter_mut()
+            .filter(|it| it.due_ms > now_ms + self.group_wait_ms);
         for notification in deferred {
             let until_ms = |alert| self.suppressions.until_ms(alert, now_ms).unwrap_or(now_ms);
             let until_ms = notification.alerts().map(until_ms).max().unwrap_or(now_ms);
@@ -478,8 +535,11 @@ impl Dispatcher {
     /// Removes from the due notifications the alerts that were acknowledged or muted meanwhile, or that quiet hours now
     /// suppress. Such an alert is sent after the mute or the quiet hours if it is still current.
     pub(super) fn suppress_due(&mut self, evaluator: &mut AlertEvaluator, now_ms: u64) {
-        let due: Vec<_> =
-            self.mutable_notifications().filter(|it| it.due_ms <= now_ms).cloned().collect();
+        let due: Vec<_> = self
+            .mutable_notifications()
+            .filter(|it| it.due_ms <= now_ms)
+            .cloned()
+            .collect();
         let mut suppressed_alerts: Vec<Alert> = Vec::new();
         for notification in due {
             let (allowed, suppressed): (Vec<_>, Vec<_>) = notification
@@ -495,10 +555,17 @@ impl Dispatcher {
                 if !alert.reason.is_empty() {
                     let until_ms = self.suppressions.until_ms(&alert, now_ms).unwrap_or(now_ms);
                     let due_ms = until_ms.saturating_add(self.group_wait_ms);
-                    let PendingNotification { destination, fallback, .. } = notification.clone();
+                    let PendingNotification {
+                        destination,
+                        fallback,
+                        ..
+                    } = notification.clone();
                     self.enqueue(evaluator, destination, &alert, fallback, due_ms, now_ms);
                 }
-                if !suppressed_alerts.iter().any(|existing| existing.has_same_identity(&alert)) {
+                if !suppressed_alerts
+                    .iter()
+                    .any(|existing| existing.has_same_identity(&alert))
+                {
                     suppressed_alerts.push(alert);
                 }
             }
@@ -531,7 +598,9 @@ impl Dispatcher {
             |notifier: &&NotifierHandle| notifier.channel == destination.channel();
         let mut notifiers = self.notifiers.iter().filter(is_same_channel);
         let first = notifiers.clone().next();
-        notifiers.find(|notifier| notifier.destinations.contains(destination)).or(first)
+        notifiers
+            .find(|notifier| notifier.destinations.contains(destination))
+            .or(first)
     }
 
     /// Passes the alert events, and the notifications that [`Self::mark_due_as_sending`] has marked, to their sender
@@ -553,7 +622,14 @@ impl Dispatcher {
                 self.mark_dirty(DirtyState::Urgent);
             } else if let Some(notifier) = self.notifier(&notification.destination) {
                 // `try_send` fails only if the sender task has stopped, which happens when the consumer stops.
-                if notifier.requests.try_send(SendRequest { notification, maybe_sent }).is_ok() {
+                if notifier
+                    .requests
+                    .try_send(SendRequest {
+                        notification,
+                        maybe_sent,
+                    })
+                    .is_ok()
+                {
                     self.in_flight.insert(id);
                     self.in_doubt.remove(&id);
                 }
@@ -616,7 +692,12 @@ impl Dispatcher {
     fn dead_letter(&mut self, evaluator: &AlertEvaluator, id: u64, reason: &str, now_ms: u64) {
         if let Some(notification) = self.notification(id).cloned() {
             let (at, consumer) = (format_time(now_ms), self.consumer.clone());
-            let dead_letter = DeadLetter { at, consumer, reason: reason.to_owned(), notification };
+            let dead_letter = DeadLetter {
+                at,
+                consumer,
+                reason: reason.to_owned(),
+                notification,
+            };
             if let Err(cause) = self.dead_letter_file.append(&dead_letter) {
                 error!(error = %cause, "cannot append a dead letter to alerts.dead");
             }
@@ -635,14 +716,24 @@ impl Dispatcher {
         reason: &str,
         now_ms: u64,
     ) {
-        let Some(notification) = self.notification(id).cloned() else { return };
+        let Some(notification) = self.notification(id).cloned() else {
+            return;
+        };
         let (outcome, next_step) = match status {
             "delayed" => ("is delayed", "The consumer keeps trying"),
-            _ => ("failed", "It is kept in alerts.dead; `aklight alerts retry` sends it again"),
+            _ => (
+                "failed",
+                "It is kept in alerts.dead; `aklight alerts retry` sends it again",
+            ),
         };
-        let PendingNotification { destination, alert, .. } = &notification;
+        let PendingNotification {
+            destination, alert, ..
+        } = &notification;
         let channel = destination.channel().as_str();
-        let to = destination.recipient().map(|to| format!(" to {to}")).unwrap_or_default();
+        let to = destination
+            .recipient()
+            .map(|to| format!(" to {to}"))
+            .unwrap_or_default();
         let (rule, text) = (&alert.rule, describe(alert));
         let note = format!("{channel}{to} {outcome} ({reason}): [{rule}] {text}. {next_step}");
         self.print(|console| console.print_note(&note));
@@ -678,11 +769,21 @@ impl Dispatcher {
         for alert in alerts.collect::<Vec<_>>() {
             let rule = evaluator.rule_of(alert);
             let is_notified = |channel| rule.is_some_and(|rule| rule.notifies(channel));
-            let next = notification.fallback.iter().enumerate().find_map(|(n, channel)| {
-                let destinations = self.destinations(|other| other == *channel);
-                let is_next = !destinations.is_empty() && !is_notified(*channel);
-                is_next.then(|| (*channel, destinations, notification.fallback[n + 1..].to_vec()))
-            });
+            let next = notification
+                .fallback
+                .iter()
+                .enumerate()
+                .find_map(|(n, channel)| {
+                    let destinations = self.destinations(|other| other == *channel);
+                    let is_next = !destinations.is_empty() && !is_notified(*channel);
+                    is_next.then(|| {
+                        (
+                            *channel,
+                            destinations,
+                            notification.fallback[n + 1..].to_vec(),
+                        )
+                    })
+                });
             let (channel, destinations, remaining) =
                 next.unwrap_or((Channel::Console, Vec::new(), Vec::new()));
             if is_notified(channel) || !self.track_fallback(alert, channel) {
@@ -693,8 +794,10 @@ impl Dispatcher {
             }
             for destination in destinations {
                 // Another notification to this destination may already contain the alert.
-                let mut waiting =
-                    self.notifications.iter().filter(|it| it.destination == destination);
+                let mut waiting = self
+                    .notifications
+                    .iter()
+                    .filter(|it| it.destination == destination);
                 if !waiting.any(|other| other.alerts().any(|it| it == alert)) {
                     let reference = self.enqueue(
                         evaluator,
@@ -726,7 +829,9 @@ impl Dispatcher {
         alert: &Alert,
     ) -> bool {
         if alert.kind != ChangeKind::Resolved {
-            return evaluator.state_of(alert).is_some_and(AlertInstanceState::is_firing);
+            return evaluator
+                .state_of(alert)
+                .is_some_and(AlertInstanceState::is_firing);
         }
         !self.notifications.iter().any(|it| {
             it.destination == notification.destination
@@ -739,8 +844,10 @@ impl Dispatcher {
     /// resolution. For a firing alert, the channel is recorded so that it also gets the resolution.
     fn track_fallback(&mut self, alert: &Alert, channel: Channel) -> bool {
         let is_resolved = alert.kind == ChangeKind::Resolved;
-        if let Some(existing) =
-            self.fallbacks.iter_mut().find(|it| it.matches(alert) && it.channel == channel)
+        if let Some(existing) = self
+            .fallbacks
+            .iter_mut()
+            .find(|it| it.matches(alert) && it.channel == channel)
         {
             return !std::mem::replace(&mut existing.ended, is_resolved) || !is_resolved;
         }
@@ -752,7 +859,12 @@ impl Dispatcher {
 
     fn add_fallback(&mut self, alert: &Alert, channel: Channel) {
         let (rule, topic) = (alert.rule.clone(), alert.topic.clone());
-        self.fallbacks.push_back(FallbackDelivery { rule, topic, channel, ended: false });
+        self.fallbacks.push_back(FallbackDelivery {
+            rule,
+            topic,
+            channel,
+            ended: false,
+        });
         if self.fallbacks.len() > FALLBACKS_MAX {
             self.fallbacks.pop_front();
         }
@@ -769,11 +881,18 @@ impl Dispatcher {
     ) {
         let due_ms = not_before_ms.saturating_add(self.group_wait_ms);
         let mut channels = Vec::new();
-        for it in self.fallbacks.iter_mut().filter(|it| it.matches(alert) && !it.ended) {
+        for it in self
+            .fallbacks
+            .iter_mut()
+            .filter(|it| it.matches(alert) && !it.ended)
+        {
             it.ended = true;
             channels.push(it.channel);
         }
-        for channel in channels.into_iter().filter(|channel| !rule.notifies(*channel)) {
+        for channel in channels
+            .into_iter()
+            .filter(|channel| !rule.notifies(*channel))
+        {
             if channel == Channel::Console {
                 self.add_immediate(Destination::Console, alert);
             }
@@ -785,7 +904,10 @@ impl Dispatcher {
 
     /// Queues an alert event with the current state of an alert.
     fn publish_alert(&mut self, evaluator: &AlertEvaluator, alert: &Alert, now_ms: u64) {
-        let fallbacks = self.fallbacks.iter().filter(|it| it.matches(alert) && !it.ended);
+        let fallbacks = self
+            .fallbacks
+            .iter()
+            .filter(|it| it.matches(alert) && !it.ended);
         let actions = AlertHandlingState {
             acknowledged_by: self.suppressions.acknowledged_by(alert).map(str::to_owned),
             muted_until_ms: self.suppressions.muted_until_ms(alert, now_ms),
@@ -796,8 +918,12 @@ impl Dispatcher {
             .iter()
             .filter(|it| it.destination != Destination::Console && it.contains(alert));
         let references: Vec<_> = pending.map(|it| it.reference(&self.consumer)).collect();
-        let payload =
-            alert.record_payload(&self.consumer, &actions, evaluator.state_of(alert), &references);
+        let payload = alert.record_payload(
+            &self.consumer,
+            &actions,
+            evaluator.state_of(alert),
+            &references,
+        );
         match alert.record_topic() {
             Ok(topic) => self.events.push(&topic, payload),
             Err(error) => {
@@ -829,8 +955,12 @@ impl Dispatcher {
 
     /// Queues an alert event with the delivery status of a notification, such as `queued`.
     fn publish_delivery(&mut self, id: u64, status: &str, extra: Value, now_ms: u64) {
-        let Some(notification) = self.notification(id) else { return };
-        let PendingNotification { alert, destination, .. } = notification;
+        let Some(notification) = self.notification(id) else {
+            return;
+        };
+        let PendingNotification {
+            alert, destination, ..
+        } = notification;
         let destinations = self.destinations(|channel| channel == destination.channel());
         let recipient = destinations.iter().position(|other| other == destination);
         let mut record = json!({
@@ -886,7 +1016,11 @@ impl Dispatcher {
             for channel in &record.notified_via {
                 self.add_fallback(&record.alert(), *channel);
             }
-            if let Some(by) = record.acknowledged_by.as_ref().filter(|_| record.is_firing()) {
+            if let Some(by) = record
+                .acknowledged_by
+                .as_ref()
+                .filter(|_| record.is_firing())
+            {
                 self.suppressions.acknowledge(&record.rule, topic, by);
             }
         }

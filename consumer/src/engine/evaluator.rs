@@ -67,7 +67,10 @@ pub(super) struct AlertEvaluator {
 /// Returns the patterns of the records that a rule needs: its own, and then those of the sources of its series.
 fn stored_patterns(rule: &Rule) -> impl Iterator<Item = Pattern> {
     let pattern = Some(&rule.pattern).filter(|_| !rule.is_query());
-    pattern.cloned().into_iter().chain(pattern.into_iter().flat_map(source_patterns))
+    pattern
+        .cloned()
+        .into_iter()
+        .chain(pattern.into_iter().flat_map(source_patterns))
 }
 
 impl AlertEvaluator {
@@ -157,7 +160,11 @@ impl AlertEvaluator {
         match self.rules.evaluate(topic, sample, now_ms) {
             EvalResult::NoRule | EvalResult::TooManyTopics => {}
             EvalResult::Changed(transitions) => {
-                if self.units.get(topic).is_none_or(|unit| *unit != sample.unit) {
+                if self
+                    .units
+                    .get(topic)
+                    .is_none_or(|unit| *unit != sample.unit)
+                {
                     self.units.insert(topic.clone(), sample.unit.clone());
                 }
                 return transitions;
@@ -172,10 +179,14 @@ impl AlertEvaluator {
         evaluation: &RuleEvaluation,
         now_ms: u64,
     ) -> Vec<AlertTransition> {
-        self.rules.apply_evaluation(evaluation, now_ms).unwrap_or_else(|error| {
-            self.overflow = Some(format!("the result of a PromQL rule was not applied: {error}"));
-            Vec::new()
-        })
+        self.rules
+            .apply_evaluation(evaluation, now_ms)
+            .unwrap_or_else(|error| {
+                self.overflow = Some(format!(
+                    "the result of a PromQL rule was not applied: {error}"
+                ));
+                Vec::new()
+            })
     }
 
     /// Handles a record that holds no sample. Counts it if its topic is expected to have samples.
@@ -199,13 +210,16 @@ impl AlertEvaluator {
 
     /// Checks the conditions that become true as time passes, unless no broker is connected.
     pub(super) fn tick(&mut self, now_ms: u64) -> Vec<AlertTransition> {
-        self.receiving_since_ms.map_or_else(Vec::new, |since_ms| self.rules.tick(now_ms, since_ms))
+        self.receiving_since_ms
+            .map_or_else(Vec::new, |since_ms| self.rules.tick(now_ms, since_ms))
     }
 
     /// Moves all stored times by `by_ms`.
     pub(super) fn on_clock_jump(&mut self, by_ms: i64) {
         self.rules.on_clock_jump(by_ms);
-        self.receiving_since_ms = self.receiving_since_ms.map(|ms| ms.saturating_add_signed(by_ms));
+        self.receiving_since_ms = self
+            .receiving_since_ms
+            .map(|ms| ms.saturating_add_signed(by_ms));
     }
 
     /// Creates the alert for a transition, with the details of its container.
@@ -249,16 +263,20 @@ impl AlertEvaluator {
 
     /// Returns the rule of an alert, as it applies to the alert's topic.
     pub(super) fn rule_of(&self, alert: &Alert) -> Option<&Rule> {
-        self.rules.rule(&alert.rule, &Topic::new(&alert.topic).ok()?)
+        self.rules
+            .rule(&alert.rule, &Topic::new(&alert.topic).ok()?)
     }
 
     pub(super) fn state_of(&self, alert: &Alert) -> Option<&AlertInstanceState> {
-        self.rules.state(&alert.rule, &Topic::new(&alert.topic).ok()?)
+        self.rules
+            .state(&alert.rule, &Topic::new(&alert.topic).ok()?)
     }
 
     /// Marks this change of an alert as not notified, so that its rule reports the change again.
     pub(super) fn mark_suppressed(&mut self, alert: &Alert) {
-        let Ok(topic) = Topic::new(&alert.topic) else { return };
+        let Ok(topic) = Topic::new(&alert.topic) else {
+            return;
+        };
         match alert.kind {
             ChangeKind::Reminder => self.rules.defer_reminder(&alert.rule, &topic),
             _ => self.rules.mark_suppressed(&alert.rule, &topic),
@@ -289,7 +307,8 @@ impl AlertEvaluator {
     ) -> Vec<AlertTransition> {
         self.context.rename(from, to);
         for (topic, unit) in self.remove_units(&from.topic_of(""), |topic| from.owns(topic)) {
-            self.units.extend(from.renamed(&topic, to).map(|renamed| (renamed, unit)));
+            self.units
+                .extend(from.renamed(&topic, to).map(|renamed| (renamed, unit)));
         }
         self.rules.rename(from, to, now_ms)
     }
@@ -323,12 +342,19 @@ impl AlertEvaluator {
     ) -> Vec<(Topic, String)> {
         let topics = with_prefix(&self.units, prefix).map(|(topic, _)| topic);
         let removed: Vec<_> = topics.filter(|topic| is_removed(topic)).cloned().collect();
-        removed.iter().filter_map(|topic| self.units.remove_entry(topic)).collect()
+        removed
+            .iter()
+            .filter_map(|topic| self.units.remove_entry(topic))
+            .collect()
     }
 
     /// Returns the patterns of the rules, except those that the consumer's key is known not to cover.
     pub(super) fn readable_patterns(&self) -> impl Iterator<Item = Pattern> {
-        let patterns = self.rules.rules().iter().flat_map(|rule| stored_patterns(rule));
+        let patterns = self
+            .rules
+            .rules()
+            .iter()
+            .flat_map(|rule| stored_patterns(rule));
         patterns.filter(|pattern| !self.forbidden.contains(pattern))
     }
 
@@ -347,17 +373,26 @@ impl AlertEvaluator {
                 "rule {name} cannot fire: the consumer's key may not read {pattern}. Remove the rule, or grant the key that permission and restart the consumer"
             ))
         });
-        let without_channel =
-            self.rules.rules().iter().filter(|rule| !channels.iter().any(|it| rule.notifies(*it)));
+        let without_channel = self
+            .rules
+            .rules()
+            .iter()
+            .filter(|rule| !channels.iter().any(|it| rule.notifies(*it)));
         let without_channel = without_channel.map(|rule| {
-            format!("rule {} notifies nobody: set up a channel of its 'notify'", rule.name)
+            format!(
+                "rule {} notifies nobody: set up a channel of its 'notify'",
+                rule.name
+            )
         });
         let errors = forbidden
             .chain(without_channel)
             .chain(self.rejection.clone())
             .chain(self.overflow.clone())
             .map(|text| RuleWarning::new(&text, true));
-        errors.chain(self.rules.warnings()).take(WARNINGS_MAX).collect()
+        errors
+            .chain(self.rules.warnings())
+            .take(WARNINGS_MAX)
+            .collect()
     }
 
     pub(super) fn runtime_rules(&self) -> &[RuntimeRule] {
@@ -378,7 +413,11 @@ impl AlertEvaluator {
 
     /// Adds a user's rule. If it is invalid or there are too many, the reason becomes one of the rule warnings.
     pub(super) fn add_rule(&mut self, added: RuntimeRule) {
-        let others = self.runtime_rules.iter().filter(|other| other.rule != added.rule).count();
+        let others = self
+            .runtime_rules
+            .iter()
+            .filter(|other| other.rule != added.rule)
+            .count();
         let is_full = (others >= RUNTIME_RULES_MAX).then(|| {
             format!("there are already {RUNTIME_RULES_MAX} added rules: write it in a rules file")
         });
@@ -390,7 +429,12 @@ impl AlertEvaluator {
             return;
         }
         self.runtime_rules.retain(|other| other.rule != added.rule);
-        info!(rule = added.rule, fire = added.fire, by = added.by, "rule added");
+        info!(
+            rule = added.rule,
+            fire = added.fire,
+            by = added.by,
+            "rule added"
+        );
         self.runtime_rules.push(added);
         self.rules_changed = true;
         self.apply_rules();
@@ -408,8 +452,11 @@ impl AlertEvaluator {
     /// Puts the rules of the file and the added rules into effect. An added rule replaces a rule of the same name, just
     /// as a rule in the file replaces a built-in rule of the same name.
     fn apply_rules(&mut self) {
-        let added: Vec<_> =
-            self.runtime_rules.iter().filter_map(|added| added.parse().ok()).collect();
+        let added: Vec<_> = self
+            .runtime_rules
+            .iter()
+            .filter_map(|added| added.parse().ok())
+            .collect();
         let is_kept = |rule: &&Rule| added.iter().all(|added| added.name != rule.name);
         let mut rules: Vec<_> = self.file_rules.iter().filter(is_kept).cloned().collect();
         rules.extend(added);

@@ -58,7 +58,10 @@ pub struct PredecessorState {
 
 impl PredecessorState {
     pub(super) fn inherited_status(&self) -> InheritedStatus {
-        let status = self.status.as_ref().and_then(|it| serde_json::from_slice(&it.payload).ok());
+        let status = self
+            .status
+            .as_ref()
+            .and_then(|it| serde_json::from_slice(&it.payload).ok());
         status.unwrap_or_default()
     }
 
@@ -83,12 +86,22 @@ impl PredecessorState {
             }
             _ => removed_hosts.covers(topic.as_str()),
         };
-        let expected = self.last_samples.iter().filter(|message| !is_removed(&message.topic));
+        let expected = self
+            .last_samples
+            .iter()
+            .filter(|message| !is_removed(&message.topic));
         let intervals = expected.filter_map(|Message { topic, payload, .. }| {
-            Some((topic.clone(), Sample::from_record(topic, payload).ok()?.interval_ms))
+            Some((
+                topic.clone(),
+                Sample::from_record(topic, payload).ok()?.interval_ms,
+            ))
         });
         intervals
-            .chain(self.series.iter().map(|topic| (topic.clone(), SERIES_INTERVAL_MS_DEFAULT)))
+            .chain(
+                self.series
+                    .iter()
+                    .map(|topic| (topic.clone(), SERIES_INTERVAL_MS_DEFAULT)),
+            )
             .collect()
     }
 
@@ -104,10 +117,14 @@ impl PredecessorState {
     /// Updates this consumer's unsent alert events to the state that the predecessor recorded. They cannot be dropped,
     /// because their sequence numbers must be consecutive.
     pub(super) fn supersede<'a>(&self, events: impl Iterator<Item = &'a mut AlertEvent>) {
-        let newest = self.alerts.iter().chain(&self.deliveries).filter_map(|message| {
-            let payload = std::str::from_utf8(&message.payload).ok()?;
-            Some((record_key(message.topic.as_str(), payload)?, payload))
-        });
+        let newest = self
+            .alerts
+            .iter()
+            .chain(&self.deliveries)
+            .filter_map(|message| {
+                let payload = std::str::from_utf8(&message.payload).ok()?;
+                Some((record_key(message.topic.as_str(), payload)?, payload))
+            });
         let newest: HashMap<_, _> = newest.collect();
         for event in events {
             let recorded =
@@ -199,12 +216,15 @@ impl AlertRecord {
         let since_ms = self.since.unwrap_or(at_ms).min(at_ms);
         let sample_ms = self.sample_ts.unwrap_or(at_ms);
         let phase = match self.state.as_str() {
-            "firing" => AlertPhase::Firing { since_ms, notified_ms: at_ms },
+            "firing" => AlertPhase::Firing {
+                since_ms,
+                notified_ms: at_ms,
+            },
             // Convert `since_ms` from the consumer's clock to the measured host's clock, which `AlertPhase::Pending`
             // uses. `at_ms` and `sample_ms` are about the same time on these two clocks.
-            "pending" => {
-                AlertPhase::Pending { since_ms: sample_ms.saturating_sub(at_ms - since_ms) }
-            }
+            "pending" => AlertPhase::Pending {
+                since_ms: sample_ms.saturating_sub(at_ms - since_ms),
+            },
             _ => AlertPhase::Ok,
         };
         AlertInstanceState {
@@ -223,7 +243,11 @@ impl AlertRecord {
 
     /// Converts the record to an alert, so that users can be notified of it.
     pub(super) fn alert(&self) -> Alert {
-        let kind = if self.is_firing() { ChangeKind::Fired } else { ChangeKind::Resolved };
+        let kind = if self.is_firing() {
+            ChangeKind::Fired
+        } else {
+            ChangeKind::Resolved
+        };
         // Here, `pending` means that an alert has resolved and that the value has since crossed the limit again. The
         // next alert has not fired yet, so users are notified only that the previous one has resolved. The notification
         // omits the record's value and times, because they describe the next alert.
@@ -246,7 +270,10 @@ impl AlertRecord {
             context: String::new(),
             details: self.details.clone(),
             custom_text: if is_pending_again {
-                format!("{}: the previous alert is over", describe_subject(&self.topic))
+                format!(
+                    "{}: the previous alert is over",
+                    describe_subject(&self.topic)
+                )
             } else {
                 self.text.clone()
             },
@@ -290,41 +317,62 @@ impl DeliveryLog {
     /// `ids` comes from the consumer's newest status.
     pub(super) fn from_records(consumer: &str, records: &[Message], ids: NotificationIds) -> Self {
         let highest_id = ids.next.saturating_sub(1);
-        let mut log = Self { by_reference: BTreeMap::new(), ids, highest_id };
+        let mut log = Self {
+            by_reference: BTreeMap::new(),
+            ids,
+            highest_id,
+        };
         for Message { topic, payload, .. } in records {
-            let Ok(record) = serde_json::from_slice::<DeliveryRecord>(payload) else { continue };
-            let id_text = record.id.strip_prefix(consumer).and_then(|rest| rest.strip_prefix('-'));
-            let Some(id) = id_text.and_then(|text| text.parse().ok()) else { continue };
+            let Ok(record) = serde_json::from_slice::<DeliveryRecord>(payload) else {
+                continue;
+            };
+            let id_text = record
+                .id
+                .strip_prefix(consumer)
+                .and_then(|rest| rest.strip_prefix('-'));
+            let Some(id) = id_text.and_then(|text| text.parse().ok()) else {
+                continue;
+            };
             log.highest_id = log.highest_id.max(id);
             let last = topic.as_str().rsplit('/').next().unwrap_or_default();
             let by_name = Channel::BY_NAME.iter().find(|(name, _)| *name == last);
-            let Some((_, channel)) = by_name else { continue };
+            let Some((_, channel)) = by_name else {
+                continue;
+            };
             let delivery =
-                log.by_reference.entry(record.reference).or_insert_with(|| DeliveryState {
-                    id,
-                    channel: *channel,
-                    recipient: record.recipient,
-                    done: false,
-                    fell_back: false,
-                    fallback_references: Vec::new(),
-                });
+                log.by_reference
+                    .entry(record.reference)
+                    .or_insert_with(|| DeliveryState {
+                        id,
+                        channel: *channel,
+                        recipient: record.recipient,
+                        done: false,
+                        fell_back: false,
+                        fallback_references: Vec::new(),
+                    });
             delivery.done |= !matches!(record.status.as_str(), "queued" | "delayed");
             delivery.fell_back |= record.status == "delayed";
-            delivery.fallback_references.extend(record.fallback_references);
+            delivery
+                .fallback_references
+                .extend(record.fallback_references);
         }
         log
     }
 
     /// Returns whether a notification is in the log, and neither sent nor failed.
     pub(super) fn is_pending(&self, reference: &str) -> bool {
-        self.by_reference.get(reference).is_some_and(|delivery| !delivery.done)
+        self.by_reference
+            .get(reference)
+            .is_some_and(|delivery| !delivery.done)
     }
 
     /// Returns whether the consumer's status shows that a notification was sent, has failed or was withdrawn.
     pub(super) fn is_finished(&self, reference: &str) -> bool {
         // A reference has the form `[{consumer}-{id} {time}]`, and the consumer's id may contain `-` and spaces.
         let name = reference.rsplit_once(' ').map_or("", |(name, _)| name);
-        let id = name.rsplit_once('-').and_then(|(_, id)| id.parse::<u64>().ok());
+        let id = name
+            .rsplit_once('-')
+            .and_then(|(_, id)| id.parse::<u64>().ok());
         id.is_some_and(|id| id < self.ids.next && !self.ids.pending.contains(&id))
     }
 
@@ -340,7 +388,10 @@ impl DeliveryLog {
             let Some((reference, delivery)) = self.by_reference.get_key_value(&reference) else {
                 continue;
             };
-            last.insert((delivery.channel, delivery.recipient), (reference.as_str(), delivery));
+            last.insert(
+                (delivery.channel, delivery.recipient),
+                (reference.as_str(), delivery),
+            );
             queue.extend(delivery.fallback_references.iter().cloned());
         }
         (!last.is_empty()).then(|| last.into_values())

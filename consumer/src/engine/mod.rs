@@ -119,7 +119,12 @@ impl Engine {
     /// Creates the rule engine from the state of the last run. Nobody is notified before [`Self::activate`] is called.
     #[must_use]
     pub fn new(parts: EngineParts, now_ms: u64) -> Self {
-        let EngineParts { mut state, quiet_hours, group_wait_ms, .. } = parts;
+        let EngineParts {
+            mut state,
+            quiet_hours,
+            group_wait_ms,
+            ..
+        } = parts;
         let outputs = dispatcher::DispatcherOutputs {
             console: parts.console,
             notifiers: parts.notifiers,
@@ -153,8 +158,11 @@ impl Engine {
 
     /// Takes over from another consumer with the same id: see module [`failover`].
     pub fn take_over(&mut self, predecessor: &PredecessorState, now_ms: u64) {
-        let InheritedStatus { runtime_rules, mutes, notifications } =
-            predecessor.inherited_status();
+        let InheritedStatus {
+            runtime_rules,
+            mutes,
+            notifications,
+        } = predecessor.inherited_status();
         let consumer = self.dispatcher.consumer();
         let deliveries =
             DeliveryLog::from_records(consumer, &predecessor.deliveries, notifications);
@@ -186,21 +194,36 @@ impl Engine {
             let state = record.instance_state(interval_ms, now_ms);
             self.evaluator.rules.restore(&record.rule, topic, state);
         }
-        let firing = records.iter().filter(|(_, record)| record.is_firing()).count();
-        let unconfirmed = self.dispatcher.restore(&self.evaluator, &records, &deliveries, now_ms);
-        info!(firing, unconfirmed, "took over from another consumer with this id");
+        let firing = records
+            .iter()
+            .filter(|(_, record)| record.is_firing())
+            .count();
+        let unconfirmed = self
+            .dispatcher
+            .restore(&self.evaluator, &records, &deliveries, now_ms);
+        info!(
+            firing,
+            unconfirmed, "took over from another consumer with this id"
+        );
         // From now on, the lease records no longer repeat the predecessor's status.
         self.checkpoint(now_ms);
     }
 
     /// Processes a record, unless it was processed before.
     pub fn on_message(&mut self, message: &Message, now_ms: u64) {
-        let Message { topic, offset, partition, payload, .. } = message;
+        let Message {
+            topic,
+            offset,
+            partition,
+            payload,
+            ..
+        } = message;
         if !self.checkpointer.mark_processed(topic, *partition, *offset) {
             return;
         }
         let delayed = self.catch_up.on_record(*partition, *offset);
-        self.dispatcher.print(|console| console.print_record(message));
+        self.dispatcher
+            .print(|console| console.print_record(message));
         if let Some(record) = self.evaluator.series.parse_record(topic, payload) {
             self.on_series_record(topic, &record, delayed, now_ms);
             if !self.evaluator.series.has_source_rule(topic) {
@@ -211,7 +234,9 @@ impl Engine {
         if let Ok(sample) = &mut sample {
             sample.delayed |= delayed;
         }
-        self.evaluator.context.record_error(topic, sample.as_ref().ok());
+        self.evaluator
+            .context
+            .record_error(topic, sample.as_ref().ok());
         match (sample, TopicSubject::from_topic(topic)) {
             _ if topic.as_str() == actions::TOPIC => self.on_action(payload, delayed, now_ms),
             (Ok(sample), Some(TopicSubject::Info(container))) => {
@@ -231,7 +256,9 @@ impl Engine {
                 self.on_transitions(&transitions, now_ms);
             }
             (Ok(sample), Some(TopicSubject::Event(container))) => {
-                self.evaluator.context.record_event(container, &sample, now_ms);
+                self.evaluator
+                    .context
+                    .record_event(container, &sample, now_ms);
             }
             (Ok(sample), subject) => {
                 let is_removed = self.removals.precedes_removal(message, &sample);
@@ -295,14 +322,18 @@ impl Engine {
 
     /// Moves all stored times by `by_ms` after the system clock has jumped, so that durations stay the same.
     pub fn on_clock_jump(&mut self, by_ms: i64) {
-        warn!(by_ms, "the system clock jumped: durations and timeouts are unaffected");
+        warn!(
+            by_ms,
+            "the system clock jumped: durations and timeouts are unaffected"
+        );
         self.evaluator.on_clock_jump(by_ms);
         self.checkpointer.mark_dirty();
     }
 
     /// Processes a delivery event of a sender task.
     pub fn on_delivery_event(&mut self, event: DeliveryEvent, now_ms: u64) {
-        self.dispatcher.on_delivery_event(&self.evaluator, event, now_ms);
+        self.dispatcher
+            .on_delivery_event(&self.evaluator, event, now_ms);
     }
 
     /// Called when the broker has replied to all alert events up to the sequence number `sequence`.
@@ -327,13 +358,15 @@ impl Engine {
             self.checkpoint(now_ms);
         }
         let events = &self.dispatcher.events;
-        self.checkpointer.commit(events.next_sequence(), events.first_sequence())
+        self.checkpointer
+            .commit(events.next_sequence(), events.first_sequence())
     }
 
     /// Returns the incoming records that may now be acknowledged. A record may be acknowledged once it is processed and
     /// the broker has stored all alerts that it caused.
     pub(crate) fn take_ackable(&mut self) -> Vec<ProcessedRecord> {
-        self.checkpointer.take_ackable(self.dispatcher.events.first_sequence())
+        self.checkpointer
+            .take_ackable(self.dispatcher.events.first_sequence())
     }
 
     /// Returns the last processed record of a partition, which can then be acknowledged. Returns `None` until the state
@@ -341,7 +374,11 @@ impl Engine {
     /// the results of processing it would survive the loss of this host.
     pub(crate) fn last_processed(&self, partition: PartitionId) -> Option<ProcessedRecord> {
         let is_pending = self.dispatcher.is_dirty() || !self.dispatcher.events.is_empty();
-        if is_pending { None } else { self.checkpointer.last_processed(partition) }
+        if is_pending {
+            None
+        } else {
+            self.checkpointer.last_processed(partition)
+        }
     }
 
     /// Returns the partitions in which the broker would resend records that this consumer has already processed.
@@ -355,7 +392,9 @@ impl Engine {
         let positions: PartitionOffsets = positions.iter().copied().collect();
         let offsets = self.checkpointer.next_offsets().iter();
         let offsets = offsets.map(|(id, next)| (*id, positions.get(*id), *next));
-        offsets.filter(|(_, position, next)| position < next).collect()
+        offsets
+            .filter(|(_, position, next)| position < next)
+            .collect()
     }
 
     /// Sets the read position of a partition to `position`. It is called when the partition's log ends
@@ -436,7 +475,12 @@ impl Engine {
             hosts,
             containers,
             rules: self.rules().len(),
-            rule_names: self.rules().iter().take(NAMES_MAX).map(|rule| rule.name.clone()).collect(),
+            rule_names: self
+                .rules()
+                .iter()
+                .take(NAMES_MAX)
+                .map(|rule| rule.name.clone())
+                .collect(),
             rule_warnings: self.evaluator.rule_warnings(&channels),
             channels,
             runtime_rules: self.evaluator.runtime_rules().to_vec(),
@@ -495,7 +539,8 @@ impl Engine {
 
     fn on_transitions(&mut self, transitions: &[AlertTransition], now_ms: u64) {
         for transition in transitions {
-            self.dispatcher.on_transition(&mut self.evaluator, transition, now_ms);
+            self.dispatcher
+                .on_transition(&mut self.evaluator, transition, now_ms);
         }
     }
 
@@ -506,17 +551,22 @@ impl Engine {
             // The user is no longer waiting for the test notification.
             Ok(AlertAction::Test { .. }) if delayed => {}
             Ok(AlertAction::Test { by, channel }) => {
-                self.dispatcher.test_channels(&by, channel.as_deref(), now_ms)
+                self.dispatcher
+                    .test_channels(&by, channel.as_deref(), now_ms)
             }
             Ok(AlertAction::Acknowledge { rule, pattern, by }) => {
                 for (rule, topic, _) in self.evaluator.firing(&rule, &pattern) {
-                    self.dispatcher.suppressions.acknowledge(&rule.name, topic, &by);
+                    self.dispatcher
+                        .suppressions
+                        .acknowledge(&rule.name, topic, &by);
                 }
-                self.dispatcher.republish(&self.evaluator, &rule, &pattern, now_ms);
+                self.dispatcher
+                    .republish(&self.evaluator, &rule, &pattern, now_ms);
             }
             Ok(action) => {
                 if let Some((rule, pattern)) = self.apply_action(action, now_ms) {
-                    self.dispatcher.republish(&self.evaluator, &rule, &pattern, now_ms);
+                    self.dispatcher
+                        .republish(&self.evaluator, &rule, &pattern, now_ms);
                 }
             }
         }
@@ -561,7 +611,9 @@ impl Engine {
             }
 
             for mut sample in samples {
-                self.evaluator.context.record_error(&topic, sample.as_ref().ok());
+                self.evaluator
+                    .context
+                    .record_error(&topic, sample.as_ref().ok());
                 match &mut sample {
                     Ok(sample) => {
                         sample.delayed |= delayed;
@@ -589,7 +641,8 @@ impl Engine {
                 self.dispatcher.rename(&from, &to);
                 self.on_transitions(&transitions, now_ms);
                 if let Ok(pattern) = Pattern::new(&to.topic_of("#")) {
-                    self.dispatcher.republish(&self.evaluator, ALL_RULES, &pattern, now_ms);
+                    self.dispatcher
+                        .republish(&self.evaluator, ALL_RULES, &pattern, now_ms);
                 }
             }
             ContainerUpdate::Present => {}

@@ -20,7 +20,9 @@ pub(super) struct RecentRemovals(HashMap<String, (PartitionId, u64)>);
 impl RecentRemovals {
     /// Processes a record under `info/docker/`.
     pub(super) fn on_info(&mut self, message: &Message, info: &Sample) {
-        let Some(name) = message.topic.as_str().strip_prefix(INFO_PREFIX) else { return };
+        let Some(name) = message.topic.as_str().strip_prefix(INFO_PREFIX) else {
+            return;
+        };
         let Some(at_ms) = info.at_ms.filter(|_| info.value == 0.0) else {
             self.0.remove(name);
             return;
@@ -35,8 +37,9 @@ impl RecentRemovals {
     /// Whether a sample was measured before a removal in another partition.
     pub(super) fn precedes_removal(&self, message: &Message, sample: &Sample) -> bool {
         let name = source_prefix(&message.topic).strip_prefix(SAMPLES_PREFIX);
-        name.and_then(|name| self.0.get(name)).is_some_and(|(partition, removed_ms)| {
-            *partition != message.partition && sample.at_ms.is_some_and(|ms| ms <= *removed_ms)
-        })
+        name.and_then(|name| self.0.get(name))
+            .is_some_and(|(partition, removed_ms)| {
+                *partition != message.partition && sample.at_ms.is_some_and(|ms| ms <= *removed_ms)
+            })
     }
 }

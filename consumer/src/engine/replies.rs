@@ -49,9 +49,13 @@ impl ReplyCommand {
 impl Engine {
     /// Executes a reply of the user `by`, and returns the text that confirms it.
     pub(crate) fn on_reply(&mut self, command: ReplyCommand, by: &str, now_ms: u64) -> String {
-        let mut alerts = self.evaluator.firing_alerts(ALL_RULES, &Pattern::all(), now_ms);
+        let mut alerts = self
+            .evaluator
+            .firing_alerts(ALL_RULES, &Pattern::all(), now_ms);
         alerts.retain(|alert| {
-            self.evaluator.rule_of(alert).is_some_and(|it| it.notifies(Channel::WhatsApp))
+            self.evaluator
+                .rule_of(alert)
+                .is_some_and(|it| it.notifies(Channel::WhatsApp))
         });
         if alerts.is_empty() {
             return "No alert is firing.".to_owned();
@@ -86,7 +90,8 @@ impl Engine {
             }
         };
         if command != ReplyCommand::Status {
-            self.dispatcher.republish(&self.evaluator, ALL_RULES, &Pattern::all(), now_ms);
+            self.dispatcher
+                .republish(&self.evaluator, ALL_RULES, &Pattern::all(), now_ms);
         }
         whatsapp_list(&heading, alerts)
     }

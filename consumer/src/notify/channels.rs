@@ -42,8 +42,17 @@ impl ChannelArgs {
     /// Whether any channel has a setting. The settings are not checked.
     #[must_use]
     pub fn is_any_configured(&self) -> bool {
-        let Self { twilio, webhook, email, .. } = self;
-        let texts = [&twilio.twilio_account_sid, &webhook.webhook_url_file, &email.smtp_url_file];
+        let Self {
+            twilio,
+            webhook,
+            email,
+            ..
+        } = self;
+        let texts = [
+            &twilio.twilio_account_sid,
+            &webhook.webhook_url_file,
+            &email.smtp_url_file,
+        ];
         let mut urls = webhook.webhook_url.iter().chain(&email.smtp_url);
         texts.into_iter().any(|text| non_empty(text).is_some())
             || urls.any(|url| !url.expose().trim().is_empty())
@@ -59,7 +68,11 @@ impl ChannelArgs {
         clock: &SharedClock,
     ) -> Result<Vec<Notifier>, Vec<String>> {
         let (notifiers, errors) = self.resolve_each(policy, clock);
-        if errors.is_empty() { Ok(notifiers) } else { Err(errors) }
+        if errors.is_empty() {
+            Ok(notifiers)
+        } else {
+            Err(errors)
+        }
     }
 
     /// Returns the delivery services whose settings are valid, and the errors of the others.
@@ -69,17 +82,27 @@ impl ChannelArgs {
         clock: &SharedClock,
     ) -> (Vec<Notifier>, Vec<String>) {
         let twilio = self.twilio.resolve().and_then(|settings| {
-            settings.map(|s| TwilioClient::new(s, policy, Arc::clone(clock))).transpose()
+            settings
+                .map(|s| TwilioClient::new(s, policy, Arc::clone(clock)))
+                .transpose()
         });
         let webhooks = self.webhook.resolve(policy, clock);
         let email = self.email.resolve(policy);
         let notifiers = [
-            twilio.map(|it| wrap_all(it, Notifier::Twilio)).map_err(|error| with_causes(&error)),
-            webhooks.map(|it| wrap_all(it, Notifier::Webhook)).map_err(|error| with_causes(&error)),
-            email.map(|it| wrap_all(it, Notifier::Email)).map_err(|error| with_causes(&error)),
+            twilio
+                .map(|it| wrap_all(it, Notifier::Twilio))
+                .map_err(|error| with_causes(&error)),
+            webhooks
+                .map(|it| wrap_all(it, Notifier::Webhook))
+                .map_err(|error| with_causes(&error)),
+            email
+                .map(|it| wrap_all(it, Notifier::Email))
+                .map_err(|error| with_causes(&error)),
         ];
-        let errors: Vec<String> =
-            notifiers.iter().filter_map(|notifier| notifier.as_ref().err().cloned()).collect();
+        let errors: Vec<String> = notifiers
+            .iter()
+            .filter_map(|notifier| notifier.as_ref().err().cloned())
+            .collect();
         (notifiers.into_iter().flatten().flatten().collect(), errors)
     }
 }

@@ -48,22 +48,37 @@ impl Console {
     /// Creates a console that writes to `out`. If `prints_samples` is set, it prints a line for each sample too.
     #[must_use]
     pub fn new(out: Box<dyn Write + Send>, output: OutputFormat, prints_samples: bool) -> Self {
-        Self { out, output, prints_samples }
+        Self {
+            out,
+            output,
+            prints_samples,
+        }
     }
 
     /// Prints the line of a record. `sample` is the content of the record, if the record is a sample. Records that
     /// describe containers or consumers are not printed, because they are repeated periodically.
     pub(crate) fn print_record(&mut self, message: &Message) -> io::Result<()> {
-        let Message { topic, offset, partition, payload, .. } = message;
+        let Message {
+            topic,
+            offset,
+            partition,
+            payload,
+            ..
+        } = message;
         let subject = TopicSubject::from_topic(topic);
         if !self.prints_samples
-            || matches!(subject, Some(TopicSubject::Info(_) | TopicSubject::Consumer(_)))
+            || matches!(
+                subject,
+                Some(TopicSubject::Info(_) | TopicSubject::Consumer(_))
+            )
         {
             return Ok(());
         }
         let text = String::from_utf8_lossy(payload);
         let sample = Sample::from_record(topic, payload).ok();
-        let sample = sample.as_ref().filter(|sample| sample.number(VALUE).is_some());
+        let sample = sample
+            .as_ref()
+            .filter(|sample| sample.number(VALUE).is_some());
         if self.output == OutputFormat::Json {
             let line = json!({
                 "type": if sample.is_some() { "sample" } else { "record" },
@@ -85,12 +100,17 @@ impl Console {
             None => sanitize(&text),
         };
         let topic = one_line(topic.as_str());
-        writeln!(self.out, "{topic} {text} {DIM}(p{partition}@{offset}){DIM:#}")
+        writeln!(
+            self.out,
+            "{topic} {text} {DIM}(p{partition}@{offset}){DIM:#}"
+        )
     }
 
     /// Prints the line of an alert. Prints nothing for changes that users are not notified of.
     pub(crate) fn print_alert(&mut self, alert: &Alert) -> io::Result<()> {
-        let Some(banner_text) = banner(alert.kind) else { return Ok(()) };
+        let Some(banner_text) = banner(alert.kind) else {
+            return Ok(());
+        };
         if self.output == OutputFormat::Json {
             let mut line =
                 json!({ "type": "alert", "text": format!("{banner_text} {}", describe(alert)) });
@@ -107,8 +127,11 @@ impl Console {
                 _ => WARNING_STYLE,
             };
             let severity = alert.severity.as_str();
-            let (rule, description, at) =
-                (one_line(&alert.rule), describe(alert), format_time(alert.at_ms));
+            let (rule, description, at) = (
+                one_line(&alert.rule),
+                describe(alert),
+                format_time(alert.at_ms),
+            );
             writeln!(
                 self.out,
                 "{style}{banner_text}{style:#} [{severity}] {rule}: {description} {DIM}at {at}{DIM:#}"
@@ -121,9 +144,11 @@ impl Console {
     pub(crate) fn print_note(&mut self, text: &str) -> io::Result<()> {
         match self.output {
             // The text may contain the response of a delivery service, so it is reduced to one line.
-            OutputFormat::Text => {
-                writeln!(self.out, "{WARNING_STYLE}note{WARNING_STYLE:#} {}", one_line(text))?
-            }
+            OutputFormat::Text => writeln!(
+                self.out,
+                "{WARNING_STYLE}note{WARNING_STYLE:#} {}",
+                one_line(text)
+            )?,
             OutputFormat::Json => writeln!(
                 self.out,
                 "{}",
@@ -202,14 +227,19 @@ mod tests {
         assert_eq!(line, "metrics/docker/producer1/cpu 12.3 % (p0@1234)\n");
         let line = printed(OutputFormat::Json, |c| c.print_record(&message));
         let json: serde_json::Value = serde_json::from_str(&line).expect("JSON");
-        assert_eq!((json["offset"].as_u64(), json["value"].as_f64()), (Some(1234), Some(12.34)));
+        assert_eq!(
+            (json["offset"].as_u64(), json["value"].as_f64()),
+            (Some(1234), Some(12.34))
+        );
     }
 
     #[test]
     fn an_event_is_one_line_and_container_info_is_not_printed() {
         let print = |topic: &str, payload: &'static [u8]| {
-            let message =
-                Message { topic: Topic::new(topic).expect("a topic"), ..message(payload) };
+            let message = Message {
+                topic: Topic::new(topic).expect("a topic"),
+                ..message(payload)
+            };
             printed(OutputFormat::Text, |c| c.print_record(&message))
         };
         let die = br#"{"ts":1,"value":1,"unit":"event","event":"die","exit_code":137,"oom_killed":1,"last_cpu":[1,2]}"#;
@@ -237,16 +267,29 @@ mod tests {
 
     #[test]
     fn an_alert_names_rule_topic_value_and_limit() {
-        let line = printed(OutputFormat::Text, |c| c.print_alert(&alert(ChangeKind::Fired)));
+        let line = printed(OutputFormat::Text, |c| {
+            c.print_alert(&alert(ChangeKind::Fired))
+        });
         assert_eq!(
             line,
             "*** THRESHOLD EXCEEDED *** [critical] cpu-high: web: CPU use is 93.1 %, \
              limit > 80, for 5s at 2026-11-21T02:52:12Z\n"
         );
-        let line = printed(OutputFormat::Text, |c| c.print_alert(&alert(ChangeKind::Resolved)));
-        assert!(line.starts_with("--- RESOLVED --- [critical] cpu-high: "), "{line}");
-        assert_eq!(printed(OutputFormat::Text, |c| c.print_alert(&alert(ChangeKind::Pending))), "");
-        let line = printed(OutputFormat::Json, |c| c.print_alert(&alert(ChangeKind::Fired)));
+        let line = printed(OutputFormat::Text, |c| {
+            c.print_alert(&alert(ChangeKind::Resolved))
+        });
+        assert!(
+            line.starts_with("--- RESOLVED --- [critical] cpu-high: "),
+            "{line}"
+        );
+        assert_eq!(
+            printed(OutputFormat::Text, |c| c
+                .print_alert(&alert(ChangeKind::Pending))),
+            ""
+        );
+        let line = printed(OutputFormat::Json, |c| {
+            c.print_alert(&alert(ChangeKind::Fired))
+        });
         let json: serde_json::Value = serde_json::from_str(&line).expect("JSON");
         assert_eq!(
             (json["type"].as_str(), json["rule"].as_str()),

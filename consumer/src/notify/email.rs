@@ -55,7 +55,12 @@ const TIMEOUT_FACTOR: u32 = 6;
 pub struct EmailArgs {
     /// The mail server: smtps://user:password@host (TLS), smtp://user:password@host:587 (STARTTLS), or smtp://host
     /// (neither); e-mail is off if this and the addresses are not set
-    #[arg(long, env = "AKLIGHT_SMTP_URL", value_name = "URL", hide_env_values = true)]
+    #[arg(
+        long,
+        env = "AKLIGHT_SMTP_URL",
+        value_name = "URL",
+        hide_env_values = true
+    )]
     pub smtp_url: Option<RedactedString>,
     /// A file that holds the mail server's address; takes precedence over --smtp-url
     #[arg(long, env = "AKLIGHT_SMTP_URL_FILE", value_name = "FILE")]
@@ -93,7 +98,10 @@ pub enum EmailError {
     #[error("cannot set up TLS for the mail server")]
     Tls(#[from] aklight_outbound::TlsError),
     #[error("{variable} holds '{value}', which is not a mail address: write alerts@example.org")]
-    Address { variable: &'static str, value: String },
+    Address {
+        variable: &'static str,
+        value: String,
+    },
     #[error("AKLIGHT_SMTP_HELLO is '{0}', which is not a host name: write mon.example.org")]
     Hello(String),
 }
@@ -101,7 +109,11 @@ pub enum EmailError {
 impl EmailArgs {
     /// Returns the client for the mail server, or `None` if e-mail is not configured.
     pub fn resolve(&self, policy: &RetryPolicy) -> Result<Option<EmailClient>, EmailError> {
-        let url = read_secret("the mail server's address", &self.smtp_url, &self.smtp_url_file)?;
+        let url = read_secret(
+            "the mail server's address",
+            &self.smtp_url,
+            &self.smtp_url_file,
+        )?;
         let required = [
             ("AKLIGHT_SMTP_URL", url.map(|url| url.expose().to_owned())),
             ("AKLIGHT_SMTP_FROM", non_empty(&self.smtp_from)),
@@ -135,7 +147,12 @@ impl EmailArgs {
             }
         }
         let timeout = policy.request_timeout * TIMEOUT_FACTOR;
-        Ok(Some(EmailClient { server, from, recipients, timeout }))
+        Ok(Some(EmailClient {
+            server,
+            from,
+            recipients,
+            timeout,
+        }))
     }
 
     /// Returns the EHLO name. The URL may contain it: `smtp://server/name`.
@@ -158,10 +175,17 @@ impl EmailArgs {
 
 /// Returns how the URL protects the connection, and the port that applies if it names none.
 fn tls_mode_and_port(url: &Url) -> Result<(TlsMode, u16), EmailError> {
-    if [Some(url.path()), url.query(), url.fragment()].iter().flatten().any(|it| it.contains('@')) {
+    if [Some(url.path()), url.query(), url.fragment()]
+        .iter()
+        .flatten()
+        .any(|it| it.contains('@'))
+    {
         return Err(EmailError::Password);
     }
-    let tls = url.query_pairs().find(|(name, _)| name == "tls").map(|(_, value)| value);
+    let tls = url
+        .query_pairs()
+        .find(|(name, _)| name == "tls")
+        .map(|(_, value)| value);
     Ok(match (url.scheme(), tls.as_deref()) {
         ("smtps", _) => (TlsMode::Implicit, SUBMISSIONS_PORT),
         ("smtp", Some("required")) => (TlsMode::Required, SUBMISSION_PORT),
@@ -175,7 +199,9 @@ fn tls_mode_and_port(url: &Url) -> Result<(TlsMode, u16), EmailError> {
 /// Returns the first FQDN in `names`, or 127.0.0.1 if there is none.
 fn choose_ehlo_name(names: [&str; 2]) -> ClientId {
     let fqdn = names.into_iter().find(|name| is_fqdn(name));
-    fqdn.map_or(ClientId::Ipv4(Ipv4Addr::LOCALHOST), |name| ClientId::Domain(name.to_owned()))
+    fqdn.map_or(ClientId::Ipv4(Ipv4Addr::LOCALHOST), |name| {
+        ClientId::Domain(name.to_owned())
+    })
 }
 
 /// Returns whether `name` is an FQDN. A name that ends in `.localdomain` is rejected, because that is only a default on
@@ -189,7 +215,10 @@ fn is_fqdn(name: &str) -> bool {
 
 fn parse_mailbox(variable: &'static str, text: &str) -> Result<Mailbox, EmailError> {
     let value = text.trim();
-    value.parse().map_err(|_| EmailError::Address { variable, value: value.to_owned() })
+    value.parse().map_err(|_| EmailError::Address {
+        variable,
+        value: value.to_owned(),
+    })
 }
 
 /// A mail server, the sender's address and the recipients.
@@ -215,11 +244,16 @@ impl EmailClient {
         &self,
         outgoing: OutgoingMessage<'_>,
     ) -> Result<DeliveryReceipt, DeliveryError> {
-        let mail = self.build_email(outgoing).map_err(|error| DeliveryError::Permanent {
-            reason: format!("the mail cannot be created: {error}"),
-        })?;
+        let mail = self
+            .build_email(outgoing)
+            .map_err(|error| DeliveryError::Permanent {
+                reason: format!("the mail cannot be created: {error}"),
+            })?;
         match tokio::time::timeout(self.timeout, Box::pin(self.server.send(&mail))).await {
-            Ok(Ok(())) => Ok(DeliveryReceipt { sid: None, confirmed: false }),
+            Ok(Ok(())) => Ok(DeliveryReceipt {
+                sid: None,
+                confirmed: false,
+            }),
             Ok(Err(error)) => Err(classify_error(&error)),
             Err(_) => Err(timeout_error()),
         }
@@ -230,7 +264,10 @@ impl EmailClient {
             return Err("this message has no mail address".into());
         };
         let lines = format_lines(outgoing.notification).replace('\n', "\r\n");
-        let link = outgoing.link.map(|link| format!("{link}\r\n\r\n")).unwrap_or_default();
+        let link = outgoing
+            .link
+            .map(|link| format!("{link}\r\n\r\n"))
+            .unwrap_or_default();
         let body = format!("{lines}\r\n\r\n{link}{}\r\n", outgoing.reference);
         let mail = Message::builder()
             .from(self.from.clone())
@@ -248,17 +285,29 @@ fn message_id(reference: &str) -> String {
     let id: String = reference
         .trim_matches(['[', ']'])
         .chars()
-        .map(|c| if c.is_ascii_alphanumeric() || matches!(c, '.' | '_') { c } else { '-' })
+        .map(|c| {
+            if c.is_ascii_alphanumeric() || matches!(c, '.' | '_') {
+                c
+            } else {
+                '-'
+            }
+        })
         .collect();
     format!("<{id}@aklight>")
 }
 
 fn timeout_error() -> DeliveryError {
-    DeliveryError::Unknown { reason: "the mail server does not respond in time".to_owned() }
+    DeliveryError::Unknown {
+        reason: "the mail server does not respond in time".to_owned(),
+    }
 }
 
 fn classify_error(error: &SmtpError) -> DeliveryError {
-    let protocol = if let SmtpError::Protocol(error) = error { Some(error) } else { None };
+    let protocol = if let SmtpError::Protocol(error) = error {
+        Some(error)
+    } else {
+        None
+    };
     let is = |kind: fn(&lettre::transport::smtp::Error) -> bool| protocol.is_some_and(kind);
     let source = protocol.and_then(std::error::Error::source);
     let cause = source.map_or_else(|| error.to_string(), ToString::to_string);
@@ -279,17 +328,29 @@ fn classify_error(error: &SmtpError) -> DeliveryError {
         DeliveryError::Permanent { reason }
     } else if is(|it| it.is_client()) {
         // A client error means that the mail server lacks a feature that the user's settings require.
-        DeliveryError::Permanent { reason: format!("the mail server cannot be used: {cause}") }
+        DeliveryError::Permanent {
+            reason: format!("the mail server cannot be used: {cause}"),
+        }
     } else if is(|it| it.is_permanent()) {
-        DeliveryError::Permanent { reason: format!("the mail server refuses the mail: {cause}") }
+        DeliveryError::Permanent {
+            reason: format!("the mail server refuses the mail: {cause}"),
+        }
     } else if is(|it| it.is_transient()) {
         let reason = format!("the mail server refuses the mail for now: {cause}");
-        DeliveryError::Transient { reason, retry_after: None, is_outage: false }
+        DeliveryError::Transient {
+            reason,
+            retry_after: None,
+            is_outage: false,
+        }
     } else if is(|it| it.is_timeout()) {
         timeout_error()
     } else {
         let reason = format!("the mail server cannot be reached ({cause})");
-        DeliveryError::Transient { reason, retry_after: None, is_outage: true }
+        DeliveryError::Transient {
+            reason,
+            retry_after: None,
+            is_outage: true,
+        }
     }
 }
 
@@ -311,9 +372,14 @@ mod tests {
         for fqdn in ["mon.example.org", "raspberrypi.lan"] {
             assert!(is_fqdn(fqdn), "{fqdn}");
         }
-        for invalid in
-            ["vm", "3f2a9c", "localhost.localdomain", "my_vm.example.org", "vm.", "[::1]"]
-        {
+        for invalid in [
+            "vm",
+            "3f2a9c",
+            "localhost.localdomain",
+            "my_vm.example.org",
+            "vm.",
+            "[::1]",
+        ] {
             assert!(!is_fqdn(invalid), "{invalid}");
         }
         for (names, expect) in [
@@ -327,11 +393,16 @@ mod tests {
         let mut args = args("", "", "");
         let name = |args: &EmailArgs, url| args.ehlo_name(&Url::parse(url).expect("a URL"), &from);
         assert_eq!(
-            name(&args, "smtp://mail/a.example.org").expect("valid").to_string(),
+            name(&args, "smtp://mail/a.example.org")
+                .expect("valid")
+                .to_string(),
             "a.example.org"
         );
         args.smtp_hello = Some("mon.example.org".to_owned());
-        assert_eq!(name(&args, "smtp://mail").expect("valid").to_string(), "mon.example.org");
+        assert_eq!(
+            name(&args, "smtp://mail").expect("valid").to_string(),
+            "mon.example.org"
+        );
         args.smtp_hello = Some("x\r\nRCPT TO:<a@b.c>".to_owned());
         assert!(name(&args, "smtp://mail").is_err());
     }
@@ -340,11 +411,20 @@ mod tests {
     async fn no_settings_disable_email_and_partial_settings_are_an_error() {
         let resolve = |args: EmailArgs| args.resolve(&RetryPolicy::default());
         assert!(resolve(args("", "", "")).expect("off").is_none());
-        let invalid = resolve(args("smtp://localhost", "", "a@b.c")).err().expect("a part");
-        assert!(invalid.to_string().contains("set AKLIGHT_SMTP_FROM too"), "{invalid}");
-        let url = resolve(args("http://u:s3cret@h", "a@b.c", "a@b.c")).err().expect("no server");
+        let invalid = resolve(args("smtp://localhost", "", "a@b.c"))
+            .err()
+            .expect("a part");
+        assert!(
+            invalid.to_string().contains("set AKLIGHT_SMTP_FROM too"),
+            "{invalid}"
+        );
+        let url = resolve(args("http://u:s3cret@h", "a@b.c", "a@b.c"))
+            .err()
+            .expect("no server");
         assert!(!url.to_string().contains("s3cret"), "{url}");
-        let address = resolve(args("smtp://h", "a@b.c", "a@b.c, nobody")).err().expect("nobody");
+        let address = resolve(args("smtp://h", "a@b.c", "a@b.c, nobody"))
+            .err()
+            .expect("nobody");
         assert!(address.to_string().contains("'nobody'"), "{address}");
         for url in [
             "smtps://u:p@h",
@@ -352,7 +432,11 @@ mod tests {
             "smtp://h?tls=opportunistic",
             "smtp://h:2525",
         ] {
-            assert!(resolve(args(url, "A <a@b.c>", "a@b.c,d@e.f")).expect(url).is_some());
+            assert!(
+                resolve(args(url, "A <a@b.c>", "a@b.c,d@e.f"))
+                    .expect(url)
+                    .is_some()
+            );
         }
     }
 

@@ -58,9 +58,12 @@ pub fn describe_field(field: &str) -> (String, &'static str) {
     if let Some((_, description, unit)) = KNOWN_FIELDS.iter().find(|(name, ..)| *name == field) {
         return ((*description).to_owned(), unit);
     }
-    let suffix =
-        UNIT_SUFFIXES.iter().find_map(|(end, unit)| Some((field.strip_suffix(end)?, *unit)));
-    let (name, unit) = suffix.filter(|(name, _)| !name.is_empty()).unwrap_or((field, ""));
+    let suffix = UNIT_SUFFIXES
+        .iter()
+        .find_map(|(end, unit)| Some((field.strip_suffix(end)?, *unit)));
+    let (name, unit) = suffix
+        .filter(|(name, _)| !name.is_empty())
+        .unwrap_or((field, ""));
     (name.replace('_', " "), unit)
 }
 
@@ -89,14 +92,20 @@ pub const FAILED: &str = "failed";
 /// `is_resolved` is true, the text indicates that the condition has ended: `is running again` or `is no longer
 /// unhealthy`. Returns `None` for fields that do not describe such a condition.
 pub fn describe_condition(field: &str, description: &str, is_resolved: bool) -> Option<String> {
-    let or_resolved =
-        |text: &str| if is_resolved { "is running again".to_owned() } else { text.to_owned() };
+    let or_resolved = |text: &str| {
+        if is_resolved {
+            "is running again".to_owned()
+        } else {
+            text.to_owned()
+        }
+    };
     match (field, description) {
         ("failed", FAILED) => Some(or_resolved(FAILED)),
         ("oom_killed", "OOM-killed") => Some(or_resolved("was OOM-killed")),
-        ("health" | "state" | "fs_read_only", description) => {
-            Some(format!("is {}{description}", if is_resolved { "no longer " } else { "" }))
-        }
+        ("health" | "state" | "fs_read_only", description) => Some(format!(
+            "is {}{description}",
+            if is_resolved { "no longer " } else { "" }
+        )),
         _ => None,
     }
 }
@@ -115,7 +124,11 @@ mod tests {
             ("_s", " s", ""),
         ];
         for (field, description, unit) in cases {
-            assert_eq!(describe_field(field), (description.to_owned(), unit), "{field}");
+            assert_eq!(
+                describe_field(field),
+                (description.to_owned(), unit),
+                "{field}"
+            );
         }
     }
 

@@ -17,7 +17,12 @@ use super::sender::RetryPolicy;
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct HeartbeatArgs {
     /// A URL to request every 50 s while rules are evaluated, so that another service notices when this host is lost
-    #[arg(long, env = "AKLIGHT_HEARTBEAT_URL", value_name = "URL", hide_env_values = true)]
+    #[arg(
+        long,
+        env = "AKLIGHT_HEARTBEAT_URL",
+        value_name = "URL",
+        hide_env_values = true
+    )]
     pub heartbeat_url: Option<RedactedString>,
     /// A file that holds the heartbeat URL; takes precedence over --heartbeat-url
     #[arg(long, env = "AKLIGHT_HEARTBEAT_URL_FILE", value_name = "FILE")]
@@ -38,10 +43,17 @@ pub enum HeartbeatError {
 impl HeartbeatArgs {
     /// Returns the client for the heartbeat URL, or `None` if the URL is unset or empty.
     pub fn resolve(&self, policy: &RetryPolicy) -> Result<Option<HeartbeatClient>, HeartbeatError> {
-        let url = read_secret("the heartbeat URL", &self.heartbeat_url, &self.heartbeat_url_file)?;
+        let url = read_secret(
+            "the heartbeat URL",
+            &self.heartbeat_url,
+            &self.heartbeat_url_file,
+        )?;
         let Some(url) = url else { return Ok(None) };
         let url = parse_url(url.expose()).ok_or(HeartbeatError::Url)?;
-        Ok(Some(HeartbeatClient { http: build_client(url.as_str(), policy)?, url }))
+        Ok(Some(HeartbeatClient {
+            http: build_client(url.as_str(), policy)?,
+            url,
+        }))
     }
 }
 
@@ -61,6 +73,10 @@ impl HeartbeatClient {
     pub async fn send(&self) -> Result<(), String> {
         let response = self.http.get(self.url.clone()).send().await;
         let status = response.map_err(|error| root_cause(&error))?.status();
-        if status.is_success() { Ok(()) } else { Err(format!("the response is {status}")) }
+        if status.is_success() {
+            Ok(())
+        } else {
+            Err(format!("the response is {status}"))
+        }
     }
 }

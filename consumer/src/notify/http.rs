@@ -27,7 +27,9 @@ pub enum HttpClientError {
 
 /// Parses a URL with the scheme `http` or `https`.
 pub(super) fn parse_url(text: &str) -> Option<Url> {
-    Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"))
+    Url::parse(text)
+        .ok()
+        .filter(|url| matches!(url.scheme(), "http" | "https"))
 }
 
 /// Creates an HTTP client for `url` that has timeouts and does not follow redirects.
@@ -38,8 +40,12 @@ pub(super) fn build_client(
     if url.starts_with("https:") {
         check_system_roots()?;
     }
-    Ok(http_client(&TlsSettings::default(), policy.connect_timeout, policy.request_timeout)?
-        .build()?)
+    Ok(http_client(
+        &TlsSettings::default(),
+        policy.connect_timeout,
+        policy.request_timeout,
+    )?
+    .build()?)
 }
 
 /// Explains why a server's certificate is not trusted, and what to do. Returns `None` if the error has another cause.
@@ -74,10 +80,15 @@ pub(super) fn parse_retry_after(headers: &HeaderMap, now_ms: u64) -> Option<Dura
     let wait = match text.parse() {
         Ok(seconds) => Duration::from_secs(seconds),
         Err(_) => {
-            let parse_date =
-                |text: &str| jiff::fmt::rfc2822::parse(text).ok().map(|zoned| zoned.timestamp());
+            let parse_date = |text: &str| {
+                jiff::fmt::rfc2822::parse(text)
+                    .ok()
+                    .map(|zoned| zoned.timestamp())
+            };
             let until = parse_date(text)?.as_millisecond();
-            let sent = headers.get(DATE).and_then(|date| parse_date(date.to_str().ok()?));
+            let sent = headers
+                .get(DATE)
+                .and_then(|date| parse_date(date.to_str().ok()?));
             let now = sent.map_or(i64::try_from(now_ms).ok()?, jiff::Timestamp::as_millisecond);
             Duration::from_millis(u64::try_from(until - now).unwrap_or(0))
         }
@@ -94,8 +105,15 @@ mod tests {
         let check = |value: &str, expect: Option<u64>| {
             let mut headers = HeaderMap::new();
             headers.insert(RETRY_AFTER, value.parse().expect("a header"));
-            headers.insert(DATE, "Sat, 21 Nov 2026 02:52:07 GMT".parse().expect("a header"));
-            assert_eq!(parse_retry_after(&headers, 0), expect.map(Duration::from_secs), "{value}");
+            headers.insert(
+                DATE,
+                "Sat, 21 Nov 2026 02:52:07 GMT".parse().expect("a header"),
+            );
+            assert_eq!(
+                parse_retry_after(&headers, 0),
+                expect.map(Duration::from_secs),
+                "{value}"
+            );
         };
         check("3", Some(3));
         check("Sat, 21 Nov 2026 02:52:37 GMT", Some(30));

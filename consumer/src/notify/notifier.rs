@@ -53,14 +53,18 @@ impl Notifier {
         match self {
             Self::Twilio(twilio) => {
                 let to = twilio.settings().to.iter();
-                to.map(|to| Destination::WhatsApp { to: to.clone() }).collect()
+                to.map(|to| Destination::WhatsApp { to: to.clone() })
+                    .collect()
             }
             Self::Webhook(webhook) => {
-                vec![Destination::Webhook { to: webhook.name().to_owned() }]
+                vec![Destination::Webhook {
+                    to: webhook.name().to_owned(),
+                }]
             }
             Self::Email(email) => {
                 let to = email.recipients().iter();
-                to.map(|to| Destination::Email { to: to.to_string() }).collect()
+                to.map(|to| Destination::Email { to: to.to_string() })
+                    .collect()
             }
         }
     }
@@ -95,8 +99,11 @@ impl Notifier {
         match self {
             Self::Twilio(twilio) => {
                 let to = phone_number(outgoing.notification)?;
-                let template =
-                    twilio.settings().content_sid.clone().filter(|_| uses_whatsapp_template);
+                let template = twilio
+                    .settings()
+                    .content_sid
+                    .clone()
+                    .filter(|_| uses_whatsapp_template);
                 let content = match template {
                     Some(sid) => {
                         let variables =
@@ -118,10 +125,18 @@ impl Notifier {
         &self,
         outgoing: OutgoingMessage<'_>,
     ) -> Result<Option<Result<DeliveryReceipt, DeliveryError>>, DeliveryError> {
-        let Self::Twilio(twilio) = self else { return Ok(None) };
+        let Self::Twilio(twilio) = self else {
+            return Ok(None);
+        };
         let sent_at = format_time(outgoing.notification.alert.at_ms);
         let day = sent_at.split('T').next().unwrap_or_default();
-        twilio.lookup(phone_number(outgoing.notification)?, outgoing.reference, day).await
+        twilio
+            .lookup(
+                phone_number(outgoing.notification)?,
+                outgoing.reference,
+                day,
+            )
+            .await
     }
 
     /// Requests the status of a notification that the delivery service accepted. The inner error means that the service
@@ -132,7 +147,10 @@ impl Notifier {
     ) -> Result<Result<DeliveryReceipt, DeliveryError>, DeliveryError> {
         match self {
             Self::Twilio(twilio) => twilio.poll_status(sid).await,
-            _ => Ok(Ok(DeliveryReceipt { sid: None, confirmed: false })),
+            _ => Ok(Ok(DeliveryReceipt {
+                sid: None,
+                confirmed: false,
+            })),
         }
     }
 }
@@ -140,8 +158,8 @@ impl Notifier {
 fn phone_number(notification: &PendingNotification) -> Result<&str, DeliveryError> {
     match &notification.destination {
         Destination::WhatsApp { to } => Ok(to),
-        _ => {
-            Err(DeliveryError::Permanent { reason: "this message has no phone number".to_owned() })
-        }
+        _ => Err(DeliveryError::Permanent {
+            reason: "this message has no phone number".to_owned(),
+        }),
     }
 }

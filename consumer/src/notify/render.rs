@@ -43,7 +43,10 @@ const LINK_BYTES_MAX: usize = 280;
 /// Returns the link to the page of a notification's alert, or to the list of alerts if it has several. The alert is named
 /// in the fragment, which a program that shows a preview of the link does not send.
 pub(crate) fn build_link(notification: &PendingNotification, ui_url: &str) -> String {
-    let (list, alert) = (format!("{}/#/alerts", ui_url.trim_end_matches('/')), &notification.alert);
+    let (list, alert) = (
+        format!("{}/#/alerts", ui_url.trim_end_matches('/')),
+        &notification.alert,
+    );
     let link = format!(
         "{list}/of/{}",
         utf8_percent_encode(&format!("{}/{}", alert.rule, alert.topic), LINK_ESCAPES)
@@ -64,26 +67,60 @@ pub(crate) fn whatsapp_list(heading: &str, mut alerts: Vec<Alert>) -> String {
             one_line(&summarize(alert))
         )
     };
-    let count =
-        if alerts.len() == 1 { "1 alert".to_owned() } else { format!("{} alerts", alerts.len()) };
-    let text = format!("{heading}: {count}{}", alerts.iter().map(line).collect::<String>());
-    truncate_parts(&escape_whatsapp(&text), "\n", WHATSAPP_CHARS_MAX, LengthUnit::Characters)
+    let count = if alerts.len() == 1 {
+        "1 alert".to_owned()
+    } else {
+        format!("{} alerts", alerts.len())
+    };
+    let text = format!(
+        "{heading}: {count}{}",
+        alerts.iter().map(line).collect::<String>()
+    );
+    truncate_parts(
+        &escape_whatsapp(&text),
+        "\n",
+        WHATSAPP_CHARS_MAX,
+        LengthUnit::Characters,
+    )
 }
 
 /// Returns the text of a WhatsApp message: as many of its alerts as fit, and the number of alerts that were omitted.
 pub(crate) fn whatsapp_body(outgoing: OutgoingMessage<'_>) -> String {
-    let OutgoingMessage { notification, reference, link, .. } = outgoing;
+    let OutgoingMessage {
+        notification,
+        reference,
+        link,
+        ..
+    } = outgoing;
     let link = link.map(|link| format!("{link}\n")).unwrap_or_default();
-    let state_banner = if overall_state(notification) == "resolved" { RESOLVED } else { FIRED };
+    let state_banner = if overall_state(notification) == "resolved" {
+        RESOLVED
+    } else {
+        FIRED
+    };
     let text = if notification.other_alerts.is_empty() {
         let Alert { rule, severity, .. } = &notification.alert;
-        format!("{} ({})\n{}", one_line(rule), severity.as_str(), describe(&notification.alert))
+        format!(
+            "{} ({})\n{}",
+            one_line(rule),
+            severity.as_str(),
+            describe(&notification.alert)
+        )
     } else {
-        format!("{} alerts\n{}", notification.alerts().count(), format_lines(notification))
+        format!(
+            "{} alerts\n{}",
+            notification.alerts().count(),
+            format_lines(notification)
+        )
     };
     let overhead = state_banner.len() + link.chars().count() + reference.len() + "\n\n".len();
     let budget = WHATSAPP_CHARS_MAX.saturating_sub(overhead);
-    let text = truncate_parts(&escape_whatsapp(&text), "\n", budget, LengthUnit::Characters);
+    let text = truncate_parts(
+        &escape_whatsapp(&text),
+        "\n",
+        budget,
+        LengthUnit::Characters,
+    );
     format!("{state_banner}\n{text}\n{link}{reference}")
 }
 
@@ -94,7 +131,9 @@ pub(crate) fn whatsapp_variables(notification: &PendingNotification, reference: 
         0 => String::new(),
         count => format!("; and {count} more"),
     };
-    let first = title_alerts(notification).next().unwrap_or(&notification.alert);
+    let first = title_alerts(notification)
+        .next()
+        .unwrap_or(&notification.alert);
     json!({
         "1": overall_state(notification).to_uppercase(),
         "2": first.rule,
@@ -140,7 +179,12 @@ pub(crate) fn format_title(notification: &PendingNotification) -> String {
         budget,
         LengthUnit::Characters,
     );
-    shorten(&format!("{prefix}{summary}{resolved}"), TITLE_CHARS_MAX, |_| 1).into_owned()
+    shorten(
+        &format!("{prefix}{summary}{resolved}"),
+        TITLE_CHARS_MAX,
+        |_| 1,
+    )
+    .into_owned()
 }
 
 /// Returns every alert of a notification on a line of its own, in a form that is safe for chats and e-mails.
@@ -169,25 +213,37 @@ pub fn format_line(alert: &Alert) -> String {
         ChangeKind::Resolved => "RESOLVED",
         _ => "FIRING",
     };
-    format!("{state} [{}] {}: {}", alert.severity.as_str(), one_line(&alert.rule), describe(alert))
+    format!(
+        "{state} [{}] {}: {}",
+        alert.severity.as_str(),
+        one_line(&alert.rule),
+        describe(alert)
+    )
 }
 
 /// Returns `resolved` if all alerts of a notification are resolved, and `firing` otherwise.
 #[must_use]
 pub fn overall_state(notification: &PendingNotification) -> &'static str {
-    let resolved = notification.alerts().all(|alert| alert.kind == ChangeKind::Resolved);
+    let resolved = notification
+        .alerts()
+        .all(|alert| alert.kind == ChangeKind::Resolved);
     if resolved { "resolved" } else { "firing" }
 }
 
 /// Returns the alerts that the title describes: those that fire, or all if none fires.
 fn title_alerts(notification: &PendingNotification) -> impl Iterator<Item = &Alert> {
     let all_resolved = overall_state(notification) == "resolved";
-    notification.alerts().filter(move |alert| all_resolved || alert.kind != ChangeKind::Resolved)
+    notification
+        .alerts()
+        .filter(move |alert| all_resolved || alert.kind != ChangeKind::Resolved)
 }
 
 /// Returns the highest severity of the alerts that the title describes.
 pub(crate) fn highest_severity(notification: &PendingNotification) -> Severity {
-    title_alerts(notification).map(|alert| alert.severity).max().unwrap_or(Severity::Info)
+    title_alerts(notification)
+        .map(|alert| alert.severity)
+        .max()
+        .unwrap_or(Severity::Info)
 }
 
 #[cfg(test)]
@@ -213,7 +269,10 @@ pub(crate) mod tests {
     pub(crate) fn notification_of(alerts: impl IntoIterator<Item = Alert>) -> PendingNotification {
         let mut alerts = alerts.into_iter();
         let first = PendingNotification::new(7, Destination::Console, alerts.next().expect("one"));
-        PendingNotification { other_alerts: alerts.collect(), ..first }
+        PendingNotification {
+            other_alerts: alerts.collect(),
+            ..first
+        }
     }
 
     fn fired() -> Alert {
@@ -224,12 +283,20 @@ pub(crate) mod tests {
         notification: &'a PendingNotification,
         reference: &'a str,
     ) -> OutgoingMessage<'a> {
-        OutgoingMessage { notification, consumer: "c1", reference, link: None }
+        OutgoingMessage {
+            notification,
+            consumer: "c1",
+            reference,
+            link: None,
+        }
     }
 
     #[test]
     fn a_notification_links_to_its_alert() {
-        let web = Alert { topic: "metrics/docker/nas/my%20web/cpu".to_owned(), ..fired() };
+        let web = Alert {
+            topic: "metrics/docker/nas/my%20web/cpu".to_owned(),
+            ..fired()
+        };
         let mut notification = notification_of([web]);
         let ui_url = "https://mon.example.org/aklight/";
         let url = build_link(&notification, ui_url);
@@ -237,14 +304,19 @@ pub(crate) mod tests {
             url,
             "https://mon.example.org/aklight/#/alerts/of/cpu-high/metrics/docker/nas/my%2520web/cpu"
         );
-        let text =
-            whatsapp_body(OutgoingMessage { link: Some(&url), ..outgoing(&notification, "[ref]") });
+        let text = whatsapp_body(OutgoingMessage {
+            link: Some(&url),
+            ..outgoing(&notification, "[ref]")
+        });
         assert!(
             text.ends_with("/#/alerts/of/cpu-high/metrics/docker/nas/my%2520web/cpu\n[ref]"),
             "{text}"
         );
         notification.other_alerts.push(fired());
-        assert_eq!(build_link(&notification, ui_url), "https://mon.example.org/aklight/#/alerts");
+        assert_eq!(
+            build_link(&notification, ui_url),
+            "https://mon.example.org/aklight/#/alerts"
+        );
     }
 
     #[test]
@@ -258,7 +330,10 @@ pub(crate) mod tests {
              web: CPU use is 93.1 %, limit > 80, for 5s\n[c1-7 2026-11-21T02:52:12Z]"
         );
         assert_eq!(
-            describe(&Alert { value: 12.0, ..alert(ChangeKind::Resolved) }),
+            describe(&Alert {
+                value: 12.0,
+                ..alert(ChangeKind::Resolved)
+            }),
             "web: CPU use is back at 12.0 %, limit > 80, after 5s"
         );
         let absent = Alert {
@@ -268,7 +343,10 @@ pub(crate) mod tests {
             limit: "30s".to_owned(),
             ..fired()
         };
-        assert_eq!(describe(&absent), "web has sent nothing for 31 s, limit 30s");
+        assert_eq!(
+            describe(&absent),
+            "web has sent nothing for 31 s, limit 30s"
+        );
         let unhealthy = Alert {
             value_kind: ValueKind::Equality,
             limit: "unhealthy".to_owned(),
@@ -276,10 +354,18 @@ pub(crate) mod tests {
             context: "memory ▁▇ 98.0 %".to_owned(),
             ..fired()
         };
-        assert_eq!(describe(&unhealthy), "web is unhealthy, for 5s; memory ▁▇ 98.0 %");
-        let removed =
-            Alert { reason: "the container was removed".to_owned(), ..alert(ChangeKind::Resolved) };
-        assert_eq!(describe(&removed), "web: the container was removed, after 5s");
+        assert_eq!(
+            describe(&unhealthy),
+            "web is unhealthy, for 5s; memory ▁▇ 98.0 %"
+        );
+        let removed = Alert {
+            reason: "the container was removed".to_owned(),
+            ..alert(ChangeKind::Resolved)
+        };
+        assert_eq!(
+            describe(&removed),
+            "web: the container was removed, after 5s"
+        );
     }
 
     #[test]
@@ -293,7 +379,11 @@ pub(crate) mod tests {
         };
         let text = "web: used disk space is 100.0 %, limit > 90, for 5s";
         assert_eq!(describe(&disk), text);
-        let errors = Alert { value_kind: ValueKind::Increase, unit: String::new(), ..disk };
+        let errors = Alert {
+            value_kind: ValueKind::Increase,
+            unit: String::new(),
+            ..disk
+        };
         assert!(describe(&errors).contains(": used disk space increased by 100, limit > 90"));
     }
 
@@ -320,17 +410,40 @@ pub(crate) mod tests {
     fn a_record_cannot_inject_a_line() {
         let hostile = "x\r\n*** THRESHOLD EXCEEDED *** [critical] \u{1b}[2J\u{2028}".repeat(50);
         let alerts = [
-            Alert { unit: hostile.clone(), ..fired() },
-            Alert { topic: hostile.clone(), ..fired() },
-            Alert { custom_text: hostile.clone(), ..alert(ChangeKind::Resolved) },
-            Alert { reason: hostile.clone(), context: hostile.clone(), ..fired() },
-            Alert { rule: hostile, ..fired() },
+            Alert {
+                unit: hostile.clone(),
+                ..fired()
+            },
+            Alert {
+                topic: hostile.clone(),
+                ..fired()
+            },
+            Alert {
+                custom_text: hostile.clone(),
+                ..alert(ChangeKind::Resolved)
+            },
+            Alert {
+                reason: hostile.clone(),
+                context: hostile.clone(),
+                ..fired()
+            },
+            Alert {
+                rule: hostile,
+                ..fired()
+            },
         ];
         for alert in alerts {
             let notification = notification_of([alert]);
             let alert = &notification.alert;
-            for text in [describe(alert), format_title(&notification), format_line(alert)] {
-                assert!(!text.contains(aklight_common::text::is_control_char), "{text}");
+            for text in [
+                describe(alert),
+                format_title(&notification),
+                format_line(alert),
+            ] {
+                assert!(
+                    !text.contains(aklight_common::text::is_control_char),
+                    "{text}"
+                );
             }
             assert!(describe(&notification.alert).chars().count() <= DESCRIPTION_CHARS_MAX);
             assert!(format_title(&notification).chars().count() <= TITLE_CHARS_MAX);
@@ -346,45 +459,88 @@ pub(crate) mod tests {
             format_title(&notification),
             "FIRING (critical): web: CPU use is 93.1 %, limit > 80"
         );
-        let long = Alert { custom_text: "a cause, ".repeat(50), ..fired() };
+        let long = Alert {
+            custom_text: "a cause, ".repeat(50),
+            ..fired()
+        };
         assert!(!format_title(&notification_of([long])).contains(" more"));
         let (topic, rule) = ("metrics/docker/db/cpu".to_owned(), "other".to_owned());
-        notification.other_alerts = vec![Alert { topic, rule, ..fired() }; 40];
-        assert_eq!(format_title(&notification), "FIRING (critical): 41 alerts: db, web");
+        notification.other_alerts = vec![
+            Alert {
+                topic,
+                rule,
+                ..fired()
+            };
+            40
+        ];
+        assert_eq!(
+            format_title(&notification),
+            "FIRING (critical): 41 alerts: db, web"
+        );
         let text = whatsapp_body(outgoing(&notification, "[ref]"));
         assert!(
             text.starts_with("*** THRESHOLD EXCEEDED ***\n41 alerts\nFIRING [critical] cpu-high: ")
         );
-        assert!(text.ends_with(" more\n[ref]") && text.chars().count() < 1600, "{text}");
+        assert!(
+            text.ends_with(" more\n[ref]") && text.chars().count() < 1600,
+            "{text}"
+        );
         let shown = text.matches("FIRING [critical] other").count();
-        assert!(text.contains(&format!("… and {} more", 40 - shown)), "{text}");
+        assert!(
+            text.contains(&format!("… and {} more", 40 - shown)),
+            "{text}"
+        );
     }
 
     #[test]
     fn the_least_severe_alerts_come_last() {
         let mut notification = notification_of([alert(ChangeKind::Resolved)]);
-        let info = Alert { severity: Severity::Info, ..fired() };
-        let worst = Alert { rule: "worst".to_owned(), ..fired() };
+        let info = Alert {
+            severity: Severity::Info,
+            ..fired()
+        };
+        let worst = Alert {
+            rule: "worst".to_owned(),
+            ..fired()
+        };
         notification.other_alerts = vec![info; 48];
         notification.other_alerts.push(worst);
         let text = format_lines(&notification);
         assert!(text.starts_with("FIRING [critical] worst: "), "{text}");
-        assert!(text.lines().last().is_some_and(|last| last.starts_with("RESOLVED")), "{text}");
+        assert!(
+            text.lines()
+                .last()
+                .is_some_and(|last| last.starts_with("RESOLVED")),
+            "{text}"
+        );
     }
 
     /// One alert fires while a more severe alert ends. The title must describe the alert that fires.
     #[test]
     fn the_title_describes_the_firing_alerts() {
         let resolved = alert(ChangeKind::Resolved);
-        let absent = Alert { rule: "silent".to_owned(), severity: Severity::Info, ..fired() };
+        let absent = Alert {
+            rule: "silent".to_owned(),
+            severity: Severity::Info,
+            ..fired()
+        };
         let notification = notification_of([resolved.clone(), absent]);
         let expect = "FIRING (info): web: CPU use is 93.1 %, limit > 80; 1 resolved";
         assert_eq!(
-            (format_title(&notification).as_str(), highest_severity(&notification)),
+            (
+                format_title(&notification).as_str(),
+                highest_severity(&notification)
+            ),
             (expect, Severity::Info)
         );
         assert!(whatsapp_variables(&notification, "[ref]").contains("\"2\":\"silent\""));
-        let all_resolved = PendingNotification { other_alerts: vec![resolved], ..notification };
-        assert_eq!(format_title(&all_resolved), "RESOLVED (critical): 2 alerts: web");
+        let all_resolved = PendingNotification {
+            other_alerts: vec![resolved],
+            ..notification
+        };
+        assert_eq!(
+            format_title(&all_resolved),
+            "RESOLVED (critical): 2 alerts: web"
+        );
     }
 }

@@ -31,7 +31,10 @@ pub fn escape_chat(text: &str) -> String {
 
 /// Escapes a text for Slack. Source: <https://docs.slack.dev/messaging/formatting-message-text>.
 pub fn escape_slack(text: &str) -> String {
-    escape_chat(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+    escape_chat(text)
+        .replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
 }
 
 /// Escapes a text for Discord, whose markdown accepts a backslash before any symbol. Source:

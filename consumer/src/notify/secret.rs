@@ -43,8 +43,11 @@ pub(super) fn non_empty(value: &Option<String>) -> Option<String> {
 pub(super) fn all_or_none<const N: usize>(
     settings: [(&str, Option<String>); N],
 ) -> Result<Option<[String; N]>, String> {
-    let missing: Vec<_> =
-        settings.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| *name).collect();
+    let missing: Vec<_> = settings
+        .iter()
+        .filter(|(_, value)| value.is_none())
+        .map(|(name, _)| *name)
+        .collect();
     match missing.len() {
         0 => Ok(Some(settings.map(|(_, value)| value.unwrap_or_default()))),
         count if count == N => Ok(None),
@@ -69,7 +72,11 @@ pub(super) fn read_secret(
     let secret = match non_empty(file) {
         Some(path) => {
             let read = crate::user_files::load_secret(path.as_ref());
-            Some(RedactedString(read.map_err(|source| SecretFileError { what, path, source })?))
+            Some(RedactedString(read.map_err(|source| SecretFileError {
+                what,
+                path,
+                source,
+            })?))
         }
         None => inline.clone(),
     };

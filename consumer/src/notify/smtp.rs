@@ -73,7 +73,10 @@ impl SmtpServer {
             let plain = Box::new(TcpStream::from_std(socket.try_clone()?)?);
             let mut session =
                 AsyncSmtpConnection::connect_with_transport(plain, &self.ehlo_name).await?;
-            match (self.tls_mode, session.server_info().supports_feature(Extension::StartTls)) {
+            match (
+                self.tls_mode,
+                session.server_info().supports_feature(Extension::StartTls),
+            ) {
                 (TlsMode::None, _) | (TlsMode::Opportunistic, false) => return Ok(session),
                 (_, false) => return Err(SmtpError::NoStarttls),
                 (_, true) => session.command(Starttls).await?,
@@ -84,7 +87,11 @@ impl SmtpServer {
             greeting = Some(&b"220 continued\r\n"[..]);
         }
         let stream = aklight_outbound::start_tls(stream, &self.host).await?;
-        let stream = Box::new(SecureStream { stream, greeting, peer });
+        let stream = Box::new(SecureStream {
+            stream,
+            greeting,
+            peer,
+        });
         Ok(AsyncSmtpConnection::connect_with_transport(stream, &self.ehlo_name).await?)
     }
 }

@@ -22,10 +22,18 @@ pub fn sparkline(values: &[f64], scale_max: f64) -> String {
     line.into_iter().collect()
 }
 
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "between 0 and 7")]
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "between 0 and 7"
+)]
 fn bar_for(value: f64, highest: f64) -> char {
     let last = (BARS.len() - 1) as f64;
-    let index = if highest > 0.0 { (value / highest * last).round().clamp(0.0, last) } else { 0.0 };
+    let index = if highest > 0.0 {
+        (value / highest * last).round().clamp(0.0, last)
+    } else {
+        0.0
+    };
     BARS[index as usize]
 }
 
@@ -36,7 +44,11 @@ mod tests {
     #[test]
     fn a_series_is_scaled_from_zero_to_the_maximum() {
         assert_eq!(sparkline(&[0.0, 50.0, 100.0], 100.0), "▁▅█");
-        assert_eq!(sparkline(&[0.0, 100.0, 200.0], 100.0), "▁▅█", "scaled to the highest value");
+        assert_eq!(
+            sparkline(&[0.0, 100.0, 200.0], 100.0),
+            "▁▅█",
+            "scaled to the highest value"
+        );
         assert_eq!(sparkline(&[], 100.0), "");
         assert_eq!(sparkline(&[0.0, f64::NAN], 0.0), "▁▁");
         let minute: Vec<f64> = (0..60).map(f64::from).collect();

@@ -17,7 +17,10 @@ use super::{ChannelArgs, Notifier, webhook};
 const FIELDS: [(&str, &[&str]); 3] = [
     ("webhook", &["url", "service"]),
     ("email", &["server", "username", "password", "from", "to"]),
-    ("whatsapp", &["account_sid", "auth_token", "content_sid", "from", "to"]),
+    (
+        "whatsapp",
+        &["account_sid", "auth_token", "content_sid", "from", "to"],
+    ),
 ];
 
 fn required<'a>(field: &str, value: &'a Option<String>) -> Result<&'a str, FieldError> {
@@ -71,10 +74,15 @@ impl ChannelArgs {
 }
 
 fn email(setting: &ChannelSetting, policy: &RetryPolicy) -> Result<Notifier, FieldError> {
-    let bad_server =
-        || FieldError::new("server", "write smtps://host for TLS, or smtp://host:587 for STARTTLS");
-    let mut url: reqwest::Url =
-        required("server", &setting.server)?.parse().map_err(|_| bad_server())?;
+    let bad_server = || {
+        FieldError::new(
+            "server",
+            "write smtps://host for TLS, or smtp://host:587 for STARTTLS",
+        )
+    };
+    let mut url: reqwest::Url = required("server", &setting.server)?
+        .parse()
+        .map_err(|_| bad_server())?;
     if url.authority().contains('@') {
         return Err(FieldError::new(
             "server",
@@ -86,7 +94,8 @@ fn email(setting: &ChannelSetting, policy: &RetryPolicy) -> Result<Notifier, Fie
         let escaped = |field, value| {
             required(field, value).map(|_| value.as_deref().unwrap_or_default().replace('%', "%25"))
         };
-        url.set_username(&escaped("username", &setting.username)?).map_err(|()| bad_server())?;
+        url.set_username(&escaped("username", &setting.username)?)
+            .map_err(|()| bad_server())?;
         url.set_password(Some(&escaped("password", &setting.password)?))
             .map_err(|()| bad_server())?;
     }
@@ -98,7 +107,11 @@ fn email(setting: &ChannelSetting, policy: &RetryPolicy) -> Result<Notifier, Fie
     };
     let client = args.resolve(policy).map_err(|error| match error {
         EmailError::Address { variable, value } => {
-            let field = if variable.ends_with("FROM") { "from" } else { "to" };
+            let field = if variable.ends_with("FROM") {
+                "from"
+            } else {
+                "to"
+            };
             FieldError::new(
                 field,
                 format!("'{value}' is not a mail address: write alerts@example.org"),
@@ -133,12 +146,17 @@ fn whatsapp(
         twilio_content_sid: setting.content_sid.clone(),
         ..own.clone()
     };
-    let client = args
-        .resolve()
-        .and_then(|it| it.map(|it| TwilioClient::new(it, policy, clock.clone())).transpose());
+    let client = args.resolve().and_then(|it| {
+        it.map(|it| TwilioClient::new(it, policy, clock.clone()))
+            .transpose()
+    });
     let client = client.map_err(|error| match error {
         TwilioSettingsError::Number { variable, .. } => {
-            let field = if variable.contains("FROM") { "from" } else { "to" };
+            let field = if variable.contains("FROM") {
+                "from"
+            } else {
+                "to"
+            };
             FieldError::new(
                 field,
                 "write a phone number with its country code and without spaces, as in +34600000000",
@@ -166,8 +184,14 @@ mod tests {
                 json!({"type": "webhook", "url": "http://a/s3cret", "service": "/etc/passwd"}),
                 "service",
             ),
-            (json!({"type": "webhook", "url": "http://a/s3cret", "service": "telegram"}), "url"),
-            (json!({"type": "webhook", "url": "http://a/", "to": "b"}), "to"),
+            (
+                json!({"type": "webhook", "url": "http://a/s3cret", "service": "telegram"}),
+                "url",
+            ),
+            (
+                json!({"type": "webhook", "url": "http://a/", "to": "b"}),
+                "to",
+            ),
             (mail("mail.example.org", "d@e.f"), "server"),
             (mail("smtp://u:s3cret@a", "d@e.f"), "server"),
             (mail("smtp://a", "nobody"), "to"),
@@ -188,7 +212,10 @@ mod tests {
                 &SystemClock::shared(),
             );
             let error = resolved.err().expect("invalid");
-            assert!(error.field == field && !error.reason.contains("s3cret"), "{setting}: {error}");
+            assert!(
+                error.field == field && !error.reason.contains("s3cret"),
+                "{setting}: {error}"
+            );
         }
     }
 }

@@ -18,18 +18,31 @@ pub fn describe_subject(topic: &str) -> String {
     if let Some(id) = topic.strip_prefix(BROKERS) {
         return format!("broker {}", text(id));
     }
-    if let Some(id) = topic.strip_prefix("brokers/").and_then(|rest| rest.strip_suffix("/disk")) {
+    if let Some(id) = topic
+        .strip_prefix("brokers/")
+        .and_then(|rest| rest.strip_suffix("/disk"))
+    {
         return format!("the disk error flag of broker {}", text(id));
     }
-    if let Some(levels) =
-        topic.strip_prefix(ALERT_TOPIC_PREFIX).map(|rest| rest.split('/').collect::<Vec<_>>())
+    if let Some(levels) = topic
+        .strip_prefix(ALERT_TOPIC_PREFIX)
+        .map(|rest| rest.split('/').collect::<Vec<_>>())
         && let [_, job, instance, _] = levels[..]
     {
-        let present: Vec<_> =
-            [job, instance].into_iter().filter(|level| *level != "-").map(text).collect();
-        return if present.is_empty() { "query".to_owned() } else { present.join(" on ") };
+        let present: Vec<_> = [job, instance]
+            .into_iter()
+            .filter(|level| *level != "-")
+            .map(text)
+            .collect();
+        return if present.is_empty() {
+            "query".to_owned()
+        } else {
+            present.join(" on ")
+        };
     }
-    let Ok(parsed) = Topic::new(topic) else { return topic.to_owned() };
+    let Ok(parsed) = Topic::new(topic) else {
+        return topic.to_owned();
+    };
     match (TopicSubject::from_topic(&parsed), host_of(topic)) {
         (Some(TopicSubject::Sample(container, _)), _) => {
             format!("{} on {}", text(&container.name), text(&container.producer))
@@ -66,12 +79,24 @@ mod tests {
         let cases = [
             ("metrics/docker/nas/web/cpu", "web on nas", "CPU use"),
             ("metrics/docker/nas/cpu", "nas", "CPU use"),
-            ("metrics/docker/nas/disk/fs/%2Fdata", "/data on nas", "used disk space"),
-            ("metrics/docker/nas/my%20box/memory", "my box on nas", "memory use"),
+            (
+                "metrics/docker/nas/disk/fs/%2Fdata",
+                "/data on nas",
+                "used disk space",
+            ),
+            (
+                "metrics/docker/nas/my%20box/memory",
+                "my box on nas",
+                "memory use",
+            ),
             ("consumers/consumer1", "consumer1", ""),
             ("consumers/night", "consumer night", ""),
             ("metrics/shop/orders", "metrics/shop/orders", ""),
-            ("metrics/series/a%2Fshop/-/orders_total/1f", "orders_total of a/shop", ""),
+            (
+                "metrics/series/a%2Fshop/-/orders_total/1f",
+                "orders_total of a/shop",
+                "",
+            ),
             ("not//a topic", "not//a topic", ""),
         ];
         for (topic, name, description) in cases {

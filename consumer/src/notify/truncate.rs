@@ -37,8 +37,11 @@ pub fn truncate_parts(text: &str, separator: &str, max: usize, unit: LengthUnit)
     }
     let parts: Vec<&str> = text.split(separator).collect();
     let suffix = |number: usize| format!("{separator}… and {number} more");
-    let budget =
-        max.saturating_sub(if parts.len() > 1 { unit.text_len(&suffix(parts.len())) } else { 0 });
+    let budget = max.saturating_sub(if parts.len() > 1 {
+        unit.text_len(&suffix(parts.len()))
+    } else {
+        0
+    });
     let mut truncated = shorten(parts[0], budget, |c| unit.char_len(c)).into_owned();
     let mut used = unit.text_len(&truncated);
     let mut kept = 1;
@@ -64,12 +67,18 @@ mod tests {
     fn whole_lines_fit_and_the_rest_is_counted() {
         let lines: Vec<String> = (0..40).map(|n| format!("line {n}")).collect();
         let text = lines.join("\n");
-        assert_eq!(truncate_parts(&text, "\n", text.len(), LengthUnit::Characters), text);
+        assert_eq!(
+            truncate_parts(&text, "\n", text.len(), LengthUnit::Characters),
+            text
+        );
         for max in 24..text.len() {
             let truncated = truncate_parts(&text, "\n", max, LengthUnit::Bytes);
             let kept: Vec<&str> = truncated.lines().collect();
             let suffix = format!("… and {} more", 41 - kept.len());
-            assert!(truncated.len() <= max && truncated.ends_with(&suffix), "{max}: {truncated}");
+            assert!(
+                truncated.len() <= max && truncated.ends_with(&suffix),
+                "{max}: {truncated}"
+            );
             assert_eq!(kept[..kept.len() - 1], lines[..kept.len() - 1]);
         }
     }
@@ -80,13 +89,19 @@ mod tests {
         assert_eq!(text.chars().count(), 23);
         assert_eq!(truncate_parts(text, ", ", 38, LengthUnit::Characters), text);
         let three = "🦀🦀🦀, 🦀🦀🦀, 🦀🦀🦀, … and 2 more";
-        assert_eq!(truncate_parts(text, ", ", 37, LengthUnit::Characters), three);
+        assert_eq!(
+            truncate_parts(text, ", ", 37, LengthUnit::Characters),
+            three
+        );
         assert_eq!(truncate_parts(text, ", ", 67, LengthUnit::Bytes), three);
     }
 
     #[test]
     fn a_single_part_that_is_too_long_keeps_both_ends() {
-        assert_eq!(truncate_parts("0123456789", "\n", 7, LengthUnit::Characters), "012…789");
+        assert_eq!(
+            truncate_parts("0123456789", "\n", 7, LengthUnit::Characters),
+            "012…789"
+        );
         assert_eq!(
             truncate_parts("0123456789\nbcdefgh", "\n", 17, LengthUnit::Characters),
             "0…89\n… and 1 more"

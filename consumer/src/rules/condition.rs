@@ -99,7 +99,10 @@ impl Predicate {
     pub fn negate(&self) -> Self {
         match self {
             Self::Number(threshold) => Self::Number(threshold.negate()),
-            Self::Text { is_equal, word } => Self::Text { is_equal: !is_equal, word: word.clone() },
+            Self::Text { is_equal, word } => Self::Text {
+                is_equal: !is_equal,
+                word: word.clone(),
+            },
         }
     }
 
@@ -110,12 +113,19 @@ impl Predicate {
             (Self::Number(one), Self::Number(two)) => {
                 one.overlap(two).map(|value| value.to_string())
             }
-            (Self::Text { is_equal: true, word }, Self::Text { .. }) => {
-                other.matches(FieldValue::Text(word)).then(|| word.clone())
-            }
-            (Self::Text { is_equal: false, .. }, Self::Text { is_equal: true, .. }) => {
-                other.overlap(self)
-            }
+            (
+                Self::Text {
+                    is_equal: true,
+                    word,
+                },
+                Self::Text { .. },
+            ) => other.matches(FieldValue::Text(word)).then(|| word.clone()),
+            (
+                Self::Text {
+                    is_equal: false, ..
+                },
+                Self::Text { is_equal: true, .. },
+            ) => other.overlap(self),
             (Self::Text { word, .. }, Self::Text { word: another, .. }) => {
                 Some(format!("neither {word} nor {another}"))
             }
@@ -135,7 +145,10 @@ impl Predicate {
     pub const fn is_equality(&self) -> bool {
         match self {
             Self::Number(threshold) => {
-                matches!(threshold.comparison, Comparison::Equal | Comparison::NotEqual)
+                matches!(
+                    threshold.comparison,
+                    Comparison::Equal | Comparison::NotEqual
+                )
             }
             Self::Text { .. } => true,
         }
@@ -161,7 +174,10 @@ impl FromStr for Predicate {
             .into_iter()
             .find_map(|(symbol, is_equal)| Some((trimmed.strip_prefix(symbol)?.trim(), is_equal)))
             .filter(|(word, _)| is_word(word))
-            .map(|(word, is_equal)| Self::Text { is_equal, word: word.to_owned() })
+            .map(|(word, is_equal)| Self::Text {
+                is_equal,
+                word: word.to_owned(),
+            })
             .ok_or_else(|| PredicateError(text.to_owned()))
     }
 }
@@ -170,7 +186,9 @@ impl FromStr for Predicate {
 /// be meant as a number.
 fn is_word(text: &str) -> bool {
     text.starts_with(|c: char| c.is_alphabetic())
-        && text.chars().all(|c| c.is_alphanumeric() || matches!(c, '_' | '-' | '.'))
+        && text
+            .chars()
+            .all(|c| c.is_alphanumeric() || matches!(c, '_' | '-' | '.'))
 }
 
 impl fmt::Display for Predicate {
@@ -219,20 +237,27 @@ impl CounterIncrease {
             None => self.started_ms = at_ms,
             Some(last) if value > last => {
                 let bucket_ms = window_ms.div_ceil(INCREASE_BUCKETS).max(1);
-                let merged = self.steps.pop_if(|(ms, _)| *ms / bucket_ms == at_ms / bucket_ms);
+                let merged = self
+                    .steps
+                    .pop_if(|(ms, _)| *ms / bucket_ms == at_ms / bucket_ms);
                 let before = merged.map_or(0.0, |(_, delta)| delta);
-                self.steps.push((at_ms, saturating_add(before, saturating_add(value, -last))));
+                self.steps
+                    .push((at_ms, saturating_add(before, saturating_add(value, -last))));
             }
             Some(_) => {}
         }
         self.last = Some(value);
-        self.steps.retain(|(step_ms, _)| step_ms.saturating_add(window_ms) > at_ms);
+        self.steps
+            .retain(|(step_ms, _)| step_ms.saturating_add(window_ms) > at_ms);
         self.within(at_ms, window_ms)
     }
 
     /// Returns the increase within the `window_ms` before `at_ms`.
     pub fn within(&self, at_ms: u64, window_ms: u64) -> f64 {
-        let recent = self.steps.iter().filter(|(ms, _)| ms.saturating_add(window_ms) > at_ms);
+        let recent = self
+            .steps
+            .iter()
+            .filter(|(ms, _)| ms.saturating_add(window_ms) > at_ms);
         recent.fold(0.0, |sum, (_, delta)| saturating_add(sum, *delta))
     }
 
@@ -287,17 +312,28 @@ impl WindowMean {
         if self.buckets.is_empty() {
             self.started_ms = at_ms;
         }
-        self.buckets.retain(|bucket| bucket.at_ms.saturating_add(window_ms) > at_ms);
+        self.buckets
+            .retain(|bucket| bucket.at_ms.saturating_add(window_ms) > at_ms);
         match self.buckets.last_mut() {
             Some(bucket) if at_ms < bucket.at_ms.saturating_add(window_ms / MEAN_BUCKETS) => {
                 bucket.sum = saturating_add(bucket.sum, value);
                 bucket.count += 1;
             }
-            _ => self.buckets.push(MeanBucket { at_ms, sum: value, count: 1 }),
+            _ => self.buckets.push(MeanBucket {
+                at_ms,
+                sum: value,
+                count: 1,
+            }),
         }
-        let (sum, count) = self.buckets.iter().fold((0.0, 0.0), |(sum, count), bucket| {
-            (saturating_add(sum, bucket.sum), count + f64::from(bucket.count))
-        });
+        let (sum, count) = self
+            .buckets
+            .iter()
+            .fold((0.0, 0.0), |(sum, count), bucket| {
+                (
+                    saturating_add(sum, bucket.sum),
+                    count + f64::from(bucket.count),
+                )
+            });
         (at_ms.saturating_sub(self.started_ms) >= window_ms).then(|| sum / count)
     }
 
@@ -344,8 +380,18 @@ mod tests {
             !predicate("!= running").matches(FieldValue::Number(1.0)),
             "a number is not a word"
         );
-        assert_eq!(predicate("> 80"), Predicate::Number("> 80".parse().expect("one")));
-        for bad in ["> unhealthy", "== ", "unhealthy", "== 80%", "== un healthy", "=! x"] {
+        assert_eq!(
+            predicate("> 80"),
+            Predicate::Number("> 80".parse().expect("one"))
+        );
+        for bad in [
+            "> unhealthy",
+            "== ",
+            "unhealthy",
+            "== 80%",
+            "== un healthy",
+            "=! x",
+        ] {
             assert!(bad.parse::<Predicate>().is_err(), "{bad}");
         }
     }
@@ -354,20 +400,35 @@ mod tests {
     fn text_predicates_overlap_if_one_text_matches_both() {
         assert_eq!(predicate("== a").overlap(&predicate("== b")), None);
         assert_eq!(predicate("== a").overlap(&predicate("!= a")), None);
-        assert_eq!(predicate("== a").overlap(&predicate("!= b")), Some("a".to_owned()));
-        assert_eq!(predicate("!= b").overlap(&predicate("== a")), Some("a".to_owned()));
+        assert_eq!(
+            predicate("== a").overlap(&predicate("!= b")),
+            Some("a".to_owned())
+        );
+        assert_eq!(
+            predicate("!= b").overlap(&predicate("== a")),
+            Some("a".to_owned())
+        );
         assert!(predicate("!= a").overlap(&predicate("!= b")).is_some());
-        assert_eq!(predicate("== a").overlap(&predicate("== a")), Some("a".to_owned()));
+        assert_eq!(
+            predicate("== a").overlap(&predicate("== a")),
+            Some("a".to_owned())
+        );
     }
 
     #[test]
     fn the_increase_covers_the_window_and_ignores_counter_resets() {
         let mut increase = CounterIncrease::default();
-        let increases: Vec<f64> =
-            [(0, 7.0), (10, 8.0), (20, 10.0), (30, 0.0), (40, 1.0), (111, 1.0)]
-                .into_iter()
-                .map(|(at_ms, value)| increase.push(at_ms, value, 100))
-                .collect();
+        let increases: Vec<f64> = [
+            (0, 7.0),
+            (10, 8.0),
+            (20, 10.0),
+            (30, 0.0),
+            (40, 1.0),
+            (111, 1.0),
+        ]
+        .into_iter()
+        .map(|(at_ms, value)| increase.push(at_ms, value, 100))
+        .collect();
         assert_eq!(increases, [0.0, 1.0, 3.0, 3.0, 4.0, 3.0]);
     }
 
@@ -375,11 +436,18 @@ mod tests {
     fn the_mean_is_unknown_until_its_window_is_full() {
         let mut mean = WindowMean::default();
         let mut push_all = |seconds: std::ops::RangeInclusive<u64>, value: f64| {
-            seconds.map(|second| mean.push(second * 1000, value, 60_000)).last().flatten()
+            seconds
+                .map(|second| mean.push(second * 1000, value, 60_000))
+                .last()
+                .flatten()
         };
         assert_eq!(push_all(1..=60, 100.0), None);
         assert_eq!(push_all(61..=61, 100.0), Some(100.0));
-        assert_eq!(push_all(62..=91, 0.0).map(f64::round), Some(49.0), "precise to two seconds");
+        assert_eq!(
+            push_all(62..=91, 0.0).map(f64::round),
+            Some(49.0),
+            "precise to two seconds"
+        );
         assert_eq!(push_all(92..=121, 0.0), Some(0.0));
         assert!(mean.buckets.len() <= 31);
     }

@@ -69,7 +69,11 @@ impl<'a> TopicSubject<'a> {
             return None;
         }
         let container = Container::new(producer, name);
-        Some(if is_info { Self::Info(container) } else { Self::Event(container) })
+        Some(if is_info {
+            Self::Info(container)
+        } else {
+            Self::Event(container)
+        })
     }
 }
 
@@ -94,17 +98,24 @@ pub(crate) fn source_prefix(topic: &Topic) -> &str {
 /// file systems, because an unmounted file system is no longer measured.
 pub(crate) fn dependent_prefix(topic: &Topic) -> Option<String> {
     if let Some(subject) = TopicSubject::from_topic(topic) {
-        let TopicSubject::Sample(container, "state") = subject else { return None };
+        let TopicSubject::Sample(container, "state") = subject else {
+            return None;
+        };
         return Some(container.topic_of(""));
     }
-    let producer = topic.as_str().strip_prefix(SAMPLES_PREFIX)?.strip_suffix("/disk")?;
+    let producer = topic
+        .as_str()
+        .strip_prefix(SAMPLES_PREFIX)?
+        .strip_suffix("/disk")?;
     (!producer.contains('/')).then(|| format!("{topic}/fs/"))
 }
 
 /// Whether a topic holds samples of a host or of one of its containers.
 pub(crate) fn belongs_to_host(topic: &Topic, producer: &str) -> bool {
-    let rest =
-        topic.as_str().strip_prefix(SAMPLES_PREFIX).and_then(|rest| rest.strip_prefix(producer));
+    let rest = topic
+        .as_str()
+        .strip_prefix(SAMPLES_PREFIX)
+        .and_then(|rest| rest.strip_prefix(producer));
     rest.is_some_and(|rest| rest.starts_with('/'))
 }
 
@@ -141,7 +152,10 @@ pub fn container_of(topic: &Topic) -> Option<&str> {
 
 impl Container {
     pub(crate) fn new(producer: &str, name: &str) -> Self {
-        Self { producer: producer.to_owned(), name: name.to_owned() }
+        Self {
+            producer: producer.to_owned(),
+            name: name.to_owned(),
+        }
     }
 
     /// Whether a topic holds samples of this container.
@@ -149,13 +163,20 @@ impl Container {
         let rest = topic.as_str().strip_prefix(SAMPLES_PREFIX);
         let rest = rest.and_then(|rest| rest.strip_prefix(&self.producer)?.strip_prefix('/'));
         rest.and_then(|rest| rest.strip_prefix(&self.name))
-            .is_some_and(|end| end.strip_prefix('/').is_some_and(|metric| !metric.contains('/')))
+            .is_some_and(|end| {
+                end.strip_prefix('/')
+                    .is_some_and(|metric| !metric.contains('/'))
+            })
     }
 
     /// Returns the new name of one of this container's topics after the container is renamed to `to`.
     #[must_use]
     pub(crate) fn renamed(&self, topic: &Topic, to: &Self) -> Option<Topic> {
-        let metric = topic.as_str().rsplit('/').next().filter(|_| self.owns(topic))?;
+        let metric = topic
+            .as_str()
+            .rsplit('/')
+            .next()
+            .filter(|_| self.owns(topic))?;
         Topic::new(&to.topic_of(metric)).ok()
     }
 
@@ -165,7 +186,9 @@ impl Container {
     pub(crate) fn rename_in_pattern(&self, pattern: &Pattern, old: &Self) -> Option<Pattern> {
         const NAME_LEVEL: usize = 3;
         let mut levels: Vec<&str> = pattern.levels().collect();
-        let name = levels.get_mut(NAME_LEVEL).filter(|name| **name == old.name)?;
+        let name = levels
+            .get_mut(NAME_LEVEL)
+            .filter(|name| **name == old.name)?;
         *name = &self.name;
         Pattern::new(&levels.join("/")).ok()
     }
@@ -189,9 +212,19 @@ mod tests {
     #[test]
     fn state_and_disk_topics_have_dependent_topics() {
         let prefix = |text: &str| dependent_prefix(&Topic::new(text).expect(text));
-        assert_eq!(prefix("metrics/docker/p/web/state").as_deref(), Some("metrics/docker/p/web/"));
-        assert_eq!(prefix("metrics/docker/p/disk").as_deref(), Some("metrics/docker/p/disk/fs/"));
-        for other in ["metrics/docker/p/web/disk", "metrics/docker/p/cpu", "info/docker/p/state"] {
+        assert_eq!(
+            prefix("metrics/docker/p/web/state").as_deref(),
+            Some("metrics/docker/p/web/")
+        );
+        assert_eq!(
+            prefix("metrics/docker/p/disk").as_deref(),
+            Some("metrics/docker/p/disk/fs/")
+        );
+        for other in [
+            "metrics/docker/p/web/disk",
+            "metrics/docker/p/cpu",
+            "info/docker/p/state",
+        ] {
             assert_eq!(prefix(other), None, "{other}");
         }
     }
@@ -202,7 +235,10 @@ mod tests {
         let web = Container::new("p", "web");
         let cpu = topic("metrics/docker/p/web/cpu");
         for (text, subject) in [
-            ("metrics/docker/p/web/cpu", TopicSubject::Sample(web.clone(), "cpu")),
+            (
+                "metrics/docker/p/web/cpu",
+                TopicSubject::Sample(web.clone(), "cpu"),
+            ),
             ("info/docker/p/web", TopicSubject::Info(web.clone())),
             ("events/docker/p/web", TopicSubject::Event(web.clone())),
             ("info/docker/p", TopicSubject::Host("p")),
@@ -210,22 +246,36 @@ mod tests {
         ] {
             assert_eq!(TopicSubject::from_topic(&topic(text)), Some(subject));
         }
-        for other in ["metrics/docker/p/cpu", "metrics/docker/p/web/cpu/x", "events/docker/p", "a"]
-        {
+        for other in [
+            "metrics/docker/p/cpu",
+            "metrics/docker/p/web/cpu/x",
+            "events/docker/p",
+            "a",
+        ] {
             assert_eq!(TopicSubject::from_topic(&topic(other)), None, "{other}");
         }
         assert_eq!(container_of(&cpu), Some("metrics/docker/p/web"));
-        for other in ["metrics/docker/p/cpu", "metrics/docker/p/disk/fs/x", "info/docker/p/web"] {
+        for other in [
+            "metrics/docker/p/cpu",
+            "metrics/docker/p/disk/fs/x",
+            "info/docker/p/web",
+        ] {
             assert_eq!(container_of(&topic(other)), None, "{other}");
         }
         assert!(web.owns(&cpu) && !web.owns(&topic("metrics/docker/p/webb/cpu")));
         assert_eq!(web.topic_of("cpu"), cpu.as_str());
         let shop = Container::new("p", "shop");
-        assert_eq!(web.renamed(&cpu, &shop), Some(topic("metrics/docker/p/shop/cpu")));
+        assert_eq!(
+            web.renamed(&cpu, &shop),
+            Some(topic("metrics/docker/p/shop/cpu"))
+        );
         assert_eq!(shop.renamed(&cpu, &web), None);
         let pattern = |text: &str| Pattern::new(text).expect(text);
         let named = shop.rename_in_pattern(&pattern("metrics/docker/+/web/#"), &web);
         assert_eq!(named, Some(pattern("metrics/docker/+/shop/#")));
-        assert_eq!(shop.rename_in_pattern(&pattern("metrics/docker/#"), &web), None);
+        assert_eq!(
+            shop.rename_in_pattern(&pattern("metrics/docker/#"), &web),
+            None
+        );
     }
 }

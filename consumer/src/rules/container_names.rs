@@ -49,20 +49,28 @@ impl ContainerNames {
         let by_id = names
             .into_iter()
             .map(|NamedContainer { id, container }| ((container.producer.clone(), id), container));
-        Self { by_id: by_id.collect(), former_names: HashSet::new() }
+        Self {
+            by_id: by_id.collect(),
+            former_names: HashSet::new(),
+        }
     }
 
     /// Returns all known names, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = NamedContainer> {
-        self.by_id.iter().map(|((_, id), container)| NamedContainer {
-            id: id.clone(),
-            container: container.clone(),
-        })
+        self.by_id
+            .iter()
+            .map(|((_, id), container)| NamedContainer {
+                id: id.clone(),
+                container: container.clone(),
+            })
     }
 
     /// Processes a record under `info/docker/…`, which describes a container.
     pub fn on_info(&mut self, container: &Container, info: &Sample) -> ContainerUpdate {
-        let id = (container.producer.clone(), info.name("id").unwrap_or_default().to_owned());
+        let id = (
+            container.producer.clone(),
+            info.name("id").unwrap_or_default().to_owned(),
+        );
         let is_tracked =
             !id.1.is_empty() && (self.by_id.len() < CONTAINERS_MAX || self.by_id.contains_key(&id));
         self.former_names.remove(container);
@@ -71,7 +79,10 @@ impl ContainerNames {
                 self.by_id.remove(&id);
                 return ContainerUpdate::Removed;
             };
-            let to = Container { name: name.to_owned(), ..container.clone() };
+            let to = Container {
+                name: name.to_owned(),
+                ..container.clone()
+            };
             if is_tracked {
                 self.by_id.insert(id, to.clone());
             }
@@ -107,7 +118,10 @@ mod tests {
     }
 
     fn on_info(names: &mut ContainerNames, name: &str, info: &str) -> ContainerUpdate {
-        names.on_info(&container(name), &Sample::parse(info.as_bytes()).expect(info))
+        names.on_info(
+            &container(name),
+            &Sample::parse(info.as_bytes()).expect(info),
+        )
     }
 
     const WEB: &str = r#"{"value":1,"id":"a"}"#;
@@ -118,12 +132,24 @@ mod tests {
     fn the_length_and_the_number_of_the_kept_names_are_limited() {
         let mut names = ContainerNames::default();
         let long = "x".repeat(1000);
-        on_info(&mut names, "web", &format!(r#"{{"value":1,"id":"{long}"}}"#));
-        on_info(&mut names, "web", &format!(r#"{{"value":0,"id":"a","renamed":"{long}"}}"#));
+        on_info(
+            &mut names,
+            "web",
+            &format!(r#"{{"value":1,"id":"{long}"}}"#),
+        );
+        on_info(
+            &mut names,
+            "web",
+            &format!(r#"{{"value":0,"id":"a","renamed":"{long}"}}"#),
+        );
         assert_eq!(names.iter().count(), 0);
 
         for id in 0..=CONTAINERS_MAX {
-            on_info(&mut names, "web", &format!(r#"{{"value":0,"id":"{id}","renamed":"shop"}}"#));
+            on_info(
+                &mut names,
+                "web",
+                &format!(r#"{{"value":0,"id":"{id}","renamed":"shop"}}"#),
+            );
         }
         assert_eq!(names.iter().count(), CONTAINERS_MAX);
     }
@@ -136,12 +162,19 @@ mod tests {
         assert_eq!(on_info(&mut names, "web", LAST), renamed);
         assert_eq!(on_info(&mut names, "shop", SHOP), Present);
         assert!(!names.is_former_name(&container("web")));
-        assert_eq!(on_info(&mut names, "shop", SHOP), Present, "repeated each minute");
+        assert_eq!(
+            on_info(&mut names, "shop", SHOP),
+            Present,
+            "repeated each minute"
+        );
 
         let mut names = ContainerNames::default();
         on_info(&mut names, "web", WEB);
         assert_eq!(on_info(&mut names, "shop", SHOP), renamed);
-        assert!(names.is_former_name(&container("web")), "late samples are not evaluated");
+        assert!(
+            names.is_former_name(&container("web")),
+            "late samples are not evaluated"
+        );
         assert_eq!(on_info(&mut names, "web", LAST), renamed);
         assert!(!names.is_former_name(&container("web")));
     }
@@ -151,9 +184,18 @@ mod tests {
         let mut names = ContainerNames::default();
         on_info(&mut names, "web", WEB);
         on_info(&mut names, "shop", SHOP);
-        assert_eq!(on_info(&mut names, "web", r#"{"value":1,"id":"b"}"#), Present);
+        assert_eq!(
+            on_info(&mut names, "web", r#"{"value":1,"id":"b"}"#),
+            Present
+        );
         assert!(!names.is_former_name(&container("web")));
-        assert_eq!(on_info(&mut names, "shop", r#"{"value":0,"id":"a"}"#), Removed);
-        assert_eq!(on_info(&mut names, "web", r#"{"value":1,"id":"b"}"#), Present);
+        assert_eq!(
+            on_info(&mut names, "shop", r#"{"value":0,"id":"a"}"#),
+            Removed
+        );
+        assert_eq!(
+            on_info(&mut names, "web", r#"{"value":1,"id":"b"}"#),
+            Present
+        );
     }
 }

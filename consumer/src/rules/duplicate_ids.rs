@@ -51,17 +51,27 @@ impl DuplicateIdDetector {
     pub(super) fn count(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) -> Option<Sample> {
         // A sample that is marked `late` may have been spooled by an earlier process of the producer. So it does not
         // prove that the process that measured it is still running.
-        let instance = sample.name("instance").filter(|_| sample.flag("late") != Some(true))?;
+        let instance = sample
+            .name("instance")
+            .filter(|_| sample.flag("late") != Some(true))?;
         if !self.names.contains_key(topic) && self.names.len() >= NAMES_MAX {
             return None;
         }
-        let new =
-            || ProducerInstances { since_ms: now_ms, last_seen: Vec::new(), interleaved_ms: None };
+        let new = || ProducerInstances {
+            since_ms: now_ms,
+            last_seen: Vec::new(),
+            interleaved_ms: None,
+        };
         let name = self.names.entry(topic.clone()).or_insert_with(new);
         let expiry_ms = sample.interval_ms.saturating_mul(EXPIRY_INTERVALS);
         let is_recent = |last_seen_ms: u64| now_ms.saturating_sub(last_seen_ms) < expiry_ms;
-        name.last_seen.retain(|(_, last_seen_ms)| is_recent(*last_seen_ms));
-        if let Some(index) = name.last_seen.iter().position(|(other, _)| other == instance) {
+        name.last_seen
+            .retain(|(_, last_seen_ms)| is_recent(*last_seen_ms));
+        if let Some(index) = name
+            .last_seen
+            .iter()
+            .position(|(other, _)| other == instance)
+        {
             if index + 1 < name.last_seen.len() {
                 name.interleaved_ms = Some(now_ms);
             }
@@ -106,7 +116,9 @@ mod tests {
                     "{{\"value\":1,\"instance\":\"{instance}\",\"interval_ms\":{interval_ms}}}"
                 );
                 let sample = Sample::parse(text.as_bytes()).expect("a sample");
-                detector.count(&topic, &sample, now_ms)?.number(DUPLICATES_FIELD)
+                detector
+                    .count(&topic, &sample, now_ms)?
+                    .number(DUPLICATES_FIELD)
             })
             .collect()
     }
@@ -123,7 +135,10 @@ mod tests {
     fn a_restarting_producer_is_not_a_duplicate() {
         let counted = count_duplicates("aaabbcdefghhhhh");
         assert_eq!(counted[..6], [None; 6]);
-        assert!(counted[6..].iter().all(|others| *others == Some(0.0)), "{counted:?}");
+        assert!(
+            counted[6..].iter().all(|others| *others == Some(0.0)),
+            "{counted:?}"
+        );
     }
 
     #[test]

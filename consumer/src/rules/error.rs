@@ -23,8 +23,15 @@ pub(super) struct ErrorCollector<'a> {
 
 impl<'a> ErrorCollector<'a> {
     pub(super) fn new(input: &'a str) -> Self {
-        let line_ends = input.match_indices('\n').map(|(position, _)| position).collect();
-        Self { input, line_ends, errors: Vec::new() }
+        let line_ends = input
+            .match_indices('\n')
+            .map(|(position, _)| position)
+            .collect();
+        Self {
+            input,
+            line_ends,
+            errors: Vec::new(),
+        }
     }
 
     /// Adds an error at a byte position of the input.
@@ -44,13 +51,30 @@ impl<'a> ErrorCollector<'a> {
         }
         self.errors.sort_by_key(|(position, _)| *position);
         let describe = |(position, text): &(usize, String)| {
-            let column =
-                self.before(*position).chars().rev().take_while(|c| *c != '\n').count() + 1;
-            format!("{}:{}:{column}: {text}", file.display(), self.line(*position))
+            let column = self
+                .before(*position)
+                .chars()
+                .rev()
+                .take_while(|c| *c != '\n')
+                .count()
+                + 1;
+            format!(
+                "{}:{}:{column}: {text}",
+                file.display(),
+                self.line(*position)
+            )
         };
-        let mut lines: Vec<_> = self.errors.iter().take(LISTED_ERRORS_MAX).map(describe).collect();
+        let mut lines: Vec<_> = self
+            .errors
+            .iter()
+            .take(LISTED_ERRORS_MAX)
+            .map(describe)
+            .collect();
         if self.errors.len() > lines.len() {
-            lines.push(format!("and {} more errors", self.errors.len() - lines.len()));
+            lines.push(format!(
+                "and {} more errors",
+                self.errors.len() - lines.len()
+            ));
         }
         Err(RuleErrors(lines.join("\n")))
     }
@@ -69,7 +93,10 @@ pub(super) fn suggest(input: &str, valid: &[&str]) -> String {
     };
     // A valid name with the same characters in another order is preferred. A transposition is a single typo, but
     // `nearest` counts it as two edits.
-    let swapped = valid.iter().copied().find(|name| sorted_chars(name) == sorted_chars(input));
+    let swapped = valid
+        .iter()
+        .copied()
+        .find(|name| sorted_chars(name) == sorted_chars(input));
     match swapped.or_else(|| nearest(&input.to_lowercase(), valid)) {
         Some(name) => format!("did you mean '{name}'?"),
         None => format!("write one of {}", valid.join(", ")),

@@ -67,7 +67,11 @@ pub struct AlertTransition {
 
 impl AlertTransition {
     pub(crate) fn new(rule: &Arc<Rule>, topic: &Topic, change: StateChange) -> Self {
-        Self { rule: Arc::clone(rule), topic: topic.clone(), change }
+        Self {
+            rule: Arc::clone(rule),
+            topic: topic.clone(),
+            change,
+        }
     }
 }
 
@@ -83,8 +87,12 @@ pub struct ContainerLabels {
 impl ContainerLabels {
     /// Reads the labels from `info`, the record that describes the container.
     pub(crate) fn from_info(container: Container, info: &Sample) -> Self {
-        let fields = info.text_fields().filter(|(name, _)| name.starts_with(labels::PREFIX));
-        let labels = fields.map(|(name, text)| (name.to_owned(), text.to_owned())).collect();
+        let fields = info
+            .text_fields()
+            .filter(|(name, _)| name.starts_with(labels::PREFIX));
+        let labels = fields
+            .map(|(name, text)| (name.to_owned(), text.to_owned()))
+            .collect();
         Self { container, labels }
     }
 }
@@ -126,7 +134,10 @@ impl RuleEvaluator {
     #[must_use]
     pub fn new(rules: Vec<Rule>) -> Self {
         let rules = rules.into_iter().map(Arc::new).collect();
-        Self { rules, ..Self::default() }
+        Self {
+            rules,
+            ..Self::default()
+        }
     }
 
     /// Returns the rules. Those that are defined in the labels of containers are not included.
@@ -148,7 +159,10 @@ impl RuleEvaluator {
             }
             let source = SampleSource::from_topic(topic.as_str());
             let usage = (self.topics.len(), TOPICS_MAX);
-            let existing = self.topics.keys().map(|topic| SampleSource::from_topic(topic.as_str()));
+            let existing = self
+                .topics
+                .keys()
+                .map(|topic| SampleSource::from_topic(topic.as_str()));
             if !self.topic_quota.admit(source, usage, existing, now_ms) {
                 return EvalResult::TooManyTopics;
             }
@@ -162,7 +176,9 @@ impl RuleEvaluator {
             if sample.repeated && rule.is_absence() && state.last_seen_ms > 0 {
                 continue;
             }
-            let Some(input) = RuleInput::new(rule, sample, now_ms) else { continue };
+            let Some(input) = RuleInput::new(rule, sample, now_ms) else {
+                continue;
+            };
             let (after, change) = on_sample(rule, state, input, now_ms);
             *state = after;
             transitions.extend(change.map(|it| AlertTransition::new(rule, topic, it)));
@@ -210,7 +226,10 @@ impl RuleEvaluator {
         now_ms: u64,
     ) -> (Vec<AlertTransition>, Vec<String>) {
         let ContainerLabels { container, labels } = labels;
-        let bytes: usize = labels.iter().map(|(name, text)| name.len() + text.len()).sum();
+        let bytes: usize = labels
+            .iter()
+            .map(|(name, text)| name.len() + text.len())
+            .sum();
         if bytes > LABEL_BYTES_MAX {
             let error = format!(
                 "container {container}: its labels are ignored, because they have over {LABEL_BYTES_MAX} bytes"
@@ -221,8 +240,10 @@ impl RuleEvaluator {
         let is_unchanged = existing.map_or(labels.is_empty(), |existing| existing.labels == labels);
         let source = SampleSource::from_host(&container.producer);
         let usage = (self.containers.len(), CONTAINERS_MAX);
-        let producers =
-            self.containers.keys().map(|other| SampleSource::from_host(&other.producer));
+        let producers = self
+            .containers
+            .keys()
+            .map(|other| SampleSource::from_host(&other.producer));
         if is_unchanged
             || (existing.is_none() && !self.label_quota.admit(source, usage, producers, now_ms))
         {
@@ -230,20 +251,35 @@ impl RuleEvaluator {
         }
         let mut settings = labels::parse(&container, &labels);
         let errors = std::mem::take(&mut settings.errors);
-        let rules = std::mem::take(&mut settings.rules).into_iter().map(Arc::new).collect();
+        let rules = std::mem::take(&mut settings.rules)
+            .into_iter()
+            .map(Arc::new)
+            .collect();
         if labels.is_empty() {
             self.containers.remove(&container);
         } else {
-            self.containers.insert(container.clone(), ContainerRules { labels, rules, settings });
+            self.containers.insert(
+                container.clone(),
+                ContainerRules {
+                    labels,
+                    rules,
+                    settings,
+                },
+            );
         }
         let mut transitions = Vec::new();
         for topic in self.topics_of(&container) {
             let initial = self.new_states(&topic);
-            let Some(states) = self.topics.get_mut(&topic) else { continue };
+            let Some(states) = self.topics.get_mut(&topic) else {
+                continue;
+            };
             let before = std::mem::replace(states, initial);
             set_last_seen(states, last_seen(&before));
             for (rule, state) in before {
-                match states.iter_mut().find(|(target, _)| target.name == rule.name) {
+                match states
+                    .iter_mut()
+                    .find(|(target, _)| target.name == rule.name)
+                {
                     Some((_, target)) => *target = state,
                     None => {
                         let change = cancel_alert(&state, RULE_REMOVED, now_ms);
@@ -265,14 +301,21 @@ impl RuleEvaluator {
         now_ms: u64,
     ) -> Vec<AlertTransition> {
         if let Some(existing) = self.containers.remove(from) {
-            let labels = ContainerLabels { container: to.clone(), labels: existing.labels };
+            let labels = ContainerLabels {
+                container: to.clone(),
+                labels: existing.labels,
+            };
             self.set_labels(labels, now_ms);
         }
         let mut transitions = Vec::new();
         for topic in self.topics_of(from) {
             let states = self.topics.remove(&topic).unwrap_or_default();
-            let Some(renamed) = from.renamed(&topic, to) else { continue };
-            let replaced = self.topics.insert(renamed.clone(), self.new_states(&renamed));
+            let Some(renamed) = from.renamed(&topic, to) else {
+                continue;
+            };
+            let replaced = self
+                .topics
+                .insert(renamed.clone(), self.new_states(&renamed));
             for (rule, state) in states {
                 let change = match self.state_mut(&rule.name, &renamed) {
                     Some(target) => {
@@ -286,7 +329,10 @@ impl RuleEvaluator {
             }
             // The alerts of the name's previous container would otherwise stay recorded as firing.
             for (rule, state) in replaced.into_iter().flatten() {
-                if !self.state(&rule.name, &renamed).is_some_and(AlertInstanceState::is_firing) {
+                if !self
+                    .state(&rule.name, &renamed)
+                    .is_some_and(AlertInstanceState::is_firing)
+                {
                     let change = end_alert(&state, REPLACED, now_ms);
                     transitions.extend(change.map(|it| AlertTransition::new(&rule, &renamed, it)));
                 }
@@ -302,17 +348,22 @@ impl RuleEvaluator {
         now_ms: u64,
     ) -> Vec<AlertTransition> {
         let topics = with_prefix(&self.topics, BROKERS).map(|(topic, _)| topic);
-        let removed: Vec<_> = topics.filter(|topic| !members.contains(topic)).cloned().collect();
+        let removed: Vec<_> = topics
+            .filter(|topic| !members.contains(topic))
+            .cloned()
+            .collect();
         self.end_all(&removed, "it was removed from the cluster", now_ms)
     }
 
     /// Removes a host from monitoring, with its containers and all their states. Returns the alerts that end because of
     /// that.
     pub(crate) fn remove_host(&mut self, producer: &str, now_ms: u64) -> Vec<AlertTransition> {
-        self.containers.retain(|container, _| container.producer != producer);
+        self.containers
+            .retain(|container, _| container.producer != producer);
         let prefix = format!("{SAMPLES_PREFIX}{producer}/");
-        let topics: Vec<_> =
-            with_prefix(&self.topics, &prefix).map(|(topic, _)| topic.clone()).collect();
+        let topics: Vec<_> = with_prefix(&self.topics, &prefix)
+            .map(|(topic, _)| topic.clone())
+            .collect();
         self.end_all(&topics, HOST_REMOVED, now_ms)
     }
 
@@ -327,8 +378,10 @@ impl RuleEvaluator {
         // The topics are sorted, so those of one host, and those of one container, are adjacent.
         let (mut hosts, mut containers) = (0, 0);
         let (mut host, mut container) = (None, None);
-        for (topic, _) in
-            self.topics.iter().filter(|(_, states)| !removed_containers::is_removed(states))
+        for (topic, _) in self
+            .topics
+            .iter()
+            .filter(|(_, states)| !removed_containers::is_removed(states))
         {
             let (this_host, this_container) = (host_of(topic.as_str()), container_of(topic));
             hosts += usize::from(this_host.is_some() && this_host != host);
@@ -382,19 +435,26 @@ impl RuleEvaluator {
     /// Returns the latest timestamp in any stored state, or 0 if there is none. Only timestamps that were taken from
     /// the consumer's clock count.
     pub(crate) fn newest_ms(&self) -> u64 {
-        self.states().map(|(_, _, state)| state.latest_ms()).max().unwrap_or_default()
+        self.states()
+            .map(|(_, _, state)| state.latest_ms())
+            .max()
+            .unwrap_or_default()
     }
 
     /// Returns the alert state that the rule called `rule` has for `topic`.
     pub(crate) fn state(&self, rule: &str, topic: &Topic) -> Option<&AlertInstanceState> {
         let mut states = self.topics.get(topic)?.iter();
-        states.find(|(candidate, _)| candidate.name == rule).map(|(_, state)| state)
+        states
+            .find(|(candidate, _)| candidate.name == rule)
+            .map(|(_, state)| state)
     }
 
     /// Returns the rule called `name`, if it applies to `topic`.
     pub(crate) fn rule(&self, name: &str, topic: &Topic) -> Option<&Rule> {
         let mut states = self.topics.get(topic)?.iter();
-        states.find(|(rule, _)| rule.name == name).map(|(rule, _)| &**rule)
+        states
+            .find(|(rule, _)| rule.name == name)
+            .map(|(rule, _)| &**rule)
     }
 
     /// Replaces the rules. A rule that keeps its name keeps its states. Alerts of rules that were removed end with the
@@ -429,9 +489,15 @@ impl RuleEvaluator {
         pattern: &'a Pattern,
     ) -> impl Iterator<Item = (&'a Arc<Rule>, &'a Topic, &'a AlertInstanceState)> {
         // `a/#` also matches `a`.
-        let text = pattern.as_str().strip_suffix("/#").unwrap_or(pattern.as_str());
+        let text = pattern
+            .as_str()
+            .strip_suffix("/#")
+            .unwrap_or(pattern.as_str());
         let prefix = text.split(['+', '#']).next().unwrap_or_default();
-        let orphaned = self.orphaned.iter().map(|(topic, rule, state)| (rule, topic, state));
+        let orphaned = self
+            .orphaned
+            .iter()
+            .map(|(topic, rule, state)| (rule, topic, state));
         let current = with_prefix(&self.topics, prefix).flat_map(|(topic, states)| {
             states.iter().map(move |(rule, state)| (rule, topic, state))
         });
@@ -479,44 +545,59 @@ impl RuleEvaluator {
 
     /// Returns the alert states that are still needed after a restart. They are written to the state file.
     pub(crate) fn states(&self) -> impl Iterator<Item = (&Arc<Rule>, &Topic, &AlertInstanceState)> {
-        let orphaned = self.orphaned.iter().map(|(topic, rule, state)| (rule, topic, state));
+        let orphaned = self
+            .orphaned
+            .iter()
+            .map(|(topic, rule, state)| (rule, topic, state));
         orphaned.chain(self.topics.iter().flat_map(move |(topic, states)| {
-            states.iter().map(move |(rule, state)| (rule, topic, state)).filter(
-                |(rule, _, state)| {
+            states
+                .iter()
+                .map(move |(rule, state)| (rule, topic, state))
+                .filter(|(rule, _, state)| {
                     state.phase != AlertPhase::Ok
                         || state.firing_notified
                         || state.ended_ms > 0
                         || !state.increase.is_empty()
                         || (rule.is_absence() && state.last_seen_ms > 0)
-                },
-            )
+                })
         }))
     }
 
     /// Returns the labels that define rules, by container.
     pub(crate) fn labels(&self) -> impl Iterator<Item = ContainerLabels> {
-        self.containers.iter().map(|(container, entry)| ContainerLabels {
-            container: container.clone(),
-            labels: entry.labels.clone(),
-        })
+        self.containers
+            .iter()
+            .map(|(container, entry)| ContainerLabels {
+                container: container.clone(),
+                labels: entry.labels.clone(),
+            })
     }
 
     fn state_mut(&mut self, rule: &str, topic: &Topic) -> Option<&mut AlertInstanceState> {
         let states = self.topics.get_mut(topic)?;
-        states.iter_mut().find(|(candidate, _)| candidate.name == rule).map(|(_, state)| state)
+        states
+            .iter_mut()
+            .find(|(candidate, _)| candidate.name == rule)
+            .map(|(_, state)| state)
     }
 
     fn topics_of(&self, container: &Container) -> Vec<Topic> {
         let prefix = container.topic_of("");
         let topics = with_prefix(&self.topics, &prefix).map(|(topic, _)| topic);
-        topics.filter(|topic| container.owns(topic)).cloned().collect()
+        topics
+            .filter(|topic| container.owns(topic))
+            .cloned()
+            .collect()
     }
 
     /// Returns the rules that apply to a topic, each with a new state. A container's labels can add rules of their own.
     /// A label's rule replaces any general rule on the same aspect, such as memory use. Labels can also change the
     /// severity and the channels of the general rules.
     fn new_states(&self, topic: &Topic) -> Vec<(Arc<Rule>, AlertInstanceState)> {
-        if INTERNAL_PREFIXES.iter().any(|prefix| topic.as_str().starts_with(prefix)) {
+        if INTERNAL_PREFIXES
+            .iter()
+            .any(|prefix| topic.as_str().starts_with(prefix))
+        {
             return Vec::new();
         }
         let is_query_of_topic =
@@ -542,8 +623,15 @@ impl RuleEvaluator {
             }
             _ => Arc::clone(rule),
         });
-        let labelled = entry.iter().flat_map(|entry| &entry.rules).filter(matches).cloned();
-        general.chain(labelled).map(|rule| (rule, AlertInstanceState::default())).collect()
+        let labelled = entry
+            .iter()
+            .flat_map(|entry| &entry.rules)
+            .filter(matches)
+            .cloned();
+        general
+            .chain(labelled)
+            .map(|rule| (rule, AlertInstanceState::default()))
+            .collect()
     }
 }
 
@@ -555,7 +643,11 @@ fn cancel_alert(
     now_ms: u64,
 ) -> Option<StateChange> {
     let change = end_alert(state, reason, now_ms)?;
-    Some(StateChange { kind: ChangeKind::Cancelled, scope: NotifyScope::ConsoleOnly, ..change })
+    Some(StateChange {
+        kind: ChangeKind::Cancelled,
+        scope: NotifyScope::ConsoleOnly,
+        ..change
+    })
 }
 
 /// Returns a placeholder for a removed rule of which only the name is known, so that its alert can still be ended.
@@ -574,7 +666,9 @@ fn placeholder_rule(name: &str, topic: &Topic) -> Option<Rule> {
 /// Returns when the last sample of a topic arrived, and how often the topic is measured. The topic has one state per
 /// rule, and the values are taken from the state with the latest sample.
 fn last_seen(states: &[(Arc<Rule>, AlertInstanceState)]) -> (u64, u64) {
-    let times = states.iter().map(|(_, state)| (state.last_seen_ms, state.interval_ms));
+    let times = states
+        .iter()
+        .map(|(_, state)| (state.last_seen_ms, state.interval_ms));
     times.max().unwrap_or_default()
 }
 

@@ -94,7 +94,13 @@ impl RuleSet {
     /// Adds the built-in rules to the rules of a file. A rule of the file replaces the built-in rule of the same name.
     #[must_use]
     pub fn with_defaults(self) -> Self {
-        let Self { mut list, mut groups, mut definitions, disabled, quiet_hours } = self;
+        let Self {
+            mut list,
+            mut groups,
+            mut definitions,
+            disabled,
+            quiet_hours,
+        } = self;
         let mut built_in = defaults();
         built_in.definitions.retain(|name, _| {
             !definitions.contains_key(name) && list.iter().all(|it| it.name != *name)
@@ -102,14 +108,29 @@ impl RuleSet {
         definitions.append(&mut built_in.definitions);
         let is_kept =
             |name: &String| !disabled.contains(name) && list.iter().all(|rule| rule.name != *name);
-        groups.extend(built_in.groups.into_iter().filter(|group| is_kept(&group.name)));
+        groups.extend(
+            built_in
+                .groups
+                .into_iter()
+                .filter(|group| is_kept(&group.name)),
+        );
         let mut merged: Vec<Rule> = Vec::new();
-        for built_in in built_in.list.into_iter().filter(|rule| !disabled.contains(&rule.name)) {
+        for built_in in built_in
+            .list
+            .into_iter()
+            .filter(|rule| !disabled.contains(&rule.name))
+        {
             let index = list.iter().position(|rule| rule.name == built_in.name);
             merged.push(index.map_or(built_in, |index| list.remove(index)));
         }
         merged.extend(list);
-        Self { list: merged, groups, definitions, disabled, quiet_hours }
+        Self {
+            list: merged,
+            groups,
+            definitions,
+            disabled,
+            quiet_hours,
+        }
     }
 
     /// Adds the rules of a further file.
@@ -122,8 +143,9 @@ impl RuleSet {
         }
         let (queries, thresholds): (Vec<_>, Vec<_>) =
             other.list.into_iter().partition(Rule::is_query);
-        if let Some(rule) =
-            thresholds.iter().find(|new| self.list.iter().any(|it| it.name == new.name))
+        if let Some(rule) = thresholds
+            .iter()
+            .find(|new| self.list.iter().any(|it| it.name == new.name))
         {
             return Err(format!(
                 "an earlier file has a rule called '{}' too: give each its own name",
@@ -133,9 +155,15 @@ impl RuleSet {
         self.list.extend(thresholds);
         // The groups are added anew, because the ids of their rules depend on the earlier ones.
         let first = self.list.len();
-        other.groups.into_iter().for_each(|group| self.add_group(group));
+        other
+            .groups
+            .into_iter()
+            .for_each(|group| self.add_group(group));
         for (added, rule) in self.list[first..].iter_mut().zip(queries) {
-            *added = Rule { pattern: added.pattern.clone(), ..rule };
+            *added = Rule {
+                pattern: added.pattern.clone(),
+                ..rule
+            };
         }
         self.definitions.extend(other.definitions);
         self.disabled.extend(other.disabled);
@@ -153,7 +181,10 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
     let (table, syntax_errors) = DeTable::parse_recoverable(text);
     for error in &syntax_errors {
         let position = error.span().map_or(0, |span| span.start);
-        errors.add(position, format!("not valid TOML: {}", error.message().replace('\n', ", ")));
+        errors.add(
+            position,
+            format!("not valid TOML: {}", error.message().replace('\n', ", ")),
+        );
     }
     if !syntax_errors.is_empty() {
         return errors.finish(file, RuleSet::default());
@@ -173,11 +204,14 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
                     if parser.is_disabled() {
                         disabled.extend(parser.disabled_name());
                     } else {
-                        let Some((rule, group)) = parser.parse_rule() else { continue };
+                        let Some((rule, group)) = parser.parse_rule() else {
+                            continue;
+                        };
                         rules.push((rule, entry.span().start));
-                        groups.extend(
-                            group.map(|it| RuleGroup { file: file.display().to_string(), ..it }),
-                        );
+                        groups.extend(group.map(|it| RuleGroup {
+                            file: file.display().to_string(),
+                            ..it
+                        }));
                     }
                 }
             }
@@ -185,7 +219,10 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
                 quiet = TableParser::new(table, key.span(), &mut errors).parse_quiet_hours();
             }
             ("rule", _) => {
-                errors.add(key.span().start, "write [[rule]], with two brackets, before each rule");
+                errors.add(
+                    key.span().start,
+                    "write [[rule]], with two brackets, before each rule",
+                );
             }
             ("quiet", _) => {
                 errors.add(key.span().start, "write [quiet], and its keys below it");
@@ -201,7 +238,16 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
     check_rule_set(&rules, &mut errors);
     let list = rules.into_iter().map(|(rule, _)| rule).collect();
     let definitions = definitions(file, text);
-    errors.finish(file, RuleSet { list, groups, definitions, disabled, quiet_hours: quiet })
+    errors.finish(
+        file,
+        RuleSet {
+            list,
+            groups,
+            definitions,
+            disabled,
+            quiet_hours: quiet,
+        },
+    )
 }
 
 /// Returns the keys of each rule as they are written, by the name of the rule.
@@ -212,7 +258,12 @@ fn definitions(file: &Path, text: &str) -> BTreeMap<String, (String, serde_json:
         let name = keys.remove("name")?.as_str()?.to_owned();
         Some((name, (file.display().to_string(), keys.into())))
     };
-    document["rule"].as_array().into_iter().flatten().filter_map(definition).collect()
+    document["rule"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(definition)
+        .collect()
 }
 
 /// Checks for errors that concern several rules: too many rules, and duplicate names.
@@ -220,7 +271,10 @@ fn check_rule_set(rules: &[(Rule, usize)], errors: &mut ErrorCollector<'_>) {
     let mut first: HashMap<&str, usize> = HashMap::new();
     for (n, (rule, position)) in rules.iter().enumerate() {
         if n == RULES_MAX {
-            errors.add(*position, format!("more than {RULES_MAX} rules: join some with wildcards"));
+            errors.add(
+                *position,
+                format!("more than {RULES_MAX} rules: join some with wildcards"),
+            );
         }
         if let Some(earlier) = first.get(rule.name.as_str()) {
             let line = errors.line(*earlier);
@@ -242,11 +296,17 @@ struct TableParser<'a, 'i, 'm> {
 
 impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
     fn new(table: &'a DeTable<'i>, span: Range<usize>, errors: &'a mut ErrorCollector<'m>) -> Self {
-        Self { table, span, errors }
+        Self {
+            table,
+            span,
+            errors,
+        }
     }
 
     fn is_disabled(&mut self) -> bool {
-        let Some(value) = self.table.get("enabled") else { return false };
+        let Some(value) = self.table.get("enabled") else {
+            return false;
+        };
         let enabled = value.get_ref().as_bool();
         if enabled.is_none() {
             let text = "'enabled' must be true or false, without quotes: write enabled = false";
@@ -267,9 +327,10 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
             let names: Vec<_> = built_in.iter().map(|rule| rule.name.as_str()).collect();
             match names.contains(&name) {
                 true => Ok(name.to_owned()),
-                false => {
-                    Err(format!("no built-in rule is called '{name}': {}", suggest(name, &names)))
-                }
+                false => Err(format!(
+                    "no built-in rule is called '{name}': {}",
+                    suggest(name, &names)
+                )),
             }
         })
     }
@@ -278,24 +339,35 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
     fn parse_rule(&mut self) -> Option<(Rule, Option<RuleGroup>)> {
         self.check_keys(&KEYS, suggest_key);
         let name = self.required("a rule", "name", "name = \"cpu-high\"", check_name);
-        let severity =
-            self.optional("severity", |text| by_name(&Severity::BY_NAME, "severity", text));
+        let severity = self.optional("severity", |text| {
+            by_name(&Severity::BY_NAME, "severity", text)
+        });
         let severity = severity.unwrap_or(Severity::Warning);
         let (pattern, condition, group) = if self.table.contains_key("expr") {
             let mut rules = RuleSet::default();
             self.parse_query(name.as_deref().unwrap_or_default(), severity)
                 .into_iter()
                 .for_each(|it| rules.add_group(it));
-            let (pattern, condition) =
-                rules.list.pop().map(|rule| (rule.pattern, rule.condition)).unzip();
+            let (pattern, condition) = rules
+                .list
+                .pop()
+                .map(|rule| (rule.pattern, rule.condition))
+                .unzip();
             (pattern, condition, rules.groups.pop())
         } else {
-            self.refuse_keys(&["interval", "summary"], "applies only to a rule with 'expr'");
-            let pattern =
-                self.required("a rule", "match", "match = \"metrics/docker/+/cpu\"", |text| {
+            self.refuse_keys(
+                &["interval", "summary"],
+                "applies only to a rule with 'expr'",
+            );
+            let pattern = self.required(
+                "a rule",
+                "match",
+                "match = \"metrics/docker/+/cpu\"",
+                |text| {
                     Pattern::new(text)
                         .map_err(|error| format!("'{text}' is not a pattern: {error}"))
-                });
+                },
+            );
             (pattern, self.parse_condition(), None)
         };
         let repeat_ms = self.optional("repeat", parse_duration_ms);
@@ -304,12 +376,25 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         let fallback = self.parse_names("fallback", "[\"email\"]", "channel", &Channel::BY_NAME);
         let (name, pattern, condition, fallback) =
             (name?, pattern?, condition?, fallback.unwrap_or_default());
-        Some((Rule { name, pattern, condition, repeat_ms, severity, notify, fallback }, group))
+        Some((
+            Rule {
+                name,
+                pattern,
+                condition,
+                repeat_ms,
+                severity,
+                notify,
+                fallback,
+            },
+            group,
+        ))
     }
 
     /// Reads the keys of a PromQL rule, which is the only rule of its group.
     fn parse_query(&mut self, name: &str, severity: Severity) -> Option<RuleGroup> {
-        let threshold_keys = ["match", "field", "fire", "clear", "increase", "average", "absent"];
+        let threshold_keys = [
+            "match", "field", "fire", "clear", "increase", "average", "absent",
+        ];
         self.refuse_keys(&threshold_keys, "does not apply to a rule with 'expr'");
         let interval_ms = self.optional("interval", |text| match parse_duration_ms(text)? {
             ..INTERVAL_MS_MIN => Err("the interval must be at least 1s".to_owned()),
@@ -339,18 +424,32 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
 
     fn parse_quiet_hours(&mut self) -> Option<QuietHours> {
         self.check_keys(&QUIET_KEYS, |name| suggest(name, &QUIET_KEYS));
-        let from = self.required("[quiet]", "from", "from = \"22:00\"", quiet_hours::parse_time);
+        let from = self.required(
+            "[quiet]",
+            "from",
+            "from = \"22:00\"",
+            quiet_hours::parse_time,
+        );
         let to = self.required("[quiet]", "to", "to = \"07:00\"", quiet_hours::parse_time);
         let zone = self.required("[quiet]", "zone", "zone = \"UTC\"", quiet_hours::parse_zone);
         let except = self.parse_names("except", "[\"critical\"]", "severity", &Severity::BY_NAME);
         let except = except.unwrap_or_default();
-        Some(QuietHours { from: from?, to: to?, zone: zone?, except })
+        Some(QuietHours {
+            from: from?,
+            to: to?,
+            zone: zone?,
+            except,
+        })
     }
 
     fn check_keys(&mut self, valid: &[&str], suggest: impl Fn(&str) -> String) {
         for key in self.table.keys() {
             if !valid.contains(&key.get_ref().as_ref()) {
-                let text = format!("unknown key '{0}': {1}", key.get_ref(), suggest(key.get_ref()));
+                let text = format!(
+                    "unknown key '{0}': {1}",
+                    key.get_ref(),
+                    suggest(key.get_ref())
+                );
                 self.errors.add(key.span().start, text);
             }
         }
@@ -360,7 +459,10 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         let has = |key: &str| self.table.contains_key(key);
         match (has("fire"), has("absent")) {
             (true, true) => {
-                self.error_at("absent", "a rule has either 'fire' or 'absent': write two rules");
+                self.error_at(
+                    "absent",
+                    "a rule has either 'fire' or 'absent': write two rules",
+                );
                 None
             }
             (false, false) => {
@@ -383,10 +485,17 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         let clear = self.optional("clear", parse_predicate);
         let for_ms = self.optional("for", parse_duration_ms).unwrap_or(0);
         let clear_for_ms = self.optional("clear_for", parse_duration_ms).unwrap_or(0);
-        let increase = self.optional("increase", parse_duration_ms).map(WindowFunction::Increase);
-        let average = self.optional("average", parse_duration_ms).map(WindowFunction::Average);
+        let increase = self
+            .optional("increase", parse_duration_ms)
+            .map(WindowFunction::Increase);
+        let average = self
+            .optional("average", parse_duration_ms)
+            .map(WindowFunction::Average);
         if increase.is_some() && average.is_some() {
-            self.error_at("average", "a rule has either 'average' or 'increase': write two rules");
+            self.error_at(
+                "average",
+                "a rule has either 'average' or 'increase': write two rules",
+            );
         }
         let field = self.optional("field", |text| {
             if text.is_empty() {
@@ -398,7 +507,10 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         let fire = fire?;
         let is_number = matches!(fire, super::Predicate::Number(_));
         if increase.is_some() && !is_number {
-            self.error_at("increase", "'increase' needs a number: write fire = \"> 2\"");
+            self.error_at(
+                "increase",
+                "'increase' needs a number: write fire = \"> 2\"",
+            );
         }
         if average.is_some() && !is_number {
             self.error_at("average", "'average' needs a number: write fire = \"> 80\"");
@@ -409,7 +521,14 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         }
         let field = field.unwrap_or_else(|| VALUE.to_owned());
         let window = increase.or(average);
-        Some(ValueCondition { field, fire, clear, for_ms, clear_for_ms, window })
+        Some(ValueCondition {
+            field,
+            fire,
+            clear,
+            for_ms,
+            clear_for_ms,
+            window,
+        })
     }
 
     /// Reads a key whose value is a list of names, such as `notify`.
@@ -454,7 +573,10 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         read: impl FnOnce(&str) -> Result<T, String>,
     ) -> Option<T> {
         if !self.table.contains_key(key) {
-            self.errors.add(self.span.start, format!("{what} needs '{key}': write {example}"));
+            self.errors.add(
+                self.span.start,
+                format!("{what} needs '{key}': write {example}"),
+            );
         }
         self.optional(key, read)
     }
@@ -467,15 +589,20 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         let value = self.table.get(key)?;
         let read = match value.get_ref().as_str() {
             Some(text) => read(text),
-            None => {
-                Err(format!("'{key}' must be quoted text, not {}", describe_type(value.get_ref())))
-            }
+            None => Err(format!(
+                "'{key}' must be quoted text, not {}",
+                describe_type(value.get_ref())
+            )),
         };
-        read.map_err(|text| self.errors.add(value.span().start, text)).ok()
+        read.map_err(|text| self.errors.add(value.span().start, text))
+            .ok()
     }
 
     fn error_at(&mut self, key: &str, text: impl Into<String>) {
-        let position = self.table.get(key).map_or(self.span.start, |value| value.span().start);
+        let position = self
+            .table
+            .get(key)
+            .map_or(self.span.start, |value| value.span().start);
         self.errors.add(position, text);
     }
 }
@@ -494,7 +621,9 @@ fn suggest_key(key: &str) -> String {
 
 fn check_name(name: &str) -> Result<String, String> {
     if name.len() > NAME_BYTES_MAX {
-        return Err(format!("a rule's name must have at most {NAME_BYTES_MAX} bytes"));
+        return Err(format!(
+            "a rule's name must have at most {NAME_BYTES_MAX} bytes"
+        ));
     }
     check_client_id(name.as_bytes()).map(str::to_owned).map_err(|_| {
         format!("'{name}' is not a valid name for a rule: the name is one level of the topic alerts/{{rule}}/…, so it has no '/', '+', '#' or '|'")
@@ -503,6 +632,10 @@ fn check_name(name: &str) -> Result<String, String> {
 
 fn describe_type(value: &DeValue<'_>) -> String {
     let kind = value.type_str();
-    let article = if kind.starts_with(['a', 'e', 'i', 'o', 'u']) { "an" } else { "a" };
+    let article = if kind.starts_with(['a', 'e', 'i', 'o', 'u']) {
+        "an"
+    } else {
+        "a"
+    };
     format!("{article} {kind}")
 }

@@ -11,8 +11,12 @@ use super::error::suggest;
 use super::values::{overlap_error, parse_duration_ms, parse_predicate};
 
 /// The keywords that take a value, each with an example.
-const KEYWORDS: [(&str, &str); 4] =
-    [("for", "for 2m"), ("clear", "clear < 80"), ("in", "in 10m"), ("repeat", "repeat 30m")];
+const KEYWORDS: [(&str, &str); 4] = [
+    ("for", "for 2m"),
+    ("clear", "clear < 80"),
+    ("in", "in 10m"),
+    ("repeat", "repeat 30m"),
+];
 
 const OPERATOR_CHARS: &[char] = &['<', '>', '=', '!'];
 
@@ -77,15 +81,27 @@ impl InlineRule {
         let (for_ms, clear_for_ms) = (self.for_ms, 0);
         let window = self.window_ms.map(WindowFunction::Increase);
         let field = field.to_owned();
-        Ok(ValueCondition { field, fire, clear, for_ms, clear_for_ms, window })
+        Ok(ValueCondition {
+            field,
+            fire,
+            clear,
+            for_ms,
+            clear_for_ms,
+            window,
+        })
     }
 
     /// Converts this rule to a condition that fires when samples are missing. `example` is shown in the error message.
     pub(super) fn to_absence_condition(&self, example: &str) -> Result<Condition, String> {
         match self {
-            Self { for_ms: after_ms @ 1.., clear: None, window_ms: None, .. } => {
-                Ok(Condition::Absent { after_ms: *after_ms })
-            }
+            Self {
+                for_ms: after_ms @ 1..,
+                clear: None,
+                window_ms: None,
+                ..
+            } => Ok(Condition::Absent {
+                after_ms: *after_ms,
+            }),
             _ => Err(format!("write a duration, as in {example}")),
         }
     }
@@ -99,7 +115,11 @@ fn is_keyword(word: &str) -> bool {
 fn take_comparison<'a>(words: &mut std::iter::Peekable<impl Iterator<Item = &'a str>>) -> String {
     let first = words.next().unwrap_or_default();
     let is_operator_only = first.chars().all(|c| OPERATOR_CHARS.contains(&c));
-    let second = if is_operator_only { words.next().unwrap_or_default() } else { "" };
+    let second = if is_operator_only {
+        words.next().unwrap_or_default()
+    } else {
+        ""
+    };
     format!("{first} {second}").trim_end().to_owned()
 }
 
@@ -129,7 +149,10 @@ mod tests {
     #[test]
     fn a_word_may_replace_the_comparison() {
         let rule = InlineRule::parse("unhealthy for 1m").expect("valid");
-        assert_eq!((rule.word.as_deref(), rule.for_ms), (Some("unhealthy"), 60_000));
+        assert_eq!(
+            (rule.word.as_deref(), rule.for_ms),
+            (Some("unhealthy"), 60_000)
+        );
         for bad in ["", "90", "> ninety%", "unhealthy 1m"] {
             assert!(InlineRule::parse(bad).is_err(), "{bad}");
         }

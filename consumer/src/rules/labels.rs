@@ -56,8 +56,15 @@ const RESTARTS: &str = "restarts";
 const ABSENT: &str = "absent";
 
 /// The valid words of a `state` label: `failed`, or a state of the container engine.
-const STATES: [&str; 7] =
-    ["failed", "created", "running", "paused", "restarting", "exited", "dead"];
+const STATES: [&str; 7] = [
+    "failed",
+    "created",
+    "running",
+    "paused",
+    "restarting",
+    "exited",
+    "dead",
+];
 
 /// The health states that a container's `health` label may name.
 const HEALTH_STATES: [&str; 4] = ["healthy", "unhealthy", "starting", "none"];
@@ -114,7 +121,9 @@ pub fn parse(container: &Container, labels: &BTreeMap<String, String>) -> LabelR
     let mut parsed = LabelRules::default();
     let mut errors = Vec::new();
     let mut add_error = |label: &str, error: String| {
-        errors.push(format!("container {container}, label {PREFIX}{label}: {error}"));
+        errors.push(format!(
+            "container {container}, label {PREFIX}{label}: {error}"
+        ));
     };
     let label_value = |name: &str| labels.get(&format!("{PREFIX}{name}")).map(String::as_str);
     parsed.severity = label_value("severity").and_then(|text| {
@@ -122,10 +131,15 @@ pub fn parse(container: &Container, labels: &BTreeMap<String, String>) -> LabelR
             .map_err(|error| add_error("severity", error))
             .ok()
     });
-    parsed.notify = label_value("notify")
-        .and_then(|text| parse_channels(text).map_err(|error| add_error("notify", error)).ok());
+    parsed.notify = label_value("notify").and_then(|text| {
+        parse_channels(text)
+            .map_err(|error| add_error("notify", error))
+            .ok()
+    });
     for (label, text) in labels {
-        let Some(label) = label.strip_prefix(PREFIX) else { continue };
+        let Some(label) = label.strip_prefix(PREFIX) else {
+            continue;
+        };
         if matches!(label, "severity" | "notify") {
             continue;
         }
@@ -148,12 +162,16 @@ fn fields_of(aspect: &str) -> Option<&'static [&'static str]> {
     if [STATE, HEALTH, RESTARTS, ABSENT].contains(&aspect) {
         return Some(&[]);
     }
-    let metric = Metric::CONTAINER_METRICS.into_iter().find(|metric| metric.name() == aspect)?;
+    let metric = Metric::CONTAINER_METRICS
+        .into_iter()
+        .find(|metric| metric.name() == aspect)?;
     Some(metric.descriptor().fields)
 }
 
 fn parse_channels(text: &str) -> Result<Vec<Channel>, String> {
-    text.split(',').map(|name| by_name(&Channel::BY_NAME, "channel", name.trim())).collect()
+    text.split(',')
+        .map(|name| by_name(&Channel::BY_NAME, "channel", name.trim()))
+        .collect()
 }
 
 /// Returns the rule that a label defines, or `None` if the label only disables other rules.
@@ -175,7 +193,10 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
         return Err(format!("{aspect} has no field '{field}': {hint}"));
     }
     // These are the spellings of false in YAML 1.1. Some versions of Compose replace one with another.
-    if ["off", "false", "no", "n"].iter().any(|word| text.trim().eq_ignore_ascii_case(word)) {
+    if ["off", "false", "no", "n"]
+        .iter()
+        .any(|word| text.trim().eq_ignore_ascii_case(word))
+    {
         return Ok(None);
     }
     let with_label_text = |error: String| format!("'{text}': {error}");
@@ -184,11 +205,19 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
             // A rule can detect missing samples only in a topic that has had samples before. So this rule watches the
             // container's `state` topic, which gets samples even if the container is not running.
             let inline = InlineRule::parse(&format!("for {text}")).map_err(with_label_text)?;
-            (inline.to_absence_condition("\"30s\"").map_err(with_label_text)?, inline.repeat_ms)
+            (
+                inline
+                    .to_absence_condition("\"30s\"")
+                    .map_err(with_label_text)?,
+                inline.repeat_ms,
+            )
         }
         STATE | HEALTH => {
             let inline = InlineRule::parse(text).map_err(with_label_text)?;
-            (state_condition(aspect, &inline).map_err(with_label_text)?, inline.repeat_ms)
+            (
+                state_condition(aspect, &inline).map_err(with_label_text)?,
+                inline.repeat_ms,
+            )
         }
         _ => {
             let inline = InlineRule::parse(text).map_err(with_label_text)?;
@@ -200,10 +229,20 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
             }
             let default_window = WindowFunction::Increase(RESTARTS_WINDOW_MS);
             let window = (aspect == RESTARTS).then(|| condition.window.unwrap_or(default_window));
-            (Condition::Value(ValueCondition { window, ..condition }), inline.repeat_ms)
+            (
+                Condition::Value(ValueCondition {
+                    window,
+                    ..condition
+                }),
+                inline.repeat_ms,
+            )
         }
     };
-    let metric = if matches!(aspect, HEALTH | ABSENT) { STATE } else { aspect };
+    let metric = if matches!(aspect, HEALTH | ABSENT) {
+        STATE
+    } else {
+        aspect
+    };
     let topic = container.topic_of(metric);
     let pattern = Pattern::new(&topic).map_err(|error| format!("{topic}: {error}"))?;
     let severity = match aspect {
@@ -212,17 +251,33 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
     };
     let name = format!("label-{}", label.replace('.', "-"));
     let (notify, fallback) = (None, Vec::new());
-    Ok(Some(Rule { name, pattern, condition, repeat_ms, severity, notify, fallback }))
+    Ok(Some(Rule {
+        name,
+        pattern,
+        condition,
+        repeat_ms,
+        severity,
+        notify,
+        fallback,
+    }))
 }
 
 /// Returns the condition that a `state` or `health` label defines. `inline` is the parsed text of the label, such as
 /// `unhealthy for 1m`. In this example, the alert fires when the container has been `unhealthy` for one minute.
 fn state_condition(aspect: &str, inline: &InlineRule) -> Result<Condition, String> {
-    let example = if aspect == STATE { "\"failed\"" } else { "\"unhealthy for 1m\"" };
+    let example = if aspect == STATE {
+        "\"failed\""
+    } else {
+        "\"unhealthy for 1m\""
+    };
     let Some(word) = &inline.word else {
         return Err(format!("write a word, as in {example}"));
     };
-    let valid: &[&str] = if aspect == STATE { &STATES } else { &HEALTH_STATES };
+    let valid: &[&str] = if aspect == STATE {
+        &STATES
+    } else {
+        &HEALTH_STATES
+    };
     if !valid.contains(&word.as_str()) {
         let hint = match (aspect, word.as_str()) {
             // Users often write "stopped", but the container engine calls that state "exited".
@@ -232,12 +287,20 @@ fn state_condition(aspect: &str, inline: &InlineRule) -> Result<Condition, Strin
         return Err(format!("there is no {aspect} '{word}': {hint}"));
     }
     if inline.clear.is_some() || inline.window_ms.is_some() {
-        return Err(format!("'clear' and 'in' apply only to numbers: write {example}"));
+        return Err(format!(
+            "'clear' and 'in' apply only to numbers: write {example}"
+        ));
     }
     let number = |comparison, limit| Predicate::Number(Threshold { comparison, limit });
     let (field, fire) = match (aspect, word.as_str()) {
         (STATE, "failed") => ("failed", number(Comparison::Equal, 1.0)),
-        _ => (aspect, Predicate::Text { is_equal: true, word: word.clone() }),
+        _ => (
+            aspect,
+            Predicate::Text {
+                is_equal: true,
+                word: word.clone(),
+            },
+        ),
     };
     let clear = fire.negate();
     Ok(Condition::Value(ValueCondition {
@@ -256,13 +319,22 @@ mod tests {
 
     fn parse_one(label: &str, text: &str) -> LabelRules {
         let container = Container::new("p", "web");
-        parse(&container, &BTreeMap::from([(format!("{PREFIX}{label}"), text.to_owned())]))
+        parse(
+            &container,
+            &BTreeMap::from([(format!("{PREFIX}{label}"), text.to_owned())]),
+        )
     }
 
     fn render(label: &str, text: &str) -> String {
         let parsed = parse_one(label, text);
         assert_eq!(parsed.errors, [""; 0], "{label}: {text}");
-        let Rule { name, pattern, condition, repeat_ms, .. } = &parsed.rules[0];
+        let Rule {
+            name,
+            pattern,
+            condition,
+            repeat_ms,
+            ..
+        } = &parsed.rules[0];
         let condition = match condition {
             Condition::Absent { after_ms } => format!("absent {after_ms}"),
             Condition::Value(m) | Condition::Query(m) => format!(
@@ -311,7 +383,11 @@ mod tests {
                 "> 3",
                 "label-restarts | metrics/docker/p/web/restarts | value > 3 for 0 clear <= 3 hold 0 in Some(Increase(600000)) | None",
             ),
-            ("absent", "30s", "label-absent | metrics/docker/p/web/state | absent 30000 | None"),
+            (
+                "absent",
+                "30s",
+                "label-absent | metrics/docker/p/web/state | absent 30000 | None",
+            ),
         ];
         for (label, text, expect) in cases {
             assert_eq!(render(label, text), expect);
@@ -321,21 +397,41 @@ mod tests {
     #[test]
     fn an_invalid_label_gets_a_suggestion() {
         let cases = [
-            ("memory", "90", "'90': begin with a comparison, as in \"> 90 for 2m clear < 80\""),
-            ("memory", "> 90 fro 2m", "'> 90 fro 2m': unknown word 'fro': did you mean 'for'?"),
+            (
+                "memory",
+                "90",
+                "'90': begin with a comparison, as in \"> 90 for 2m clear < 80\"",
+            ),
+            (
+                "memory",
+                "> 90 fro 2m",
+                "'> 90 fro 2m': unknown word 'fro': did you mean 'for'?",
+            ),
             (
                 "memory",
                 "> 90 clear < 95",
                 "'> 90 clear < 95': at 92.5 the alert would fire (\"> 90\") and clear (\"< 95\") at once: clear on the other side, as in \"<= 90\"",
             ),
-            ("memory", "> 90 for", "'> 90 for': 'for' needs a value: write for 2m"),
-            ("cpu", "> 90 in 5m", "'> 90 in 5m': 'in' applies only to restarts: leave it out"),
+            (
+                "memory",
+                "> 90 for",
+                "'> 90 for': 'for' needs a value: write for 2m",
+            ),
+            (
+                "cpu",
+                "> 90 in 5m",
+                "'> 90 in 5m': 'in' applies only to restarts: leave it out",
+            ),
             (
                 "memroy",
                 "> 90",
                 "there is no 'memroy': write one of cpu, memory, disk, network, pids, throttling, pressure, swap, state, health, restarts, absent, severity, notify",
             ),
-            ("severity", "critcal", "unknown severity 'critcal': did you mean 'critical'?"),
+            (
+                "severity",
+                "critcal",
+                "unknown severity 'critcal': did you mean 'critical'?",
+            ),
             (
                 "notify",
                 "sms",
@@ -346,7 +442,11 @@ mod tests {
                 "unhealty",
                 "'unhealty': there is no health 'unhealty': did you mean 'unhealthy'?",
             ),
-            ("state", "stopped", "'stopped': there is no state 'stopped': did you mean 'exited'?"),
+            (
+                "state",
+                "stopped",
+                "'stopped': there is no state 'stopped': did you mean 'exited'?",
+            ),
             (
                 "state",
                 "failed clear < 1",
@@ -357,15 +457,27 @@ mod tests {
                 "unhealthy in 5m",
                 "'unhealthy in 5m': 'clear' and 'in' apply only to numbers: write \"unhealthy for 1m\"",
             ),
-            ("absent", "30s for 1m", "'30s for 1m': 'for' appears twice: write it once"),
+            (
+                "absent",
+                "30s for 1m",
+                "'30s for 1m': 'for' appears twice: write it once",
+            ),
             (
                 "cpu.limit_percnt",
                 "> 90",
                 "cpu has no field 'limit_percnt': did you mean 'limit_percent'?",
             ),
             ("pids.", "off", "pids has no field '': write one of limit"),
-            ("state.word", "failed", "state has no field 'word': write aklight.alert.state"),
-            ("health", "> 1", "'> 1': write a word, as in \"unhealthy for 1m\""),
+            (
+                "state.word",
+                "failed",
+                "state has no field 'word': write aklight.alert.state",
+            ),
+            (
+                "health",
+                "> 1",
+                "'> 1': write a word, as in \"unhealthy for 1m\"",
+            ),
             (
                 "absent",
                 "soon",
@@ -376,26 +488,45 @@ mod tests {
             let parsed = parse_one(label, text);
             assert_eq!(
                 parsed.errors,
-                [format!("container p/web, label aklight.alert.{label}: {expect}")]
+                [format!(
+                    "container p/web, label aklight.alert.{label}: {expect}"
+                )]
             );
-            assert!(parsed.rules.is_empty() && parsed.overridden.is_empty(), "{label}: {text}");
+            assert!(
+                parsed.rules.is_empty() && parsed.overridden.is_empty(),
+                "{label}: {text}"
+            );
         }
     }
 
     #[test]
     fn off_disables_general_rules_and_severity_and_notify_apply_to_all() {
         let parsed = parse_one("health", "off");
-        assert_eq!((parsed.rules.len(), parsed.overridden.contains("health")), (0, true));
+        assert_eq!(
+            (parsed.rules.len(), parsed.overridden.contains("health")),
+            (0, true)
+        );
         for text in [" OFF", "False", "false", "no", "N"] {
             let parsed = parse_one("pids", text);
-            assert!(parsed.overridden.contains("pids") && parsed.rules.is_empty(), "{text}");
+            assert!(
+                parsed.overridden.contains("pids") && parsed.rules.is_empty(),
+                "{text}"
+            );
         }
         let container = Container::new("p", "web");
-        let labels = [("memory", "> 90"), ("severity", "info"), ("notify", "webhook, email")];
-        let labels =
-            labels.map(|(label, text)| (format!("{PREFIX}{label}"), text.to_owned())).into();
+        let labels = [
+            ("memory", "> 90"),
+            ("severity", "info"),
+            ("notify", "webhook, email"),
+        ];
+        let labels = labels
+            .map(|(label, text)| (format!("{PREFIX}{label}"), text.to_owned()))
+            .into();
         let parsed = super::parse(&container, &labels);
         assert_eq!(parsed.rules[0].severity, Severity::Info);
-        assert_eq!(parsed.rules[0].notify, Some(vec![Channel::Webhook, Channel::Email]));
+        assert_eq!(
+            parsed.rules[0].notify,
+            Some(vec![Channel::Webhook, Channel::Email])
+        );
     }
 }

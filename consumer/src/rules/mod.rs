@@ -141,6 +141,8 @@ impl Rule {
 
     /// Whether the rule's alerts are sent to `channel`.
     pub(crate) fn notifies(&self, channel: Channel) -> bool {
-        self.notify.as_ref().is_none_or(|channels| channels.contains(&channel))
+        self.notify
+            .as_ref()
+            .is_none_or(|channels| channels.contains(&channel))
     }
 }

@@ -92,7 +92,9 @@ impl AlertDetails {
 
     /// Returns the labels that tell this alert from the others of its rule, as in `{instance="a"}`.
     pub fn identity(&self) -> String {
-        self.labels.filter(|name| name != "alertname" && name != "severity").to_string()
+        self.labels
+            .filter(|name| name != "alertname" && name != "severity")
+            .to_string()
     }
 }
 
@@ -119,10 +121,22 @@ impl QueryRule {
         if !query.has_values_over_time() {
             return Err("the expression must return an instant vector or a number".to_owned());
         }
-        let (name, expr, alert_id) =
-            (name.to_owned(), expr.trim().to_owned(), is_alerting.then(String::new));
-        let definition = RuleDefinition { name, alert_id, expr, ..RuleDefinition::default() };
-        Ok(Self { definition, metric_names: query.metric_names(), ..Self::default() })
+        let (name, expr, alert_id) = (
+            name.to_owned(),
+            expr.trim().to_owned(),
+            is_alerting.then(String::new),
+        );
+        let definition = RuleDefinition {
+            name,
+            alert_id,
+            expr,
+            ..RuleDefinition::default()
+        };
+        Ok(Self {
+            definition,
+            metric_names: query.metric_names(),
+            ..Self::default()
+        })
     }
 
     /// Sets a label. Its value is a template only in an alerting rule.
@@ -133,7 +147,11 @@ impl QueryRule {
                 series::LABELS_BYTES_MAX
             ));
         }
-        let template = Template::parse(if self.definition.alert_id.is_some() { text } else { "" })?;
+        let template = Template::parse(if self.definition.alert_id.is_some() {
+            text
+        } else {
+            ""
+        })?;
         self.labels.retain(|label| label.0 != name);
         self.labels.push((name.to_owned(), template));
         self.definition.labels = self.definition.labels.with(name, text);
@@ -167,7 +185,11 @@ impl QueryRule {
     ) -> Result<RuleEvaluation, String> {
         check_limit(
             result.len(),
-            if group.limit > 0 { group.limit.min(ALERTS_MAX) } else { ALERTS_MAX },
+            if group.limit > 0 {
+                group.limit.min(ALERTS_MAX)
+            } else {
+                ALERTS_MAX
+            },
         )?;
         let rule_id = self.definition.alert_id.clone().unwrap_or_default();
         let mut active = BTreeMap::new();
@@ -197,12 +219,24 @@ impl QueryRule {
             let value = if value.is_finite() { value } else { 0.0 };
             if let Some((_, details)) = active.insert(
                 topic,
-                (value, Arc::new(AlertDetails { labels, annotations, non_finite_value })),
+                (
+                    value,
+                    Arc::new(AlertDetails {
+                        labels,
+                        annotations,
+                        non_finite_value,
+                    }),
+                ),
             ) {
                 return Err(duplicate_error(&details.labels));
             }
         }
-        Ok(RuleEvaluation { rule_id, at_ms, interval_ms: group.interval_ms, active })
+        Ok(RuleEvaluation {
+            rule_id,
+            at_ms,
+            interval_ms: group.interval_ms,
+            active,
+        })
     }
 
     /// Returns the samples that a recording rule stores for the result of its query, by the name of their field.
@@ -214,15 +248,28 @@ impl QueryRule {
         group: &RuleGroup,
         result: Vec<QuerySample>,
     ) -> Result<BTreeMap<String, Value>, String> {
-        check_limit(result.len(), if group.limit > 0 { group.limit } else { usize::MAX })?;
+        check_limit(
+            result.len(),
+            if group.limit > 0 {
+                group.limit
+            } else {
+                usize::MAX
+            },
+        )?;
         let mut samples = BTreeMap::new();
         for QuerySample { labels, value, .. } in result {
             let set = |labels: Labels, (name, _): &(String, _)| {
                 labels.with(name, self.definition.labels.get(name))
             };
-            let labels = self.labels.iter().fold(labels.with(NAME, &self.definition.name), set);
+            let labels = self
+                .labels
+                .iter()
+                .fold(labels.with(NAME, &self.definition.name), set);
             series::normalize(&mut labels.iter().collect()).map_err(|error| error.to_string())?;
-            if samples.insert(series::recorded_field(&labels), value).is_some() {
+            if samples
+                .insert(series::recorded_field(&labels), value)
+                .is_some()
+            {
                 return Err(duplicate_error(&labels));
             }
         }
@@ -237,9 +284,18 @@ impl QueryRule {
 
     /// Returns the rule whose state machines get the results of an alerting rule.
     fn alerting_rule(&self) -> Option<Rule> {
-        let RuleDefinition { name, alert_id, for_ms, keep_firing_for_ms, labels, .. } =
-            &self.definition;
-        let fire = Predicate::Number(Threshold { comparison: Comparison::Equal, limit: 1.0 });
+        let RuleDefinition {
+            name,
+            alert_id,
+            for_ms,
+            keep_firing_for_ms,
+            labels,
+            ..
+        } = &self.definition;
+        let fire = Predicate::Number(Threshold {
+            comparison: Comparison::Equal,
+            limit: 1.0,
+        });
         let (field, clear, for_ms, clear_for_ms) =
             (String::new(), fire.negate(), *for_ms, *keep_firing_for_ms);
         Some(Rule {
@@ -265,7 +321,10 @@ fn expanders<'a>(
     templates: &'a [(String, Template)],
     budget: &Budget,
 ) -> Vec<(&'a str, TemplateExpander<'a>)> {
-    templates.iter().map(|(name, template)| (name.as_str(), template.expander(budget))).collect()
+    templates
+        .iter()
+        .map(|(name, template)| (name.as_str(), template.expander(budget)))
+        .collect()
 }
 
 fn template_error(error: BudgetError) -> String {
@@ -280,26 +339,39 @@ fn template_error(error: BudgetError) -> String {
 /// # Errors
 /// If any were removed. The rest can still be evaluated.
 pub(crate) fn limit_alerts(result: &mut Vec<QuerySample>) -> Result<(), String> {
-    let Err(error) = check_limit(result.len(), ALERTS_MAX) else { return Ok(()) };
+    let Err(error) = check_limit(result.len(), ALERTS_MAX) else {
+        return Ok(());
+    };
 
     // A key is limited to a host or to a job. So the instances take turns within a job, and the jobs among each other.
     let mut ranked: Vec<_> = result.drain(..).map(|sample| (0, sample)).collect();
     for label in ["instance", "job"] {
         let mut counts = BTreeMap::<String, usize>::new();
         for (rank, sample) in &mut ranked {
-            let count = counts.entry(sample.labels.get(label).to_owned()).or_default();
+            let count = counts
+                .entry(sample.labels.get(label).to_owned())
+                .or_default();
             *count += 1;
             *rank = (*count).max(*rank);
         }
         ranked.sort_by_key(|(rank, _)| *rank);
     }
-    result.extend(ranked.into_iter().take(ALERTS_MAX).map(|(_, sample)| sample));
-    Err(format!("{error}: the sources with the most series get only some of their alerts"))
+    result.extend(
+        ranked
+            .into_iter()
+            .take(ALERTS_MAX)
+            .map(|(_, sample)| sample),
+    );
+    Err(format!(
+        "{error}: the sources with the most series get only some of their alerts"
+    ))
 }
 
 fn check_limit(count: usize, limit: usize) -> Result<(), String> {
     if count > limit {
-        Err(format!("the result has {count} series, and the limit is {limit}"))
+        Err(format!(
+            "the result has {count} series, and the limit is {limit}"
+        ))
     } else {
         Ok(())
     }
@@ -334,7 +406,11 @@ impl RuleSet {
     /// The id of a rule depends on its name, its labels, and the number of earlier rules that have both in common with
     /// it. So its alerts keep their state when its expression is edited, or when other rules are added.
     pub(super) fn add_group(&mut self, mut group: RuleGroup) {
-        for rule in group.rules.iter_mut().filter(|rule| rule.definition.alert_id.is_some()) {
+        for rule in group
+            .rules
+            .iter_mut()
+            .filter(|rule| rule.definition.alert_id.is_some())
+        {
             for ordinal in 0_u32.. {
                 let identity = rule
                     .definition
@@ -385,18 +461,23 @@ mod tests {
             ms: 0,
             value: 1.0.into(),
         };
-        let floods: [&dyn Fn(String) -> QuerySample; 3] =
-            [&|_| sample("node", "web1"), &|job| sample(&job, "web1"), &|instance| {
-                sample("shop", &instance)
-            }];
+        let floods: [&dyn Fn(String) -> QuerySample; 3] = [
+            &|_| sample("node", "web1"),
+            &|job| sample(&job, "web1"),
+            &|instance| sample("shop", &instance),
+        ];
         for flood in floods {
-            let mut result: Vec<_> =
-                (0..2 * ALERTS_MAX).map(|index| flood(index.to_string())).collect();
+            let mut result: Vec<_> = (0..2 * ALERTS_MAX)
+                .map(|index| flood(index.to_string()))
+                .collect();
             result.extend((0..20).map(|_| sample("node", "db1")));
             assert!(limit_alerts(&mut result).is_err());
             assert_eq!(result.len(), ALERTS_MAX);
             assert_eq!(
-                result.iter().filter(|sample| sample.labels.get("instance") == "db1").count(),
+                result
+                    .iter()
+                    .filter(|sample| sample.labels.get("instance") == "db1")
+                    .count(),
                 20
             );
         }

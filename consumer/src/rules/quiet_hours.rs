@@ -45,7 +45,9 @@ impl QuietHours {
             return false;
         }
         let ms = i64::try_from(now_ms).unwrap_or(i64::MAX);
-        let Ok(now) = Timestamp::from_millisecond(ms) else { return false };
+        let Ok(now) = Timestamp::from_millisecond(ms) else {
+            return false;
+        };
         let time = now.to_zoned(self.zone.clone()).time();
         if self.from <= self.to {
             self.from <= time && time < self.to
@@ -103,9 +105,15 @@ mod tests {
         assert!(is_suppressed("2026-07-01T20:00:00Z") && !is_suppressed("2026-07-02T05:00:00Z"));
         for evening in ["2026-11-26T21:00:00Z", "2026-11-27T05:59:59Z"] {
             let morning = unix_ms("2026-11-27T06:00:00Z");
-            assert_eq!(night.until_ms(Severity::Warning, unix_ms(evening)), Some(morning));
+            assert_eq!(
+                night.until_ms(Severity::Warning, unix_ms(evening)),
+                Some(morning)
+            );
         }
-        assert_eq!(night.until_ms(Severity::Warning, unix_ms("2026-11-26T20:00:00Z")), None);
+        assert_eq!(
+            night.until_ms(Severity::Warning, unix_ms("2026-11-26T20:00:00Z")),
+            None
+        );
         assert!(!night.suppresses(Severity::Critical, unix_ms("2026-11-26T23:00:00Z")));
     }
 

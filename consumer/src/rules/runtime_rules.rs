@@ -46,13 +46,30 @@ struct RulesFile<'a> {
 impl RuntimeRule {
     /// Returns the rule, or its errors as for a rules file.
     pub fn parse(&self) -> Result<Rule, String> {
-        let Self { rule, r#match, fire, r#for, severity, .. } = self;
+        let Self {
+            rule,
+            r#match,
+            fire,
+            r#for,
+            severity,
+            ..
+        } = self;
         let (r#for, severity) = (r#for.as_deref(), severity.as_deref());
-        let table = RuleTable { name: rule, r#match, fire, r#for, severity };
+        let table = RuleTable {
+            name: rule,
+            r#match,
+            fire,
+            r#for,
+            severity,
+        };
         let text =
             toml::to_string(&RulesFile { rule: [table] }).map_err(|error| error.to_string())?;
         let rules = file::parse(Path::new(rule), &text).map_err(|errors| errors.to_string())?;
-        rules.list.into_iter().next().ok_or_else(|| "it contains no rule".to_owned())
+        rules
+            .list
+            .into_iter()
+            .next()
+            .ok_or_else(|| "it contains no rule".to_owned())
     }
 }
 
@@ -72,11 +89,19 @@ mod tests {
             by: "anna".to_owned(),
         };
         let rule = added.parse().expect("a rule");
-        assert_eq!((rule.name.as_str(), rule.severity), ("shop-orders", Severity::Critical));
+        assert_eq!(
+            (rule.name.as_str(), rule.severity),
+            ("shop-orders", Severity::Critical)
+        );
         assert_eq!(rule.pattern.as_str(), "metrics/shop/or\"ders");
-        let Condition::Value(condition) = rule.condition else { panic!("{rule:?}") };
+        let Condition::Value(condition) = rule.condition else {
+            panic!("{rule:?}")
+        };
         assert_eq!(condition.for_ms, 300_000);
-        let invalid = RuntimeRule { fire: "about 100".to_owned(), ..added };
+        let invalid = RuntimeRule {
+            fire: "about 100".to_owned(),
+            ..added
+        };
         assert!(invalid.parse().expect_err("refused").contains("about 100"));
     }
 }

@@ -175,7 +175,11 @@ impl AlertInstanceState {
         if self.removed_ms > 0 {
             self.removed_ms = self.removed_ms.saturating_add_signed(by_ms).max(1);
         }
-        if let AlertPhase::Firing { since_ms, notified_ms } = &mut self.phase {
+        if let AlertPhase::Firing {
+            since_ms,
+            notified_ms,
+        } = &mut self.phase
+        {
             *since_ms = since_ms.saturating_add_signed(by_ms);
             *notified_ms = notified_ms.saturating_add_signed(by_ms);
         }
@@ -252,7 +256,11 @@ impl AlertInstanceState {
     /// sample.
     pub(crate) fn reported_value(&self, rule: &Rule, now_ms: u64) -> f64 {
         let absent_s = now_ms.saturating_sub(self.last_seen_ms) / 1000;
-        if rule.is_absence() { absent_s as f64 } else { self.value }
+        if rule.is_absence() {
+            absent_s as f64
+        } else {
+            self.value
+        }
     }
 
     pub(crate) const fn is_firing(&self) -> bool {
@@ -262,8 +270,12 @@ impl AlertInstanceState {
     /// Returns for how long the consumer has been able to receive a sample since the last one. It has been able to
     /// without interruption since `receiving_since_ms`. An outage neither counts nor starts the count again.
     pub(crate) fn absent_ms(&self, now_ms: u64, receiving_since_ms: u64) -> u64 {
-        let from_ms = self.last_seen_ms.max(self.checked_ms).max(receiving_since_ms);
-        self.absent_ms.saturating_add(now_ms.saturating_sub(from_ms))
+        let from_ms = self
+            .last_seen_ms
+            .max(self.checked_ms)
+            .max(receiving_since_ms);
+        self.absent_ms
+            .saturating_add(now_ms.saturating_sub(from_ms))
     }
 
     /// Whether the topic counts as absent. [`Self::absent_ms`] must be at least `after_ms`, and also at least
@@ -371,9 +383,24 @@ impl<'a> RuleInput<'a> {
                 word @ FieldValue::Text(_) => (sample.value, Some(word)),
             },
         };
-        let Sample { late, delayed, interval_ms, irregular, .. } = *sample;
+        let Sample {
+            late,
+            delayed,
+            interval_ms,
+            irregular,
+            ..
+        } = *sample;
         let is_counter = matches!(sample.text("type"), Some("counter" | "histogram"));
-        Some(Self { at_ms, late, delayed, interval_ms, irregular, is_counter, value, field_value })
+        Some(Self {
+            at_ms,
+            late,
+            delayed,
+            interval_ms,
+            irregular,
+            is_counter,
+            value,
+            field_value,
+        })
     }
 }
 
@@ -386,11 +413,23 @@ pub fn on_sample(
     input: RuleInput<'_>,
     now_ms: u64,
 ) -> (AlertInstanceState, Option<StateChange>) {
-    let RuleInput { at_ms, late, delayed, interval_ms, irregular, is_counter, value, field_value } =
-        input;
+    let RuleInput {
+        at_ms,
+        late,
+        delayed,
+        interval_ms,
+        irregular,
+        is_counter,
+        value,
+        field_value,
+    } = input;
     let elapsed_ms = now_ms.saturating_sub(before.last_seen_ms);
-    let mut after =
-        AlertInstanceState { last_seen_ms: now_ms, interval_ms, irregular, ..before.clone() };
+    let mut after = AlertInstanceState {
+        last_seen_ms: now_ms,
+        interval_ms,
+        irregular,
+        ..before.clone()
+    };
     (after.missed, after.skipped, after.absent_ms) = (0, 0, 0);
     // `event_ms` is the time that a notification shows if this sample fires or resolves the alert. For a delayed sample
     // (`delayed`), it is the time of the measurement instead of the current time.
@@ -430,7 +469,13 @@ pub fn on_sample(
                 field_value = FieldValue::Number(after.value);
             }
             let started_ms = after.since_ms(event_ms);
-            let step = EvalStep { at_ms, now_ms, event_ms, value_condition, gap_ms };
+            let step = EvalStep {
+                at_ms,
+                now_ms,
+                event_ms,
+                value_condition,
+                gap_ms,
+            };
             (step.apply_value(&mut after, field_value), started_ms)
         }
         _ => {
@@ -456,7 +501,9 @@ pub(crate) fn on_query_result(
     active: Option<&(f64, Arc<AlertDetails>)>,
     now_ms: u64,
 ) -> (AlertInstanceState, Option<StateChange>) {
-    let details = active.map(|active| Arc::clone(&active.1)).or_else(|| before.details.clone());
+    let details = active
+        .map(|active| Arc::clone(&active.1))
+        .or_else(|| before.details.clone());
     let input = RuleInput {
         at_ms: evaluation.at_ms,
         late: false,
@@ -468,11 +515,22 @@ pub(crate) fn on_query_result(
         value: active.map_or(before.value, |active| active.0),
         field_value: Some(FieldValue::Number(active.is_some().into())),
     };
-    let (mut after, change) =
-        on_sample(rule, &AlertInstanceState { details, ..before.clone() }, input, now_ms);
+    let (mut after, change) = on_sample(
+        rule,
+        &AlertInstanceState {
+            details,
+            ..before.clone()
+        },
+        input,
+        now_ms,
+    );
     // `keep_firing_for` means what it does in Prometheus, so it is not extended for a recurring problem.
     after.ended_ms = 0;
-    after.missed = if active.is_some() { 0 } else { before.missed.saturating_add(1) };
+    after.missed = if active.is_some() {
+        0
+    } else {
+        before.missed.saturating_add(1)
+    };
     (after, change)
 }
 
@@ -540,14 +598,21 @@ pub fn on_tick(
         {
             (ChangeKind::Fired, NotifyScope::AllButConsole, since_ms)
         }
-        (condition, AlertPhase::Firing { since_ms, notified_ms }) => {
+        (
+            condition,
+            AlertPhase::Firing {
+                since_ms,
+                notified_ms,
+            },
+        ) => {
             // If a topic receives no samples, it is unknown whether its value is still beyond the limit, so no reminder
             // is sent.
             let is_fresh = matches!(condition, Condition::Absent { .. })
                 || before.irregular
                 || idle_ms <= before.absence_threshold_ms(STALENESS_MS);
-            let is_repeat_due =
-                rule.repeat_ms.is_some_and(|repeat| now_ms.saturating_sub(notified_ms) >= repeat);
+            let is_repeat_due = rule
+                .repeat_ms
+                .is_some_and(|repeat| now_ms.saturating_sub(notified_ms) >= repeat);
             let scope = match (is_fresh, is_repeat_due) {
                 // The reminder goes only to the console, because the firing notification has not been sent yet. The
                 // next sample that is not delayed triggers that notification.
@@ -560,7 +625,10 @@ pub fn on_tick(
         }
         (Condition::Value(_) | Condition::Query(_), _) => return unchanged(),
     };
-    let mut after = AlertInstanceState { reminder_pending: false, ..before.clone() };
+    let mut after = AlertInstanceState {
+        reminder_pending: false,
+        ..before.clone()
+    };
     let notified_ms = match (kind, scope, before.phase) {
         // `NotifyScope::AllButConsole` here means that the reminder is sent late, for example after a mute. It must not
         // postpone the next reminder, which is timed from `notified_ms`.
@@ -571,7 +639,10 @@ pub fn on_tick(
         ) => notified_ms,
         _ => now_ms,
     };
-    after.phase = AlertPhase::Firing { since_ms, notified_ms };
+    after.phase = AlertPhase::Firing {
+        since_ms,
+        notified_ms,
+    };
     after.firing_notified |= kind == ChangeKind::Fired;
     let (value, since_ms) = (before.reported_value(rule, now_ms), Some(since_ms));
     let change = StateChange {
@@ -594,7 +665,9 @@ fn evaluate_last_value(
     now_ms: u64,
     receiving_since_ms: u64,
 ) -> Option<(AlertInstanceState, Option<StateChange>)> {
-    let Condition::Value(value_condition) = &rule.condition else { return None };
+    let Condition::Value(value_condition) = &rule.condition else {
+        return None;
+    };
     let is_increase = matches!(value_condition.window, Some(WindowFunction::Increase(_)));
     let is_idle = before.phase == AlertPhase::Ok && !before.firing_notified && !is_increase;
     if !before.irregular || is_idle {
@@ -603,7 +676,13 @@ fn evaluate_last_value(
     // The value may have changed while the consumer could not receive samples, so that time does not count.
     let held_ms = before.absent_ms(now_ms, receiving_since_ms);
     let at_ms = before.sample_ms.saturating_add(held_ms);
-    let step = EvalStep { at_ms, now_ms, event_ms: now_ms, value_condition, gap_ms: 0 };
+    let step = EvalStep {
+        at_ms,
+        now_ms,
+        event_ms: now_ms,
+        value_condition,
+        gap_ms: 0,
+    };
     let mut after = before.clone();
     let kind = match value_condition.window {
         Some(WindowFunction::Increase(window_ms)) => {
@@ -618,7 +697,9 @@ fn evaluate_last_value(
         _ => None,
     };
     after.reminder_pending &= after.is_firing();
-    let since_ms = after.since_ms(before.last_seen_ms).or(before.since_ms(before.last_seen_ms));
+    let since_ms = after
+        .since_ms(before.last_seen_ms)
+        .or(before.since_ms(before.last_seen_ms));
     let change = state_change(before, &mut after, kind, since_ms, now_ms, false);
     // The start of `clear_for` is a change of the state even though nobody is notified.
     (change.is_some() || after.clear_since_ms != before.clear_since_ms).then_some((after, change))
@@ -649,7 +730,11 @@ impl EvalStep<'_> {
         fires: bool,
         clears: bool,
     ) -> Option<ChangeKind> {
-        let ValueCondition { for_ms, clear_for_ms, .. } = *self.value_condition;
+        let ValueCondition {
+            for_ms,
+            clear_for_ms,
+            ..
+        } = *self.value_condition;
         // An increase of 0 does not show a stalled counter until the samples cover the window.
         let is_window_incomplete = matches!(self.value_condition.window, Some(WindowFunction::Increase(window_ms))
             if !state.increase.covers(self.at_ms, window_ms) && self.value_condition.fire.matches(FieldValue::Number(0.0)));
@@ -659,19 +744,30 @@ impl EvalStep<'_> {
             state.ended_ms = 0;
         }
         let firing = |first_ms: u64| {
-            let since_ms = self.event_ms.saturating_sub(self.at_ms.saturating_sub(first_ms));
-            AlertPhase::Firing { since_ms, notified_ms: self.now_ms }
+            let since_ms = self
+                .event_ms
+                .saturating_sub(self.at_ms.saturating_sub(first_ms));
+            AlertPhase::Firing {
+                since_ms,
+                notified_ms: self.now_ms,
+            }
         };
         let before = state.phase;
         let (phase, kind) = match before {
             AlertPhase::Ok if fires && for_ms == 0 => (firing(self.at_ms), Some(ChangeKind::Fired)),
-            AlertPhase::Ok if fires => {
-                (AlertPhase::Pending { since_ms: self.at_ms }, Some(ChangeKind::Pending))
-            }
+            AlertPhase::Ok if fires => (
+                AlertPhase::Pending {
+                    since_ms: self.at_ms,
+                },
+                Some(ChangeKind::Pending),
+            ),
             AlertPhase::Pending { .. } if !fires => (AlertPhase::Ok, Some(ChangeKind::Cancelled)),
-            AlertPhase::Pending { .. } if state.is_interrupted(self.gap_ms, for_ms) => {
-                (AlertPhase::Pending { since_ms: self.at_ms }, None)
-            }
+            AlertPhase::Pending { .. } if state.is_interrupted(self.gap_ms, for_ms) => (
+                AlertPhase::Pending {
+                    since_ms: self.at_ms,
+                },
+                None,
+            ),
             AlertPhase::Pending { since_ms } if self.at_ms.saturating_sub(since_ms) >= for_ms => {
                 (firing(since_ms), Some(ChangeKind::Fired))
             }
@@ -760,7 +856,11 @@ fn route_change(
         }
         None => {
             after.firing_notified = firing;
-            let kind = if firing { ChangeKind::Fired } else { ChangeKind::Resolved };
+            let kind = if firing {
+                ChangeKind::Fired
+            } else {
+                ChangeKind::Resolved
+            };
             Some((kind, NotifyScope::AllButConsole))
         }
     }
@@ -787,8 +887,13 @@ mod tests {
                     interval_ms: 60_000,
                     active: BTreeMap::new(),
                 };
-                (state, _) =
-                    on_query_result(&rules.list[0], &state, &evaluation, Some(&active), now * 1000);
+                (state, _) = on_query_result(
+                    &rules.list[0],
+                    &state,
+                    &evaluation,
+                    Some(&active),
+                    now * 1000,
+                );
                 state.is_firing()
             });
         assert_eq!(

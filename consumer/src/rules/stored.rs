@@ -19,10 +19,16 @@ pub fn parse(name: &str, fields: &Value) -> Result<RuleSet, FieldError> {
     let mut keys = vec![("name", Value::from(name))];
     for (key, value) in fields.as_object().into_iter().flatten() {
         if key == "name" {
-            return Err(FieldError::new(key, "the name is a part of the path, not of the rule"));
+            return Err(FieldError::new(
+                key,
+                "the name is a part of the path, not of the rule",
+            ));
         }
         if value.is_object() {
-            return Err(FieldError::new(key, "write a text, a number or a list, not an object"));
+            return Err(FieldError::new(
+                key,
+                "write a text, a number or a list, not an object",
+            ));
         }
         if key == "match" && value.as_str().is_some_and(|it| it.starts_with('$')) {
             return Err(FieldError::new(
@@ -35,7 +41,13 @@ pub fn parse(name: &str, fields: &Value) -> Result<RuleSet, FieldError> {
     // A parser of files skips a disabled rule, but this one may be enabled again without being read.
     let is_disabled = fields["enabled"] == false;
     if is_disabled && keys.len() > 2 {
-        parse_keys(&keys.iter().filter(|(key, _)| *key != "enabled").cloned().collect::<Vec<_>>())?;
+        parse_keys(
+            &keys
+                .iter()
+                .filter(|(key, _)| *key != "enabled")
+                .cloned()
+                .collect::<Vec<_>>(),
+        )?;
     }
     let rules = parse_keys(&keys)?;
     match rules.list.iter().find_map(super::Rule::pattern_error) {
@@ -47,16 +59,29 @@ pub fn parse(name: &str, fields: &Value) -> Result<RuleSet, FieldError> {
 /// Parses a table with one key on each line, so that the line of an error identifies its key. Texts, numbers and lists
 /// have the same form in JSON and in TOML.
 fn parse_keys(keys: &[(&str, Value)]) -> Result<RuleSet, FieldError> {
-    let lines = keys.iter().map(|(key, value)| format!("{} = {value}\n", Value::from(*key)));
+    let lines = keys
+        .iter()
+        .map(|(key, value)| format!("{} = {value}\n", Value::from(*key)));
     let text = format!("[[rule]]\n{}", lines.collect::<String>());
     file::parse(Path::new(FILE), &text).map_err(|errors| {
         let errors = errors.to_string();
-        let mut parts = errors.lines().next().unwrap_or_default().splitn(4, ':').skip(1);
-        let line = parts.next().and_then(|line| line.parse::<usize>().ok()).unwrap_or_default();
+        let mut parts = errors
+            .lines()
+            .next()
+            .unwrap_or_default()
+            .splitn(4, ':')
+            .skip(1);
+        let line = parts
+            .next()
+            .and_then(|line| line.parse::<usize>().ok())
+            .unwrap_or_default();
         let reason = parts.nth(1).unwrap_or_default().trim();
         // The error for a missing key is on the first line, and quotes the key.
         let quoted = || reason.split('\'').find(|word| file::KEYS.contains(word));
-        let key = line.checked_sub(2).and_then(|index| keys.get(index)).map(|(key, _)| *key);
+        let key = line
+            .checked_sub(2)
+            .and_then(|index| keys.get(index))
+            .map(|(key, _)| *key);
         FieldError::new(key.or_else(quoted).unwrap_or("fire"), reason)
     })
 }
@@ -90,13 +115,23 @@ mod tests {
             (json!({"match": "a/#/b", "fire": "> 5"}), "match"),
             (json!({"fire": "> 5"}), "match"),
             (json!({"match": "a", "fire": "> 5", "for": "soon"}), "for"),
-            (json!({"match": "a", "fire": "> 5", "for": "soon", "enabled": false}), "for"),
+            (
+                json!({"match": "a", "fire": "> 5", "for": "soon", "enabled": false}),
+                "for",
+            ),
             (json!({"expr": "up ==\n== 0"}), "expr"),
-            (json!({"match": "a", "fire": "> 5", "x\"\nfor": "5m"}), "x\"\nfor"),
+            (
+                json!({"match": "a", "fire": "> 5", "x\"\nfor": "5m"}),
+                "x\"\nfor",
+            ),
             (json!({"match": "alerts/#", "fire": "> 5"}), "match"),
             (json!({"match": "$queue/jobs", "fire": "> 5"}), "match"),
         ] {
-            assert_eq!(parse("r", &fields).expect_err("invalid").field, key, "{fields}");
+            assert_eq!(
+                parse("r", &fields).expect_err("invalid").field,
+                key,
+                "{fields}"
+            );
         }
     }
 
@@ -104,10 +139,15 @@ mod tests {
     fn a_stored_rule_replaces_or_disables_the_rule_of_its_name() {
         let mut rules = defaults();
         let (count, groups) = (rules.list.len(), rules.groups.len());
-        rules.replace("cpu-high", parse("cpu-high", &json!({"expr": "up == 0"})).expect("valid"));
+        rules.replace(
+            "cpu-high",
+            parse("cpu-high", &json!({"expr": "up == 0"})).expect("valid"),
+        );
         assert_eq!((rules.list.len(), rules.groups.len()), (count, groups + 1));
-        rules
-            .replace("job-failed", parse("job-failed", &json!({"enabled": false})).expect("valid"));
+        rules.replace(
+            "job-failed",
+            parse("job-failed", &json!({"enabled": false})).expect("valid"),
+        );
         assert_eq!((rules.list.len(), rules.groups.len()), (count - 1, groups));
     }
 }

@@ -60,12 +60,22 @@ const FUNCTIONS: [(&str, Function); 10] = [
     ("humanize", |args| format_number(args, humanize)),
     ("humanize1024", |args| {
         format_number(args, |it| {
-            scale_down(it, 1024.0, &["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"])
+            scale_down(
+                it,
+                1024.0,
+                &["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"],
+            )
         })
     }),
-    ("humanizeDuration", |args| format_number(args, humanize_duration)),
-    ("humanizePercentage", |args| Some(text(significant(number(args)? * 100.0) + "%"))),
-    ("humanizeTimestamp", |args| format_number(args, humanize_timestamp)),
+    ("humanizeDuration", |args| {
+        format_number(args, humanize_duration)
+    }),
+    ("humanizePercentage", |args| {
+        Some(text(significant(number(args)? * 100.0) + "%"))
+    }),
+    ("humanizeTimestamp", |args| {
+        format_number(args, humanize_timestamp)
+    }),
     ("index", |args| match args {
         // In Go, a map of strings has an empty string for a missing key.
         [Value::Map(map), Value::String(key)] => {
@@ -73,10 +83,18 @@ const FUNCTIONS: [(&str, Function); 10] = [
         }
         _ => None,
     }),
-    ("stripPort", |args| strings(args).map(|[address]| text(strip_port(address)))),
-    ("title", |args| strings(args).map(|[input]| text(title_case(input)))),
-    ("toLower", |args| strings(args).map(|[input]| text(input.to_lowercase()))),
-    ("toUpper", |args| strings(args).map(|[input]| text(input.to_uppercase()))),
+    ("stripPort", |args| {
+        strings(args).map(|[address]| text(strip_port(address)))
+    }),
+    ("title", |args| {
+        strings(args).map(|[input]| text(title_case(input)))
+    }),
+    ("toLower", |args| {
+        strings(args).map(|[input]| text(input.to_lowercase()))
+    }),
+    ("toUpper", |args| {
+        strings(args).map(|[input]| text(input.to_uppercase()))
+    }),
 ];
 
 /// A template that has been checked.
@@ -94,10 +112,15 @@ impl Template {
     /// A text that says what is wrong with it.
     pub fn parse(source: &str) -> Result<Self, String> {
         if !source.contains("{{") {
-            return Ok(Self { source: source.to_owned(), compiled: None });
+            return Ok(Self {
+                source: source.to_owned(),
+                compiled: None,
+            });
         }
         if source.len() > SOURCE_BYTES_MAX {
-            return Err(format!("a template must have at most {SOURCE_BYTES_MAX} bytes"));
+            return Err(format!(
+                "a template must have at most {SOURCE_BYTES_MAX} bytes"
+            ));
         }
         // The library limits the nesting of blocks, but also recurses for each `else if`.
         let actions = source
@@ -116,10 +139,14 @@ impl Template {
             compiled = compiled.add_parse_tree(NAME, tree);
         }
         for (name, function) in FUNCTIONS {
-            compiled = compiled
-                .func(name, move |args| function(args).ok_or_else(|| argument_error(name, args)));
+            compiled = compiled.func(name, move |args| {
+                function(args).ok_or_else(|| argument_error(name, args))
+            });
         }
-        Ok(Self { source: source.to_owned(), compiled: Some(Arc::new(compiled)) })
+        Ok(Self {
+            source: source.to_owned(),
+            compiled: Some(Arc::new(compiled)),
+        })
     }
 
     /// Returns the template as it was written.
@@ -147,7 +174,11 @@ impl Template {
             }
             compiled
         });
-        TemplateExpander { source: &self.source, compiled, state }
+        TemplateExpander {
+            source: &self.source,
+            compiled,
+            state,
+        }
     }
 }
 
@@ -186,9 +217,14 @@ impl FormatSize {
         for verb in format.split('%').skip(1) {
             // The brackets of an argument's index may hold any text.
             let end = verb.find(char::is_alphabetic).unwrap_or(verb.len());
-            let flags = if verb[..end].contains('[') { verb } else { &verb[..end] };
-            let numbers =
-                flags.split(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty());
+            let flags = if verb[..end].contains('[') {
+                verb
+            } else {
+                &verb[..end]
+            };
+            let numbers = flags
+                .split(|c: char| !c.is_ascii_digit())
+                .filter(|digits| !digits.is_empty());
             size.padding += numbers
                 .map(|digits| digits.parse::<u16>().map_or(WIDTH_MAX, usize::from))
                 .sum::<usize>();
@@ -214,10 +250,16 @@ impl ExpansionState {
             }
             (
                 "reReplaceAll",
-                [Value::String(pattern), Value::String(replacement), Value::String(input)],
+                [
+                    Value::String(pattern),
+                    Value::String(replacement),
+                    Value::String(input),
+                ],
             ) => {
                 let output = self.expansion.clone();
-                self.regex(pattern)?.replace_all(input, replacement, &output).map(text)
+                self.regex(pattern)?
+                    .replace_all(input, replacement, &output)
+                    .map(text)
             }
             _ => return Err(argument_error(name, args)),
         };
@@ -230,9 +272,14 @@ impl ExpansionState {
 
         // Each verb of `printf` can repeat the same argument, and pads each key and each value of a map.
         self.largest_value_bytes = self.largest_value_bytes.max(bytes);
-        let padding = self.format.padding.saturating_mul(1 + 2 * self.largest_map_len);
+        let padding = self
+            .format
+            .padding
+            .saturating_mul(1 + 2 * self.largest_map_len);
         if padding.saturating_add(self.format.verbs * self.largest_value_bytes) > PRINTF_BYTES_MAX {
-            return Err(self.expansion.fail(BudgetError::Memory(EXPANSION_BYTES_MAX)));
+            return Err(self
+                .expansion
+                .fail(BudgetError::Memory(EXPANSION_BYTES_MAX)));
         }
         Ok(value.clone())
     }
@@ -274,11 +321,17 @@ impl TemplateExpander<'_> {
         let mut state = self.state.lock();
         state.expansion = state.evaluation.child(EXPANSION_BYTES_MAX);
         state.largest_map_len = labels.iter().count();
-        let mut output = TemplateOutput { text: String::new(), budget: state.expansion.clone() };
+        let mut output = TemplateOutput {
+            text: String::new(),
+            budget: state.expansion.clone(),
+        };
         drop(state);
 
         let data = map([
-            ("Labels", map(labels.iter().map(|(name, value)| (name, text(value))))),
+            (
+                "Labels",
+                map(labels.iter().map(|(name, value)| (name, text(value)))),
+            ),
             ("Value", Value::Float(value)),
             ("ExternalLabels", map([])),
             ("ExternalURL", text("")),
@@ -323,7 +376,10 @@ fn prepare_list(list: &mut ListNode, depth: usize) -> Result<(), String> {
                 // Each round has a cost, even if its body is empty.
                 let pos = branch.pos;
                 let pipe = call(pos, CHARGE, [Expr::String(pos, "".into())]);
-                branch.body.nodes.insert(0, Node::Action(ActionNode { pos, pipe }));
+                branch
+                    .body
+                    .nodes
+                    .insert(0, Node::Action(ActionNode { pos, pipe }));
             }
             Node::Template(_) | Node::Define(_) => {
                 return Err("named templates are not supported".to_owned());
@@ -337,7 +393,10 @@ fn prepare_list(list: &mut ListNode, depth: usize) -> Result<(), String> {
 fn prepare_branch(branch: &mut BranchNode, depth: usize) -> Result<(), String> {
     prepare_pipe(&mut branch.pipe, depth)?;
     prepare_list(&mut branch.body, depth + 1)?;
-    branch.else_body.iter_mut().try_for_each(|list| prepare_list(list, depth + 1))
+    branch
+        .else_body
+        .iter_mut()
+        .try_for_each(|list| prepare_list(list, depth + 1))
 }
 
 fn prepare_pipe(pipe: &mut PipeNode, depth: usize) -> Result<(), String> {
@@ -350,7 +409,11 @@ fn prepare_pipe(pipe: &mut PipeNode, depth: usize) -> Result<(), String> {
             // The call that charges an argument is a further level.
             prepare_expr(argument, depth + 2)?;
             if index > 0 {
-                let function = if is_printf && index == 1 { CHARGE_FORMAT } else { CHARGE };
+                let function = if is_printf && index == 1 {
+                    CHARGE_FORMAT
+                } else {
+                    CHARGE
+                };
                 let value = std::mem::replace(argument, Expr::Nil(pos));
                 *argument = Expr::Pipe(pos, call(pos, function, [value]));
             }
@@ -394,13 +457,24 @@ fn check_function(name: &str) -> Result<(), String> {
     if BUILT_IN_FUNCTIONS.contains(&name) || names.contains(&name) {
         return Ok(());
     }
-    Err(format!("the function '{name}' is not supported: use those of Go, or {}", names.join(", ")))
+    Err(format!(
+        "the function '{name}' is not supported: use those of Go, or {}",
+        names.join(", ")
+    ))
 }
 
 /// Returns the tree of a function call.
 fn call(pos: Pos, function: &str, args: impl IntoIterator<Item = Expr>) -> PipeNode {
-    let args = [Expr::Identifier(pos, function.into())].into_iter().chain(args).collect();
-    PipeNode { pos, decl: Vec::new(), commands: vec![CommandNode { pos, args }], is_assign: false }
+    let args = [Expr::Identifier(pos, function.into())]
+        .into_iter()
+        .chain(args)
+        .collect();
+    PipeNode {
+        pos,
+        decl: Vec::new(),
+        commands: vec![CommandNode { pos, args }],
+        is_assign: false,
+    }
 }
 
 fn argument_error(function: &str, args: &[Value]) -> TemplateError {
@@ -410,13 +484,21 @@ fn argument_error(function: &str, args: &[Value]) -> TemplateError {
 /// Returns the length of the texts in a value, in bytes.
 fn text_bytes(value: &Value) -> usize {
     match value {
-        Value::Map(map) => map.iter().map(|(key, value)| key.len() + text_bytes(value)).sum(),
+        Value::Map(map) => map
+            .iter()
+            .map(|(key, value)| key.len() + text_bytes(value))
+            .sum(),
         _ => value.as_str().map_or(0, str::len),
     }
 }
 
 fn map<'a>(entries: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
-    Value::Map(Arc::new(entries.into_iter().map(|(key, value)| (key.into(), value)).collect()))
+    Value::Map(Arc::new(
+        entries
+            .into_iter()
+            .map(|(key, value)| (key.into(), value))
+            .collect(),
+    ))
 }
 
 fn text(text: impl AsRef<str>) -> Value {
@@ -424,7 +506,11 @@ fn text(text: impl AsRef<str>) -> Value {
 }
 
 fn strings<const N: usize>(args: &[Value]) -> Option<[&str; N]> {
-    args.iter().map(Value::as_str).collect::<Option<Vec<_>>>()?.try_into().ok()
+    args.iter()
+        .map(Value::as_str)
+        .collect::<Option<Vec<_>>>()?
+        .try_into()
+        .ok()
 }
 
 fn number(args: &[Value]) -> Option<f64> {
@@ -436,14 +522,22 @@ fn number(args: &[Value]) -> Option<f64> {
 }
 
 fn format_number(args: &[Value], format: fn(f64) -> String) -> Option<Value> {
-    number(args)
-        .map(|value| text(if value.is_finite() { format(value) } else { significant(value) }))
+    number(args).map(|value| {
+        text(if value.is_finite() {
+            format(value)
+        } else {
+            significant(value)
+        })
+    })
 }
 
 /// Formats a number with four significant digits.
 fn significant(value: f64) -> String {
-    static FORMAT: LazyLock<Option<gotmpl::Template>> =
-        LazyLock::new(|| gotmpl::Template::new("").parse(r#"{{printf "%.4g" .}}"#).ok());
+    static FORMAT: LazyLock<Option<gotmpl::Template>> = LazyLock::new(|| {
+        gotmpl::Template::new("")
+            .parse(r#"{{printf "%.4g" .}}"#)
+            .ok()
+    });
     // The library spells the infinities as Rust does.
     if value.is_infinite() {
         return if value > 0.0 { "+Inf" } else { "-Inf" }.to_owned();
@@ -490,7 +584,11 @@ fn humanize_duration(seconds: f64) -> String {
         .skip_while(|part| part.0 == 0)
         .map(|(count, unit)| format!("{count}{unit}"))
         .collect();
-    if whole < 60 { humanize(seconds) + "s" } else { sign.to_owned() + &parts.join(" ") }
+    if whole < 60 {
+        humanize(seconds) + "s"
+    } else {
+        sign.to_owned() + &parts.join(" ")
+    }
 }
 
 fn humanize_timestamp(seconds: f64) -> String {
@@ -513,7 +611,10 @@ fn title_case(input: &str) -> String {
     let words = input.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_');
     words
         .flat_map(|word| {
-            word.chars().take(1).flat_map(char::to_uppercase).chain(word.chars().skip(1))
+            word.chars()
+                .take(1)
+                .flat_map(char::to_uppercase)
+                .chain(word.chars().skip(1))
         })
         .collect()
 }
@@ -526,24 +627,58 @@ mod tests {
     fn templates_expand_as_in_prometheus() {
         let labels = Labels::new([("instance", "db1:9100"), ("job", "node")]);
         for (source, value, expected) in [
-            ("{{ $labels.instance | stripPort }} {{ .Labels.job | title }}", 0.0, "db1 Node"),
-            ("{{ $labels }} = {{ $value }}", 0.5, "map[instance:db1:9100 job:node] = 0.5"),
-            (r#"<{{ $labels.none }}>{{ if eq $labels.none "" }}empty{{ end }}"#, 0.0, "<>empty"),
-            ("{{ with $labels.none -}} a {{- else -}} b {{- end }}", 0.0, "b"),
+            (
+                "{{ $labels.instance | stripPort }} {{ .Labels.job | title }}",
+                0.0,
+                "db1 Node",
+            ),
+            (
+                "{{ $labels }} = {{ $value }}",
+                0.5,
+                "map[instance:db1:9100 job:node] = 0.5",
+            ),
+            (
+                r#"<{{ $labels.none }}>{{ if eq $labels.none "" }}empty{{ end }}"#,
+                0.0,
+                "<>empty",
+            ),
+            (
+                "{{ with $labels.none -}} a {{- else -}} b {{- end }}",
+                0.0,
+                "b",
+            ),
             (
                 r#"{{ printf "%.2f" $value }} {{ $value | humanizePercentage }}"#,
                 0.12345,
                 "0.12 12.35%",
             ),
-            ("{{ humanize $value }} {{ humanize1024 $value }}", 1_234_567.0, "1.235M 1.177Mi"),
-            ("{{ humanize $value }} {{ humanizeDuration $value }}", -0.0025, "-2.5m -2.5ms"),
+            (
+                "{{ humanize $value }} {{ humanize1024 $value }}",
+                1_234_567.0,
+                "1.235M 1.177Mi",
+            ),
+            (
+                "{{ humanize $value }} {{ humanizeDuration $value }}",
+                -0.0025,
+                "-2.5m -2.5ms",
+            ),
             ("{{ humanizeDuration $value }}", 86_461.5, "1d 0h 1m 1s"),
             ("{{ humanize $value }}", f64::INFINITY, "+Inf"),
-            ("{{ humanizeTimestamp $value }}", 1_435_065_584.5, "2015-06-23 13:19:44.5 +0000 UTC"),
-            (r#"{{ reReplaceAll "(.*):.*" "${1}!" $labels.instance }}"#, 0.0, "db1!"),
+            (
+                "{{ humanizeTimestamp $value }}",
+                1_435_065_584.5,
+                "2015-06-23 13:19:44.5 +0000 UTC",
+            ),
+            (
+                r#"{{ reReplaceAll "(.*):.*" "${1}!" $labels.instance }}"#,
+                0.0,
+                "db1!",
+            ),
         ] {
             let template = Template::parse(source).expect(source);
-            let expanded = template.expander(&Budget::unlimited()).expand(&labels, value);
+            let expanded = template
+                .expander(&Budget::unlimited())
+                .expand(&labels, value);
             assert_eq!(expanded.as_deref(), Ok(expected));
         }
     }
@@ -551,26 +686,39 @@ mod tests {
     #[test]
     fn an_unsupported_function_is_refused_in_any_branch() {
         let error = Template::parse(r#"{{ if $labels.a }}{{ (query "up") | first }}{{ end }}"#);
-        assert!(error.expect_err("refused").starts_with("the function 'query' is not supported"));
+        assert!(
+            error
+                .expect_err("refused")
+                .starts_with("the function 'query' is not supported")
+        );
         assert!(Template::parse("{{ if }").is_err());
     }
 
     fn expand(source: &str) -> Result<String, String> {
-        let expanded =
-            Template::parse(source)?.expander(&Budget::unlimited()).expand(&Labels::default(), 0.0);
+        let expanded = Template::parse(source)?
+            .expander(&Budget::unlimited())
+            .expand(&Labels::default(), 0.0);
         expanded.map_err(|error| error.to_string())
     }
 
     #[test]
     fn the_deepest_templates_fit_the_stack_and_deeper_ones_are_refused() {
-        let branches =
-            |count| format!("{{{{if 0}}}}{}{{{{end}}}}1", "{{- else if 0}}".repeat(count));
+        let branches = |count| {
+            format!(
+                "{{{{if 0}}}}{}{{{{end}}}}1",
+                "{{- else if 0}}".repeat(count)
+            )
+        };
         let calls = |count| format!("{{{{{}1{}}}}}", "print (".repeat(count), ")".repeat(count));
         for source in [branches(99), calls(50)] {
             assert_eq!(expand(&source).as_deref(), Ok("1"));
         }
         for source in [branches(2400), calls(51)] {
-            assert!(expand(&source).expect_err("too deep").contains("levels of nesting"));
+            assert!(
+                expand(&source)
+                    .expect_err("too deep")
+                    .contains("levels of nesting")
+            );
         }
     }
 

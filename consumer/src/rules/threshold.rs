@@ -72,7 +72,10 @@ impl Threshold {
     /// Returns the negation of this threshold. For example, the negation of `> 80` is `<= 80`.
     #[must_use]
     pub fn negate(&self) -> Self {
-        Self { comparison: self.comparison.negate(), limit: self.limit }
+        Self {
+            comparison: self.comparison.negate(),
+            limit: self.limit,
+        }
     }
 
     /// Returns a value for which both thresholds hold, if there is one.
@@ -106,7 +109,11 @@ impl FromStr for Threshold {
             .into_iter()
             .find_map(|(symbol, comparison)| Some((trimmed.strip_prefix(symbol)?, comparison)))
             .and_then(|(number, comparison)| {
-                let limit = number.trim().parse().ok().filter(|limit: &f64| limit.is_finite())?;
+                let limit = number
+                    .trim()
+                    .parse()
+                    .ok()
+                    .filter(|limit: &f64| limit.is_finite())?;
                 Some(Self { comparison, limit })
             })
             .ok_or_else(|| ThresholdError(text.to_owned()))
@@ -129,16 +136,21 @@ mod tests {
 
     #[test]
     fn a_threshold_round_trips_with_or_without_spaces() {
-        for (text, expect) in
-            [("> 80", "> 80"), (">=80.5", ">= 80.5"), (" != -3 ", "!= -3"), ("==0", "== 0")]
-        {
+        for (text, expect) in [
+            ("> 80", "> 80"),
+            (">=80.5", ">= 80.5"),
+            (" != -3 ", "!= -3"),
+            ("==0", "== 0"),
+        ] {
             assert_eq!(threshold(text).to_string(), expect);
         }
     }
 
     #[test]
     fn an_invalid_threshold_is_quoted_in_the_error() {
-        for bad in ["80", ">", "=> 80", "> 80%", "> NaN", "> inf", "", "> 8 0", "=80"] {
+        for bad in [
+            "80", ">", "=> 80", "> 80%", "> NaN", "> inf", "", "> 8 0", "=80",
+        ] {
             let error = bad.parse::<Threshold>().expect_err(bad);
             assert_eq!(error, ThresholdError(bad.to_owned()));
         }

@@ -20,17 +20,23 @@ pub(super) fn parse_duration_ms(text: &str) -> Result<u64, String> {
     let duration = humantime::parse_duration(text).map_err(|_| invalid())?;
     let ms = u64::try_from(duration.as_millis()).map_err(|_| invalid())?;
     if ms == 0 {
-        return Err(format!("'{text}' is shorter than a millisecond: leave it out instead"));
+        return Err(format!(
+            "'{text}' is shorter than a millisecond: leave it out instead"
+        ));
     }
     Ok(ms)
 }
 
 /// Looks up the name `input` in the list `valid`, and returns the value that belongs to it.
 pub(super) fn by_name<T: Copy>(valid: &[(&str, T)], what: &str, input: &str) -> Result<T, String> {
-    valid.iter().find(|(name, _)| *name == input).map(|(_, value)| *value).ok_or_else(|| {
-        let names: Vec<_> = valid.iter().map(|(name, _)| *name).collect();
-        format!("unknown {what} '{input}': {}", suggest(input, &names))
-    })
+    valid
+        .iter()
+        .find(|(name, _)| *name == input)
+        .map(|(_, value)| *value)
+        .ok_or_else(|| {
+            let names: Vec<_> = valid.iter().map(|(name, _)| *name).collect();
+            format!("unknown {what} '{input}': {}", suggest(input, &names))
+        })
 }
 
 /// Returns an error message if one value could meet both `fire` and `clear`.

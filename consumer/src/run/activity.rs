@@ -53,7 +53,8 @@ impl MainLoop {
             }
             ConsumerEvent::Disconnected { reason, .. } => {
                 let error = format!("the subscription has no connection: {reason}");
-                self.progress.set_error(FailureSource::Subscription, Some(error));
+                self.progress
+                    .set_error(FailureSource::Subscription, Some(error));
                 self.activity.connected_ticks = None;
                 // No record is lost, because no event is received while a record is buffered.
                 self.buffered.clear();
@@ -99,7 +100,8 @@ impl MainLoop {
         self.progress.set_error(FailureSource::Startup, None);
         let is_full = self.engine.is_full();
         let full = "the brokers do not store the records of alerts: is a disk full or failing?";
-        self.progress.set_error(FailureSource::Engine, is_full.then(|| full.to_owned()));
+        self.progress
+            .set_error(FailureSource::Engine, is_full.then(|| full.to_owned()));
         let ticks = &mut self.activity.connected_ticks;
         *ticks = ticks.map(|ticks| ticks.saturating_add(1));
         let is_new_connection = *ticks == Some(ESTABLISHED_TICKS);

@@ -14,7 +14,11 @@ pub(super) struct ClockJumpDetector {
 impl ClockJumpDetector {
     pub(super) fn new(clock: SharedClock) -> Self {
         let (wall_ms, monotonic_ms) = (clock.wall_ms(), clock.monotonic_ms());
-        Self { clock, wall_ms, monotonic_ms }
+        Self {
+            clock,
+            wall_ms,
+            monotonic_ms,
+        }
     }
 
     /// Returns the wall-clock time in Unix milliseconds. If the clock has jumped since the last call, also returns the

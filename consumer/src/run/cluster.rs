@@ -28,8 +28,12 @@ impl MainLoop {
         // A consumer without state has no lease records that would show progress while no samples arrive.
         self.activity.has_evaluated |= self.lease_task.is_none() && self.activity.is_established();
         // Consumers that share the work by patterns must not all report the same broker.
-        let is_subscribed =
-            || self.args.patterns.iter().any(|it| it.matches(&format!("{BROKERS}1")));
+        let is_subscribed = || {
+            self.args
+                .patterns
+                .iter()
+                .any(|it| it.matches(&format!("{BROKERS}1")))
+        };
         if !self.args.has_custom_patterns() || is_subscribed() {
             let now_ms = self.now_ms();
             self.engine.on_brokers(brokers, now_ms);
@@ -88,7 +92,11 @@ async fn request_cluster(
         return client.cluster().await;
     }
     let brokers = config.brokers.iter().take(1).cloned().collect();
-    let connected = Client::connect(ClientConfig { brokers, ..config.clone() }).await?;
+    let connected = Client::connect(ClientConfig {
+        brokers,
+        ..config.clone()
+    })
+    .await?;
     client.insert(connected).cluster().await
 }
 
@@ -97,6 +105,9 @@ fn describe_quorum_loss(brokers: &[BrokerInfo]) -> Option<String> {
     let dead = brokers.iter().filter(|broker| broker.state == "dead");
     let dead: Vec<_> = dead.map(|broker| format!("broker {}", broker.id)).collect();
     (!dead.is_empty() && 2 * dead.len() >= brokers.len()).then(|| {
-        format!("the cluster has lost its majority and stores nothing; dead: {}", dead.join(", "))
+        format!(
+            "the cluster has lost its majority and stores nothing; dead: {}",
+            dead.join(", ")
+        )
     })
 }

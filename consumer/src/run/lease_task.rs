@@ -39,7 +39,10 @@ impl MainLoop {
     fn lease_status(&self) -> LeaseStatus {
         match &self.lease_task {
             Some(task) => *task.lease_status.borrow(),
-            None => LeaseStatus::Active { until_ms: u64::MAX, takeovers: 0 },
+            None => LeaseStatus::Active {
+                until_ms: u64::MAX,
+                takeovers: 0,
+            },
         }
     }
 
@@ -58,20 +61,31 @@ impl MainLoop {
     /// Updates the consumer's status, and logs a summary. The status is sent to the topic `consumers/{id}` at regular
     /// intervals, and at once if the mutes or the runtime rules have changed.
     pub(super) fn report_status(&mut self) {
-        let mut status = ConsumerStatus { takeovers: self.takeovers, ..self.engine.status() };
+        let mut status = ConsumerStatus {
+            takeovers: self.takeovers,
+            ..self.engine.status()
+        };
         if let Some(runner) = &self.group_runner {
             status.rules_version = runner.version();
+            status.rule_warnings.extend(
+                runner
+                    .warnings()
+                    .into_iter()
+                    .chain(self.settings.warnings()),
+            );
             status
                 .rule_warnings
-                .extend(runner.warnings().into_iter().chain(self.settings.warnings()));
-            status.rule_warnings.sort_by_key(|warning| !warning.is_error);
+                .sort_by_key(|warning| !warning.is_error);
             status.rule_warnings.truncate(WARNINGS_MAX);
         }
         let uptime = self.uptime();
-        let is_due = self.logged_status.as_ref().is_none_or(|(logged, logged_at)| {
-            !logged.has_same_summary(&status)
-                && uptime.saturating_sub(*logged_at) >= STATUS_LOG_INTERVAL
-        });
+        let is_due = self
+            .logged_status
+            .as_ref()
+            .is_none_or(|(logged, logged_at)| {
+                !logged.has_same_summary(&status)
+                    && uptime.saturating_sub(*logged_at) >= STATUS_LOG_INTERVAL
+            });
         if self.is_evaluating && uptime >= FIRST_STATUS_LOG_AFTER && is_due {
             info!("{status}");
             self.logged_status = Some((status.clone(), uptime));
@@ -101,11 +115,17 @@ impl MainLoop {
             !self.args.has_custom_patterns() && !pattern.as_str().starts_with(BROKERS)
         });
         let lease = Pattern::new(&format!("consumers/{}", self.args.id)).ok();
-        let named_series =
-            self.args.patterns.iter().filter(|it| series::parts(it.as_str()).is_some());
+        let named_series = self
+            .args
+            .patterns
+            .iter()
+            .filter(|it| series::parts(it.as_str()).is_some());
         let sources =
             named_series.filter_map(|pattern| source_patterns(pattern).into_iter().next());
-        for needed in rule_patterns.chain(sources).chain(lease.filter(|_| self.args.persistent)) {
+        for needed in rule_patterns
+            .chain(sources)
+            .chain(lease.filter(|_| self.args.persistent))
+        {
             if !patterns.iter().any(|pattern| pattern.covers(&needed)) {
                 patterns.push(needed);
             }
@@ -116,11 +136,23 @@ impl MainLoop {
     /// Finds the patterns of rules that the consumer's key may not read, and subscribes without them. The broker ends
     /// a subscription if one of its patterns is denied, so a single rule would otherwise stop all others.
     pub(super) async fn drop_forbidden_patterns(&mut self) {
-        let Ok(mut client) = Client::connect(self.config.clone()).await else { return };
-        for pattern in self.subscribed.iter().filter(|it| !self.args.patterns.contains(it)) {
+        let Ok(mut client) = Client::connect(self.config.clone()).await else {
+            return;
+        };
+        for pattern in self
+            .subscribed
+            .iter()
+            .filter(|it| !self.args.patterns.contains(it))
+        {
             // A request beyond the end of the log reads nothing.
             let (pattern, offset) = (pattern.clone(), Offset(u64::MAX));
-            let request = FetchRequest { pattern, offset, partition: None, max: 1, wait_ms: 0 };
+            let request = FetchRequest {
+                pattern,
+                offset,
+                partition: None,
+                max: 1,
+                wait_ms: 0,
+            };
             if let Err(ClientError::Rejected(error)) = client.fetch(&request).await
                 && error.code == ErrorCode::Forbidden
             {
@@ -132,7 +164,11 @@ impl MainLoop {
 
     fn subscribe(&mut self) {
         let patterns = self.subscription_patterns();
-        let list = patterns.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        let list = patterns
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(",");
         info!("subscribing to {list}");
         let subscription =
             Consumer::open(self.config.clone(), self.args.persistent, patterns.clone());
@@ -177,7 +213,10 @@ impl MainLoop {
             }
             LeaseStatus::Standby if !std::mem::replace(&mut self.logged_standby, true) => {
                 let id = &self.args.id;
-                info!(id, "another consumer with this id is active: waiting as standby");
+                info!(
+                    id,
+                    "another consumer with this id is active: waiting as standby"
+                );
             }
             LeaseStatus::Active { takeovers, .. } if !is_subscribed => {
                 // The alerts of a rule can be restored only if the rule is known.

@@ -33,8 +33,9 @@ pub(super) struct PartitionProbe {
 
 impl PartitionProbe {
     pub(super) fn new(args: &ConsumerArgs, clock: SharedClock) -> Self {
-        let topic =
-            Pattern::new(&format!("consumers/{}/probe", args.id)).ok().filter(|_| args.persistent);
+        let topic = Pattern::new(&format!("consumers/{}/probe", args.id))
+            .ok()
+            .filter(|_| args.persistent);
         let idle_max = args.watchdog_timeout / TIMEOUT_DIVISOR;
         Self {
             topic,

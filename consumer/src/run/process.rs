@@ -52,8 +52,11 @@ pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
             let settings = ConsumerSettings::resolve(args.clone(), Arc::clone(&clock))?;
             runtime.block_on(settings.run(&mut signals, progress.clone()))
         }));
-        let panicked =
-            |_| Err(anyhow!("the consumer panicked: please report this bug with its log"));
+        let panicked = |_| {
+            Err(anyhow!(
+                "the consumer panicked: please report this bug with its log"
+            ))
+        };
         let error = match attempt.unwrap_or_else(panicked) {
             Err(error) if has_channels() && !is_duplicate(&error) => format!("{error:#}"),
             result => break result,

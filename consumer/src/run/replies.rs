@@ -64,14 +64,24 @@ impl ReplyPoller {
     ) -> Self {
         // A new recipient gets a new record, so that earlier messages from that number are not executed.
         let settings = twilio.settings();
-        let identity = format!("{} {} {:?}", settings.account_sid, settings.from, settings.to);
+        let identity = format!(
+            "{} {} {:?}",
+            settings.account_sid, settings.from, settings.to
+        );
         let topic = format!(
             "consumers/{}/replies/{:08x}",
             context.args.id,
             crc32c::crc32c(identity.as_bytes())
         );
         let pool = ConnectionPool::with_retries(context.config.clone(), RETRIES_MAX);
-        Self { twilio, pool, clock: context.clock.clone(), topic, requests, stored: None }
+        Self {
+            twilio,
+            pool,
+            clock: context.clock.clone(),
+            topic,
+            requests,
+            stored: None,
+        }
     }
 
     pub(super) async fn run(mut self, mut is_active: watch::Receiver<bool>) {
@@ -112,18 +122,31 @@ impl ReplyPoller {
         }
         // A list that lacks a recent message for a moment must not make that message new again.
         let mut sids = listed.clone();
-        sids.extend(executed.difference(&listed).take(InboundMessage::LISTED_MAX).cloned());
+        sids.extend(
+            executed
+                .difference(&listed)
+                .take(InboundMessage::LISTED_MAX)
+                .cloned(),
+        );
         let payload = serde_json::to_vec(&ListedReplies { sids: sids.clone() })?;
-        self.pool.produce(&self.topic, self.topic.as_bytes(), &payload).await?;
+        self.pool
+            .produce(&self.topic, self.topic.as_bytes(), &payload)
+            .await?;
         self.stored = Some((sids, Instant::now()));
-        for message in messages.iter().rev().filter(|message| !executed.contains(&message.sid)) {
+        for message in messages
+            .iter()
+            .rev()
+            .filter(|message| !executed.contains(&message.sid))
+        {
             self.execute(message).await;
         }
         Ok(())
     }
 
     async fn execute(&self, message: &InboundMessage) {
-        let Some(command) = ReplyCommand::parse(&message.body) else { return };
+        let Some(command) = ReplyCommand::parse(&message.body) else {
+            return;
+        };
         let by = mask_number(&message.from);
         let text = match command {
             _ if self.clock.wall_ms().saturating_sub(message.sent_ms) > AGE_MS_MAX => {
@@ -134,19 +157,36 @@ impl ReplyPoller {
             Ok(command) => {
                 let (response, text) = oneshot::channel();
                 // Both channels are closed only together with this task.
-                let _ =
-                    self.requests.send(ReplyRequest { command, by: by.clone(), response }).await;
+                let _ = self
+                    .requests
+                    .send(ReplyRequest {
+                        command,
+                        by: by.clone(),
+                        response,
+                    })
+                    .await;
                 text.await.unwrap_or_default()
             }
         };
-        if let Err(error) = self.twilio.send(&message.from, &MessageContent::Body(text)).await {
+        if let Err(error) = self
+            .twilio
+            .send(&message.from, &MessageContent::Body(text))
+            .await
+        {
             warn!(to = by, %error, "a reply on WhatsApp cannot be confirmed");
         }
     }
 }
 
 impl MainLoop {
-    pub(super) fn on_reply(&mut self, ReplyRequest { command, by, response }: ReplyRequest) {
+    pub(super) fn on_reply(
+        &mut self,
+        ReplyRequest {
+            command,
+            by,
+            response,
+        }: ReplyRequest,
+    ) {
         info!(by, ?command, "reply on WhatsApp");
         let text = if self.can_evaluate() {
             let now_ms = self.now_ms();

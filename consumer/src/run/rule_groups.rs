@@ -99,7 +99,10 @@ impl MainLoop {
             let (sender, evaluations) = mpsc::channel(CONCURRENT_GROUPS_MAX);
             let shared = Arc::new(RunnerState {
                 health: Mutex::new(
-                    groups.iter().map(|it| vec![RuleHealth::default(); it.rules.len()]).collect(),
+                    groups
+                        .iter()
+                        .map(|it| vec![RuleHealth::default(); it.rules.len()])
+                        .collect(),
                 ),
                 version: crc32c::crc32c(format!("{groups:?}").as_bytes()),
                 groups,
@@ -114,7 +117,11 @@ impl MainLoop {
             let tasks = (0..shared.groups.len())
                 .map(|index| Arc::clone(&shared).run_group(index))
                 .collect();
-            GroupRunner { shared, evaluations, _tasks: tasks }
+            GroupRunner {
+                shared,
+                evaluations,
+                _tasks: tasks,
+            }
         });
     }
 
@@ -135,15 +142,22 @@ impl GroupRunner {
     /// Returns a warning for each rule whose last evaluation has failed.
     pub(super) fn warnings(&self) -> Vec<RuleWarning> {
         let health = self.shared.health.lock();
-        let rules =
-            self.shared.groups.iter().flat_map(|group| &group.rules).zip(health.iter().flatten());
+        let rules = self
+            .shared
+            .groups
+            .iter()
+            .flat_map(|group| &group.rules)
+            .zip(health.iter().flatten());
         let warning = |(rule, health): (&QueryRule, &RuleHealth)| {
             let text = format!(
                 "rule {} cannot be evaluated: {}",
                 rule.definition.name,
                 without_labels(health.error.as_ref()?)
             );
-            Some(RuleWarning::new(&text, health.count >= ERROR_AFTER_FAILURES))
+            Some(RuleWarning::new(
+                &text,
+                health.count >= ERROR_AFTER_FAILURES,
+            ))
         };
         rules.filter_map(warning).collect()
     }
@@ -161,13 +175,20 @@ impl RunnerState {
     async fn run_group(self: Arc<Self>, index: usize) {
         let group = &self.groups[index];
         let topic = format!("consumers/{}/rules/{index}", self.consumer);
-        let dependencies: Vec<_> =
-            group.rules.iter().map(|rule| recording_dependencies(&self.groups, rule)).collect();
+        let dependencies: Vec<_> = group
+            .rules
+            .iter()
+            .map(|rule| recording_dependencies(&self.groups, rule))
+            .collect();
         let mut recorded = vec![BTreeSet::new(); group.rules.len()];
         let (mut last_ms, mut published_ms) = (0, 0_u64);
         let mut is_slow = false;
         loop {
-            let slow_permit = if is_slow { Some(self.slow_permits.acquire().await) } else { None };
+            let slow_permit = if is_slow {
+                Some(self.slow_permits.acquire().await)
+            } else {
+                None
+            };
             let permits = (slow_permit, self.permits.acquire().await);
             let start_ms = self.clock.monotonic_ms();
             let Ok(now_ms) = self
@@ -184,17 +205,26 @@ impl RunnerState {
             let at_ms = due_ms - due_ms % group.interval_ms;
             // Another broker's clock may be a little behind. A larger step back is a correction of the clock.
             if at_ms > last_ms || at_ms + group.interval_ms < last_ms {
-                let mut status =
-                    GroupStatus { version: self.version, ts: at_ms, ..GroupStatus::default() };
+                let mut status = GroupStatus {
+                    version: self.version,
+                    ts: at_ms,
+                    ..GroupStatus::default()
+                };
                 for (position, rule) in group.rules.iter().enumerate() {
                     let start_us = self.clock.monotonic_us();
                     let result = match &rule.definition.alert_id {
                         Some(_) => {
-                            self.evaluate_alerts(index, rule, &dependencies[position], at_ms).await
+                            self.evaluate_alerts(index, rule, &dependencies[position], at_ms)
+                                .await
                         }
-                        None => self.record(group, rule, &mut recorded[position], at_ms).await,
+                        None => {
+                            self.record(group, rule, &mut recorded[position], at_ms)
+                                .await
+                        }
                     };
-                    status.seconds.push((self.clock.monotonic_us() - start_us) as f64 / 1e6);
+                    status
+                        .seconds
+                        .push((self.clock.monotonic_us() - start_us) as f64 / 1e6);
                     if let Err(error) = &result {
                         status.errors.extend([(position, without_labels(error))]);
                     }
@@ -228,15 +258,20 @@ impl RunnerState {
             let RuleHealth { count, error } = self.health.lock()[other_group][position].clone();
             if let Some(error) = error {
                 let name = &self.groups[other_group].rules[position].definition.name;
-                return Err(format!("it reads {name}, whose recording rule has failed: {error}"));
+                return Err(format!(
+                    "it reads {name}, whose recording rule has failed: {error}"
+                ));
             }
             // Groups are not ordered, so the first evaluation of another group may have lacked its own input.
             if count < if other_group == group_index { 1 } else { 2 } {
                 return Ok(());
             }
         }
-        let mut result =
-            self.pool.query(&rule.definition.expr, at_ms..=at_ms, 1).await.map_err(describe)?;
+        let mut result = self
+            .pool
+            .query(&rule.definition.expr, at_ms..=at_ms, 1)
+            .await
+            .map_err(describe)?;
         let completeness = limit_alerts(&mut result);
 
         let budget = Budget::new(self.clock.clone(), TEMPLATES_TIMEOUT, RULE_BYTES_MAX);
@@ -247,7 +282,9 @@ impl RunnerState {
         let evaluate = move || rule.evaluate(&groups[group_index], at_ms, &result, &budget);
         // An idle consumer needs no further thread.
         let evaluation = if has_alerts {
-            tokio::task::spawn_blocking(evaluate).await.map_err(|error| error.to_string())??
+            tokio::task::spawn_blocking(evaluate)
+                .await
+                .map_err(|error| error.to_string())??
         } else {
             evaluate()?
         };
@@ -266,8 +303,11 @@ impl RunnerState {
         previous: &mut BTreeSet<String>,
         at_ms: u64,
     ) -> Result<(), String> {
-        let result =
-            self.pool.query(&rule.definition.expr, at_ms..=at_ms, 1).await.map_err(describe)?;
+        let result = self
+            .pool
+            .query(&rule.definition.expr, at_ms..=at_ms, 1)
+            .await
+            .map_err(describe)?;
         let samples = rule.record(group, result)?;
         let header = RecordHeader {
             ts: Some(at_ms.cast_signed()),
@@ -285,7 +325,10 @@ impl RunnerState {
         }
         let topic = series::rules_topic(&group.name);
         for payload in writer.finish().1 {
-            self.pool.produce(&topic, topic.as_bytes(), &payload).await.map_err(describe)?;
+            self.pool
+                .produce(&topic, topic.as_bytes(), &payload)
+                .await
+                .map_err(describe)?;
         }
         *previous = samples.into_keys().collect();
         Ok(())
@@ -298,7 +341,10 @@ impl RunnerState {
         );
         match (&health.error, &error) {
             (None, Some(error)) => {
-                warn!(rule, error, "a rule cannot be evaluated: its alerts keep their state")
+                warn!(
+                    rule,
+                    error, "a rule cannot be evaluated: its alerts keep their state"
+                )
             }
             (Some(_), None) => info!(rule, "the rule is evaluated again"),
             _ => {}
@@ -316,7 +362,10 @@ impl RunnerState {
         let Some(payload) = serde_json::to_vec(payload).ok().filter(|_| self.publishes) else {
             return false;
         };
-        let stored = self.pool.produce(topic, self.consumer.as_bytes(), &payload).await;
+        let stored = self
+            .pool
+            .produce(topic, self.consumer.as_bytes(), &payload)
+            .await;
         stored
             .inspect_err(|error| debug!(%error, topic, "cannot store the status of a group"))
             .is_ok()
@@ -352,7 +401,10 @@ mod tests {
             let error = without_labels(&format!(
                 "several series of the result have the labels {series}: aggregate"
             ));
-            assert!(error.starts_with("several series") && !error.contains("secret"), "{error}");
+            assert!(
+                error.starts_with("several series") && !error.contains("secret"),
+                "{error}"
+            );
         }
     }
 }

@@ -123,7 +123,9 @@ impl EffectiveSettings {
         }
         let mut previous = std::mem::take(&mut self.channels);
         let mut take_running = |name: &str, revision| {
-            previous.extract_if(.., |it| it.handle.name == name && it.revision == revision).next()
+            previous
+                .extract_if(.., |it| it.handle.name == name && it.revision == revision)
+                .next()
         };
         let is_replaced =
             |own: &&ChannelClient| self.stored.channels.iter().any(|it| it.name == own.name);
@@ -146,12 +148,22 @@ impl EffectiveSettings {
         }
         (self.channels, self.errors) = (channels, errors);
         self.report.send_replace(self.build_report());
-        (rules, self.channels.iter().map(|channel| channel.handle.clone()).collect())
+        (
+            rules,
+            self.channels
+                .iter()
+                .map(|channel| channel.handle.clone())
+                .collect(),
+        )
     }
 
     fn start(
         &self,
-        ChannelClient { name, notifier, ui_url }: ChannelClient,
+        ChannelClient {
+            name,
+            notifier,
+            ui_url,
+        }: ChannelClient,
         revision: u64,
     ) -> RunningChannel {
         let ConsumerContext { args, clock, .. } = &self.context;
@@ -171,7 +183,11 @@ impl EffectiveSettings {
         let sender =
             NotificationSender::new(&args.id, notifier, self.policy.clone(), Arc::clone(clock));
         tasks.spawn(sender.with_ui_url(ui_url).run(queue, self.events.clone()));
-        RunningChannel { revision, handle, _tasks: tasks }
+        RunningChannel {
+            revision,
+            handle,
+            _tasks: tasks,
+        }
     }
 
     pub(super) fn stop_channels(&mut self) {
@@ -192,15 +208,28 @@ impl EffectiveSettings {
             value,
             ..SettingView::default()
         };
-        let channels = self.own_channels.iter().map(|ChannelClient { name, notifier, .. }| {
-            let to: Vec<_> =
-                notifier.destinations().iter().filter_map(|it| it.recipient()).collect();
-            own(name, "environment", json!({ "type": notifier.channel(), "to": to.join(", ") }))
-        });
+        let channels = self
+            .own_channels
+            .iter()
+            .map(|ChannelClient { name, notifier, .. }| {
+                let to: Vec<_> = notifier
+                    .destinations()
+                    .iter()
+                    .filter_map(|it| it.recipient())
+                    .collect();
+                own(
+                    name,
+                    "environment",
+                    json!({ "type": notifier.channel(), "to": to.join(", ") }),
+                )
+            });
         let mut definitions = self.own_rules.definitions.clone();
         for group in &self.own_rules.groups {
-            for rule in
-                group.rules.iter().map(|it| &it.definition).filter(|it| it.alert_id.is_some())
+            for rule in group
+                .rules
+                .iter()
+                .map(|it| &it.definition)
+                .filter(|it| it.alert_id.is_some())
             {
                 let fields = json!({ "expr": rule.expr, "for": (rule.for_ms > 0).then(|| format!("{}s", rule.for_ms / 1000)) });
                 definitions
@@ -214,25 +243,44 @@ impl EffectiveSettings {
             own(
                 &name,
                 file.trim_matches(['(', ')']),
-                if bytes <= DEFINITIONS_BYTES_MAX { fields } else { json!({}) },
+                if bytes <= DEFINITIONS_BYTES_MAX {
+                    fields
+                } else {
+                    json!({})
+                },
             )
         });
         let with_stored = |kind: SettingKind, own: Vec<SettingView>, stored: &[SettingView]| {
-            let applied =
-                stored.iter().map(|SettingView { name, source, revision, .. }| SettingView {
+            let applied = stored.iter().map(
+                |SettingView {
+                     name,
+                     source,
+                     revision,
+                     ..
+                 }| SettingView {
                     name: name.clone(),
                     source: source.clone(),
                     revision: *revision,
                     error: self.errors.get(&(kind.noun(), name.clone())).cloned(),
                     ..SettingView::default()
-                });
-            (kind.as_str().to_owned(), own.into_iter().chain(applied).collect())
+                },
+            );
+            (
+                kind.as_str().to_owned(),
+                own.into_iter().chain(applied).collect(),
+            )
         };
         let settings = [
-            with_stored(SettingKind::Channels, channels.collect(), &self.stored.channels),
+            with_stored(
+                SettingKind::Channels,
+                channels.collect(),
+                &self.stored.channels,
+            ),
             with_stored(SettingKind::Rules, rules.collect(), &self.stored.rules),
         ];
-        AppliedSettings { settings: settings.into() }
+        AppliedSettings {
+            settings: settings.into(),
+        }
     }
 
     /// Returns the task that polls the brokers. It sends the settings when they change, and after its first attempt.
@@ -295,23 +343,34 @@ impl SettingsPoller {
     async fn fetch(&mut self) -> Result<StoredSettings, ClientError> {
         let client = match &mut self.client {
             Some(client) => client,
-            None => self.client.insert(Client::connect(self.config.clone()).await?),
+            None => self
+                .client
+                .insert(Client::connect(self.config.clone()).await?),
         };
         let channels = client.settings(SettingKind::Channels.as_str()).await?;
-        Ok(StoredSettings { channels, rules: client.settings(SettingKind::Rules.as_str()).await? })
+        Ok(StoredSettings {
+            channels,
+            rules: client.settings(SettingKind::Rules.as_str()).await?,
+        })
     }
 
     /// Returns the time until the next attempt.
     fn on_error(&mut self, error: &ClientError) -> Duration {
         if error.code() == Some(ErrorCode::Forbidden) {
-            self.log_once(format!("the stored channels and rules are not used: {error}"));
+            self.log_once(format!(
+                "the stored channels and rules are not used: {error}"
+            ));
             return REFUSED_INTERVAL;
         }
 
         debug!(%error, "cannot read the stored settings");
         self.client = None;
         self.config.brokers.rotate_left(1);
-        if matches!(error, ClientError::Login { .. }) { LOGIN_BACKOFF } else { POLL_INTERVAL }
+        if matches!(error, ClientError::Login { .. }) {
+            LOGIN_BACKOFF
+        } else {
+            POLL_INTERVAL
+        }
     }
 
     fn log_once(&mut self, text: String) {
@@ -337,12 +396,24 @@ impl SettingsPoller {
         if !*self.is_active.borrow() || self.report.has_changed().unwrap_or_default() {
             self.published_at = None;
         }
-        let is_due = self.published_at.is_none_or(|at| at.elapsed() >= REPUBLISH_INTERVAL);
-        if let Some(client) = self.client.as_mut().filter(|_| is_due && *self.is_active.borrow()) {
-            let (id, payload) =
-                (&self.args.id, json!(*self.report.borrow_and_update()).to_string());
+        let is_due = self
+            .published_at
+            .is_none_or(|at| at.elapsed() >= REPUBLISH_INTERVAL);
+        if let Some(client) = self
+            .client
+            .as_mut()
+            .filter(|_| is_due && *self.is_active.borrow())
+        {
+            let (id, payload) = (
+                &self.args.id,
+                json!(*self.report.borrow_and_update()).to_string(),
+            );
             match client
-                .produce(&format!("consumers/{id}/settings"), id.as_bytes(), payload.as_bytes())
+                .produce(
+                    &format!("consumers/{id}/settings"),
+                    id.as_bytes(),
+                    payload.as_bytes(),
+                )
                 .await
             {
                 Err(error) if error.code() != Some(ErrorCode::Forbidden) => return Err(error),

@@ -34,7 +34,12 @@ impl OutageDetector {
     /// Creates a detector. `is_down` indicates whether the previous run left an incident open.
     pub(super) fn new(timeout: Duration, now_ms: u64, is_down: bool) -> Self {
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        Self { timeout_ms, last_ms: now_ms, resumed_ms: None, is_down }
+        Self {
+            timeout_ms,
+            last_ms: now_ms,
+            resumed_ms: None,
+            is_down,
+        }
     }
 
     /// Returns the change, if there is one. `evaluated_ms` is the time of the last evaluation.
@@ -51,7 +56,9 @@ impl OutageDetector {
         }
         self.resumed_ms = self.resumed_ms.or(new_ms);
         self.last_ms = new_ms.unwrap_or(self.last_ms);
-        let is_steady = self.resumed_ms.is_some_and(|ms| self.last_ms - ms >= self.timeout_ms / 4);
+        let is_steady = self
+            .resumed_ms
+            .is_some_and(|ms| self.last_ms - ms >= self.timeout_ms / 4);
         let transition = match self.is_down {
             false if gap_ms >= self.timeout_ms => OutageTransition::Down { for_ms: gap_ms },
             true if is_steady => OutageTransition::Recovered,
@@ -80,11 +87,26 @@ mod tests {
 
     #[test]
     fn an_incident_fires_and_resolves_once() {
-        assert_eq!(transitions(|second| second % 4 == 0), [0; 0], "a system without samples");
-        assert_eq!(transitions(|second| !(100..200).contains(&second)), [0; 0], "a restart");
+        assert_eq!(
+            transitions(|second| second % 4 == 0),
+            [0; 0],
+            "a system without samples"
+        );
+        assert_eq!(
+            transitions(|second| !(100..200).contains(&second)),
+            [0; 0],
+            "a restart"
+        );
         assert_eq!(transitions(|_| false), [120], "from the start");
-        assert_eq!(transitions(|second| !(101..1000).contains(&second)), [220, 1030]);
-        assert_eq!(transitions(|second| second % 200 < 5), [124], "intermittent progress");
+        assert_eq!(
+            transitions(|second| !(101..1000).contains(&second)),
+            [220, 1030]
+        );
+        assert_eq!(
+            transitions(|second| second % 200 < 5),
+            [124],
+            "intermittent progress"
+        );
     }
 
     #[test]
@@ -93,6 +115,9 @@ mod tests {
         let down = OutageTransition::Down { for_ms: 300_000 };
         assert_eq!(detector.check(300_100, Some(300_000)), Some(down));
         assert_eq!(detector.check(315_000, Some(315_000)), None);
-        assert_eq!(detector.check(330_000, Some(330_000)), Some(OutageTransition::Recovered));
+        assert_eq!(
+            detector.check(330_000, Some(330_000)),
+            Some(OutageTransition::Recovered)
+        );
     }
 }

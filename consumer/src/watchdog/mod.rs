@@ -78,7 +78,11 @@ pub(crate) fn start(
         return start_thread(args, progress, clock);
     }
     supervised::start_reporting(progress.clone(), Arc::clone(clock))?;
-    Ok(!args.channels.resolve_each(&RetryPolicy::default(), clock).0.is_empty())
+    Ok(!args
+        .channels
+        .resolve_each(&RetryPolicy::default(), clock)
+        .0
+        .is_empty())
 }
 
 /// Starts the watchdog's thread, which runs until the process exits. Returns whether it has a channel.
@@ -87,7 +91,10 @@ fn start_thread(
     progress: &EvalProgress,
     clock: &SharedClock,
 ) -> std::io::Result<bool> {
-    let policy = RetryPolicy { age_max: RETRY_AGE_MAX, ..RetryPolicy::default() };
+    let policy = RetryPolicy {
+        age_max: RETRY_AGE_MAX,
+        ..RetryPolicy::default()
+    };
     let (notifiers, errors) = args.channels.resolve_each(&policy, clock);
     let has_channels = !notifiers.is_empty();
     let (events_tx, events) = mpsc::channel(NOTIFICATIONS_MAX);
@@ -105,7 +112,9 @@ fn start_thread(
         outbox: WatchdogOutbox::default(),
         in_flight: HashSet::new(),
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let thread = std::thread::Builder::new().name("watchdog".to_owned());
     thread.spawn(move || runtime.block_on(watchdog.run(events)))?;
     Ok(has_channels)
@@ -137,7 +146,10 @@ impl Watchdog {
         // An invalid id is reported like every other invalid setting, and must not become a path.
         if self.args.persistent && check_client_id(self.args.id.as_bytes()).is_ok() {
             let path = state_file::watchdog_path(&self.args.offsets_dir, &self.args.id);
-            tokio::spawn(watch_stored_channels(Arc::new(self.args.clone()), stored_tx));
+            tokio::spawn(watch_stored_channels(
+                Arc::new(self.args.clone()),
+                stored_tx,
+            ));
             if let Ok(Some(channels)) = tokio::time::timeout(LOAD_TIMEOUT, stored.recv()).await {
                 self.set_stored_channels(channels);
             }
@@ -177,7 +189,10 @@ impl Watchdog {
     }
 
     fn destinations(&self) -> Vec<Destination> {
-        self.senders.iter().map(|(destination, _)| destination.clone()).collect()
+        self.senders
+            .iter()
+            .map(|(destination, _)| destination.clone())
+            .collect()
     }
 
     /// Starts all sender tasks anew if the stored channels have changed.
@@ -193,22 +208,40 @@ impl Watchdog {
 
     /// Starts a sender task for each channel that has none yet.
     fn add_senders(&mut self) {
-        let Self { args, policy, clock, stored_channels, .. } = &*self;
-        let own = self.own_notifiers.iter().map(|it| ChannelClient::own(args, it.clone()));
+        let Self {
+            args,
+            policy,
+            clock,
+            stored_channels,
+            ..
+        } = &*self;
+        let own = self
+            .own_notifiers
+            .iter()
+            .map(|it| ChannelClient::own(args, it.clone()));
         let own = own.filter(|own| stored_channels.iter().all(|it| it.name != own.name));
-        let stored =
-            stored_channels.iter().flat_map(|it| ChannelClient::stored(args, it, policy, clock));
-        for ChannelClient { notifier, ui_url, .. } in own.chain(stored).collect::<Vec<_>>() {
+        let stored = stored_channels
+            .iter()
+            .flat_map(|it| ChannelClient::stored(args, it, policy, clock));
+        for ChannelClient {
+            notifier, ui_url, ..
+        } in own.chain(stored).collect::<Vec<_>>()
+        {
             let (mut destinations, existing) = (notifier.destinations(), self.destinations());
             destinations.retain(|destination| !existing.contains(destination));
             if destinations.is_empty() {
                 continue;
             }
             let (requests, queue) = mpsc::channel(NOTIFICATIONS_MAX);
-            self.senders.extend(destinations.into_iter().map(|to| (to, requests.clone())));
+            self.senders
+                .extend(destinations.into_iter().map(|to| (to, requests.clone())));
             let (policy, clock) = (self.policy.clone(), Arc::clone(&self.clock));
             let sender = NotificationSender::new(&self.args.id, notifier, policy, clock);
-            self.sender_tasks.spawn(sender.with_ui_url(ui_url).run(queue, self.events_tx.clone()));
+            self.sender_tasks.spawn(
+                sender
+                    .with_ui_url(ui_url)
+                    .run(queue, self.events_tx.clone()),
+            );
         }
     }
 
@@ -219,8 +252,11 @@ impl Watchdog {
             (self.own_notifiers, self.has_invalid_channels) = (notifiers, !errors.is_empty());
             self.add_senders();
         }
-        let Some(alert) = self.build_alert(transition) else { return };
-        self.outbox.push(&alert, &self.destinations(), &self.args.id);
+        let Some(alert) = self.build_alert(transition) else {
+            return;
+        };
+        self.outbox
+            .push(&alert, &self.destinations(), &self.args.id);
         let output = self.args.output;
         // A blocked standard output may be the very reason for the notification.
         spawn_blocking(move || {
@@ -234,10 +270,19 @@ impl Watchdog {
         let OutageTransition::Down { for_ms } = transition else {
             let firing = self.outbox.firing()?.clone();
             let text = format!("{id} is evaluating rules again, and alerts are sent");
-            return Some(Alert { kind: ChangeKind::Resolved, at_ms, custom_text: text, ..firing });
+            return Some(Alert {
+                kind: ChangeKind::Resolved,
+                at_ms,
+                custom_text: text,
+                ..firing
+            });
         };
         let (source, cause) = self.progress.cause();
-        let rule = if source == FailureSource::Cluster { "majority-lost" } else { "alerting-down" };
+        let rule = if source == FailureSource::Cluster {
+            "majority-lost"
+        } else {
+            "alerting-down"
+        };
         let elapsed = format_duration(for_ms - for_ms % 1000);
         Some(Alert {
             rule: rule.to_owned(),
@@ -261,11 +306,17 @@ impl Watchdog {
     /// task that has both the firing and the resolved notification sends neither.
     fn dispatch(&mut self) {
         for (destination, requests) in &self.senders {
-            let Some(notification) = self.outbox.next(destination) else { continue };
+            let Some(notification) = self.outbox.next(destination) else {
+                continue;
+            };
             if !self.in_flight.contains(&notification.id) {
                 let maybe_sent = !notification.unsent;
-                let request = SendRequest { notification: notification.clone(), maybe_sent };
-                self.in_flight.extend(requests.try_send(request).ok().map(|()| notification.id));
+                let request = SendRequest {
+                    notification: notification.clone(),
+                    maybe_sent,
+                };
+                self.in_flight
+                    .extend(requests.try_send(request).ok().map(|()| notification.id));
             }
         }
     }
@@ -307,14 +358,22 @@ async fn watch_stored_channels(args: Arc<ConsumerArgs>, channels: mpsc::Sender<V
 /// Reads the state that the previous run saved. Returns `None` if there is none, or if it cannot be read in time.
 async fn load(path: PathBuf) -> Option<Vec<u8>> {
     let read = spawn_blocking(move || state_file::read_companion(&path));
-    tokio::time::timeout(LOAD_TIMEOUT, read).await.ok()?.ok()?.ok()
+    tokio::time::timeout(LOAD_TIMEOUT, read)
+        .await
+        .ok()?
+        .ok()?
+        .ok()
 }
 
 /// Saves each new state. Failures are not logged, because the engine reports an unwritable directory already.
 async fn save(path: PathBuf, mut states: watch::Receiver<WatchdogOutbox>) {
     while states.changed().await.is_ok() {
         let (path, state) = (path.clone(), states.borrow_and_update().clone());
-        let content = if state.is_empty() { None } else { Some(to_versioned_json(&state)) };
+        let content = if state.is_empty() {
+            None
+        } else {
+            Some(to_versioned_json(&state))
+        };
         let written =
             spawn_blocking(move || state_file::write_companion(&path, content.as_deref()));
         if !matches!(written.await, Ok(Ok(()))) {

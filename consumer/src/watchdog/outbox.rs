@@ -29,17 +29,22 @@ impl WatchdogOutbox {
 
     /// Prepares the state of a previous run for this one, whose recipients are `destinations`.
     pub(super) fn resume(&mut self, destinations: &[Destination]) {
-        self.pending.retain(|notification| destinations.contains(&notification.destination));
+        self.pending
+            .retain(|notification| destinations.contains(&notification.destination));
         // The previous run may have sent them without saving that.
-        self.pending.iter_mut().for_each(|notification| notification.unsent = false);
+        self.pending
+            .iter_mut()
+            .for_each(|notification| notification.unsent = false);
     }
 
     /// Opens or closes the incident, and adds a notification for each recipient.
     pub(super) fn push(&mut self, alert: &Alert, destinations: &[Destination], consumer: &str) {
         self.firing = (alert.kind == ChangeKind::Fired).then(|| alert.clone());
         for destination in destinations {
-            let waiting =
-                self.pending.iter().filter(|notification| notification.destination == *destination);
+            let waiting = self
+                .pending
+                .iter()
+                .filter(|notification| notification.destination == *destination);
             if let Some(opposite) = waiting.map(|it| it.id).nth(PENDING_MAX - 1) {
                 // The recipient is left with the same final state as if it got both notifications.
                 self.remove(opposite);
@@ -50,13 +55,19 @@ impl WatchdogOutbox {
                 PendingNotification::new(self.last_id, destination.clone(), alert.clone());
             // The engine numbers its notifications too, and a receiver drops a reference that it has seen.
             let reference = notification.reference(&format!("{consumer}-watchdog"));
-            self.pending.push(PendingNotification { reference, unsent: true, ..notification });
+            self.pending.push(PendingNotification {
+                reference,
+                unsent: true,
+                ..notification
+            });
         }
     }
 
     /// Returns the oldest notification for a recipient.
     pub(super) fn next(&self, destination: &Destination) -> Option<&PendingNotification> {
-        self.pending.iter().find(|notification| notification.destination == *destination)
+        self.pending
+            .iter()
+            .find(|notification| notification.destination == *destination)
     }
 
     pub(super) fn remove(&mut self, id: u64) {
@@ -72,7 +83,14 @@ mod tests {
     fn the_outbox_is_bounded_and_ends_with_the_current_state() {
         let mut outbox = WatchdogOutbox::default();
         for kind in [ChangeKind::Fired, ChangeKind::Resolved].repeat(10) {
-            outbox.push(&Alert { kind, ..Alert::example() }, &[Destination::Console], "c1");
+            outbox.push(
+                &Alert {
+                    kind,
+                    ..Alert::example()
+                },
+                &[Destination::Console],
+                "c1",
+            );
             assert!(outbox.pending.len() <= PENDING_MAX);
             assert_eq!(outbox.pending.last().map(|it| it.alert.kind), Some(kind));
             assert_eq!(outbox.next(&Destination::Console).map(|it| it.id), Some(1));

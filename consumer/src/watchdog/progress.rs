@@ -62,7 +62,10 @@ struct ProgressState {
 impl EvalProgress {
     /// Creates the progress of a consumer that has evaluated nothing yet.
     pub fn new(clock: SharedClock) -> Self {
-        Self { clock, state: Arc::default() }
+        Self {
+            clock,
+            state: Arc::default(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, ProgressState> {

@@ -53,7 +53,10 @@ impl SupervisorWatchdog {
         let shared_progress = progress.clone();
         let thread = std::thread::Builder::new().name("progress".to_owned());
         thread.spawn(move || receive_reports(&socket, &shared_progress))?;
-        Ok(Self { progress, consumer_socket })
+        Ok(Self {
+            progress,
+            consumer_socket,
+        })
     }
 
     /// Returns the standard input for the consumer's processes.
@@ -82,7 +85,13 @@ fn receive_reports(socket: &UnixDatagram, progress: &EvalProgress) {
     loop {
         let received = socket.recv(&mut buffer).ok();
         let report = received.and_then(|bytes| serde_json::from_slice(&buffer[..bytes]).ok());
-        let Some(ProgressReport { uptime_ms, has_evaluated, source, cause }) = report else {
+        let Some(ProgressReport {
+            uptime_ms,
+            has_evaluated,
+            source,
+            cause,
+        }) = report
+        else {
             continue;
         };
         progress.mark_tick();
@@ -109,11 +118,18 @@ pub(super) fn start_reporting(progress: EvalProgress, clock: SharedClock) -> io:
             let has_evaluated = std::mem::replace(&mut reported_ms, evaluated_ms) != evaluated_ms;
             let (source, cause) = progress.cause();
             let cause = cause.chars().take(CAUSE_CHARS_MAX).collect();
-            let report =
-                ProgressReport { uptime_ms: clock.monotonic_ms(), has_evaluated, source, cause };
+            let report = ProgressReport {
+                uptime_ms: clock.monotonic_ms(),
+                has_evaluated,
+                source,
+                cause,
+            };
             // The watchdog treats a lost report as a lack of progress.
             let _ = serde_json::to_vec(&report).map(|report| socket.send(&report));
         }
     };
-    std::thread::Builder::new().name("progress".to_owned()).spawn(report).map(drop)
+    std::thread::Builder::new()
+        .name("progress".to_owned())
+        .spawn(report)
+        .map(drop)
 }

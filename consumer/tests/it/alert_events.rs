@@ -19,14 +19,22 @@ async fn publish(broker: &FakeBroker, first: u64, records: &[(&str, &str)]) -> V
     let (done_tx, mut done) = mpsc::channel(records.len());
     for (sequence, (topic, payload)) in (first..).zip(records) {
         let (topic, payload) = ((*topic).to_owned(), (*payload).to_owned());
-        alert_events.try_send(AlertEvent { sequence, topic, payload }).expect("capacity");
+        alert_events
+            .try_send(AlertEvent {
+                sequence,
+                topic,
+                payload,
+            })
+            .expect("capacity");
     }
     drop(alert_events);
     let published = async {
         publish_alert_events(config, first, SystemClock::shared(), queue, done_tx).await;
         std::iter::from_fn(|| done.try_recv().ok()).collect()
     };
-    tokio::time::timeout(TIMEOUT, published).await.expect("the publisher ends after all responses")
+    tokio::time::timeout(TIMEOUT, published)
+        .await
+        .expect("the publisher ends after all responses")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -42,7 +50,9 @@ async fn a_busy_broker_does_not_reorder_the_events_of_an_alert() {
     assert_eq!(publish(&broker, 1, &records).await, [1, 2, 3, 4]);
     let log = broker.lock();
     let payloads_of = |topic: &str| {
-        let payloads_of = log.partitions[0].iter().filter(|record| record.topic == topic);
+        let payloads_of = log.partitions[0]
+            .iter()
+            .filter(|record| record.topic == topic);
         payloads_of.map(|record| record.text()).collect::<Vec<_>>()
     };
     assert_eq!(payloads_of("alerts/hot/a"), ["firing", "ok", "firing"]);
@@ -55,8 +65,14 @@ async fn a_busy_broker_does_not_reorder_the_events_of_an_alert() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_with_an_expired_sequence_number_counts_as_stored() {
     let broker = FakeBroker::start_ordered();
-    assert_eq!(publish(&broker, 9_000, &[("alerts/hot/b", "firing")]).await, [9_000]);
+    assert_eq!(
+        publish(&broker, 9_000, &[("alerts/hot/b", "firing")]).await,
+        [9_000]
+    );
     let again = publish(&broker, 1, &[("alerts/hot/a", "firing")]);
-    assert_eq!(tokio::time::timeout(Duration::from_secs(10), again).await, Ok(vec![1]));
+    assert_eq!(
+        tokio::time::timeout(Duration::from_secs(10), again).await,
+        Ok(vec![1])
+    );
     assert_eq!(broker.lock().partitions[0].len(), 1);
 }

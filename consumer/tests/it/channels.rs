@@ -19,12 +19,21 @@ use crate::support::sender::{
     send_all, timeout_policy,
 };
 
-const DELIVERED: DeliveryEvent = DeliveryEvent::Delivered { id: 7, confirmed: true };
-const SENT: DeliveryEvent = DeliveryEvent::Delivered { id: 7, confirmed: false };
+const DELIVERED: DeliveryEvent = DeliveryEvent::Delivered {
+    id: 7,
+    confirmed: true,
+};
+const SENT: DeliveryEvent = DeliveryEvent::Delivered {
+    id: 7,
+    confirmed: false,
+};
 
 /// Returns short timeouts, for tests in which the server cannot be reached.
 fn short_policy() -> RetryPolicy {
-    RetryPolicy { age_max: Duration::from_millis(200), ..fast_policy() }
+    RetryPolicy {
+        age_max: Duration::from_millis(200),
+        ..fast_policy()
+    }
 }
 
 fn webhook(url: &str, template: Option<&str>) -> Notifier {
@@ -47,17 +56,30 @@ fn email_notifier(address: SocketAddr, policy: &RetryPolicy) -> Notifier {
 }
 
 fn new_notification(id: u64, destination: Destination) -> PendingNotification {
-    let alert = Alert { at_ms: 1_795_229_532_900, ..Alert::example() };
-    let other_alerts = vec![Alert { rule: "other".to_owned(), ..alert.clone() }];
-    PendingNotification { other_alerts, ..PendingNotification::new(id, destination, alert) }
+    let alert = Alert {
+        at_ms: 1_795_229_532_900,
+        ..Alert::example()
+    };
+    let other_alerts = vec![Alert {
+        rule: "other".to_owned(),
+        ..alert.clone()
+    }];
+    PendingNotification {
+        other_alerts,
+        ..PendingNotification::new(id, destination, alert)
+    }
 }
 
 fn webhook_destination() -> Destination {
-    Destination::Webhook { to: "127.0.0.1".to_owned() }
+    Destination::Webhook {
+        to: "127.0.0.1".to_owned(),
+    }
 }
 
 fn email_destination() -> Destination {
-    Destination::Email { to: "anna@example.org".to_owned() }
+    Destination::Email {
+        to: "anna@example.org".to_owned(),
+    }
 }
 
 /// Passes a notification to the sender task. Returns the events that the task reports.
@@ -70,7 +92,12 @@ async fn send(
 }
 
 async fn send_webhook(server: &MockServer) -> Vec<DeliveryEvent> {
-    send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), false).await
+    send(
+        webhook(&server.uri(), None),
+        new_notification(7, webhook_destination()),
+        false,
+    )
+    .await
 }
 
 async fn send_email(server: &MailServer) -> Vec<DeliveryEvent> {
@@ -98,16 +125,25 @@ async fn received_requests(server: &MockServer) -> Vec<Request> {
 #[tokio::test]
 async fn each_webhook_gets_the_format_of_its_service() {
     let server = MockServer::start().await;
-    Mock::given(method("PUT")).respond_with(ResponseTemplate::new(200)).mount(&server).await;
-    Mock::given(method("POST")).respond_with(ResponseTemplate::new(200)).mount(&server).await;
+    Mock::given(method("PUT"))
+        .respond_with(ResponseTemplate::new(200))
+        .mount(&server)
+        .await;
+    Mock::given(method("POST"))
+        .respond_with(ResponseTemplate::new(200))
+        .mount(&server)
+        .await;
     let base_url = server.uri();
     let room = "_matrix/client/v3/rooms/!r:h/send/m.room.message";
     let urls = format!(
         "telegram+{base_url}/bot7/sendMessage?chat_id=9\n {base_url}/{room}?access_token=T  {base_url}/x"
     );
     let notifiers = webhooks(&urls, None);
-    let names: Vec<_> =
-        notifiers.iter().flat_map(Notifier::destinations).map(|it| it.display_name()).collect();
+    let names: Vec<_> = notifiers
+        .iter()
+        .flat_map(Notifier::destinations)
+        .map(|it| it.display_name())
+        .collect();
     assert_eq!(names, ["127.0.0.1", "127.0.0.1 2", "127.0.0.1 3"]);
     for notifier in notifiers {
         let to = notifier.destinations().remove(0);
@@ -116,26 +152,44 @@ async fn each_webhook_gets_the_format_of_its_service() {
     }
     let requests = received_requests(&server).await;
     let body = |n: usize| requests[n].body_json::<serde_json::Value>().expect("JSON");
-    assert_eq!((requests[0].url.path(), &body(0)["chat_id"]), ("/bot7/sendMessage", &"9".into()));
+    assert_eq!(
+        (requests[0].url.path(), &body(0)["chat_id"]),
+        ("/bot7/sendMessage", &"9".into())
+    );
     // The URL ends with the idempotency key, which Matrix uses as the transaction id to drop retries.
     let transaction_id = "c1-7%202026-11-21T02:52:12Z";
     assert_eq!(requests[1].url.path(), format!("/{room}/{transaction_id}"));
     assert_eq!(requests[1].headers["authorization"], "Bearer T");
-    assert_eq!((requests[1].url.query(), &body(1)["msgtype"]), (None, &"m.text".into()));
+    assert_eq!(
+        (requests[1].url.query(), &body(1)["msgtype"]),
+        (None, &"m.text".into())
+    );
     assert_eq!(body(2)["state"], "firing");
 }
 
 #[tokio::test]
 async fn a_dead_letter_is_resent_to_its_own_webhook() {
-    let (server, dir) = (webhook_server(vec![]).await, tempfile::tempdir().expect("a directory"));
+    let (server, dir) = (
+        webhook_server(vec![]).await,
+        tempfile::tempdir().expect("a directory"),
+    );
     let notifiers = webhooks(&format!("{0}/first {0}/second", server.uri()), None);
     // The last webhook is no longer configured, so the first one is used instead.
-    let dead_letters = ["127.0.0.1 2", "127.0.0.1", "removed.example"]
-        .map(|to| dead_letter(new_notification(7, Destination::Webhook { to: to.to_owned() })));
+    let dead_letters = ["127.0.0.1 2", "127.0.0.1", "removed.example"].map(|to| {
+        dead_letter(new_notification(
+            7,
+            Destination::Webhook { to: to.to_owned() },
+        ))
+    });
     let dead_letter_file = DeadLetterFile::new(dir.path());
-    let failed =
-        resend(&dead_letters, &notifiers, fast_policy(), &dead_letter_file, SystemClock::shared())
-            .await;
+    let failed = resend(
+        &dead_letters,
+        &notifiers,
+        fast_policy(),
+        &dead_letter_file,
+        SystemClock::shared(),
+    )
+    .await;
     assert_eq!(failed.expect("sent"), 0);
     let requests = received_requests(&server).await;
     let paths: Vec<_> = requests.iter().map(|request| request.url.path()).collect();
@@ -149,11 +203,17 @@ async fn a_notification_is_one_post_with_its_alerts_and_an_idempotency_key() {
     assert_eq!(events, [DELIVERED]);
     let requests = received_requests(&server).await;
     assert_eq!(requests.len(), 1);
-    assert_eq!(requests[0].headers["idempotency-key"], "c1-7 2026-11-21T02:52:12Z");
+    assert_eq!(
+        requests[0].headers["idempotency-key"],
+        "c1-7 2026-11-21T02:52:12Z"
+    );
     assert_eq!(requests[0].headers["content-type"], "application/json");
     let body: Value = serde_json::from_slice(&requests[0].body).expect("JSON");
     assert_eq!(body["alerts"].as_array().map(Vec::len), Some(2));
-    assert_eq!((&body["state"], &body["consumer"]), (&"firing".into(), &"c1".into()));
+    assert_eq!(
+        (&body["state"], &body["consumer"]),
+        (&"firing".into(), &"c1".into())
+    );
 }
 
 #[tokio::test]
@@ -164,7 +224,11 @@ async fn ntfy_receives_plain_text_with_a_priority() {
     let request = received_requests(&server).await.remove(0);
     assert_eq!(request.headers["priority"], "urgent");
     assert_eq!(request.headers["content-type"], "text/plain; charset=utf-8");
-    assert!(String::from_utf8(request.body).expect("text").starts_with("FIRING [critical]"));
+    assert!(
+        String::from_utf8(request.body)
+            .expect("text")
+            .starts_with("FIRING [critical]")
+    );
 }
 
 #[tokio::test]
@@ -175,7 +239,10 @@ async fn transient_errors_are_retried_with_the_same_key_and_permanent_ones_are_n
         assert_eq!(events, [DELIVERED], "{status}");
         let requests = received_requests(&server).await;
         assert_eq!(requests.len(), 2, "{status}");
-        assert_eq!(requests[0].headers["idempotency-key"], requests[1].headers["idempotency-key"]);
+        assert_eq!(
+            requests[0].headers["idempotency-key"],
+            requests[1].headers["idempotency-key"]
+        );
     }
     let server = webhook_server(vec![ResponseTemplate::new(404)]).await;
     let events = send_webhook(&server).await;
@@ -193,9 +260,17 @@ async fn a_timeout_or_a_crash_resends_with_the_same_key() {
 
     let events = send(notifier, new_notification(7, webhook_destination()), false).await;
     assert_eq!(events, [DELIVERED]);
-    send(webhook(&server.uri(), None), new_notification(7, webhook_destination()), true).await;
+    send(
+        webhook(&server.uri(), None),
+        new_notification(7, webhook_destination()),
+        true,
+    )
+    .await;
     let requests = received_requests(&server).await;
-    let keys: Vec<_> = requests.iter().map(|request| &request.headers["idempotency-key"]).collect();
+    let keys: Vec<_> = requests
+        .iter()
+        .map(|request| &request.headers["idempotency-key"])
+        .collect();
     assert_eq!(keys.len(), 3);
     assert!(keys.iter().all(|key| *key == keys[0]), "{keys:?}");
 }
@@ -211,11 +286,17 @@ async fn retries_continue_until_the_outage_ends() {
 #[tokio::test]
 async fn a_delay_is_reported_once_and_retries_continue() {
     let server = webhook_server(vec![ResponseTemplate::new(503); 8]).await;
-    let policy = RetryPolicy { fallback_after: Duration::from_millis(50), ..fast_policy() };
+    let policy = RetryPolicy {
+        fallback_after: Duration::from_millis(50),
+        ..fast_policy()
+    };
     let notifications = vec![new_notification(7, webhook_destination())];
     let events = send_all(webhook(&server.uri(), None), policy, notifications, false).await;
     let reason = "the webhook returned 503".to_owned();
-    assert_eq!(events, [DeliveryEvent::Delayed { id: 7, reason }, DELIVERED]);
+    assert_eq!(
+        events,
+        [DeliveryEvent::Delayed { id: 7, reason }, DELIVERED]
+    );
 }
 
 /// The webhook has just failed, so the circuit breaker is open and no requests are sent for a while. During this pause,
@@ -232,14 +313,22 @@ async fn notifications_behind_an_open_breaker_are_reported_as_delayed_and_expire
         age_max: Duration::from_millis(400),
         ..fast_policy()
     };
-    let mut other =
-        PendingNotification { other_alerts: vec![], ..new_notification(8, webhook_destination()) };
+    let mut other = PendingNotification {
+        other_alerts: vec![],
+        ..new_notification(8, webhook_destination())
+    };
     other.alert.rule = "third".to_owned();
     let notifications = vec![new_notification(7, webhook_destination()), other];
     let events = send_all(webhook(&server.uri(), None), policy, notifications, false).await;
-    let delayed = |id| DeliveryEvent::Delayed { id, reason: "the webhook returned 503".to_owned() };
+    let delayed = |id| DeliveryEvent::Delayed {
+        id,
+        reason: "the webhook returned 503".to_owned(),
+    };
     let reason = "abandoned after 400ms: the webhook returned 503";
-    let failed = |id| DeliveryEvent::Failed { id, reason: reason.to_owned() };
+    let failed = |id| DeliveryEvent::Failed {
+        id,
+        reason: reason.to_owned(),
+    };
     assert_eq!(events.len(), 4, "{events:?}");
     for event in [delayed(7), delayed(8), failed(7), failed(8)] {
         assert!(events.contains(&event), "{event:?}: {events:?}");
@@ -252,10 +341,19 @@ async fn notifications_behind_an_open_breaker_are_reported_as_delayed_and_expire
 #[tokio::test]
 async fn resolved_is_not_sent_before_firing() {
     let server = webhook_server(vec![ResponseTemplate::new(503)]).await;
-    let policy = RetryPolicy { backoff_initial: Duration::from_millis(300), ..fast_policy() };
+    let policy = RetryPolicy {
+        backoff_initial: Duration::from_millis(300),
+        ..fast_policy()
+    };
     let fired = new_notification(7, webhook_destination());
-    let resolved = Alert { kind: ChangeKind::Resolved, ..fired.other_alerts[0].clone() };
-    let third = Alert { rule: "third".to_owned(), ..fired.alert.clone() };
+    let resolved = Alert {
+        kind: ChangeKind::Resolved,
+        ..fired.other_alerts[0].clone()
+    };
+    let third = Alert {
+        rule: "third".to_owned(),
+        ..fired.alert.clone()
+    };
     let notifications = vec![
         fired,
         PendingNotification::new(8, webhook_destination(), resolved),
@@ -271,7 +369,9 @@ async fn resolved_is_not_sent_before_firing() {
 
 async fn notification_ids(server: &MockServer) -> Vec<String> {
     let requests = received_requests(server).await;
-    let keys = requests.iter().map(|request| request.headers["idempotency-key"].to_str());
+    let keys = requests
+        .iter()
+        .map(|request| request.headers["idempotency-key"].to_str());
     keys.map(|key| key.expect("text")[..4].to_owned()).collect()
 }
 
@@ -280,29 +380,51 @@ async fn notification_ids(server: &MockServer) -> Vec<String> {
 #[tokio::test]
 async fn a_delayed_notification_has_the_current_state() {
     let server = webhook_server(vec![ResponseTemplate::new(503)]).await;
-    let policy = RetryPolicy { backoff_initial: Duration::from_millis(200), ..fast_policy() };
+    let policy = RetryPolicy {
+        backoff_initial: Duration::from_millis(200),
+        ..fast_policy()
+    };
     let first = new_notification(7, webhook_destination());
     let (fired, remaining_rule) = (first.other_alerts[0].clone(), first.alert.rule.clone());
-    let resolved = Alert { kind: ChangeKind::Resolved, ..fired.clone() };
-    let third = Alert { rule: "third".to_owned(), ..fired.clone() };
-    let third_resolved = Alert { kind: ChangeKind::Resolved, ..third.clone() };
-    let fourth = Alert { rule: "fourth".to_owned(), ..fired };
+    let resolved = Alert {
+        kind: ChangeKind::Resolved,
+        ..fired.clone()
+    };
+    let third = Alert {
+        rule: "third".to_owned(),
+        ..fired.clone()
+    };
+    let third_resolved = Alert {
+        kind: ChangeKind::Resolved,
+        ..third.clone()
+    };
+    let fourth = Alert {
+        rule: "fourth".to_owned(),
+        ..fired
+    };
     let new = |id, alert| PendingNotification::new(id, webhook_destination(), alert);
     let notifications = vec![
         first,
         new(8, third),
-        PendingNotification { other_alerts: vec![fourth.clone()], ..new(9, resolved) },
+        PendingNotification {
+            other_alerts: vec![fourth.clone()],
+            ..new(9, resolved)
+        },
         new(10, third_resolved),
     ];
     let events = send_all(webhook(&server.uri(), None), policy, notifications, false).await;
     let sent = received_requests(&server).await.into_iter().map(|request| {
         let body: Value = serde_json::from_slice(&request.body).expect("JSON");
         let alerts = body["alerts"].as_array().expect("a list").iter();
-        alerts.map(|alert| alert["rule"].as_str().expect("text").to_owned()).collect::<Vec<_>>()
+        alerts
+            .map(|alert| alert["rule"].as_str().expect("text").to_owned())
+            .collect::<Vec<_>>()
     });
     let sent: Vec<_> = sent.collect();
     assert!(
-        sent[1..].iter().all(|rules| *rules == [remaining_rule.clone()] || *rules == ["fourth"]),
+        sent[1..]
+            .iter()
+            .all(|rules| *rules == [remaining_rule.clone()] || *rules == ["fourth"]),
         "{sent:?}"
     );
     let changed: Vec<_> = events
@@ -313,7 +435,12 @@ async fn a_delayed_notification_has_the_current_state() {
         })
         .collect();
     assert_eq!(changed, [(7, 1), (9, 1), (8, 0), (10, 0)]);
-    let done = |id| events.contains(&DeliveryEvent::Delivered { id, confirmed: true });
+    let done = |id| {
+        events.contains(&DeliveryEvent::Delivered {
+            id,
+            confirmed: true,
+        })
+    };
     assert!(done(7) && done(9) && !done(8) && !done(10), "{events:?}");
 }
 
@@ -324,7 +451,10 @@ async fn a_redirect_is_not_followed_and_the_error_names_the_setting() {
     let server = webhook_server(vec![redirect]).await;
     let events = send_webhook(&server).await;
     let reason = failure_reason(&events, 7);
-    assert!(reason.contains("308") && reason.contains("AKLIGHT_WEBHOOK_URL"), "{reason}");
+    assert!(
+        reason.contains("308") && reason.contains("AKLIGHT_WEBHOOK_URL"),
+        "{reason}"
+    );
     assert!(received_requests(&elsewhere).await.is_empty());
 }
 
@@ -337,11 +467,16 @@ async fn a_url_with_a_token_is_never_shown() {
     let notifications = vec![new_notification(7, webhook_destination())];
     let events = send_all(notifier, short_policy(), notifications, false).await;
     let reason = failure_reason(&events, 7);
-    assert!(reason.contains("abandoned after") && !reason.contains("s3cret"), "{reason}");
+    assert!(
+        reason.contains("abandoned after") && !reason.contains("s3cret"),
+        "{reason}"
+    );
 }
 
 fn header<'a>(mail: &'a str, name: &str) -> &'a str {
-    let line = mail.lines().find(|line| line.starts_with(&format!("{name}: ")));
+    let line = mail
+        .lines()
+        .find(|line| line.starts_with(&format!("{name}: ")));
     line.unwrap_or_else(|| panic!("no {name} in {mail}"))
 }
 
@@ -352,13 +487,24 @@ async fn an_email_has_one_recipient_a_subject_and_a_message_id() {
     assert_eq!(events, [SENT], "sent, not delivered");
     let mails = server.mails();
     assert_eq!(mails.len(), 1);
-    for part in ["RCPT TO:<anna@example.org>", "To: anna@example.org", "From: AKLight", "other:"] {
+    for part in [
+        "RCPT TO:<anna@example.org>",
+        "To: anna@example.org",
+        "From: AKLight",
+        "other:",
+    ] {
         assert!(mails[0].contains(part), "{part}: {}", mails[0]);
     }
     assert!(!mails[0].contains("ben"), "{}", mails[0]);
-    assert_eq!(header(&mails[0], "Message-ID"), "Message-ID: <c1-7-2026-11-21T02-52-12Z@aklight>");
+    assert_eq!(
+        header(&mails[0], "Message-ID"),
+        "Message-ID: <c1-7-2026-11-21T02-52-12Z@aklight>"
+    );
     let subject = header(&mails[0], "Subject");
-    assert_eq!(subject, "Subject: FIRING (critical): 2 alerts: web on producer1");
+    assert_eq!(
+        subject,
+        "Subject: FIRING (critical): 2 alerts: web on producer1"
+    );
 }
 
 #[tokio::test]
@@ -368,11 +514,16 @@ async fn a_rejected_recipient_does_not_affect_the_others() {
         ..MailServerConfig::default()
     });
     let notifier = email_notifier(server.address, &fast_policy());
-    let notifications =
-        (7..).zip(notifier.destinations()).map(|(id, to)| new_notification(id, to)).collect();
+    let notifications = (7..)
+        .zip(notifier.destinations())
+        .map(|(id, to)| new_notification(id, to))
+        .collect();
     let events = send_all(notifier, fast_policy(), notifications, false).await;
     let [
-        DeliveryEvent::Delivered { id: 7, confirmed: false },
+        DeliveryEvent::Delivered {
+            id: 7,
+            confirmed: false,
+        },
         DeliveryEvent::Failed { id: 8, reason },
     ] = &events[..]
     else {
@@ -380,18 +531,26 @@ async fn a_rejected_recipient_does_not_affect_the_others() {
     };
     assert!(reason.contains("550 5.1.1 no such user"), "{reason}");
     let mails = server.mails();
-    assert!(mails.len() == 1 && mails[0].contains("RCPT TO:<anna@example.org>"), "{mails:?}");
+    assert!(
+        mails.len() == 1 && mails[0].contains("RCPT TO:<anna@example.org>"),
+        "{mails:?}"
+    );
 }
 
 #[tokio::test]
 async fn smtp_4xx_is_retried_and_5xx_is_permanent() {
-    let server =
-        MailServer::start(MailServerConfig { responses: vec!["451 later"], ..Default::default() });
+    let server = MailServer::start(MailServerConfig {
+        responses: vec!["451 later"],
+        ..Default::default()
+    });
     let events = send_email(&server).await;
     assert_eq!(events, [SENT]);
     let mails = server.mails();
     assert_eq!(mails.len(), 2);
-    assert_eq!(header(&mails[0], "Message-ID"), header(&mails[1], "Message-ID"));
+    assert_eq!(
+        header(&mails[0], "Message-ID"),
+        header(&mails[1], "Message-ID")
+    );
     let server = MailServer::start(MailServerConfig {
         responses: vec!["550 like spam"],
         ..Default::default()
@@ -426,5 +585,8 @@ async fn delivery_to_an_unreachable_mail_server_expires() {
     )
     .await;
     let reason = failure_reason(&events, 7);
-    assert!(reason.contains("abandoned after") && reason.contains("refused"), "{reason}");
+    assert!(
+        reason.contains("abandoned after") && reason.contains("refused"),
+        "{reason}"
+    );
 }

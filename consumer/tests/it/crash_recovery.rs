@@ -33,7 +33,10 @@ const ROUNDS: u64 = 30;
 /// Returns the seed of the random numbers, which the test prints. To repeat a run, set KILLS_SEED
 /// to its seed.
 fn seed() -> u64 {
-    std::env::var("KILLS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(now_ms)
+    std::env::var("KILLS_SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok())
+        .unwrap_or_else(now_ms)
 }
 
 /// Returns the next random number (xorshift64). The test uses these numbers to choose when to kill
@@ -50,7 +53,10 @@ fn next_random(state: &mut u64) -> u64 {
 /// line that starts with `word` (such as `FIRING`).
 fn reports(body: &str, banner: &str, word: &str, host: &str) -> bool {
     let is_single = body.contains(banner) && !body.contains(" alerts\n") && body.contains(host);
-    is_single || body.lines().any(|line| line.starts_with(word) && line.contains(host))
+    is_single
+        || body
+            .lines()
+            .any(|line| line.starts_with(word) && line.contains(host))
 }
 
 /// Returns the idempotency keys that the webhook received, grouped by the topic and the state of
@@ -58,11 +64,17 @@ fn reports(body: &str, banner: &str, word: &str, host: &str) -> bool {
 async fn idempotency_keys(webhook: &MockServer) -> BTreeMap<(String, String), BTreeSet<String>> {
     let mut keys_by_alert: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
     for request in webhook.received_requests().await.expect("recorded") {
-        let key = request.headers["idempotency-key"].to_str().expect("text").to_owned();
+        let key = request.headers["idempotency-key"]
+            .to_str()
+            .expect("text")
+            .to_owned();
         let body: Value = serde_json::from_slice(&request.body).expect("JSON");
         for alert in body["alerts"].as_array().expect("a list") {
             let text = |name: &str| alert[name].as_str().expect("text").to_owned();
-            keys_by_alert.entry((text("topic"), text("state"))).or_default().insert(key.clone());
+            keys_by_alert
+                .entry((text("topic"), text("state")))
+                .or_default()
+                .insert(key.clone());
         }
     }
     keys_by_alert
@@ -78,10 +90,15 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
     let (server, bodies) = twilio(RESPONSE_DELAY, RESPONSE_DELAY).await;
     let webhook = MockServer::start().await;
     let slow = ResponseTemplate::new(200).set_delay(RESPONSE_DELAY);
-    Mock::given(method("POST")).respond_with(slow).mount(&webhook).await;
+    Mock::given(method("POST"))
+        .respond_with(slow)
+        .mount(&webhook)
+        .await;
     let (uri, hook) = (server.uri(), webhook.uri());
-    let extra_env =
-        [("AKLIGHT_WEBHOOK_URL", hook.as_str()), ("AKLIGHT_WHATSAPP_PER_MINUTE", "4800")];
+    let extra_env = [
+        ("AKLIGHT_WEBHOOK_URL", hook.as_str()),
+        ("AKLIGHT_WHATSAPP_PER_MINUTE", "4800"),
+    ];
     let env = [&twilio_env(&uri)[..], &extra_env].concat();
     let (broker, dir) = broker_and_dir();
     let rules = write_rules(dir.path(), RULES);
@@ -89,14 +106,24 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
     let mut lines = Vec::new();
     let name = |round: u64| format!("web{round:02}");
     let twilio_count = |banner: &str, word: &str, host: &str| {
-        bodies.all().iter().filter(|body| reports(body, banner, word, host)).count()
+        bodies
+            .all()
+            .iter()
+            .filter(|body| reports(body, banner, word, host))
+            .count()
     };
     // The test waits until both channels have the notification before it ends the alert. If the alert ended earlier,
     // the consumer would drop the notification.
     let until_sent = async |round: u64| {
         let subject = format!("{}: CPU use", name(round));
-        until("Twilio has the alert", || twilio_count(FIRED, "FIRING", &subject) > 0).await;
-        let alert = (format!("metrics/docker/{}/cpu", name(round)), "firing".to_owned());
+        until("Twilio has the alert", || {
+            twilio_count(FIRED, "FIRING", &subject) > 0
+        })
+        .await;
+        let alert = (
+            format!("metrics/docker/{}/cpu", name(round)),
+            "firing".to_owned(),
+        );
         let at_webhook = async {
             while !idempotency_keys(&webhook).await.contains_key(&alert) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -127,26 +154,51 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
         })
     })
     .await;
-    until("all is recorded", || broker.alert_states("hot").len() as u64 >= 2 * ROUNDS).await;
-    until("no message waits", || !state_file(dir.path()).contains("\nnotification|")).await;
+    until("all is recorded", || {
+        broker.alert_states("hot").len() as u64 >= 2 * ROUNDS
+    })
+    .await;
+    until("no message waits", || {
+        !state_file(dir.path()).contains("\nnotification|")
+    })
+    .await;
     lines.extend(last.kill());
-    assert_eq!(broker.alert_states("hot").len() as u64, 2 * ROUNDS, "seed {seed}");
+    assert_eq!(
+        broker.alert_states("hot").len() as u64,
+        2 * ROUNDS,
+        "seed {seed}"
+    );
     let keys_by_alert = idempotency_keys(&webhook).await;
     for host in &hosts {
         let topic = format!("metrics/docker/{host}/cpu");
-        let counts =
-            (twilio_count(FIRED, "FIRING", host), twilio_count(RESOLVED, "RESOLVED", host));
-        assert_eq!(counts, (1, 1), "seed {seed}, {host} at Twilio: {:#?}", bodies.all());
+        let counts = (
+            twilio_count(FIRED, "FIRING", host),
+            twilio_count(RESOLVED, "RESOLVED", host),
+        );
+        assert_eq!(
+            counts,
+            (1, 1),
+            "seed {seed}, {host} at Twilio: {:#?}",
+            bodies.all()
+        );
         for state in ["firing", "ok"] {
             let keys = keys_by_alert.get(&(topic.clone(), state.to_owned()));
             let keys = keys.map_or(0, BTreeSet::len);
-            assert_eq!(keys, 1, "seed {seed}, {topic} {state} at the webhook: {keys_by_alert:#?}");
+            assert_eq!(
+                keys, 1,
+                "seed {seed}, {topic} {state} at the webhook: {keys_by_alert:#?}"
+            );
         }
-        let on_console =
-            lines.iter().filter(|line| line.contains(FIRED) && line.contains(host)).count();
+        let on_console = lines
+            .iter()
+            .filter(|line| line.contains(FIRED) && line.contains(host))
+            .count();
         // A restarted consumer cannot find out whether its last run printed a line, so it may print
         // the line a second time.
-        assert!((1..=2).contains(&on_console), "seed {seed}, {topic}: {lines:#?}");
+        assert!(
+            (1..=2).contains(&on_console),
+            "seed {seed}, {topic}: {lines:#?}"
+        );
     }
 }
 
@@ -167,14 +219,31 @@ impl FailoverFixture {
         // first host's directory (`first_dir`) is lost.
         let file = write_rules(second_dir.path(), rules);
         let common_args = ["--rules", file.as_str()];
-        let args = common_args.iter().chain(args).map(|arg| (*arg).to_owned()).collect();
-        let env = env.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
-        Self { broker, first_dir, second_dir, args, env }
+        let args = common_args
+            .iter()
+            .chain(args)
+            .map(|arg| (*arg).to_owned())
+            .collect();
+        let env = env
+            .iter()
+            .map(|(name, value)| (*name, (*value).to_owned()))
+            .collect();
+        Self {
+            broker,
+            first_dir,
+            second_dir,
+            args,
+            env,
+        }
     }
 
     fn start(&self, dir: &TempDir) -> ConsumerProcess {
         let args: Vec<_> = self.args.iter().map(String::as_str).collect();
-        let env: Vec<_> = self.env.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        let env: Vec<_> = self
+            .env
+            .iter()
+            .map(|(name, value)| (*name, value.as_str()))
+            .collect();
         ConsumerProcess::start(&self.broker, dir.path(), &args, &env)
     }
 
@@ -184,7 +253,10 @@ impl FailoverFixture {
         let first = self.start(&self.first_dir);
         until("registered", || self.broker.lock().registrations == 1).await;
         let second = self.start(&self.second_dir);
-        until("the second waits", || second.log().contains("waiting as standby")).await;
+        until("the second waits", || {
+            second.log().contains("waiting as standby")
+        })
+        .await;
         (&self.broker, first, second)
     }
 }
@@ -205,22 +277,38 @@ async fn one_of_two_consumers_is_active_and_the_other_takes_over() {
     broker.sample("web", now_ms(), 91.0);
     broker.sample("web", now_ms(), 50.0);
     second.until_line(RESOLVED).await;
-    assert_eq!(second.count(FIRED), 0, "the first consumer reported it: {:?}", second.lines());
+    assert_eq!(
+        second.count(FIRED),
+        0,
+        "the first consumer reported it: {:?}",
+        second.lines()
+    );
     broker.sample("db", now_ms(), 90.0);
     second.until_line(FIRED).await;
-    until("recorded", || broker.alert_states("hot") == ["firing", "ok", "firing"]).await;
+    until("recorded", || {
+        broker.alert_states("hot") == ["firing", "ok", "firing"]
+    })
+    .await;
 
     // Restart the first consumer with its outdated state file, and kill the second one so that the first takes over. It
     // must not repeat what the second one has reported.
     let first = fixture.start(&fixture.first_dir);
-    until("the first waits", || first.log().contains("waiting as standby")).await;
+    until("the first waits", || {
+        first.log().contains("waiting as standby")
+    })
+    .await;
     second.kill();
     until("the first takes over", || broker.lock().registrations == 3).await;
     broker.sample("web", now_ms(), 50.0);
     broker.sample("db", now_ms(), 90.0);
     broker.sample("db", now_ms(), 50.0);
     first.until_line(RESOLVED).await;
-    assert_eq!(first.lines().len(), 1, "the end of 'web' is not repeated: {:?}", first.lines());
+    assert_eq!(
+        first.lines().len(),
+        1,
+        "the end of 'web' is not repeated: {:?}",
+        first.lines()
+    );
 }
 
 /// A producer stops sending, and the active consumer ends at the same time. A second consumer takes over and reports
@@ -232,13 +320,23 @@ async fn absence_that_begins_before_a_takeover_fires() {
     let (broker, first, second) = fixture.start_pair().await;
     broker.sample("host2", now_ms(), 5.0);
     broker.sample("host3", now_ms(), 5.0);
-    until("a sample is acknowledged", || broker.lock().positions["c1"][&0] > 0).await;
+    until("a sample is acknowledged", || {
+        broker.lock().positions["c1"][&0] > 0
+    })
+    .await;
     first.signal(Signal::SIGTERM);
-    assert!(first.wait().1.is_empty(), "the absence is not long enough yet");
+    assert!(
+        first.wait().1.is_empty(),
+        "the absence is not long enough yet"
+    );
     until("the second takes over", || broker.lock().registrations == 2).await;
     second.until_line("host2 has sent nothing").await;
     until("recorded", || !broker.alert_states("silent").is_empty()).await;
-    assert_eq!(broker.alert_states("silent"), ["firing"], "no alert about host3");
+    assert_eq!(
+        broker.alert_states("silent"),
+        ["firing"],
+        "no alert about host3"
+    );
 }
 
 /// A consumer is suspended until another consumer has taken over. When it resumes, it must evaluate no further records.
@@ -253,7 +351,10 @@ async fn a_consumer_suspended_past_its_lease_exits_without_notifying() {
     first.signal(Signal::SIGCONT);
     let (status, lines, log) = first.wait();
     assert_eq!(status.code(), Some(1), "{log}");
-    assert!(log.contains("took over") && lines.is_empty(), "{lines:?}\n{log}");
+    assert!(
+        log.contains("took over") && lines.is_empty(),
+        "{lines:?}\n{log}"
+    );
     assert_eq!(broker.alert_states("hot"), ["firing"]);
 }
 
@@ -286,14 +387,30 @@ async fn lose_host(group_wait: &str) {
     let status = |status: &str| {
         let log = broker.lock();
         let pattern = format!("\"status\":\"{status}\"");
-        log.partitions[0].iter().filter(|record| record.text().contains(&pattern)).count()
+        log.partitions[0]
+            .iter()
+            .filter(|record| record.text().contains(&pattern))
+            .count()
     };
     until("the message is sent", || status("delivered") == 1).await;
-    assert_eq!(bodies.all().len(), 1, "--group-wait {group_wait}: {:#?}", bodies.all());
+    assert_eq!(
+        bodies.all().len(),
+        1,
+        "--group-wait {group_wait}: {:#?}",
+        bodies.all()
+    );
     broker.sample("web", now_ms(), 91.0);
     broker.sample("web", now_ms(), 50.0);
-    until("the resolution is sent", || bodies.count_containing(RESOLVED) == 1).await;
-    assert_eq!(bodies.all().len(), 2, "--group-wait {group_wait}: {:#?}", bodies.all());
+    until("the resolution is sent", || {
+        bodies.count_containing(RESOLVED) == 1
+    })
+    .await;
+    assert_eq!(
+        bodies.all().len(),
+        2,
+        "--group-wait {group_wait}: {:#?}",
+        bodies.all()
+    );
     assert_eq!(second.count(FIRED), 0);
     if is_lost {
         return;
@@ -301,12 +418,19 @@ async fn lose_host(group_wait: &str) {
     // The first consumer is started again with its old state file, which still lists the alert's notification as
     // unsent. It must not send that notification, because the second consumer has already done so.
     let first = fixture.start(&fixture.first_dir);
-    until("the first waits", || first.log().contains("waiting as standby")).await;
+    until("the first waits", || {
+        first.log().contains("waiting as standby")
+    })
+    .await;
     second.kill();
     until("the first takes over", || broker.lock().registrations == 3).await;
     broker.sample("db", now_ms(), 90.0);
     until("a new alert is sent", || bodies.all().len() > 2).await;
-    assert!(bodies.all().last().expect("one").contains("db: CPU use"), "{:#?}", bodies.all());
+    assert!(
+        bodies.all().last().expect("one").contains("db: CPU use"),
+        "{:#?}",
+        bodies.all()
+    );
     assert_eq!(first.count(RESOLVED), 0);
 }
 
@@ -322,14 +446,29 @@ async fn pending_notifications_are_sent_after_a_restart_without_a_broker() {
     let first = fixture.start(&fixture.first_dir);
     until("registered", || fixture.broker.lock().registrations == 1).await;
     fixture.broker.sample("web", now_ms(), 90.0);
-    until("recorded", || fixture.broker.alert_states("hot") == ["firing"]).await;
+    until("recorded", || {
+        fixture.broker.alert_states("hot") == ["firing"]
+    })
+    .await;
     first.kill();
     drop(outage);
-    Mock::given(method("POST")).respond_with(ResponseTemplate::new(200)).mount(&webhook).await;
-    let offline = FailoverFixture { broker: FakeBroker::unreachable(), ..fixture };
+    Mock::given(method("POST"))
+        .respond_with(ResponseTemplate::new(200))
+        .mount(&webhook)
+        .await;
+    let offline = FailoverFixture {
+        broker: FakeBroker::unreachable(),
+        ..fixture
+    };
     let restarted = offline.start(&offline.first_dir);
-    until("it is sent", || restarted.log().contains("pending notifications of the previous run"))
-        .await;
-    until("no message waits", || !state_file(offline.first_dir.path()).contains("\nnotification|"))
-        .await;
+    until("it is sent", || {
+        restarted
+            .log()
+            .contains("pending notifications of the previous run")
+    })
+    .await;
+    until("no message waits", || {
+        !state_file(offline.first_dir.path()).contains("\nnotification|")
+    })
+    .await;
 }

@@ -98,17 +98,30 @@ fn nothing_is_sent_or_acknowledged_before_the_checkpoint() {
     assert!(harness.engine.is_urgent());
     assert_eq!(harness.printed(), "");
     assert!(harness.take_requests().is_empty());
-    assert!(harness.engine.commit(NOW_MS).is_empty(), "acknowledged before the alert is recorded");
+    assert!(
+        harness.engine.commit(NOW_MS).is_empty(),
+        "acknowledged before the alert is recorded"
+    );
     assert_eq!(harness.count_printed(FIRED), 1);
     harness.assert_sent(2, "one message by WhatsApp and one by e-mail");
     assert_eq!(harness.take_statuses("alerts/"), ["firing"]);
     harness.engine.on_published(2);
     harness.sample("metrics/docker/web/network", 90.0);
-    assert!(harness.engine.commit(NOW_MS).is_empty(), "acknowledged before all is recorded");
+    assert!(
+        harness.engine.commit(NOW_MS).is_empty(),
+        "acknowledged before all is recorded"
+    );
     harness.engine.on_published(3);
     let acknowledged = harness.engine.commit(NOW_MS);
-    assert_eq!(acknowledged, [(Topic::new(CPU).expect("a topic"), Offset(7), PartitionId(0))]);
-    assert_eq!(harness.engine.commit(NOW_MS).len(), 1, "the sample that arrived meanwhile");
+    assert_eq!(
+        acknowledged,
+        [(Topic::new(CPU).expect("a topic"), Offset(7), PartitionId(0))]
+    );
+    assert_eq!(
+        harness.engine.commit(NOW_MS).len(),
+        1,
+        "the sample that arrived meanwhile"
+    );
     assert!(harness.engine.commit(NOW_MS).is_empty());
     assert!(harness.take_requests().is_empty() && harness.take_statuses("alerts/").is_empty());
 }
@@ -120,7 +133,10 @@ fn pending_notifications_are_sent_after_a_restart() {
     let mut first = TestEngine::new(RULES);
     first.feed(CPU, 90.0);
     let notification = first.take_requests().remove(0).notification;
-    let event = AlertEvent { sequence: 1, ..first.alert_events.try_recv().expect("one") };
+    let event = AlertEvent {
+        sequence: 1,
+        ..first.alert_events.try_recv().expect("one")
+    };
     // Builds the content that the state file would have had when the consumer was killed.
     let setup = EngineSetup::new(RULES).with_state(|state| {
         let alert = notification.alert.clone();
@@ -132,14 +148,21 @@ fn pending_notifications_are_sent_after_a_restart() {
     let mut second = setup.start(NOW_MS);
     assert_eq!(second.count_printed(FIRED), 1);
     let requests = second.take_requests();
-    assert!(requests.len() == 1 && requests[0].maybe_sent, "it is looked up first: {requests:?}");
+    assert!(
+        requests.len() == 1 && requests[0].maybe_sent,
+        "it is looked up first: {requests:?}"
+    );
     assert_eq!(second.take_sequences(), [1], "with its old sequence");
     second.confirm(requests[0].notification.id, NOW_MS);
     second.engine.on_published(2);
     second.engine.commit(NOW_MS);
     let mut third = second.restart();
     assert_eq!(
-        (third.printed().as_str(), third.take_requests().len(), third.take_sequences().len()),
+        (
+            third.printed().as_str(),
+            third.take_requests().len(),
+            third.take_sequences().len()
+        ),
         ("", 0, 0)
     );
 }
@@ -156,7 +179,11 @@ fn a_failed_checkpoint_still_notifies_and_acknowledges_nothing() {
     assert_eq!(harness.count_printed(FIRED), 1);
     std::fs::remove_dir(&obstacle).expect("removed");
     harness.engine.on_published(3);
-    assert_eq!(harness.engine.commit(NOW_MS).len(), 1, "acknowledged once the state is written");
+    assert_eq!(
+        harness.engine.commit(NOW_MS).len(),
+        1,
+        "acknowledged once the state is written"
+    );
     assert_eq!(harness.count_printed(FIRED), 1);
 }
 
@@ -170,9 +197,16 @@ fn a_late_sample_is_printed_and_only_a_timely_one_notifies() {
     assert!(harness.take_requests().is_empty());
     harness.feed(CPU, 91.0);
     assert_eq!(harness.take_requests().len(), 2);
-    let notified: Vec<_> =
-        harness.take_events("alerts/").iter().map(|r| r["firing_notified"].as_bool()).collect();
-    assert_eq!(notified, [Some(false), Some(true)], "recorded again when users are notified");
+    let notified: Vec<_> = harness
+        .take_events("alerts/")
+        .iter()
+        .map(|r| r["firing_notified"].as_bool())
+        .collect();
+    assert_eq!(
+        notified,
+        [Some(false), Some(true)],
+        "recorded again when users are notified"
+    );
     harness.assert_line_count(1);
 }
 
@@ -198,7 +232,13 @@ fn alert_records_are_not_evaluated_and_an_overlong_topic_still_notifies() {
     let long = format!("metrics/docker/{}/cpu", "x".repeat(235));
     harness.feed(&long, 99.0);
     harness.assert_line_count(1);
-    assert_eq!((harness.take_requests().len(), harness.take_statuses("alerts/").len()), (2, 0));
+    assert_eq!(
+        (
+            harness.take_requests().len(),
+            harness.take_statuses("alerts/").len()
+        ),
+        (2, 0)
+    );
 }
 
 #[test]
@@ -206,12 +246,20 @@ fn reminders_and_absence_checks_pause_while_disconnected() {
     let mut harness = TestEngine::new(RULES);
     harness.feed(CPU, 90.0);
     harness.tick(NOW_MS + 40_000);
-    assert_eq!(harness.printed().lines().count(), 1, "no reminder while not connected");
+    assert_eq!(
+        harness.printed().lines().count(),
+        1,
+        "no reminder while not connected"
+    );
     harness.engine.set_receiving_since(Some(NOW_MS));
     harness.tick(NOW_MS + 40_000);
     harness.assert_line_count(2);
     harness.assert_printed("is 90.0 %, limit > 80, for 40s now");
-    assert_eq!(harness.take_statuses("alerts/"), ["firing"], "a reminder is not recorded");
+    assert_eq!(
+        harness.take_statuses("alerts/"),
+        ["firing"],
+        "a reminder is not recorded"
+    );
 }
 
 #[test]
@@ -219,7 +267,11 @@ fn a_reload_keeps_the_state_of_rules_with_the_same_name() {
     let mut harness = TestEngine::new(RULES);
     harness.sample(CPU, 90.0);
     harness.feed("metrics/docker/web/memory", 90.0);
-    let only_hot = RULES.split("[[rule]]").take(2).collect::<Vec<_>>().join("[[rule]]");
+    let only_hot = RULES
+        .split("[[rule]]")
+        .take(2)
+        .collect::<Vec<_>>()
+        .join("[[rule]]");
     harness.engine.replace_rules(parse_rules(&only_hot));
     harness.sample(CPU, 50.0);
     harness.feed("metrics/docker/web/memory", 50.0);
@@ -230,7 +282,11 @@ fn a_reload_keeps_the_state_of_rules_with_the_same_name() {
 #[test]
 fn an_alert_names_the_field_in_words_and_its_limit_with_a_unit() {
     let rule = |name: &str, metric: &str, field: &str, fire: &str| {
-        rule(name, &format!("+/{metric}"), &format!("field = '{field}'\nfire = '{fire}'"))
+        rule(
+            name,
+            &format!("+/{metric}"),
+            &format!("field = '{field}'\nfire = '{fire}'"),
+        )
     };
     let rules = [
         rule("full", "disk", "fs_used_percent", "> 90"),
@@ -274,17 +330,32 @@ fn an_alert_names_the_field_in_words_and_its_limit_with_a_unit() {
 /// one resolved notification.
 #[test]
 fn a_value_that_hovers_around_the_threshold_fires_once() {
-    let rules =
-        &rule("hot", "+/cpu", "fire = '> 80'\nclear = '< 70'\nfor = '5s'\nnotify = ['whatsapp']");
+    let rules = &rule(
+        "hot",
+        "+/cpu",
+        "fire = '> 80'\nclear = '< 70'\nfor = '5s'\nnotify = ['whatsapp']",
+    );
     let mut harness = TestEngine::new(rules).connected();
     let mut requests = Vec::new();
     for second in 0..=70_u64 {
-        let value = if second > 60 { 50.0 } else { [80.1, 79.9][second as usize / 10 % 2] };
+        let value = if second > 60 {
+            50.0
+        } else {
+            [80.1, 79.9][second as usize / 10 % 2]
+        };
         // In the first minute, every seventh sample dips below the `fire` limit but stays above the `clear` limit.
         // These dips must not end the alert or make it fire again.
-        let value = if second <= 60 && second % 7 == 6 { 79.5 } else { value };
+        let value = if second <= 60 && second % 7 == 6 {
+            79.5
+        } else {
+            value
+        };
         let now_ms = NOW_MS + second * 1000;
-        harness.payload_at(CPU, &format!(r#"{{"ts":{now_ms},"value":{value}}}"#), now_ms);
+        harness.payload_at(
+            CPU,
+            &format!(r#"{{"ts":{now_ms},"value":{value}}}"#),
+            now_ms,
+        );
         harness.tick(now_ms);
         requests.extend(harness.take_alerts(|alert| alert.kind));
     }
@@ -298,7 +369,10 @@ fn disks_are_evaluated_separately_and_duplicate_producer_ids_fire() {
         format!("{{\"ts\":{ts},\"value\":95,\"unit\":\"percent\",\"fs_used_percent\":95}}")
     };
     let disks = ["metrics/docker/p/disk", "metrics/docker/p/disk/fs/%2Fdata"];
-    for (topic, ts) in disks.iter().flat_map(|topic| [(topic, NOW_MS - 60_000), (topic, NOW_MS)]) {
+    for (topic, ts) in disks
+        .iter()
+        .flat_map(|topic| [(topic, NOW_MS - 60_000), (topic, NOW_MS)])
+    {
         harness.payload(topic, &full(ts));
     }
     for instance in ["p.1", "p.2", "p.1"] {
@@ -307,9 +381,18 @@ fn disks_are_evaluated_separately_and_duplicate_producer_ids_fire() {
     }
     harness.engine.commit(NOW_MS);
     let printed = harness.printed();
-    assert!(printed.contains("disk-full: p: used disk space is 95.0 %"), "{printed}");
-    assert!(printed.contains("disk-full: /data on p: used disk space is 95.0 %"), "{printed}");
-    assert!(printed.contains("name-shared") && printed.contains("another --id"), "{printed}");
+    assert!(
+        printed.contains("disk-full: p: used disk space is 95.0 %"),
+        "{printed}"
+    );
+    assert!(
+        printed.contains("disk-full: /data on p: used disk space is 95.0 %"),
+        "{printed}"
+    );
+    assert!(
+        printed.contains("name-shared") && printed.contains("another --id"),
+        "{printed}"
+    );
 }
 
 #[test]
@@ -328,8 +411,10 @@ fn simultaneous_alerts_are_grouped_and_printed_at_once() {
     harness.assert_sent(0, "the messages are not due yet");
     harness.engine.commit(NOW_MS + 5_000);
     let requests = harness.take_requests();
-    let counts: Vec<_> =
-        requests.iter().map(|request| request.notification.alerts().count()).collect();
+    let counts: Vec<_> = requests
+        .iter()
+        .map(|request| request.notification.alerts().count())
+        .collect();
     // A notification holds at most 50 alerts, so the 60 alerts need two notifications. Both are sent by WhatsApp and by
     // e-mail.
     assert_eq!(counts, [50, 50, 10, 10]);
@@ -358,15 +443,29 @@ fn clock_jumps_do_not_affect_durations() {
         harness.sample("metrics/docker/web/restarts", 0.0);
         harness.sample_at("metrics/docker/web/restarts", NOW_MS + 5_000, 5.0);
         harness.feed_at(CPU, NOW_MS + 5_000, 90.0);
-        assert_eq!(harness.take_statuses("alerts/"), ["pending", "firing"], "{case}");
-        let shift = |ms: u64| if is_backward { ms - HOUR_MS } else { ms + HOUR_MS };
+        assert_eq!(
+            harness.take_statuses("alerts/"),
+            ["pending", "firing"],
+            "{case}"
+        );
+        let shift = |ms: u64| {
+            if is_backward {
+                ms - HOUR_MS
+            } else {
+                ms + HOUR_MS
+            }
+        };
         if restarted {
             harness = harness.stop().start(shift(NOW_MS + 5_000));
-            harness.engine.set_receiving_since(Some(shift(NOW_MS + 5_000)));
+            harness
+                .engine
+                .set_receiving_since(Some(shift(NOW_MS + 5_000)));
             harness.take_statuses("");
         } else {
             let by_ms = i64::try_from(HOUR_MS).expect("small");
-            harness.engine.on_clock_jump(if is_backward { -by_ms } else { by_ms });
+            harness
+                .engine
+                .on_clock_jump(if is_backward { -by_ms } else { by_ms });
         }
         let (mut observed, mut reminders) = (Vec::new(), 0);
         for second in 6..=66 {
@@ -383,13 +482,19 @@ fn clock_jumps_do_not_affect_durations() {
                 observed.push((second, "reminder".to_owned()));
             }
         }
-        let observed: Vec<_> =
-            observed.iter().map(|(second, what)| (*second, what.as_str())).collect();
+        let observed: Vec<_> = observed
+            .iter()
+            .map(|(second, what)| (*second, what.as_str()))
+            .collect();
         // A restarted consumer counts a topic's absence from the restart, because it could not receive samples before
         // then.
         let absent_at = if restarted { 35 } else { 30 };
-        let expect =
-            [(10, "hot firing"), (absent_at, "silent firing"), (40, "reminder"), (65, "grown ok")];
+        let expect = [
+            (10, "hot firing"),
+            (absent_at, "silent firing"),
+            (40, "reminder"),
+            (65, "grown ok"),
+        ];
         assert_eq!(observed, expect, "{case}");
     }
 }
@@ -400,17 +505,28 @@ fn the_delivery_status_is_recorded() {
     harness.feed(CPU, 90.0);
     let ids = harness.take_ids();
     let (whatsapp, mail) = (ids[0], ids[1]);
-    let accepted = DeliveryEvent::Accepted { id: whatsapp, sid: "SM1".to_owned() };
+    let accepted = DeliveryEvent::Accepted {
+        id: whatsapp,
+        sid: "SM1".to_owned(),
+    };
     harness.engine.on_delivery_event(accepted, NOW_MS);
     harness.confirm(whatsapp, NOW_MS);
     harness.accept(mail, NOW_MS);
     harness.engine.commit(NOW_MS);
     let records = harness.take_events("deliveries/c1/");
-    let statuses_of =
-        |id: u64| statuses(records.iter().filter(|record| record["id"] == format!("c1-{id}")));
+    let statuses_of = |id: u64| {
+        statuses(
+            records
+                .iter()
+                .filter(|record| record["id"] == format!("c1-{id}")),
+        )
+    };
     assert_eq!(statuses_of(whatsapp), ["queued", "sent", "delivered"]);
     assert_eq!(statuses_of(mail), ["queued", "sent"]);
-    assert_eq!((&records[0]["rule"], &records[0]["state"]), (&"hot".into(), &"firing".into()));
+    assert_eq!(
+        (&records[0]["rule"], &records[0]["state"]),
+        (&"hot".into(), &"firing".into())
+    );
 }
 
 /// A new rule must not treat a known topic as if it had been absent since 1970. It counts the absence from the last
@@ -426,20 +542,33 @@ fn a_new_absence_rule_counts_from_the_last_sample() {
     let firing = |harness: &mut TestEngine, now_ms: u64| {
         harness.tick(now_ms);
         let records = harness.take_events("alerts/silent/");
-        records.iter().map(|record| record["value"].clone()).collect::<Vec<_>>()
+        records
+            .iter()
+            .map(|record| record["value"].clone())
+            .collect::<Vec<_>>()
     };
     let rules = format!("{general}{ABSENCE_RULE}");
     harness.engine.replace_rules(parse_rules(&rules));
-    assert_eq!(firing(&mut harness, NOW_MS + 500), [0.0; 0], "a new rule alone causes no alert");
+    assert_eq!(
+        firing(&mut harness, NOW_MS + 500),
+        [0.0; 0],
+        "a new rule alone causes no alert"
+    );
     assert_eq!(firing(&mut harness, NOW_MS + 30_000), [30.0]);
     // The test renames the rule, so that the restarted consumer sees it as a new rule. This must not cause an alert
     // either.
     let rules = rules.replace("silent", "silence");
-    let mut harness = EngineSetup { rules, ..harness.stop() }.start(NOW_MS);
+    let mut harness = EngineSetup {
+        rules,
+        ..harness.stop()
+    }
+    .start(NOW_MS);
     harness.engine.set_receiving_since(Some(NOW_MS));
     harness.tick(NOW_MS + 500);
     assert!(
-        !harness.take_statuses("alerts/silence/").contains(&"firing".to_owned()),
+        !harness
+            .take_statuses("alerts/silence/")
+            .contains(&"firing".to_owned()),
         "after a restart"
     );
 }
@@ -452,12 +581,19 @@ fn the_alert_of_a_removed_rule_ends_without_a_notification() {
         let mut harness = TestEngine::new(RULES);
         harness.feed(CPU, 90.0);
         assert_eq!(
-            (harness.take_requests().len(), harness.take_statuses("alerts/hot/")),
+            (
+                harness.take_requests().len(),
+                harness.take_statuses("alerts/hot/")
+            ),
             (2, vec!["firing".into()])
         );
         let renamed = RULES.replace("\"hot\"", "\"hotter\"");
         if restarted {
-            harness = EngineSetup { rules: renamed, ..harness.stop() }.start(NOW_MS);
+            harness = EngineSetup {
+                rules: renamed,
+                ..harness.stop()
+            }
+            .start(NOW_MS);
             harness.take_requests();
         } else {
             harness.engine.replace_rules(parse_rules(&renamed));
@@ -495,7 +631,11 @@ fn a_notification_has_the_state_at_the_time_of_sending() {
             now_ms += 100;
             harness.engine.commit(now_ms);
             for SendRequest { notification, .. } in harness.take_requests() {
-                assert_eq!(notification.alerts().count(), 1, "{script}: one alert per message");
+                assert_eq!(
+                    notification.alerts().count(),
+                    1,
+                    "{script}: one alert per message"
+                );
                 observed.push(notification.alert.kind);
                 harness.confirm(notification.id, now_ms);
             }
@@ -505,7 +645,10 @@ fn a_notification_has_the_state_at_the_time_of_sending() {
         // takes over does not send the notification again.
         harness.engine.commit(now_ms);
         let deliveries = harness.take_statuses("deliveries/");
-        let queued = deliveries.iter().filter(|status| *status == "queued").count();
+        let queued = deliveries
+            .iter()
+            .filter(|status| *status == "queued")
+            .count();
         assert_eq!(deliveries.len(), 2 * queued, "{script}: {deliveries:?}");
     }
 }
@@ -519,10 +662,15 @@ fn a_reminder_is_merged_into_a_pending_notification() {
     let take_kinds = |harness: &mut TestEngine| {
         let requests = harness.take_requests();
         assert!(
-            requests.iter().all(|request| request.notification.alerts().count() == 1),
+            requests
+                .iter()
+                .all(|request| request.notification.alerts().count() == 1),
             "{requests:?}"
         );
-        requests.iter().map(|request| request.notification.alert.kind).collect::<Vec<_>>()
+        requests
+            .iter()
+            .map(|request| request.notification.alert.kind)
+            .collect::<Vec<_>>()
     };
     harness.sample(CPU, 90.0);
     for second in 1..=5 {
@@ -542,9 +690,11 @@ fn only_the_final_state_of_a_backlog_is_sent() {
     let mut harness = TestEngine::new(EMAIL_RULE);
     harness.engine.set_backlog(&[(PartitionId(0), Offset(4))]);
     let hour_ago = NOW_MS - HOUR_MS;
-    for (second, topic, value) in
-        [(0, "metrics/docker/a/cpu", 90.0), (1, CPU, 90.0), (2, "metrics/docker/a/cpu", 10.0)]
-    {
+    for (second, topic, value) in [
+        (0, "metrics/docker/a/cpu", 90.0),
+        (1, CPU, 90.0),
+        (2, "metrics/docker/a/cpu", 10.0),
+    ] {
         let payload = format!("{{\"ts\":{},\"value\":{value}}}", hour_ago + second * 1000);
         harness.payload(topic, &payload);
         harness.engine.commit(NOW_MS);
@@ -552,10 +702,15 @@ fn only_the_final_state_of_a_backlog_is_sent() {
     harness.assert_sent(0, "the backlog is not fully read yet");
     harness.feed(CPU, 91.0);
     let requests = harness.take_requests();
-    let notified: Vec<_> =
-        requests.iter().flat_map(|request| request.notification.alerts()).collect();
+    let notified: Vec<_> = requests
+        .iter()
+        .flat_map(|request| request.notification.alerts())
+        .collect();
     assert_eq!(notified.len(), 1, "{notified:?}");
-    assert_eq!((notified[0].topic.as_str(), notified[0].since_ms), (CPU, Some(hour_ago + 1000)));
+    assert_eq!(
+        (notified[0].topic.as_str(), notified[0].since_ms),
+        (CPU, Some(hour_ago + 1000))
+    );
 }
 
 /// A notification with two alerts is in its group wait. Meanwhile the consumer is killed. One of the alerts ends before
@@ -568,24 +723,41 @@ fn an_unsent_notification_is_updated_after_a_restart() {
     harness.feed(DB, 95.0);
     harness.assert_sent(0, "the message waits for further alerts");
     let later_ms = NOW_MS + 20_000;
-    let mut harness = EngineSetup { group_wait_ms: 0, ..harness.stop() }.start(later_ms);
+    let mut harness = EngineSetup {
+        group_wait_ms: 0,
+        ..harness.stop()
+    }
+    .start(later_ms);
     harness.engine.await_backlog();
     harness.engine.commit(later_ms);
     harness.assert_sent(0, "the backlog is read first");
     harness.engine.set_backlog(&[(PartitionId(0), Offset(3))]);
     harness.feed_at(CPU, later_ms, 5.0);
     let requests = harness.take_requests();
-    assert!(requests.iter().all(|request| !request.maybe_sent), "{requests:?}");
-    let expect = ("hot".to_owned(), "db: CPU use is 95.0 %, limit > 80".to_owned());
+    assert!(
+        requests.iter().all(|request| !request.maybe_sent),
+        "{requests:?}"
+    );
+    let expect = (
+        "hot".to_owned(),
+        "db: CPU use is 95.0 %, limit > 80".to_owned(),
+    );
     assert_eq!(emailed_texts(&requests), [expect]);
     // After this restart, the consumer does not know whether its notifications were sent. So they are resent unchanged,
     // and later changes get notifications of their own.
     let mut harness = harness.stop().start(later_ms);
-    assert!(harness.take_requests().iter().all(|request| request.maybe_sent));
+    assert!(
+        harness
+            .take_requests()
+            .iter()
+            .all(|request| request.maybe_sent)
+    );
     harness.feed_at(DB, later_ms, 5.0);
     harness.engine.set_backlog(&[]);
-    let expect =
-        ("hot".to_owned(), "db: CPU use is back at 5.0 %, limit > 80, after 20s".to_owned());
+    let expect = (
+        "hot".to_owned(),
+        "db: CPU use is back at 5.0 %, limit > 80, after 20s".to_owned(),
+    );
     assert_eq!(harness.take_emails(), [expect]);
 }
 

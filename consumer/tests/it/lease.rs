@@ -31,7 +31,10 @@ async fn the_lease_survives_the_move_to_another_partition() {
     }
     broker.lock().lease_partition = 3;
     assert_eq!(attempt(&mut first).await, Acquired { took_over: false });
-    first.acquire_or_renew().await.expect_err("the sequence number was used in the old partition");
+    first
+        .acquire_or_renew()
+        .await
+        .expect_err("the sequence number was used in the old partition");
     for _ in 0..5 {
         assert_eq!(attempt(&mut second).await, HeldByOther);
         assert_eq!(attempt(&mut first).await, Acquired { took_over: false });
@@ -52,8 +55,19 @@ async fn a_successor_repeats_the_status_of_its_predecessor_until_it_has_restored
         r#"{"instance":"first","state":"ended","mutes":[{"by":"anna"}]}"#,
         1,
     );
-    let newest = || broker.lock().leases().last().expect("a lease").sample.clone();
-    assert_eq!(attempt(&mut lease(&broker, "second")).await, Acquired { took_over: true });
+    let newest = || {
+        broker
+            .lock()
+            .leases()
+            .last()
+            .expect("a lease")
+            .sample
+            .clone()
+    };
+    assert_eq!(
+        attempt(&mut lease(&broker, "second")).await,
+        Acquired { took_over: true }
+    );
 
     let config = ClientConfig::new(vec![broker.name()], "c1");
     let (status_tx, status) = tokio::sync::watch::channel(ConsumerStatus::default());
@@ -66,7 +80,10 @@ async fn a_successor_repeats_the_status_of_its_predecessor_until_it_has_restored
     status_tx.send_modify(|status| status.takeovers = 1);
     attempt(&mut restarted).await;
     assert_eq!(newest()["mutes"], serde_json::json!([]));
-    assert_eq!(attempt(&mut lease(&broker, "second")).await, Acquired { took_over: false });
+    assert_eq!(
+        attempt(&mut lease(&broker, "second")).await,
+        Acquired { took_over: false }
+    );
 }
 
 /// A consumer sends all its lease renewals over one connection, because each new connection adds a
@@ -80,7 +97,15 @@ async fn renewals_share_a_connection() {
     }
     lease.release().await.expect("ended");
     assert_eq!(broker.lock().leases().len(), 4);
-    assert_eq!(broker.lock().producers.iter().filter(|id| id.contains(".turns.")).count(), 1);
+    assert_eq!(
+        broker
+            .lock()
+            .producers
+            .iter()
+            .filter(|id| id.contains(".turns."))
+            .count(),
+        1
+    );
 }
 
 /// The record that renews a consumer's lease also says what the consumer watches and what is muted. The web UI shows
@@ -99,15 +124,27 @@ async fn a_lease_record_has_the_status_and_is_renewed_on_a_mute() {
         let record = broker.lock().leases().last().map(|record| record.text());
         record.and_then(|record| serde_json::from_str::<serde_json::Value>(&record).ok())
     };
-    until("it is muted", || newest().is_some_and(|record| record["mutes"][0]["by"] == "anna"))
-        .await;
+    until("it is muted", || {
+        newest().is_some_and(|record| record["mutes"][0]["by"] == "anna")
+    })
+    .await;
     let record = newest().expect("a lease");
-    assert_eq!((&record["hosts"], &record["containers"]), (&1.into(), &1.into()), "{record}");
-    assert!(record["rules"].as_u64() > Some(5) && record["channels"][0] == "console", "{record}");
+    assert_eq!(
+        (&record["hosts"], &record["containers"]),
+        (&1.into(), &1.into()),
+        "{record}"
+    );
+    assert!(
+        record["rules"].as_u64() > Some(5) && record["channels"][0] == "console",
+        "{record}"
+    );
     consumer.signal(nix::sys::signal::Signal::SIGTERM);
     consumer.wait();
     let record = newest().expect("a lease");
-    assert_eq!((&record["state"], &record["value"]), (&"ended".into(), &0.into()));
+    assert_eq!(
+        (&record["state"], &record["value"]),
+        (&"ended".into(), &0.into())
+    );
 }
 
 /// If the broker refuses the records that renew a consumer's lease, the consumer evaluates no samples and reports this
@@ -119,7 +156,10 @@ async fn a_consumer_whose_renewals_are_refused_logs_that_alerting_is_paused() {
     broker.lock().refuses_leases = true;
     until("the error is logged", || consumer.log().contains("ERROR")).await;
     let log = consumer.log();
-    assert!(log.contains("alerting paused: cannot renew the lease"), "{log}");
+    assert!(
+        log.contains("alerting paused: cannot renew the lease"),
+        "{log}"
+    );
     broker.sample("web", now_ms(), 5.0);
     broker.lock().refuses_leases = false;
     until("it resumes", || consumer.log().contains("alerting resumed")).await;
@@ -137,8 +177,14 @@ async fn a_lease_recovers_from_a_sequence_number_that_is_taken() {
         let id = format!("c1.turns.{:08x}", crc32c::crc32c(b"c1"));
         let config = ClientConfig::new(vec![broker.address.to_string()], &id);
         let other = Producer::open(config, taken, SystemClock::shared());
-        other.send("metrics/x", b"consumers/c1", b"1").await.expect("stored");
-        first.acquire_or_renew().await.expect_err("the sequence number is taken");
+        other
+            .send("metrics/x", b"consumers/c1", b"1")
+            .await
+            .expect("stored");
+        first
+            .acquire_or_renew()
+            .await
+            .expect_err("the sequence number is taken");
         for _ in 0..3 {
             assert_eq!(attempt(&mut first).await, Acquired { took_over: false });
             assert_eq!(attempt(&mut second).await, HeldByOther);

@@ -28,7 +28,9 @@ fn count_by_offset(lines: &[String]) -> BTreeMap<u64, usize> {
     let mut counts = BTreeMap::new();
     for line in lines {
         if let Some((_, offset)) = line.split_once("(p0@") {
-            *counts.entry(offset.trim_end_matches(')').parse().expect(line)).or_default() += 1;
+            *counts
+                .entry(offset.trim_end_matches(')').parse().expect(line))
+                .or_default() += 1;
         }
     }
     counts
@@ -58,7 +60,11 @@ async fn a_restarted_consumer_processes_nothing_twice_and_misses_nothing() {
         let (status, printed, log) = consumer.wait();
         assert_eq!(status.code(), Some(0), "round {round}: {log}");
         lines.extend(printed);
-        assert_eq!(broker.lock().positions["c1"][&0], next, "acknowledged at the end: {log}");
+        assert_eq!(
+            broker.lock().positions["c1"][&0],
+            next,
+            "acknowledged at the end: {log}"
+        );
         // This sample is deliberately stored while no consumer runs. The consumer of the next round must not miss it.
         next = broker.sample("producer2", now_ms(), 6.0) + 1;
     }
@@ -66,9 +72,16 @@ async fn a_restarted_consumer_processes_nothing_twice_and_misses_nothing() {
     // Every sample must have been printed except the last one, which was stored after the last consumer had ended.
     assert_eq!(counts.len() as u64, next - 1, "{counts:?}");
     assert!(counts.values().all(|times| *times == 1), "{counts:?}");
-    assert!(lines.iter().any(|line| line.starts_with("metrics/docker/producer1/cpu 5.0 % (p0@")));
+    assert!(
+        lines
+            .iter()
+            .any(|line| line.starts_with("metrics/docker/producer1/cpu 5.0 % (p0@"))
+    );
     let file = state_file(dir.path());
-    assert!(file.contains("\ntopic|metrics/docker/producer1/cpu|0|"), "{file}");
+    assert!(
+        file.contains("\ntopic|metrics/docker/producer1/cpu|0|"),
+        "{file}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -82,9 +95,15 @@ async fn redelivered_records_are_skipped() {
     let mut lines = first.kill();
     // The test resets the consumer's position, as if its acknowledgement had been lost. The broker then sends the ten
     // samples again, and the consumer must skip them.
-    broker.lock().positions.insert("c1".to_owned(), [(0, 0), (1, 0)].into());
+    broker
+        .lock()
+        .positions
+        .insert("c1".to_owned(), [(0, 0), (1, 0)].into());
     let second = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
-    until("acknowledged again", || broker.lock().positions["c1"][&0] == 10).await;
+    until("acknowledged again", || {
+        broker.lock().positions["c1"][&0] == 10
+    })
+    .await;
     broker.sample("producer1", now_ms(), 5.0);
     second.until_line("(p0@10)").await;
     lines.extend(second.kill());
@@ -106,8 +125,16 @@ enum KillPoint {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
-    for point in [KillPoint::Pending, KillPoint::AwaitingResponse, KillPoint::Sent] {
-        let slow = Duration::from_secs(if point == KillPoint::AwaitingResponse { 8 } else { 0 });
+    for point in [
+        KillPoint::Pending,
+        KillPoint::AwaitingResponse,
+        KillPoint::Sent,
+    ] {
+        let slow = Duration::from_secs(if point == KillPoint::AwaitingResponse {
+            8
+        } else {
+            0
+        });
         let (server, bodies) = twilio(slow, Duration::ZERO).await;
         let uri = server.uri();
         let env = twilio_env(&uri);
@@ -121,14 +148,23 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
         until("registered", || broker.lock().positions.contains_key("c1")).await;
         let t0 = now_ms() - 5000;
         broker.sample("web", t0, 90.0);
-        until("the pending state is written", || has_checkpoint(dir.path(), 1)).await;
+        until("the pending state is written", || {
+            has_checkpoint(dir.path(), 1)
+        })
+        .await;
         if point != KillPoint::Pending {
             broker.sample("web", t0 + 1000, 91.0);
             until("Twilio has it", || bodies.count_containing(FIRED) == 1).await;
-            until("the console notification is removed", || !is_stored("\"console\"")).await;
+            until("the console notification is removed", || {
+                !is_stored("\"console\"")
+            })
+            .await;
         }
         if point == KillPoint::Sent {
-            until("Twilio's response is stored", || is_stored("\"sid\":\"SM1\"")).await;
+            until("Twilio's response is stored", || {
+                is_stored("\"sid\":\"SM1\"")
+            })
+            .await;
         }
         let mut lines = first.kill();
 
@@ -138,7 +174,10 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
         // consumer would drop the notification.
         until("the alert is sent", || bodies.count_containing(FIRED) == 1).await;
         broker.sample("web", t0 + 2000, 50.0);
-        until("the resolution is sent", || bodies.count_containing(RESOLVED) == 1).await;
+        until("the resolution is sent", || {
+            bodies.count_containing(RESOLVED) == 1
+        })
+        .await;
         second.until_line(RESOLVED).await;
         until("recorded", || broker.alert_states("hot").len() >= 3).await;
         second.signal(Signal::SIGTERM);
@@ -147,14 +186,28 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
         lines.extend(printed);
 
         let count = |banner: &str| lines.iter().filter(|line| line.contains(banner)).count();
-        assert_eq!((count(FIRED), count(RESOLVED)), (1, 1), "{point:?}: {lines:#?}\n{log}");
         assert_eq!(
-            (bodies.count_containing(FIRED), bodies.count_containing(RESOLVED)),
+            (count(FIRED), count(RESOLVED)),
+            (1, 1),
+            "{point:?}: {lines:#?}\n{log}"
+        );
+        assert_eq!(
+            (
+                bodies.count_containing(FIRED),
+                bodies.count_containing(RESOLVED)
+            ),
             (1, 1),
             "{point:?}\n{log}"
         );
-        assert_eq!(broker.alert_states("hot"), ["pending", "firing", "ok"], "{point:?}");
-        assert!(!log.contains("600000089") && !log.contains("s3cret"), "{log}");
+        assert_eq!(
+            broker.alert_states("hot"),
+            ["pending", "firing", "ok"],
+            "{point:?}"
+        );
+        assert!(
+            !log.contains("600000089") && !log.contains("s3cret"),
+            "{log}"
+        );
     }
 }
 
@@ -165,19 +218,31 @@ async fn sighup_reloads_the_rules_and_an_error_keeps_the_old_ones() {
     let consumer = ConsumerProcess::register(&broker, dir.path(), &["--rules", &rules], &[]).await;
     std::fs::write(&rules, RULES.replace("fire", "fier")).expect("written");
     consumer.signal(Signal::SIGHUP);
-    until("the error is logged", || consumer.log().contains("did you mean 'fire'?")).await;
+    until("the error is logged", || {
+        consumer.log().contains("did you mean 'fire'?")
+    })
+    .await;
     let t0 = now_ms() - 5000;
     broker.sample("web", t0, 90.0);
     broker.sample("web", t0 + 1000, 90.0);
     consumer.until_line(FIRED).await;
     // The rule gets new limits but keeps its name, so it is still firing. The new limits apply from
     // the next sample on.
-    std::fs::write(&rules, RULES.replace("> 80", "> 99").replace("< 70", "< 95")).expect("written");
+    std::fs::write(
+        &rules,
+        RULES.replace("> 80", "> 99").replace("< 70", "< 95"),
+    )
+    .expect("written");
     consumer.signal(Signal::SIGHUP);
     until("reloaded", || consumer.log().contains("rules reloaded")).await;
     broker.sample("web", t0 + 2000, 90.0);
     consumer.until_line(RESOLVED).await;
-    assert_eq!(consumer.lines().len(), 2, "one alert and its end: {:?}", consumer.lines());
+    assert_eq!(
+        consumer.lines().len(),
+        2,
+        "one alert and its end: {:?}",
+        consumer.lines()
+    );
 }
 
 /// A consumer subscribes to every topic that its rules name. Users need not name the topic again
@@ -185,8 +250,11 @@ async fn sighup_reloads_the_rules_and_an_error_keeps_the_old_ones() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_subscribes_to_its_rules_topics_also_after_a_reload() {
     let (broker, dir) = broker_and_dir();
-    let rules_for =
-        |topic: &str| RULES.replace("metrics/docker/+/cpu", topic).replace("for = ", "#");
+    let rules_for = |topic: &str| {
+        RULES
+            .replace("metrics/docker/+/cpu", topic)
+            .replace("for = ", "#")
+    };
     let rules = write_rules(dir.path(), &rules_for("metrics/shop/orders"));
     let args = ["--rules", &rules];
     let consumer = ConsumerProcess::register(&broker, dir.path(), &args, &[]).await;
@@ -209,8 +277,16 @@ async fn a_secret_on_the_command_line_logs_one_warning() {
     let consumer =
         ConsumerProcess::register(&broker, dir.path(), &[args, file].concat(), &[]).await;
     let log = consumer.log();
-    assert_eq!(log.matches("can read --webhook-url in the process list").count(), 1, "{log}");
-    assert!(!log.contains("--smtp-url in") && !log.contains("s3cret"), "{log}");
+    assert_eq!(
+        log.matches("can read --webhook-url in the process list")
+            .count(),
+        1,
+        "{log}"
+    );
+    assert!(
+        !log.contains("--smtp-url in") && !log.contains("s3cret"),
+        "{log}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,7 +298,9 @@ async fn invalid_payloads_are_logged_once_per_topic_and_skipped() {
         broker.append("metrics/docker/web/memory", payload, 0);
     }
     broker.sample("web", now_ms(), 7.0);
-    consumer.until_line("metrics/docker/web/cpu 7.0 % (p0@10)").await;
+    consumer
+        .until_line("metrics/docker/web/cpu 7.0 % (p0@10)")
+        .await;
     consumer.signal(Signal::SIGINT);
     let (status, lines, log) = consumer.wait();
     assert_eq!(status.code(), Some(130));
@@ -237,7 +315,10 @@ async fn a_corrupt_file_is_quarantined_and_the_next_start_succeeds() {
     std::fs::write(dir.path().join("c1.offsets"), "\0\0\0").expect("written");
     let (status, _, log) = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]).wait();
     assert_eq!(status.code(), Some(1));
-    assert!(log.contains("was moved to") && log.contains("Start again"), "{log}");
+    assert!(
+        log.contains("was moved to") && log.contains("Start again"),
+        "{log}"
+    );
     let next = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
     broker.sample("web", now_ms(), 7.0);
     next.until_line("(p0@0)").await;
@@ -256,7 +337,10 @@ async fn a_replaced_log_is_detected() {
     // must notice this.
     let broker = FakeBroker::start_ordered();
     let second = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
-    until("the new log is detected", || second.log().contains("was its data removed")).await;
+    until("the new log is detected", || {
+        second.log().contains("was its data removed")
+    })
+    .await;
     broker.sample("web", now_ms(), 8.0);
     second.until_line("web/cpu 8.0 % (p0@0)").await;
     until("the state is written", || has_checkpoint(dir.path(), 1)).await;
@@ -268,12 +352,23 @@ async fn a_new_partition_is_read_and_a_deleted_one_leaves_the_state_file() {
     let first = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
     broker.append("metrics/docker/web/cpu", r#"{"value":5}"#, 7);
     first.until_line("(p7@0)").await;
-    until("the state is written", || state_file(dir.path()).contains("\npartition|7|1\n")).await;
+    until("the state is written", || {
+        state_file(dir.path()).contains("\npartition|7|1\n")
+    })
+    .await;
     first.kill();
     broker.lock().partitions[7].clear();
-    broker.lock().positions.get_mut("c1").expect("registered").remove(&7);
+    broker
+        .lock()
+        .positions
+        .get_mut("c1")
+        .expect("registered")
+        .remove(&7);
     let _second = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
-    until("the offset is discarded", || !state_file(dir.path()).contains("\npartition|7|")).await;
+    until("the offset is discarded", || {
+        !state_file(dir.path()).contains("\npartition|7|")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -300,8 +395,17 @@ async fn the_end_offset_of_a_leaderless_partition_is_ignored() {
         lagging.sample("web", now_ms(), f64::from(n));
     }
     second.until_line("web/cpu 5.0 % (p0@5)").await;
-    assert_eq!(second.count("web/cpu"), 1, "the first five were processed: {:?}", second.lines());
-    assert!(!second.log().contains("was its data removed"), "{}", second.log());
+    assert_eq!(
+        second.count("web/cpu"),
+        1,
+        "the first five were processed: {:?}",
+        second.lines()
+    );
+    assert!(
+        !second.log().contains("was its data removed"),
+        "{}",
+        second.log()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -313,7 +417,10 @@ async fn all_configuration_errors_are_reported_at_once() {
     let (status, _, log) = consumer.wait();
     assert_eq!(status.code(), Some(1));
     assert!(log.contains("/nowhere/rules.toml"), "{log}");
-    assert!(log.contains("TWILIO_AUTH_TOKEN and TWILIO_FROM_NUMBER and TWILIO_TO_NUMBER"), "{log}");
+    assert!(
+        log.contains("TWILIO_AUTH_TOKEN and TWILIO_FROM_NUMBER and TWILIO_TO_NUMBER"),
+        "{log}"
+    );
     let (status, _, log) =
         ConsumerProcess::start(&broker, dir.path(), &["--patterns", "a/#/b"], &[]).wait();
     assert_eq!(status.code(), Some(2));
@@ -342,11 +449,26 @@ async fn a_webhook_uses_the_proxy_unless_no_proxy_matches() {
         let _consumer = ConsumerProcess::register(&broker, dir.path(), &args, &env).await;
         broker.sample("web", now_ms(), 90.0);
         until("sent", || {
-            broker.lock().partitions[0].iter().any(|record| record.text().contains("delivered"))
+            broker.lock().partitions[0]
+                .iter()
+                .any(|record| record.text().contains("delivered"))
         })
         .await;
-        let (by_proxy, direct) = (proxy.received_requests().await, hook.received_requests().await);
-        let counts = (by_proxy.map(|posts| posts.len()), direct.map(|posts| posts.len()));
-        assert_eq!(counts, if uses_proxy { (Some(1), Some(0)) } else { (Some(0), Some(1)) });
+        let (by_proxy, direct) = (
+            proxy.received_requests().await,
+            hook.received_requests().await,
+        );
+        let counts = (
+            by_proxy.map(|posts| posts.len()),
+            direct.map(|posts| posts.len()),
+        );
+        assert_eq!(
+            counts,
+            if uses_proxy {
+                (Some(1), Some(0))
+            } else {
+                (Some(0), Some(1))
+            }
+        );
     }
 }

@@ -23,7 +23,10 @@ const START_MS: u64 = 1_795_229_527_000;
 
 fn rule(conditions: &str) -> Rule {
     let text = format!("[[rule]]\nname = \"r\"\nmatch = \"m/#\"\n{conditions}\n");
-    file::parse(Path::new("test"), &text).expect("a valid rule").list.remove(0)
+    file::parse(Path::new("test"), &text)
+        .expect("a valid rule")
+        .list
+        .remove(0)
 }
 
 /// Evaluates one sample by a rule. The sample has the given fields and was measured at `at_ms`. Changes nothing if the
@@ -74,15 +77,24 @@ fn run_script(conditions: &str, script: &str) {
 fn run_script_with_interval(interval_ms: u64, conditions: &str, script: &str) {
     let rule = rule(conditions);
     let mut state = AlertInstanceState::default();
-    for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
+    for line in script
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty())
+    {
         let parts: Vec<_> = line.split('|').map(str::trim).collect();
-        let [time, event, expect] = parts[..] else { panic!("three parts: {line}") };
+        let [time, event, expect] = parts[..] else {
+            panic!("three parts: {line}")
+        };
         let now_ms = START_MS + ms(time);
         let change = if event == "tick" {
             tick(&rule, &mut state, now_ms)
         } else {
             let (value, age) = event.split_once('@').unwrap_or((event, "0s"));
-            let (late, value) = (value.starts_with("late "), value.trim_start_matches("late "));
+            let (late, value) = (
+                value.starts_with("late "),
+                value.trim_start_matches("late "),
+            );
             let (age, ahead) = match age.strip_prefix('-') {
                 Some(ahead) => (0, ms(ahead)),
                 None => (ms(age), 0),
@@ -99,7 +111,9 @@ fn run_script_with_interval(interval_ms: u64, conditions: &str, script: &str) {
 }
 
 fn describe(change: Option<StateChange>) -> String {
-    let Some(change) = change else { return String::new() };
+    let Some(change) = change else {
+        return String::new();
+    };
     let kind = format!("{:?}", change.kind).to_lowercase();
     let scope = match change.scope {
         NotifyScope::AllChannels => "all",
@@ -141,7 +155,10 @@ fn a_short_peak_is_cancelled_and_the_next_one_restarts_for() {
 
 #[test]
 fn without_for_and_clear_a_rule_fires_and_resolves_at_once() {
-    run_script("fire = \">= 80\"", "0s | 80 | fired, all\n1s | 79.9 | resolved, all");
+    run_script(
+        "fire = \">= 80\"",
+        "0s | 80 | fired, all\n1s | 79.9 | resolved, all",
+    );
 }
 
 #[test]
@@ -150,7 +167,11 @@ fn an_average_fires_despite_dips() {
     for second in 0..=180_u64 {
         // For the first two minutes, the load dips to 0 in every fifth second. The alert must fire despite these dips,
         // because the rule checks the one-minute average. After that the load stays 0, so the alert must end.
-        let value = if second >= 120 || second % 5 == 4 { 0 } else { 100 };
+        let value = if second >= 120 || second % 5 == 4 {
+            0
+        } else {
+            100
+        };
         let expected = match second {
             60 => "fired, all",
             130 => "resolved, all",
@@ -158,7 +179,10 @@ fn an_average_fires_despite_dips() {
         };
         script += &format!("{second}s | {value} | {expected}\n");
     }
-    run_script("fire = \"> 75\"\nclear = \"< 65\"\naverage = \"1m\"", &script);
+    run_script(
+        "fire = \"> 75\"\nclear = \"< 65\"\naverage = \"1m\"",
+        &script,
+    );
 }
 
 /// A failure happens every hour, and there is no problem in between. The first failure, its end and the second failure
@@ -169,7 +193,11 @@ fn an_hourly_failure_does_not_notify_every_hour() {
     let rule = rule("fire = \"== 1\"\nclear_for = \"1m\"");
     let mut state = AlertInstanceState::default();
     for minute in 0..24 * 60_u64 {
-        let value = if minute % 60 == 0 && minute <= 600 { 1.0 } else { 0.0 };
+        let value = if minute % 60 == 0 && minute <= 600 {
+            1.0
+        } else {
+            0.0
+        };
         let now_ms = START_MS + minute * 60_000;
         let change = evaluate_number(&rule, &mut state, value, now_ms);
         changes.extend(change.map(|change| (change.kind, minute)));
@@ -289,7 +317,12 @@ fn a_frozen_source_clock_does_not_delay_an_alert() {
 /// change affects the durations that the rule measures.
 #[test]
 fn source_clock_jumps_do_not_affect_durations() {
-    for (one, other) in [("1h", "0s"), ("0s", "1h"), ("0s", "-1day"), ("-1year", "20years")] {
+    for (one, other) in [
+        ("1h", "0s"),
+        ("0s", "1h"),
+        ("0s", "-1day"),
+        ("-1year", "20years"),
+    ] {
         let script = format!(
             "0s  | 50 @{one}   |
              1s  | 90 @{one}   | pending, console
@@ -336,9 +369,12 @@ fn jitter_of_infrequent_samples_is_not_a_gap() {
 
 #[test]
 fn absence_is_counted_in_intervals_of_the_source() {
-    for (interval_ms, absent, fires_after) in
-        [(1_000, "30s", "30s"), (20_000, "30s", "60s"), (60_000, "30s", "3m"), (60_000, "5m", "5m")]
-    {
+    for (interval_ms, absent, fires_after) in [
+        (1_000, "30s", "30s"),
+        (20_000, "30s", "60s"),
+        (60_000, "30s", "3m"),
+        (60_000, "5m", "5m"),
+    ] {
         let script = format!(
             "0s | 1 |
              {}ms | tick |
@@ -374,8 +410,13 @@ fn a_flag_is_a_boolean_or_a_number() {
         ("\"value\":0,\"oom_killed\":false", false),
         ("\"value\":0", false),
     ] {
-        let change =
-            evaluate(&rule, &mut AlertInstanceState::default(), START_MS, fields, START_MS);
+        let change = evaluate(
+            &rule,
+            &mut AlertInstanceState::default(),
+            START_MS,
+            fields,
+            START_MS,
+        );
         assert_eq!(change.is_some(), fires, "{fields}");
     }
 }
@@ -388,13 +429,20 @@ fn a_flapping_container_fires_once() {
     let mut state = AlertInstanceState::default();
     let mut changes = Vec::new();
     for second in 0..600 {
-        let failed = if second < 300 { f64::from(second / 20 % 2) } else { 0.0 };
+        let failed = if second < 300 {
+            f64::from(second / 20 % 2)
+        } else {
+            0.0
+        };
         let now_ms = START_MS + u64::try_from(second).expect("small") * 1000;
         let change = evaluate_number(&rule, &mut state, failed, now_ms);
         changes.extend(change.map(|change| (second, change.kind)));
     }
     // The last failure ended at 280 s. The alert ends a minute later.
-    assert_eq!(changes, [(20, ChangeKind::Fired), (340, ChangeKind::Resolved)]);
+    assert_eq!(
+        changes,
+        [(20, ChangeKind::Fired), (340, ChangeKind::Resolved)]
+    );
 }
 
 #[test]
@@ -434,17 +482,32 @@ fn no_reminder_is_sent_before_the_firing_notification() {
     evaluate_number(&rule, &mut state, 90.0, START_MS);
     state.firing_notified = false;
     let now_ms = START_MS + 60_000;
-    assert_eq!(describe(tick(&rule, &mut state, now_ms)), "reminder, console");
-    assert_eq!(describe(evaluate_number(&rule, &mut state, 90.0, now_ms)), "fired, remote");
+    assert_eq!(
+        describe(tick(&rule, &mut state, now_ms)),
+        "reminder, console"
+    );
+    assert_eq!(
+        describe(evaluate_number(&rule, &mut state, 90.0, now_ms)),
+        "fired, remote"
+    );
 }
 
 #[test]
 fn a_suppressed_absence_alert_is_sent_when_allowed() {
     let rule = rule("absent = \"30s\"");
-    let mut state = AlertInstanceState { last_seen_ms: START_MS, ..AlertInstanceState::default() };
-    assert_eq!(describe(tick(&rule, &mut state, START_MS + 30_000)), "fired, all");
+    let mut state = AlertInstanceState {
+        last_seen_ms: START_MS,
+        ..AlertInstanceState::default()
+    };
+    assert_eq!(
+        describe(tick(&rule, &mut state, START_MS + 30_000)),
+        "fired, all"
+    );
     state.firing_notified = false;
-    assert_eq!(describe(tick(&rule, &mut state, START_MS + 31_000)), "fired, remote");
+    assert_eq!(
+        describe(tick(&rule, &mut state, START_MS + 31_000)),
+        "fired, remote"
+    );
     assert_eq!(tick(&rule, &mut state, START_MS + 32_000), None);
 }
 
@@ -468,10 +531,20 @@ fn absence_fires_by_the_consumer_clock_and_the_next_sample_resolves_it() {
 #[test]
 fn absence_counts_only_while_the_consumer_is_connected() {
     let rule = rule("absent = \"30s\"");
-    let state = AlertInstanceState { last_seen_ms: START_MS, ..AlertInstanceState::default() };
+    let state = AlertInstanceState {
+        last_seen_ms: START_MS,
+        ..AlertInstanceState::default()
+    };
     let connected_ms = START_MS + ms("1h");
-    assert_eq!(on_tick(&rule, &state, connected_ms + ms("29s"), connected_ms).1, None);
-    assert!(on_tick(&rule, &state, connected_ms + ms("30s"), connected_ms).1.is_some());
+    assert_eq!(
+        on_tick(&rule, &state, connected_ms + ms("29s"), connected_ms).1,
+        None
+    );
+    assert!(
+        on_tick(&rule, &state, connected_ms + ms("30s"), connected_ms)
+            .1
+            .is_some()
+    );
 }
 
 proptest! {
@@ -548,7 +621,11 @@ fn all_errors_are_reported_with_position_and_suggestion() {
     let errors = file::parse(Path::new("errors.toml"), text).expect_err("errors");
     let expect = include_str!("rules/errors.expected");
     let actual = errors.to_string();
-    assert_eq!(actual.trim_end(), expect.trim_end(), "\n--- found:\n{actual}\n---");
+    assert_eq!(
+        actual.trim_end(),
+        expect.trim_end(),
+        "\n--- found:\n{actual}\n---"
+    );
 }
 
 #[test]
@@ -560,7 +637,9 @@ fn deep_nesting_with_errors_does_not_overflow_the_stack() {
 #[test]
 fn invalid_toml_is_reported_with_its_position() {
     let text = "[[rule]]\nname = \"a\nmatch = \"m\"\n";
-    let errors = file::parse(Path::new("x.toml"), text).expect_err("no TOML").to_string();
+    let errors = file::parse(Path::new("x.toml"), text)
+        .expect_err("no TOML")
+        .to_string();
     assert!(errors.starts_with("x.toml:2:"), "{errors}");
     assert!(errors.contains("not valid TOML"), "{errors}");
 }
@@ -568,10 +647,19 @@ fn invalid_toml_is_reported_with_its_position() {
 /// The file of the built-in rules also serves as documentation, so it must show every key that a rule may have.
 #[test]
 fn the_built_in_rules_are_valid_and_show_every_key() {
-    let rules = file::parse(Path::new("config/rules.toml"), DEFAULTS).expect("valid rules").list;
-    assert!(rules.iter().any(|rule| matches!(rule.condition, Condition::Absent { .. })));
+    let rules = file::parse(Path::new("config/rules.toml"), DEFAULTS)
+        .expect("valid rules")
+        .list;
+    assert!(
+        rules
+            .iter()
+            .any(|rule| matches!(rule.condition, Condition::Absent { .. }))
+    );
     for key in file::KEYS.iter().chain(&file::QUIET_KEYS) {
-        let is_shown = |line: &str| line.trim_start_matches('#').starts_with(&format!("{key} = "));
+        let is_shown = |line: &str| {
+            line.trim_start_matches('#')
+                .starts_with(&format!("{key} = "))
+        };
         assert!(DEFAULTS.lines().any(is_shown), "'{key}' is shown");
     }
     // The built-in rules name no fallback channels. Otherwise every consumer that lacks one of
@@ -597,7 +685,10 @@ fire = "> 99"
 name = "container-throttled"
 enabled = false
 "#;
-    let rules = file::parse(Path::new("own.toml"), text).expect("valid rules").with_defaults().list;
+    let rules = file::parse(Path::new("own.toml"), text)
+        .expect("valid rules")
+        .with_defaults()
+        .list;
     let built_in = defaults().list;
     assert_eq!(rules.len(), built_in.len());
     let find = |name: &str| rules.iter().find(|rule| rule.name == name);
@@ -628,7 +719,10 @@ fn quiet_hours_are_read_with_the_rules() {
 
 #[test]
 fn an_empty_file_has_no_rules() {
-    assert_eq!(file::parse(Path::new("x"), "# none\n"), Ok(RuleSet::default()));
+    assert_eq!(
+        file::parse(Path::new("x"), "# none\n"),
+        Ok(RuleSet::default())
+    );
 }
 
 #[test]
@@ -649,8 +743,11 @@ groups:
     for: 1m
 - name: g
 ";
-    let errors =
-        |text| prometheus_file::parse(Path::new("r.yml"), text).expect_err("errors").to_string();
+    let errors = |text| {
+        prometheus_file::parse(Path::new("r.yml"), text)
+            .expect_err("errors")
+            .to_string()
+    };
     let found = errors(text);
     let expected = [
         "r.yml:3:13: '5 minutes' is not a duration",
@@ -660,9 +757,18 @@ groups:
         "r.yml:14:9: each group of a file needs a name of its own",
     ];
     assert_eq!(found.lines().count(), expected.len(), "{found}");
-    assert!(found.lines().zip(expected).all(|(line, start)| line.starts_with(start)), "{found}");
+    assert!(
+        found
+            .lines()
+            .zip(expected)
+            .all(|(line, start)| line.starts_with(start)),
+        "{found}"
+    );
     let found = errors("groups:\n- name: g\n  rule: []\n");
-    assert!(found.starts_with("r.yml:3:3: ") && found.contains("unknown field `rule`"), "{found}");
+    assert!(
+        found.starts_with("r.yml:3:3: ") && found.contains("unknown field `rule`"),
+        "{found}"
+    );
 }
 
 #[test]
@@ -675,8 +781,11 @@ fn a_promql_alert_waits_for_its_for_and_keep_firing_for() {
         .zip("xx.xxx.x...xxx...".chars())
         .map(|(minute, present)| {
             let ms = minute * 60_000;
-            let sample =
-                QuerySample { labels: Labels::new([("a", "b")]), ms, value: f64::NAN.into() };
+            let sample = QuerySample {
+                labels: Labels::new([("a", "b")]),
+                ms,
+                value: f64::NAN.into(),
+            };
             let result = Vec::from_iter((present == 'x').then_some(sample));
             let alerts = backtest
                 .process_results(

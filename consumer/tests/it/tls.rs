@@ -58,17 +58,26 @@ fn smtp_env(url: &str) -> [(&str, &str); 3] {
 
 fn tls_modes(certificate: &Certificate) -> [(UrlBuilder, TlsMode); 2] {
     let config = || Arc::clone(&certificate.config);
-    [(TLS, TlsMode::Tls(config())), (STARTTLS, TlsMode::StartTls(config()))]
+    [
+        (TLS, TlsMode::Tls(config())),
+        (STARTTLS, TlsMode::StartTls(config())),
+    ]
 }
 
 #[tokio::test]
 async fn mail_is_sent_over_tls_and_starttls_with_a_private_ca() {
     let certificate = certificate();
     for (address, tls_mode) in tls_modes(&certificate) {
-        let server = MailServer::start(MailServerConfig { tls_mode, ..Default::default() });
+        let server = MailServer::start(MailServerConfig {
+            tls_mode,
+            ..Default::default()
+        });
         let url = address(server.address);
         let (_dir, _broker, consumer) = start_with_alert(&certificate.pem, &smtp_env(&url)).await;
-        until(&format!("a mail by {url}: {}", consumer.log()), || !server.mails().is_empty()).await;
+        until(&format!("a mail by {url}: {}", consumer.log()), || {
+            !server.mails().is_empty()
+        })
+        .await;
         assert!(server.mails()[0].contains("FIRING"), "{:?}", server.mails());
     }
 }
@@ -77,10 +86,15 @@ async fn mail_is_sent_over_tls_and_starttls_with_a_private_ca() {
 async fn an_untrusted_mail_server_gets_no_mail_and_the_error_has_a_hint() {
     let (trusted, other) = (certificate(), certificate());
     for (address, tls_mode) in tls_modes(&other) {
-        let server = MailServer::start(MailServerConfig { tls_mode, ..Default::default() });
+        let server = MailServer::start(MailServerConfig {
+            tls_mode,
+            ..Default::default()
+        });
         let url = address(server.address);
         let (_dir, _broker, consumer) = start_with_alert(&trusted.pem, &smtp_env(&url)).await;
-        consumer.until_line("the mail server presents an untrusted certificate").await;
+        consumer
+            .until_line("the mail server presents an untrusted certificate")
+            .await;
         assert_eq!(consumer.count("SSL_CERT_FILE"), 1, "{:?}", consumer.lines());
         // An alert that no channel can deliver is printed on the console.
         consumer.until_line(FIRED).await;
@@ -108,10 +122,19 @@ async fn a_password_is_sent_only_after_starttls_unless_the_user_allows_otherwise
         ("smtp", "?tls=opportunistic", TlsMode::Plain, None),
         ("smtps", "", starttls(), Some("write smtp://")),
     ] {
-        let server = MailServer::start(MailServerConfig { tls_mode, ..Default::default() });
-        let url = format!("{scheme}://ann:s3cret@localhost:{}{query}", server.address.port());
+        let server = MailServer::start(MailServerConfig {
+            tls_mode,
+            ..Default::default()
+        });
+        let url = format!(
+            "{scheme}://ann:s3cret@localhost:{}{query}",
+            server.address.port()
+        );
         let (_dir, _broker, consumer) = start_with_alert(&certificate.pem, &smtp_env(&url)).await;
-        until(&url, || !server.mails().is_empty() || consumer.count("alerts.dead") > 0).await;
+        until(&url, || {
+            !server.mails().is_empty() || consumer.count("alerts.dead") > 0
+        })
+        .await;
         match error {
             None => assert!(server.mails().concat().starts_with("AUTH PLAIN"), "{url}"),
             Some(advice) => {
@@ -133,7 +156,10 @@ async fn an_invalid_url_is_reported_without_its_credentials() {
     for env in [&twilio[..], &webhook, &heartbeat, &mail] {
         let dir = tempfile::tempdir().expect("a directory");
         let consumer = ConsumerProcess::start(&FakeBroker::unreachable(), dir.path(), &[], env);
-        until(&format!("{env:?} is refused"), || consumer.log().contains("Error")).await;
+        until(&format!("{env:?} is refused"), || {
+            consumer.log().contains("Error")
+        })
+        .await;
         let (_, _, log) = consumer.wait();
         assert!(!log.contains("s3cret"), "{log}");
     }
@@ -150,7 +176,9 @@ async fn a_webhook_is_trusted_only_with_the_configured_ca() {
         if is_trusted {
             until("a post", || posts.load(Ordering::SeqCst) > 0).await;
         } else {
-            consumer.until_line("the webhook presents an untrusted certificate").await;
+            consumer
+                .until_line("the webhook presents an untrusted certificate")
+                .await;
             assert_eq!(posts.load(Ordering::SeqCst), 0);
         }
     }
@@ -160,11 +188,18 @@ async fn a_webhook_is_trusted_only_with_the_configured_ca() {
 #[tokio::test]
 async fn unreadable_root_certificates_are_reported_at_startup() {
     let (broker, dir) = broker_and_dir();
-    let env = [("SSL_CERT_FILE", "/nowhere/roots.pem"), ("AKLIGHT_WEBHOOK_URL", "https://h/")];
+    let env = [
+        ("SSL_CERT_FILE", "/nowhere/roots.pem"),
+        ("AKLIGHT_WEBHOOK_URL", "https://h/"),
+    ];
     let env = [&env[..], &smtp_env("smtps://h")].concat();
     let (status, _, log) = ConsumerProcess::start(&broker, dir.path(), &[], &env).wait();
     assert!(!status.success());
-    for part in ["cannot set up TLS for the mail server", "cannot set up HTTPS", "SSL_CERT_FILE"] {
+    for part in [
+        "cannot set up TLS for the mail server",
+        "cannot set up HTTPS",
+        "SSL_CERT_FILE",
+    ] {
         assert!(log.contains(part), "{part}: {log}");
     }
 }
@@ -201,5 +236,9 @@ fn handle_post(mut stream: BufReader<impl Read + Write>) -> Option<()> {
     }
     stream.read_exact(&mut vec![0; length]).ok()?;
     let ok = b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
-    stream.get_mut().write_all(ok).and_then(|()| stream.get_mut().flush()).ok()
+    stream
+        .get_mut()
+        .write_all(ok)
+        .and_then(|()| stream.get_mut().flush())
+        .ok()
 }

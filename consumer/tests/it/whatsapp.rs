@@ -20,7 +20,10 @@ use crate::support::twilio::{MESSAGES, form};
 const ANNA: &str = "whatsapp:+34600000089";
 
 fn test_policy() -> RetryPolicy {
-    RetryPolicy { breaker_failures: 3, ..fast_policy() }
+    RetryPolicy {
+        breaker_failures: 3,
+        ..fast_policy()
+    }
 }
 
 fn settings(base_url: &str, content_sid: Option<&str>) -> ChannelArgs {
@@ -47,7 +50,13 @@ fn new_notification(id: u64) -> PendingNotification {
         rule: "cpu-high".to_owned(),
         ..Alert::example()
     };
-    PendingNotification::new(id, Destination::WhatsApp { to: ANNA.to_owned() }, alert)
+    PendingNotification::new(
+        id,
+        Destination::WhatsApp {
+            to: ANNA.to_owned(),
+        },
+        alert,
+    )
 }
 
 async fn send(
@@ -56,11 +65,23 @@ async fn send(
     notifications: Vec<PendingNotification>,
     maybe_sent: bool,
 ) -> Vec<DeliveryEvent> {
-    send_all(build_notifiers(&settings, &policy).remove(0), policy, notifications, maybe_sent).await
+    send_all(
+        build_notifiers(&settings, &policy).remove(0),
+        policy,
+        notifications,
+        maybe_sent,
+    )
+    .await
 }
 
 async fn send_one(server: &MockServer, id: u64) -> Vec<DeliveryEvent> {
-    send(settings(&server.uri(), None), test_policy(), vec![new_notification(id)], false).await
+    send(
+        settings(&server.uri(), None),
+        test_policy(),
+        vec![new_notification(id)],
+        false,
+    )
+    .await
 }
 
 fn accepted() -> ResponseTemplate {
@@ -81,11 +102,15 @@ async fn twilio(responses: Vec<ResponseTemplate>) -> MockServer {
     let ok = |body: serde_json::Value| ResponseTemplate::new(200).set_body_json(body);
     let delivered = ok(json!({"sid": "SM1", "status": "delivered", "error_code": null}));
     for mock in [
-        Mock::given(method("POST")).and(path(MESSAGES)).respond_with(accepted()),
+        Mock::given(method("POST"))
+            .and(path(MESSAGES))
+            .respond_with(accepted()),
         Mock::given(method("GET"))
             .and(path_regex("/Messages/SM.*[.]json$"))
             .respond_with(delivered),
-        Mock::given(method("GET")).and(path(MESSAGES)).respond_with(ok(json!({"messages": []}))),
+        Mock::given(method("GET"))
+            .and(path(MESSAGES))
+            .respond_with(ok(json!({"messages": []}))),
     ] {
         mock.with_priority(100).mount(&server).await;
     }
@@ -94,7 +119,10 @@ async fn twilio(responses: Vec<ResponseTemplate>) -> MockServer {
 
 async fn posts(server: &MockServer) -> Vec<Request> {
     let requests = server.received_requests().await.expect("recorded");
-    requests.into_iter().filter(|request| request.method.as_str() == "POST").collect()
+    requests
+        .into_iter()
+        .filter(|request| request.method.as_str() == "POST")
+        .collect()
 }
 
 async fn lookups(server: &MockServer) -> Vec<Request> {
@@ -107,8 +135,14 @@ async fn lookups(server: &MockServer) -> Vec<Request> {
 
 fn delivered_events(sid: &str, id: u64) -> Vec<DeliveryEvent> {
     vec![
-        DeliveryEvent::Accepted { id, sid: sid.to_owned() },
-        DeliveryEvent::Delivered { id, confirmed: true },
+        DeliveryEvent::Accepted {
+            id,
+            sid: sid.to_owned(),
+        },
+        DeliveryEvent::Delivered {
+            id,
+            confirmed: true,
+        },
     ]
 }
 
@@ -128,7 +162,10 @@ async fn an_alert_is_one_post_with_the_right_fields() {
     assert!(fields["Body"].ends_with("[c1-7 2026-11-21T02:52:12Z]"));
     // The header holds the account and the token in Base64: `AC1:s3cret`.
     assert_eq!(posts[0].headers["authorization"], "Basic QUMxOnMzY3JldA==");
-    assert_eq!(posts[0].headers["content-type"], "application/x-www-form-urlencoded");
+    assert_eq!(
+        posts[0].headers["content-type"],
+        "application/x-www-form-urlencoded"
+    );
 }
 
 #[tokio::test]
@@ -138,14 +175,22 @@ async fn status_429_waits_for_retry_after() {
     let started = Instant::now();
     let events = send_one(&server, 1).await;
     assert_eq!(events, delivered_events("SM1", 1));
-    assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() >= Duration::from_secs(1),
+        "{:?}",
+        started.elapsed()
+    );
     assert_eq!(posts(&server).await.len(), 2);
 }
 
 #[tokio::test]
 async fn transient_failures_are_retried() {
-    for response in [refused(500, 20500), refused(503, 0), refused(400, 63018), refused(429, 20429)]
-    {
+    for response in [
+        refused(500, 20500),
+        refused(503, 0),
+        refused(400, 63018),
+        refused(429, 20429),
+    ] {
         let server = twilio(vec![response]).await;
         let events = send_one(&server, 1).await;
         assert_eq!(events, delivered_events("SM1", 1));
@@ -162,7 +207,11 @@ async fn a_gateway_timeout_causes_a_lookup() {
         let server = twilio(vec![refused(status, 0)]).await;
         let events = send_one(&server, 1).await;
         assert_eq!(events, delivered_events("SM1", 1), "{status}");
-        assert_eq!((lookups(&server).await.len(), posts(&server).await.len()), (1, 2), "{status}");
+        assert_eq!(
+            (lookups(&server).await.len(), posts(&server).await.len()),
+            (1, 2),
+            "{status}"
+        );
     }
 }
 
@@ -181,9 +230,17 @@ async fn a_permanent_failure_is_not_retried() {
 async fn outside_the_window_the_template_is_used_and_remembered() {
     let server = twilio(vec![refused(400, 63016)]).await;
     let settings = settings(&server.uri(), Some("HX1"));
-    let events =
-        send(settings, test_policy(), vec![new_notification(1), new_notification(2)], false).await;
-    let delivered = events.iter().filter(|e| matches!(e, DeliveryEvent::Delivered { .. })).count();
+    let events = send(
+        settings,
+        test_policy(),
+        vec![new_notification(1), new_notification(2)],
+        false,
+    )
+    .await;
+    let delivered = events
+        .iter()
+        .filter(|e| matches!(e, DeliveryEvent::Delivered { .. }))
+        .count();
     assert_eq!(delivered, 2, "{events:?}");
     let posts = posts(&server).await;
     assert_eq!(posts.len(), 3);
@@ -194,7 +251,10 @@ async fn outside_the_window_the_template_is_used_and_remembered() {
         assert_eq!(fields["ContentSid"], "HX1");
         let variables: serde_json::Value =
             serde_json::from_str(&fields["ContentVariables"]).expect("JSON");
-        assert_eq!((&variables["1"], &variables["2"]), (&json!("FIRING"), &json!("cpu-high")));
+        assert_eq!(
+            (&variables["1"], &variables["2"]),
+            (&json!("FIRING"), &json!("cpu-high"))
+        );
     }
 }
 
@@ -203,7 +263,10 @@ async fn outside_the_window_without_a_template_delivery_fails_with_a_hint() {
     let server = twilio(vec![refused(400, 63016)]).await;
     let events = send_one(&server, 1).await;
     let reason = failure_reason(&events, 1);
-    assert!(reason.contains("63016") && reason.contains("TWILIO_CONTENT_SID"), "{reason}");
+    assert!(
+        reason.contains("63016") && reason.contains("TWILIO_CONTENT_SID"),
+        "{reason}"
+    );
     assert_eq!(posts(&server).await.len(), 1);
 }
 
@@ -220,7 +283,13 @@ async fn an_accepted_but_undelivered_message_is_resent_as_a_template() {
         .await;
     let settings = settings(&server.uri(), Some("HX1"));
     let events = send(settings, test_policy(), vec![new_notification(1)], false).await;
-    assert_eq!(events.last(), Some(&DeliveryEvent::Delivered { id: 1, confirmed: true }));
+    assert_eq!(
+        events.last(),
+        Some(&DeliveryEvent::Delivered {
+            id: 1,
+            confirmed: true
+        })
+    );
     let posts = posts(&server).await;
     assert_eq!(posts.len(), 2);
     assert!(form(&posts[1]).contains_key("ContentSid"));
@@ -242,9 +311,13 @@ async fn after_a_timeout_an_accepted_message_is_not_resent() {
         .with_priority(1)
         .mount(&server)
         .await;
-    let events =
-        send(settings(&server.uri(), None), timeout_policy(), vec![new_notification(7)], false)
-            .await;
+    let events = send(
+        settings(&server.uri(), None),
+        timeout_policy(),
+        vec![new_notification(7)],
+        false,
+    )
+    .await;
     assert_eq!(events, delivered_events("SM9", 7));
     assert_eq!(posts(&server).await.len(), 1);
 }
@@ -252,9 +325,13 @@ async fn after_a_timeout_an_accepted_message_is_not_resent() {
 #[tokio::test]
 async fn after_a_timeout_a_lost_message_is_resent() {
     let server = twilio(vec![accepted().set_delay(LONG_TIMEOUT)]).await;
-    let events =
-        send(settings(&server.uri(), None), timeout_policy(), vec![new_notification(7)], false)
-            .await;
+    let events = send(
+        settings(&server.uri(), None),
+        timeout_policy(),
+        vec![new_notification(7)],
+        false,
+    )
+    .await;
     assert_eq!(events, delivered_events("SM1", 7));
     assert_eq!(lookups(&server).await.len(), 1);
     assert_eq!(posts(&server).await.len(), 2);
@@ -263,28 +340,68 @@ async fn after_a_timeout_a_lost_message_is_resent() {
 #[tokio::test]
 async fn a_notification_in_doubt_is_looked_up_first() {
     let server = twilio(vec![]).await;
-    let events =
-        send(settings(&server.uri(), None), test_policy(), vec![new_notification(7)], true).await;
+    let events = send(
+        settings(&server.uri(), None),
+        test_policy(),
+        vec![new_notification(7)],
+        true,
+    )
+    .await;
     assert_eq!(events, delivered_events("SM1", 7));
     let received: Vec<_> = server.received_requests().await.expect("recorded");
-    let methods: Vec<_> = received.iter().map(|request| request.method.as_str()).collect();
+    let methods: Vec<_> = received
+        .iter()
+        .map(|request| request.method.as_str())
+        .collect();
     assert_eq!(methods, ["GET", "POST", "GET"]);
     // If Twilio's id of a message is known, only the status of the message is requested.
-    let with_sid = PendingNotification { sid: Some("SM5".to_owned()), ..new_notification(8) };
-    let events = send(settings(&server.uri(), None), test_policy(), vec![with_sid], true).await;
-    assert_eq!(events, [DeliveryEvent::Delivered { id: 8, confirmed: true }]);
+    let with_sid = PendingNotification {
+        sid: Some("SM5".to_owned()),
+        ..new_notification(8)
+    };
+    let events = send(
+        settings(&server.uri(), None),
+        test_policy(),
+        vec![with_sid],
+        true,
+    )
+    .await;
+    assert_eq!(
+        events,
+        [DeliveryEvent::Delivered {
+            id: 8,
+            confirmed: true
+        }]
+    );
     assert_eq!(posts(&server).await.len(), 1);
 }
 
 #[tokio::test]
 async fn the_breaker_opens_blocks_requests_and_closes_again() {
     let server = twilio(vec![refused(500, 0), refused(500, 0), refused(500, 0)]).await;
-    let notifications = vec![new_notification(1), new_notification(2), new_notification(3)];
+    let notifications = vec![
+        new_notification(1),
+        new_notification(2),
+        new_notification(3),
+    ];
     let started = Instant::now();
-    let events = send(settings(&server.uri(), None), test_policy(), notifications, false).await;
-    let delivered = events.iter().filter(|e| matches!(e, DeliveryEvent::Delivered { .. })).count();
+    let events = send(
+        settings(&server.uri(), None),
+        test_policy(),
+        notifications,
+        false,
+    )
+    .await;
+    let delivered = events
+        .iter()
+        .filter(|e| matches!(e, DeliveryEvent::Delivered { .. }))
+        .count();
     assert_eq!(delivered, 3, "{events:?}");
-    assert!(started.elapsed() >= Duration::from_millis(400), "open for {:?}", started.elapsed());
+    assert!(
+        started.elapsed() >= Duration::from_millis(400),
+        "open for {:?}",
+        started.elapsed()
+    );
     // Six requests are expected: three that fail, and three that succeed. None may be sent in between, while the
     // circuit breaker is open.
     assert_eq!(posts(&server).await.len(), 6);
@@ -296,10 +413,23 @@ async fn delivery_to_an_unreachable_twilio_expires() {
     let address = aklight_app::port_reservation::reserve(0).expect("a port");
     let base_url = format!("http://{address}");
     let age_max = Duration::from_millis(200);
-    let policy = RetryPolicy { age_max, breaker_failures: 100, ..test_policy() };
-    let events = send(settings(&base_url, None), policy, vec![new_notification(1)], false).await;
+    let policy = RetryPolicy {
+        age_max,
+        breaker_failures: 100,
+        ..test_policy()
+    };
+    let events = send(
+        settings(&base_url, None),
+        policy,
+        vec![new_notification(1)],
+        false,
+    )
+    .await;
     let reason = failure_reason(&events, 1);
-    assert!(reason.contains("abandoned after") && reason.contains("refused"), "{reason}");
+    assert!(
+        reason.contains("abandoned after") && reason.contains("refused"),
+        "{reason}"
+    );
 }
 
 /// The consumer reads only the beginning of a very long reply, so that the reply cannot fill its memory. The HTTP
@@ -309,7 +439,13 @@ async fn an_oversized_response_is_not_read_completely() {
     let long = json!({"sid": "SM1", "status": "queued", "filler": "x".repeat(5 << 20)});
     let server = twilio(vec![ResponseTemplate::new(201).set_body_json(long)]).await;
     let events = send_one(&server, 1).await;
-    assert_eq!(events, [DeliveryEvent::Delivered { id: 1, confirmed: false }]);
+    assert_eq!(
+        events,
+        [DeliveryEvent::Delivered {
+            id: 1,
+            confirmed: false
+        }]
+    );
 }
 
 #[tokio::test]
@@ -320,10 +456,25 @@ async fn the_rate_limit_delays_messages_after_the_burst() {
     // second.
     settings.twilio.whatsapp_per_minute = 120;
     let started = Instant::now();
-    let events =
-        send(settings, test_policy(), (1..=7).map(new_notification).collect(), false).await;
-    assert_eq!(events.iter().filter(|e| matches!(e, DeliveryEvent::Delivered { .. })).count(), 7);
-    assert!(started.elapsed() >= Duration::from_millis(900), "{:?}", started.elapsed());
+    let events = send(
+        settings,
+        test_policy(),
+        (1..=7).map(new_notification).collect(),
+        false,
+    )
+    .await;
+    assert_eq!(
+        events
+            .iter()
+            .filter(|e| matches!(e, DeliveryEvent::Delivered { .. }))
+            .count(),
+        7
+    );
+    assert!(
+        started.elapsed() >= Duration::from_millis(900),
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 #[tokio::test]
@@ -331,14 +482,22 @@ async fn dead_letters_are_resent_and_kept_if_they_fail_again() {
     let dir = tempfile::tempdir().expect("a directory");
     let dead_letter_file = DeadLetterFile::new(dir.path());
     for id in [1, 2] {
-        dead_letter_file.append(&dead_letter(new_notification(id))).expect("kept");
+        dead_letter_file
+            .append(&dead_letter(new_notification(id)))
+            .expect("kept");
     }
     let server = twilio(vec![accepted(), refused(400, 21211)]).await;
     let dead_letters = dead_letter_file.take().expect("taken");
     let clock = SystemClock::shared();
     let notifiers = build_notifiers(&settings(&server.uri(), None), &test_policy());
-    let failed =
-        resend(&dead_letters, &notifiers, test_policy(), &dead_letter_file, clock.clone()).await;
+    let failed = resend(
+        &dead_letters,
+        &notifiers,
+        test_policy(),
+        &dead_letter_file,
+        clock.clone(),
+    )
+    .await;
     assert_eq!(failed.expect("kept"), 1);
     dead_letter_file.remove_taken().expect("removed");
     // Twilio refused the second message again, so that message was kept as a dead letter with the
@@ -346,8 +505,19 @@ async fn dead_letters_are_resent_and_kept_if_they_fail_again() {
     let dead_letters = dead_letter_file.take().expect("taken");
     assert_eq!(dead_letters.len(), 1);
     assert_eq!(dead_letters[0].notification.id, 2);
-    assert!(dead_letters[0].reason.contains("21211"), "{}", dead_letters[0].reason);
-    let failed = resend(&dead_letters, &notifiers, test_policy(), &dead_letter_file, clock).await;
+    assert!(
+        dead_letters[0].reason.contains("21211"),
+        "{}",
+        dead_letters[0].reason
+    );
+    let failed = resend(
+        &dead_letters,
+        &notifiers,
+        test_policy(),
+        &dead_letter_file,
+        clock,
+    )
+    .await;
     assert_eq!(failed.expect("sent"), 0);
     dead_letter_file.remove_taken().expect("removed");
     assert_eq!(dead_letter_file.take().expect("taken"), []);

@@ -19,8 +19,9 @@ const HOUR: u64 = 60 * MINUTE;
 /// The midnight at which the day begins, in Unix milliseconds.
 const START_MS: u64 = 1_795_305_600_000;
 
-const SERVICES: [&str; 10] =
-    ["api", "web", "db", "cache", "mail", "search", "queue", "proxy", "leaky", "crashing"];
+const SERVICES: [&str; 10] = [
+    "api", "web", "db", "cache", "mail", "search", "queue", "proxy", "leaky", "crashing",
+];
 
 /// How long a container takes to be replaced or started again.
 const RESTART_S: u64 = 20;
@@ -43,7 +44,11 @@ fn deployed_at(n: u64) -> u64 {
 /// service is killed, and then grows again.
 fn leaky_memory(second: u64) -> f64 {
     const KILLED_AT: u64 = 15 * HOUR;
-    let since = if second < KILLED_AT { deployed_at(8) } else { KILLED_AT };
+    let since = if second < KILLED_AT {
+        deployed_at(8)
+    } else {
+        KILLED_AT
+    };
     let whole = (KILLED_AT - deployed_at(8)) as f64;
     (20.0 + 80.0 * (second.saturating_sub(since)) as f64 / whole).min(100.0)
 }
@@ -52,8 +57,16 @@ fn host_cpu(second: u64) -> f64 {
     if within(second, 3 * HOUR, 4 * MINUTE) {
         return 100.0; // the upgrade
     }
-    let backup = if within(second, 2 * HOUR, 90 * MINUTE) { 45.0 } else { 0.0 };
-    let deployment = if within(second, 10 * HOUR, 11 * MINUTE) { 40.0 } else { 0.0 };
+    let backup = if within(second, 2 * HOUR, 90 * MINUTE) {
+        45.0
+    } else {
+        0.0
+    };
+    let deployment = if within(second, 10 * HOUR, 11 * MINUTE) {
+        40.0
+    } else {
+        0.0
+    };
     8.0 + backup + deployment
 }
 
@@ -92,11 +105,19 @@ fn samples(second: u64) -> Vec<(String, Value)> {
             "exit_code": if killed { 137 } else { u8::from(crashed) }, "oom_killed": u8::from(killed),
             "failed": u8::from(crashed || killed),
         });
-        let restarts = if crashes { (second + 30 * MINUTE) / HOUR } else { 0 };
+        let restarts = if crashes {
+            (second + 30 * MINUTE) / HOUR
+        } else {
+            0
+        };
         samples.push((format!("{service}/state"), state));
         samples.push((format!("{service}/restarts"), json!({ "value": restarts })));
         if runs {
-            let memory = if service == "leaky" { leaky_memory(second) } else { 35.0 };
+            let memory = if service == "leaky" {
+                leaky_memory(second)
+            } else {
+                35.0
+            };
             samples.push((format!("{service}/memory"), json!({ "value": memory })));
         }
     }
@@ -117,11 +138,17 @@ fn a_working_day_notifies_only_of_actionable_problems() {
                 if !fired.is_sent {
                     continue;
                 }
-                let kind =
-                    if fired.alert.kind == ChangeKind::Resolved { "resolved" } else { "fired" };
+                let kind = if fired.alert.kind == ChangeKind::Resolved {
+                    "resolved"
+                } else {
+                    "fired"
+                };
                 let time = format!("{:02}:{:02}", second / HOUR, second / MINUTE % 60);
-                let subject =
-                    fired.alert.topic.trim_start_matches("metrics/docker/nas/").to_owned();
+                let subject = fired
+                    .alert
+                    .topic
+                    .trim_start_matches("metrics/docker/nas/")
+                    .to_owned();
                 notifications.push(format!("{time} {kind} {} {subject}", fired.alert.rule));
             }
         }

@@ -33,10 +33,12 @@ pub fn replace(
     temp_path: &Path,
     create: impl FnOnce(&Path) -> io::Result<()>,
 ) -> io::Result<()> {
-    create(temp_path).and_then(|()| fs::rename(temp_path, path)).inspect_err(|_| {
-        // The first error is reported, so a failure to remove the unfinished file is ignored.
-        let _ = fs::remove_file(temp_path);
-    })
+    create(temp_path)
+        .and_then(|()| fs::rename(temp_path, path))
+        .inspect_err(|_| {
+            // The first error is reported, so a failure to remove the unfinished file is ignored.
+            let _ = fs::remove_file(temp_path);
+        })
 }
 
 /// Makes a rename, a creation or a removal of `path` durable.

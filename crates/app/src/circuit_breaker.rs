@@ -32,7 +32,10 @@ pub struct BreakerPolicy {
 impl BreakerPolicy {
     fn backoff(&self) -> ExponentialBackoff {
         let backoff = ExponentialBuilder::new().with_min_delay(self.pause);
-        backoff.with_max_delay(self.pause_max).without_max_times().build()
+        backoff
+            .with_max_delay(self.pause_max)
+            .without_max_times()
+            .build()
     }
 }
 
@@ -76,7 +79,12 @@ impl CircuitBreaker {
     #[must_use]
     pub fn new(policy: BreakerPolicy) -> Self {
         let state = CircuitState::Closed { failures: 0 };
-        Self { policy, backoff: policy.backoff(), state, generation: 0 }
+        Self {
+            policy,
+            backoff: policy.backoff(),
+            state,
+            generation: 0,
+        }
     }
 
     /// Returns the breaker's state.
@@ -103,13 +111,18 @@ impl CircuitBreaker {
         match &mut self.state {
             CircuitState::Closed { .. } => {}
             CircuitState::Open { until_ms } if now_ms < *until_ms => return None,
-            CircuitState::Open { .. } => {
-                self.transition(CircuitState::HalfOpen { successes: 0, is_probing: true })
-            }
-            CircuitState::HalfOpen { is_probing: true, .. } => return None,
+            CircuitState::Open { .. } => self.transition(CircuitState::HalfOpen {
+                successes: 0,
+                is_probing: true,
+            }),
+            CircuitState::HalfOpen {
+                is_probing: true, ..
+            } => return None,
             CircuitState::HalfOpen { is_probing, .. } => *is_probing = true,
         }
-        Some(BreakerPermit { generation: self.generation })
+        Some(BreakerPermit {
+            generation: self.generation,
+        })
     }
 
     /// Releases a permit, and counts its outcome.
@@ -126,7 +139,13 @@ impl CircuitBreaker {
                 }
             }
             (CircuitState::HalfOpen { .. }, AttemptOutcome::Failure) => self.open(now_ms),
-            (CircuitState::HalfOpen { successes, is_probing }, _) => {
+            (
+                CircuitState::HalfOpen {
+                    successes,
+                    is_probing,
+                },
+                _,
+            ) => {
                 *is_probing = false;
                 *successes += u32::from(outcome == AttemptOutcome::Success);
                 if *successes == self.policy.successes_to_close {
@@ -141,7 +160,9 @@ impl CircuitBreaker {
 
     fn open(&mut self, now_ms: u64) {
         let pause_ms = self.backoff.next().unwrap_or_default().as_millis() as u64;
-        self.transition(CircuitState::Open { until_ms: now_ms.saturating_add(pause_ms) });
+        self.transition(CircuitState::Open {
+            until_ms: now_ms.saturating_add(pause_ms),
+        });
     }
 
     fn transition(&mut self, state: CircuitState) {
@@ -171,8 +192,12 @@ mod tests {
 
     fn closed(failures_to_open: u32) -> CircuitBreaker {
         let pause = Duration::from_secs(60);
-        let policy =
-            BreakerPolicy { failures_to_open, successes_to_close: 3, pause, pause_max: pause };
+        let policy = BreakerPolicy {
+            failures_to_open,
+            successes_to_close: 3,
+            pause,
+            pause_max: pause,
+        };
         CircuitBreaker::new(policy)
     }
 
@@ -186,11 +211,19 @@ mod tests {
     fn only_consecutive_failures_open_it() {
         let mut breaker = closed(5);
         assert_eq!(
-            record_all(&mut breaker, &[Failure, Failure, Failure, Failure, Success], 0),
+            record_all(
+                &mut breaker,
+                &[Failure, Failure, Failure, Failure, Success],
+                0
+            ),
             Closed
         );
         assert_eq!(
-            record_all(&mut breaker, &[Failure, Failure, Unknown, Failure, Failure], 0),
+            record_all(
+                &mut breaker,
+                &[Failure, Failure, Unknown, Failure, Failure],
+                0
+            ),
             Closed
         );
         assert_eq!(record_all(&mut breaker, &[Failure], 0), Open);
@@ -223,15 +256,26 @@ mod tests {
     #[test]
     fn a_failed_probe_reopens_it() {
         let mut breaker = opened();
-        assert_eq!(record_all(&mut breaker, &[Success, Success, Failure], 70_000), Open);
+        assert_eq!(
+            record_all(&mut breaker, &[Success, Success, Failure], 70_000),
+            Open
+        );
         assert!(breaker.try_acquire(129_999).is_none());
-        assert_eq!(record_all(&mut breaker, &[Success, Success], 130_000), HalfOpen);
+        assert_eq!(
+            record_all(&mut breaker, &[Success, Success], 130_000),
+            HalfOpen
+        );
     }
 
     #[test]
     fn the_pause_doubles_up_to_its_maximum_until_the_breaker_closes() {
         let (pause, pause_max) = (Duration::from_millis(100), Duration::from_millis(300));
-        let policy = BreakerPolicy { failures_to_open: 3, successes_to_close: 1, pause, pause_max };
+        let policy = BreakerPolicy {
+            failures_to_open: 3,
+            successes_to_close: 1,
+            pause,
+            pause_max,
+        };
         let mut breaker = CircuitBreaker::new(policy);
         for (outcome, now_ms, state, allowed_ms) in [
             (Failure, 0, Closed, 0),
@@ -246,7 +290,11 @@ mod tests {
             (Failure, 802, Closed, 802),
             (Failure, 803, Open, 903),
         ] {
-            assert_eq!(record_all(&mut breaker, &[outcome], now_ms), state, "at {now_ms}");
+            assert_eq!(
+                record_all(&mut breaker, &[outcome], now_ms),
+                state,
+                "at {now_ms}"
+            );
             assert_eq!(breaker.allowed_from(now_ms), allowed_ms, "at {now_ms}");
         }
         assert_eq!(breaker.allowed_from(1_000), 1_000);

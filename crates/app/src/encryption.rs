@@ -14,7 +14,9 @@ const SALT: &[u8] = b"aklight settings 1";
 fn derive_key(secret: &[u8], context: &str) -> RandomizedNonceKey {
     let (mut bytes, info) = ([0; 32], [context.as_bytes()]);
     let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(secret);
-    let expanded = extracted.expand(&info, hkdf::HKDF_SHA256).and_then(|key| key.fill(&mut bytes));
+    let expanded = extracted
+        .expand(&info, hkdf::HKDF_SHA256)
+        .and_then(|key| key.fill(&mut bytes));
     expanded
         .and_then(|()| RandomizedNonceKey::new(&AES_256_GCM, &bytes))
         .expect("one SHA-256 digest is a key for AES-256")
@@ -36,7 +38,12 @@ pub fn decrypt(secret: &[u8], context: &str, text: &str) -> Option<Vec<u8>> {
     let mut bytes = STANDARD.decode(text).ok()?;
     let (nonce, ciphertext) = bytes.split_at_mut_checked(NONCE_LEN)?;
     let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
-    Some(derive_key(secret, context).open_in_place(nonce, Aad::empty(), ciphertext).ok()?.to_vec())
+    Some(
+        derive_key(secret, context)
+            .open_in_place(nonce, Aad::empty(), ciphertext)
+            .ok()?
+            .to_vec(),
+    )
 }
 
 #[cfg(test)]
@@ -46,7 +53,10 @@ mod tests {
     #[test]
     fn a_ciphertext_needs_its_secret_and_its_context() {
         let text = encrypt(b"secret", "channels/a", b"token");
-        assert_eq!(decrypt(b"secret", "channels/a", &text).as_deref(), Some(&b"token"[..]));
+        assert_eq!(
+            decrypt(b"secret", "channels/a", &text).as_deref(),
+            Some(&b"token"[..])
+        );
         assert_eq!(decrypt(b"other", "channels/a", &text), None);
         assert_eq!(decrypt(b"secret", "channels/b", &text), None);
         assert_eq!(decrypt(b"secret", "channels/a", "AAAA"), None);

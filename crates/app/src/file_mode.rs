@@ -71,7 +71,11 @@ fn restrict_recursive(path: &Path) -> io::Result<()> {
             restrict_recursive(&entry?.path())?;
         }
     }
-    if metadata.is_symlink() { Ok(()) } else { restrict_path(path, &metadata) }
+    if metadata.is_symlink() {
+        Ok(())
+    } else {
+        restrict_path(path, &metadata)
+    }
 }
 
 fn restrict_path(path: &Path, metadata: &Metadata) -> io::Result<()> {
@@ -80,7 +84,10 @@ fn restrict_path(path: &Path, metadata: &Metadata) -> io::Result<()> {
     if !is_exposed || metadata.uid() != geteuid().as_raw() {
         return Ok(());
     }
-    debug!("removing the permissions of other users from {}", path.display());
+    debug!(
+        "removing the permissions of other users from {}",
+        path.display()
+    );
     fs::set_permissions(path, Permissions::from_mode(mode & 0o700))
 }
 
@@ -106,15 +113,23 @@ mod tests {
     fn own_files_are_restricted_and_foreign_files_are_not() {
         let home = tempfile::tempdir().expect("a directory");
         let dir = home.path().join("data");
-        let (log, segment) = (dir.join("partition_0.log"), dir.join("partition_0.log/0.log"));
+        let (log, segment) = (
+            dir.join("partition_0.log"),
+            dir.join("partition_0.log/0.log"),
+        );
         let (lock, other) = (dir.join("lock"), dir.join("foreign"));
         create_public_dir(&dir);
         create_public_dir(&log);
-        [&segment, &lock, &other].into_iter().for_each(|path| create_public_file(path));
+        [&segment, &lock, &other]
+            .into_iter()
+            .for_each(|path| create_public_file(path));
         std::os::unix::fs::symlink(&other, log.join("link")).expect("linked");
         let is_ours = |name: &str| name != "foreign";
         restrict(&dir, is_ours);
-        assert_eq!([&log, &segment, &lock].map(|path| mode(path)), [0o700, 0o600, 0o600]);
+        assert_eq!(
+            [&log, &segment, &lock].map(|path| mode(path)),
+            [0o700, 0o600, 0o600]
+        );
         assert_eq!(
             [&dir, &other].map(|path| mode(path)),
             [0o755, 0o644],

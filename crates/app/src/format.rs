@@ -25,10 +25,21 @@ pub fn format_duration(ms: u64) -> String {
 #[must_use]
 pub fn format_duration_in_words(duration: Duration) -> String {
     let ms = duration.as_millis();
-    let units = [(86_400_000, "day"), (3_600_000, "hour"), (60_000, "minute"), (1000, "second")];
-    let unit = units.into_iter().find(|(unit_ms, _)| ms.is_multiple_of(*unit_ms));
+    let units = [
+        (86_400_000, "day"),
+        (3_600_000, "hour"),
+        (60_000, "minute"),
+        (1000, "second"),
+    ];
+    let unit = units
+        .into_iter()
+        .find(|(unit_ms, _)| ms.is_multiple_of(*unit_ms));
     let (unit_ms, unit) = unit.unwrap_or((1, "millisecond"));
-    format!("{} {unit}{}", ms / unit_ms, if ms == unit_ms { "" } else { "s" })
+    format!(
+        "{} {unit}{}",
+        ms / unit_ms,
+        if ms == unit_ms { "" } else { "s" }
+    )
 }
 
 /// Formats a number with its unit: `93.1 %`, `1.5 MB/s`.
@@ -42,7 +53,11 @@ pub fn format_value(value: f64, unit: &str) -> String {
         "us" => format!("{} s", format_decimal(value / 1e6)),
         unit => {
             let unit = one_line(unit);
-            format!("{} {}", format_decimal(value), shorten(&unit, UNIT_CHARS_MAX, |_| 1))
+            format!(
+                "{} {}",
+                format_decimal(value),
+                shorten(&unit, UNIT_CHARS_MAX, |_| 1)
+            )
         }
     }
 }

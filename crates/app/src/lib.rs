@@ -1,6 +1,9 @@
 //! What AKLight's programs share: settings from flags, variables and files, logging, formatting, a circuit breaker,
 //! and safe handling of files and ports.
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
+#![cfg_attr(
+    test,
+    allow(clippy::disallowed_methods, reason = "tests use real files and time")
+)]
 
 pub mod atomic_file;
 pub mod circuit_breaker;

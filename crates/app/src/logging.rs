@@ -97,14 +97,21 @@ impl LogArgs {
             .with_timer(UtcTimer(SystemClock::new()));
         // An error means that logging is already set up. The first setup stays.
         let result = match self.log_format {
-            LogFormat::Json => builder.json().flatten_event(true).finish().with(filter).try_init(),
+            LogFormat::Json => builder
+                .json()
+                .flatten_event(true)
+                .finish()
+                .with(filter)
+                .try_init(),
             LogFormat::Text => {
                 let colour = std::io::stderr().is_terminal() && !settings::no_color();
                 builder.with_ansi(colour).finish().with(filter).try_init()
             }
         };
         if result.is_ok() {
-            settings::secret_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+            settings::secret_warnings()
+                .iter()
+                .for_each(|warning| tracing::warn!("{warning}"));
         }
     }
 }
@@ -126,7 +133,11 @@ impl<'a> MakeWriter<'a> for LogOutput {
     type Writer = LineWriter<'a>;
 
     fn make_writer(&'a self) -> LineWriter<'a> {
-        LineWriter { output: self, module: String::new(), is_problem: false }
+        LineWriter {
+            output: self,
+            module: String::new(),
+            is_problem: false,
+        }
     }
 
     fn make_writer_for(&'a self, event: &Metadata<'_>) -> LineWriter<'a> {
@@ -143,7 +154,11 @@ impl Write for LineWriter<'_> {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
         let (line, now_ms) = (escape_line_breaks(&text), self.output.clock.monotonic_ms());
-        let lines = self.output.repeats.lock().filter(&line, &self.module, self.is_problem, now_ms);
+        let lines = self
+            .output
+            .repeats
+            .lock()
+            .filter(&line, &self.module, self.is_problem, now_ms);
         io::stderr().write_all(lines.as_bytes())?;
         Ok(event.len())
     }
@@ -157,13 +172,20 @@ impl Write for LineWriter<'_> {
 /// because `tracing_subscriber` uses it for colours. This is safe because `tracing_subscriber` has
 /// already replaced any ESC in the logged text.
 fn escape_line_breaks(event: &str) -> Cow<'_, str> {
-    let (line, end) = event.strip_suffix('\n').map_or((event, ""), |line| (line, "\n"));
+    let (line, end) = event
+        .strip_suffix('\n')
+        .map_or((event, ""), |line| (line, "\n"));
     let needs_escape = |c: char| is_control_char(c) && c != '\u{1b}';
     if !line.contains(needs_escape) {
         return Cow::Borrowed(event);
     }
-    let escape =
-        |c: char| if needs_escape(c) { c.escape_default().to_string() } else { c.to_string() };
+    let escape = |c: char| {
+        if needs_escape(c) {
+            c.escape_default().to_string()
+        } else {
+            c.to_string()
+        }
+    };
     Cow::Owned(line.chars().map(escape).collect::<String>() + end)
 }
 
@@ -191,9 +213,11 @@ fn check_level(text: &str) -> Result<String, String> {
     if is_valid {
         return Ok(text.to_owned());
     }
-    Err("write off, error, warn, info, debug or trace, or directives such as \
+    Err(
+        "write off, error, warn, info, debug or trace, or directives such as \
          info,openraft=debug"
-        .to_owned())
+            .to_owned(),
+    )
 }
 
 /// Writes the time of an event in RFC 3339 and UTC, to the microsecond.
@@ -213,7 +237,10 @@ mod tests {
 
     #[test]
     fn a_plain_level_applies_to_our_own_modules() {
-        assert_eq!(to_directives("debug"), "warn,openraft=error,rustls=error,aklight=debug");
+        assert_eq!(
+            to_directives("debug"),
+            "warn,openraft=error,rustls=error,aklight=debug"
+        );
         assert_eq!(to_directives("error"), "error");
         assert_eq!(to_directives("info,openraft=debug"), "info,openraft=debug");
     }
@@ -234,13 +261,21 @@ mod tests {
             escape_line_breaks("at\u{1b}[2m INFO\u{1b}[0m x\n"),
             "at\u{1b}[2m INFO\u{1b}[0m x\n"
         );
-        assert_eq!(escape_line_breaks("x\r\n*** THRESHOLD\n"), "x\\r\\n*** THRESHOLD\n");
+        assert_eq!(
+            escape_line_breaks("x\r\n*** THRESHOLD\n"),
+            "x\\r\\n*** THRESHOLD\n"
+        );
     }
 
     #[test]
     fn a_timestamp_is_rfc_3339_in_utc() {
         let mut text = String::new();
-        UtcTimer(SystemClock::new()).format_time(&mut Writer::new(&mut text)).expect("written");
-        assert!(text.ends_with('Z') && text.len() == "2026-01-01T00:00:00.000000Z".len(), "{text}");
+        UtcTimer(SystemClock::new())
+            .format_time(&mut Writer::new(&mut text))
+            .expect("written");
+        assert!(
+            text.ends_with('Z') && text.len() == "2026-01-01T00:00:00.000000Z".len(),
+            "{text}"
+        );
     }
 }

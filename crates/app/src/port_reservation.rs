@@ -26,7 +26,10 @@ pub fn reserve(port: u16) -> io::Result<SocketAddr> {
     // `SO_REUSEADDR` lets a server bind the reserved port later. The option is set only after `bind`, because otherwise
     // this `bind` would also succeed on a port that another caller has reserved.
     socket.set_reuse_address(true)?;
-    let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
+    let address = socket
+        .local_addr()?
+        .as_socket()
+        .ok_or(io::ErrorKind::AddrNotAvailable)?;
     std::mem::forget(socket);
     Ok(address)
 }
@@ -64,7 +67,9 @@ mod tests {
             let server = TcpListener::bind(address).expect("a server may listen");
             TcpStream::connect(address).expect("connected");
             // Closing is not enough: a child that another test is starting has a copy of the descriptor.
-            Socket::from(server).shutdown(Shutdown::Read).expect("it stops listening");
+            Socket::from(server)
+                .shutdown(Shutdown::Read)
+                .expect("it stops listening");
         }
     }
 }

@@ -176,7 +176,11 @@ fn config_file(args: &[OsString]) -> Option<PathBuf> {
             None => {}
         }
     }
-    path.or_else(|| env::var_os(CONFIG_ENV).filter(|v| !v.is_empty()).map(PathBuf::from))
+    path.or_else(|| {
+        env::var_os(CONFIG_ENV)
+            .filter(|v| !v.is_empty())
+            .map(PathBuf::from)
+    })
 }
 
 /// Returns the names of the subcommands that the arguments choose, the outermost first.
@@ -229,7 +233,10 @@ fn read_file(commands: &[&Command], file: &Path) -> Result<DefaultOverrides, Vec
         .map_err(|error| vec![format!("the settings file {name} cannot be read: {error}")])?;
     let table = DeTable::parse(&text).map_err(|error| {
         let line = error.span().map_or(1, |span| line_of(&text, span.start));
-        vec![format!("{name}:{line}: this is not valid TOML: {}", error.message())]
+        vec![format!(
+            "{name}:{line}: this is not valid TOML: {}",
+            error.message()
+        )]
     })?;
 
     let mut values = DefaultOverrides::new();
@@ -238,7 +245,10 @@ fn read_file(commands: &[&Command], file: &Path) -> Result<DefaultOverrides, Vec
         let location = format!("{name}:{}", line_of(&text, key.span().start));
         let long = key.get_ref().replace('_', "-");
         let Some((owner, arg)) = find_arg(commands, &long) else {
-            errors.push(format!("{location}: {}", unknown_key_error(key.get_ref(), commands)));
+            errors.push(format!(
+                "{location}: {}",
+                unknown_key_error(key.get_ref(), commands)
+            ));
             continue;
         };
         let checked = to_arg_values(value.get_ref()).and_then(|list| {
@@ -257,11 +267,18 @@ fn read_file(commands: &[&Command], file: &Path) -> Result<DefaultOverrides, Vec
             Err(reason) => errors.push(format!("{location}: {long}: {reason}")),
         }
     }
-    if errors.is_empty() { Ok(values) } else { Err(errors) }
+    if errors.is_empty() {
+        Ok(values)
+    } else {
+        Err(errors)
+    }
 }
 
 fn line_of(text: &str, offset: usize) -> usize {
-    1 + text.as_bytes()[..offset.min(text.len())].iter().filter(|byte| **byte == b'\n').count()
+    1 + text.as_bytes()[..offset.min(text.len())]
+        .iter()
+        .filter(|byte| **byte == b'\n')
+        .count()
 }
 
 /// Returns the root command, followed by the nested subcommands that `path` names.
@@ -305,7 +322,10 @@ fn unknown_key_error(key: &str, commands: &[&Command]) -> String {
         None if candidates.is_empty() => {
             format!("unknown setting '{key}': this command has no settings")
         }
-        None => format!("unknown setting '{key}': the settings are {}", candidates.join(", ")),
+        None => format!(
+            "unknown setting '{key}': the settings are {}",
+            candidates.join(", ")
+        ),
     }
 }
 
@@ -315,7 +335,11 @@ fn unknown_key_error(key: &str, commands: &[&Command]) -> String {
 /// <https://specifications.freedesktop.org/basedir-spec/latest/>.
 #[must_use]
 pub fn state_dir() -> PathBuf {
-    let env_dir = |name: &str| env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
+    let env_dir = |name: &str| {
+        env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|dir| dir.is_absolute())
+    };
     if let Some(dir) = env_dir("STATE_DIRECTORY") {
         return dir;
     }
@@ -330,7 +354,9 @@ pub fn state_dir() -> PathBuf {
 /// files of another command, such as the data directory of a broker.
 #[must_use]
 pub fn dir_from_env(variable: &str) -> Option<PathBuf> {
-    env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from)
+    env::var_os(variable)
+        .filter(|value| !value.is_empty())
+        .map(PathBuf::from)
 }
 
 /// Returns the known name that is most similar to a mistyped one.
@@ -410,11 +436,16 @@ fn check_values(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), Strin
     let long = arg.get_long().unwrap_or_default();
     let isolated = owner
         .clone()
-        .mut_args(|arg| arg.required(false).env(Resettable::<clap::builder::OsStr>::Reset))
+        .mut_args(|arg| {
+            arg.required(false)
+                .env(Resettable::<clap::builder::OsStr>::Reset)
+        })
         .subcommand_required(false)
         .no_binary_name(true);
     let args = list.iter().map(|value| format!("--{long}={value}"));
-    let Err(error) = isolated.try_get_matches_from(args) else { return Ok(()) };
+    let Err(error) = isolated.try_get_matches_from(args) else {
+        return Ok(());
+    };
     let is_value_error = matches!(
         error.kind(),
         ErrorKind::InvalidValue
@@ -439,11 +470,15 @@ fn check_values(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), Strin
 /// `command` and for the subcommands in `path`.
 fn with_defaults(mut command: Command, path: &[String], defaults: &DefaultOverrides) -> Command {
     command = command.mut_args(|arg| {
-        let Some(list) = arg.get_long().and_then(|long| defaults.get(long)) else { return arg };
+        let Some(list) = arg.get_long().and_then(|long| defaults.get(long)) else {
+            return arg;
+        };
         // An argument is a secret if `--help` hides the value of its environment variable. In that case,
         // `--help` must also hide the default value, which comes from the settings file.
         let hidden = arg.is_hide_env_values_set() || arg.is_hide_default_value_set();
-        arg.required(false).hide_default_value(hidden).default_values(list)
+        arg.required(false)
+            .hide_default_value(hidden)
+            .default_values(list)
     });
     match path.split_first() {
         Some((next, rest)) => {

@@ -55,13 +55,20 @@ impl Account {
     /// Returns a new account without permissions.
     pub(crate) fn new(name: String, kind: AccountKind) -> Self {
         let (generation, revision) = (random_number(), random_number());
-        Self { generation, revision, ..Self::initial(name, kind) }
+        Self {
+            generation,
+            revision,
+            ..Self::initial(name, kind)
+        }
     }
 
     /// Returns the built-in key `producer` or `consumer`. The key has the role of the same name.
     pub(crate) fn built_in(name: &str) -> Self {
         let grants = name.parse().into_iter().collect();
-        Self { grants, ..Self::initial(name.to_owned(), AccountKind::Key) }
+        Self {
+            grants,
+            ..Self::initial(name.to_owned(), AccountKind::Key)
+        }
     }
 
     fn initial(name: String, kind: AccountKind) -> Self {
@@ -81,7 +88,11 @@ impl Account {
 
     /// Returns a copy with a new revision, for the caller to change.
     pub(crate) fn revised(&self) -> Self {
-        Self { revision: random_number(), acl: OnceLock::new(), ..self.clone() }
+        Self {
+            revision: random_number(),
+            acl: OnceLock::new(),
+            ..self.clone()
+        }
     }
 
     /// Makes all credentials, tokens and sessions of the account invalid.
@@ -96,7 +107,8 @@ impl Account {
     }
 
     pub(crate) fn acl(&self) -> &Acl {
-        self.acl.get_or_init(|| Acl::from_grants(&self.name, &self.grants))
+        self.acl
+            .get_or_init(|| Acl::from_grants(&self.name, &self.grants))
     }
 }
 
@@ -132,10 +144,23 @@ mod tests {
 
     #[test]
     fn names_are_normalized_and_wildcards_rejected() {
-        assert_eq!(normalize_name(" Ada.L@Example.com\t"), Ok("ada.l@example.com".to_owned()));
-        for invalid in
-            ["", "#", "+", "a/b", "a:b", "a*", "$SYS", "-a", "..", "adá", &"a".repeat(65)]
-        {
+        assert_eq!(
+            normalize_name(" Ada.L@Example.com\t"),
+            Ok("ada.l@example.com".to_owned())
+        );
+        for invalid in [
+            "",
+            "#",
+            "+",
+            "a/b",
+            "a:b",
+            "a*",
+            "$SYS",
+            "-a",
+            "..",
+            "adá",
+            &"a".repeat(65),
+        ] {
             assert!(normalize_name(invalid).is_err(), "{invalid}");
         }
     }

@@ -46,7 +46,15 @@ const ROLES: [(&str, &[&str]); 4] = [
         ],
     ),
     ("viewer", &["read #"]),
-    ("producer", &["write metrics/#", "write info/#", "write events/#", "producer *"]),
+    (
+        "producer",
+        &[
+            "write metrics/#",
+            "write info/#",
+            "write events/#",
+            "producer *",
+        ],
+    ),
     (
         "consumer",
         &[
@@ -122,15 +130,19 @@ impl AclEntry {
             Ok(ids) => Ok(IdPattern(ids.to_owned())),
             Err(rule) => Err(format!("{rule}; a trailing * matches any suffix")),
         };
-        match Permission::ALL.into_iter().find(|permission| permission.name() == keyword) {
+        match Permission::ALL
+            .into_iter()
+            .find(|permission| permission.name() == keyword)
+        {
             // In a topic, `*` is an ordinary character. In a permission, it is nearly always meant as a wildcard.
             Some(_) if object.contains('*') => Err(
                 "the wildcards of topics are + for one level and # for all further levels, not *"
                     .to_owned(),
             ),
-            Some(permission) => {
-                Ok(Self::Topics(permission, Pattern::new(object).map_err(|e| e.to_string())?))
-            }
+            Some(permission) => Ok(Self::Topics(
+                permission,
+                Pattern::new(object).map_err(|e| e.to_string())?,
+            )),
             None if keyword == "producer" => ids().map(Self::Producer),
             None if keyword == "consumer" => ids().map(Self::Consumer),
             None if keyword == "machine" => HostScope::new(object).map(Self::Host),
@@ -154,12 +166,14 @@ impl AclEntry {
 impl PermissionGrant {
     fn entries(&self) -> Vec<AclEntry> {
         match &self.0 {
-            GrantKind::Role(_, entries) => {
-                entries.iter().flat_map(|text| AclEntry::parse(text)).collect()
-            }
+            GrantKind::Role(_, entries) => entries
+                .iter()
+                .flat_map(|text| AclEntry::parse(text))
+                .collect(),
             GrantKind::Entry(entry @ AclEntry::Host(host)) => {
-                let writes =
-                    host.topics().map(|topics| AclEntry::Topics(Permission::Write, topics));
+                let writes = host
+                    .topics()
+                    .map(|topics| AclEntry::Topics(Permission::Write, topics));
                 writes.chain([entry.clone()]).collect()
             }
             GrantKind::Entry(entry) => vec![entry.clone()],
@@ -248,7 +262,9 @@ impl Acl {
 
     /// Returns the permissions on topics that both ACLs have. The ids that may be used stay those of `self`.
     pub(crate) fn restricted_to(&self, other: &Self) -> Self {
-        let Some(other) = &other.0 else { return self.clone() };
+        let Some(other) = &other.0 else {
+            return self.clone();
+        };
         let is_topics = |entry: &&AclEntry| matches!(entry, AclEntry::Topics(..));
         let allowed = other.entries.iter().filter(is_topics);
         let Some(own) = &self.0 else {
@@ -265,7 +281,8 @@ impl Acl {
             .cloned()
             .collect();
         entries.extend(
-            own.is_administrator.then(|| AclEntry::Producer(IdPattern("jobs.*".to_owned()))),
+            own.is_administrator
+                .then(|| AclEntry::Producer(IdPattern("jobs.*".to_owned()))),
         );
         for permission in Permission::ALL {
             for pattern in granted_patterns(&other.entries, permission) {
@@ -278,8 +295,11 @@ impl Acl {
     }
 
     fn from_entries(own_id_prefix: String, entries: Vec<AclEntry>) -> Self {
-        let matchers =
-            |permission| granted_patterns(&entries, permission).map(TopicMatcher::new).collect();
+        let matchers = |permission| {
+            granted_patterns(&entries, permission)
+                .map(TopicMatcher::new)
+                .collect()
+        };
         let (reads, writes) = (matchers(Permission::Read), matchers(Permission::Write));
         let is_granted = |entry: &AclEntry| entries.iter().any(|own| own.covers(entry));
         let is_administrator = "admin"
@@ -311,14 +331,18 @@ impl Acl {
     #[inline]
     #[must_use]
     pub fn can_read(&self, topic: &[u8]) -> bool {
-        self.0.as_ref().is_none_or(|acl| acl.reads.iter().any(|read| read.matches(topic)))
+        self.0
+            .as_ref()
+            .is_none_or(|acl| acl.reads.iter().any(|read| read.matches(topic)))
     }
 
     /// Whether records may be stored in a topic.
     #[inline]
     #[must_use]
     pub fn can_write(&self, topic: &[u8]) -> bool {
-        self.0.as_ref().is_none_or(|acl| acl.writes.iter().any(|write| write.matches(topic)))
+        self.0
+            .as_ref()
+            .is_none_or(|acl| acl.writes.iter().any(|write| write.matches(topic)))
             || self.hosts().any(|host| host.has_series_topic(topic))
     }
 
@@ -326,7 +350,8 @@ impl Acl {
     /// topic: a topic contains only a prefix of a long `instance` label, so the host name may be missing there.
     #[must_use]
     pub fn can_write_series(&self, topic: &str, payload: &[u8]) -> bool {
-        self.hosts().any(|host| host.has_series_record(topic, payload))
+        self.hosts()
+            .any(|host| host.has_series_record(topic, payload))
     }
 
     /// Returns the name in the principal's first permission `machine NAME`.
@@ -341,14 +366,19 @@ impl Acl {
             .iter()
             .flat_map(|acl| granted_patterns(&acl.entries, Permission::Write))
             .cloned();
-        granted.map(WriteScope::Topics).chain(self.hosts().cloned().map(WriteScope::HostSeries))
+        granted
+            .map(WriteScope::Topics)
+            .chain(self.hosts().cloned().map(WriteScope::HostSeries))
     }
 
     fn hosts(&self) -> impl Iterator<Item = &HostScope> {
-        self.0.iter().flat_map(|acl| &acl.entries).filter_map(|entry| match entry {
-            AclEntry::Host(host) => Some(host),
-            _ => None,
-        })
+        self.0
+            .iter()
+            .flat_map(|acl| &acl.entries)
+            .filter_map(|entry| match entry {
+                AclEntry::Host(host) => Some(host),
+                _ => None,
+            })
     }
 
     /// Whether messages may be received from the queue with this name.
@@ -371,16 +401,24 @@ impl Acl {
     /// Whether the principal may use this consumer id and the offsets that are committed under it.
     #[must_use]
     pub fn can_consume_as(&self, id: &str) -> bool {
-        self.can_use_id(id, |entry| matches!(entry, AclEntry::Consumer(ids) if ids.allows(id)))
+        self.can_use_id(
+            id,
+            |entry| matches!(entry, AclEntry::Consumer(ids) if ids.allows(id)),
+        )
     }
 
     /// An account may use any id that begins with its name and a colon. Returns that prefix if the consumer `id` begins
     /// with it and no granted permission covers `id`.
     #[must_use]
     pub fn own_consumer_prefix(&self, id: &str) -> Option<&str> {
-        let CompiledAcl { entries, own_id_prefix, .. } = &**self.0.as_ref()?;
-        let is_granted =
-            entries.iter().any(|entry| matches!(entry, AclEntry::Consumer(ids) if ids.matches(id)));
+        let CompiledAcl {
+            entries,
+            own_id_prefix,
+            ..
+        } = &**self.0.as_ref()?;
+        let is_granted = entries
+            .iter()
+            .any(|entry| matches!(entry, AclEntry::Consumer(ids) if ids.matches(id)));
         (!is_granted && id.starts_with(own_id_prefix)).then_some(own_id_prefix)
     }
 
@@ -399,7 +437,9 @@ impl Acl {
     /// Whether `permission` is granted for any topic.
     #[must_use]
     pub fn has_any(&self, permission: Permission) -> bool {
-        self.0.as_ref().is_none_or(|acl| granted_patterns(&acl.entries, permission).count() > 0)
+        self.0
+            .as_ref()
+            .is_none_or(|acl| granted_patterns(&acl.entries, permission).count() > 0)
     }
 
     /// Whether the principal is an administrator of anything.
@@ -415,7 +455,9 @@ impl Acl {
         match &self.0 {
             Some(acl) if !self.has(Permission::Read, requested) => {
                 let allowed = granted_patterns(&acl.entries, Permission::Read);
-                allowed.filter_map(|allowed| allowed.intersection(requested)).collect()
+                allowed
+                    .filter_map(|allowed| allowed.intersection(requested))
+                    .collect()
             }
             _ => vec![requested.clone()],
         }
@@ -455,21 +497,42 @@ mod tests {
     }
 
     fn acl_from(grants: &[&str]) -> Acl {
-        Acl::from_grants("shop", &grants.iter().map(|text| grant(text)).collect::<Vec<_>>())
+        Acl::from_grants(
+            "shop",
+            &grants.iter().map(|text| grant(text)).collect::<Vec<_>>(),
+        )
     }
 
     #[test]
     fn a_grant_round_trips_through_text() {
-        for text in ["viewer", "admin", "admin #", "write a/+/c", "producer web-*", "consumer c1"] {
+        for text in [
+            "viewer",
+            "admin",
+            "admin #",
+            "write a/+/c",
+            "producer web-*",
+            "consumer c1",
+        ] {
             assert_eq!(grant(text).to_string(), text);
         }
-        for invalid in
-            ["", "reader", "read", "read a#", "read a/*", "deny a", "producer a/b", "consumer #"]
-        {
+        for invalid in [
+            "",
+            "reader",
+            "read",
+            "read a#",
+            "read a/*",
+            "deny a",
+            "producer a/b",
+            "consumer #",
+        ] {
             assert!(invalid.parse::<PermissionGrant>().is_err(), "{invalid}");
         }
         for (name, texts) in ROLES {
-            assert_eq!(grant(name).entries().len(), texts.len(), "{name} has an invalid entry");
+            assert_eq!(
+                grant(name).entries().len(),
+                texts.len(),
+                "{name} has an invalid entry"
+            );
         }
     }
 
@@ -481,7 +544,10 @@ mod tests {
             patterns.iter().map(Pattern::to_string).collect::<Vec<_>>()
         };
         assert_eq!(readable("#"), ["metrics/shop/#", "+/web/cpu"]);
-        assert_eq!(readable("metrics/+/cpu"), ["metrics/shop/cpu", "metrics/web/cpu"]);
+        assert_eq!(
+            readable("metrics/+/cpu"),
+            ["metrics/shop/cpu", "metrics/web/cpu"]
+        );
         assert_eq!(readable("metrics/shop/+"), ["metrics/shop/+"]);
         assert!(readable("secret/a").is_empty() && readable("$SYS/#").is_empty());
         assert!(!acl_from(&["viewer"]).can_read(b"$SYS/audit"));
@@ -503,7 +569,10 @@ mod tests {
             ("$jobs/ada/staged", (false, false)),
         ] {
             assert_eq!(
-                (both.can_read(topic.as_bytes()), both.can_write(topic.as_bytes())),
+                (
+                    both.can_read(topic.as_bytes()),
+                    both.can_write(topic.as_bytes())
+                ),
                 expected,
                 "{topic}"
             );
@@ -524,9 +593,13 @@ mod tests {
     #[test]
     fn only_a_full_administrator_grants_reserved_ids_and_hosts() {
         let limited = acl_from(&["admin #", "write #", "producer *", "consumer *"]);
-        for text in
-            ["producer ops:*", "producer ops:1", "consumer ops:c*", "producer jobs.*", "machine m"]
-        {
+        for text in [
+            "producer ops:*",
+            "producer ops:1",
+            "consumer ops:c*",
+            "producer jobs.*",
+            "machine m",
+        ] {
             assert_eq!(grant(text).to_string(), text);
             assert!(
                 !limited.can_grant(&grant(text)) && acl_from(&["admin"]).can_grant(&grant(text))
@@ -534,8 +607,18 @@ mod tests {
         }
         assert!(limited.can_grant(&grant("producer ops*")));
         assert!(!acl_from(&["producer ops*"]).can_produce_as("ops:1"));
-        assert_eq!(limited.own_consumer_prefix("shop:1"), None, "`consumer *` lifts the limit");
-        for invalid in ["machine a/b", "machine +", "machine a*", "machine a@b", "machine a:1"] {
+        assert_eq!(
+            limited.own_consumer_prefix("shop:1"),
+            None,
+            "`consumer *` lifts the limit"
+        );
+        for invalid in [
+            "machine a/b",
+            "machine +",
+            "machine a*",
+            "machine a@b",
+            "machine a:1",
+        ] {
             assert!(invalid.parse::<PermissionGrant>().is_err(), "{invalid}");
         }
     }
@@ -557,8 +640,15 @@ mod tests {
         ] {
             assert_eq!(acl.can_grant(&grant(text)), expect, "{text}");
         }
-        assert!(!acl_from(&["viewer"]).can_grant(&grant("read a")), "not an administrator");
+        assert!(
+            !acl_from(&["viewer"]).can_grant(&grant("read a")),
+            "not an administrator"
+        );
         assert!(!acl_from(&["admin #", "producer a**"]).can_grant(&grant("producer a*")));
-        assert!(ROLES.iter().all(|(role, _)| acl_from(&["admin"]).can_grant(&grant(role))));
+        assert!(
+            ROLES
+                .iter()
+                .all(|(role, _)| acl_from(&["admin"]).can_grant(&grant(role)))
+        );
     }
 }

@@ -46,10 +46,13 @@ impl AccountEdit {
             let texts: Vec<_> = grants.iter().map(PermissionGrant::to_string).collect();
             format!("permissions [{}]", texts.join(", "))
         });
-        let limits = self.limits.and_then(|limits| serde_json::to_string(&limits).ok());
+        let limits = self
+            .limits
+            .and_then(|limits| serde_json::to_string(&limits).ok());
         let parts = [
             self.password.as_ref().map(|_| "a password".to_owned()),
-            self.rotate_credentials.then(|| "new credentials".to_owned()),
+            self.rotate_credentials
+                .then(|| "new credentials".to_owned()),
             limits.map(|limits| format!("limits {limits}")),
             grants,
         ];
@@ -151,7 +154,10 @@ impl Principal {
         let mut account = Account::new(name, kind);
         account.created_by = (!self.is_full_administrator(&acl)).then(|| self.name().to_owned());
         let account = self.apply_edit(account, edit).await?;
-        Ok(DirectoryChange::Put { account, replaces: None })
+        Ok(DirectoryChange::Put {
+            account,
+            replaces: None,
+        })
     }
 
     /// Prepares a change of an account.
@@ -167,7 +173,10 @@ impl Principal {
         let old = self.managed_account("change", kind, name)?;
         let account = self.apply_edit(old.revised(), edit).await?;
         old.check_replacement(Some(&account))?;
-        Ok(DirectoryChange::Put { account, replaces: Some(old.revision) })
+        Ok(DirectoryChange::Put {
+            account,
+            replaces: Some(old.revision),
+        })
     }
 
     /// Prepares a change that gives a key a new secret. Also returns the new key as `id.secret`, because a principal
@@ -183,11 +192,27 @@ impl Principal {
         let old = self.managed_account("change", AccountKind::Key, id)?;
         self.require_secret()?;
         let account = self
-            .apply_edit(old.revised(), AccountEdit { rotate_credentials: true, ..edit })
+            .apply_edit(
+                old.revised(),
+                AccountEdit {
+                    rotate_credentials: true,
+                    ..edit
+                },
+            )
             .await?;
         old.check_replacement(Some(&account))?;
-        let key = self.state.snapshot().secrets.key(&account.name, account.generation);
-        Ok((DirectoryChange::Put { account, replaces: Some(old.revision) }, key))
+        let key = self
+            .state
+            .snapshot()
+            .secrets
+            .key(&account.name, account.generation);
+        Ok((
+            DirectoryChange::Put {
+                account,
+                replaces: Some(old.revision),
+            },
+            key,
+        ))
     }
 
     /// Prepares a change of the principal's own password. The principal must have logged in with the old one just now.
@@ -195,12 +220,21 @@ impl Principal {
     /// # Errors
     /// When the principal did not present a password, or the new one is not valid.
     pub async fn set_own_password(&self, password: String) -> Result<DirectoryChange, AuthError> {
-        let by_password = self.identity.as_ref().is_some_and(|own| own.secret.is_none());
+        let by_password = self
+            .identity
+            .as_ref()
+            .is_some_and(|own| own.secret.is_none());
         let old = self.account()?.filter(|_| by_password);
         let old = old.ok_or_else(|| AuthError::unauthorized("the current password is required"))?;
-        let edit = AccountEdit { password: Some(password), ..AccountEdit::default() };
+        let edit = AccountEdit {
+            password: Some(password),
+            ..AccountEdit::default()
+        };
         let account = self.apply_edit(old.revised(), edit).await?;
-        Ok(DirectoryChange::Put { account, replaces: Some(old.revision) })
+        Ok(DirectoryChange::Put {
+            account,
+            replaces: Some(old.revision),
+        })
     }
 
     async fn apply_edit(
@@ -214,14 +248,20 @@ impl Principal {
                     format!("an account must have at most {GRANTS_MAX} permissions: use wildcards");
                 return Err(AuthError::Invalid(text));
             }
-            if let Some(creator) = account.created_by.as_ref().filter(|name| *name != self.name()) {
+            if let Some(creator) = account
+                .created_by
+                .as_ref()
+                .filter(|name| *name != self.name())
+            {
                 return Err(AuthError::Conflict(format!(
                     "{creator} has created {0} and may know its credentials: to give {0} other permissions, delete it and create it again",
                     account.name
                 )));
             }
             for grant in &grants {
-                self.authorize(format!("grant '{grant}'"), grant, |acl| acl.can_grant(grant))?;
+                self.authorize(format!("grant '{grant}'"), grant, |acl| {
+                    acl.can_grant(grant)
+                })?;
             }
             account.grants = grants;
         }
@@ -249,7 +289,10 @@ impl Principal {
     ) -> Result<DirectoryChange, AuthError> {
         let old = self.managed_account("delete", kind, name)?;
         old.check_replacement(None)?;
-        Ok(DirectoryChange::Delete { name: old.name.clone(), replaces: old.revision })
+        Ok(DirectoryChange::Delete {
+            name: old.name.clone(),
+            replaces: old.revision,
+        })
     }
 
     fn require_secret(&self) -> Result<(), AuthError> {
@@ -269,7 +312,11 @@ impl Principal {
         let account = self.managed_account("see", AccountKind::Key, id)?;
         self.require_secret()?;
         self.audit(&format!("see the secret of the key {}", account.name));
-        let key = self.state.snapshot().secrets.key(&account.name, account.generation);
+        let key = self
+            .state
+            .snapshot()
+            .secrets
+            .key(&account.name, account.generation);
         Ok((account, key))
     }
 
@@ -282,11 +329,16 @@ impl Principal {
             self.require_secret()?;
             // A principal with a session or token of `root` gets no link. It could otherwise renew its session forever,
             // and `root` has no generation number with which to revoke the session.
-            if self.identity.as_ref().is_none_or(|own| own.name != ROOT || own.token.is_some()) {
+            if self
+                .identity
+                .as_ref()
+                .is_none_or(|own| own.name != ROOT || own.token.is_some())
+            {
                 let text = "a link for root needs the key root: run `aklight users login-link` on the broker's host";
-                return Err(
-                    self.deny("make a link for root", AuthError::Forbidden(text.to_owned()))
-                );
+                return Err(self.deny(
+                    "make a link for root",
+                    AuthError::Forbidden(text.to_owned()),
+                ));
             }
             (ROOT.to_owned(), 0)
         } else {
@@ -296,7 +348,10 @@ impl Principal {
         self.require_secret()?;
         self.audit(&format!("make a login link for {name}"));
         let claims = Claims::new(TokenPurpose::Link, &name, generation, self.state.now());
-        Ok(token::link(url, &claims.sign(&self.state.snapshot().secrets)))
+        Ok(token::link(
+            url,
+            &claims.sign(&self.state.snapshot().secrets),
+        ))
     }
 
     /// Returns the token with which a host gets the key `id`, once. That key must have only the permission `grant`, so
@@ -315,7 +370,12 @@ impl Principal {
             return Err(AuthError::Conflict(text));
         }
         self.audit(&format!("make a join token for {}", key.name));
-        let claims = Claims::new(TokenPurpose::Join, &key.name, key.generation, self.state.now());
+        let claims = Claims::new(
+            TokenPurpose::Join,
+            &key.name,
+            key.generation,
+            self.state.now(),
+        );
         Ok(claims.sign(&self.state.snapshot().secrets))
     }
 
@@ -329,7 +389,12 @@ impl Principal {
             }
             identity => identity.map_or(0, |identity| identity.generation),
         };
-        Ok(Claims::new(purpose, self.name(), generation, self.state.now()))
+        Ok(Claims::new(
+            purpose,
+            self.name(),
+            generation,
+            self.state.now(),
+        ))
     }
 
     /// Returns an access token for the principal.
@@ -337,7 +402,9 @@ impl Principal {
     /// # Errors
     /// When the principal has presented a token itself.
     pub fn access_token(&self) -> Result<String, AuthError> {
-        Ok(self.new_claims(TokenPurpose::Access)?.sign(&self.state.snapshot().secrets))
+        Ok(self
+            .new_claims(TokenPurpose::Access)?
+            .sign(&self.state.snapshot().secrets))
     }
 
     /// Prepares a session for the principal. `link` is the login link that it redeems.
@@ -347,12 +414,30 @@ impl Principal {
     pub fn new_session(&self, link: Option<RedeemedLoginLink>) -> Result<NewSession, AuthError> {
         let claims = self.new_claims(TokenPurpose::Session)?;
         let secrets = self.state.snapshot().secrets;
-        let (token, secret) =
-            (claims.sign(&secrets), secrets.current().session_secret(&claims.jti));
-        let Claims { jti: id, sub: name, iat: since, exp: until, .. } = claims;
-        let session = Session { id, name, from: self.address.to_canonical(), since, until };
+        let (token, secret) = (
+            claims.sign(&secrets),
+            secrets.current().session_secret(&claims.jti),
+        );
+        let Claims {
+            jti: id,
+            sub: name,
+            iat: since,
+            exp: until,
+            ..
+        } = claims;
+        let session = Session {
+            id,
+            name,
+            from: self.address.to_canonical(),
+            since,
+            until,
+        };
         let link = link.map(|RedeemedLoginLink { id, until }| (id, until));
-        Ok(NewSession { change: DirectoryChange::LogIn { session, link }, token, secret })
+        Ok(NewSession {
+            change: DirectoryChange::LogIn { session, link },
+            token,
+            secret,
+        })
     }
 
     /// Returns the id of the session with which the principal has authenticated.
@@ -369,7 +454,10 @@ impl Principal {
     pub fn sessions(&self) -> Result<Vec<Session>, AuthError> {
         let is_admin = self.acl()?.has(Permission::Admin, &Pattern::all());
         let (snapshot, now) = (self.state.snapshot(), self.state.now());
-        let active = snapshot.directory()?.sessions().filter(|session| session.until > now);
+        let active = snapshot
+            .directory()?
+            .sessions()
+            .filter(|session| session.until > now);
         let visible = active.filter(|session| is_admin || session.name == self.name());
         let mut visible: Vec<_> = visible.cloned().collect();
         visible.sort_by_key(|session| session.since);
@@ -381,9 +469,15 @@ impl Principal {
     /// # Errors
     /// When no such session is visible to the principal.
     pub fn end_session(&self, id: &str) -> Result<(DirectoryChange, String), AuthError> {
-        let session = self.sessions()?.into_iter().find(|session| session.id == id);
+        let session = self
+            .sessions()?
+            .into_iter()
+            .find(|session| session.id == id);
         let Session { id, name, .. } = session.ok_or_else(|| {
-            self.deny("end a session", AuthError::NotFound("there is no such session".to_owned()))
+            self.deny(
+                "end a session",
+                AuthError::NotFound("there is no such session".to_owned()),
+            )
         })?;
         Ok((DirectoryChange::LogOut { id }, name))
     }

@@ -104,7 +104,11 @@ impl AuditLog {
     }
 
     pub(crate) fn record_login(&self, account: &str, from: IpAddr, action: &str) {
-        if self.logins.try_acquire(&(account.to_owned(), network(from))).is_ok() {
+        if self
+            .logins
+            .try_acquire(&(account.to_owned(), network(from)))
+            .is_ok()
+        {
             self.push(Some(account), from, action, None, QUEUE_MAX / 2);
         }
     }
@@ -197,6 +201,9 @@ mod tests {
         let entries = audit.drain().await;
         assert_eq!(entries.len(), QUEUE_MAX / 2 + 1);
         let last = entries.last().expect("entries");
-        assert_eq!((last.allowed, last.omitted), (true, Some(100_000 - QUEUE_MAX as u64 / 2)));
+        assert_eq!(
+            (last.allowed, last.omitted),
+            (true, Some(100_000 - QUEUE_MAX as u64 / 2))
+        );
     }
 }

@@ -126,8 +126,12 @@ impl Authenticator {
     /// Creates an authenticator. It knows only `root` until [`Self::set_directory`] is called.
     #[must_use]
     pub fn new(config: AuthConfig, clock: SharedClock) -> Arc<Self> {
-        let AuthConfig { allows_anonymous, secrets, logins_per_minute, settings_secret_file } =
-            config;
+        let AuthConfig {
+            allows_anonymous,
+            secrets,
+            logins_per_minute,
+            settings_secret_file,
+        } = config;
         let has_secret = secrets.is_some();
         let secrets = Arc::new(secrets.unwrap_or_else(ClusterSecrets::random));
         let per_address = logins_per_minute.saturating_mul(USERS_PER_ADDRESS);
@@ -137,7 +141,11 @@ impl Authenticator {
             logins_per_name: KeyedRateLimiter::new(Quota::per_minute(logins_per_minute), &clock),
             logins_per_address: KeyedRateLimiter::new(Quota::per_minute(per_address), &clock),
             state: Arc::new(AuthState {
-                snapshot: watch::channel(AuthSnapshot { secrets, directory: None }).0,
+                snapshot: watch::channel(AuthSnapshot {
+                    secrets,
+                    directory: None,
+                })
+                .0,
                 has_secret,
                 audit: AuditLog::new(clock.clone()),
                 limiters: AccountLimiters::new(clock.clone()),
@@ -162,25 +170,39 @@ impl Authenticator {
 
     /// Replaces the secrets. Principals whose credential was derived from a removed secret are revoked.
     pub fn set_secrets(&self, secrets: ClusterSecrets) {
-        self.state.snapshot.send_modify(|snapshot| snapshot.secrets = Arc::new(secrets));
+        self.state
+            .snapshot
+            .send_modify(|snapshot| snapshot.secrets = Arc::new(secrets));
     }
 
     /// Replaces the accounts and sessions. The change applies to all principals at once.
     pub fn set_directory(&self, directory: Arc<AccountDirectory>) {
-        self.state.snapshot.send_modify(|snapshot| snapshot.directory = Some(directory));
+        self.state
+            .snapshot
+            .send_modify(|snapshot| snapshot.directory = Some(directory));
     }
 
     /// Returns who may write which topics now.
     #[must_use]
     pub fn topic_writers(&self) -> crate::TopicWriters {
-        self.state.snapshot().directory.as_deref().map(crate::TopicWriters::new).unwrap_or_default()
+        self.state
+            .snapshot()
+            .directory
+            .as_deref()
+            .map(crate::TopicWriters::new)
+            .unwrap_or_default()
     }
 
     /// Returns the number of users. Keys are not counted.
     #[must_use]
     pub fn user_count(&self) -> usize {
-        let Some(directory) = self.state.snapshot().directory else { return 0 };
-        directory.accounts().filter(|account| account.kind == AccountKind::User).count()
+        let Some(directory) = self.state.snapshot().directory else {
+            return 0;
+        };
+        directory
+            .accounts()
+            .filter(|account| account.kind == AccountKind::User)
+            .count()
     }
 
     /// Returns the current ACL of an account, or `None` if there is no such account. It is for work that the broker
@@ -195,7 +217,9 @@ impl Authenticator {
     /// Returns the accounts that this broker has refused for a quota in the last five minutes, each with the resource.
     #[must_use]
     pub fn exceeded_quotas(&self) -> Vec<(String, crate::SharedResource)> {
-        self.state.quota_refusals.recent(self.state.clock.monotonic_ms())
+        self.state
+            .quota_refusals
+            .recent(self.state.clock.monotonic_ms())
     }
 
     /// Waits until there are entries for the audit log, and takes them.
@@ -215,7 +239,9 @@ impl Authenticator {
     pub fn authenticate(&self, request: &AuthRequest<'_>) -> Result<Principal, AuthError> {
         self.try_authenticate(request).inspect_err(|error| {
             let account = self.claimed_name(request.credential);
-            self.state.audit.record_denied(account.as_deref(), request.from, request.action, error);
+            self.state
+                .audit
+                .record_denied(account.as_deref(), request.from, request.action, error);
         })
     }
 
@@ -249,8 +275,16 @@ impl Authenticator {
             None if name == ROOT => 0,
             None => return Ok(None),
         };
-        let identity = Identity { name: name.to_owned(), generation, secret: None, token: None };
-        Ok(Some(Principal { identity: Some(Arc::new(identity)), ..self.broker_principal() }))
+        let identity = Identity {
+            name: name.to_owned(),
+            generation,
+            secret: None,
+            token: None,
+        };
+        Ok(Some(Principal {
+            identity: Some(Arc::new(identity)),
+            ..self.broker_principal()
+        }))
     }
 
     /// Returns a principal with all permissions, with which the broker collects its own metrics. It must never act for a
@@ -278,8 +312,9 @@ impl Authenticator {
             }
             Credential::Signed(signature) => {
                 signature.check_time(self.state.now())?;
-                let verified =
-                    key_identity(&snapshot, &signature.id, |derived| signature.verify(derived));
+                let verified = key_identity(&snapshot, &signature.id, |derived| {
+                    signature.verify(derived)
+                });
                 verified.map_err(|error| match error {
                     AuthError::Unauthorized(text) => AuthError::Unauthorized(format!(
                         "the request was changed after it was signed, or {text}"
@@ -297,14 +332,20 @@ impl Authenticator {
             }
         };
         let principal = self.new_principal(identity, request.from)?;
-        self.state.audit.record_login(principal.name(), request.from, "connect");
+        self.state
+            .audit
+            .record_login(principal.name(), request.from, "connect");
         Ok(principal)
     }
 
     fn new_principal(&self, identity: Identity, address: IpAddr) -> Result<Principal, AuthError> {
         let identity = Some(Arc::new(identity));
-        let principal =
-            Principal { state: self.state.clone(), address, identity, restriction: None };
+        let principal = Principal {
+            state: self.state.clone(),
+            address,
+            identity,
+            restriction: None,
+        };
         principal.acl().map(|_| principal)
     }
 
@@ -315,9 +356,20 @@ impl Authenticator {
         purpose: TokenPurpose,
     ) -> Result<Identity, AuthError> {
         let (claims, secret) = Claims::verify(token, purpose, &snapshot.secrets, self.state.now())?;
-        let Claims { sub: name, generation, jti: id, exp: until, .. } = claims;
+        let Claims {
+            sub: name,
+            generation,
+            jti: id,
+            exp: until,
+            ..
+        } = claims;
         let token = Some(TokenInfo { purpose, id, until });
-        Ok(Identity { name, generation, secret: Some(secret), token })
+        Ok(Identity {
+            name,
+            generation,
+            secret: Some(secret),
+            token,
+        })
     }
 
     /// Returns the account name in a rejected credential, if the account exists or the token has a valid signature.
@@ -335,7 +387,12 @@ impl Authenticator {
     /// Whether the accounts are known, and none has this name.
     #[must_use]
     pub fn is_unknown_account(&self, name: &str) -> bool {
-        name != ROOT && self.state.snapshot().directory.is_some_and(|it| it.account(name).is_none())
+        name != ROOT
+            && self
+                .state
+                .snapshot()
+                .directory
+                .is_some_and(|it| it.account(name).is_none())
     }
 
     fn existing_name(&self, name: &str) -> Option<String> {
@@ -357,10 +414,15 @@ impl Authenticator {
         const ACTION: &str = "log in with a password";
         // All invalid names become the empty name. They share one rate limit, and no account has that name.
         let name = normalize_name(name).unwrap_or_default();
-        let principal = self.check_password(from, &name, password).await.inspect_err(|error| {
-            let account = self.existing_name(&name);
-            self.state.audit.record_denied(account.as_deref(), from, ACTION, error);
-        })?;
+        let principal = self
+            .check_password(from, &name, password)
+            .await
+            .inspect_err(|error| {
+                let account = self.existing_name(&name);
+                self.state
+                    .audit
+                    .record_denied(account.as_deref(), from, ACTION, error);
+            })?;
         principal.audit(ACTION);
         Ok(principal)
     }
@@ -372,19 +434,32 @@ impl Authenticator {
         password: &str,
     ) -> Result<Principal, AuthError> {
         let acquired = self.logins_per_address.try_acquire(&network(from));
-        acquired.and_then(|()| self.logins_per_name.try_acquire(&name.to_owned())).map_err(
-            |wait| {
+        acquired
+            .and_then(|()| self.logins_per_name.try_acquire(&name.to_owned()))
+            .map_err(|wait| {
                 let text = format!("too many attempts to log in: wait {} s", wait.as_secs() + 1);
-                AuthError::RateLimited { text, retry_after: wait }
-            },
-        )?;
+                AuthError::RateLimited {
+                    text,
+                    retry_after: wait,
+                }
+            })?;
         let account = self.state.snapshot().directory()?.account(name).cloned();
-        let hash = account.as_ref().and_then(|account| account.password.as_deref());
+        let hash = account
+            .as_ref()
+            .and_then(|account| account.password.as_deref());
         let matches = self.state.hasher.verify(password, hash).await?;
         let account = account.filter(|_| matches);
         let account = account.ok_or_else(|| AuthError::unauthorized("wrong name or password"))?;
         let (name, generation) = (account.name.clone(), account.generation);
-        self.new_principal(Identity { name, generation, secret: None, token: None }, from)
+        self.new_principal(
+            Identity {
+                name,
+                generation,
+                secret: None,
+                token: None,
+            },
+            from,
+        )
     }
 
     /// Authenticates a client by the token of a login link. The link must then be redeemed by
@@ -400,15 +475,24 @@ impl Authenticator {
         let redeem = || {
             let snapshot = self.state.snapshot();
             let identity = self.token_identity(&snapshot, token, TokenPurpose::Link)?;
-            let link = identity
-                .token
-                .as_ref()
-                .map(|token| RedeemedLoginLink { id: token.id.clone(), until: token.until });
+            let link = identity.token.as_ref().map(|token| RedeemedLoginLink {
+                id: token.id.clone(),
+                until: token.until,
+            });
             let directory = snapshot.directory()?;
             let link = link
                 .filter(|link| !directory.is_link_used(&link.id))
                 .ok_or_else(RedeemedLoginLink::already_used)?;
-            Ok((self.new_principal(Identity { token: None, ..identity }, from)?, link))
+            Ok((
+                self.new_principal(
+                    Identity {
+                        token: None,
+                        ..identity
+                    },
+                    from,
+                )?,
+                link,
+            ))
         };
         redeem().inspect_err(|error| self.record_denial(from, "log in with a link", error))
     }
@@ -435,8 +519,21 @@ impl Authenticator {
             let mut account = old.revised();
             account.rotate_credentials();
             let key = snapshot.secrets.key(&account.name, account.generation);
-            let change = DirectoryChange::Put { account, replaces: Some(old.revision) };
-            Ok((self.new_principal(Identity { token: None, ..identity }, from)?, change, key))
+            let change = DirectoryChange::Put {
+                account,
+                replaces: Some(old.revision),
+            };
+            Ok((
+                self.new_principal(
+                    Identity {
+                        token: None,
+                        ..identity
+                    },
+                    from,
+                )?,
+                change,
+                key,
+            ))
         };
         redeem().inspect_err(|error| self.record_denial(from, "JOIN", error))
     }
@@ -457,13 +554,20 @@ fn check_session_secret(
     session: &Identity,
     presented: &str,
 ) -> Result<(), AuthError> {
-    let signer = snapshot.secrets.all().iter().find(|it| Some(&it.id) == session.secret.as_ref());
-    let expected =
-        signer.zip(session.token.as_ref()).map(|(signer, token)| signer.session_secret(&token.id));
+    let signer = snapshot
+        .secrets
+        .all()
+        .iter()
+        .find(|it| Some(&it.id) == session.secret.as_ref());
+    let expected = signer
+        .zip(session.token.as_ref())
+        .map(|(signer, token)| signer.session_secret(&token.id));
     if expected.is_some_and(|expected| is_same_secret(&expected, presented)) {
         return Ok(());
     }
-    Err(AuthError::unauthorized("the session's secret does not match its cookie: log in again"))
+    Err(AuthError::unauthorized(
+        "the session's secret does not match its cookie: log in again",
+    ))
 }
 
 /// Compares two secrets in constant time.
@@ -481,7 +585,10 @@ fn key_identity(
     let generation = if id == ROOT {
         Some(0)
     } else {
-        let key = snapshot.directory()?.account(id).filter(|it| it.kind == AccountKind::Key);
+        let key = snapshot
+            .directory()?
+            .account(id)
+            .filter(|it| it.kind == AccountKind::Key);
         key.map(|key| key.generation)
     };
     let mut secrets = snapshot.secrets.all().iter();
@@ -492,5 +599,10 @@ fn key_identity(
     let (secret, generation) = secret.zip(generation).ok_or_else(|| {
         AuthError::unauthorized("the key is wrong, was deleted, or belongs to another cluster")
     })?;
-    Ok(Identity { name: id.to_owned(), generation, secret: Some(secret.id.clone()), token: None })
+    Ok(Identity {
+        name: id.to_owned(),
+        generation,
+        secret: Some(secret.id.clone()),
+        token: None,
+    })
 }

@@ -18,7 +18,9 @@ impl Account {
     }
 
     fn has_own_role(&self) -> bool {
-        self.name.parse().is_ok_and(|role| self.grants.contains(&role))
+        self.name
+            .parse()
+            .is_ok_and(|role| self.grants.contains(&role))
     }
 
     /// Checks that the process that uses a built-in key can still work after the key is replaced by `new`. `None`
@@ -48,7 +50,11 @@ impl Authenticator {
     #[must_use]
     pub fn built_in_replacement(&self, id: &str, stored: &str) -> Option<String> {
         let (snapshot, stored) = (self.state.snapshot(), stored.trim());
-        let key = snapshot.directory.as_ref()?.account(id).filter(|key| key.is_built_in())?;
+        let key = snapshot
+            .directory
+            .as_ref()?
+            .account(id)
+            .filter(|key| key.is_built_in())?;
         let is_same_key = stored.rsplit_once('.').is_some_and(|(name, _)| name == id);
         let current = snapshot.secrets.key(id, key.generation);
         (self.state.has_secret && is_same_key && current != stored).then_some(current)

@@ -32,8 +32,9 @@ const NOW_MAX: u64 = 7000 * YEAR_SECONDS;
 
 /// The DER bytes that come before and after the 32 bytes of a P-256 private key (RFC 5915, section 3).
 const KEY_DER_PREFIX: [u8; 7] = [0x30, 0x31, 0x02, 0x01, 0x01, 0x04, 0x20];
-const KEY_DER_SUFFIX: [u8; 12] =
-    [0xa0, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
+const KEY_DER_SUFFIX: [u8; 12] = [
+    0xa0, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07,
+];
 
 /// A broker's certificate with its private key.
 pub struct IssuedCertificate {
@@ -47,7 +48,10 @@ impl ClusterSecrets {
     /// Returns the certificate of each secret's CA in the PEM format, the current one first. They are public.
     #[must_use]
     pub fn ca_certificates_pem(&self) -> String {
-        self.all().iter().map(|secret| certificate_authority(secret).pem()).collect()
+        self.all()
+            .iter()
+            .map(|secret| certificate_authority(secret).pem())
+            .collect()
     }
 
     /// Returns the CAs of all secrets, for verifying the certificate of a broker.
@@ -55,7 +59,9 @@ impl ClusterSecrets {
     pub fn root_store(&self) -> RootCertStore {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(
-            self.all().iter().map(|secret| certificate_authority(secret).der().clone()),
+            self.all()
+                .iter()
+                .map(|secret| certificate_authority(secret).der().clone()),
         );
         roots
     }
@@ -64,8 +70,13 @@ impl ClusterSecrets {
     /// is a valid host name or IP address. `now` is in Unix seconds.
     #[must_use]
     pub fn issue_certificate(&self, hosts: &[String], now: u64) -> IssuedCertificate {
-        let valid = hosts.iter().filter(|host| ServerName::try_from(host.as_str()).is_ok());
-        let names: Vec<_> = [BROKER_NAME.to_owned()].into_iter().chain(valid.cloned()).collect();
+        let valid = hosts
+            .iter()
+            .filter(|host| ServerName::try_from(host.as_str()).is_ok());
+        let names: Vec<_> = [BROKER_NAME.to_owned()]
+            .into_iter()
+            .chain(valid.cloned())
+            .collect();
         let mut params = CertificateParams::new(names).expect("valid names are ASCII");
         params.distinguished_name = common_name("AKLight broker");
         params.not_before = date_time_ymd(1970, 1, 1);
@@ -74,8 +85,10 @@ impl ClusterSecrets {
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("aws-lc-rs has P-256");
         let signed = params.signed_by(&key, &certificate_authority(self.current()));
         IssuedCertificate {
@@ -88,8 +101,11 @@ impl ClusterSecrets {
 fn certificate_authority(secret: &ClusterSecret) -> CertifiedIssuer<'static, KeyPair> {
     // About one derived number in 2^32 is too large to be a P-256 key. The next attempt then derives another number.
     let key = (0..u8::MAX).find_map(|attempt| {
-        let der =
-            [&KEY_DER_PREFIX[..], &secret.derive(&format!("authority {attempt}")), &KEY_DER_SUFFIX];
+        let der = [
+            &KEY_DER_PREFIX[..],
+            &secret.derive(&format!("authority {attempt}")),
+            &KEY_DER_SUFFIX,
+        ];
         let der = PrivateKeyDer::Sec1(der.concat().into());
         KeyPair::from_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256).ok()
     });
@@ -128,30 +144,49 @@ mod tests {
         let name = ServerName::try_from(name).expect("a name");
         let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
         let verifier = verifier.expect("there is an authority");
-        verifier.verify_server_cert(&issued.certificate, &[], &name, &[], now).is_ok()
+        verifier
+            .verify_server_cert(&issued.certificate, &[], &name, &[], now)
+            .is_ok()
     }
 
     #[test]
     fn a_certificate_is_accepted_by_brokers_with_its_secret() {
         let (own, other) = (ClusterSecrets::random(), ClusterSecrets::random());
-        let issued =
-            own.issue_certificate(&["b1", "10.0.0.1", "no name", "bär"].map(str::to_owned), NOW);
+        let issued = own.issue_certificate(
+            &["b1", "10.0.0.1", "no name", "bär"].map(str::to_owned),
+            NOW,
+        );
         let both = ClusterSecrets::parse(&(other.text() + &own.text())).expect("two secrets");
         for name in [BROKER_NAME, "b1", "10.0.0.1"] {
             assert!(accepts(&both, &issued, name, NOW), "{name}");
         }
         assert!(!accepts(&both, &issued, "b2", NOW));
         assert!(!accepts(&other, &issued, BROKER_NAME, NOW));
-        assert_eq!(both.ca_certificates_pem().matches("BEGIN CERTIFICATE").count(), 2);
+        assert_eq!(
+            both.ca_certificates_pem()
+                .matches("BEGIN CERTIFICATE")
+                .count(),
+            2
+        );
     }
 
     #[test]
     fn clock_skew_on_either_side_is_tolerated() {
         let secrets = ClusterSecrets::random();
         let is_accepted = |issued, checked| {
-            accepts(&secrets, &secrets.issue_certificate(&[], issued), BROKER_NAME, checked)
+            accepts(
+                &secrets,
+                &secrets.issue_certificate(&[], issued),
+                BROKER_NAME,
+                checked,
+            )
         };
-        for (issued, checked) in [(0, NOW), (u64::MAX, NOW), (NOW, 0), (NOW, NOW + YEAR_SECONDS)] {
+        for (issued, checked) in [
+            (0, NOW),
+            (u64::MAX, NOW),
+            (NOW, 0),
+            (NOW, NOW + YEAR_SECONDS),
+        ] {
             assert!(is_accepted(issued, checked));
         }
         assert!(!is_accepted(NOW, NOW + VALIDITY_SECONDS + 1));

@@ -67,7 +67,12 @@ impl Default for AccountDirectory {
     fn default() -> Self {
         let built_in = |name: &str| (name.to_owned(), Arc::new(Account::built_in(name)));
         let accounts = [PRODUCER_KEY, CONSUMER_KEY].map(built_in).into();
-        Self { applied: None, accounts, sessions: BTreeMap::new(), used_links: BTreeMap::new() }
+        Self {
+            applied: None,
+            accounts,
+            sessions: BTreeMap::new(),
+            used_links: BTreeMap::new(),
+        }
     }
 }
 
@@ -91,10 +96,12 @@ impl AccountDirectory {
                 let old = self.accounts.get(&account.name);
                 if old.map(|old| old.revision) == replaces {
                     if old.is_none_or(|old| old.generation != account.generation) {
-                        self.sessions.retain(|_, session| session.name != account.name);
+                        self.sessions
+                            .retain(|_, session| session.name != account.name);
                     }
                     let creator = account.created_by.clone();
-                    self.accounts.insert(account.name.clone(), Arc::new(account));
+                    self.accounts
+                        .insert(account.name.clone(), Arc::new(account));
                     // The creator may have been deleted since it proposed the change.
                     if let Some(creator) = creator
                         && creator != ANONYMOUS
@@ -106,7 +113,11 @@ impl AccountDirectory {
                 }
             }
             DirectoryChange::Delete { name, replaces } => {
-                if self.accounts.get(&name).is_some_and(|old| old.revision == replaces) {
+                if self
+                    .accounts
+                    .get(&name)
+                    .is_some_and(|old| old.revision == replaces)
+                {
                     self.accounts.remove(&name);
                     self.sessions.retain(|_, session| session.name != name);
                     self.disown_accounts_of(&name);
@@ -135,7 +146,10 @@ impl AccountDirectory {
     }
 
     fn open_session(&mut self, session: Session) {
-        let own = self.sessions.values().filter(|own| own.name == session.name);
+        let own = self
+            .sessions
+            .values()
+            .filter(|own| own.name == session.name);
         if own.clone().count() >= SESSIONS_MAX
             && let Some(oldest) = own.min_by_key(|own| own.since).map(|own| own.id.clone())
         {
@@ -148,9 +162,9 @@ impl AccountDirectory {
     #[must_use]
     pub fn has_applied(&self, change: &DirectoryChange) -> bool {
         match change {
-            DirectoryChange::Put { account, .. } => {
-                self.account(&account.name).is_some_and(|stored| **stored == *account)
-            }
+            DirectoryChange::Put { account, .. } => self
+                .account(&account.name)
+                .is_some_and(|stored| **stored == *account),
             DirectoryChange::Delete { name, .. } => self.account(name).is_none(),
             DirectoryChange::LogIn { session, .. } => self.session(&session.id).is_some(),
             DirectoryChange::LogOut { id } => self.session(id).is_none(),
@@ -174,7 +188,9 @@ impl AccountDirectory {
     }
 
     pub(crate) fn has_used_link_unknown_to(&self, other: &Self, now: u64) -> bool {
-        self.used_links.iter().any(|(link, until)| *until > now && !other.is_link_used(link))
+        self.used_links
+            .iter()
+            .any(|(link, until)| *until > now && !other.is_link_used(link))
     }
 
     pub(crate) fn is_link_used(&self, link: &str) -> bool {
@@ -192,12 +208,25 @@ mod tests {
     fn log_in(id: &str, since: u64, link: Option<&str>) -> DirectoryChange {
         let (id, name, from) = (id.to_owned(), "ada".to_owned(), Ipv4Addr::LOCALHOST.into());
         let link = link.map(|link| (link.to_owned(), 100));
-        DirectoryChange::LogIn { session: Session { id, name, from, since, until: 1000 }, link }
+        DirectoryChange::LogIn {
+            session: Session {
+                id,
+                name,
+                from,
+                since,
+                until: 1000,
+            },
+            link,
+        }
     }
 
     /// Applies a change as the next entry. Returns whether it had its effect.
     fn apply(directory: &mut AccountDirectory, change: &DirectoryChange, now: u64) -> bool {
-        directory.apply(change.clone(), directory.applied.map_or(0, |index| index + 1), now);
+        directory.apply(
+            change.clone(),
+            directory.applied.map_or(0, |index| index + 1),
+            now,
+        );
         directory.has_applied(change)
     }
 
@@ -209,9 +238,20 @@ mod tests {
         let first = ada();
         assert!(apply(&mut directory, &put(first.clone(), None), 1));
         assert!(!apply(&mut directory, &put(ada(), None), 1));
-        assert!(apply(&mut directory, &put(first.revised(), Some(first.revision)), 1));
-        assert!(!apply(&mut directory, &put(first.revised(), Some(first.revision)), 1));
-        let delete = DirectoryChange::Delete { name: "ada".to_owned(), replaces: first.revision };
+        assert!(apply(
+            &mut directory,
+            &put(first.revised(), Some(first.revision)),
+            1
+        ));
+        assert!(!apply(
+            &mut directory,
+            &put(first.revised(), Some(first.revision)),
+            1
+        ));
+        let delete = DirectoryChange::Delete {
+            name: "ada".to_owned(),
+            replaces: first.revision,
+        };
         assert!(!apply(&mut directory, &delete, 1));
     }
 
@@ -219,8 +259,14 @@ mod tests {
     fn entries_replayed_after_a_snapshot_restore_no_account() {
         let mut directory = AccountDirectory::default();
         let account = Account::new("ada".to_owned(), AccountKind::User);
-        let delete = DirectoryChange::Delete { name: "ada".to_owned(), replaces: account.revision };
-        let create = DirectoryChange::Put { account, replaces: None };
+        let delete = DirectoryChange::Delete {
+            name: "ada".to_owned(),
+            replaces: account.revision,
+        };
+        let create = DirectoryChange::Put {
+            account,
+            replaces: None,
+        };
         assert!(apply(&mut directory, &create, 1) && apply(&mut directory, &delete, 1));
         let snapshot = serde_json::to_string(&directory).expect("JSON");
         let mut directory: AccountDirectory = serde_json::from_str(&snapshot).expect("a directory");
@@ -232,7 +278,11 @@ mod tests {
     fn a_link_opens_one_session() {
         let mut directory = AccountDirectory::default();
         assert!(apply(&mut directory, &log_in("a", 1, Some("link")), 1));
-        assert!(apply(&mut directory, &DirectoryChange::LogOut { id: "a".to_owned() }, 2));
+        assert!(apply(
+            &mut directory,
+            &DirectoryChange::LogOut { id: "a".to_owned() },
+            2
+        ));
         assert!(!apply(&mut directory, &log_in("b", 3, Some("link")), 3));
         // The expired link is removed from `used_links`. A broker with a slow clock may still propose a login with it.
         assert!(!apply(&mut directory, &log_in("c", 99, Some("link")), 100));
@@ -245,8 +295,15 @@ mod tests {
         for n in 0..40 {
             assert!(apply(&mut directory, &log_in(&n.to_string(), n, None), n));
         }
-        assert_eq!(directory.sessions().map(|session| session.since).min(), Some(8));
-        apply(&mut directory, &DirectoryChange::LogOut { id: String::new() }, 1000);
+        assert_eq!(
+            directory.sessions().map(|session| session.since).min(),
+            Some(8)
+        );
+        apply(
+            &mut directory,
+            &DirectoryChange::LogOut { id: String::new() },
+            1000,
+        );
         assert_eq!(directory.sessions().count(), 0);
     }
 }

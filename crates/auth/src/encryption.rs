@@ -27,7 +27,10 @@ impl Authenticator {
             )
         })?;
         let secrets = ClusterSecrets::read_or_create(file);
-        Ok(secrets.map_err(|error| AuthError::Unavailable(error.to_string()))?.current().clone())
+        Ok(secrets
+            .map_err(|error| AuthError::Unavailable(error.to_string()))?
+            .current()
+            .clone())
     }
 
     /// Encrypts the secrets of the setting `key`.
@@ -36,7 +39,11 @@ impl Authenticator {
     /// `Conflict` if the brokers share no secret, and `Unavailable` if its file cannot be created.
     pub fn encrypt(&self, key: &str, plaintext: &[u8]) -> Result<String, AuthError> {
         let secret = self.encryption_secret()?;
-        Ok(format!("{}.{}", secret.id, encrypt(&secret.derive(LABEL), key, plaintext)))
+        Ok(format!(
+            "{}.{}",
+            secret.id,
+            encrypt(&secret.derive(LABEL), key, plaintext)
+        ))
     }
 
     /// Reverses [`Self::encrypt`]. Returns `None` if this broker does not have the secret that was used.

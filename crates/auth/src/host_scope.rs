@@ -19,7 +19,9 @@ impl HostScope {
     /// Checks a name. `@` and `:` are rejected, because the `instance` label would be ambiguous with them.
     pub(crate) fn new(name: &str) -> Result<Self, String> {
         let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len())
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+            && name
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
         is_valid.then(|| Self(name.to_owned())).ok_or_else(|| {
             format!("a host name must have 1 to {NAME_BYTES_MAX} letters, digits and the characters . _ -")
         })
@@ -42,7 +44,8 @@ impl HostScope {
 
     /// Whether `id` is the producer id of a process on this host: `NAME.RANDOM`.
     pub(crate) fn has_producer(&self, id: &str) -> bool {
-        id.rsplit_once('.').is_some_and(|(name, random)| name == self.0 && is_random_part(random))
+        id.rsplit_once('.')
+            .is_some_and(|(name, random)| name == self.0 && is_random_part(random))
     }
 
     /// Whether a topic shows that it holds series of this host.
@@ -64,7 +67,9 @@ impl HostScope {
     }
 
     fn has_instance(&self, instance: &str) -> bool {
-        let with_port = instance.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+        let with_port = instance
+            .rsplit_once(':')
+            .filter(|(_, port)| port.parse::<u16>().is_ok());
         let host = with_port.map_or(instance, |(host, _)| host);
         host.rsplit('@').next() == Some(self.name())
     }

@@ -26,7 +26,9 @@ pub(crate) struct IdPattern(pub(crate) String);
 impl IdPattern {
     /// Whether `id` matches, without regard to reserved prefixes.
     pub(crate) fn matches(&self, id: &str) -> bool {
-        self.0.strip_suffix('*').map_or(self.0 == id, |prefix| id.starts_with(prefix))
+        self.0
+            .strip_suffix('*')
+            .map_or(self.0 == id, |prefix| id.starts_with(prefix))
     }
 
     pub(crate) fn allows(&self, id: &str) -> bool {
@@ -34,7 +36,9 @@ impl IdPattern {
     }
 
     pub(crate) fn covers(&self, other: &Self) -> bool {
-        let Some(prefix) = other.0.strip_suffix('*') else { return self.allows(&other.0) };
+        let Some(prefix) = other.0.strip_suffix('*') else {
+            return self.allows(&other.0);
+        };
         let adds_jobs = prefix.starts_with(JOBS_PREFIX) && !self.0.starts_with(JOBS_PREFIX);
         self.0.ends_with('*') && self.allows(prefix) && !adds_jobs
     }
@@ -48,7 +52,9 @@ fn reserved_prefix(id: &str) -> &str {
         return &id[..=name.len()];
     }
     // The suffix is checked too, because the ids of a producer on a host named `jobs` have the same prefix.
-    let job = id.strip_prefix(JOBS_PREFIX).map(|job| job.strip_suffix(".rows").unwrap_or(job));
+    let job = id
+        .strip_prefix(JOBS_PREFIX)
+        .map(|job| job.strip_suffix(".rows").unwrap_or(job));
     match job.and_then(|job| job.rsplit_once('-')) {
         Some((_, random)) if is_random_part(random) => JOBS_PREFIX,
         _ => "",
@@ -64,5 +70,7 @@ pub(crate) fn is_account_name(name: &str) -> bool {
     let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     name.len() <= NAME_BYTES_MAX
         && name.starts_with(is_alphanumeric)
-        && name.chars().all(|c| is_alphanumeric(c) || matches!(c, '.' | '_' | '-' | '@'))
+        && name
+            .chars()
+            .all(|c| is_alphanumeric(c) || matches!(c, '.' | '_' | '-' | '@'))
 }

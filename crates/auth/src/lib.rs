@@ -12,7 +12,10 @@
 //!
 //! Only the [`Authenticator`] creates a [`Principal`], and the store requires a `Principal` forevery client request. A
 //! `Principal` does not cache its ACL. It looks it up on every use, so a revocation also reaches open connections.
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
+#![cfg_attr(
+    test,
+    allow(clippy::disallowed_methods, reason = "tests use real files and time")
+)]
 
 mod account;
 mod acl;

@@ -90,10 +90,17 @@ impl PasswordHasher {
 
 fn argon2id(password: &str, salt: &[u8], params: Params) -> Option<[u8; 32]> {
     let mut memory = Vec::new();
-    memory.try_reserve_exact(params.block_count().max(MAPPED_BYTES / Block::SIZE)).ok()?;
+    memory
+        .try_reserve_exact(params.block_count().max(MAPPED_BYTES / Block::SIZE))
+        .ok()?;
     memory.resize(params.block_count(), Block::default());
-    let (argon2, mut hash) = (Argon2::new(Algorithm::Argon2id, Version::V0x13, params), [0; 32]);
-    argon2.hash_password_into_with_memory(password.as_bytes(), salt, &mut hash, memory).ok()?;
+    let (argon2, mut hash) = (
+        Argon2::new(Algorithm::Argon2id, Version::V0x13, params),
+        [0; 32],
+    );
+    argon2
+        .hash_password_into_with_memory(password.as_bytes(), salt, &mut hash, memory)
+        .ok()?;
     Some(hash)
 }
 
@@ -112,7 +119,10 @@ mod tests {
         let library_result = Argon2::default().verify_password(b"correct horse", hash.as_str());
         assert_eq!(library_result, Ok(()));
         assert_eq!(hasher.verify("correct horse", Some(&hash)).await, Ok(true));
-        assert_eq!(hasher.verify("correct horse ", Some(&hash)).await, Ok(false));
+        assert_eq!(
+            hasher.verify("correct horse ", Some(&hash)).await,
+            Ok(false)
+        );
         assert_eq!(hasher.verify("correct horse", None).await, Ok(false));
         assert!(hasher.hash("seven 7").await.is_err());
     }

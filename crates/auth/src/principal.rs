@@ -42,7 +42,9 @@ impl Principal {
     /// Returns the name of the account, or `None` for an anonymous client (authentication off).
     #[must_use]
     pub fn account_name(&self) -> Option<&str> {
-        self.identity.as_ref().map(|identity| identity.name.as_str())
+        self.identity
+            .as_ref()
+            .map(|identity| identity.name.as_str())
     }
 
     /// Returns the name of the account, or `anybody`.
@@ -68,7 +70,9 @@ impl Principal {
         if self.identity.is_none() {
             return Ok(Acl::UNLIMITED);
         }
-        let own = self.with_account(|account| account.acl().clone())?.unwrap_or(Acl::UNLIMITED);
+        let own = self
+            .with_account(|account| account.acl().clone())?
+            .unwrap_or(Acl::UNLIMITED);
         match &self.restriction {
             Some(restriction) => self.restrict(own, restriction),
             None => Ok(own),
@@ -81,9 +85,15 @@ impl Principal {
     /// When the account does not exist.
     pub fn restricted_to(self, account: Option<&str>) -> Result<Self, AuthError> {
         let restriction = account.map(|it| {
-            Arc::new(AccountRestriction { account: it.to_owned(), cached: Mutex::default() })
+            Arc::new(AccountRestriction {
+                account: it.to_owned(),
+                cached: Mutex::default(),
+            })
         });
-        let principal = Self { restriction, ..self };
+        let principal = Self {
+            restriction,
+            ..self
+        };
         principal.acl().map(|_| principal)
     }
 
@@ -105,10 +115,21 @@ impl Principal {
     }
 
     fn with_account<T>(&self, f: impl FnOnce(&Arc<Account>) -> T) -> Result<Option<T>, AuthError> {
-        let Some(identity) = &self.identity else { return Ok(None) };
+        let Some(identity) = &self.identity else {
+            return Ok(None);
+        };
         // A key does not expire, so the clock is read for tokens only.
-        let now = if identity.token.is_some() { self.state.now() } else { 0 };
-        Ok(self.state.snapshot.borrow().account_of(identity, now)?.map(f))
+        let now = if identity.token.is_some() {
+            self.state.now()
+        } else {
+            0
+        };
+        Ok(self
+            .state
+            .snapshot
+            .borrow()
+            .account_of(identity, now)?
+            .map(f))
     }
 
     /// Checks a permission, and records a denial in the audit log. `action` describes the request, as in `read a/b`.
@@ -138,24 +159,35 @@ impl Principal {
 
     /// Records in the audit log that the principal was allowed to do something. `action` must not contain a secret.
     pub fn audit(&self, action: &str) {
-        if self.acl().is_ok_and(|acl| acl.has(Permission::Admin, &Pattern::all())) {
-            self.state.audit.record_allowed(self.name(), self.address, action);
+        if self
+            .acl()
+            .is_ok_and(|acl| acl.has(Permission::Admin, &Pattern::all()))
+        {
+            self.state
+                .audit
+                .record_allowed(self.name(), self.address, action);
         } else {
-            self.state.audit.record_allowed_throttled(self.name(), self.address, action);
+            self.state
+                .audit
+                .record_allowed_throttled(self.name(), self.address, action);
         }
     }
 
     /// Records a denial in the audit log, and returns `error`.
     #[must_use]
     pub fn deny(&self, action: &str, error: AuthError) -> AuthError {
-        self.state.audit.record_account_denied(self.name(), self.address, action, &error);
+        self.state
+            .audit
+            .record_account_denied(self.name(), self.address, action, &error);
         error
     }
 
     /// Waits until the principal's credential has expired or was revoked. The protocol handler then ends the
     /// connection.
     pub async fn revoked(&self) -> AuthError {
-        let Some(identity) = &self.identity else { return std::future::pending().await };
+        let Some(identity) = &self.identity else {
+            return std::future::pending().await;
+        };
         let mut snapshot = self.state.snapshot.subscribe();
         loop {
             if let Err(error) = self.acl() {
@@ -171,7 +203,10 @@ impl Principal {
     }
 
     fn limits(&self) -> AccountLimits {
-        self.with_account(|account| account.limits).ok().flatten().unwrap_or_default()
+        self.with_account(|account| account.limits)
+            .ok()
+            .flatten()
+            .unwrap_or_default()
     }
 
     fn limiter(&self) -> Option<Arc<AccountLimiter>> {
@@ -184,8 +219,14 @@ impl Principal {
     /// # Errors
     /// When the account has reached one of the two.
     pub fn connect(&self, port: &'static str, limit: usize) -> Result<ConnectionGuard, AuthError> {
-        let max = self.limits().connections.map_or(u64::MAX, |max| max.get().into());
-        let refuse = |text| AuthError::RateLimited { text, retry_after: Duration::from_secs(1) };
+        let max = self
+            .limits()
+            .connections
+            .map_or(u64::MAX, |max| max.get().into());
+        let refuse = |text| AuthError::RateLimited {
+            text,
+            retry_after: Duration::from_secs(1),
+        };
         self.state.limiters.connect(self.name(), (port, limit), |count, usage| {
             if count >= max {
                 let text = format!(
@@ -203,12 +244,16 @@ impl Principal {
     /// # Errors
     /// When the account has used its quota.
     pub fn open_event_stream(&self, limit: usize) -> Result<ConnectionGuard, AuthError> {
-        self.state.limiters.connect(self.name(), (EVENT_STREAMS, limit), |_, usage| {
-            // An account's first stream may replace one of another address.
-            self.check_quota(crate::SharedResource::EventStreams, usage, usage.own.min(1)).map_err(
-                |text| AuthError::RateLimited { text, retry_after: Duration::from_secs(1) },
-            )
-        })
+        self.state
+            .limiters
+            .connect(self.name(), (EVENT_STREAMS, limit), |_, usage| {
+                // An account's first stream may replace one of another address.
+                self.check_quota(crate::SharedResource::EventStreams, usage, usage.own.min(1))
+                    .map_err(|text| AuthError::RateLimited {
+                        text,
+                        retry_after: Duration::from_secs(1),
+                    })
+            })
     }
 
     /// Counts one request of `bytes` bytes, for a protocol that has a retryable error.
@@ -216,16 +261,25 @@ impl Principal {
     /// # Errors
     /// When the account is over a limit.
     pub fn try_request(&self, bytes: u64) -> Result<(), AuthError> {
-        let Some(limiter) = self.limiter() else { return Ok(()) };
-        for (rate, amount, unit) in
-            [(&limiter.requests, 1, "requests"), (&limiter.bytes, bytes, "bytes")]
-        {
+        let Some(limiter) = self.limiter() else {
+            return Ok(());
+        };
+        for (rate, amount, unit) in [
+            (&limiter.requests, 1, "requests"),
+            (&limiter.bytes, bytes, "bytes"),
+        ] {
             if let Some(Err(wait)) = rate.as_ref().map(|rate| rate.try_acquire(amount)) {
-                let text =
-                    format!("{} has reached its limit of {unit} a second: slow down", self.name());
-                return Err(
-                    self.deny("send a request", AuthError::RateLimited { text, retry_after: wait })
+                let text = format!(
+                    "{} has reached its limit of {unit} a second: slow down",
+                    self.name()
                 );
+                return Err(self.deny(
+                    "send a request",
+                    AuthError::RateLimited {
+                        text,
+                        retry_after: wait,
+                    },
+                ));
             }
         }
         Ok(())
@@ -244,10 +298,14 @@ impl Principal {
         while (requests, bytes) != (0, 0)
             && let Some(limiter) = self.limiter()
         {
-            for (rate, remaining) in
-                [(&limiter.requests, &mut requests), (&limiter.bytes, &mut bytes)]
-            {
-                match rate.as_ref().map_or(Ok(*remaining), |rate| rate.try_acquire(*remaining)) {
+            for (rate, remaining) in [
+                (&limiter.requests, &mut requests),
+                (&limiter.bytes, &mut bytes),
+            ] {
+                match rate
+                    .as_ref()
+                    .map_or(Ok(*remaining), |rate| rate.try_acquire(*remaining))
+                {
                     Ok(acquired) => *remaining -= acquired,
                     Err(wait) => sleep(wait).await,
                 }

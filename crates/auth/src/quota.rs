@@ -62,7 +62,11 @@ impl SharedResource {
                 "topics in a partition",
                 "use existing topics, or ask an administrator to delete old records",
             ),
-            Self::Series => ("series", "active series (--max-series)", "send fewer label values"),
+            Self::Series => (
+                "series",
+                "active series (--max-series)",
+                "send fewer label values",
+            ),
             Self::Partitions => (
                 "partitions",
                 "partitions",
@@ -74,9 +78,11 @@ impl SharedResource {
                 "write more slowly, or create a stream for these topics",
             ),
             Self::Queues => ("queues", "queues in a partition", "delete a queue"),
-            Self::QueueBytes => {
-                ("queue_bytes", "bytes of unfinished messages in a partition", FINISH)
-            }
+            Self::QueueBytes => (
+                "queue_bytes",
+                "bytes of unfinished messages in a partition",
+                FINISH,
+            ),
             Self::QueueEntries => (
                 "queue_entries",
                 "bytes for tracking messages and deduplication ids in a partition",
@@ -92,9 +98,11 @@ impl SharedResource {
                 "bytes of sessions and groups",
                 "delete some with `aklight consumers remove`, or wait until they expire",
             ),
-            Self::GroupMembers => {
-                ("group_members", "bytes of members of Kafka groups", "stop some consumers")
-            }
+            Self::GroupMembers => (
+                "group_members",
+                "bytes of members of Kafka groups",
+                "stop some consumers",
+            ),
             Self::Transactions => (
                 "transactions",
                 "bytes of transactional ids and open transactions",
@@ -105,10 +113,16 @@ impl SharedResource {
                 "connections to this port (--max-connections)",
                 "close one, or use another broker",
             ),
-            Self::Subscriptions => {
-                ("subscriptions", "bytes of subscriptions", "use wildcards, or another broker")
-            }
-            Self::EventStreams => ("event_streams", "event streams", "close a page of the web UI"),
+            Self::Subscriptions => (
+                "subscriptions",
+                "bytes of subscriptions",
+                "use wildcards, or another broker",
+            ),
+            Self::EventStreams => (
+                "event_streams",
+                "event streams",
+                "close a page of the web UI",
+            ),
         }
     }
 
@@ -159,14 +173,25 @@ impl Principal {
     #[cold]
     pub fn refuse_over_quota(&self, resource: SharedResource, limit: u64) -> String {
         let (name, unit, remedy) = resource.describe();
-        let text = format!("{} has used its quota of the {limit} {unit}: {remedy}", self.name());
-        let (key, now_ms) = ((self.name().to_owned(), resource), self.state.clock.monotonic_ms());
+        let text = format!(
+            "{} has used its quota of the {limit} {unit}: {remedy}",
+            self.name()
+        );
+        let (key, now_ms) = (
+            (self.name().to_owned(), resource),
+            self.state.clock.monotonic_ms(),
+        );
         let mut refusals = self.state.quota_refusals.0.lock();
-        if refusals.get(&key).is_none_or(|at_ms| now_ms.saturating_sub(*at_ms) >= AUDIT_INTERVAL_MS)
+        if refusals
+            .get(&key)
+            .is_none_or(|at_ms| now_ms.saturating_sub(*at_ms) >= AUDIT_INTERVAL_MS)
         {
             refusals.insert(key, now_ms);
             drop(refusals);
-            drop(self.deny(&format!("use more {name}"), AuthError::Forbidden(text.clone())));
+            drop(self.deny(
+                &format!("use more {name}"),
+                AuthError::Forbidden(text.clone()),
+            ));
         }
         text
     }

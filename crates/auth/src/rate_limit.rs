@@ -41,13 +41,18 @@ pub(crate) struct DirectRateLimiter {
 impl DirectRateLimiter {
     pub(crate) fn new(quota: Quota, clock: &SharedClock) -> Self {
         let limiter = RateLimiter::direct_with_clock(quota, MonotonicClock(clock.clone()));
-        Self { limiter, burst: quota.burst_size() }
+        Self {
+            limiter,
+            burst: quota.burst_size(),
+        }
     }
 
     /// Acquires up to `amount` units, but at most one burst. Returns how many were acquired, or how long to wait for
     /// them.
     pub(crate) fn try_acquire(&self, amount: u64) -> Result<u64, Duration> {
-        let amount = u32::try_from(amount).unwrap_or(u32::MAX).min(self.burst.get());
+        let amount = u32::try_from(amount)
+            .unwrap_or(u32::MAX)
+            .min(self.burst.get());
         match NonZeroU32::new(amount).map(|amount| self.limiter.check_n(amount)) {
             Some(Ok(Err(not_until))) => Err(not_until.wait_time_from(self.limiter.clock().now())),
             _ => Ok(amount.into()),
@@ -65,7 +70,10 @@ pub(crate) struct KeyedRateLimiter<K: Hash + Eq + Clone> {
 impl<K: Hash + Eq + Clone> KeyedRateLimiter<K> {
     pub(crate) fn new(quota: Quota, clock: &SharedClock) -> Self {
         let limiter = RateLimiter::hashmap_with_clock(quota, MonotonicClock(clock.clone()));
-        Self { limiter, cleanup: DirectRateLimiter::new(Quota::per_second(NonZeroU32::MIN), clock) }
+        Self {
+            limiter,
+            cleanup: DirectRateLimiter::new(Quota::per_second(NonZeroU32::MIN), clock),
+        }
     }
 
     /// Acquires one unit for a key, or returns how long to wait. While the table is full, every key must wait.
@@ -110,14 +118,21 @@ type ConnectionCounts = Mutex<HashMap<String, HashMap<&'static str, u64>>>;
 
 impl AccountLimiters {
     pub(crate) fn new(clock: SharedClock) -> Self {
-        Self { clock, limiters: Mutex::default(), connections: Arc::default() }
+        Self {
+            clock,
+            limiters: Mutex::default(),
+            connections: Arc::default(),
+        }
     }
 
     /// Returns an account's rate limiters, or `None` if it has no rate limit. Changing the limits resets the limiters.
     pub(crate) fn get(&self, name: &str, limits: AccountLimits) -> Option<Arc<AccountLimiter>> {
         limits.requests_per_second.or(limits.bytes_per_second)?;
         let mut limiters = self.limiters.lock();
-        if let Some(limiter) = limiters.get(name).filter(|limiter| limiter.limits == limits) {
+        if let Some(limiter) = limiters
+            .get(name)
+            .filter(|limiter| limiter.limits == limits)
+        {
             return Some(limiter.clone());
         }
         if limiters.len() > ACCOUNTS_MAX {
@@ -125,9 +140,15 @@ impl AccountLimiters {
             limiters.clear();
         }
         let rate = |limit| DirectRateLimiter::new(Quota::per_second(limit), &self.clock);
-        let (requests, bytes) =
-            (limits.requests_per_second.map(rate), limits.bytes_per_second.map(rate));
-        let limiter = Arc::new(AccountLimiter { limits, requests, bytes });
+        let (requests, bytes) = (
+            limits.requests_per_second.map(rate),
+            limits.bytes_per_second.map(rate),
+        );
+        let limiter = Arc::new(AccountLimiter {
+            limits,
+            requests,
+            bytes,
+        });
         limiters.insert(name.to_owned(), limiter.clone());
         Some(limiter)
     }
@@ -144,10 +165,25 @@ impl AccountLimiters {
         let used = counts.values().filter_map(|ports| ports.get(port)).sum();
         let ports = counts.entry(name.to_owned()).or_default();
         let own = ports.get(port).copied().unwrap_or(0);
-        let connections = ports.iter().filter(|it| *it.0 != EVENT_STREAMS).map(|it| it.1).sum();
-        check(connections, QuotaUsage { own, used, limit: limit as u64 })?;
+        let connections = ports
+            .iter()
+            .filter(|it| *it.0 != EVENT_STREAMS)
+            .map(|it| it.1)
+            .sum();
+        check(
+            connections,
+            QuotaUsage {
+                own,
+                used,
+                limit: limit as u64,
+            },
+        )?;
         ports.insert(port, own + 1);
-        Ok(ConnectionGuard { counts: self.connections.clone(), name: name.to_owned(), port })
+        Ok(ConnectionGuard {
+            counts: self.connections.clone(),
+            name: name.to_owned(),
+            port,
+        })
     }
 }
 
@@ -164,7 +200,9 @@ pub struct ConnectionGuard {
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let mut counts = self.counts.lock();
-        let Some(ports) = counts.get_mut(&self.name) else { return };
+        let Some(ports) = counts.get_mut(&self.name) else {
+            return;
+        };
         ports.entry(self.port).and_modify(|count| *count -= 1);
         if ports.values().all(|count| *count == 0) {
             counts.remove(&self.name);

@@ -6,7 +6,10 @@
 //!
 //! HKDF-SHA256 (RFC 5869) derives a separate key for each purpose. The labels below are part of the format: if one
 //! changed, all keys, tokens or certificates of existing clusters would become invalid.
-#![expect(clippy::disallowed_methods, reason = "the file of the cluster's secret")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the file of the cluster's secret"
+)]
 
 use std::fmt;
 use std::fs::{self, OpenOptions};
@@ -74,7 +77,11 @@ pub(crate) struct ClusterSecret {
 impl ClusterSecret {
     fn new(bytes: [u8; 32]) -> Self {
         let id = URL_SAFE_NO_PAD.encode(&derive(&bytes, "id")[..ID_BYTES]);
-        Self { id, hmac_key: hmac::Key::new(hmac::HMAC_SHA256, &derive(&bytes, "keys")), bytes }
+        Self {
+            id,
+            hmac_key: hmac::Key::new(hmac::HMAC_SHA256, &derive(&bytes, "keys")),
+            bytes,
+        }
     }
 
     /// Returns 32 bytes for the purpose that `label` names. They reveal nothing about the bytes of another label.
@@ -90,7 +97,10 @@ impl ClusterSecret {
     /// Derives the secret part of the client key `id` from this cluster secret.
     pub(crate) fn key_secret(&self, id: &str, generation: u64) -> String {
         // The generation has a fixed length, so two different pairs never give the same input.
-        let tag = hmac::sign(&self.hmac_key, &[&generation.to_be_bytes(), id.as_bytes()].concat());
+        let tag = hmac::sign(
+            &self.hmac_key,
+            &[&generation.to_be_bytes(), id.as_bytes()].concat(),
+        );
         URL_SAFE_NO_PAD.encode(&tag.as_ref()[..KEY_SECRET_BYTES])
     }
 }
@@ -98,7 +108,9 @@ impl ClusterSecret {
 fn derive(secret: &[u8; 32], label: &str) -> [u8; 32] {
     let (mut bytes, info) = ([0; 32], [label.as_bytes()]);
     let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(secret);
-    let expanded = extracted.expand(&info, hkdf::HKDF_SHA256).and_then(|key| key.fill(&mut bytes));
+    let expanded = extracted
+        .expand(&info, hkdf::HKDF_SHA256)
+        .and_then(|key| key.fill(&mut bytes));
     expanded.expect("the output has the length of one SHA-256 digest");
     bytes
 }
@@ -118,8 +130,14 @@ impl ClusterSecrets {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-        let secrets =
-            lines.map(|line| STANDARD.decode(line).ok()?.try_into().ok().map(ClusterSecret::new));
+        let secrets = lines.map(|line| {
+            STANDARD
+                .decode(line)
+                .ok()?
+                .try_into()
+                .ok()
+                .map(ClusterSecret::new)
+        });
         let secrets: Vec<_> = secrets.collect::<Option<_>>()?;
         (1..=2).contains(&secrets.len()).then_some(Self(secrets))
     }
@@ -127,7 +145,10 @@ impl ClusterSecrets {
     /// Returns the secrets as the content of a secret file: one line of base64 for each.
     #[must_use]
     pub fn text(&self) -> String {
-        self.0.iter().map(|secret| STANDARD.encode(secret.bytes) + "\n").collect()
+        self.0
+            .iter()
+            .map(|secret| STANDARD.encode(secret.bytes) + "\n")
+            .collect()
     }
 
     /// Reads a secret file. Returns `None` if the file does not exist. The file's group may be allowed to read it,
@@ -136,16 +157,23 @@ impl ClusterSecrets {
     /// # Errors
     /// When the file cannot be read, is accessible to all users, or does not hold secrets.
     pub fn read(path: &Path) -> Result<Option<Self>, SecretError> {
-        let io_error = |cause| SecretError::Io { path: path.to_owned(), cause };
+        let io_error = |cause| SecretError::Io {
+            path: path.to_owned(),
+            cause,
+        };
         let bytes = match fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(io_error)?,
         };
         if fs::metadata(path).map_err(io_error)?.permissions().mode() & 0o006 != 0 {
-            return Err(SecretError::Exposed { path: path.to_owned() });
+            return Err(SecretError::Exposed {
+                path: path.to_owned(),
+            });
         }
         let secrets = std::str::from_utf8(&bytes).ok().and_then(Self::parse);
-        secrets.map(Some).ok_or_else(|| SecretError::Malformed { path: path.to_owned() })
+        secrets.map(Some).ok_or_else(|| SecretError::Malformed {
+            path: path.to_owned(),
+        })
     }
 
     /// Reads a secret file, or creates it with a random secret and mode 0600. If several processes do this at the same
@@ -157,7 +185,10 @@ impl ClusterSecrets {
         if let Some(secrets) = Self::read(path)? {
             return Ok(secrets);
         }
-        let io_error = |cause| SecretError::Io { path: path.to_owned(), cause };
+        let io_error = |cause| SecretError::Io {
+            path: path.to_owned(),
+            cause,
+        };
         create_atomically(path, &Self::random().text()).map_err(io_error)?;
         Self::read(path)?.ok_or_else(|| io_error(io::ErrorKind::NotFound.into()))
     }
@@ -189,10 +220,16 @@ fn create_atomically(path: &Path, text: &str) -> io::Result<()> {
     }
     let temp_path =
         path.with_added_extension(format!("{:x}.new", u64::from_be_bytes(random_bytes())));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&temp_path)?;
     // Unlike a rename, a link fails if another process has created the file in the meantime.
-    let linked = (file.write_all(text.as_bytes()).and_then(|()| file.sync_all()))
-        .and_then(|()| fs::hard_link(&temp_path, path));
+    let linked = (file
+        .write_all(text.as_bytes())
+        .and_then(|()| file.sync_all()))
+    .and_then(|()| fs::hard_link(&temp_path, path));
     fs::remove_file(&temp_path)?;
     match linked {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -236,9 +273,18 @@ mod tests {
     fn derived_keys_never_change() {
         let secrets = ClusterSecrets::parse(LINE).expect("a secret");
         assert_eq!(secrets.ids().collect::<Vec<_>>(), ["klSmIxSTKX2T"]);
-        assert_eq!(secrets.key("producer", 0), "producer.cSV0CV0pMW0Dlb_niL8aLt6_agRUj8UeZGv5De0b");
-        assert_eq!(secrets.key("consumer", 0), "consumer.4nDVIf6T4dwKzkA7BZEpPYXiu5zZSRiV_H_rfu-b");
-        assert_eq!(secrets.key("producer", 1), "producer.Qg7gg1oIfvHSavyFpXsvV4qYlhYeDQI5eFwsLCjp");
+        assert_eq!(
+            secrets.key("producer", 0),
+            "producer.cSV0CV0pMW0Dlb_niL8aLt6_agRUj8UeZGv5De0b"
+        );
+        assert_eq!(
+            secrets.key("consumer", 0),
+            "consumer.4nDVIf6T4dwKzkA7BZEpPYXiu5zZSRiV_H_rfu-b"
+        );
+        assert_eq!(
+            secrets.key("producer", 1),
+            "producer.Qg7gg1oIfvHSavyFpXsvV4qYlhYeDQI5eFwsLCjp"
+        );
     }
 
     #[test]
@@ -246,7 +292,14 @@ mod tests {
         for good in [format!("{LINE}\n"), format!(" {LINE}\r\n\n{LINE}")] {
             assert!(ClusterSecrets::parse(&good).is_some(), "{good}");
         }
-        for bad in ["", "\n", "secret", "AAAA", &[LINE; 3].join("\n"), &format!("{LINE}\nx")] {
+        for bad in [
+            "",
+            "\n",
+            "secret",
+            "AAAA",
+            &[LINE; 3].join("\n"),
+            &format!("{LINE}\nx"),
+        ] {
             assert!(ClusterSecrets::parse(bad).is_none(), "{bad}");
         }
     }
@@ -257,15 +310,27 @@ mod tests {
         let path = dir.path().join("new").join(SECRET_FILE);
         let results: Vec<_> = std::thread::scope(|scope| {
             let threads = [(); 8].map(|()| scope.spawn(|| ClusterSecrets::read_or_create(&path)));
-            threads.map(|thread| thread.join().expect("no panic").expect("created")).into()
+            threads
+                .map(|thread| thread.join().expect("no panic").expect("created"))
+                .into()
         });
         assert!(results.iter().all(|secrets| *secrets == results[0]));
-        assert_eq!(fs::metadata(&path).expect("a file").permissions().mode() & 0o777, 0o600);
-        assert_eq!(fs::read_dir(dir.path().join("new")).expect("listed").count(), 1);
+        assert_eq!(
+            fs::metadata(&path).expect("a file").permissions().mode() & 0o777,
+            0o600
+        );
+        assert_eq!(
+            fs::read_dir(dir.path().join("new"))
+                .expect("listed")
+                .count(),
+            1
+        );
         assert!(!format!("{:?}", results[0]).contains(results[0].text().trim()));
 
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("changed");
-        let error = ClusterSecrets::read(&path).expect_err("exposed").to_string();
+        let error = ClusterSecrets::read(&path)
+            .expect_err("exposed")
+            .to_string();
         assert!(error.contains("chmod 600"), "{error}");
     }
 }

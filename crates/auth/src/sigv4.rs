@@ -27,8 +27,11 @@ const TOLERANCE_SECONDS: u64 = 15 * 60;
 const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
 /// The bytes that must be percent-encoded in a name or value of the query, and in a path.
-const QUERY_ENCODE_SET: &AsciiSet =
-    &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const QUERY_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~');
 const PATH_ENCODE_SET: &AsciiSet = &QUERY_ENCODE_SET.remove(b'/');
 
 const TARGET_HEADER: &str = "x-amz-target";
@@ -73,8 +76,13 @@ impl RequestSignature {
             )
         };
         let field = |name| {
-            let mut pairs = fields.split(',').filter_map(|field| field.trim().split_once('='));
-            pairs.find(|(found, _)| *found == name).map(|(_, value)| value).ok_or_else(malformed)
+            let mut pairs = fields
+                .split(',')
+                .filter_map(|field| field.trim().split_once('='));
+            pairs
+                .find(|(found, _)| *found == name)
+                .map(|(_, value)| value)
+                .ok_or_else(malformed)
         };
         let (id, scope) = field("Credential")?.split_once('/').ok_or_else(malformed)?;
         let timestamp = request.header("x-amz-date");
@@ -88,25 +96,37 @@ impl RequestSignature {
         if !names.split(';').is_sorted_by(|one, next| one < next)
             || names.split(';').all(|name| name != "host")
         {
-            return Err(AuthError::unauthorized("SignedHeaders must be sorted, and include host"));
+            return Err(AuthError::unauthorized(
+                "SignedHeaders must be sorted, and include host",
+            ));
         }
         // `x-amz-target` names the action of an SQS request. If it were unsigned, an attacker could change the action.
         if !request.header(TARGET_HEADER).is_empty()
             && names.split(';').all(|name| name != TARGET_HEADER)
         {
-            return Err(AuthError::unauthorized("SignedHeaders must include x-amz-target"));
+            return Err(AuthError::unauthorized(
+                "SignedHeaders must include x-amz-target",
+            ));
         }
-        let headers: String =
-            names.split(';').map(|name| format!("{name}:{}\n", request.header(name))).collect();
-        let (method, path, body) =
-            (request.method, request.canonical_path(service), request.body_hash()?);
+        let headers: String = names
+            .split(';')
+            .map(|name| format!("{name}:{}\n", request.header(name)))
+            .collect();
+        let (method, path, body) = (
+            request.method,
+            request.canonical_path(service),
+            request.body_hash()?,
+        );
         // Some clients sign the query as it was written, and some encode its `|` only after they have signed it. All of
         // these forms have the same meaning, so all are accepted.
         let decode_pipes = |text: &str| text.replace("%7C", "|");
         let strings_to_sign = [canonical_encode, str::to_owned, decode_pipes].map(|encode| {
             let query = request.canonical_query(encode);
             let canonical = format!("{method}\n{path}\n{query}\n{headers}\n{names}\n{body}");
-            format!("{SIGV4_SCHEME}\n{timestamp}\n{scope}\n{}", sha256(canonical.as_bytes()))
+            format!(
+                "{SIGV4_SCHEME}\n{timestamp}\n{scope}\n{}",
+                sha256(canonical.as_bytes())
+            )
         });
         let hex = field("Signature")?.to_owned();
         Ok(Self {
@@ -122,12 +142,17 @@ impl RequestSignature {
     /// Also accepts `public`: the signature of the request as it was before a proxy changed its host and its path.
     #[must_use]
     pub fn or_public(self, public: Self) -> Self {
-        Self { public: Some((Box::new(public), false.into())), ..self }
+        Self {
+            public: Some((Box::new(public), false.into())),
+            ..self
+        }
     }
 
     /// Whether the form of [`Self::or_public`] was verified.
     pub fn is_public(&self) -> bool {
-        self.public.as_ref().is_some_and(|(_, is_verified)| is_verified.load(Ordering::Relaxed))
+        self.public
+            .as_ref()
+            .is_some_and(|(_, is_verified)| is_verified.load(Ordering::Relaxed))
     }
 
     /// Checks that the request was signed at about `now` (Unix seconds).
@@ -150,10 +175,15 @@ impl RequestSignature {
             return true;
         }
         let sign = |key: &[u8], text: &str| {
-            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec()
+            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes())
+                .as_ref()
+                .to_vec()
         };
         let first = format!("AWS4{secret}").into_bytes();
-        let key = self.scope.split('/').fold(first, |key, part| sign(&key, part));
+        let key = self
+            .scope
+            .split('/')
+            .fold(first, |key, part| sign(&key, part));
         self.strings_to_sign.iter().any(|text| {
             verify_slices_are_equal(hex(&sign(&key, text)).as_bytes(), self.hex.as_bytes()).is_ok()
         })
@@ -181,14 +211,23 @@ impl SignedRequest<'_> {
     fn canonical_query(&self, encode: fn(&str) -> String) -> String {
         let pairs = self.query.split('&').filter(|pair| !pair.is_empty());
         let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        let mut pairs: Vec<_> = pairs.map(|(name, value)| [encode(name), encode(value)]).collect();
+        let mut pairs: Vec<_> = pairs
+            .map(|(name, value)| [encode(name), encode(value)])
+            .collect();
         pairs.sort_unstable();
-        pairs.iter().map(|pair| pair.join("=")).collect::<Vec<_>>().join("&")
+        pairs
+            .iter()
+            .map(|pair| pair.join("="))
+            .collect::<Vec<_>>()
+            .join("&")
     }
 
     /// Returns the hash of the body that was received. The hash that the client states in a header is not used.
     fn body_hash(&self) -> Result<String, AuthError> {
-        match (self.header("x-amz-content-sha256") == UNSIGNED_PAYLOAD, self.body) {
+        match (
+            self.header("x-amz-content-sha256") == UNSIGNED_PAYLOAD,
+            self.body,
+        ) {
             (false, body) => Ok(sha256(body)),
             (true, []) => Ok(UNSIGNED_PAYLOAD.to_owned()),
             (true, _) => Err(AuthError::Unauthorized(format!(
@@ -207,7 +246,12 @@ fn canonical_encode(text: &str) -> String {
 /// Converts a time such as `20261226T023000Z` to Unix seconds.
 fn parse_timestamp(timestamp: &str) -> Option<u64> {
     let time = DateTime::strptime("%Y%m%dT%H%M%SZ", timestamp).ok()?;
-    Offset::UTC.to_timestamp(time).ok()?.as_second().try_into().ok()
+    Offset::UTC
+        .to_timestamp(time)
+        .ok()?
+        .as_second()
+        .try_into()
+        .ok()
 }
 
 fn sha256(bytes: &[u8]) -> String {
@@ -234,18 +278,28 @@ mod tests {
         headers: &[HOST, DATE],
         body: b"",
     };
-    const POST: SignedRequest<'_> =
-        SignedRequest { method: "POST", path: "/metrics/shop/a%20b", body: b"42", ..GET };
+    const POST: SignedRequest<'_> = SignedRequest {
+        method: "POST",
+        path: "/metrics/shop/a%20b",
+        body: b"42",
+        ..GET
+    };
 
     /// Requests that botocore 1.45.8 has signed, each with its service and its signature.
     const SIGNED: [(SignedRequest<'_>, &str, &str); 4] = [
         (
-            SignedRequest { query: "match=a%2F%2B%2Fb+c%7C%C3%A9%2F%23&limit=2", ..GET },
+            SignedRequest {
+                query: "match=a%2F%2B%2Fb+c%7C%C3%A9%2F%23&limit=2",
+                ..GET
+            },
             "aklight",
             "7f715b97636cbccb7cd054a1f3ddf4d3ef19126b6ded3b6d543fd2b703e101a4",
         ),
         (
-            SignedRequest { query: "match=a/%2B%7Cb/%23&from=", ..GET },
+            SignedRequest {
+                query: "match=a/%2B%7Cb/%23&from=",
+                ..GET
+            },
             "execute-api",
             "ca153a79e8c67938495b20d35482de97f0b7c2b9b2682655ca4d46b848c188cb",
         ),
@@ -258,7 +312,10 @@ mod tests {
             "53c43020b2daa6a037dd79b9baf2e2861b1b6369663b8d91711f5401c0b89e49",
         ),
         (
-            SignedRequest { headers: &[HOST, ("x-amz-content-sha256", HASH), DATE], ..POST },
+            SignedRequest {
+                headers: &[HOST, ("x-amz-content-sha256", HASH), DATE],
+                ..POST
+            },
             "s3",
             "bbcc653dc34ba3e26244e20cd0e036f82de10df393e7c830ca31f1f758b95b93",
         ),
@@ -284,25 +341,62 @@ mod tests {
             let verify =
                 |request, secret| parse(&request, service, hex).expect(service).verify(secret);
             assert!(verify(SignedRequest { ..request }, SECRET), "{service}");
-            assert!(!verify(SignedRequest { ..request }, "another secret"), "{service}");
-            let other_host = |header| if header == HOST { ("host", "other") } else { header };
+            assert!(
+                !verify(SignedRequest { ..request }, "another secret"),
+                "{service}"
+            );
+            let other_host = |header| {
+                if header == HOST {
+                    ("host", "other")
+                } else {
+                    header
+                }
+            };
             let headers: Vec<_> = request.headers.iter().copied().map(other_host).collect();
             let path = format!("/x/..{}", request.path);
             for changed in [
-                SignedRequest { method: "DELETE", ..request },
-                SignedRequest { path: &path, ..request },
-                SignedRequest { query: "match=%23", ..request },
-                SignedRequest { headers: &headers, ..request },
-                SignedRequest { body: b"43", ..request },
+                SignedRequest {
+                    method: "DELETE",
+                    ..request
+                },
+                SignedRequest {
+                    path: &path,
+                    ..request
+                },
+                SignedRequest {
+                    query: "match=%23",
+                    ..request
+                },
+                SignedRequest {
+                    headers: &headers,
+                    ..request
+                },
+                SignedRequest {
+                    body: b"43",
+                    ..request
+                },
             ] {
-                assert!(!parse(&changed, service, hex).expect(service).verify(SECRET), "{service}");
+                assert!(
+                    !parse(&changed, service, hex).expect(service).verify(SECRET),
+                    "{service}"
+                );
             }
         }
     }
 
     #[test]
     fn a_signature_must_cover_the_host_and_the_body() {
-        assert!(parse(&SignedRequest { headers: &[DATE], ..GET }, "s3", "").is_err());
+        assert!(
+            parse(
+                &SignedRequest {
+                    headers: &[DATE],
+                    ..GET
+                },
+                "s3",
+                ""
+            )
+            .is_err()
+        );
         let headers = &[HOST, ("x-amz-content-sha256", UNSIGNED_PAYLOAD), DATE];
         assert!(parse(&SignedRequest { headers, ..GET }, "s3", "").is_ok());
         assert!(parse(&SignedRequest { headers, ..POST }, "s3", "").is_err());

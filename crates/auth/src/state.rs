@@ -80,7 +80,10 @@ impl AuthSnapshot {
         if name == ROOT {
             return Ok(Some(Acl::UNLIMITED));
         }
-        Ok(self.directory()?.account(name).map(|account| account.acl().clone()))
+        Ok(self
+            .directory()?
+            .account(name)
+            .map(|account| account.acl().clone()))
     }
 
     /// Checks that an identity is still valid. Returns its account, or `None` for `root`, which has no stored account.
@@ -100,7 +103,9 @@ impl AuthSnapshot {
                 return Err(expired(*purpose));
             }
             if *purpose == TokenPurpose::Session && self.directory()?.session(id).is_none() {
-                return Err(AuthError::unauthorized("the session was ended: log in again"));
+                return Err(AuthError::unauthorized(
+                    "the session was ended: log in again",
+                ));
             }
         }
         if identity.name == ROOT {

@@ -92,9 +92,13 @@ impl Claims {
     /// Returns the token, signed with the current secret.
     pub(crate) fn sign(&self, secrets: &ClusterSecrets) -> String {
         let secret = secrets.current();
-        let header = Header { kid: Some(secret.id.clone()), ..Header::new(Algorithm::EdDSA) };
-        let private =
-            derive_key_pair(secret).to_pkcs8v1().expect("an Ed25519 key has a PKCS#8 form");
+        let header = Header {
+            kid: Some(secret.id.clone()),
+            ..Header::new(Algorithm::EdDSA)
+        };
+        let private = derive_key_pair(secret)
+            .to_pkcs8v1()
+            .expect("an Ed25519 key has a PKCS#8 form");
         jsonwebtoken::encode(&header, self, &EncodingKey::from_ed_der(private.as_ref()))
             .expect("the key fits the algorithm, and the claims are plain JSON")
     }
@@ -110,8 +114,13 @@ impl Claims {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(invalid());
         }
-        let kid = jsonwebtoken::decode_header(token).ok().and_then(|header| header.kid);
-        let secret = secrets.all().iter().find(|secret| Some(&secret.id) == kid.as_ref());
+        let kid = jsonwebtoken::decode_header(token)
+            .ok()
+            .and_then(|header| header.kid);
+        let secret = secrets
+            .all()
+            .iter()
+            .find(|secret| Some(&secret.id) == kid.as_ref());
         let secret = secret.ok_or_else(invalid)?;
         // The algorithm is fixed here. The one in the token's header is only compared with it.
         let mut validation = Validation::new(Algorithm::EdDSA);
@@ -120,8 +129,9 @@ impl Claims {
         // Expiry is checked below against `now`, because `jsonwebtoken` would use the system clock.
         validation.validate_exp = false;
         let key = DecodingKey::from_ed_der(derive_key_pair(secret).public_key().as_ref());
-        let claims: Self =
-            jsonwebtoken::decode(token, &key, &validation).map_err(|_| invalid())?.claims;
+        let claims: Self = jsonwebtoken::decode(token, &key, &validation)
+            .map_err(|_| invalid())?
+            .claims;
         if claims.exp <= now {
             return Err(expired(purpose));
         }
@@ -158,7 +168,10 @@ impl ClusterSecrets {
     /// address of the web UI. The token is in the URL fragment, which a browser does not send to a server or proxy.
     #[must_use]
     pub fn login_link(&self, url: &str, now: u64) -> String {
-        link(url, &Claims::new(TokenPurpose::Link, ROOT, 0, now).sign(self))
+        link(
+            url,
+            &Claims::new(TokenPurpose::Link, ROOT, 0, now).sign(self),
+        )
     }
 }
 

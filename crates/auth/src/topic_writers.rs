@@ -19,7 +19,10 @@ impl WriteScope {
     fn narrowness(&self) -> usize {
         match self {
             Self::Topics(pattern) => {
-                2 * pattern.levels().filter(|level| !matches!(*level, "+" | "#")).count()
+                2 * pattern
+                    .levels()
+                    .filter(|level| !matches!(*level, "+" | "#"))
+                    .count()
             }
             // Between `metrics/series/JOB/#` and `metrics/series/JOB/INSTANCE`.
             Self::HostSeries(_) => 7,
@@ -47,15 +50,27 @@ impl TopicWriters {
     pub(crate) fn new(directory: &AccountDirectory) -> Self {
         let mut scopes = Vec::new();
         for account in directory.accounts() {
-            scopes.extend(account.acl().write_scopes().map(|scope| (scope, account.name.clone())));
+            scopes.extend(
+                account
+                    .acl()
+                    .write_scopes()
+                    .map(|scope| (scope, account.name.clone())),
+            );
         }
         scopes.sort_by_key(|(scope, _)| Reverse(scope.narrowness()));
-        Self { scopes, cache: HashMap::new() }
+        Self {
+            scopes,
+            cache: HashMap::new(),
+        }
     }
 
     /// Returns the account with the narrowest permission to write a topic, or the first by name of several.
     pub fn narrowest(&mut self, topic: &str) -> Option<&str> {
-        let search = || self.scopes.iter().position(|(scope, _)| scope.contains(topic));
+        let search = || {
+            self.scopes
+                .iter()
+                .position(|(scope, _)| scope.contains(topic))
+        };
         let index = *self.cache.entry(topic.to_owned()).or_insert_with(search);
         Some(&self.scopes[index?].1)
     }

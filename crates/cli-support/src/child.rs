@@ -48,9 +48,17 @@ pub fn command_for(program: &Path, args: &[String], parent_death_signal: Signal)
 /// Returns the path of another program of AKLight: next to this program, in the source tree's build of
 /// `aklight-jobs`, or in `PATH`.
 pub fn find_program(name: &str) -> Option<PathBuf> {
-    let exe_dir = std::env::current_exe().ok().and_then(|exe| Some(exe.parent()?.to_owned()));
-    let candidates = ["", "../../crates/jobs/target/release", "../../crates/jobs/target/debug"];
-    let candidates = exe_dir.iter().flat_map(|dir| candidates.map(|path| dir.join(path)));
+    let exe_dir = std::env::current_exe()
+        .ok()
+        .and_then(|exe| Some(exe.parent()?.to_owned()));
+    let candidates = [
+        "",
+        "../../crates/jobs/target/release",
+        "../../crates/jobs/target/debug",
+    ];
+    let candidates = exe_dir
+        .iter()
+        .flat_map(|dir| candidates.map(|path| dir.join(path)));
     let path = std::env::var_os("PATH").unwrap_or_default();
     candidates
         .chain(std::env::split_paths(&path))
@@ -63,7 +71,9 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
 pub fn without_secrets(mut command: Command) -> Command {
     for augment in [ConsumerArgs::augment_args, ProducerArgs::augment_args] {
         let settings = augment(clap::Command::new("settings"));
-        let secrets = settings.get_arguments().filter(|arg| arg.is_hide_env_values_set());
+        let secrets = settings
+            .get_arguments()
+            .filter(|arg| arg.is_hide_env_values_set());
         for variable in secrets.filter_map(clap::Arg::get_env) {
             command.env_remove(variable);
         }
@@ -100,9 +110,12 @@ mod tests {
     #[test]
     fn the_secrets_of_channels_and_exporters_are_withheld() {
         let mut command = Command::new("env");
-        for name in
-            ["AKLIGHT_WEBHOOK_URL", "AKLIGHT_SMTP_URL", "TWILIO_AUTH_TOKEN", "AKLIGHT_SCRAPE"]
-        {
+        for name in [
+            "AKLIGHT_WEBHOOK_URL",
+            "AKLIGHT_SMTP_URL",
+            "TWILIO_AUTH_TOKEN",
+            "AKLIGHT_SCRAPE",
+        ] {
             command.env(name, "canary");
         }
         command.env("AKLIGHT_BROKERS", "kept");

@@ -17,29 +17,43 @@ const LISTED_GROUPS_MAX: usize = 16;
 
 /// Returns the header and the rows of the table of members.
 pub fn brokers_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
-    let header = ["BROKER", "ADDRESS", "STATE", "ROLE", "RACK", "REPLICAS", "ON DISK", "FAULT"]
-        .map(str::to_owned)
-        .to_vec();
+    let header = [
+        "BROKER", "ADDRESS", "STATE", "ROLE", "RACK", "REPLICAS", "ON DISK", "FAULT",
+    ]
+    .map(str::to_owned)
+    .to_vec();
     let row = |broker: &BrokerView| {
         vec![
             broker.id.to_string(),
             printable(broker.address.as_bytes()),
             broker.state.as_str().to_owned(),
             match broker {
-                BrokerView { decommissioning: true, .. } => "decommissioning",
+                BrokerView {
+                    decommissioning: true,
+                    ..
+                } => "decommissioning",
                 BrokerView { voter: true, .. } => "voter",
                 _ => "learner",
             }
             .to_owned(),
-            if broker.rack.is_empty() { "-".to_owned() } else { printable(broker.rack.as_bytes()) },
+            if broker.rack.is_empty() {
+                "-".to_owned()
+            } else {
+                printable(broker.rack.as_bytes())
+            },
             view.groups
                 .iter()
                 .skip(1)
                 .filter(|group| group.voters.contains(&broker.id))
                 .count()
                 .to_string(),
-            broker.disk_bytes.map_or_else(|| "-".to_owned(), |bytes| ByteSize(bytes).to_string()),
-            broker.fault.as_deref().map_or_else(|| "-".to_owned(), |f| printable(f.as_bytes())),
+            broker
+                .disk_bytes
+                .map_or_else(|| "-".to_owned(), |bytes| ByteSize(bytes).to_string()),
+            broker
+                .fault
+                .as_deref()
+                .map_or_else(|| "-".to_owned(), |f| printable(f.as_bytes())),
         ]
     };
     (header, view.brokers.iter().map(row).collect())
@@ -49,20 +63,31 @@ pub fn brokers_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
 /// each broker. If there are many groups, those without a leader or with a lagging replica get a row first. The others
 /// are summarized in one row for each leader, which shows their highest lag.
 pub fn groups_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
-    let mut header = ["GROUP", "STREAM", "LEADER", "TERM", "COMMITTED"].map(str::to_owned).to_vec();
-    header.extend(view.brokers.iter().map(|broker| format!("LAG OF {}", broker.id)));
+    let mut header = ["GROUP", "STREAM", "LEADER", "TERM", "COMMITTED"]
+        .map(str::to_owned)
+        .to_vec();
+    header.extend(
+        view.brokers
+            .iter()
+            .map(|broker| format!("LAG OF {}", broker.id)),
+    );
     let is_healthy = |group: &RaftGroupView| {
         group.leader.is_some()
             && !group.under_replicated
-            && group.replicas.iter().all(|replica| replica.lag < LAG_THRESHOLD)
+            && group
+                .replicas
+                .iter()
+                .all(|replica| replica.lag < LAG_THRESHOLD)
     };
     let mut indexes: Vec<usize> = (0..view.groups.len()).collect();
     // The first group is that of the metadata.
     indexes.sort_by_key(|index| *index > 0 && is_healthy(&view.groups[*index]));
     let (listed, summarized) = indexes.split_at_mut(view.groups.len().min(LISTED_GROUPS_MAX));
     listed.sort_unstable();
-    let mut rows: Vec<_> =
-        listed.iter().map(|index| groups_row(view, &[&view.groups[*index]])).collect();
+    let mut rows: Vec<_> = listed
+        .iter()
+        .map(|index| groups_row(view, &[&view.groups[*index]]))
+        .collect();
     let mut by_leader = BTreeMap::<_, Vec<_>>::new();
     for group in summarized.iter().map(|index| &view.groups[*index]) {
         by_leader.entry(group.leader).or_default().push(group);
@@ -76,7 +101,10 @@ pub fn placement_summary(view: &ClusterView) -> Vec<String> {
     let describe = |group: &RaftGroupView| {
         let (name, percent) = (&group.group, group.reassignment_percent.unwrap_or_default());
         let brokers: Vec<_> = group.target_replicas.iter().map(u64::to_string).collect();
-        format!("{name} is being moved to the brokers {}: {percent} %", brokers.join(", "))
+        format!(
+            "{name} is being moved to the brokers {}: {percent} %",
+            brokers.join(", ")
+        )
     };
     let mut moving = view.reassigning();
     let mut lines = Vec::from_iter(view.describe_under_replicated());
@@ -84,7 +112,10 @@ pub fn placement_summary(view: &ClusterView) -> Vec<String> {
     if let count @ 1.. = moving.count() {
         lines.push(format!("{count} more partitions are being moved"));
     }
-    lines.iter().map(|line| printable(line.as_bytes())).collect()
+    lines
+        .iter()
+        .map(|line| printable(line.as_bytes()))
+        .collect()
 }
 
 /// Returns the row of one or more groups that have the same leader.
@@ -95,7 +126,9 @@ fn groups_row(view: &ClusterView, groups: &[&RaftGroupView]) -> Vec<String> {
         1 => printable(first.stream.as_deref().unwrap_or("-").as_bytes()),
         count => format!("{count} streams"),
     };
-    let leader = first.leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
+    let leader = first
+        .leader
+        .map_or_else(|| "none".to_owned(), |id| id.to_string());
     let mut cells = match groups.len() {
         1 => {
             let committed = first.committed.unwrap_or_default().to_string();
@@ -107,7 +140,13 @@ fn groups_row(view: &ClusterView, groups: &[&RaftGroupView]) -> Vec<String> {
                 committed,
             ]
         }
-        count => vec![format!("{count} more partitions"), stream, leader, "-".into(), "-".into()],
+        count => vec![
+            format!("{count} more partitions"),
+            stream,
+            leader,
+            "-".into(),
+            "-".into(),
+        ],
     };
     for broker in &view.brokers {
         let lag = |group: &&RaftGroupView| {
@@ -117,7 +156,10 @@ fn groups_row(view: &ClusterView, groups: &[&RaftGroupView]) -> Vec<String> {
                 .find(|replica| replica.broker == broker.id)
                 .map(|replica| replica.lag)
         };
-        let cell = lag_cell(groups.iter().copied().max_by_key(lag).unwrap_or(first), broker.id);
+        let cell = lag_cell(
+            groups.iter().copied().max_by_key(lag).unwrap_or(first),
+            broker.id,
+        );
         // The last known lag of a dead broker says nothing about its replica.
         cells.push(if broker.state == BrokerState::Dead && cell != "-" {
             "dead".to_owned()
@@ -132,7 +174,11 @@ fn groups_row(view: &ClusterView, groups: &[&RaftGroupView]) -> Vec<String> {
 pub fn changes_since(view: &ClusterView, before: &ClusterView) -> Vec<String> {
     let mut changes = Vec::new();
     for broker in &view.brokers {
-        match before.brokers.iter().find(|previous| previous.id == broker.id) {
+        match before
+            .brokers
+            .iter()
+            .find(|previous| previous.id == broker.id)
+        {
             Some(previous) => changes.extend(broker_changes(broker, previous)),
             None => changes.push(format!("broker {} has joined", broker.id)),
         }
@@ -142,8 +188,11 @@ pub fn changes_since(view: &ClusterView, before: &ClusterView) -> Vec<String> {
             changes.push(format!("broker {} has left", previous.id));
         }
     }
-    let previous: BTreeMap<_, _> =
-        before.groups.iter().map(|group| (&group.group, group)).collect();
+    let previous: BTreeMap<_, _> = before
+        .groups
+        .iter()
+        .map(|group| (&group.group, group))
+        .collect();
     let mut of_groups = view
         .groups
         .iter()
@@ -154,7 +203,10 @@ pub fn changes_since(view: &ClusterView, before: &ClusterView) -> Vec<String> {
         0 => {}
         count => changes.push(format!("and {count} more changes of partitions")),
     }
-    changes.iter().map(|change| printable(change.as_bytes())).collect()
+    changes
+        .iter()
+        .map(|change| printable(change.as_bytes()))
+        .collect()
 }
 
 fn broker_changes(broker: &BrokerView, before: &BrokerView) -> Vec<String> {
@@ -175,11 +227,19 @@ fn broker_changes(broker: &BrokerView, before: &BrokerView) -> Vec<String> {
 }
 
 fn lag_cell(group: &RaftGroupView, broker: u64) -> String {
-    let learner_suffix = if group.learners.contains(&broker) { " (learner)" } else { "" };
+    let learner_suffix = if group.learners.contains(&broker) {
+        " (learner)"
+    } else {
+        ""
+    };
     if group.leader == Some(broker) {
         return "leader".to_owned();
     }
-    match group.replicas.iter().find(|replica| replica.broker == broker) {
+    match group
+        .replicas
+        .iter()
+        .find(|replica| replica.broker == broker)
+    {
         Some(replica) => format!("{}{learner_suffix}", replica.lag),
         None if group.voters.contains(&broker) || !learner_suffix.is_empty() => {
             format!("?{learner_suffix}")
@@ -193,11 +253,17 @@ fn group_changes(group: &RaftGroupView, before: &RaftGroupView) -> Vec<String> {
     let (name, term) = (&group.group, group.term);
     match (group.leader, before.leader) {
         (Some(leader), previous) if previous != Some(leader) => {
-            let after = previous.map(|id| format!(", after broker {id}")).unwrap_or_default();
-            changes.push(format!("{name}: broker {leader} was elected in term {term}{after}"));
+            let after = previous
+                .map(|id| format!(", after broker {id}"))
+                .unwrap_or_default();
+            changes.push(format!(
+                "{name}: broker {leader} was elected in term {term}{after}"
+            ));
         }
         (Some(leader), _) if term != before.term => {
-            changes.push(format!("{name}: broker {leader} was elected again, in term {term}"));
+            changes.push(format!(
+                "{name}: broker {leader} was elected again, in term {term}"
+            ));
         }
         (None, Some(previous)) => {
             changes.push(format!("{name}: no leader, after broker {previous}"));
@@ -205,7 +271,10 @@ fn group_changes(group: &RaftGroupView, before: &RaftGroupView) -> Vec<String> {
         _ => {}
     }
     for replica in &group.replicas {
-        let previous = before.replicas.iter().find(|previous| previous.broker == replica.broker);
+        let previous = before
+            .replicas
+            .iter()
+            .find(|previous| previous.broker == replica.broker);
         if replica.lag < LAG_THRESHOLD
             && previous.is_some_and(|previous| previous.lag >= LAG_THRESHOLD)
         {
@@ -241,16 +310,34 @@ mod tests {
 
     #[test]
     fn tables_show_leaders_lag_and_unknown_values() {
-        assert_eq!(groups_table(&three_brokers(Some(1), 7, 12, "dead")).1[0][6], "dead");
+        assert_eq!(
+            groups_table(&three_brokers(Some(1), 7, 12, "dead")).1[0][6],
+            "dead"
+        );
         let (header, rows) = groups_table(&three_brokers(Some(1), 7, 12, "alive"));
         assert_eq!(header[5..], ["LAG OF 1", "LAG OF 2", "LAG OF 3"]);
         assert_eq!(
             rows,
-            [["partition 0", "default", "1", "7", "40", "leader", "?", "12 (learner)"]]
+            [[
+                "partition 0",
+                "default",
+                "1",
+                "7",
+                "40",
+                "leader",
+                "?",
+                "12 (learner)"
+            ]]
         );
         let (_, rows) = brokers_table(&three_brokers(None, 7, 12, "dead"));
-        assert_eq!(rows[1], ["2", "b:7000", "dead", "voter", "-", "0", "-", "slow 100"]);
-        assert_eq!(rows[2], ["3", "c:7000", "alive", "learner", "-", "0", "-", "-"]);
+        assert_eq!(
+            rows[1],
+            ["2", "b:7000", "dead", "voter", "-", "0", "-", "slow 100"]
+        );
+        assert_eq!(
+            rows[2],
+            ["3", "c:7000", "alive", "learner", "-", "0", "-", "-"]
+        );
     }
 
     #[test]
@@ -264,7 +351,10 @@ mod tests {
         );
         assert_eq!(
             changes_since(&three_brokers(Some(3), 9, 4, "dead"), &leaderless),
-            ["partition 0: broker 3 was elected in term 9", "partition 0: broker 3 has caught up"]
+            [
+                "partition 0: broker 3 was elected in term 9",
+                "partition 0: broker 3 has caught up"
+            ]
         );
         assert_eq!(
             changes_since(&three_brokers(Some(1), 9, 5_000, "alive"), &before),
@@ -289,7 +379,11 @@ mod tests {
         view.groups[500].leader = None;
         view.groups[600].replicas[1].lag = LAG_THRESHOLD;
         view.groups[700].replicas[1].lag = 9;
-        let rows: Vec<_> = groups_table(&view).1.iter().map(|row| row.join("|")).collect();
+        let rows: Vec<_> = groups_table(&view)
+            .1
+            .iter()
+            .map(|row| row.join("|"))
+            .collect();
         assert_eq!(
             rows[LISTED_GROUPS_MAX - 2..],
             [
@@ -299,7 +393,10 @@ mod tests {
             ]
         );
         let changes = changes_since(&with_leader(None), &with_leader(Some(1)));
-        assert_eq!(changes[LISTED_GROUPS_MAX..], ["and 984 more changes of partitions"]);
+        assert_eq!(
+            changes[LISTED_GROUPS_MAX..],
+            ["and 984 more changes of partitions"]
+        );
     }
 
     #[test]

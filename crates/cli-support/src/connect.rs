@@ -61,7 +61,11 @@ impl BrokerFlags {
     /// Applies the context. The current one is ignored if an address is given, so that its key is never sent to another
     /// cluster.
     fn resolve(self, has_address: bool) -> anyhow::Result<BrokerListArgs> {
-        let Self { brokers, context, login } = self;
+        let Self {
+            brokers,
+            context,
+            login,
+        } = self;
         let context = context.filter(|name| !name.is_empty());
         let file = if context.is_none() && has_address {
             ContextFile::default()
@@ -75,8 +79,11 @@ impl BrokerFlags {
             .transpose()?;
         let saved = saved.unwrap_or_default();
         let http = saved.http.filter(|_| brokers.is_none());
-        let default =
-            if saved.brokers.is_empty() { vec![DEFAULT_BROKER.to_owned()] } else { saved.brokers };
+        let default = if saved.brokers.is_empty() {
+            vec![DEFAULT_BROKER.to_owned()]
+        } else {
+            saved.brokers
+        };
         Ok(BrokerListArgs {
             brokers: brokers.unwrap_or(AddressList(default)),
             http,
@@ -117,7 +124,9 @@ pub struct AddressList(pub Vec<String>);
 impl AddressList {
     /// Parses addresses that are separated by commas.
     pub fn parse(list: &str) -> Result<Self, String> {
-        parse_brokers(list).map(Self).map_err(|error| error.to_string())
+        parse_brokers(list)
+            .map(Self)
+            .map_err(|error| error.to_string())
     }
 }
 
@@ -131,7 +140,10 @@ impl BrokerListArgs {
     /// Returns the configuration for commands that show records with their headers.
     #[boxed]
     pub async fn config_with_headers(&self) -> anyhow::Result<ClientConfig> {
-        Ok(ClientConfig { include_headers: true, ..self.config().await? })
+        Ok(ClientConfig {
+            include_headers: true,
+            ..self.config().await?
+        })
     }
 
     /// Returns the addresses at which the brokers serve clients.
@@ -147,7 +159,11 @@ impl BrokerListArgs {
         if self.brokers.0 == [DEFAULT_BROKER] {
             return DEFAULT_HTTP_ADDRESSES.map(str::to_owned).to_vec();
         }
-        self.brokers.0.iter().filter_map(|address| default_http_address(address)).collect()
+        self.brokers
+            .0
+            .iter()
+            .filter_map(|address| default_http_address(address))
+            .collect()
     }
 
     /// Connects to the first broker that responds. Waits for a broker that is starting.
@@ -162,7 +178,11 @@ impl BrokerListArgs {
 #[boxed]
 pub async fn config(brokers: &[String], login: &CommandLoginArgs) -> anyhow::Result<ClientConfig> {
     let config = ClientConfig::new(brokers.to_vec(), &format!("cli-{}", process::id()));
-    Ok(ClientConfig { login: login.resolve(brokers).await?, prefixes_id: true, ..config })
+    Ok(ClientConfig {
+        login: login.resolve(brokers).await?,
+        prefixes_id: true,
+        ..config
+    })
 }
 
 /// Calls `attempt` until a broker accepts the request or the timeout expires. This lets a command wait for a broker

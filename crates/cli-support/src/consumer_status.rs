@@ -35,10 +35,15 @@ pub struct ConsumerStatus {
 impl ConsumerStatus {
     /// Parses a status record that a consumer wrote to `consumers/{id}`. Returns `None` for any other record.
     pub fn from_message(message: &Message, now_ms: u64) -> Option<Self> {
-        let id = message.topic.as_str().strip_prefix("consumers/")?.to_owned();
+        let id = message
+            .topic
+            .as_str()
+            .strip_prefix("consumers/")?
+            .to_owned();
         let record: Value = serde_json::from_slice(&message.payload).ok()?;
-        let is_recent =
-            record["ts"].as_u64().is_some_and(|ts| ts.abs_diff(now_ms) <= STALE_AFTER_MS);
+        let is_recent = record["ts"]
+            .as_u64()
+            .is_some_and(|ts| ts.abs_diff(now_ms) <= STALE_AFTER_MS);
         let is_active = record["state"] == "working" && is_recent;
         let forgotten = record["state"] == "forgotten";
         Some(Self {
@@ -62,16 +67,24 @@ impl ConsumerStatus {
         let Self { id, record, .. } = self;
         let id = printable(id.as_bytes());
         if !self.is_active {
-            let last = record["ts"].as_u64().map_or_else(|| "?".to_owned(), format_time);
-            let status =
-                if record["state"] == "ended" { "has not run" } else { "has not reported" };
+            let last = record["ts"]
+                .as_u64()
+                .map_or_else(|| "?".to_owned(), format_time);
+            let status = if record["state"] == "ended" {
+                "has not run"
+            } else {
+                "has not reported"
+            };
             return format!("Alerting inactive: {id} {status} since {last}");
         }
         let count = |field: &str, noun: &str| match record[field].as_u64().unwrap_or_default() {
             1 => format!("1 {noun}"),
             count => format!("{count} {noun}s"),
         };
-        let channels: Vec<_> = self.channels().map(|name| printable(name.as_bytes())).collect();
+        let channels: Vec<_> = self
+            .channels()
+            .map(|name| printable(name.as_bytes()))
+            .collect();
         format!(
             "Alerting active: {id}, {} on {}, {}; channels: {}",
             count("containers", "container"),
@@ -83,7 +96,9 @@ impl ConsumerStatus {
 
     /// Returns the names of the consumer's notification channels.
     pub fn channels(&self) -> impl Iterator<Item = &str> {
-        elements(&self.record["channels"]).iter().filter_map(Value::as_str)
+        elements(&self.record["channels"])
+            .iter()
+            .filter_map(Value::as_str)
     }
 
     /// Returns the consumer's mutes (silences, in Alertmanager). Each has a rule, topics, an end time, a user and a
@@ -105,7 +120,11 @@ pub fn format_mute(mute: &Value) -> String {
         reason => format!(" ({reason})"),
     };
     let until = mute["until"].as_u64().map(format_time).unwrap_or_default();
-    format!("Muted until {until} by {}: {rule} for {}{reason}", text("by"), text("match"))
+    format!(
+        "Muted until {until} by {}: {rule} for {}{reason}",
+        text("by"),
+        text("match")
+    )
 }
 
 /// Reads the state of all consumers. If a consumer seems inactive, waits a few seconds for its next record.
@@ -123,12 +142,16 @@ pub async fn fetch_consumers(client: &mut Client) -> anyhow::Result<Vec<Consumer
             .filter_map(|message| ConsumerStatus::from_message(message, now_ms))
             .collect();
         for consumer in &mut consumers {
-            let before = first_poll.iter().flatten().find(|before| before.id == consumer.id);
+            let before = first_poll
+                .iter()
+                .flatten()
+                .find(|before| before.id == consumer.id);
             let has_advanced = before.is_some_and(|before| before.position < consumer.position);
             consumer.is_active |= has_advanced && consumer.record["state"] == "working";
         }
-        let may_be_active =
-            consumers.iter().any(|it| !it.is_active && it.record["state"] == "working");
+        let may_be_active = consumers
+            .iter()
+            .any(|it| !it.is_active && it.record["state"] == "working");
         let waited_ms = clock.monotonic_ms().saturating_sub(start_ms);
         if !may_be_active || u128::from(waited_ms) >= HEARTBEAT_WAIT.as_millis() {
             return Ok(consumers);

@@ -1,5 +1,8 @@
 //! Saved contexts: the brokers and the login of a cluster under a name, so that commands need no flags.
-#![expect(clippy::disallowed_methods, reason = "reads the user's configuration file")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "reads the user's configuration file"
+)]
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -61,7 +64,10 @@ impl ContextFile {
             match names[..] {
                 [] => format!("there is no context '{name}': `aklight context add` saves one"),
                 _ => {
-                    format!("there is no context '{name}'; the contexts are: {}", names.join(", "))
+                    format!(
+                        "there is no context '{name}'; the contexts are: {}",
+                        names.join(", ")
+                    )
                 }
             }
         })

@@ -54,7 +54,10 @@ impl HttpArgs {
 
     /// Returns a client that never waits for a broker to start, for callers that poll.
     pub fn polling(&self) -> HttpSession {
-        HttpSession { has_queried: true, ..self.any_broker() }
+        HttpSession {
+            has_queried: true,
+            ..self.any_broker()
+        }
     }
 
     /// Returns a client that uses only the first broker of the list, for responses that describe one particular broker.
@@ -64,7 +67,9 @@ impl HttpArgs {
 
     /// Returns the addresses at which the brokers serve HTTP.
     pub fn addresses(&self) -> Vec<String> {
-        self.http.as_ref().map_or_else(|| self.brokers.http_addresses(), |http| http.0.clone())
+        self.http
+            .as_ref()
+            .map_or_else(|| self.brokers.http_addresses(), |http| http.0.clone())
     }
 
     fn session(&self, addresses: Vec<String>) -> HttpSession {
@@ -77,7 +82,10 @@ impl HttpArgs {
                 login.map_err(|error| ClientError::InvalidInput(format!("{error:#}")))
             }
         });
-        HttpSession { admin, has_queried: false }
+        HttpSession {
+            admin,
+            has_queried: false,
+        }
     }
 }
 
@@ -109,23 +117,28 @@ impl HttpSession {
         path: &str,
         body: Option<&Value>,
     ) -> anyhow::Result<Value> {
-        self.send(|| self.admin.mutate(method.clone(), path, body)).await
+        self.send(|| self.admin.mutate(method.clone(), path, body))
+            .await
     }
 
     /// Sends a GET request that receives queue messages. It is not idempotent, so it is never retried. The broker may
     /// wait up to `wait` before it responds.
     #[boxed]
     pub async fn receive(&self, path: &str, wait: Duration) -> anyhow::Result<Value> {
-        self.send(|| self.admin.mutate_with_wait(Method::GET, path, None, wait)).await
+        self.send(|| self.admin.mutate_with_wait(Method::GET, path, None, wait))
+            .await
     }
 
     /// Sends a POST request. Returns the broker's description of the result.
     #[boxed]
     pub async fn post(&self, path: &str, body: &Value) -> anyhow::Result<String> {
         let response = self.mutate(Method::POST, path, Some(body)).await?;
-        response["done"].as_str().map(str::to_owned).with_context(|| {
-            format!("{path} does not report what it did: is this the HTTP port of a broker?")
-        })
+        response["done"]
+            .as_str()
+            .map(str::to_owned)
+            .with_context(|| {
+                format!("{path} does not report what it did: is this the HTTP port of a broker?")
+            })
     }
 
     /// Calls a method of the [`AdminClient`], and returns its result.
@@ -145,6 +158,10 @@ impl HttpSession {
         F: Future<Output = Result<T, ClientError>>,
     {
         let attempt = || async { Ok(request().await?) };
-        if self.has_queried { attempt().await } else { wait_for_broker(attempt).await }
+        if self.has_queried {
+            attempt().await
+        } else {
+            wait_for_broker(attempt).await
+        }
     }
 }

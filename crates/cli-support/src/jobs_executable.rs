@@ -29,7 +29,11 @@ impl JobsExecutableArgs {
     /// Returns the path of `aklight-jobs`. If the program is not found, the error says how to install it.
     pub fn find(&self) -> anyhow::Result<PathBuf> {
         if let Some(path) = &self.jobs_program {
-            ensure!(path.is_file(), "--jobs-program {} does not exist", path.display());
+            ensure!(
+                path.is_file(),
+                "--jobs-program {} does not exist",
+                path.display()
+            );
             return Ok(std::path::absolute(path)?);
         }
         child::find_program(PROGRAM_NAME).with_context(|| {
@@ -70,7 +74,11 @@ impl LocalJobProcess {
     ) -> anyhow::Result<Self> {
         let program = program.find()?;
         let mut command = Command::new(&program);
-        command.arg("beside").env_remove("AKLIGHT_CONFIG").stdin(Stdio::piped()).stdout(output);
+        command
+            .arg("beside")
+            .env_remove("AKLIGHT_CONFIG")
+            .stdin(Stdio::piped())
+            .stdout(output);
         if job.command.is_some() {
             // Ctrl-C must reach only this process, which then records that the job was stopped.
             command.process_group(0);
@@ -79,7 +87,9 @@ impl LocalJobProcess {
         let start_error = || format!("{} cannot be started", program.display());
         let mut runner = Self(command.spawn().with_context(start_error)?);
         let mut input = runner.0.stdin.take().with_context(start_error)?;
-        input.write_all(&serde_json::to_vec(job)?).with_context(start_error)?;
+        input
+            .write_all(&serde_json::to_vec(job)?)
+            .with_context(start_error)?;
         Ok(runner)
     }
 }

@@ -69,17 +69,25 @@ pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckS
     for dir in dirs {
         check_format(&disk, dir)?;
         for (name, log_dir) in list_logs(dir, &read_inventory(dir))? {
-            let Some((verified, base)) = verify_log(&log_dir)? else { continue };
+            let Some((verified, base)) = verify_log(&log_dir)? else {
+                continue;
+            };
             stats.logs += 1;
             stats.batches += verified.entries;
             stats.records += verified.records + base.records;
             stats.samples += base.samples;
             stats.bytes += verified.bounds.bytes + base.bytes;
-            verified.problems.iter().for_each(|problem| findings.add(problem.to_string()));
+            verified
+                .problems
+                .iter()
+                .for_each(|problem| findings.add(problem.to_string()));
             for (file, problem) in base.problems {
                 findings.add(format!("{} {problem}", file.display()));
             }
-            groups.entry(name).or_default().push(Replica { log_dir, verified });
+            groups
+                .entry(name)
+                .or_default()
+                .push(Replica { log_dir, verified });
         }
     }
     for dir in dirs {
@@ -104,7 +112,12 @@ pub fn read_inventory(dir: &Path) -> LogInventory {
 /// Returns the names of the logs that a data directory must have, and of which it has no file.
 pub fn missing_logs(dir: &Path) -> Vec<String> {
     let mut missing = read_inventory(dir).required();
-    missing.retain(|name| RealDisk.list(&dir.join(name)).unwrap_or_default().is_empty());
+    missing.retain(|name| {
+        RealDisk
+            .list(&dir.join(name))
+            .unwrap_or_default()
+            .is_empty()
+    });
     if !missing.is_empty() {
         // The broker may have deleted a stream in the meantime.
         let required = read_inventory(dir).required();
@@ -116,7 +129,10 @@ pub fn missing_logs(dir: &Path) -> Vec<String> {
 /// Whether the stream of a log has been deleted by now.
 fn is_deleted(log_dir: &Path) -> bool {
     let name = log_dir.file_name().unwrap_or_default().to_string_lossy();
-    !log_dir.exists() || log_dir.parent().is_some_and(|dir| read_inventory(dir).is_deleted(&name))
+    !log_dir.exists()
+        || log_dir
+            .parent()
+            .is_some_and(|dir| read_inventory(dir).is_deleted(&name))
 }
 
 /// Checks a log and its `.base` files. Returns `None` if they are incomplete because their stream was deleted.
@@ -142,7 +158,9 @@ pub fn verify_log(log_dir: &Path) -> anyhow::Result<Option<(VerifyReport, FileRe
 pub fn list_logs(dir: &Path, inventory: &LogInventory) -> anyhow::Result<Vec<(String, PathBuf)>> {
     let list_error = || format!("{} cannot be listed", dir.display());
     let has_segment = |log_dir: &Path| {
-        RealDisk.list(log_dir).is_ok_and(|names| names.iter().any(|name| name.ends_with(".log")))
+        RealDisk
+            .list(log_dir)
+            .is_ok_and(|names| names.iter().any(|name| name.ends_with(".log")))
     };
     let mut logs = Vec::new();
     for entry in fs::read_dir(dir).with_context(list_error)? {
@@ -155,7 +173,10 @@ pub fn list_logs(dir: &Path, inventory: &LogInventory) -> anyhow::Result<Vec<(St
         }
     }
     if logs.is_empty() {
-        bail!("{} holds no log: name the data directory of a broker", dir.display());
+        bail!(
+            "{} holds no log: name the data directory of a broker",
+            dir.display()
+        );
     }
     logs.sort_by_cached_key(|(name, _)| (name.len(), name.clone()));
     Ok(logs)
@@ -166,13 +187,19 @@ pub fn list_logs(dir: &Path, inventory: &LogInventory) -> anyhow::Result<Vec<(St
 fn compare(disk: &dyn Disk, replicas: &[Replica], findings: &mut Findings) -> anyhow::Result<u64> {
     let mut cursors = Vec::new();
     for Replica { log_dir, verified } in replicas {
-        let committed = verified.committed.as_ref().and_then(|stored| committed_index(stored));
+        let committed = verified
+            .committed
+            .as_ref()
+            .and_then(|stored| committed_index(stored));
         cursors.push(EntryCursor::open(disk, log_dir, committed)?);
     }
     let (mut compared, mut differing) = (0, 0);
     let mut first_difference = None;
     while let Some(index) = cursors.iter().filter_map(EntryCursor::index).min() {
-        let entries: Vec<_> = cursors.iter().filter_map(|cursor| cursor.entry_at(index)).collect();
+        let entries: Vec<_> = cursors
+            .iter()
+            .filter_map(|cursor| cursor.entry_at(index))
+            .collect();
         compared += u64::from(entries.len() > 1);
         if let Some((one, other)) = find_conflict(&entries) {
             differing += 1;
@@ -245,7 +272,12 @@ impl<'a> EntryCursor<'a> {
         committed: Option<RaftIndex>,
     ) -> anyhow::Result<Self> {
         let entries = EntryScanner::open(disk, log_dir)?;
-        let mut cursor = Self { log_dir, committed, entries, entry: None };
+        let mut cursor = Self {
+            log_dir,
+            committed,
+            entries,
+            entry: None,
+        };
         cursor.advance();
         Ok(cursor)
     }
@@ -257,7 +289,11 @@ impl<'a> EntryCursor<'a> {
     fn entry_at(&self, index: RaftIndex) -> Option<ReplicaEntry<'_>> {
         let entry = self.entry.filter(|entry| entry.index == index)?;
         let is_committed = self.committed.is_some_and(|committed| index <= committed);
-        Some(ReplicaEntry { log_dir: self.log_dir, entry, is_committed })
+        Some(ReplicaEntry {
+            log_dir: self.log_dir,
+            entry,
+            is_committed,
+        })
     }
 
     fn advance(&mut self) {
@@ -282,7 +318,11 @@ mod tests {
             body_bytes: 9,
             body_crc,
         };
-        ReplicaEntry { log_dir: Path::new("x"), entry, is_committed }
+        ReplicaEntry {
+            log_dir: Path::new("x"),
+            entry,
+            is_committed,
+        }
     }
 
     #[test]
@@ -296,7 +336,11 @@ mod tests {
             (&[(3, 1, true)], false),
         ] {
             let entries: Vec<_> = replicas.iter().map(replica_entry).collect();
-            assert_eq!(find_conflict(&entries).is_some(), has_conflict, "{replicas:?}");
+            assert_eq!(
+                find_conflict(&entries).is_some(),
+                has_conflict,
+                "{replicas:?}"
+            );
         }
     }
 }

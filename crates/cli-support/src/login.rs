@@ -29,7 +29,12 @@ pub struct CommandLoginArgs {
     client: LoginArgs,
     /// The cluster's secret, which gives the key root and the certificate authority [default: the secret of a broker on
     /// this host]
-    #[arg(long, env = "AKLIGHT_CLUSTER_SECRET_FILE", value_name = "FILE", help_heading = "Login")]
+    #[arg(
+        long,
+        env = "AKLIGHT_CLUSTER_SECRET_FILE",
+        value_name = "FILE",
+        help_heading = "Login"
+    )]
     cluster_secret_file: Option<PathBuf>,
 }
 
@@ -69,14 +74,18 @@ impl CommandLoginArgs {
 
     /// Returns the secrets that `--cluster-secret-file` names, if the flag is given.
     pub fn secrets(&self) -> anyhow::Result<Option<ClusterSecrets>> {
-        let Some(file) = &self.cluster_secret_file else { return Ok(None) };
+        let Some(file) = &self.cluster_secret_file else {
+            return Ok(None);
+        };
         let missing = || format!("--cluster-secret-file {} does not exist", file.display());
         ClusterSecrets::read(file)?.with_context(missing).map(Some)
     }
 }
 
 fn with_secret(login: Login, secrets: &ClusterSecrets) -> Login {
-    login.or_key(secrets.key(ROOT, 0)).or_ca_pem(secrets.ca_certificates_pem())
+    login
+        .or_key(secrets.key(ROOT, 0))
+        .or_ca_pem(secrets.ca_certificates_pem())
 }
 
 /// Derives a login from a cluster secret that is stored on this host. Returns `None` unless all `addresses` are
@@ -84,12 +93,19 @@ fn with_secret(login: Login, secrets: &ClusterSecrets) -> Login {
 async fn from_local_secret(addresses: &[String]) -> Option<Login> {
     let found = find_secrets().ok()?;
     for address in addresses {
-        lookup_host(address).await.ok()?.all(|it| it.ip().is_loopback()).then_some(())?;
+        lookup_host(address)
+            .await
+            .ok()?
+            .all(|it| it.ip().is_loopback())
+            .then_some(())?;
     }
     for address in addresses {
         for (file, secrets) in &found {
             let login = with_secret(Login::default(), secrets);
-            let config = ClientConfig { login, ..ClientConfig::new(Vec::new(), ROOT) };
+            let config = ClientConfig {
+                login,
+                ..ClientConfig::new(Vec::new(), ROOT)
+            };
             if can_connect(&config, address).await {
                 tracing::debug!(file = %file.display(), "logging in with the cluster's secret");
                 return Some(config.login);
@@ -109,7 +125,11 @@ pub fn find_secrets() -> anyhow::Result<Vec<(PathBuf, ClusterSecrets)>> {
         Some(state_dir().join("data")),
         Some(up_dir),
     ];
-    let mut files: Vec<_> = dirs.iter().flatten().map(|it| it.join(SECRET_FILE)).collect();
+    let mut files: Vec<_> = dirs
+        .iter()
+        .flatten()
+        .map(|it| it.join(SECRET_FILE))
+        .collect();
     files.dedup();
     let (mut found, mut tried) = (Vec::new(), Vec::new());
     for file in files {

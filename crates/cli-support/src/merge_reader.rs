@@ -50,7 +50,10 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
         let ago_ms = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
         return Ok(now_ms.saturating_sub(ago_ms));
     }
-    let time = text.parse::<Timestamp>().ok().or_else(|| parse_local(text, now_ms));
+    let time = text
+        .parse::<Timestamp>()
+        .ok()
+        .or_else(|| parse_local(text, now_ms));
     let time = time.ok_or(
         "write a time (2026-11-26T02:00, 22:00, 2026-11-26T02:00:00Z), or how long ago (2h)",
     )?;
@@ -68,7 +71,10 @@ pub struct EndTime {
 
 /// Parses the end of a time range, in the same forms as [`parse_time`].
 pub fn parse_end(text: &str) -> Result<EndTime, String> {
-    Ok(EndTime { ms: parse_time(text)?, is_time_of_day: text.parse::<Time>().is_ok() })
+    Ok(EndTime {
+        ms: parse_time(text)?,
+        is_time_of_day: text.parse::<Time>().is_ok(),
+    })
 }
 
 impl EndTime {
@@ -76,7 +82,11 @@ impl EndTime {
     /// `None` if the end is before the beginning.
     pub fn after(self, from_ms: u64) -> Option<u64> {
         const DAY_MS: u64 = 24 * 3_600_000;
-        let ms = if self.ms < from_ms && self.is_time_of_day { self.ms + DAY_MS } else { self.ms };
+        let ms = if self.ms < from_ms && self.is_time_of_day {
+            self.ms + DAY_MS
+        } else {
+            self.ms
+        };
         (ms >= from_ms).then_some(ms)
     }
 }
@@ -88,7 +98,11 @@ fn parse_local(text: &str, now_ms: u64) -> Option<Timestamp> {
         Ok(time) => time,
         Err(_) => {
             let today = now.date().to_datetime(text.parse::<Time>().ok()?);
-            if today > now.datetime() { today.yesterday().ok()? } else { today }
+            if today > now.datetime() {
+                today.yesterday().ok()?
+            } else {
+                today
+            }
         }
     };
     Some(time.to_zoned(now.time_zone().clone()).ok()?.timestamp())
@@ -135,7 +149,9 @@ impl MergeReader {
             let next = match from {
                 StartPosition::Offset(offset) => Offset(offset.max(partition.start.0)),
                 StartPosition::Time(ms) => {
-                    client.offset_for_time(pattern, &partition, ms, timestamp_ms).await?
+                    client
+                        .offset_for_time(pattern, &partition, ms, timestamp_ms)
+                        .await?
                 }
                 StartPosition::Newest(count) => {
                     let newest = newest_offsets(&mut client, pattern, &partition, count).await?;
@@ -144,11 +160,23 @@ impl MergeReader {
                 }
             };
             let (id, end, buffered) = (partition.id, partition.end, VecDeque::new());
-            pending.push(PartitionCursor { id, next, end, buffered, max_timestamp_ms: 0 });
+            pending.push(PartitionCursor {
+                id,
+                next,
+                end,
+                buffered,
+                max_timestamp_ms: 0,
+            });
         }
         let opened_ms = SystemClock::new().wall_ms();
         let ready = BTreeMap::new();
-        let mut reader = Self { client, pattern: pattern.clone(), ready, pending, opened_ms };
+        let mut reader = Self {
+            client,
+            pattern: pattern.clone(),
+            ready,
+            pending,
+            opened_ms,
+        };
         if let StartPosition::Newest(count) = from {
             for _ in count..candidates {
                 reader.next().await?;
@@ -175,7 +203,9 @@ impl MergeReader {
                         cursor.max_timestamp_ms = cursor
                             .max_timestamp_ms
                             .max(plausible_time(&message).unwrap_or_default());
-                        cursor.buffered.push_back((cursor.max_timestamp_ms, message));
+                        cursor
+                            .buffered
+                            .push_back((cursor.max_timestamp_ms, message));
                     }
                 }
             }
@@ -183,7 +213,9 @@ impl MergeReader {
                 self.ready.insert((arrival_ms, cursor.id), cursor);
             }
         }
-        let Some((_, mut oldest)) = self.ready.pop_first() else { return Ok(None) };
+        let Some((_, mut oldest)) = self.ready.pop_first() else {
+            return Ok(None);
+        };
         let record = oldest.buffered.pop_front();
         self.pending.push(oldest);
         Ok(record)
@@ -198,8 +230,9 @@ async fn fetch_page(
     partition: PartitionId,
     offset: Offset,
 ) -> anyhow::Result<(Vec<Message>, Offset)> {
-    let (messages, next) =
-        client.fetch_page(pattern, partition, offset, FETCH_RECORDS_DEFAULT).await?;
+    let (messages, next) = client
+        .fetch_page(pattern, partition, offset, FETCH_RECORDS_DEFAULT)
+        .await?;
     ensure!(
         next > offset,
         "this broker lacks the newest records of partition {partition}: try again"
@@ -217,7 +250,13 @@ async fn newest_offsets(
     let count = usize::try_from(count)?;
     let mut window = INITIAL_SEARCH_WINDOW;
     loop {
-        let first = Offset(partition.end.0.saturating_sub(window).max(partition.start.0));
+        let first = Offset(
+            partition
+                .end
+                .0
+                .saturating_sub(window)
+                .max(partition.start.0),
+        );
         let mut offsets = Vec::new();
         let mut offset = first;
         while offset < partition.end {
@@ -246,7 +285,10 @@ mod tests {
     #[test]
     fn start_is_an_offset_a_time_or_a_duration() {
         assert_eq!(parse_start("17"), Ok(StartPosition::Offset(17)));
-        assert_eq!(parse_start("1970-01-01T00:00:01Z"), Ok(StartPosition::Time(1000)));
+        assert_eq!(
+            parse_start("1970-01-01T00:00:01Z"),
+            Ok(StartPosition::Time(1000))
+        );
         assert!(matches!(parse_start("2h"), Ok(StartPosition::Time(ms)) if ms > 0));
         for invalid in ["soon", "", "-1", "1969-01-01T00:00:00Z"] {
             assert!(parse_start(invalid).is_err(), "{invalid}");
@@ -259,7 +301,10 @@ mod tests {
         let parse = |text: &str| parse_end(text).expect(text);
         let six = parse("06:00");
         assert_eq!(six.after(six.ms - hour_ms), Some(six.ms));
-        assert_eq!(six.after(six.ms + 16 * hour_ms), Some(six.ms + 24 * hour_ms));
+        assert_eq!(
+            six.after(six.ms + 16 * hour_ms),
+            Some(six.ms + 24 * hour_ms)
+        );
         let ago = parse("3h");
         assert_eq!(ago.after(ago.ms + hour_ms), None);
     }
@@ -274,10 +319,16 @@ mod tests {
         for text in ["00:00", "23:59", "12:30"] {
             let ms = parse_time(text).expect(text);
             let formatted = format_time(ms);
-            assert!(formatted.ends_with(&format!("{text}:00")), "{text}: {formatted}");
+            assert!(
+                formatted.ends_with(&format!("{text}:00")),
+                "{text}: {formatted}"
+            );
             // The time must lie within the last day. The test allows 25 hours, the length of the day on which daylight
             // saving time ends.
-            assert!(ms <= now_ms && now_ms - ms <= 25 * 3_600_000, "{text}: {ms}");
+            assert!(
+                ms <= now_ms && now_ms - ms <= 25 * 3_600_000,
+                "{text}: {ms}"
+            );
         }
     }
 }

@@ -33,7 +33,14 @@ pub enum Format {
 #[derive(Debug, Clone, Args)]
 pub struct OutputArgs {
     /// How to print: a table, or JSON
-    #[arg(long, short, global = true, value_enum, env = "AKLIGHT_OUTPUT", default_value = "table")]
+    #[arg(
+        long,
+        short,
+        global = true,
+        value_enum,
+        env = "AKLIGHT_OUTPUT",
+        default_value = "table"
+    )]
     pub output: Format,
 }
 
@@ -88,7 +95,12 @@ impl Output {
     /// colours, based on the terminal and on environment variables such as `NO_COLOR`.
     pub fn new(args: &OutputArgs) -> Self {
         let stream = anstream::stdout();
-        Self { format: args.output, stream, topic_width: 0, has_times: false }
+        Self {
+            format: args.output,
+            stream,
+            topic_width: 0,
+            has_times: false,
+        }
     }
 
     /// Returns the requested format.
@@ -99,7 +111,11 @@ impl Output {
     /// Prints a line.
     pub fn line(&mut self, line: &str) -> Result<(), OutputError> {
         // JSON itself escapes only the control characters of ASCII. A table has colors.
-        let line = if self.format == Format::Json { escape_controls(line) } else { line.into() };
+        let line = if self.format == Format::Json {
+            escape_controls(line)
+        } else {
+            line.into()
+        };
         writeln!(self.stream, "{line}")?;
         Ok(())
     }
@@ -165,7 +181,13 @@ pub fn print_rows(mut rows: impl io::BufRead) -> Result<(), OutputError> {
 /// Returns a record as JSON. Keys and payloads are strings if they are valid UTF-8, and arrays of bytes otherwise.
 fn message_json(message: &Message) -> Value {
     let attributes = message.attributes.get();
-    let value = |bytes, is_null| if is_null { Value::Null } else { bytes_json(bytes) };
+    let value = |bytes, is_null| {
+        if is_null {
+            Value::Null
+        } else {
+            bytes_json(bytes)
+        }
+    };
     let mut record = json!({
         "topic": message.topic.as_str(),
         "partition": message.partition.get(),
@@ -175,8 +197,10 @@ fn message_json(message: &Message) -> Value {
         "payload": value(&message.payload, attributes.has_null_payload()),
     });
     // Header names may repeat, so the headers are printed as a list of pairs in their original order.
-    let headers: Vec<_> =
-        attributes.headers().map(|(name, value)| json!([name, bytes_json(value)])).collect();
+    let headers: Vec<_> = attributes
+        .headers()
+        .map(|(name, value)| json!([name, bytes_json(value)]))
+        .collect();
     if !headers.is_empty() {
         record["headers"] = headers.into();
     }
@@ -219,17 +243,25 @@ pub fn format_local_time(unix_ms: u64) -> Option<String> {
 /// Formats rows under a header. Each column is as wide as its widest cell.
 fn format_table(header: &[&str], rows: &[Vec<String>]) -> Vec<String> {
     let width = |n: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(n)).map(|cell| cell.chars().count());
+        let cells = rows
+            .iter()
+            .filter_map(|row| row.get(n))
+            .map(|cell| cell.chars().count());
         cells.chain([header[n].chars().count()]).max().unwrap_or(0)
     };
     let widths: Vec<usize> = (0..header.len()).map(width).collect();
     let line = |cells: &mut dyn Iterator<Item = &str>| {
-        let padded: Vec<String> =
-            cells.zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
+        let padded: Vec<String> = cells
+            .zip(&widths)
+            .map(|(cell, width)| format!("{cell:<width$}"))
+            .collect();
         padded.join("  ").trim_end().to_owned()
     };
     let mut lines = vec![line(&mut header.iter().copied())];
-    lines.extend(rows.iter().map(|row| line(&mut row.iter().map(String::as_str))));
+    lines.extend(
+        rows.iter()
+            .map(|row| line(&mut row.iter().map(String::as_str))),
+    );
     lines
 }
 
@@ -239,8 +271,14 @@ mod tests {
 
     #[test]
     fn columns_are_as_wide_as_their_widest_cell() {
-        let rows = vec![vec!["a".to_owned(), "1".to_owned()], vec!["long é".into(), "22".into()]];
-        assert_eq!(format_table(&["NAME", "N"], &rows), ["NAME    N", "a       1", "long é  22"]);
+        let rows = vec![
+            vec!["a".to_owned(), "1".to_owned()],
+            vec!["long é".into(), "22".into()],
+        ];
+        assert_eq!(
+            format_table(&["NAME", "N"], &rows),
+            ["NAME    N", "a       1", "long é  22"]
+        );
     }
 
     #[test]

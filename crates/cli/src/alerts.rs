@@ -91,7 +91,11 @@ pub fn run(args: &AlertsArgs) -> anyhow::Result<ExitCode> {
                 _ => format!("{sent} sent, {kept} kept"),
             };
             output.print(&json!({ "sent": sent, "kept": kept }), &text)?;
-            return Ok(if kept == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+            return Ok(if kept == 0 {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::FAILURE
+            });
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -108,7 +112,11 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
     messages.retain(|message| !forgotten.covers(message.topic.as_str()));
     let mut alerts: Vec<Value> = messages.iter().filter_map(parse_payload).collect();
     alerts.retain(|alert| args.all || alert["state"] == "firing");
-    alerts.retain(|alert| !consumers.iter().any(|it| it.forgotten && alert["consumer"] == *it.id));
+    alerts.retain(|alert| {
+        !consumers
+            .iter()
+            .any(|it| it.forgotten && alert["consumer"] == *it.id)
+    });
     consumers.retain(|consumer| !consumer.forgotten);
     alerts.sort_by_key(|alert| alert["since"].as_u64());
     let row = |alert: &Value| {
@@ -125,7 +133,9 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
         ]
     };
     let rows: Vec<_> = alerts.iter().map(row).collect();
-    let header = ["STATE", "SEVERITY", "RULE", "TOPIC", "VALUE", "LIMIT", "SINCE", "HANDLED"];
+    let header = [
+        "STATE", "SEVERITY", "RULE", "TOPIC", "VALUE", "LIMIT", "SINCE", "HANDLED",
+    ];
     let mut output = Output::new(&args.output);
     if output.format() == Format::Json {
         return Ok(output.table(&header, &rows, &alerts.into())?);
@@ -146,8 +156,11 @@ fn show_consumers(output: &mut Output, consumers: &[ConsumerStatus]) -> anyhow::
     for consumer in consumers {
         output.line(&consumer.describe())?;
     }
-    let mutes: BTreeSet<_> =
-        consumers.iter().flat_map(ConsumerStatus::mutes).map(format_mute).collect();
+    let mutes: BTreeSet<_> = consumers
+        .iter()
+        .flat_map(ConsumerStatus::mutes)
+        .map(format_mute)
+        .collect();
     for mute in mutes {
         output.line(&mute)?;
     }
@@ -158,13 +171,22 @@ fn show_consumers(output: &mut Output, consumers: &[ConsumerStatus]) -> anyhow::
 fn handling_status(alert: &Value, consumers: &[ConsumerStatus]) -> String {
     let by = &alert["acknowledged_by"];
     let by = by.is_string().then(|| format!("by {}", printable_str(by)));
-    let muted =
-        alert["muted_until"].as_u64().map(|until| format!("muted until {}", format_time(until)));
-    let is_down = consumers.iter().any(|it| !it.is_active && alert["consumer"] == *it.id);
-    let stale_note =
-        format!("{} is down: this may be out of date", printable_str(&alert["consumer"]));
+    let muted = alert["muted_until"]
+        .as_u64()
+        .map(|until| format!("muted until {}", format_time(until)));
+    let is_down = consumers
+        .iter()
+        .any(|it| !it.is_active && alert["consumer"] == *it.id);
+    let stale_note = format!(
+        "{} is down: this may be out of date",
+        printable_str(&alert["consumer"])
+    );
     let stale_note = is_down.then_some(stale_note);
-    [by, muted, stale_note].into_iter().flatten().collect::<Vec<_>>().join(", ")
+    [by, muted, stale_note]
+        .into_iter()
+        .flatten()
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 async fn list_deliveries(args: &DeliveriesArgs) -> anyhow::Result<()> {
@@ -186,11 +208,14 @@ async fn list_deliveries(args: &DeliveriesArgs) -> anyhow::Result<()> {
     };
     let rows: Vec<Vec<String>> = records.iter().map(row).collect();
     let json: Vec<_> = records.into_iter().map(|(record, _)| record).collect();
-    let header =
-        ["AT", "CONSUMER", "CHANNEL", "TO", "MESSAGE", "STATUS", "RULE", "TOPIC", "REASON"];
+    let header = [
+        "AT", "CONSUMER", "CHANNEL", "TO", "MESSAGE", "STATUS", "RULE", "TOPIC", "REASON",
+    ];
     Ok(Output::new(&args.output).table(&header, &rows, &json.into())?)
 }
 
 fn parse_payload(message: &Message) -> Option<Value> {
-    serde_json::from_slice(&message.payload).ok().filter(Value::is_object)
+    serde_json::from_slice(&message.payload)
+        .ok()
+        .filter(Value::is_object)
 }

@@ -13,7 +13,10 @@
 //! This module can derive only the original value of a key from the cluster's secret. `aklight keys renew` makes that
 //! value invalid, and a broker with `--client-keys-dir` or the administrator then writes the new value into the file. So
 //! a key that this module has not derived is never replaced.
-#![expect(clippy::disallowed_methods, reason = "writes key files with their owner and mode")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "writes key files with their owner and mode"
+)]
 
 use std::fs::{self, DirBuilder, Metadata, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -70,7 +73,10 @@ impl ClientKeyDir {
 
     /// Updates the files of one key. Returns false if the key file was kept because this module did not derive its key.
     fn write_one(&self, id: &str, secrets: &ClusterSecrets) -> io::Result<bool> {
-        DirBuilder::new().recursive(true).mode(DIR_MODE).create(self.0.join(id))?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(DIR_MODE)
+            .create(self.0.join(id))?;
         // The certificates are always written again. Their signatures are random, so a comparison cannot show whether
         // the file is up to date.
         replace(&self.ca_file(id), &secrets.ca_certificates_pem())?;
@@ -98,7 +104,11 @@ fn read_or_empty(path: &Path) -> io::Result<String> {
 }
 
 fn write_if_changed(path: &Path, text: &str) -> io::Result<()> {
-    if read_or_empty(path)? == text { Ok(()) } else { replace(path, text) }
+    if read_or_empty(path)? == text {
+        Ok(())
+    } else {
+        replace(path, text)
+    }
 }
 
 /// Replaces a secret file atomically and durably. The file keeps its owner and its mode, because root may replace it
@@ -107,13 +117,19 @@ pub fn replace(path: &Path, text: &str) -> io::Result<()> {
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let old = fs::metadata(&path).ok();
     let temp_path = path.with_added_extension(format!("{:x}.new", rand::random::<u64>()));
-    atomic_file::replace(&path, &temp_path, |temp_path| create(temp_path, text, old.as_ref()))?;
+    atomic_file::replace(&path, &temp_path, |temp_path| {
+        create(temp_path, text, old.as_ref())
+    })?;
     atomic_file::sync_parent_dir(&path)
 }
 
 fn create(path: &Path, text: &str, template: Option<&Metadata>) -> io::Result<()> {
     let mode = if template.is_some() { 0o600 } else { FILE_MODE };
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(path)?;
     if let Some(old) = template {
         fchown(&file, Some(old.uid()), Some(old.gid()))?;
         file.set_permissions(Permissions::from_mode(old.mode() & 0o777))?;

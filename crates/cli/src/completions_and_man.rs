@@ -36,10 +36,15 @@ pub fn man(args: &ManArgs, command: Command) -> anyhow::Result<()> {
         return print(&page);
     };
     clap_mangen::generate_to(command, dir).with_context(|| {
-        format!("no pages could be written into {}: does this directory exist?", dir.display())
+        format!(
+            "no pages could be written into {}: does this directory exist?",
+            dir.display()
+        )
     })
 }
 
 fn print(bytes: &[u8]) -> anyhow::Result<()> {
-    Ok(std::io::stdout().write_all(bytes).map_err(OutputError::from)?)
+    Ok(std::io::stdout()
+        .write_all(bytes)
+        .map_err(OutputError::from)?)
 }

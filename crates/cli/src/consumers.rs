@@ -81,13 +81,19 @@ struct ResetArgs {
 
 fn parse_position(text: &str) -> Result<(u32, u64), &'static str> {
     let parse = |(id, offset): (&str, &str)| id.parse::<u32>().ok().zip(offset.parse::<u64>().ok());
-    text.split_once(':').and_then(parse).ok_or("write a partition and an offset, as in 0:1200")
+    text.split_once(':')
+        .and_then(parse)
+        .ok_or("write a partition and an offset, as in 0:1200")
 }
 
 impl NameArgs {
     fn selector(&self) -> ConsumerSelector {
         let (id, account) = (self.consumer.clone(), self.account.clone());
-        ConsumerSelector { id, kind: self.kind, account }
+        ConsumerSelector {
+            id,
+            kind: self.kind,
+            account,
+        }
     }
 }
 
@@ -97,7 +103,9 @@ async fn list(AdminArgs { http, output }: &AdminArgs) -> anyhow::Result<()> {
 }
 
 pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
-    let Some(command) = &args.command else { return list(&args.list).await };
+    let Some(command) = &args.command else {
+        return list(&args.list).await;
+    };
     match command {
         ConsumersCommand::List(args) => list(args).await,
         ConsumersCommand::Show(name) => {
@@ -107,7 +115,12 @@ pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
                 &session.call(|admin| admin.consumer(&selector)).await?,
             )
         }
-        ConsumersCommand::Reset(ResetArgs { name, to, offsets, pattern }) => {
+        ConsumersCommand::Reset(ResetArgs {
+            name,
+            to,
+            offsets,
+            pattern,
+        }) => {
             let reset = ConsumerReset {
                 to: to.clone(),
                 offsets: offsets.iter().copied().collect(),
@@ -118,16 +131,27 @@ pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
                 "--offsets names a partition twice"
             );
             let (session, selector) = (name.common.http.any_broker(), name.selector());
-            let consumer = session.call(|admin| admin.reset_consumer(&selector, &reset)).await?;
+            let consumer = session
+                .call(|admin| admin.reset_consumer(&selector, &reset))
+                .await?;
             print_consumer(&name.common.output, &consumer)
         }
         ConsumersCommand::Remove { name, confirmation } => {
             let (session, selector) = (name.common.http.any_broker(), name.selector());
             confirmation
-                .ask(async { Ok(format!("Delete the consumer {} with its offsets?", selector.id)) })
+                .ask(async {
+                    Ok(format!(
+                        "Delete the consumer {} with its offsets?",
+                        selector.id
+                    ))
+                })
                 .await?;
-            session.call(|admin| admin.delete_consumer(&selector)).await?;
-            name.common.output.done(&format!("The consumer {} is removed.", selector.id))
+            session
+                .call(|admin| admin.delete_consumer(&selector))
+                .await?;
+            name.common
+                .output
+                .done(&format!("The consumer {} is removed.", selector.id))
         }
     }
 }
@@ -135,7 +159,11 @@ pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
 fn print_list(output: &mut Output, consumers: &[ConsumerView]) -> Result<(), OutputError> {
     let row = |consumer: &ConsumerView| {
         let all = &consumer.subscriptions;
-        let shown: Vec<_> = all.iter().take(LISTED_PATTERNS_MAX).map(|it| &*it.pattern).collect();
+        let shown: Vec<_> = all
+            .iter()
+            .take(LISTED_PATTERNS_MAX)
+            .map(|it| &*it.pattern)
+            .collect();
         let patterns = match (&consumer.lag_unknown_reason, all.len() - shown.len()) {
             (Some(reason), _) => format!("({reason})"),
             (None, 0) => shown.join(", "),
@@ -149,13 +177,25 @@ fn print_list(output: &mut Output, consumers: &[ConsumerView]) -> Result<(), Out
             } else {
                 printable(consumer.account.as_bytes())
             },
-            consumer.connected.map_or("unknown", |it| if it { "yes" } else { "no" }).to_owned(),
-            consumer.lag.map_or_else(|| "unknown".to_owned(), |lag| lag.to_string()),
+            consumer
+                .connected
+                .map_or("unknown", |it| if it { "yes" } else { "no" })
+                .to_owned(),
+            consumer
+                .lag
+                .map_or_else(|| "unknown".to_owned(), |lag| lag.to_string()),
             printable(patterns.as_bytes()),
         ]
     };
     let rows: Vec<_> = consumers.iter().map(row).collect();
-    let header = ["KIND", "CONSUMER", "ACCOUNT", "CONNECTED", "LAG", "PATTERNS"];
+    let header = [
+        "KIND",
+        "CONSUMER",
+        "ACCOUNT",
+        "CONNECTED",
+        "LAG",
+        "PATTERNS",
+    ];
     output.table(&header, &rows, &json!(consumers))
 }
 
@@ -164,7 +204,10 @@ fn print_consumer(args: &OutputArgs, consumer: &ConsumerView) -> anyhow::Result<
     if output.format() == Format::Table {
         print_list(&mut output, std::slice::from_ref(consumer))?;
         if consumer.in_flight > 0 {
-            output.line(&format!("In flight, and included in the lag: {}", consumer.in_flight))?;
+            output.line(&format!(
+                "In flight, and included in the lag: {}",
+                consumer.in_flight
+            ))?;
         }
         output.line("")?;
     }
@@ -172,14 +215,28 @@ fn print_consumer(args: &OutputArgs, consumer: &ConsumerView) -> anyhow::Result<
     for subscription in &consumer.subscriptions {
         rows.extend(subscription.partitions.iter().map(|it| {
             let pattern = printable(subscription.pattern.as_bytes());
-            vec![pattern, it.id.to_string(), it.offset.to_string(), it.lag.to_string()]
+            vec![
+                pattern,
+                it.id.to_string(),
+                it.offset.to_string(),
+                it.lag.to_string(),
+            ]
         }));
     }
     // A native consumer has offsets even if its patterns are not known.
     if rows.is_empty() {
         rows.extend(consumer.offsets.iter().enumerate().map(|(id, offset)| {
-            vec!["-".to_owned(), id.to_string(), offset.to_string(), "-".to_owned()]
+            vec![
+                "-".to_owned(),
+                id.to_string(),
+                offset.to_string(),
+                "-".to_owned(),
+            ]
         }));
     }
-    Ok(output.table(&["PATTERN", "PARTITION", "OFFSET", "LAG"], &rows, &json!(consumer))?)
+    Ok(output.table(
+        &["PATTERN", "PARTITION", "OFFSET", "LAG"],
+        &rows,
+        &json!(consumer),
+    )?)
 }

@@ -60,15 +60,30 @@ enum ContextCommand {
     },
 }
 
-#[expect(clippy::disallowed_methods, reason = "writes the user's configuration file")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "writes the user's configuration file"
+)]
 pub fn run(args: &ContextArgs) -> anyhow::Result<()> {
     let mut file = ContextFile::read()?;
     let done = match &args.command {
         ContextCommand::List => return list(&file, &args.output),
-        ContextCommand::Add { name, brokers, http, login } => {
+        ContextCommand::Add {
+            name,
+            brokers,
+            http,
+            login,
+        } => {
             let (brokers, http) = (brokers.0.clone(), http.clone().map(|it| it.0));
             let login = login.clone().with_absolute_paths()?;
-            file.contexts.insert(name.clone(), SavedContext { brokers, http, login });
+            file.contexts.insert(
+                name.clone(),
+                SavedContext {
+                    brokers,
+                    http,
+                    login,
+                },
+            );
             format!("The context {name} is saved. `aklight context use {name}` selects it.")
         }
         ContextCommand::Use { name } => {

@@ -44,7 +44,8 @@ enum FaultKind {
 fn parse_delay_ms(text: &str) -> Result<u64, &'static str> {
     let delay = humantime::parse_duration(&with_default_unit(text, "ms")).ok();
     let ms = delay.and_then(|delay| delay.as_millis().try_into().ok());
-    ms.filter(|ms| (1..=60_000).contains(ms)).ok_or("write a duration from 1ms to 1m")
+    ms.filter(|ms| (1..=60_000).contains(ms))
+        .ok_or("write a duration from 1ms to 1m")
 }
 
 /// Instructs the broker to simulate the fault, or to end the simulation.

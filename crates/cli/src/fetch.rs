@@ -62,7 +62,10 @@ pub fn parse_wait(text: &str) -> Result<Duration, String> {
     let wait_max = Duration::from_millis(FETCH_WAIT_MS_MAX);
     match humantime::parse_duration(text) {
         Ok(wait) if wait <= wait_max => Ok(wait),
-        Ok(_) => Err(format!("must be at most {}", humantime::format_duration(wait_max))),
+        Ok(_) => Err(format!(
+            "must be at most {}",
+            humantime::format_duration(wait_max)
+        )),
         Err(error) => Err(format!("{error}: write 500ms or 10s")),
     }
 }
@@ -118,7 +121,12 @@ async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
     let response = match (args.offset, request.partition) {
         (Some(_), _) => client.fetch(&request).await?,
         (None, Some(id)) => {
-            let partition = client.cluster().await?.partitions.into_iter().find(|it| it.id == id);
+            let partition = client
+                .cluster()
+                .await?
+                .partitions
+                .into_iter()
+                .find(|it| it.id == id);
             request.offset = partition.map_or(Offset(0), |it| it.start);
             client.fetch(&request).await?
         }
@@ -133,7 +141,11 @@ async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
         output.record(message)?;
     }
     if output.format() == Format::Table {
-        let next: Vec<_> = response.next.iter().map(|(p, next)| format!("{p}:{next}")).collect();
+        let next: Vec<_> = response
+            .next
+            .iter()
+            .map(|(p, next)| format!("{p}:{next}"))
+            .collect();
         let records = count_records(response.messages.len());
         anstream::eprintln!("{records}; next offsets: {}", next.join(", "));
     }
@@ -153,13 +165,20 @@ async fn fetch_oldest(client: &mut Client, args: &FetchArgs) -> anyhow::Result<F
             let offset = positions.get(partition.id).max(partition.start);
             let (page, next) = match args.max.saturating_sub(messages.len() as u64) {
                 0 => (Vec::new(), offset),
-                max => client.fetch_page(&args.pattern, partition.id, offset, max).await?,
+                max => {
+                    client
+                        .fetch_page(&args.pattern, partition.id, offset, max)
+                        .await?
+                }
             };
             messages.extend(page);
             positions.set(partition.id, next);
         }
         if !messages.is_empty() || Instant::now() >= deadline {
-            return Ok(FetchResponse { messages, next: positions.iter().collect() });
+            return Ok(FetchResponse {
+                messages,
+                next: positions.iter().collect(),
+            });
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -40,7 +40,10 @@ pub async fn run(args: &ForgetArgs) -> anyhow::Result<()> {
     let topics = client.topics(&Pattern::new("metrics/docker/#")?).await?;
     let alerts = unresolved_alerts(&mut client).await?;
     // Retention may have deleted all samples of a host whose alert still fires.
-    let topics = topics.iter().map(|it| &it.topic).chain(alerts.iter().map(|(it, _)| &it.topic));
+    let topics = topics
+        .iter()
+        .map(|it| &it.topic)
+        .chain(alerts.iter().map(|(it, _)| &it.topic));
     let hosts: BTreeSet<_> = topics.filter_map(|topic| host_of(topic.as_str())).collect();
     let own_alerts: Vec<_> = alerts
         .iter()
@@ -71,8 +74,9 @@ pub async fn run(args: &ForgetArgs) -> anyhow::Result<()> {
         );
     };
     client.quit().await?;
-    args.output
-        .done(&format!("The {kind} {name} is forgotten. It is shown again when it reports again."))
+    args.output.done(&format!(
+        "The {kind} {name} is forgotten. It is shown again when it reports again."
+    ))
 }
 
 /// Returns the newest record of each pending or firing alert that the account may read, with its parsed payload.
@@ -89,8 +93,10 @@ async fn unresolved_alerts(client: &mut Client) -> anyhow::Result<Vec<(Message, 
 }
 
 async fn clear_alerts(client: &mut Client, alerts: &[&Message]) -> anyhow::Result<()> {
-    let records: Vec<_> =
-        alerts.iter().map(|it| (it.topic.as_str(), &it.key[..], &b""[..])).collect();
+    let records: Vec<_> = alerts
+        .iter()
+        .map(|it| (it.topic.as_str(), &it.key[..], &b""[..]))
+        .collect();
     for result in client.produce_all(&records).await? {
         result.context("the consumer's alerts cannot be ended")?;
     }
@@ -98,13 +104,20 @@ async fn clear_alerts(client: &mut Client, alerts: &[&Message]) -> anyhow::Resul
 }
 
 async fn forget_host(client: &mut Client, producer: &str) -> anyhow::Result<()> {
-    let samples = client.last(&Pattern::new(&format!("metrics/docker/{producer}/+"))?).await?;
+    let samples = client
+        .last(&Pattern::new(&format!("metrics/docker/{producer}/+"))?)
+        .await?;
     // The tombstone gets the key of the host's samples, so that later samples follow it in the same partition.
-    let key = samples.iter().map(|sample| &sample.key[..]).find(|key| !key.is_empty());
+    let key = samples
+        .iter()
+        .map(|sample| &sample.key[..])
+        .find(|key| !key.is_empty());
     let key = key.unwrap_or(producer.as_bytes());
     let tombstone = json!({ "ts": SystemClock::new().wall_ms(), "value": 0, "unit": "present" });
     let topic = format!("info/docker/{producer}");
-    client.produce(&topic, key, tombstone.to_string().as_bytes()).await?;
+    client
+        .produce(&topic, key, tombstone.to_string().as_bytes())
+        .await?;
     Ok(())
 }
 
@@ -123,6 +136,8 @@ async fn forget_consumer(client: &mut Client, id: &str) -> anyhow::Result<()> {
     let tombstone = json!({ "ts": now_ms, "value": 0, "unit": "consumer", "state": "forgotten" });
     let topic = format!("consumers/{id}");
     // The tombstone gets the key of the consumer's status records, so that it follows them in the same partition.
-    client.produce(&topic, topic.as_bytes(), tombstone.to_string().as_bytes()).await?;
+    client
+        .produce(&topic, topic.as_bytes(), tombstone.to_string().as_bytes())
+        .await?;
     Ok(())
 }

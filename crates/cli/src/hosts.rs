@@ -41,7 +41,11 @@ enum HostsCommand {
 pub async fn run(args: &HostsArgs) -> anyhow::Result<()> {
     match &args.command {
         HostsCommand::List(args) => list(args).await,
-        HostsCommand::Add { name, address, common } => {
+        HostsCommand::Add {
+            name,
+            address,
+            common,
+        } => {
             let request = json!({ "host": name, "brokers": address });
             let response = common
                 .http
@@ -52,24 +56,49 @@ pub async fn run(args: &HostsArgs) -> anyhow::Result<()> {
             anstream::eprintln!(
                 "Start the producer on {name} with AKLIGHT_JOIN set to this token. It works once, within {hours} hours."
             );
-            common.output.print(&response, &printable_str(&response["token"]))
+            common
+                .output
+                .print(&response, &printable_str(&response["token"]))
         }
         HostsCommand::Remove(args) => forget::run(args).await,
     }
 }
 
 async fn list(args: &AdminArgs) -> anyhow::Result<()> {
-    let overview = args.http.any_broker().get("/api/overview?hosts=1000&containers=0").await?;
-    let (hosts, total) = (&overview["hosts"]["items"], overview["hosts"]["total"].as_u64());
+    let overview = args
+        .http
+        .any_broker()
+        .get("/api/overview?hosts=1000&containers=0")
+        .await?;
+    let (hosts, total) = (
+        &overview["hosts"]["items"],
+        overview["hosts"]["total"].as_u64(),
+    );
     let row = |host: &Value| {
-        let mut cells =
-            ["host", "level", "state"].map(|field| printable_str(&host[field])).to_vec();
-        cells.extend([elements(&host["alerts"]).len().to_string(), host["running"].to_string()]);
-        cells.push(host["last_seen"].as_u64().and_then(format_local_time).unwrap_or_default());
+        let mut cells = ["host", "level", "state"]
+            .map(|field| printable_str(&host[field]))
+            .to_vec();
+        cells.extend([
+            elements(&host["alerts"]).len().to_string(),
+            host["running"].to_string(),
+        ]);
+        cells.push(
+            host["last_seen"]
+                .as_u64()
+                .and_then(format_local_time)
+                .unwrap_or_default(),
+        );
         cells
     };
     let rows: Vec<_> = elements(hosts).iter().map(row).collect();
-    let header = ["HOST", "STATUS", "STATE", "ALERTS", "CONTAINERS", "LAST SEEN"];
+    let header = [
+        "HOST",
+        "STATUS",
+        "STATE",
+        "ALERTS",
+        "CONTAINERS",
+        "LAST SEEN",
+    ];
     Output::new(&args.output).table(&header, &rows, hosts)?;
     anyhow::ensure!(
         total <= Some(rows.len() as u64),

@@ -60,7 +60,9 @@ pub struct PublicUrlArgs {
 }
 
 fn parse_url(text: &str) -> Result<String, &'static str> {
-    let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
+    let rest = text
+        .strip_prefix("http://")
+        .or_else(|| text.strip_prefix("https://"));
     let is_valid = rest.is_some_and(|rest| !rest.is_empty() && !rest.contains(['#', '?', ' ']));
     let url = is_valid.then(|| text.trim_end_matches('/').to_owned());
     url.ok_or("write http:// or https:// and a host, as in http://192.168.1.10:7070")
@@ -101,9 +103,16 @@ pub async fn from_broker(
     user: &str,
     public_url_args: &PublicUrlArgs,
 ) -> anyhow::Result<String> {
-    let result =
-        http.mutate(Method::POST, "/auth/links", Some(&json!({ "username": user }))).await?;
-    let link = result["link"].as_str().and_then(|link| link.split_once("/#"));
+    let result = http
+        .mutate(
+            Method::POST,
+            "/auth/links",
+            Some(&json!({ "username": user })),
+        )
+        .await?;
+    let link = result["link"]
+        .as_str()
+        .and_then(|link| link.split_once("/#"));
     let (url, token) = link.context("the broker's response contains no link")?;
     let url = public_url_args.public_url.as_deref().unwrap_or(url);
     Ok(printable(format!("{url}/#{token}").as_bytes()))
@@ -113,7 +122,9 @@ pub async fn from_broker(
 async fn wait_until_ready(http: &mut HttpSession) -> anyhow::Result<()> {
     let clock = SystemClock::new();
     let is_ready = |cluster: &Value| {
-        let groups = cluster["groups"].as_array().filter(|groups| !groups.is_empty());
+        let groups = cluster["groups"]
+            .as_array()
+            .filter(|groups| !groups.is_empty());
         groups.is_some_and(|groups| groups.iter().all(|group| !group["leader"].is_null()))
     };
     loop {

@@ -6,7 +6,10 @@
 //!
 //! Exit codes: 0 for success, 1 for a failure, 2 for a usage error, 130 after Ctrl-C. The code is also 0 after an
 //! orderly shutdown on SIGTERM, and after the reader has closed the output (`| head`).
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use real files and time"))]
+#![cfg_attr(
+    test,
+    allow(clippy::disallowed_methods, reason = "tests use real files and time")
+)]
 
 mod accounts;
 mod alerts;
@@ -173,11 +176,19 @@ const HEADINGS: [(&str, &str); 6] = [
 /// Returns the layout of `--help`, with the commands in groups. clap itself offers only one heading for commands.
 fn help_template() -> String {
     let subcommands = Command::augment_subcommands(clap::Command::new("aklight"));
-    let (header, literal) =
-        (subcommands.get_styles().get_header(), subcommands.get_styles().get_literal());
+    let (header, literal) = (
+        subcommands.get_styles().get_header(),
+        subcommands.get_styles().get_literal(),
+    );
     let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    for command in subcommands.get_subcommands().filter(|command| !command.is_hide_set()) {
-        let (name, about) = (command.get_name(), command.get_about().cloned().unwrap_or_default());
+    for command in subcommands
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set())
+    {
+        let (name, about) = (
+            command.get_name(),
+            command.get_about().cloned().unwrap_or_default(),
+        );
         if let Some((_, heading)) = HEADINGS.iter().find(|(first, _)| *first == name) {
             text += &format!("\n{header}{heading}:{header:#}\n");
         }

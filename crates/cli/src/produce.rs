@@ -86,8 +86,13 @@ pub fn parse_header(text: &str) -> Result<(String, String), String> {
 pub async fn run(args: &ProduceArgs) -> anyhow::Result<()> {
     let (key, value) = args.record()?;
     let mut client = args.brokers.connect().await?;
-    let mut sender =
-        BatchSender { args, key, output: Output::new(&args.output), sent: 0, refused: 0 };
+    let mut sender = BatchSender {
+        args,
+        key,
+        output: Output::new(&args.output),
+        sent: 0,
+        refused: 0,
+    };
     match value {
         "-" => {
             let mut lines = stdin_lines()?;
@@ -97,13 +102,22 @@ pub async fn run(args: &ProduceArgs) -> anyhow::Result<()> {
                 sender.send(&mut client, &batch).await?;
             }
         }
-        value => sender.send(&mut client, &[value.as_bytes().to_vec()]).await?,
+        value => {
+            sender
+                .send(&mut client, &[value.as_bytes().to_vec()])
+                .await?
+        }
     }
     client.quit().await?;
     if sender.sent == 0 {
         anstream::eprintln!("Standard input was empty, so no record was stored.");
     }
-    ensure!(sender.refused == 0, "{} of {} records were refused", sender.refused, sender.sent);
+    ensure!(
+        sender.refused == 0,
+        "{} of {} records were refused",
+        sender.refused,
+        sender.sent
+    );
     Ok(())
 }
 
@@ -119,12 +133,19 @@ impl BatchSender<'_> {
     async fn send(&mut self, client: &mut Client, values: &[Vec<u8>]) -> anyhow::Result<()> {
         let topic = self.args.topic.as_str();
         let key = self.key.as_bytes();
-        let records: Vec<(&str, &[u8], &[u8])> =
-            values.iter().map(|value| (topic, key, value.as_slice())).collect();
+        let records: Vec<(&str, &[u8], &[u8])> = values
+            .iter()
+            .map(|value| (topic, key, value.as_slice()))
+            .collect();
         let mut attributes = RecordAttributesBuf::default();
-        self.args.header.iter().for_each(|(name, value)| attributes.push(name, value.as_bytes()));
-        let results =
-            client.produce_with_attributes(&attributes, &records).await.with_context(|| {
+        self.args
+            .header
+            .iter()
+            .for_each(|(name, value)| attributes.push(name, value.as_bytes()));
+        let results = client
+            .produce_with_attributes(&attributes, &records)
+            .await
+            .with_context(|| {
                 format!(
                     "{} records are stored; it is not known whether the next {} are stored too",
                     self.sent - self.refused,
@@ -141,8 +162,10 @@ impl BatchSender<'_> {
                     self.output.line(&metadata_json.to_string())?;
                 }
                 Ok(metadata) => {
-                    self.output
-                        .line(&format!("p{}@{}  {topic}", metadata.partition, metadata.offset))?;
+                    self.output.line(&format!(
+                        "p{}@{}  {topic}",
+                        metadata.partition, metadata.offset
+                    ))?;
                 }
                 Err(error) => {
                     self.refused += 1;
@@ -158,15 +181,17 @@ impl BatchSender<'_> {
 /// so it does not prevent the process from exiting.
 pub fn stdin_lines() -> anyhow::Result<mpsc::Receiver<anyhow::Result<Vec<u8>>>> {
     let (sender, lines) = mpsc::channel(BATCH_LINES_MAX);
-    thread::Builder::new().name("stdin".to_owned()).spawn(move || {
-        let mut input = std::io::stdin().lock();
-        for line in (1..).map_while(|number| read_line(&mut input, number).transpose()) {
-            let is_last = line.is_err();
-            if sender.blocking_send(line).is_err() || is_last {
-                return;
+    thread::Builder::new()
+        .name("stdin".to_owned())
+        .spawn(move || {
+            let mut input = std::io::stdin().lock();
+            for line in (1..).map_while(|number| read_line(&mut input, number).transpose()) {
+                let is_last = line.is_err();
+                if sender.blocking_send(line).is_err() || is_last {
+                    return;
+                }
             }
-        }
-    })?;
+        })?;
     Ok(lines)
 }
 
@@ -174,8 +199,10 @@ pub fn stdin_lines() -> anyhow::Result<mpsc::Receiver<anyhow::Result<Vec<u8>>>> 
 fn read_line(input: &mut impl BufRead, number: u64) -> anyhow::Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
     let limit = LINE_BYTES_MAX as u64 + 1;
-    let read =
-        input.take(limit).read_until(b'\n', &mut line).context("standard input cannot be read")?;
+    let read = input
+        .take(limit)
+        .read_until(b'\n', &mut line)
+        .context("standard input cannot be read")?;
     if read == 0 {
         return Ok(None);
     }

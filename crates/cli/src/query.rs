@@ -34,12 +34,17 @@ pub struct QueryArgs {
 
 /// Returns the query string of a URL.
 pub fn encode(pairs: &[(&str, &str)]) -> String {
-    form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish()
+    form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(pairs)
+        .finish()
 }
 
 pub async fn run(args: &QueryArgs) -> anyhow::Result<()> {
     let seconds = |ms: u64| (ms as f64 / 1000.0).to_string();
-    let (query, step) = (("query", args.expr.as_str()), args.step.as_secs_f64().to_string());
+    let (query, step) = (
+        ("query", args.expr.as_str()),
+        args.step.as_secs_f64().to_string(),
+    );
     let path = match (args.from, args.to) {
         (None, None) => format!("query?{}", encode(&[query])),
         (None, Some(to)) => format!("query?{}", encode(&[query, ("time", &seconds(to))])),
@@ -47,26 +52,56 @@ pub async fn run(args: &QueryArgs) -> anyhow::Result<()> {
             let end = seconds(to.unwrap_or_else(|| SystemClock::new().wall_ms()));
             format!(
                 "query_range?{}",
-                encode(&[query, ("start", &seconds(from)), ("end", &end), ("step", &step)])
+                encode(&[
+                    query,
+                    ("start", &seconds(from)),
+                    ("end", &end),
+                    ("step", &step)
+                ])
             )
         }
     };
-    let response = args.common.http.any_broker().get(&format!("/api/v1/{path}")).await?;
-    for note in ["warnings", "infos"].iter().flat_map(|name| elements(&response[name])) {
+    let response = args
+        .common
+        .http
+        .any_broker()
+        .get(&format!("/api/v1/{path}"))
+        .await?;
+    for note in ["warnings", "infos"]
+        .iter()
+        .flat_map(|name| elements(&response[name]))
+    {
         anstream::eprintln!("{}", printable_str(note));
     }
     let (data, result) = (&response["data"], &response["data"]["result"]);
     let row = |series: &str, point: &Value| {
         let time = point[0].as_f64().and_then(|it| {
-            format_local_time(Duration::try_from_secs_f64(it).ok()?.as_millis().try_into().ok()?)
+            format_local_time(
+                Duration::try_from_secs_f64(it)
+                    .ok()?
+                    .as_millis()
+                    .try_into()
+                    .ok()?,
+            )
         });
-        let value = point[1].as_str().map_or_else(|| point[1].to_string(), str::to_owned);
-        vec![printable(series.as_bytes()), time.unwrap_or_default(), printable(value.as_bytes())]
+        let value = point[1]
+            .as_str()
+            .map_or_else(|| point[1].to_string(), str::to_owned);
+        vec![
+            printable(series.as_bytes()),
+            time.unwrap_or_default(),
+            printable(value.as_bytes()),
+        ]
     };
     let rows_of = |series: &Value| {
-        let single = ["value", "histogram"].iter().filter_map(|name| series.get(name));
-        let points =
-            single.chain(["values", "histograms"].iter().flat_map(|name| elements(&series[name])));
+        let single = ["value", "histogram"]
+            .iter()
+            .filter_map(|name| series.get(name));
+        let points = single.chain(
+            ["values", "histograms"]
+                .iter()
+                .flat_map(|name| elements(&series[name])),
+        );
         let name = format_series(&series["metric"]);
         points.map(|point| row(&name, point)).collect::<Vec<_>>()
     };
@@ -78,7 +113,17 @@ pub async fn run(args: &QueryArgs) -> anyhow::Result<()> {
 }
 
 fn format_series(labels: &Value) -> String {
-    let others = labels.as_object().into_iter().flatten().filter(|(name, _)| *name != "__name__");
-    let others: Vec<_> = others.map(|(name, value)| format!("{name}={value}")).collect();
-    format!("{}{{{}}}", labels["__name__"].as_str().unwrap_or_default(), others.join(", "))
+    let others = labels
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(name, _)| *name != "__name__");
+    let others: Vec<_> = others
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    format!(
+        "{}{{{}}}",
+        labels["__name__"].as_str().unwrap_or_default(),
+        others.join(", ")
+    )
 }

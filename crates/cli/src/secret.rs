@@ -95,7 +95,10 @@ pub fn run(args: &SecretArgs) -> anyhow::Result<()> {
         SecretCommand::Add(file) => add(file)?,
         SecretCommand::Use(args) => activate(args)?,
         SecretCommand::Remove(args) => remove(args)?,
-        SecretCommand::ClientKeys { dir, cluster_secret_file } => {
+        SecretCommand::ClientKeys {
+            dir,
+            cluster_secret_file,
+        } => {
             let secrets = ClusterSecrets::read_or_create(cluster_secret_file)?;
             let mut lines = ClientKeyDir(dir.clone()).write(&secrets, &[])?;
             lines.push(format!("The keys of the clients are in {}.", dir.display()));
@@ -107,15 +110,23 @@ pub fn run(args: &SecretArgs) -> anyhow::Result<()> {
         SecretCommand::RootKey(_) => "key",
         _ => "done",
     };
-    args.output.print(&serde_json::json!({ field: output }), output.trim_end())
+    args.output
+        .print(&serde_json::json!({ field: output }), output.trim_end())
 }
 
 impl SecretFileArgs {
     fn read(&self) -> anyhow::Result<(PathBuf, ClusterSecrets)> {
         if let Some(file) = &self.cluster_secret_file {
-            let missing =
-                || format!("{} does not exist: `aklight secret new` creates it", file.display());
-            return Ok((file.clone(), ClusterSecrets::read(file)?.with_context(missing)?));
+            let missing = || {
+                format!(
+                    "{} does not exist: `aklight secret new` creates it",
+                    file.display()
+                )
+            };
+            return Ok((
+                file.clone(),
+                ClusterSecrets::read(file)?.with_context(missing)?,
+            ));
         }
         match <[_; 1]>::try_from(find_secrets()?) {
             Ok([found]) => {
@@ -124,7 +135,10 @@ impl SecretFileArgs {
                 Ok(found)
             }
             Err(found) => {
-                let files: Vec<_> = found.iter().map(|(file, _)| file.to_string_lossy()).collect();
+                let files: Vec<_> = found
+                    .iter()
+                    .map(|(file, _)| file.to_string_lossy())
+                    .collect();
                 bail!(
                     "there are several secrets ({}): name one with --cluster-secret-file",
                     files.join(", ")
@@ -136,7 +150,11 @@ impl SecretFileArgs {
     /// Returns the command that the user must type for the given step in replacing the secret.
     fn step_command(&self, step: &str, id: &str) -> String {
         let flag = |file: &PathBuf| format!(" --cluster-secret-file {}", file.display());
-        let flag = self.cluster_secret_file.as_ref().map(flag).unwrap_or_default();
+        let flag = self
+            .cluster_secret_file
+            .as_ref()
+            .map(flag)
+            .unwrap_or_default();
         format!("aklight secret {step} {id}{flag}")
     }
 }
@@ -149,9 +167,15 @@ struct SecretLine {
 }
 
 fn secret_lines(secrets: &ClusterSecrets) -> Vec<SecretLine> {
-    let line =
-        |(id, text): (&str, &str)| SecretLine { id: id.to_owned(), text: format!("{text}\n") };
-    secrets.ids().zip(secrets.text().lines()).map(line).collect()
+    let line = |(id, text): (&str, &str)| SecretLine {
+        id: id.to_owned(),
+        text: format!("{text}\n"),
+    };
+    secrets
+        .ids()
+        .zip(secrets.text().lines())
+        .map(line)
+        .collect()
 }
 
 fn write(file: &Path, lines: &[SecretLine]) -> anyhow::Result<()> {
@@ -163,10 +187,17 @@ fn write(file: &Path, lines: &[SecretLine]) -> anyhow::Result<()> {
 /// Returns the index of the secret `id` in `lines`. The error does not repeat `id`, which may be a secret that was
 /// pasted by mistake.
 fn index_of(file: &Path, lines: &[SecretLine], id: &str) -> anyhow::Result<usize> {
-    lines.iter().position(|line| line.id == id).with_context(|| {
-        let ids: Vec<_> = lines.iter().map(|line| line.id.as_str()).collect();
-        format!("{} has no secret with this id: it has {}", file.display(), ids.join(" and "))
-    })
+    lines
+        .iter()
+        .position(|line| line.id == id)
+        .with_context(|| {
+            let ids: Vec<_> = lines.iter().map(|line| line.id.as_str()).collect();
+            format!(
+                "{} has no secret with this id: it has {}",
+                file.display(),
+                ids.join(" and ")
+            )
+        })
 }
 
 fn create(file: &Path) -> anyhow::Result<String> {

@@ -176,18 +176,32 @@ pub fn parse_duration(text: &str) -> Result<Value, String> {
     let time =
         humantime::parse_duration(text).map_err(|error| format!("{error}: write 12h or 7d"))?;
     // Rounding could turn a short retention into 0, which stands for no limit.
-    let ms = u64::try_from(time.as_millis()).ok().filter(|ms| Duration::from_millis(*ms) == time);
-    ms.map(Value::from).ok_or_else(|| "write a whole number of milliseconds, below 2^64".to_owned())
+    let ms = u64::try_from(time.as_millis())
+        .ok()
+        .filter(|ms| Duration::from_millis(*ms) == time);
+    ms.map(Value::from)
+        .ok_or_else(|| "write a whole number of milliseconds, below 2^64".to_owned())
 }
 
 pub fn parse_size(text: &str) -> Result<Value, String> {
-    if text == DEFAULT { Ok(Value::Null) } else { Ok(parse_size_limit(text)?.0.into()) }
+    if text == DEFAULT {
+        Ok(Value::Null)
+    } else {
+        Ok(parse_size_limit(text)?.0.into())
+    }
 }
 
 fn parse_count(text: &str) -> Result<Value, String> {
-    let count =
-        || text.parse::<u32>().map(Value::from).map_err(|_| "write a number, as in 3".to_owned());
-    if text == DEFAULT { Ok(Value::Null) } else { count() }
+    let count = || {
+        text.parse::<u32>()
+            .map(Value::from)
+            .map_err(|_| "write a number, as in 3".to_owned())
+    };
+    if text == DEFAULT {
+        Ok(Value::Null)
+    } else {
+        count()
+    }
 }
 
 fn parse_cleanup(text: &str) -> Result<Value, String> {
@@ -229,9 +243,14 @@ pub async fn run(args: &StreamArgs) -> anyhow::Result<()> {
         None => list(&args.list).await,
         Some(StreamCommand::List(args)) => list(args).await,
         Some(StreamCommand::Add(args)) => add(args).await,
-        Some(StreamCommand::Show(NameArgs { name, common })) => {
-            show(&common.http.any_broker().call(|admin| admin.stream(name)).await?, &common.output)
-        }
+        Some(StreamCommand::Show(NameArgs { name, common })) => show(
+            &common
+                .http
+                .any_broker()
+                .call(|admin| admin.stream(name))
+                .await?,
+            &common.output,
+        ),
         Some(StreamCommand::Set(args)) => set(args).await,
         Some(StreamCommand::DeleteRecords(args)) => delete_records(args).await,
         Some(StreamCommand::Remove {
@@ -240,7 +259,11 @@ pub async fn run(args: &StreamArgs) -> anyhow::Result<()> {
             confirmation,
         }) => {
             let prompt = async {
-                let history = if *delete_history { ", and the history of its metrics" } else { "" };
+                let history = if *delete_history {
+                    ", and the history of its metrics"
+                } else {
+                    ""
+                };
                 Ok(format!(
                     "Delete the stream {name} with {}{history}?",
                     stream.count_records(None, None).await?
@@ -249,11 +272,15 @@ pub async fn run(args: &StreamArgs) -> anyhow::Result<()> {
             confirmation.ask(prompt).await?;
             let broker = common.http.any_broker();
             if *delete_history {
-                broker.call(|admin| admin.delete_stream_with_history(name)).await?;
+                broker
+                    .call(|admin| admin.delete_stream_with_history(name))
+                    .await?;
             } else {
                 broker.call(|admin| admin.delete_stream(name)).await?;
             }
-            common.output.done(&format!("The stream {name} is deleted."))
+            common
+                .output
+                .done(&format!("The stream {name} is deleted."))
         }
     }
 }
@@ -265,10 +292,22 @@ impl NameArgs {
         partition: Option<u32>,
         before: Option<u64>,
     ) -> anyhow::Result<String> {
-        let view = self.common.http.any_broker().call(|admin| admin.stream(&self.name)).await?;
-        let partitions = view.partitions.iter().filter(|it| partition.is_none_or(|id| id == it.id));
+        let view = self
+            .common
+            .http
+            .any_broker()
+            .call(|admin| admin.stream(&self.name))
+            .await?;
+        let partitions = view
+            .partitions
+            .iter()
+            .filter(|it| partition.is_none_or(|id| id == it.id));
         let count: u64 = partitions
-            .map(|it| it.end.min(before.unwrap_or(u64::MAX)).saturating_sub(it.start))
+            .map(|it| {
+                it.end
+                    .min(before.unwrap_or(u64::MAX))
+                    .saturating_sub(it.start)
+            })
             .sum();
         Ok(format!("up to {count} records"))
     }
@@ -284,24 +323,40 @@ async fn add(args: &AddArgs) -> anyhow::Result<()> {
         mqtt_partition_levels: args.mqtt_partition_levels,
         settings: args.settings.for_new_stream()?,
     };
-    let view = common.http.any_broker().call(|admin| admin.create_stream(&new)).await?;
-    common.output.print(&json!(view), &format!("The stream {name} is created."))
+    let view = common
+        .http
+        .any_broker()
+        .call(|admin| admin.create_stream(&new))
+        .await?;
+    common
+        .output
+        .print(&json!(view), &format!("The stream {name} is created."))
 }
 
 async fn set(args: &SetArgs) -> anyhow::Result<()> {
     let NameArgs { name, common } = &args.stream;
-    let (http, patch) = (common.http.any_broker(), Value::Object(args.settings.to_patch()));
+    let (http, patch) = (
+        common.http.any_broker(),
+        Value::Object(args.settings.to_patch()),
+    );
     let view = match args.partitions {
-        Some(count) => http.call(|admin| admin.set_partition_count(name, count)).await?,
+        Some(count) => {
+            http.call(|admin| admin.set_partition_count(name, count))
+                .await?
+        }
         None => http.call(|admin| admin.alter_stream(name, &patch)).await?,
     };
-    common.output.print(&json!(view), &format!("The stream {name} is changed."))
+    common
+        .output
+        .print(&json!(view), &format!("The stream {name} is changed."))
 }
 
 async fn delete_records(args: &DeleteRecordsArgs) -> anyhow::Result<()> {
     let NameArgs { name, common } = &args.stream;
     let count = args.stream.count_records(args.partition, args.before);
-    args.confirmation.ask(async { Ok(format!("Delete {} of {name}?", count.await?)) }).await?;
+    args.confirmation
+        .ask(async { Ok(format!("Delete {} of {name}?", count.await?)) })
+        .await?;
     let (partition, before) = (args.partition.map(PartitionId), args.before.map(Offset));
     let view = common
         .http
@@ -329,12 +384,25 @@ async fn list(args: &AdminArgs) -> anyhow::Result<()> {
             view.effective.cleanup.as_str().to_owned(),
             retention,
             retention_size,
-            ByteSize(view.partitions.iter().map(|partition| partition.bytes).sum()).to_string(),
+            ByteSize(
+                view.partitions
+                    .iter()
+                    .map(|partition| partition.bytes)
+                    .sum(),
+            )
+            .to_string(),
         ]
     };
     let rows: Vec<_> = views.iter().map(row).collect();
-    let header =
-        ["STREAM", "TOPICS", "PARTITION IDS", "CLEANUP", "RETENTION", "RETENTION SIZE", "ON DISK"];
+    let header = [
+        "STREAM",
+        "TOPICS",
+        "PARTITION IDS",
+        "CLEANUP",
+        "RETENTION",
+        "RETENTION SIZE",
+        "ON DISK",
+    ];
     Ok(Output::new(&args.output).table(&header, &rows, &json!(views))?)
 }
 
@@ -345,8 +413,15 @@ fn show(view: &StreamView, args: &OutputArgs) -> anyhow::Result<()> {
     let row = |(name, value): (&str, String)| vec![name.to_owned(), printable(value.as_bytes())];
     let settings: Vec<_> = describe(view).into_iter().map(row).collect();
     let row = |partition: &StreamPartitionView| {
-        let StreamPartitionView { id, leader, start, end, bytes, remote_bytes, ref replicas } =
-            *partition;
+        let StreamPartitionView {
+            id,
+            leader,
+            start,
+            end,
+            bytes,
+            remote_bytes,
+            ref replicas,
+        } = *partition;
         let leader = leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
         vec![
             id.to_string(),
@@ -354,8 +429,16 @@ fn show(view: &StreamView, args: &OutputArgs) -> anyhow::Result<()> {
             start.to_string(),
             end.to_string(),
             ByteSize(bytes).to_string(),
-            if remote_bytes > 0 { ByteSize(remote_bytes).to_string() } else { "-".to_owned() },
-            replicas.iter().map(u64::to_string).collect::<Vec<_>>().join(","),
+            if remote_bytes > 0 {
+                ByteSize(remote_bytes).to_string()
+            } else {
+                "-".to_owned()
+            },
+            replicas
+                .iter()
+                .map(u64::to_string)
+                .collect::<Vec<_>>()
+                .join(","),
         ]
     };
     let partitions: Vec<_> = view.partitions.iter().map(row).collect();
@@ -376,20 +459,37 @@ fn show(view: &StreamView, args: &OutputArgs) -> anyhow::Result<()> {
 
 /// Returns the name and the value of each setting that has an effect on the stream.
 pub fn describe(view: &StreamView) -> Vec<(&str, String)> {
-    let StreamView { settings, effective, .. } = view;
+    let StreamView {
+        settings,
+        effective,
+        ..
+    } = view;
     let marked = |value: String, given: Option<u64>| {
-        if given.is_some() { value } else { format!("{value} (default)") }
+        if given.is_some() {
+            value
+        } else {
+            format!("{value} (default)")
+        }
     };
     let mut rows = vec![
         ("topics", view.topics.join(" ")),
-        ("replicas", marked(view.replicas.to_string(), settings.replicas.map(u64::from))),
-        ("mqtt-partition-levels", view.mqtt_partition_levels.to_string()),
+        (
+            "replicas",
+            marked(view.replicas.to_string(), settings.replicas.map(u64::from)),
+        ),
+        (
+            "mqtt-partition-levels",
+            view.mqtt_partition_levels.to_string(),
+        ),
         ("cleanup", effective.cleanup.as_str().to_owned()),
     ];
     if effective.cleanup.deletes() {
         let [retention, retention_size] = format_limits(view);
         rows.push(("retention", marked(retention, settings.retention_ms)));
-        rows.push(("retention-size", marked(retention_size, settings.retention_bytes)));
+        rows.push((
+            "retention-size",
+            marked(retention_size, settings.retention_bytes),
+        ));
     }
     if let Some(bytes @ 1..) = effective.local_retention_bytes {
         rows.push((
@@ -404,8 +504,16 @@ pub fn describe(view: &StreamView) -> Vec<(&str, String)> {
                 effective.tombstone_retention_ms,
                 settings.tombstone_retention_ms,
             ),
-            ("min-compaction-lag", effective.compaction_lag_ms_min, settings.compaction_lag_ms_min),
-            ("max-compaction-lag", effective.compaction_lag_ms_max, settings.compaction_lag_ms_max),
+            (
+                "min-compaction-lag",
+                effective.compaction_lag_ms_min,
+                settings.compaction_lag_ms_min,
+            ),
+            (
+                "max-compaction-lag",
+                effective.compaction_lag_ms_max,
+                settings.compaction_lag_ms_max,
+            ),
         ];
         for (name, ms, given) in durations {
             rows.push((name, marked(format_ms(ms.unwrap_or_default()), given)));
@@ -414,14 +522,21 @@ pub fn describe(view: &StreamView) -> Vec<(&str, String)> {
     let segment_size = ByteSize(effective.segment_bytes.unwrap_or_default()).to_string();
     rows.push(("segment-size", marked(segment_size, settings.segment_bytes)));
     rows.extend(
-        settings.kafka_configs.iter().map(|(name, value)| ("kafka", format!("{name}={value}"))),
+        settings
+            .kafka_configs
+            .iter()
+            .map(|(name, value)| ("kafka", format!("{name}={value}"))),
     );
     rows.extend((!view.owner.is_empty()).then(|| ("owner", view.owner.clone())));
     rows
 }
 
 fn format_ms(ms: u64) -> String {
-    if ms == 0 { "0".to_owned() } else { format_duration_in_words(Duration::from_millis(ms)) }
+    if ms == 0 {
+        "0".to_owned()
+    } else {
+        format_duration_in_words(Duration::from_millis(ms))
+    }
 }
 
 /// Formats the limits on age and on size that are in force.
@@ -435,9 +550,11 @@ fn format_limits(StreamView { effective, .. }: &StreamView) -> [String; 2] {
 
 /// Formats the ids as ranges, as in `4-7,12`.
 fn format_partition_ids(partitions: &[StreamPartitionView]) -> String {
-    let ranges = partitions.chunk_by(|one, next| one.id + 1 == next.id).map(|range| match range {
-        [first, .., last] => format!("{}-{}", first.id, last.id),
-        _ => range[0].id.to_string(),
-    });
+    let ranges = partitions
+        .chunk_by(|one, next| one.id + 1 == next.id)
+        .map(|range| match range {
+            [first, .., last] => format!("{}-{}", first.id, last.id),
+            _ => range[0].id.to_string(),
+        });
     ranges.collect::<Vec<_>>().join(",")
 }

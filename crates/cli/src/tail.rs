@@ -74,10 +74,19 @@ async fn print_records(args: &TailArgs) -> anyhow::Result<u8> {
     let patterns = vec![args.pattern.clone()];
     let mut live = Consumer::open(config, false, patterns);
     let history = match args {
-        TailArgs { from_start: true, .. } => Some(StartPosition::Offset(0)),
-        TailArgs { offset: Some(offset), .. } => Some(StartPosition::Offset(*offset)),
-        TailArgs { from: Some(from), .. } => Some(StartPosition::Time(*from)),
-        TailArgs { last: Some(last), .. } => Some(StartPosition::Newest(*last)),
+        TailArgs {
+            from_start: true, ..
+        } => Some(StartPosition::Offset(0)),
+        TailArgs {
+            offset: Some(offset),
+            ..
+        } => Some(StartPosition::Offset(*offset)),
+        TailArgs {
+            from: Some(from), ..
+        } => Some(StartPosition::Time(*from)),
+        TailArgs {
+            last: Some(last), ..
+        } => Some(StartPosition::Newest(*last)),
         _ => None,
     };
     if let Some(from) = history {
@@ -138,7 +147,11 @@ async fn stdout_closed() {
         // requested.
         let mut fds = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
         let ready = poll(&mut fds, PollTimeout::ZERO).is_ok_and(|ready| ready > 0);
-        if ready && fds[0].revents().is_some_and(|events| events.contains(PollFlags::POLLERR)) {
+        if ready
+            && fds[0]
+                .revents()
+                .is_some_and(|events| events.contains(PollFlags::POLLERR))
+        {
             return;
         }
     }

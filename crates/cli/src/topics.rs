@@ -74,7 +74,11 @@ pub async fn run(args: &TopicsArgs) -> anyhow::Result<()> {
         None => list(&args.list).await,
         Some(TopicsCommand::List(args)) => list(args).await,
         Some(TopicsCommand::Describe(name)) => describe(name).await,
-        Some(TopicsCommand::Create { name: NameArgs { topic, common }, partitions, settings }) => {
+        Some(TopicsCommand::Create {
+            name: NameArgs { topic, common },
+            partitions,
+            settings,
+        }) => {
             let new = NewStream {
                 name: topic.as_str().replace('/', "."),
                 topics: vec![topic.to_string()],
@@ -83,7 +87,11 @@ pub async fn run(args: &TopicsArgs) -> anyhow::Result<()> {
                 mqtt_partition_levels: 0,
                 settings: settings.for_new_stream()?,
             };
-            let view = common.http.any_broker().call(|admin| admin.create_stream(&new)).await?;
+            let view = common
+                .http
+                .any_broker()
+                .call(|admin| admin.create_stream(&new))
+                .await?;
             common.output.print(
                 &json!(view),
                 &format!("The topic {topic} is created, in the stream {}.", new.name),
@@ -102,19 +110,31 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
     client.quit().await?;
     let rows: Vec<_> = topics
         .iter()
-        .map(|t| vec![printable(t.topic.as_str().as_bytes()), t.records.to_string()])
+        .map(|t| {
+            vec![
+                printable(t.topic.as_str().as_bytes()),
+                t.records.to_string(),
+            ]
+        })
         .collect();
-    let json: Vec<_> =
-        topics.iter().map(|t| json!({ "topic": t.topic.as_str(), "records": t.records })).collect();
+    let json: Vec<_> = topics
+        .iter()
+        .map(|t| json!({ "topic": t.topic.as_str(), "records": t.records }))
+        .collect();
     Ok(Output::new(&args.output).table(&["TOPIC", "RECORDS"], &rows, &json.into())?)
 }
 
 /// Fails if `pattern` matches no topic, but is the name by which Kafka clients know one.
 pub async fn check_kafka_name(client: &mut Client, pattern: &Pattern) -> anyhow::Result<()> {
-    let meant = Pattern::new(&pattern.as_str().replace('.', "/")).ok().filter(|it| it != pattern);
+    let meant = Pattern::new(&pattern.as_str().replace('.', "/"))
+        .ok()
+        .filter(|it| it != pattern);
     let Some(meant) = meant else { return Ok(()) };
     // The user may lack the permission for the other name.
-    let exists = client.topics(&meant).await.is_ok_and(|topics| !topics.is_empty());
+    let exists = client
+        .topics(&meant)
+        .await
+        .is_ok_and(|topics| !topics.is_empty());
     ensure!(
         !exists || !client.topics(pattern).await?.is_empty(),
         "there is no topic {pattern}: did you mean {meant}? Only Kafka clients write a dot between levels"
@@ -129,7 +149,9 @@ impl NameArgs {
         let streams = http.any_broker().call(|admin| admin.streams()).await?;
         let claims =
             |pattern: &String| Pattern::new(pattern).is_ok_and(|it| it.matches(topic.as_str()));
-        let claiming = streams.into_iter().filter(|it| it.topics.iter().any(claims));
+        let claiming = streams
+            .into_iter()
+            .filter(|it| it.topics.iter().any(claims));
         // The stream `default` claims all topics, but stores only those that no other one claims.
         let stream = claiming.min_by_key(|it| it.topics == ["#"]);
         let stream = stream.with_context(|| format!("you may not see the stream of {topic}"))?;
@@ -146,7 +168,10 @@ impl NameArgs {
 async fn describe(name: &NameArgs) -> anyhow::Result<()> {
     let NameArgs { topic, common } = name;
     let (stream, records) = name.find().await?;
-    let path = format!("/api/last?{}", crate::query::encode(&[("match", topic.as_str())]));
+    let path = format!(
+        "/api/last?{}",
+        crate::query::encode(&[("match", topic.as_str())])
+    );
     let last = common.http.any_broker().get(&path).await?;
     let newest = elements(&last["records"]).first().unwrap_or(&Value::Null);
     let mut rows = vec![
@@ -156,7 +181,10 @@ async fn describe(name: &NameArgs) -> anyhow::Result<()> {
         ("partitions", stream.partitions.len().to_string()),
     ];
     rows.extend(
-        newest["time"].as_u64().and_then(format_local_time).map(|time| ("newest record", time)),
+        newest["time"]
+            .as_u64()
+            .and_then(format_local_time)
+            .map(|time| ("newest record", time)),
     );
     let row = |(name, value): (&str, String)| vec![name.to_owned(), printable(value.as_bytes())];
     let rows: Vec<_> = rows
@@ -179,16 +207,30 @@ async fn delete(name: &NameArgs, confirmation: &ConfirmationArgs) -> anyhow::Res
         stream.name
     );
     confirmation
-        .ask(async { Ok(format!("Delete the topic {topic} with all its records ({records})?")) })
+        .ask(async {
+            Ok(format!(
+                "Delete the topic {topic} with all its records ({records})?"
+            ))
+        })
         .await?;
-    common.http.any_broker().call(|admin| admin.delete_stream(&stream.name)).await?;
+    common
+        .http
+        .any_broker()
+        .call(|admin| admin.delete_stream(&stream.name))
+        .await?;
     // Records from before the stream was created are in the stream `default`.
-    let left =
-        name.find().await.ok().filter(|(other, _)| other.name != stream.name).map_or(0, |it| it.1);
+    let left = name
+        .find()
+        .await
+        .ok()
+        .filter(|(other, _)| other.name != stream.name)
+        .map_or(0, |it| it.1);
     let note = if left == 0 {
         String::new()
     } else {
         format!(" {left} older records remain in the stream default.")
     };
-    common.output.done(&format!("The topic {topic} is deleted.{note}"))
+    common
+        .output
+        .done(&format!("The topic {topic} is deleted.{note}"))
 }

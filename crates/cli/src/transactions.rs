@@ -55,22 +55,37 @@ pub async fn run(args: &TransactionsArgs) -> anyhow::Result<()> {
         }) => {
             confirmation
                 .ask(async {
-                    Ok(format!("Abort the open transaction of {id}, and fence its producer?"))
+                    Ok(format!(
+                        "Abort the open transaction of {id}, and fence its producer?"
+                    ))
                 })
                 .await?;
-            let selector = TransactionSelector { id: id.clone(), account: account.clone() };
-            common.http.any_broker().call(|admin| admin.abort_transaction(&selector)).await?;
+            let selector = TransactionSelector {
+                id: id.clone(),
+                account: account.clone(),
+            };
             common
-                .output
-                .done(&format!("The transaction of {} is aborted.", printable(id.as_bytes())))
+                .http
+                .any_broker()
+                .call(|admin| admin.abort_transaction(&selector))
+                .await?;
+            common.output.done(&format!(
+                "The transaction of {} is aborted.",
+                printable(id.as_bytes())
+            ))
         }
     }
 }
 
 async fn list(AdminArgs { http, output }: &AdminArgs) -> anyhow::Result<()> {
     let transactions = http.any_broker().call(|admin| admin.transactions()).await?;
-    let cell =
-        |text: &str| if text.is_empty() { "-".to_owned() } else { printable(text.as_bytes()) };
+    let cell = |text: &str| {
+        if text.is_empty() {
+            "-".to_owned()
+        } else {
+            printable(text.as_bytes())
+        }
+    };
     let row = |it: &TransactionView| {
         vec![
             cell(&it.id),
@@ -83,6 +98,8 @@ async fn list(AdminArgs { http, output }: &AdminArgs) -> anyhow::Result<()> {
         ]
     };
     let rows: Vec<_> = transactions.iter().map(row).collect();
-    let header = ["ID", "ACCOUNT", "STATUS", "AGE", "TIMEOUT", "TOPICS", "GROUPS"];
+    let header = [
+        "ID", "ACCOUNT", "STATUS", "AGE", "TIMEOUT", "TOPICS", "GROUPS",
+    ];
     Ok(Output::new(output).table(&header, &rows, &json!(transactions))?)
 }

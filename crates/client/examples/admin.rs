@@ -24,10 +24,19 @@ pub async fn run(brokers: &str, key_file: &str, ca_file: &str) -> Result<String,
         .build()?;
     let admin = AdminClient::new(config);
     let queue = json!({ "name": "receipts", "max_attempts": 3 });
-    admin.mutate::<Value>(Method::POST, "/messages/queues", Some(&queue)).await?;
+    admin
+        .mutate::<Value>(Method::POST, "/messages/queues", Some(&queue))
+        .await?;
 
-    let permissions = ["read orders/#", "write orders/#", "write $queue/receipts", "work receipts"];
+    let permissions = [
+        "read orders/#",
+        "write orders/#",
+        "write $queue/receipts",
+        "work receipts",
+    ];
     let account = json!({ "id": "shop", "permissions": permissions });
-    let created: Value = admin.mutate(Method::POST, "/auth/keys", Some(&account)).await?;
+    let created: Value = admin
+        .mutate(Method::POST, "/auth/keys", Some(&account))
+        .await?;
     Ok(created["key"].as_str().unwrap_or_default().to_owned())
 }

@@ -25,7 +25,11 @@ pub async fn run(brokers: &str, key_file: &str, ca_file: &str) -> Result<String,
     let mut deliveries = Vec::new();
     for order in ["espresso", "latte", "tea"] {
         // Records with the same key go to the same partition, and keep their order.
-        deliveries.push(producer.enqueue("orders/new", b"customer-7", order.as_bytes()).await);
+        deliveries.push(
+            producer
+                .enqueue("orders/new", b"customer-7", order.as_bytes())
+                .await,
+        );
     }
     let mut offsets = Vec::new();
     for delivery in deliveries {

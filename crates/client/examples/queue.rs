@@ -34,12 +34,17 @@ pub async fn run(brokers: &str, key_file: &str, ca_file: &str) -> Result<String,
         match message {
             None => tokio::time::sleep(queue.retry_delay()).await,
             Some(message) if message.receipt.attempt == 1 => {
-                queue.nack(message.receipt, Duration::ZERO, "the printer has no paper").await?;
+                queue
+                    .nack(message.receipt, Duration::ZERO, "the printer has no paper")
+                    .await?;
             }
             Some(message) => {
                 queue.ack(&[message.receipt]).await?;
                 let text = String::from_utf8_lossy(&message.payload);
-                return Ok(format!("{text}: done at attempt {}", message.receipt.attempt));
+                return Ok(format!(
+                    "{text}: done at attempt {}",
+                    message.receipt.attempt
+                ));
             }
         }
     }

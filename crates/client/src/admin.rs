@@ -67,7 +67,9 @@ pub struct AdminClient {
 
 impl fmt::Debug for AdminClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AdminClient").field("addresses", &self.addresses).finish_non_exhaustive()
+        f.debug_struct("AdminClient")
+            .field("addresses", &self.addresses)
+            .finish_non_exhaustive()
     }
 }
 
@@ -83,7 +85,10 @@ enum RequestError {
 
 impl RequestError {
     fn login(address: &str, error: LoginError) -> Self {
-        Self::Rejected(ClientError::Login { broker: address.to_owned(), error })
+        Self::Rejected(ClientError::Login {
+            broker: address.to_owned(),
+            error,
+        })
     }
 }
 
@@ -91,11 +96,22 @@ impl AdminClient {
     /// Creates a client. Each request opens a connection of its own.
     #[must_use]
     pub fn new(config: ClientConfig) -> Self {
-        let ClientConfig { brokers, mut http_addresses, login, .. } = config;
+        let ClientConfig {
+            brokers,
+            mut http_addresses,
+            login,
+            ..
+        } = config;
         if http_addresses.is_empty() {
-            http_addresses.extend(brokers.iter().filter_map(|broker| default_http_address(broker)));
+            http_addresses.extend(
+                brokers
+                    .iter()
+                    .filter_map(|broker| default_http_address(broker)),
+            );
         }
-        Self::with_login_provider(http_addresses, move |_| std::future::ready(Ok(login.clone())))
+        Self::with_login_provider(http_addresses, move |_| {
+            std::future::ready(Ok(login.clone()))
+        })
     }
 
     /// Creates a client that calls `login_for` with the address of the broker before each request.
@@ -117,7 +133,9 @@ impl AdminClient {
     /// Returns the address that is tried first. After a query, it is that of the broker that responded.
     #[must_use]
     pub fn address(&self) -> &str {
-        self.addresses.get(self.preferred.load(Ordering::Relaxed)).map_or("", String::as_str)
+        self.addresses
+            .get(self.preferred.load(Ordering::Relaxed))
+            .map_or("", String::as_str)
     }
 
     /// Returns the indexes of the addresses, in the order in which they are tried.
@@ -136,7 +154,10 @@ impl AdminClient {
         let mut rejection = None;
         for n in self.attempt_order() {
             let url = format!("http://{}{path}", self.addresses[n]);
-            match self.send(&self.addresses[n], Method::GET, path, None, QUERY_TIMEOUT).await {
+            match self
+                .send(&self.addresses[n], Method::GET, path, None, QUERY_TIMEOUT)
+                .await
+            {
                 Ok(response) => {
                     // The next query then does not wait for an unresponsive broker again.
                     self.preferred.store(n, Ordering::Relaxed);
@@ -148,7 +169,9 @@ impl AdminClient {
                 }
             }
         }
-        Err(rejection.unwrap_or_else(|| ClientError::NoHttpBroker { tried: failures.join(", ") }))
+        Err(rejection.unwrap_or_else(|| ClientError::NoHttpBroker {
+            tried: failures.join(", "),
+        }))
     }
 
     /// Sends a request that is not idempotent, so the next broker is tried only if the
@@ -162,7 +185,8 @@ impl AdminClient {
         path: &str,
         body: Option<&Value>,
     ) -> Result<T, ClientError> {
-        self.mutate_with_wait(method, path, body, Duration::ZERO).await
+        self.mutate_with_wait(method, path, body, Duration::ZERO)
+            .await
     }
 
     /// Like [`Self::mutate`], for a long poll of up to `wait`.
@@ -178,7 +202,10 @@ impl AdminClient {
         for n in self.attempt_order() {
             let address = &self.addresses[n];
             let url = format!("http://{address}{path}");
-            match self.send(address, method.clone(), path, body, MUTATION_TIMEOUT + wait).await {
+            match self
+                .send(address, method.clone(), path, body, MUTATION_TIMEOUT + wait)
+                .await
+            {
                 Ok(response) => return decode_json(&url, response).await,
                 Err(RequestError::Rejected(error)) => return Err(error),
                 Err(RequestError::NotSent(reason)) => failures.push(format!("{url} ({reason})")),
@@ -187,7 +214,9 @@ impl AdminClient {
                 }
             }
         }
-        Err(ClientError::NoHttpBroker { tried: failures.join(", ") })
+        Err(ClientError::NoHttpBroker {
+            tried: failures.join(", "),
+        })
     }
 
     /// Sends a request that changes nothing and has a body to one broker after another, and returns the bytes of the first
@@ -197,24 +226,28 @@ impl AdminClient {
         let (mut failures, mut rejection) = (Vec::new(), None);
         for n in self.attempt_order() {
             let address = &self.addresses[n];
-            let reason =
-                match self.send(address, Method::POST, path, Some(body), MUTATION_TIMEOUT).await {
-                    Ok(response) => match response.bytes().await {
-                        Ok(bytes) => {
-                            self.preferred.store(n, Ordering::Relaxed);
-                            return Ok(bytes.into());
-                        }
-                        Err(error) => root_cause(&error),
-                    },
-                    Err(RequestError::NotSent(reason) | RequestError::NoResponse(reason)) => reason,
-                    Err(RequestError::Rejected(error)) => {
-                        rejection = rejection.or(Some(error));
-                        continue;
+            let reason = match self
+                .send(address, Method::POST, path, Some(body), MUTATION_TIMEOUT)
+                .await
+            {
+                Ok(response) => match response.bytes().await {
+                    Ok(bytes) => {
+                        self.preferred.store(n, Ordering::Relaxed);
+                        return Ok(bytes.into());
                     }
-                };
+                    Err(error) => root_cause(&error),
+                },
+                Err(RequestError::NotSent(reason) | RequestError::NoResponse(reason)) => reason,
+                Err(RequestError::Rejected(error)) => {
+                    rejection = rejection.or(Some(error));
+                    continue;
+                }
+            };
             failures.push(format!("http://{address}{path} ({reason})"));
         }
-        Err(rejection.unwrap_or_else(|| ClientError::NoHttpBroker { tried: failures.join(", ") }))
+        Err(rejection.unwrap_or_else(|| ClientError::NoHttpBroker {
+            tried: failures.join(", "),
+        }))
     }
 
     /// Returns the streams of which the client may read or write a topic.
@@ -242,7 +275,8 @@ impl AdminClient {
     /// # Errors
     /// Fails in the same cases as [`Self::mutate`].
     pub async fn create_stream(&self, stream: &NewStream) -> Result<StreamView, ClientError> {
-        self.mutate(Method::POST, "/streams", Some(&json!(stream))).await
+        self.mutate(Method::POST, "/streams", Some(&json!(stream)))
+            .await
     }
 
     /// Changes the settings of a stream. `patch` has the fields of [`StreamSettings`](crate::StreamSettings) that
@@ -251,7 +285,8 @@ impl AdminClient {
     /// # Errors
     /// Fails in the same cases as [`Self::mutate`].
     pub async fn alter_stream(&self, name: &str, patch: &Value) -> Result<StreamView, ClientError> {
-        self.mutate(Method::PATCH, &stream_path(name, "")?, Some(patch)).await
+        self.mutate(Method::PATCH, &stream_path(name, "")?, Some(patch))
+            .await
     }
 
     /// Raises the number of a stream's partitions to `count`.
@@ -264,7 +299,8 @@ impl AdminClient {
         count: u32,
     ) -> Result<StreamView, ClientError> {
         let body = json!({ "count": count });
-        self.mutate(Method::PUT, &stream_path(name, "/partitions")?, Some(&body)).await
+        self.mutate(Method::PUT, &stream_path(name, "/partitions")?, Some(&body))
+            .await
     }
 
     /// Deletes the records of a stream: in one partition or in all, and before an offset or up to the end.
@@ -286,7 +322,8 @@ impl AdminClient {
                 return Err(ClientError::InvalidInput(text.to_owned()));
             }
         };
-        self.mutate(Method::DELETE, &stream_path(name, &suffix)?, None).await
+        self.mutate(Method::DELETE, &stream_path(name, &suffix)?, None)
+            .await
     }
 
     /// Deletes a stream with its records, and with the history of its metrics.
@@ -294,7 +331,12 @@ impl AdminClient {
     /// # Errors
     /// Fails in the same cases as [`Self::mutate`].
     pub async fn delete_stream_with_history(&self, name: &str) -> Result<(), ClientError> {
-        self.mutate(Method::DELETE, &stream_path(name, "?delete_history=true")?, None).await
+        self.mutate(
+            Method::DELETE,
+            &stream_path(name, "?delete_history=true")?,
+            None,
+        )
+        .await
     }
 
     /// Deletes a stream with its records. A stream that holds the history of metrics is refused.
@@ -302,7 +344,8 @@ impl AdminClient {
     /// # Errors
     /// Fails in the same cases as [`Self::mutate`].
     pub async fn delete_stream(&self, name: &str) -> Result<(), ClientError> {
-        self.mutate(Method::DELETE, &stream_path(name, "")?, None).await
+        self.mutate(Method::DELETE, &stream_path(name, "")?, None)
+            .await
     }
 
     /// Returns the native consumers, Kafka groups and MQTT sessions that the client may see, with their lag.
@@ -314,7 +357,10 @@ impl AdminClient {
         struct ConsumerList {
             consumers: Vec<ConsumerView>,
         }
-        Ok(self.get::<ConsumerList>("/messages/consumers").await?.consumers)
+        Ok(self
+            .get::<ConsumerList>("/messages/consumers")
+            .await?
+            .consumers)
     }
 
     /// Returns a consumer, with its position in each partition.
@@ -334,7 +380,8 @@ impl AdminClient {
         selector: &ConsumerSelector,
         reset: &ConsumerReset,
     ) -> Result<ConsumerView, ClientError> {
-        self.mutate(Method::POST, &selector.path("/reset"), Some(&json!(reset))).await
+        self.mutate(Method::POST, &selector.path("/reset"), Some(&json!(reset)))
+            .await
     }
 
     /// Deletes a consumer with its positions.
@@ -342,7 +389,9 @@ impl AdminClient {
     /// # Errors
     /// Fails in the same cases as [`Self::reset_consumer`].
     pub async fn delete_consumer(&self, selector: &ConsumerSelector) -> Result<(), ClientError> {
-        self.mutate::<Value>(Method::DELETE, &selector.path(""), None).await.map(drop)
+        self.mutate::<Value>(Method::DELETE, &selector.path(""), None)
+            .await
+            .map(drop)
     }
 
     /// Returns the transactions of Kafka producers that are not complete, as far as the client may see them.
@@ -354,7 +403,10 @@ impl AdminClient {
         struct TransactionList {
             transactions: Vec<TransactionView>,
         }
-        Ok(self.get::<TransactionList>("/messages/transactions").await?.transactions)
+        Ok(self
+            .get::<TransactionList>("/messages/transactions")
+            .await?
+            .transactions)
     }
 
     /// Aborts the open transaction of a transactional id, and fences its producer.
@@ -366,9 +418,13 @@ impl AdminClient {
         &self,
         selector: &TransactionSelector,
     ) -> Result<(), ClientError> {
-        self.mutate::<Value>(Method::POST, "/messages/transactions/abort", Some(&json!(selector)))
-            .await
-            .map(drop)
+        self.mutate::<Value>(
+            Method::POST,
+            "/messages/transactions/abort",
+            Some(&json!(selector)),
+        )
+        .await
+        .map(drop)
     }
 
     /// Sends a request to one broker.
@@ -382,8 +438,10 @@ impl AdminClient {
         timeout: Duration,
     ) -> Result<Response, RequestError> {
         let has_password = body.is_some_and(|body| body.get("password").is_some());
-        let mut request =
-            self.build_request(address, method, path, has_password).await?.timeout(timeout);
+        let mut request = self
+            .build_request(address, method, path, has_password)
+            .await?
+            .timeout(timeout);
         if let Some(body) = body {
             request = request.json(body);
         }
@@ -411,14 +469,20 @@ impl AdminClient {
         if !path.starts_with('/') {
             return Err(invalid(format!("the path '{path}' must begin with /")));
         }
-        let login = (self.login_for)(address.to_owned()).await.map_err(RequestError::Rejected)?;
-        let credentials = login.read().map_err(|error| RequestError::login(address, error))?;
+        let login = (self.login_for)(address.to_owned())
+            .await
+            .map_err(RequestError::Rejected)?;
+        let credentials = login
+            .read()
+            .map_err(|error| RequestError::login(address, error))?;
         let peers: Vec<_> = match timeout(CONNECT_TIMEOUT, lookup_host(address)).await {
-            Ok(peers) => {
-                peers.map_err(|error| RequestError::NotSent(error_text(&error)))?.collect()
-            }
+            Ok(peers) => peers
+                .map_err(|error| RequestError::NotSent(error_text(&error)))?
+                .collect(),
             Err(_) => {
-                return Err(RequestError::NotSent("its name was not resolved in time".to_owned()));
+                return Err(RequestError::NotSent(
+                    "its name was not resolved in time".to_owned(),
+                ));
             }
         };
         let mut key = None;
@@ -437,17 +501,25 @@ impl AdminClient {
         let (scheme, host, client) = match credentials.tls_config() {
             Some(trust) => {
                 let tls = Arc::unwrap_or_clone(trust.config());
-                ("https", trust.expected_host(address), client.tls_backend_preconfigured(tls))
+                (
+                    "https",
+                    trust.expected_host(address),
+                    client.tls_backend_preconfigured(tls),
+                )
             }
             // The empty list keeps the client from reading the system's certificates, which it would not use.
             None => ("http", host, client.tls_certs_only([])),
         };
-        let client = client.resolve_to_addrs(host, &peers).connect_timeout(CONNECT_TIMEOUT).build();
+        let client = client
+            .resolve_to_addrs(host, &peers)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .build();
         let client = client.map_err(|error| invalid(root_cause(&error)))?;
         // With TLS, the URL must use the host name in the broker's certificate. The `Host` header keeps the address
         // that the user gave, because the broker builds links from it.
-        let request =
-            client.request(method, format!("{scheme}://{host}:{port}{path}")).header(HOST, address);
+        let request = client
+            .request(method, format!("{scheme}://{host}:{port}{path}"))
+            .header(HOST, address);
         Ok(match key {
             Some(key) => request.bearer_auth(key),
             None => request,
@@ -483,8 +555,10 @@ async fn decode_json<T: DeserializeOwned>(url: &str, response: Response) -> Resu
 }
 
 async fn error_from_response(address: &str, path: &str, response: Response) -> RequestError {
-    let (status, url) =
-        (response.status(), format!("{}://{address}{path}", response.url().scheme()));
+    let (status, url) = (
+        response.status(),
+        format!("{}://{address}{path}", response.url().scheme()),
+    );
     let response: Value = response.json().await.unwrap_or_default();
     let message = match (response.get("error").and_then(Value::as_str), status) {
         (Some(text), StatusCode::UNAUTHORIZED) => {
@@ -502,7 +576,10 @@ async fn error_from_response(address: &str, path: &str, response: Response) -> R
         }
         (None, status) => format!("{url} returned {status}: is this the HTTP port of a broker?"),
     };
-    RequestError::Rejected(ClientError::Http { status: status.as_u16(), message })
+    RequestError::Rejected(ClientError::Http {
+        status: status.as_u16(),
+        message,
+    })
 }
 
 /// Returns the root cause of an error, because the root cause is what a user can act on.

@@ -164,7 +164,8 @@ impl ProducerLink {
         key: &[u8],
         payload: &[u8],
     ) -> Result<(), WindowFull> {
-        self.pipeline.add(sequence, topic, (key, payload), RecordAttributes::NONE)
+        self.pipeline
+            .add(sequence, topic, (key, payload), RecordAttributes::NONE)
     }
 
     /// Changes the producer id under which records are sent. While there is a connection, call it only when no
@@ -230,16 +231,20 @@ impl ProducerLink {
     /// have no other descriptors to poll.
     pub fn wait(&mut self, timeout_ms: u64) {
         let now_ms = self.clock.monotonic_ms();
-        let until_wake_ms =
-            self.next_wake_ms().map_or(u64::MAX, |wake| wake.saturating_sub(now_ms));
+        let until_wake_ms = self
+            .next_wake_ms()
+            .map_or(u64::MAX, |wake| wake.saturating_sub(now_ms));
         let timeout = i32::try_from(timeout_ms.min(until_wake_ms)).unwrap_or(i32::MAX);
         let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::ZERO);
         let mut events = PollFlags::POLLIN;
         if self.wants_write() {
             events |= PollFlags::POLLOUT;
         }
-        let mut fds: Vec<PollFd<'_>> =
-            self.fd().map(|fd| PollFd::new(fd, events)).into_iter().collect();
+        let mut fds: Vec<PollFd<'_>> = self
+            .fd()
+            .map(|fd| PollFd::new(fd, events))
+            .into_iter()
+            .collect();
         // An interrupted poll needs no handling, because `drive` checks for itself what is ready.
         let _ = poll(&mut fds, timeout);
     }
@@ -256,8 +261,13 @@ impl ProducerLink {
                 self.dns_cache.on_failure(broker, now_ms);
             }
             let retry_in_ms = self.dialer.on_failure(&reason);
-            self.state = LinkState::Idle { retry_at_ms: now_ms + retry_in_ms };
-            events.push(ProducerEvent::Disconnected { reason, retry_in_ms });
+            self.state = LinkState::Idle {
+                retry_at_ms: now_ms + retry_in_ms,
+            };
+            events.push(ProducerEvent::Disconnected {
+                reason,
+                retry_in_ms,
+            });
         }
         self.collect_results(&mut events);
         events
@@ -265,9 +275,11 @@ impl ProducerLink {
 
     fn collect_results(&mut self, events: &mut Vec<ProducerEvent>) {
         let event = |(sequence, result): DeliveryResult| match result {
-            Ok(RecordMetadata { offset, partition }) => {
-                ProducerEvent::Stored { sequence, offset, partition }
-            }
+            Ok(RecordMetadata { offset, partition }) => ProducerEvent::Stored {
+                sequence,
+                offset,
+                partition,
+            },
             Err(error) => ProducerEvent::Rejected { sequence, error },
         };
         events.extend(self.pipeline.take_results().into_iter().map(event));
@@ -321,9 +333,15 @@ impl ProducerLink {
     }
 
     fn check_connecting(&mut self, now_ms: u64) -> Result<(), String> {
-        let idle = LinkState::Idle { retry_at_ms: now_ms };
-        let LinkState::Connecting { socket, deadline_ms, remaining, credentials } =
-            std::mem::replace(&mut self.state, idle)
+        let idle = LinkState::Idle {
+            retry_at_ms: now_ms,
+        };
+        let LinkState::Connecting {
+            socket,
+            deadline_ms,
+            remaining,
+            credentials,
+        } = std::mem::replace(&mut self.state, idle)
         else {
             return Ok(());
         };
@@ -336,24 +354,40 @@ impl ProducerLink {
                 let broker = self.dialer.broker().unwrap_or_default();
                 let stream =
                     NonblockingSocket::new(socket.into(), credentials.tls_config(), broker);
-                self.state = LinkState::Connected { stream: stream.map_err(LoginError)? };
+                self.state = LinkState::Connected {
+                    stream: stream.map_err(LoginError)?,
+                };
                 return self.pipeline.on_connected(handshake, now_ms);
             }
             (Ok(None), Err(_)) if now_ms < deadline_ms => {
-                self.state = LinkState::Connecting { socket, deadline_ms, remaining, credentials };
+                self.state = LinkState::Connecting {
+                    socket,
+                    deadline_ms,
+                    remaining,
+                    credentials,
+                };
                 return Ok(());
             }
             (Ok(None), Err(_)) => {
-                format!("no connection within {} ms", millis(self.config.connect_timeout))
+                format!(
+                    "no connection within {} ms",
+                    millis(self.config.connect_timeout)
+                )
             }
             (Ok(Some(error)) | Err(error), _) => error_text(&error),
         };
         // A name may have several addresses (::1 and 127.0.0.1), and the broker may listen on only one of them.
-        if remaining.is_empty() { Err(reason) } else { self.dial(remaining, credentials, now_ms) }
+        if remaining.is_empty() {
+            Err(reason)
+        } else {
+            self.dial(remaining, credentials, now_ms)
+        }
     }
 
     fn read(&mut self, now_ms: u64) -> Result<(), String> {
-        let LinkState::Connected { stream } = &mut self.state else { return Ok(()) };
+        let LinkState::Connected { stream } = &mut self.state else {
+            return Ok(());
+        };
         let mut chunk = [0_u8; CHUNK_BYTES];
         let mut total = 0;
         while total < READ_BYTES_MAX || stream.has_unread() {
@@ -375,12 +409,17 @@ impl ProducerLink {
     }
 
     fn write(&mut self, now_ms: u64) -> Result<(), String> {
-        let LinkState::Connected { stream } = &mut self.state else { return Ok(()) };
+        let LinkState::Connected { stream } = &mut self.state else {
+            return Ok(());
+        };
         loop {
             self.pipeline.fill(now_ms);
             let out = self.pipeline.out();
-            let written =
-                if out.is_empty() { stream.flush().map(|()| 0) } else { stream.write(out) };
+            let written = if out.is_empty() {
+                stream.flush().map(|()| 0)
+            } else {
+                stream.write(out)
+            };
             match written {
                 Ok(0) => return Ok(()),
                 Ok(written) => out.advance(written),

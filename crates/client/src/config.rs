@@ -46,7 +46,10 @@ pub struct Backoff {
 impl Default for Backoff {
     /// Returns 100 ms, which is too short for users to notice, and 5 s, so that a client soon finds a restarted broker.
     fn default() -> Self {
-        Self { initial: Duration::from_millis(100), max: Duration::from_secs(5) }
+        Self {
+            initial: Duration::from_millis(100),
+            max: Duration::from_secs(5),
+        }
     }
 }
 
@@ -61,7 +64,10 @@ impl Backoff {
             .with_jitter()
             .without_max_times();
         // After 64 doublings, every delay has reached the maximum.
-        delays.build().nth(failures.min(64) as usize).unwrap_or(self.max)
+        delays
+            .build()
+            .nth(failures.min(64) as usize)
+            .unwrap_or(self.max)
     }
 }
 
@@ -103,8 +109,16 @@ impl ClientConfig {
     /// `id` names the client, and brokers store the offsets of a persistent consumer under it. A client that has a key
     /// registers as `KEY_ID:id`, which needs no permission.
     pub fn builder(brokers: &str, id: &str) -> ClientBuilder {
-        let config = Self { prefixes_id: true, include_headers: true, ..Self::new(Vec::new(), id) };
-        ClientBuilder { brokers: brokers.to_owned(), http_addresses: None, config }
+        let config = Self {
+            prefixes_id: true,
+            include_headers: true,
+            ..Self::new(Vec::new(), id)
+        };
+        ClientBuilder {
+            brokers: brokers.to_owned(),
+            http_addresses: None,
+            config,
+        }
     }
 
     /// Returns the default configuration for a client with this `id`. Nothing is validated.
@@ -135,11 +149,17 @@ impl ClientConfig {
     ) -> Result<Handshake, LoginError> {
         let mut auth = Vec::new();
         if let Some(key) = credentials.key_for(peer)? {
-            Command::Auth { token: key.as_bytes(), restriction: self.restriction.as_deref() }
-                .encode(&mut auth);
+            Command::Auth {
+                token: key.as_bytes(),
+                restriction: self.restriction.as_deref(),
+            }
+            .encode(&mut auth);
         }
         let key_id = credentials.key_id().filter(|_| self.prefixes_id);
-        Ok(Handshake { auth, id_prefix: key_id.map(|id| format!("{id}:")).unwrap_or_default() })
+        Ok(Handshake {
+            auth,
+            id_prefix: key_id.map(|id| format!("{id}:")).unwrap_or_default(),
+        })
     }
 }
 
@@ -157,7 +177,11 @@ pub(super) struct Handshake {
 /// ids differ at their ends.
 pub(super) fn prefixed(prefix: &str, id: &str) -> String {
     let excess = (prefix.len() + id.len()).saturating_sub(CLIENT_ID_BYTES_MAX);
-    let start = if prefix.is_empty() { 0 } else { id.ceil_char_boundary(excess) };
+    let start = if prefix.is_empty() {
+        0
+    } else {
+        id.ceil_char_boundary(excess)
+    };
     format!("{prefix}{}", &id[start..])
 }
 
@@ -174,7 +198,9 @@ pub fn default_http_address(address: &str) -> Option<String> {
 /// # Errors
 /// When an entry is invalid. The error names the entry and shows the correct form.
 pub fn parse_brokers(list: &str) -> Result<Vec<String>, ClientError> {
-    list.split(',').map(|entry| parse_broker(entry.trim())).collect()
+    list.split(',')
+        .map(|entry| parse_broker(entry.trim()))
+        .collect()
 }
 
 fn parse_broker(entry: &str) -> Result<String, ClientError> {
@@ -194,14 +220,19 @@ fn parse_broker(entry: &str) -> Result<String, ClientError> {
     };
     let (host, port) = entry.split_at(host_end);
     let is_valid_host = host.bytes().any(|b| b.is_ascii_alphanumeric() || b == b':')
-        && host.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'/' | b'|'));
+        && host
+            .bytes()
+            .all(|b| b.is_ascii_graphic() && !matches!(b, b'/' | b'|'));
     if !is_valid_host {
         return Err(malformed());
     }
     if port.is_empty() {
         return Ok(format!("{host}:{PORT_DEFAULT}"));
     }
-    let port: u16 = port.strip_prefix(':').and_then(|p| p.parse().ok()).ok_or_else(malformed)?;
+    let port: u16 = port
+        .strip_prefix(':')
+        .and_then(|p| p.parse().ok())
+        .ok_or_else(malformed)?;
     if port == 0 {
         return Err(malformed());
     }
@@ -279,12 +310,26 @@ impl ClientBuilder {
     /// # Errors
     /// [`ClientError::InvalidInput`] if an address, the id, the key or a file is not valid. It is not retryable.
     pub fn build(self) -> Result<ClientConfig, ClientError> {
-        let Self { brokers, http_addresses, config } = self;
+        let Self {
+            brokers,
+            http_addresses,
+            config,
+        } = self;
         check_client_id(config.id.as_bytes()).map_err(ClientError::InvalidInput)?;
-        config.login.read().map_err(|LoginError(text)| ClientError::InvalidInput(text))?;
-        let http_addresses =
-            http_addresses.as_deref().map(parse_brokers).transpose()?.unwrap_or_default();
-        Ok(ClientConfig { brokers: parse_brokers(&brokers)?, http_addresses, ..config })
+        config
+            .login
+            .read()
+            .map_err(|LoginError(text)| ClientError::InvalidInput(text))?;
+        let http_addresses = http_addresses
+            .as_deref()
+            .map(parse_brokers)
+            .transpose()?
+            .unwrap_or_default();
+        Ok(ClientConfig {
+            brokers: parse_brokers(&brokers)?,
+            http_addresses,
+            ..config
+        })
     }
 }
 
@@ -295,7 +340,16 @@ mod tests {
     #[test]
     fn brokers_are_hosts_with_or_without_a_port() {
         let brokers = parse_brokers("a:7001, b ,[::1]:7002,[::1],10.0.0.1").expect("brokers");
-        assert_eq!(brokers, ["a:7001", "b:7000", "[::1]:7002", "[::1]:7000", "10.0.0.1:7000"]);
+        assert_eq!(
+            brokers,
+            [
+                "a:7001",
+                "b:7000",
+                "[::1]:7002",
+                "[::1]:7000",
+                "10.0.0.1:7000"
+            ]
+        );
     }
 
     #[test]
@@ -303,21 +357,41 @@ mod tests {
         assert_eq!(prefixed("shop:", "cli-7"), "shop:cli-7");
         let prefix = format!("{}:", "k".repeat(64));
         let long = prefixed(&prefix, &format!("{}.turns.0123abcd", "😀".repeat(24)));
-        assert!(long.starts_with(&prefix) && long.ends_with("😀.turns.0123abcd"), "{long}");
+        assert!(
+            long.starts_with(&prefix) && long.ends_with("😀.turns.0123abcd"),
+            "{long}"
+        );
         assert!(long.len() <= CLIENT_ID_BYTES_MAX);
     }
 
     #[test]
     fn an_invalid_broker_address_is_named() {
-        for bad in ["a:", "a:x", "a:0", "a:70000", ":7000", "a:1:2", "[::1", "http://a:1", "a b"] {
+        for bad in [
+            "a:",
+            "a:x",
+            "a:0",
+            "a:70000",
+            ":7000",
+            "a:1:2",
+            "[::1",
+            "http://a:1",
+            "a b",
+        ] {
             let error = parse_brokers(&format!("ok:7000,{bad}")).expect_err(bad);
             assert!(
-                error.to_string().starts_with(&format!("'{bad}' is not a broker address")),
+                error
+                    .to_string()
+                    .starts_with(&format!("'{bad}' is not a broker address")),
                 "{error}"
             );
         }
         for list in ["", "a:1,"] {
-            assert!(parse_brokers(list).expect_err(list).to_string().contains("an empty entry"));
+            assert!(
+                parse_brokers(list)
+                    .expect_err(list)
+                    .to_string()
+                    .contains("an empty entry")
+            );
         }
     }
 }

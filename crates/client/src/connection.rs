@@ -55,7 +55,9 @@ pub struct Client {
 
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Client").field("broker", &self.broker).finish_non_exhaustive()
+        f.debug_struct("Client")
+            .field("broker", &self.broker)
+            .finish_non_exhaustive()
     }
 }
 
@@ -73,19 +75,30 @@ impl Client {
                 Ok(client) => return Ok(client),
                 // The next broker is still tried, because this one may not have learned of a new key yet.
                 Err(DialError::Login(error)) => {
-                    login_error.get_or_insert(ClientError::Login { broker: broker.clone(), error });
+                    login_error.get_or_insert(ClientError::Login {
+                        broker: broker.clone(),
+                        error,
+                    });
                 }
                 Err(DialError::Other(reason)) => attempts.push(format!("{broker} ({reason})")),
             }
         }
-        Err(login_error.unwrap_or_else(|| ClientError::NoBroker { tried: attempts.join(", ") }))
+        Err(login_error.unwrap_or_else(|| ClientError::NoBroker {
+            tried: attempts.join(", "),
+        }))
     }
 
     async fn open(config: &ClientConfig, broker: &str) -> Result<Self, DialError> {
         let (stream, handshake) = dial(config, broker).await?;
         let decoder = LineDecoder::new(REPLY_BYTES_MAX);
         let (config, broker) = (config.clone(), broker.to_owned());
-        let mut client = Self { config, broker, stream, decoder, out: Vec::new() };
+        let mut client = Self {
+            config,
+            broker,
+            stream,
+            decoder,
+            out: Vec::new(),
+        };
         match client.handshake(handshake.auth).await {
             Ok(()) => Ok(client),
             Err(ClientError::Login { error, .. }) => Err(error.into()),
@@ -102,24 +115,47 @@ impl Client {
             let stream = match dial(&config, broker).await {
                 Ok((stream, _)) => stream,
                 Err(DialError::Login(error)) => {
-                    return Err(ClientError::Login { broker: broker.clone(), error });
+                    return Err(ClientError::Login {
+                        broker: broker.clone(),
+                        error,
+                    });
                 }
                 Err(DialError::Other(reason)) => {
                     attempts.push(format!("{broker} ({reason})"));
                     continue;
                 }
             };
-            let (config, broker, decoder) =
-                (config.clone(), broker.clone(), LineDecoder::new(REPLY_BYTES_MAX));
-            let (mut client, mut key) =
-                (Self { config, broker, stream, decoder, out: Vec::new() }, String::new());
+            let (config, broker, decoder) = (
+                config.clone(),
+                broker.clone(),
+                LineDecoder::new(REPLY_BYTES_MAX),
+            );
+            let (mut client, mut key) = (
+                Self {
+                    config,
+                    broker,
+                    stream,
+                    decoder,
+                    out: Vec::new(),
+                },
+                String::new(),
+            );
             let mut visit = |_: &str, _, payload: &[u8]| {
                 std::str::from_utf8(payload).ok().map(|it| key.push_str(it))
             };
-            client.request_rows(&Command::Join { token: secret.as_bytes() }, &mut visit).await?;
+            client
+                .request_rows(
+                    &Command::Join {
+                        token: secret.as_bytes(),
+                    },
+                    &mut visit,
+                )
+                .await?;
             return Ok(key);
         }
-        Err(ClientError::NoBroker { tried: attempts.join(", ") })
+        Err(ClientError::NoBroker {
+            tried: attempts.join(", "),
+        })
     }
 
     /// Returns the stored settings that a consumer or a producer applies, with their secrets. `scope` is `channels`,
@@ -128,9 +164,12 @@ impl Client {
     pub async fn settings(&mut self, scope: &str) -> Result<Vec<SettingView>, ClientError> {
         let mut settings = Vec::new();
         let mut visit = |_: &str, _, payload: &[u8]| {
-            serde_json::from_slice(payload).ok().map(|it| settings.push(it))
+            serde_json::from_slice(payload)
+                .ok()
+                .map(|it| settings.push(it))
         };
-        self.request_rows(&Command::Settings { scope }, &mut visit).await?;
+        self.request_rows(&Command::Settings { scope }, &mut visit)
+            .await?;
         Ok(settings)
     }
 
@@ -167,7 +206,9 @@ impl Client {
     ) -> Result<RecordMetadata, ClientError> {
         let results = self.produce_all(&[(topic, key, payload)]).await?;
         let result = results.into_iter().next();
-        result.ok_or_else(|| self.unexpected("no response"))?.map_err(ClientError::Rejected)
+        result
+            .ok_or_else(|| self.unexpected("no response"))?
+            .map_err(ClientError::Rejected)
     }
 
     /// Stores records, each given as (topic, key, payload). All of them are sent without waiting for replies. The
@@ -181,7 +222,8 @@ impl Client {
         &mut self,
         records: &[(&str, &[u8], &[u8])],
     ) -> Result<Vec<Result<RecordMetadata, WireError>>, ClientError> {
-        self.produce_with_attributes(&RecordAttributesBuf::default(), records).await
+        self.produce_with_attributes(&RecordAttributesBuf::default(), records)
+            .await
     }
 
     /// Like [`Self::produce_all`], but applies `attributes` to every record. `attributes` can add headers, and can
@@ -203,11 +245,22 @@ impl Client {
         for (topic, key, payload) in records {
             let (key, payload) = ((*key).into(), (*payload).into());
             let command = if attributes.get().is_none() {
-                Command::Produce { topic, key, payload }
+                Command::Produce {
+                    topic,
+                    key,
+                    payload,
+                }
             } else {
-                let options =
-                    Box::new(ProduceOptions { sequence: None, attributes: attributes.clone() });
-                Command::ProduceWith { options, topic, key, payload }
+                let options = Box::new(ProduceOptions {
+                    sequence: None,
+                    attributes: attributes.clone(),
+                });
+                Command::ProduceWith {
+                    options,
+                    topic,
+                    key,
+                    payload,
+                }
             };
             command.encode(&mut self.out);
         }
@@ -223,7 +276,9 @@ impl Client {
         let mut unexpected = None;
         self.exchange(&mut |reply| {
             match reply {
-                Reply::Ack { offset, partition, .. } => {
+                Reply::Ack {
+                    offset, partition, ..
+                } => {
                     results.push(Ok(RecordMetadata { offset, partition }));
                 }
                 Reply::Err(error) => results.push(Err(error)),
@@ -247,8 +302,10 @@ impl Client {
         let mut on_line = |reply: Reply<'_>| match reply {
             Reply::Time(ms) => time_ms.replace(ms).is_none(),
             reply => {
-                let message =
-                    Message::from_reply(reply).map(|it| Message { time_ms: time_ms.take(), ..it });
+                let message = Message::from_reply(reply).map(|it| Message {
+                    time_ms: time_ms.take(),
+                    ..it
+                });
                 message.map(|it| messages.push(it)).is_some()
             }
         };
@@ -271,13 +328,25 @@ impl Client {
         request: &FetchRequest,
         on_line: &mut (dyn FnMut(Reply<'_>) -> bool + Send),
     ) -> Result<Vec<(PartitionId, Offset)>, ClientError> {
-        let FetchRequest { pattern, offset, partition, max, wait_ms } = request;
+        let FetchRequest {
+            pattern,
+            offset,
+            partition,
+            max,
+            wait_ms,
+        } = request;
         let (offset, partition, max, wait_ms) = (*offset, *partition, *max, *wait_ms);
         let pattern = pattern.as_str();
         // The broker may wait up to `wait_ms` for records, so the timeout for the reply is extended by `wait_ms`.
         let saved_timeout = self.config.request_timeout;
         self.config.request_timeout += std::time::Duration::from_millis(wait_ms);
-        let command = Command::Fetch { pattern, offset, partition, max, wait_ms };
+        let command = Command::Fetch {
+            pattern,
+            offset,
+            partition,
+            max,
+            wait_ms,
+        };
         let result = self.request_list(&command, on_line).await;
         self.config.request_timeout = saved_timeout;
         Ok(result?.unwrap_or_default())
@@ -290,10 +359,17 @@ impl Client {
     /// Fails in the same cases as [`Self::fetch`].
     pub async fn fetch_all(&mut self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
         let mut messages = Vec::new();
-        for PartitionInfo { id, start: mut offset, end, .. } in self.partitions_for(pattern).await?
+        for PartitionInfo {
+            id,
+            start: mut offset,
+            end,
+            ..
+        } in self.partitions_for(pattern).await?
         {
             while offset < end {
-                let (page, next) = self.fetch_page(pattern, id, offset, FETCH_RECORDS_MAX).await?;
+                let (page, next) = self
+                    .fetch_page(pattern, id, offset, FETCH_RECORDS_MAX)
+                    .await?;
                 messages.extend(page);
                 if next <= offset {
                     // This broker has no more records.
@@ -321,16 +397,27 @@ impl Client {
         max: u64,
     ) -> Result<(Vec<Message>, Offset), ClientError> {
         let pattern = pattern.clone();
-        let mut request =
-            FetchRequest { pattern, offset, partition: Some(partition), max, wait_ms: 0 };
+        let mut request = FetchRequest {
+            pattern,
+            offset,
+            partition: Some(partition),
+            max,
+            wait_ms: 0,
+        };
         loop {
             let error = match self.fetch(&request).await {
                 Ok(FetchResponse { messages, next }) => {
-                    return Ok((messages, next.first().map_or(request.offset, |(_, next)| *next)));
+                    return Ok((
+                        messages,
+                        next.first().map_or(request.offset, |(_, next)| *next),
+                    ));
                 }
                 Err(error) => error,
             };
-            if !matches!(error.code(), Some(ErrorCode::OffsetOutOfRange | ErrorCode::BadNumber)) {
+            if !matches!(
+                error.code(),
+                Some(ErrorCode::OffsetOutOfRange | ErrorCode::BadNumber)
+            ) {
                 return Err(error);
             }
             let partitions = self.cluster().await?.partitions;
@@ -371,8 +458,20 @@ impl Client {
     ) -> Result<BTreeSet<PartitionId>, ClientError> {
         // A request beyond the end of the log reads nothing, and its reply names the partitions that it covers.
         let (pattern, offset) = (pattern.clone(), Offset(u64::MAX));
-        let request = FetchRequest { pattern, offset, partition: None, max: 1, wait_ms: 0 };
-        Ok(self.fetch(&request).await?.next.into_iter().map(|(id, _)| id).collect())
+        let request = FetchRequest {
+            pattern,
+            offset,
+            partition: None,
+            max: 1,
+            wait_ms: 0,
+        };
+        Ok(self
+            .fetch(&request)
+            .await?
+            .next
+            .into_iter()
+            .map(|(id, _)| id)
+            .collect())
     }
 
     /// Reads the newest record of each matching topic.
@@ -381,8 +480,11 @@ impl Client {
     /// Returns an error if the broker rejects the request or no reply arrives.
     pub async fn last(&mut self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
         let mut messages = Vec::new();
-        let command = Command::Last { pattern: pattern.as_str() };
-        self.request_list(&command, &mut |reply| push_message(reply, &mut messages)).await?;
+        let command = Command::Last {
+            pattern: pattern.as_str(),
+        };
+        self.request_list(&command, &mut |reply| push_message(reply, &mut messages))
+            .await?;
         Ok(messages)
     }
 
@@ -392,7 +494,9 @@ impl Client {
     /// Returns an error if the broker rejects the request or no reply arrives.
     pub async fn topics(&mut self, pattern: &Pattern) -> Result<Vec<TopicCount>, ClientError> {
         let mut topics = Vec::new();
-        let command = Command::Topics { pattern: pattern.as_str() };
+        let command = Command::Topics {
+            pattern: pattern.as_str(),
+        };
         self.request_list(&command, &mut |reply| match reply {
             Reply::Topic { name, records } => {
                 topics.extend(Topic::new(name).map(|topic| TopicCount { topic, records }));
@@ -416,8 +520,18 @@ impl Client {
                     let (address, state) = (address.to_owned(), state.to_owned());
                     cluster.brokers.push(BrokerInfo { id, address, state });
                 }
-                Reply::Partition { id, leader, start, end } => {
-                    cluster.partitions.push(PartitionInfo { id, leader, start, end });
+                Reply::Partition {
+                    id,
+                    leader,
+                    start,
+                    end,
+                } => {
+                    cluster.partitions.push(PartitionInfo {
+                        id,
+                        leader,
+                        start,
+                        end,
+                    });
                 }
                 _ => return false,
             }
@@ -468,12 +582,14 @@ impl Client {
     /// # Errors
     /// Returns an error if the connection was already lost.
     pub async fn quit(mut self) -> Result<(), ClientError> {
-        self.request(&Command::Quit, |reply| matches!(reply, Reply::Bye)).await
+        self.request(&Command::Quit, |reply| matches!(reply, Reply::Bye))
+            .await
     }
 
     /// Sends a command whose reply is OK.
     pub(super) async fn request_ok(&mut self, command: &Command<'_>) -> Result<(), ClientError> {
-        self.request(command, |reply| matches!(reply, Reply::Ok)).await
+        self.request(command, |reply| matches!(reply, Reply::Ok))
+            .await
     }
 
     /// Sends a command that has a one-line reply.
@@ -519,10 +635,15 @@ impl Client {
         let unexpected = |detail: String| Err(ClientError::unexpected(&broker, detail));
         self.exchange(&mut |reply| {
             outcome = match reply {
-                Reply::End { count: reported, next } if reported == count => Ok(next),
-                Reply::End { count: reported, .. } => {
-                    unexpected(format!("a listing of {count} lines whose END reports {reported}"))
-                }
+                Reply::End {
+                    count: reported,
+                    next,
+                } if reported == count => Ok(next),
+                Reply::End {
+                    count: reported, ..
+                } => unexpected(format!(
+                    "a listing of {count} lines whose END reports {reported}"
+                )),
                 Reply::Err(error) => Err(ClientError::Rejected(error)),
                 reply => {
                     count += u64::from(!matches!(reply, Reply::Time(_)));
@@ -552,8 +673,16 @@ impl Client {
         }
         let mut out = Bytes::from(out);
         let limit = self.config.request_timeout;
-        let Self { stream, decoder, broker, .. } = self;
-        let lost = |source| ClientError::ConnectionLost { broker: broker.clone(), source };
+        let Self {
+            stream,
+            decoder,
+            broker,
+            ..
+        } = self;
+        let lost = |source| ClientError::ConnectionLost {
+            broker: broker.clone(),
+            source,
+        };
         loop {
             while let Some(line) = decoder.next_line() {
                 let Line::Complete(line) = line else {
@@ -565,7 +694,10 @@ impl Client {
                     && error.code == ErrorCode::Unauthorized
                 {
                     let error = LoginError::rejected(error);
-                    return Err(ClientError::Login { broker: broker.clone(), error });
+                    return Err(ClientError::Login {
+                        broker: broker.clone(),
+                        error,
+                    });
                 }
                 if !on_reply(reply) {
                     return Ok(());
@@ -576,7 +708,10 @@ impl Client {
             match timeout(limit, stream.step(Some(input), &mut out)).await {
                 Ok(done) => done.map_err(lost)?,
                 Err(_) => {
-                    return Err(ClientError::TimedOut { broker: broker.clone(), waited: limit });
+                    return Err(ClientError::TimedOut {
+                        broker: broker.clone(),
+                        waited: limit,
+                    });
                 }
             }
         }

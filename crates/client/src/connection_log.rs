@@ -78,7 +78,11 @@ impl ConnectionLog {
         let event =
             if self.outage_logged || !self.logged_login_errors.is_empty() && !self.change_logged {
                 let previous = self.current.replace(broker.to_owned());
-                let prefix = if previous.is_some() { "connected again to" } else { "connected to" };
+                let prefix = if previous.is_some() {
+                    "connected again to"
+                } else {
+                    "connected to"
+                };
                 Some(ConnectionEvent::Info(format!("{prefix} {broker}")))
             } else if self.change_logged && self.current.as_deref() == Some(broker) {
                 None
@@ -110,8 +114,11 @@ impl ConnectionLog {
             return None;
         }
         self.outage_logged = true;
-        let reasons: Vec<_> =
-            self.failed.iter().map(|(broker, reason)| format!("{broker}: {reason}")).collect();
+        let reasons: Vec<_> = self
+            .failed
+            .iter()
+            .map(|(broker, reason)| format!("{broker}: {reason}"))
+            .collect();
         Some(ConnectionEvent::Warning(format!(
             "no broker is available ({}); trying again",
             reasons.join("; ")
@@ -124,7 +131,9 @@ impl ConnectionLog {
             return None;
         }
         logged.push(reason.to_owned());
-        Some(ConnectionEvent::Warning(format!("{broker}: {reason}; trying again")))
+        Some(ConnectionEvent::Warning(format!(
+            "{broker}: {reason}; trying again"
+        )))
     }
 
     fn connection_event(&mut self, broker: &str) -> Option<ConnectionEvent> {
@@ -141,9 +150,9 @@ impl ConnectionLog {
             (Some(previous), Some(cause)) if previous == broker => Some(ConnectionEvent::Warning(
                 format!("new connection to {broker}, because {cause}"),
             )),
-            (_, Some(cause)) => {
-                Some(ConnectionEvent::Warning(format!("connected to {broker}, because {cause}")))
-            }
+            (_, Some(cause)) => Some(ConnectionEvent::Warning(format!(
+                "connected to {broker}, because {cause}"
+            ))),
         }
     }
 }
@@ -173,7 +182,10 @@ mod tests {
         let mut log = connected_to_a();
         assert_eq!(log.on_failure("a", "closed"), None);
         assert_eq!(log.on_failure("b", "refused"), None);
-        assert_eq!(log.on_connected("c"), warning("connected to c, because a failed: closed"));
+        assert_eq!(
+            log.on_connected("c"),
+            warning("connected to c, because a failed: closed")
+        );
         assert_eq!((log.on_serving("c"), log.on_serving("c")), (None, None));
     }
 
@@ -184,10 +196,16 @@ mod tests {
             assert_eq!(log.on_failure("a", "closed"), None);
         }
         let outage = log.on_failure("b", "refused");
-        assert_eq!(outage, warning("no broker is available (a: closed; b: refused); trying again"));
+        assert_eq!(
+            outage,
+            warning("no broker is available (a: closed; b: refused); trying again")
+        );
         for broker in ["c", "a", "b", "c", "a"] {
             assert_eq!(
-                (log.on_connected(broker), log.on_failure(broker, "no leader")),
+                (
+                    log.on_connected(broker),
+                    log.on_failure(broker, "no leader")
+                ),
                 (None, None)
             );
         }
@@ -196,43 +214,69 @@ mod tests {
             (None, info("connected again to b"))
         );
         assert_eq!(log.on_failure("b", "closed"), None);
-        assert_eq!(log.on_connected("c"), warning("connected to c, because b failed: closed"));
+        assert_eq!(
+            log.on_connected("c"),
+            warning("connected to c, because b failed: closed")
+        );
     }
 
     #[test]
     fn brokers_that_accept_but_do_not_serve_are_not_each_logged() {
         let mut log = connected_to_a();
         log.on_failure("a", "no leader");
-        assert_eq!(log.on_connected("b"), warning("connected to b, because a failed: no leader"));
-        assert_eq!((log.on_failure("b", "no leader"), log.on_connected("c")), (None, None));
+        assert_eq!(
+            log.on_connected("b"),
+            warning("connected to b, because a failed: no leader")
+        );
+        assert_eq!(
+            (log.on_failure("b", "no leader"), log.on_connected("c")),
+            (None, None)
+        );
         // The last logged line named broker `b`. So a new line is logged when broker `c` serves requests.
-        assert_eq!(log.on_serving("c"), warning("connected to c, because b failed: no leader"));
+        assert_eq!(
+            log.on_serving("c"),
+            warning("connected to c, because b failed: no leader")
+        );
     }
 
     #[test]
     fn the_first_connection_names_the_skipped_broker() {
         let mut log = ConnectionLog::new(2);
         assert_eq!(log.on_failure("a", "refused"), None);
-        assert_eq!(log.on_connected("b"), warning("connected to b, because a failed: refused"));
+        assert_eq!(
+            log.on_connected("b"),
+            warning("connected to b, because a failed: refused")
+        );
         let mut log = ConnectionLog::new(1);
         assert_eq!(
             log.on_failure("a", "refused"),
             warning("no broker is available (a: refused); trying again")
         );
-        assert_eq!((log.on_connected("a"), log.on_serving("a")), (None, info("connected to a")));
+        assert_eq!(
+            (log.on_connected("a"), log.on_serving("a")),
+            (None, info("connected to a"))
+        );
     }
 
     #[test]
     fn a_failed_login_is_logged_once_even_during_an_outage() {
         let mut log = connected_to_a();
         let login_error = LoginError("wrong key".to_owned()).to_string();
-        assert_eq!((0..9).filter_map(|_| log.on_failure("a", "refused")).count(), 1);
+        assert_eq!(
+            (0..9)
+                .filter_map(|_| log.on_failure("a", "refused"))
+                .count(),
+            1
+        );
         assert_eq!(
             log.on_failure("b", &login_error),
             warning("b: cannot log in: wrong key; trying again")
         );
         assert_eq!(
-            (log.on_failure("c", &login_error), log.on_failure("b", &login_error)),
+            (
+                log.on_failure("c", &login_error),
+                log.on_failure("b", &login_error)
+            ),
             (None, None)
         );
         assert_eq!(log.on_serving("a"), info("connected again to a"));
@@ -247,7 +291,10 @@ mod tests {
         log.on_serving("a");
         log.on_failure("a", "reset");
         assert_eq!(log.on_connected("a"), None);
-        assert_eq!(log.on_serving("a"), warning("new connection to a, because a failed: reset"));
+        assert_eq!(
+            log.on_serving("a"),
+            warning("new connection to a, because a failed: reset")
+        );
         assert_eq!(log.on_serving("a"), None);
     }
 }

@@ -25,7 +25,13 @@ impl Dialer {
     /// Starts with the first broker.
     pub(crate) fn new(brokers: Vec<String>, backoff: Backoff) -> Self {
         let log = ConnectionLog::new(brokers.len());
-        Self { brokers, next: 0, failures: 0, backoff, log }
+        Self {
+            brokers,
+            next: 0,
+            failures: 0,
+            backoff,
+            log,
+        }
     }
 
     /// Returns the current broker: the one in use or the next to try. `None` only if the list is empty.
@@ -36,7 +42,11 @@ impl Dialer {
     /// Records that the broker accepted this client.
     pub(crate) fn on_connected(&mut self) {
         if let Some(broker) = self.brokers.get(self.next) {
-            tracing::debug!(broker, after_failures = self.failures, "accepted by the broker");
+            tracing::debug!(
+                broker,
+                after_failures = self.failures,
+                "accepted by the broker"
+            );
             log_event(self.log.on_connected(broker));
         }
     }
@@ -88,7 +98,10 @@ mod tests {
     use super::*;
 
     fn dialer(brokers: &[&str]) -> Dialer {
-        Dialer::new(brokers.iter().map(|b| (*b).to_owned()).collect(), Backoff::default())
+        Dialer::new(
+            brokers.iter().map(|b| (*b).to_owned()).collect(),
+            Backoff::default(),
+        )
     }
 
     #[test]
@@ -99,7 +112,10 @@ mod tests {
                 assert_eq!(dialer.broker(), Some(broker));
                 let wait_ms = dialer.on_failure("refused");
                 let ceiling_ms = if broker == "c:1" { 100 << round } else { 0 };
-                assert!(wait_ms <= ceiling_ms, "{wait_ms} ms in round {round} after {broker}");
+                assert!(
+                    wait_ms <= ceiling_ms,
+                    "{wait_ms} ms in round {round} after {broker}"
+                );
             }
         }
     }
@@ -110,8 +126,14 @@ mod tests {
         for (failures, limit) in limits.chain([(u32::MAX, 5000)]) {
             let delays = || (0..500).map(|_| Backoff::default().delay(failures).as_millis());
             let (shortest, longest) = (delays().min().unwrap_or(0), delays().max().unwrap_or(0));
-            assert!((limit / 2..limit * 6 / 10).contains(&shortest), "{shortest} of {limit}");
-            assert!((limit * 9 / 10..=limit).contains(&longest), "{longest} of {limit}");
+            assert!(
+                (limit / 2..limit * 6 / 10).contains(&shortest),
+                "{shortest} of {limit}"
+            );
+            assert!(
+                (limit * 9 / 10..=limit).contains(&longest),
+                "{longest} of {limit}"
+            );
         }
     }
 
@@ -121,14 +143,23 @@ mod tests {
             let waits: Vec<u64> = (0..200)
                 .map(|_| {
                     let mut dialer = dialer(&["a:1"]);
-                    (0..failures).map(|_| dialer.on_failure("refused")).last().unwrap_or(0)
+                    (0..failures)
+                        .map(|_| dialer.on_failure("refused"))
+                        .last()
+                        .unwrap_or(0)
                 })
                 .collect();
-            assert!(waits.iter().min() < waits.iter().max(), "no jitter: {waits:?}");
+            assert!(
+                waits.iter().min() < waits.iter().max(),
+                "no jitter: {waits:?}"
+            );
             waits.into_iter().max().unwrap_or(0)
         };
         let (first, sixth, late) = (longest(1), longest(6), longest(30));
-        assert!(first <= 100 && sixth > 200 && sixth <= 3200, "{first} {sixth}");
+        assert!(
+            first <= 100 && sixth > 200 && sixth <= 3200,
+            "{first} {sixth}"
+        );
         assert!(late > 3200 && late <= 5000, "{late}");
     }
 

@@ -41,7 +41,10 @@ impl DnsCache {
         }
         match (resolve(broker), self.0.get_mut(broker)) {
             (Ok(addresses), _) => {
-                let entry = CacheEntry { addresses: addresses.clone(), failing_since_ms: None };
+                let entry = CacheEntry {
+                    addresses: addresses.clone(),
+                    failing_since_ms: None,
+                };
                 self.0.insert(broker.to_owned(), entry);
                 Ok(addresses)
             }
@@ -87,21 +90,39 @@ mod tests {
             cache.addresses("b:1", 0, |_| Err("not found".to_owned())),
             Err("not found".to_owned())
         );
-        assert_eq!(cache.addresses("b:1", 0, |_| Ok(localhost(1))), Ok(localhost(1)));
-        assert_eq!(cache.addresses("b:1", 1_000_000, must_not_resolve), Ok(localhost(1)));
+        assert_eq!(
+            cache.addresses("b:1", 0, |_| Ok(localhost(1))),
+            Ok(localhost(1))
+        );
+        assert_eq!(
+            cache.addresses("b:1", 1_000_000, must_not_resolve),
+            Ok(localhost(1))
+        );
         cache.on_failure("b:1", 1_000_000);
         cache.on_failure("b:1", 1_020_000);
-        assert_eq!(cache.addresses("b:1", 1_029_999, must_not_resolve), Ok(localhost(1)));
+        assert_eq!(
+            cache.addresses("b:1", 1_029_999, must_not_resolve),
+            Ok(localhost(1))
+        );
         // The resolver reports that the name does not exist. The old address then stays in use for another 30 seconds
         // (`FAILING_TTL_MS`).
         assert_eq!(
             cache.addresses("b:1", 1_030_000, |_| Err("not found".to_owned())),
             Ok(localhost(1))
         );
-        assert_eq!(cache.addresses("b:1", 1_059_999, must_not_resolve), Ok(localhost(1)));
-        assert_eq!(cache.addresses("b:1", 1_060_000, |_| Ok(localhost(2))), Ok(localhost(2)));
+        assert_eq!(
+            cache.addresses("b:1", 1_059_999, must_not_resolve),
+            Ok(localhost(1))
+        );
+        assert_eq!(
+            cache.addresses("b:1", 1_060_000, |_| Ok(localhost(2))),
+            Ok(localhost(2))
+        );
         cache.on_failure("b:1", 1_060_000);
         cache.on_success("b:1");
-        assert_eq!(cache.addresses("b:1", 9_000_000, must_not_resolve), Ok(localhost(2)));
+        assert_eq!(
+            cache.addresses("b:1", 9_000_000, must_not_resolve),
+            Ok(localhost(2))
+        );
     }
 }

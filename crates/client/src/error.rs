@@ -144,7 +144,10 @@ impl ClientError {
     }
 
     pub(crate) fn unexpected(broker: &str, detail: impl Into<String>) -> Self {
-        Self::NotABroker { broker: broker.to_owned(), detail: detail.into() }
+        Self::NotABroker {
+            broker: broker.to_owned(),
+            detail: detail.into(),
+        }
     }
 }
 

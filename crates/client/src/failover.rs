@@ -66,7 +66,11 @@ impl FailoverConnection {
             Some(client) => client,
             None => match Client::connect(self.config.clone()).await {
                 Ok(client) => {
-                    let index = self.config.brokers.iter().position(|it| it == client.broker());
+                    let index = self
+                        .config
+                        .brokers
+                        .iter()
+                        .position(|it| it == client.broker());
                     self.config.brokers.rotate_left(index.unwrap_or(0));
                     client
                 }
@@ -100,6 +104,8 @@ impl FailoverConnection {
     /// Returns how long to wait before the next attempt. It is zero unless the last attempt has failed.
     #[must_use]
     pub fn retry_delay(&self) -> Duration {
-        self.failures.checked_sub(1).map_or(Duration::ZERO, |n| self.config.backoff.delay(n))
+        self.failures
+            .checked_sub(1)
+            .map_or(Duration::ZERO, |n| self.config.backoff.delay(n))
     }
 }

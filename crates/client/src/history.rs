@@ -44,7 +44,12 @@ impl HistoryRequest {
     /// Creates the request for the first page.
     #[must_use]
     pub const fn new(pattern: Pattern, times: RangeInclusive<u64>, scope: HistoryScope) -> Self {
-        Self { pattern, times, scope, after: None }
+        Self {
+            pattern,
+            times,
+            scope,
+            after: None,
+        }
     }
 }
 
@@ -58,8 +63,13 @@ impl Client {
         visit: RowVisitor<'_>,
     ) -> Result<(), ClientError> {
         let mut on_line = |reply: Reply<'_>| {
-            let Reply::Row { name, ms, payload } = reply else { return false };
-            std::str::from_utf8(&name).ok().and_then(|name| visit(name, ms, &payload)).is_some()
+            let Reply::Row { name, ms, payload } = reply else {
+                return false;
+            };
+            std::str::from_utf8(&name)
+                .ok()
+                .and_then(|name| visit(name, ms, &payload))
+                .is_some()
         };
         self.config.request_timeout += QUERY_TIMEOUT;
         let result = self.request_list(command, &mut on_line).await;
@@ -87,11 +97,19 @@ impl Client {
             // A computed histogram may be one that could not be stored, for example with negative counts.
             let value = value_from_json(std::str::from_utf8(payload).ok()?)
                 .or_else(|| Some(Value::Histogram(serde_json::from_slice(payload).ok()?)))?;
-            samples.push(QuerySample { labels: series.1.clone(), ms, value });
+            samples.push(QuerySample {
+                labels: series.1.clone(),
+                ms,
+                value,
+            });
             Some(())
         };
         self.request_rows(
-            &Command::Query { times, step_ms, promql: promql.as_bytes().into() },
+            &Command::Query {
+                times,
+                step_ms,
+                promql: promql.as_bytes().into(),
+            },
             &mut visit,
         )
         .await?;
@@ -106,8 +124,10 @@ impl Client {
         let (mut rows, mut next) = (Vec::<(Topic, _, _)>::new(), Some(request.clone()));
         while let Some(request) = next {
             let mut visit = |topic: &str, ms, payload: &[u8]| {
-                let previous =
-                    rows.last().map(|row| &row.0).filter(|previous| previous.as_str() == topic);
+                let previous = rows
+                    .last()
+                    .map(|row| &row.0)
+                    .filter(|previous| previous.as_str() == topic);
                 rows.extend(
                     previous
                         .cloned()
@@ -126,7 +146,12 @@ impl Client {
         request: &HistoryRequest,
         visit: &mut (dyn FnMut(&str, u64, &[u8]) + Send),
     ) -> Result<Option<HistoryRequest>, ClientError> {
-        let HistoryRequest { pattern, times, scope, after } = request;
+        let HistoryRequest {
+            pattern,
+            times,
+            scope,
+            after,
+        } = request;
         let after = after.as_ref().map(|(topic, ms)| (topic.as_str(), *ms));
         let command = Command::History {
             pattern: pattern.as_str(),
@@ -142,14 +167,18 @@ impl Client {
             Some(())
         };
         self.request_rows(&command, &mut visit).await?;
-        Ok(last.map(|last| HistoryRequest { after: Some(last), ..request.clone() }))
+        Ok(last.map(|last| HistoryRequest {
+            after: Some(last),
+            ..request.clone()
+        }))
     }
 
     /// Returns the UTC days that may have samples, in ascending order. Each is a range of Unix milliseconds.
     pub async fn days(&mut self) -> Result<Vec<RangeInclusive<u64>>, ClientError> {
         let mut days = Vec::new();
         let mut visit = |_: &str, ms: u64, _: &[u8]| {
-            ms.checked_add(DAY_MS - 1).map(|last_ms| days.push(ms..=last_ms))
+            ms.checked_add(DAY_MS - 1)
+                .map(|last_ms| days.push(ms..=last_ms))
         };
         self.request_rows(&Command::Days, &mut visit).await?;
         Ok(days)
@@ -160,9 +189,13 @@ impl Client {
         let mut result = (0, 0);
         let mut visit = |_: &str, _, payload: &[u8]| {
             let json: serde_json::Value = serde_json::from_slice(payload).ok()?;
-            json["samples"].as_u64().zip(json["digest"].as_u64()).map(|found| result = found)
+            json["samples"]
+                .as_u64()
+                .zip(json["digest"].as_u64())
+                .map(|found| result = found)
         };
-        self.request_rows(&Command::Digest { times }, &mut visit).await?;
+        self.request_rows(&Command::Digest { times }, &mut visit)
+            .await?;
         Ok(result)
     }
 }

@@ -67,7 +67,10 @@ pub struct JobJournal {
 impl JobJournal {
     /// Stores `record` as JSON in `topic`. If the request is retried, the record may be stored more than once.
     pub async fn write(&self, topic: &str, record: &(impl Serialize + Sync)) -> Result<Position> {
-        let stored = self.pool.produce(topic, KEY, &serde_json::to_vec(record)?).await?;
+        let stored = self
+            .pool
+            .produce(topic, KEY, &serde_json::to_vec(record)?)
+            .await?;
         Ok((stored.partition.0, stored.offset.0))
     }
 
@@ -83,7 +86,9 @@ impl JobJournal {
                 format!("`aklight job status` shows the error to {owner} and to administrators");
         }
         status.ts = self.pool.time_ms().await?;
-        self.write(&status.job.status_topic(), &status).await.map(drop)
+        self.write(&status.job.status_topic(), &status)
+            .await
+            .map(drop)
     }
 
     /// Returns a status with its staged error, if the client may read that.
@@ -103,7 +108,13 @@ impl JobJournal {
 
     /// Returns the end offset of each partition.
     pub async fn end_offsets(&self) -> Result<PartitionOffsets> {
-        Ok(self.pool.partitions().await?.into_iter().map(|it| (it.id, it.end)).collect())
+        Ok(self
+            .pool
+            .partitions()
+            .await?
+            .into_iter()
+            .map(|it| (it.id, it.end))
+            .collect())
     }
 
     /// Like [`Self::end_offsets`], for a job that has read up to `reached`. A partition that the broker does not list
@@ -111,7 +122,10 @@ impl JobJournal {
     /// and regained the permission to read it.
     pub async fn end_offsets_after(&self, reached: &PartitionOffsets) -> Result<PartitionOffsets> {
         let mut ends = self.end_offsets().await?;
-        let unlisted: Vec<_> = reached.iter().filter(|(id, _)| !ends.contains(*id)).collect();
+        let unlisted: Vec<_> = reached
+            .iter()
+            .filter(|(id, _)| !ends.contains(*id))
+            .collect();
         for (id, offset) in unlisted {
             let request = fetch_request(COMMITS, (id.0, u64::MAX), 1, 0)?;
             match self.pool.fetch(&request).await {
@@ -126,19 +140,36 @@ impl JobJournal {
     /// Stores a command for the jobs server to run, stop or retry `job`.
     pub async fn submit_command(&self, action: JobAction, job: &Job) -> Result<Position> {
         let ts = self.pool.time_ms().await?;
-        self.write(COMMANDS, &JobCommand { ts, action, job: job.clone() }).await
+        self.write(
+            COMMANDS,
+            &JobCommand {
+                ts,
+                action,
+                job: job.clone(),
+            },
+        )
+        .await
     }
 
     /// Returns the lease of the active jobs server, or `None` if no server is active.
     pub async fn active_lease(&self) -> Result<Option<JobsServerLease>> {
         let now_ms = self.pool.time_ms().await?;
-        let lease = self.latest::<JobsServerLease>(SERVER).await?.pop().map(|(_, lease)| lease);
+        let lease = self
+            .latest::<JobsServerLease>(SERVER)
+            .await?
+            .pop()
+            .map(|(_, lease)| lease);
         Ok(lease.filter(|lease| lease.is_live(now_ms)))
     }
 
     /// Returns the status of each named job.
     pub async fn jobs(&self) -> Result<Vec<JobStatus>> {
-        Ok(self.latest(&format!("{STATUS}/+")).await?.into_iter().map(|(_, it)| it).collect())
+        Ok(self
+            .latest(&format!("{STATUS}/+"))
+            .await?
+            .into_iter()
+            .map(|(_, it)| it)
+            .collect())
     }
 
     /// Returns the position at which the last 24 hours begin in a partition.
@@ -156,9 +187,13 @@ impl JobJournal {
             return Ok(Vec::new());
         };
         let mut reader = self.tail(STATUS, self.recent_start(latest.partition.0).await?);
-        let statuses = reader.read_until::<JobStatus>(latest.offset.next().0).await?;
-        let by_id: BTreeMap<_, _> =
-            statuses.into_iter().map(|(_, it)| (it.job.id.clone(), it)).collect();
+        let statuses = reader
+            .read_until::<JobStatus>(latest.offset.next().0)
+            .await?;
+        let by_id: BTreeMap<_, _> = statuses
+            .into_iter()
+            .map(|(_, it)| (it.job.id.clone(), it))
+            .collect();
         let mut queries: Vec<_> = by_id.into_values().collect();
         queries.sort_by_key(|query| query.command_offset);
         Ok(queries)
@@ -166,13 +201,23 @@ impl JobJournal {
 
     /// Returns the commits of a named job.
     pub async fn commits(&self, job: &Job) -> Result<Vec<RunCommit>> {
-        let records = self.pool.fetch_all(&Pattern::new(&job.commit_topic())?).await?;
-        Ok(decode_all(records).into_iter().map(|(_, commit)| commit).collect())
+        let records = self
+            .pool
+            .fetch_all(&Pattern::new(&job.commit_topic())?)
+            .await?;
+        Ok(decode_all(records)
+            .into_iter()
+            .map(|(_, commit)| commit)
+            .collect())
     }
 
     /// Returns the last commit of a named job.
     pub async fn last_commit(&self, job: &Job) -> Result<Option<RunCommit>> {
-        Ok(self.latest(&job.commit_topic()).await?.pop().map(|(_, commit)| commit))
+        Ok(self
+            .latest(&job.commit_topic())
+            .await?
+            .pop()
+            .map(|(_, commit)| commit))
     }
 
     /// Stores `commit` as the result of its run, unless the run already has a commit. Returns the commit that is
@@ -181,11 +226,18 @@ impl JobJournal {
         let (producer, topic) = (job.producer_id(), job.commit_topic());
         let payload = serde_json::to_vec(commit)?;
         let payloads = [&payload[..]];
-        let stored =
-            self.pool.produce_once(&producer, commit.run, (&topic, KEY), &payloads).await?;
+        let stored = self
+            .pool
+            .produce_once(&producer, commit.run, (&topic, KEY), &payloads)
+            .await?;
         let stored = stored.ok_or_else(|| JournalError::Deleted(topic.clone()))?;
         let mut committed = Vec::new();
-        self.read_into(&mut committed, &topic, (stored.partition.0, stored.offset.0)).await?;
+        self.read_into(
+            &mut committed,
+            &topic,
+            (stored.partition.0, stored.offset.0),
+        )
+        .await?;
         Ok(serde_json::from_slice(&committed)?)
     }
 
@@ -204,7 +256,8 @@ impl JobJournal {
     pub async fn read_staged(&self, job: &Job, chunks: &[Position]) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         for chunk in chunks {
-            self.read_into(&mut bytes, &job.staged_topic(), *chunk).await?;
+            self.read_into(&mut bytes, &job.staged_topic(), *chunk)
+                .await?;
         }
         Ok(bytes)
     }
@@ -212,7 +265,11 @@ impl JobJournal {
     async fn read_into(&self, bytes: &mut Vec<u8>, topic: &str, position: Position) -> Result<()> {
         let request = fetch_request(topic, position, 1, 0)?;
         let write = |buffer: &mut Vec<u8>, _, _: &str, payload: &[u8]| buffer.extend(payload);
-        match self.pool.fetch_into(&request, request.offset.next(), write).await {
+        match self
+            .pool
+            .fetch_into(&request, request.offset.next(), write)
+            .await
+        {
             Ok((payload, _)) if !payload.is_empty() => bytes.extend(payload),
             Err(error) if !is_out_of_range(&error) && !is_deleted_partition(&error) => {
                 return Err(error.into());
@@ -225,7 +282,11 @@ impl JobJournal {
     /// Returns a reader for the records of `topic`, starting at the position `next`.
     #[must_use]
     pub fn tail(&self, topic: &str, next: Position) -> TopicTailReader {
-        TopicTailReader { pool: self.pool.clone(), topic: topic.to_owned(), next }
+        TopicTailReader {
+            pool: self.pool.clone(),
+            topic: topic.to_owned(),
+            next,
+        }
     }
 }
 
@@ -274,7 +335,13 @@ impl TopicTailReader {
 
 fn fetch_request(topic: &str, position: Position, max: u64, wait_ms: u64) -> Result<FetchRequest> {
     let (partition, offset) = (Some(PartitionId(position.0)), Offset(position.1));
-    Ok(FetchRequest { pattern: Pattern::new(topic)?, offset, partition, max, wait_ms })
+    Ok(FetchRequest {
+        pattern: Pattern::new(topic)?,
+        offset,
+        partition,
+        max,
+        wait_ms,
+    })
 }
 
 fn is_out_of_range(error: &ClientError) -> bool {

@@ -7,7 +7,10 @@
 //! Invariant: a key is sent only over TLS or to a loopback address, unless the user has given `--allow-plaintext-auth`. Other
 //! modules get a key to send only from [`Credentials::key_for`]. A [`Login`] is serialized only to pass it to a
 //! child process through a pipe.
-#![expect(clippy::disallowed_methods, reason = "reads the files of keys and certificates")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "reads the files of keys and certificates"
+)]
 
 #[cfg(feature = "clap")]
 pub(crate) mod args;
@@ -53,9 +56,14 @@ impl KeyOrToken {
     fn validated(self, source: impl fmt::Display) -> Result<Self, LoginError> {
         let is_valid = self.0.len() <= KEY_BYTES_MAX
             && self.0.contains('.')
-            && self.0.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
+            && self
+                .0
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
         is_valid.then_some(self).ok_or_else(|| {
-            LoginError(format!("{source} does not hold a key: a key has the form ID.SECRET"))
+            LoginError(format!(
+                "{source} does not hold a key: a key has the form ID.SECRET"
+            ))
         })
     }
 }
@@ -92,22 +100,36 @@ impl Login {
     #[doc(hidden)]
     #[must_use]
     pub fn or_key(self, key: String) -> Self {
-        Self { key: self.key.or(Some(KeySource::Given(KeyOrToken(key)))), ..self }
+        Self {
+            key: self.key.or(Some(KeySource::Given(KeyOrToken(key)))),
+            ..self
+        }
     }
 
     /// Turns TLS on with the certificates in `pem`, unless it is on already.
     #[doc(hidden)]
     #[must_use]
     pub fn or_ca_pem(self, pem: String) -> Self {
-        Self { ca_source: self.ca_source.or(Some(CaSource::Pem(pem))), ..self }
+        Self {
+            ca_source: self.ca_source.or(Some(CaSource::Pem(pem))),
+            ..self
+        }
     }
 
     /// Returns the key as material for another key. It is empty if there is none, or it cannot be read.
     #[doc(hidden)]
     #[must_use]
     pub fn key_material(&self) -> Vec<u8> {
-        let only_key = Self { ca_source: None, ..self.clone() };
-        only_key.read().ok().and_then(|it| it.key).map(|key| key.0.into_bytes()).unwrap_or_default()
+        let only_key = Self {
+            ca_source: None,
+            ..self.clone()
+        };
+        only_key
+            .read()
+            .ok()
+            .and_then(|it| it.key)
+            .map(|key| key.0.into_bytes())
+            .unwrap_or_default()
     }
 
     /// Returns the account that the key or the token names, or `None` if there is none or it cannot be read.
@@ -115,8 +137,9 @@ impl Login {
     pub fn account(&self) -> Option<String> {
         let credentials = self.read().ok()?;
         credentials.key_id().map(str::to_owned).or_else(|| {
-            let claims =
-                BASE64_URL_SAFE_NO_PAD.decode(credentials.key?.0.split('.').nth(1)?).ok()?;
+            let claims = BASE64_URL_SAFE_NO_PAD
+                .decode(credentials.key?.0.split('.').nth(1)?)
+                .ok()?;
             Some(
                 serde_json::from_slice::<serde_json::Value>(&claims).ok()?["sub"]
                     .as_str()?
@@ -177,7 +200,10 @@ fn open(path: &Path) -> io::Result<File> {
     if !geteuid().is_root() || path.symlink_metadata()?.uid() == 0 {
         return File::open(path);
     }
-    let file = File::options().read(true).custom_flags(OFlag::O_NOFOLLOW.bits()).open(path);
+    let file = File::options()
+        .read(true)
+        .custom_flags(OFlag::O_NOFOLLOW.bits())
+        .open(path);
     file.map_err(|error| match path.is_symlink() {
         true => io::Error::other("it is a symbolic link of another user: name its target"),
         false => error,
@@ -203,8 +229,11 @@ impl Credentials {
     /// # Errors
     /// When the key would cross a network in clear text.
     pub(super) fn key_for(&self, peer: IpAddr) -> Result<Option<&str>, LoginError> {
-        let Some(key) = &self.key else { return Ok(None) };
-        self.check_transport("key", peer).map(|()| Some(key.0.as_str()))
+        let Some(key) = &self.key else {
+            return Ok(None);
+        };
+        self.check_transport("key", peer)
+            .map(|()| Some(key.0.as_str()))
     }
 
     /// Checks that a secret may be sent to the address `peer`. `kind` names the secret in the error, as in `password`.
@@ -270,16 +299,33 @@ mod tests {
         let login = Login::default().or_key("a.b.c".to_owned());
         let credentials = login.read().expect("a key");
         for loopback in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
-            assert_eq!(credentials.key_for(loopback.parse().expect(loopback)), Ok(Some("a.b.c")));
+            assert_eq!(
+                credentials.key_for(loopback.parse().expect(loopback)),
+                Ok(Some("a.b.c"))
+            );
         }
-        let error = credentials.key_for(REMOTE_IP).expect_err("another host").to_string();
-        assert!(error.contains("--ca") && error.contains("--allow-plaintext-auth"), "{error}");
-        let allowed = Login { allows_plaintext_auth: true, ..login }.read().expect("a key");
+        let error = credentials
+            .key_for(REMOTE_IP)
+            .expect_err("another host")
+            .to_string();
+        assert!(
+            error.contains("--ca") && error.contains("--allow-plaintext-auth"),
+            "{error}"
+        );
+        let allowed = Login {
+            allows_plaintext_auth: true,
+            ..login
+        }
+        .read()
+        .expect("a key");
         assert_eq!(
             (allowed.key_for(REMOTE_IP), allowed.key_id()),
             (Ok(Some("a.b.c")), Some("a.b"))
         );
-        assert_eq!(Login::default().read().expect("nothing").key_for(REMOTE_IP), Ok(None));
+        assert_eq!(
+            Login::default().read().expect("nothing").key_for(REMOTE_IP),
+            Ok(None)
+        );
     }
 
     #[test]
@@ -287,7 +333,10 @@ mod tests {
         let login = Login::default().or_key("a.canary".to_owned());
         assert!(!format!("{login:?} {:?}", login.read()).contains("canary"));
         for invalid in ["canary", "a.canary\nQUIT", "a.canary|x"] {
-            let error = Login::default().or_key(invalid.to_owned()).read().expect_err(invalid);
+            let error = Login::default()
+                .or_key(invalid.to_owned())
+                .read()
+                .expect_err(invalid);
             assert!(!error.to_string().contains("canary"), "{error}");
         }
     }

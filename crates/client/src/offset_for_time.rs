@@ -33,7 +33,10 @@ impl Client {
         time_of: impl Fn(&Message) -> Option<u64>,
     ) -> Result<Offset, ClientError> {
         let is_older = |found: &Message| time_of(found).is_some_and(|ms| ms < from_ms);
-        let mut search = BinarySearch { low: partition.start, high: partition.end };
+        let mut search = BinarySearch {
+            low: partition.start,
+            high: partition.end,
+        };
         while let Some(offset) = search.next() {
             let found = self.probe(pattern, partition, offset).await?;
             let older = found.iter().filter(|found| is_older(found)).count();
@@ -54,7 +57,10 @@ impl Client {
         partition: &PartitionInfo,
         offset: Offset,
     ) -> Result<Vec<Message>, ClientError> {
-        Ok(self.fetch_page(pattern, partition.id, offset, PROBE_RECORDS).await?.0)
+        Ok(self
+            .fetch_page(pattern, partition.id, offset, PROBE_RECORDS)
+            .await?
+            .0)
     }
 }
 
@@ -67,7 +73,11 @@ struct BinarySearch {
 impl BinarySearch {
     /// Returns the offset to fetch from in the next step of the binary search, or `None` when the search is over.
     fn next(&self) -> Option<Offset> {
-        let remaining = self.high.0.checked_sub(self.low.0).filter(|remaining| *remaining > 0)?;
+        let remaining = self
+            .high
+            .0
+            .checked_sub(self.low.0)
+            .filter(|remaining| *remaining > 0)?;
         Some(Offset(self.low.0 + remaining / 2))
     }
 

@@ -178,11 +178,30 @@ impl ProducerPipeline {
         let mut line = Vec::with_capacity(topic.len() + key.len() + payload.len() + 48);
         let (key, payload) = (key.into(), payload.into());
         let (command, pipes_before_topic) = if attributes.is_none() {
-            (Command::ProduceOnce { sequence, topic, key, payload }, 2)
+            (
+                Command::ProduceOnce {
+                    sequence,
+                    topic,
+                    key,
+                    payload,
+                },
+                2,
+            )
         } else {
             let attributes = attributes.to_buf();
-            let options = Box::new(ProduceOptions { sequence: Some(sequence), attributes });
-            (Command::ProduceWith { options, topic, key, payload }, 3)
+            let options = Box::new(ProduceOptions {
+                sequence: Some(sequence),
+                attributes,
+            });
+            (
+                Command::ProduceWith {
+                    options,
+                    topic,
+                    key,
+                    payload,
+                },
+                3,
+            )
         };
         command.encode(&mut line);
         if line.len() - 1 > self.config.line_bytes_max {
@@ -202,16 +221,23 @@ impl ProducerPipeline {
             .map_or(0, |index| index + 1);
         let topic = topic_start..topic_start + topic.len();
         self.bytes += line.len();
-        self.records.insert(sequence, UnackedRecord { line: line.into(), topic });
+        self.records.insert(
+            sequence,
+            UnackedRecord {
+                line: line.into(),
+                topic,
+            },
+        );
         self.unsent.insert(sequence);
         self.next_sequence = self.next_sequence.max(sequence.saturating_add(1));
         Ok(())
     }
 
     fn has_capacity(&self, sequence: u64, line_bytes: usize) -> bool {
-        let (Some((lowest, _)), Some((highest, _))) =
-            (self.records.first_key_value(), self.records.last_key_value())
-        else {
+        let (Some((lowest, _)), Some((highest, _))) = (
+            self.records.first_key_value(),
+            self.records.last_key_value(),
+        ) else {
             return true;
         };
         let span = sequence.max(*highest) - sequence.min(*lowest);
@@ -226,12 +252,18 @@ impl ProducerPipeline {
     /// Changes the producer id. While there is a connection, all records must have been acknowledged before this call.
     /// Otherwise the unacknowledged records are sent under the new id.
     pub(crate) fn set_id(&mut self, id: &str, now_ms: u64) -> Result<(), String> {
-        if !matches!(self.phase, ConnectionPhase::Offline | ConnectionPhase::Ready) {
+        if !matches!(
+            self.phase,
+            ConnectionPhase::Offline | ConnectionPhase::Ready
+        ) {
             return Err("the broker has not yet confirmed the last registration".to_owned());
         }
         id.clone_into(&mut self.config.id);
         if self.phase == ConnectionPhase::Ready {
-            debug_assert!(self.records.is_empty(), "a reply would be for the previous id");
+            debug_assert!(
+                self.records.is_empty(),
+                "a reply would be for the previous id"
+            );
             self.register(now_ms)?;
             self.phase = ConnectionPhase::ChangingId;
         }
@@ -240,7 +272,11 @@ impl ProducerPipeline {
 
     /// Starts to log in and to register with the broker on a new connection.
     pub(super) fn on_connected(&mut self, handshake: Handshake, now_ms: u64) -> Result<(), String> {
-        debug_assert_eq!(self.phase, ConnectionPhase::Offline, "one connection at a time");
+        debug_assert_eq!(
+            self.phase,
+            ConnectionPhase::Offline,
+            "one connection at a time"
+        );
         self.out.extend_from_slice(&handshake.auth);
         self.id_prefix = handshake.id_prefix;
         self.register(now_ms)?;
@@ -256,7 +292,11 @@ impl ProducerPipeline {
         let id = prefixed(&self.id_prefix, &self.config.id);
         let id = check_client_id(id.as_bytes())?;
         let mut line = Vec::new();
-        Command::RegisterProducer { id, mode: ProducerMode::PerRecord }.encode(&mut line);
+        Command::RegisterProducer {
+            id,
+            mode: ProducerMode::PerRecord,
+        }
+        .encode(&mut line);
         self.out.extend_from_slice(&line);
         self.waiting_since_ms = Some(now_ms);
         Ok(())
@@ -312,19 +352,31 @@ impl ProducerPipeline {
                 }
                 return Err(format!("the broker rejected the registration: {error}"));
             }
-            (ConnectionPhase::Ready, Reply::Ack { topic, offset, partition }) => {
-                let sequence =
-                    self.in_flight.pop_front().ok_or("the broker sent too many replies")?;
+            (
+                ConnectionPhase::Ready,
+                Reply::Ack {
+                    topic,
+                    offset,
+                    partition,
+                },
+            ) => {
+                let sequence = self
+                    .in_flight
+                    .pop_front()
+                    .ok_or("the broker sent too many replies")?;
                 let record = self.take(sequence);
                 if record.line.get(record.topic.clone()) != Some(topic.as_bytes()) {
                     // The ACK names a different topic, so it belongs to another record. This record stays
                     // unacknowledged.
                     self.restore(sequence, record);
-                    return Err(format!("the broker acknowledged '{topic}' in the wrong order"));
+                    return Err(format!(
+                        "the broker acknowledged '{topic}' in the wrong order"
+                    ));
                 }
                 self.made_progress = true;
                 self.retryable_errors = 0;
-                self.results.push((sequence, Ok(RecordMetadata { offset, partition })));
+                self.results
+                    .push((sequence, Ok(RecordMetadata { offset, partition })));
             }
             (ConnectionPhase::Ready, Reply::Err(error)) => {
                 let Some(sequence) = self.in_flight.pop_front() else {
@@ -347,7 +399,10 @@ impl ProducerPipeline {
     }
 
     fn take(&mut self, sequence: u64) -> UnackedRecord {
-        let record = self.records.remove(&sequence).expect("an in-flight record is in `records`");
+        let record = self
+            .records
+            .remove(&sequence)
+            .expect("an in-flight record is in `records`");
         self.stuck = self.stuck.filter(|(stuck, _)| *stuck != sequence);
         self.bytes -= record.line.len();
         record
@@ -370,7 +425,9 @@ impl ProducerPipeline {
         let (stuck, since_ms) = *self.stuck.get_or_insert((sequence, now_ms));
         if stuck == sequence && now_ms >= since_ms + STUCK_MS_MAX {
             let waited_ms = now_ms - since_ms;
-            return Err(format!("the broker could not store a record for {waited_ms} ms: {error}"));
+            return Err(format!(
+                "the broker could not store a record for {waited_ms} ms: {error}"
+            ));
         }
         Ok(())
     }
@@ -399,7 +456,9 @@ impl ProducerPipeline {
             return;
         }
         while self.out.len() < OUT_BYTES_MAX {
-            let Some(sequence) = self.unsent.pop_first() else { break };
+            let Some(sequence) = self.unsent.pop_first() else {
+                break;
+            };
             let record = &self.records[&sequence];
             self.out.extend_from_slice(&record.line);
             self.in_flight.push_back(sequence);
@@ -420,7 +479,10 @@ impl ProducerPipeline {
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        matches!(self.phase, ConnectionPhase::Ready | ConnectionPhase::ChangingId)
+        matches!(
+            self.phase,
+            ConnectionPhase::Ready | ConnectionPhase::ChangingId
+        )
     }
 
     pub(crate) fn has_made_progress(&self) -> bool {
@@ -429,7 +491,9 @@ impl ProducerPipeline {
 
     /// Returns the time at which `fill` or `check_timeout` must be called even if nothing arrives.
     pub(crate) fn wake_ms(&self) -> Option<u64> {
-        let timeout_ms = self.waiting_since_ms.map(|since| since + self.reply_timeout_ms());
+        let timeout_ms = self
+            .waiting_since_ms
+            .map(|since| since + self.reply_timeout_ms());
         [timeout_ms, self.resume_ms()].into_iter().flatten().min()
     }
 
@@ -478,10 +542,14 @@ mod tests {
     /// Returns a pipeline that is registered and has sent `count` records at time 0.
     fn pipeline_with_in_flight(count: usize) -> ProducerPipeline {
         let mut pipeline = ProducerPipeline::new(ClientConfig::new(Vec::new(), "p"), 1);
-        pipeline.on_connected(Handshake::default(), 0).expect("a valid id");
+        pipeline
+            .on_connected(Handshake::default(), 0)
+            .expect("a valid id");
         pipeline.on_input(b"OK\n", 0).expect("registered");
         for n in 0..count {
-            pipeline.send(&format!("t/{n}"), b"", b"x").expect("capacity");
+            pipeline
+                .send(&format!("t/{n}"), b"", b"x")
+                .expect("capacity");
         }
         pipeline.fill(0);
         pipeline.out().clear();
@@ -495,14 +563,22 @@ mod tests {
         let mut pipeline = pipeline_with_in_flight(1);
         let mut now_ms = 0;
         for n in 1..=errors {
-            pipeline.on_input(b"ERR|busy|later\n", now_ms).expect("taken");
+            pipeline
+                .on_input(b"ERR|busy|later\n", now_ms)
+                .expect("taken");
             let until_ms = pipeline.wake_ms().expect("a pause has an end");
             if until_ms > now_ms {
                 pipeline.fill(until_ms - 1);
-                assert!(pipeline.out().is_empty() && !pipeline.wants_write(), "within the pause");
+                assert!(
+                    pipeline.out().is_empty() && !pipeline.wants_write(),
+                    "within the pause"
+                );
             }
             pipeline.fill(until_ms);
-            assert!(pipeline.out().starts_with(b"PRODUCE_ONCE|1|t/0|"), "the same sequence");
+            assert!(
+                pipeline.out().starts_with(b"PRODUCE_ONCE|1|t/0|"),
+                "the same sequence"
+            );
             pipeline.out().clear();
             if n == errors {
                 return until_ms - now_ms;
@@ -523,11 +599,15 @@ mod tests {
     #[test]
     fn no_new_record_overtakes_one_that_may_still_be_rejected() {
         let mut pipeline = pipeline_with_in_flight(2);
-        pipeline.on_input(b"ERR|unavailable|moved\n", 0).expect("taken");
+        pipeline
+            .on_input(b"ERR|unavailable|moved\n", 0)
+            .expect("taken");
         pipeline.send("t/2", b"", b"x").expect("capacity");
         pipeline.fill(1_000);
         assert!(!pipeline.wants_write() && pipeline.wake_ms() > Some(1_000));
-        pipeline.on_input(b"ERR|unavailable|moved\n", 1_000).expect("taken");
+        pipeline
+            .on_input(b"ERR|unavailable|moved\n", 1_000)
+            .expect("taken");
         pipeline.fill(1_000);
         assert_eq!(pipeline.in_flight, [1, 2, 3]);
     }
@@ -535,7 +615,9 @@ mod tests {
     #[test]
     fn a_revoked_key_ends_the_connection_and_rejects_no_record() {
         let mut pipeline = pipeline_with_in_flight(2);
-        let reason = pipeline.on_input(b"ERR|unauthorized|revoked\n", 0).expect_err("the end");
+        let reason = pipeline
+            .on_input(b"ERR|unauthorized|revoked\n", 0)
+            .expect_err("the end");
         assert!(LoginError::is_login_failure(&reason), "{reason}");
         pipeline.on_disconnected();
         assert_eq!((pipeline.unacked(), pipeline.take_results().len()), (2, 0));
@@ -556,9 +638,16 @@ mod tests {
     fn an_out_of_order_reply_ends_the_connection_and_is_ignored() {
         for unexpected in ["ACK|t/1|0|0\n", "OK\n", "PONG|x\n", "ACKS|1\n", "END|0\n"] {
             let mut pipeline = pipeline_with_in_flight(2);
-            assert!(pipeline.on_input(unexpected.as_bytes(), 0).is_err(), "{unexpected}");
+            assert!(
+                pipeline.on_input(unexpected.as_bytes(), 0).is_err(),
+                "{unexpected}"
+            );
             pipeline.on_disconnected();
-            assert_eq!((pipeline.unacked(), pipeline.take_results().len()), (2, 0), "{unexpected}");
+            assert_eq!(
+                (pipeline.unacked(), pipeline.take_results().len()),
+                (2, 0),
+                "{unexpected}"
+            );
         }
         let mut pipeline = pipeline_with_in_flight(1);
         let twice = pipeline.on_input(b"ACK|t/0|0|0\nACK|t/0|1|0\n", 0);

@@ -20,8 +20,10 @@ use super::{
 };
 
 /// The backoff between retries. It is short, because brokers elect a new leader in about a second.
-const BACKOFF: Backoff =
-    Backoff { initial: Duration::from_millis(20), max: Duration::from_millis(350) };
+const BACKOFF: Backoff = Backoff {
+    initial: Duration::from_millis(20),
+    max: Duration::from_millis(350),
+};
 
 /// The default for the number of retries of a request. The delays add up to about 20 s.
 const RETRIES_MAX: u32 = 80;
@@ -76,16 +78,27 @@ impl ConnectionPool {
     #[must_use]
     pub fn with_retries(config: ClientConfig, retries_max: u32) -> Self {
         let (idle, failures, has_connected) = Default::default();
-        Self(Arc::new(PoolState { config, retries_max, idle, failures, has_connected }))
+        Self(Arc::new(PoolState {
+            config,
+            retries_max,
+            idle,
+            failures,
+            has_connected,
+        }))
     }
 
     /// Returns a pool with the same login, and with only those permissions on topics that `account` has too.
     #[must_use]
     pub fn restricted_to(&self, account: &str) -> Self {
-        let config =
-            ClientConfig { restriction: Some(account.to_owned()), ..self.0.config.clone() };
+        let config = ClientConfig {
+            restriction: Some(account.to_owned()),
+            ..self.0.config.clone()
+        };
         let pool = Self::with_retries(config, self.0.retries_max);
-        pool.0.has_connected.store(self.0.has_connected.load(Ordering::Relaxed), Ordering::Relaxed);
+        pool.0.has_connected.store(
+            self.0.has_connected.load(Ordering::Relaxed),
+            Ordering::Relaxed,
+        );
         pool
     }
 
@@ -243,13 +256,18 @@ impl ConnectionPool {
         payloads: &[&[u8]],
     ) -> Result<Option<RecordMetadata>, ClientError> {
         if first == 0 {
-            return Err(ClientError::InvalidInput("sequence numbers must begin at 1".to_owned()));
+            return Err(ClientError::InvalidInput(
+                "sequence numbers must begin at 1".to_owned(),
+            ));
         }
         // The payloads are sent in chunks, each after the previous chunk is stored. So if the broker has forgotten a
         // sequence number (`BadSequence`), the record with that number is already stored.
         const CHUNK_RECORDS: usize = SEQUENCE_WINDOW as usize / 2;
         let mut last = None;
-        for (first, chunk) in (first..).step_by(CHUNK_RECORDS).zip(payloads.chunks(CHUNK_RECORDS)) {
+        for (first, chunk) in (first..)
+            .step_by(CHUNK_RECORDS)
+            .zip(payloads.chunks(CHUNK_RECORDS))
+        {
             let stored: Result<_, ClientError> = with_retry!(self, client => {
                 let register = Command::RegisterProducer { id: producer, mode: ProducerMode::PerRecord };
                 client.request_ok(&register).await?;

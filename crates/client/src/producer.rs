@@ -77,7 +77,9 @@ pub struct Producer {
 
 impl std::fmt::Debug for Producer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Producer").field("unacked", &self.unacked()).finish_non_exhaustive()
+        f.debug_struct("Producer")
+            .field("unacked", &self.unacked())
+            .finish_non_exhaustive()
     }
 }
 
@@ -116,7 +118,11 @@ impl Producer {
         // Each producer needs a new id. With an old one, the broker would drop its records as duplicates.
         let name = &config.id[..config.id.floor_char_boundary(CLIENT_ID_BYTES_MAX / 2)];
         let id = format!("{name}.{:016x}", rand::random::<u64>());
-        Ok(Self::open(ClientConfig { id, ..config }, 1, SystemClock::shared()))
+        Ok(Self::open(
+            ClientConfig { id, ..config },
+            1,
+            SystemClock::shared(),
+        ))
     }
 
     /// Starts the background task. Call it within a tokio runtime. `next_sequence` is 1 for a new producer id.
@@ -134,7 +140,11 @@ impl Producer {
             capacity_freed: Notify::new(),
         });
         let task = tokio::spawn(run(Arc::clone(&shared), config, clock));
-        Self { shared, enqueue_lock: tokio::sync::Mutex::new(()), task }
+        Self {
+            shared,
+            enqueue_lock: tokio::sync::Mutex::new(()),
+            task,
+        }
     }
 
     /// Sends a record and waits for its result. If too many records are unacknowledged, it first waits until there are
@@ -154,7 +164,8 @@ impl Producer {
     /// Adds a record, and waits only if too many records are unacknowledged. Use the handle to wait for the result.
     /// Records are sent in the order of these calls.
     pub async fn enqueue(&self, topic: &str, key: &[u8], payload: &[u8]) -> DeliveryHandle {
-        self.enqueue_with_attributes(RecordAttributes::NONE, topic, key, payload).await
+        self.enqueue_with_attributes(RecordAttributes::NONE, topic, key, payload)
+            .await
     }
 
     /// Like [`Self::enqueue`], for a record that has headers, or a null key or payload.
@@ -185,7 +196,10 @@ impl Producer {
     ) -> Option<DeliveryHandle> {
         let mut state = self.shared.state.lock();
         let sequence = state.pipeline.next_sequence();
-        state.pipeline.add(sequence, topic, (key, payload), attributes).ok()?;
+        state
+            .pipeline
+            .add(sequence, topic, (key, payload), attributes)
+            .ok()?;
         let (sender, receiver) = oneshot::channel();
         state.waiters.insert(sequence, sender);
         // `pipeline.add` may have rejected the record at once, without sending it to a broker. `complete_waiters` then
@@ -259,7 +273,11 @@ async fn serve(
     dialer: &mut Dialer,
     clock: &SharedClock,
 ) -> Result<std::convert::Infallible, String> {
-    shared.state.lock().pipeline.on_connected(handshake, clock.monotonic_ms())?;
+    shared
+        .state
+        .lock()
+        .pipeline
+        .on_connected(handshake, clock.monotonic_ms())?;
     let mut input = BytesMut::new();
     let mut out = BytesMut::new();
     let mut connect_reported = false;
@@ -280,7 +298,10 @@ async fn serve(
                 dialer.on_progress();
             }
             // Wait for at least a millisecond. Otherwise a clock that lags behind the timer would cause a busy loop.
-            state.pipeline.wake_ms().map(|wake| wake.saturating_sub(now_ms).max(1))
+            state
+                .pipeline
+                .wake_ms()
+                .map(|wake| wake.saturating_sub(now_ms).max(1))
         };
         let timer = async {
             match sleep_ms {

@@ -70,8 +70,14 @@ impl QueueClient {
     #[doc(hidden)]
     #[must_use]
     pub fn new(config: ClientConfig, queue: QueueName) -> Self {
-        let config = ClientConfig { include_headers: true, ..config };
-        Self { queue, connection: FailoverConnection::new(config) }
+        let config = ClientConfig {
+            include_headers: true,
+            ..config
+        };
+        Self {
+            queue,
+            connection: FailoverConnection::new(config),
+        }
     }
 
     /// Sends a message, and returns its id. The messages of one `group` are delivered in order, each after the previous
@@ -81,7 +87,12 @@ impl QueueClient {
     /// [`ClientError::Rejected`] if the broker rejects the message. After any other error it may be stored, so a second
     /// attempt may duplicate it. A [`Producer`](crate::Producer) that writes to `$queue/NAME` does not.
     pub async fn send(&mut self, group: &[u8], payload: &[u8]) -> Result<u64, ClientError> {
-        Ok(self.connection.produce(&self.queue.topic(), group, payload).await?.offset.get())
+        Ok(self
+            .connection
+            .produce(&self.queue.topic(), group, payload)
+            .await?
+            .offset
+            .get())
     }
 
     /// Receives at most `max` messages, and waits up to `wait` for the first one. Other workers cannot receive them for
@@ -99,8 +110,12 @@ impl QueueClient {
     ) -> Result<Vec<QueueMessage>, ClientError> {
         let (wait_ms, visibility_timeout_ms) =
             (to_ms(wait)?, visibility_timeout.map(to_ms).transpose()?);
-        let command =
-            Command::Receive { queue: self.queue.as_str(), max, wait_ms, visibility_timeout_ms };
+        let command = Command::Receive {
+            queue: self.queue.as_str(),
+            max,
+            wait_ms,
+            visibility_timeout_ms,
+        };
         self.connection.set_has_message(false);
         let client = self.connection.begin().await?;
         let mut messages = Vec::new();
@@ -108,11 +123,23 @@ impl QueueClient {
         client.config.request_timeout += wait;
         let result = client
             .request_list(&command, &mut |reply| {
-                let Reply::Task { receipt, group, payload, attributes, .. } = reply else {
+                let Reply::Task {
+                    receipt,
+                    group,
+                    payload,
+                    attributes,
+                    ..
+                } = reply
+                else {
                     return false;
                 };
                 let (group, payload) = (group.into_owned().into(), payload.into_owned().into());
-                messages.push(QueueMessage { receipt, group, payload, attributes });
+                messages.push(QueueMessage {
+                    receipt,
+                    group,
+                    payload,
+                    attributes,
+                });
                 true
             })
             .await;
@@ -133,8 +160,13 @@ impl QueueClient {
             return Ok(());
         }
         let mut ranges = Vec::new();
-        receipts.iter().for_each(|receipt| receipt.add_to(&mut ranges));
-        let command = Command::Done { queue: self.queue.as_str(), receipts: ranges };
+        receipts
+            .iter()
+            .for_each(|receipt| receipt.add_to(&mut ranges));
+        let command = Command::Done {
+            queue: self.queue.as_str(),
+            receipts: ranges,
+        };
         let result = self.connection.begin().await?.request_ok(&command).await;
         self.connection.end(result)
     }
@@ -151,7 +183,12 @@ impl QueueClient {
         reason: &str,
     ) -> Result<(), ClientError> {
         let (queue, reason) = (self.queue.as_str(), reason.as_bytes().into());
-        let command = Command::Return { queue, receipt, delay_ms: to_ms(delay)?, reason };
+        let command = Command::Return {
+            queue,
+            receipt,
+            delay_ms: to_ms(delay)?,
+            reason,
+        };
         let result = self.connection.begin().await?.request_ok(&command).await;
         self.connection.end(result)
     }
@@ -167,12 +204,19 @@ impl QueueClient {
         visibility_timeout: Duration,
     ) -> Result<(), ClientError> {
         let visibility_timeout_ms = to_ms(visibility_timeout)?;
-        let command = Command::Hold { queue: self.queue.as_str(), receipt, visibility_timeout_ms };
+        let command = Command::Hold {
+            queue: self.queue.as_str(),
+            receipt,
+            visibility_timeout_ms,
+        };
         let client = self.connection.begin().await?;
-        let (broker, waited) =
-            (client.broker().to_owned(), (visibility_timeout / 3).max(EXTEND_TIMEOUT_MIN));
+        let (broker, waited) = (
+            client.broker().to_owned(),
+            (visibility_timeout / 3).max(EXTEND_TIMEOUT_MIN),
+        );
         let result = timeout(waited, client.request_ok(&command)).await;
-        self.connection.end(result.unwrap_or(Err(ClientError::TimedOut { broker, waited })))
+        self.connection
+            .end(result.unwrap_or(Err(ClientError::TimedOut { broker, waited })))
     }
 
     /// Returns how long to wait before the next attempt. It is zero unless the last attempt has failed.

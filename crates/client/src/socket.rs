@@ -71,11 +71,16 @@ impl NonblockingSocket {
         tls_config: Option<&TlsConfig>,
         broker: &str,
     ) -> Result<Self, String> {
-        let Some(tls_config) = tls_config else { return Ok(Self { socket, tls: None }) };
+        let Some(tls_config) = tls_config else {
+            return Ok(Self { socket, tls: None });
+        };
         let tls = ClientConnection::new(tls_config.config(), tls_config.server_name(broker)?);
         let mut tls = tls.map_err(|error| error.to_string())?;
         tls.set_buffer_limit(Some(UNSENT_BYTES_MAX));
-        Ok(Self { socket, tls: Some(Box::new(tls)) })
+        Ok(Self {
+            socket,
+            tls: Some(Box::new(tls)),
+        })
     }
 
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
@@ -95,7 +100,9 @@ impl NonblockingSocket {
 
 impl Read for NonblockingSocket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let Some(tls) = &mut self.tls else { return self.socket.read(buffer) };
+        let Some(tls) = &mut self.tls else {
+            return self.socket.read(buffer);
+        };
         loop {
             match tls.reader().read(buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -111,7 +118,9 @@ impl Read for NonblockingSocket {
 impl Write for NonblockingSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.flush()?;
-        let Some(tls) = &mut self.tls else { return self.socket.write(bytes) };
+        let Some(tls) = &mut self.tls else {
+            return self.socket.write(bytes);
+        };
         match tls.writer().write(bytes)? {
             0 => Err(ErrorKind::WouldBlock.into()),
             written => Ok(written),

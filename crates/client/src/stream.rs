@@ -40,7 +40,9 @@ impl MaybeTlsStream {
     ) -> io::Result<()> {
         poll_fn(|context| {
             let written = self.poll_write(context, out);
-            let Some(input) = input.as_deref_mut() else { return written };
+            let Some(input) = input.as_deref_mut() else {
+                return written;
+            };
             // Received bytes take precedence over a failed write, because they may explain why the broker has closed.
             match pin!(self.0.read_buf(input)).poll(context) {
                 Poll::Pending => written,
@@ -61,7 +63,9 @@ impl MaybeTlsStream {
     ) -> Poll<io::Result<()>> {
         let stream = Pin::new(&mut self.0);
         if out.has_remaining() {
-            return stream.poll_write(context, out.chunk()).map_ok(|written| out.advance(written));
+            return stream
+                .poll_write(context, out.chunk())
+                .map_ok(|written| out.advance(written));
         }
         match stream.poll_flush(context) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
@@ -117,7 +121,9 @@ pub(super) async fn dial(
                 error_text(&error)
             )),
         }),
-        Err(_) => Err(DialError::Other(format!("no TLS handshake within {limit:?}"))),
+        Err(_) => Err(DialError::Other(format!(
+            "no TLS handshake within {limit:?}"
+        ))),
     }
 }
 
@@ -147,7 +153,10 @@ mod tests {
         let (mut input, mut out) = (BytesMut::new(), &[b'x'; 100][..]);
         while input.is_empty() {
             let step = stream.step(Some(&mut input), &mut out);
-            timeout(Duration::from_secs(30), step).await.expect("in time").expect("open");
+            timeout(Duration::from_secs(30), step)
+                .await
+                .expect("in time")
+                .expect("open");
         }
         broker.await.expect("no panic").expect("replied");
     }

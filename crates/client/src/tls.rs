@@ -50,7 +50,10 @@ impl TlsConfig {
         let mut config = verifier.client_config().with_no_client_auth();
         // Each connection builds a new configuration, so a saved TLS session would never be resumed.
         config.resumption = Resumption::disabled();
-        Ok(Self { config: Arc::new(config), is_cluster_ca })
+        Ok(Self {
+            config: Arc::new(config),
+            is_cluster_ca,
+        })
     }
 
     pub(super) fn config(&self) -> Arc<ClientConfig> {
@@ -77,7 +80,10 @@ impl TlsConfig {
 pub(super) fn describe_error(error: &(dyn Error + 'static)) -> Option<String> {
     // `io::Error::source` skips the error that the `io::Error` wraps, so `get_ref` is used to reach that error.
     let mut causes = std::iter::successors(Some(error), |&error| {
-        match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+        match error
+            .downcast_ref::<io::Error>()
+            .and_then(io::Error::get_ref)
+        {
             Some(wrapped) => Some(wrapped as &(dyn Error + 'static)),
             None => error.source(),
         }

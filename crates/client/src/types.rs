@@ -27,7 +27,15 @@ pub struct Message {
 impl Message {
     /// Returns the record of a MESSAGE line, or `None` for any other line.
     pub(crate) fn from_reply(reply: Reply<'_>) -> Option<Self> {
-        let Reply::Message { topic, offset, partition, key, payload, attributes } = reply else {
+        let Reply::Message {
+            topic,
+            offset,
+            partition,
+            key,
+            payload,
+            attributes,
+        } = reply
+        else {
             return None;
         };
         Some(Self {

@@ -61,7 +61,12 @@ pub(super) fn version() -> String {
     responses((status = 200, description = "HTML", body = String, content_type = "text/html"))))]
 pub(super) async fn index(headers: HeaderMap) -> Result<Response, Problem> {
     let file = WebFiles::get("index.html").ok_or_else(not_found)?;
-    Ok(file_response(HTML, file.data, CONTENT_SECURITY_POLICY, &headers))
+    Ok(file_response(
+        HTML,
+        file.data,
+        CONTENT_SECURITY_POLICY,
+        &headers,
+    ))
 }
 
 /// Returns a file of the web UI.
@@ -75,11 +80,18 @@ pub(super) async fn asset(
     let bytes = match name.as_str() {
         "generated/metrics.js" => METRICS_MODULE.as_slice().into(),
         "generated/settings.js" => {
-            format!("export const CLI = {};\n", json!(state.config.cli_command)).into_bytes().into()
+            format!("export const CLI = {};\n", json!(state.config.cli_command))
+                .into_bytes()
+                .into()
         }
         _ => WebFiles::get(&name).ok_or_else(not_found)?.data,
     };
-    Ok(file_response(content_type(&name)?, bytes, CONTENT_SECURITY_POLICY, &headers))
+    Ok(file_response(
+        content_type(&name)?,
+        bytes,
+        CONTENT_SECURITY_POLICY,
+        &headers,
+    ))
 }
 
 fn not_found() -> Problem {
@@ -113,7 +125,10 @@ fn file_response(
         (header::CONTENT_SECURITY_POLICY, policy),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
-        (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+        (
+            HeaderName::from_static("cross-origin-resource-policy"),
+            "same-origin",
+        ),
     ];
     if is_unmodified {
         return (StatusCode::NOT_MODIFIED, headers).into_response();
@@ -147,7 +162,12 @@ pub(super) async fn docs_asset(
         }
         _ => return Err(not_found()),
     };
-    Ok(file_response(content_type(&name)?, bytes, DOCS_POLICY, &headers))
+    Ok(file_response(
+        content_type(&name)?,
+        bytes,
+        DOCS_POLICY,
+        &headers,
+    ))
 }
 
 /// `routes/openapi.rs` generates this file.
@@ -157,5 +177,8 @@ pub(super) const OPENAPI_DOCUMENT: &str = include_str!("../openapi.json");
 #[cfg_attr(test, utoipa::path(get, path = "/openapi.json",
     responses((status = 200, description = "An OpenAPI document", body = Object))))]
 pub(super) async fn openapi() -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, "application/json")], OPENAPI_DOCUMENT)
+    (
+        [(header::CONTENT_TYPE, "application/json")],
+        OPENAPI_DOCUMENT,
+    )
 }

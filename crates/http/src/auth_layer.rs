@@ -87,7 +87,10 @@ pub(super) async fn authorize(
     // Responses must not be cached, because they depend on the principal, and some contain secrets.
     let headers = response.headers_mut();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
     response
 }
 
@@ -102,11 +105,18 @@ impl AuthLayer {
         let accepts_forms = self.action.starts_with("POST /messages/")
             || sqs::has_path(parts) && !sqs::is_json_protocol(parts);
         let origin_check = self.state.origin_policy.check(&parts.headers);
-        let origin_check = origin_check
-            .and_then(|()| if accepts_forms { csrf::check_form(&parts.headers) } else { Ok(()) });
+        let origin_check = origin_check.and_then(|()| {
+            if accepts_forms {
+                csrf::check_form(&parts.headers)
+            } else {
+                Ok(())
+            }
+        });
         origin_check.inspect_err(|_| {
             let error = AuthError::Forbidden("cross-site request, or unknown host name".into());
-            self.state.authenticator.record_denial(conn.peer_ip(), &self.action, &error);
+            self.state
+                .authenticator
+                .record_denial(conn.peer_ip(), &self.action, &error);
         })?;
         if self.policy == RoutePolicy::Login {
             return body::read(body).await.map(drop);
@@ -142,11 +152,18 @@ impl AuthLayer {
                 Ok(Some(Authorization::Bearer(text))) => Credential::parse(text),
                 _ => Credential::None,
             };
-            let request = AuthRequest { credential, from: peer_ip, action };
+            let request = AuthRequest {
+                credential,
+                from: peer_ip,
+                action,
+            };
             return Ok((state.authenticate(&request).await?, None));
         }
-        let audit_failure =
-            |auth_error: &AuthError| state.authenticator.record_denial(peer_ip, action, auth_error);
+        let audit_failure = |auth_error: &AuthError| {
+            state
+                .authenticator
+                .record_denial(peer_ip, action, auth_error)
+        };
         let session = credential::find_session(&parts.headers, state.store_cell.get())?;
         let authorization =
             Authorization::from_headers(&parts.headers).inspect_err(audit_failure)?;
@@ -170,8 +187,13 @@ impl AuthLayer {
                 Credential::Signed(&signature)
             }
         };
-        let principal =
-            state.authenticate(&AuthRequest { credential, from: peer_ip, action }).await?;
+        let principal = state
+            .authenticate(&AuthRequest {
+                credential,
+                from: peer_ip,
+                action,
+            })
+            .await?;
         let is_public = matches!(credential, Credential::Signed(it) if it.is_public());
         Ok((principal, is_public.then_some(SignedForPublicUrl)))
     }
@@ -186,7 +208,9 @@ impl AuthLayer {
             RoutePolicy::AnyPermission(permissions) => {
                 let first = permissions.first().unwrap_or(&Permission::Admin);
                 principal.authorize(&self.action, format_args!("{first} PATTERN"), |acl| {
-                    permissions.iter().any(|permission| acl.has_any(*permission))
+                    permissions
+                        .iter()
+                        .any(|permission| acl.has_any(*permission))
                 })?
             }
             RoutePolicy::AllTopics(permission, topics) => {

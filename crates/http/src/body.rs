@@ -34,18 +34,25 @@ pub(super) async fn read(body: &mut Body) -> Result<Bytes, Problem> {
 
 /// Like [`read`], but accepts a body of up to `bytes_max` bytes.
 pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Bytes, Problem> {
-    let rejection =
-        || Problem::bad_request(format!("the body is longer than {bytes_max} bytes or incomplete"));
+    let rejection = || {
+        Problem::bad_request(format!(
+            "the body is longer than {bytes_max} bytes or incomplete"
+        ))
+    };
     // A body whose declared length is too large is rejected without being read. The caller can then still discard it.
     let declared_len = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     if declared_len > bytes_max {
         return Err(rejection());
     }
     // Each chunk is copied and dropped at once. Retaining even a one-byte chunk would retain hyper's whole read buffer.
-    let (mut chunks, mut bytes) =
-        (std::mem::take(body).into_data_stream(), Vec::with_capacity(declared_len));
+    let (mut chunks, mut bytes) = (
+        std::mem::take(body).into_data_stream(),
+        Vec::with_capacity(declared_len),
+    );
     while let Some(chunk) = chunks.next().await {
-        let chunk = chunk.ok().filter(|chunk| bytes.len() + chunk.len() <= bytes_max);
+        let chunk = chunk
+            .ok()
+            .filter(|chunk| bytes.len() + chunk.len() <= bytes_max);
         bytes.extend_from_slice(&chunk.ok_or_else(rejection)?);
     }
     let bytes = Bytes::from(bytes);
@@ -86,7 +93,11 @@ pub(super) fn with_failed_field<'a, T: serde::Deserialize<'a>>(
 ) -> Problem {
     let parsed =
         serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(json));
-    match parsed.as_ref().err().and_then(|error| error.path().iter().next()) {
+    match parsed
+        .as_ref()
+        .err()
+        .and_then(|error| error.path().iter().next())
+    {
         Some(serde_path_to_error::Segment::Map { key }) => problem.with_field(key),
         _ => problem,
     }
@@ -115,12 +126,18 @@ pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Optio
 
 /// Returns the `Content-Type` without its parameters.
 pub(super) fn media_type(headers: &HeaderMap) -> &str {
-    header_text(headers, CONTENT_TYPE).and_then(|it| it.split(';').next()).unwrap_or("").trim()
+    header_text(headers, CONTENT_TYPE)
+        .and_then(|it| it.split(';').next())
+        .unwrap_or("")
+        .trim()
 }
 
 fn check_content_type(headers: &HeaderMap) -> Result<(), Problem> {
     let types = ["application/json", "application/merge-patch+json"];
-    if types.iter().any(|name| media_type(headers).eq_ignore_ascii_case(name)) {
+    if types
+        .iter()
+        .any(|name| media_type(headers).eq_ignore_ascii_case(name))
+    {
         return Ok(());
     }
     let text = "send JSON, with the header Content-Type: application/json";

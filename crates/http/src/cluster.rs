@@ -78,9 +78,10 @@ async fn apply_change(store: StoreHandle, change: ClusterChange) -> Result<Respo
     match store.change_cluster(change).await {
         // This rejection is written to the audit log here. The store records only missing permissions, and this
         // rejection comes from the broker's settings.
-        Err(StoreError::Forbidden(text)) => {
-            Err(store.principal().deny(&action, AuthError::Forbidden(text)).into())
-        }
+        Err(StoreError::Forbidden(text)) => Err(store
+            .principal()
+            .deny(&action, AuthError::Forbidden(text))
+            .into()),
         result => Ok(DoneResponse::json(result?).into_response()),
     }
 }
@@ -93,7 +94,14 @@ pub(super) async fn add(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(AddBrokerRequest { id, peer }): JsonBody<AddBrokerRequest>,
 ) -> Result<Response, Problem> {
-    apply_change(store, ClusterChange::AddBroker { broker: BrokerId(id), peer }).await
+    apply_change(
+        store,
+        ClusterChange::AddBroker {
+            broker: BrokerId(id),
+            peer,
+        },
+    )
+    .await
 }
 
 /// Removes a broker.
@@ -115,8 +123,11 @@ pub(super) async fn decommission(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(DecommissionRequest { id, cancel }): JsonBody<DecommissionRequest>,
 ) -> Result<Response, Problem> {
-    let change =
-        if cancel { ClusterChange::CancelDecommission } else { ClusterChange::DecommissionBroker };
+    let change = if cancel {
+        ClusterChange::CancelDecommission
+    } else {
+        ClusterChange::DecommissionBroker
+    };
     apply_change(store, change(BrokerId(id))).await
 }
 
@@ -140,7 +151,14 @@ pub(super) async fn transfer_leader(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(TransferLeaderRequest { group, to }): JsonBody<TransferLeaderRequest>,
 ) -> Result<Response, Problem> {
-    apply_change(store, ClusterChange::TransferLeader { group, to: BrokerId(to) }).await
+    apply_change(
+        store,
+        ClusterChange::TransferLeader {
+            group,
+            to: BrokerId(to),
+        },
+    )
+    .await
 }
 
 /// Injects a fault into a broker that was started with `--allow-faults`.
@@ -151,7 +169,15 @@ pub(super) async fn fault(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(FaultRequest { broker, fault, ms }): JsonBody<FaultRequest>,
 ) -> Result<Response, Problem> {
-    apply_change(store, ClusterChange::InjectFault { broker: BrokerId(broker), fault, ms }).await
+    apply_change(
+        store,
+        ClusterChange::InjectFault {
+            broker: BrokerId(broker),
+            fault,
+            ms,
+        },
+    )
+    .await
 }
 
 /// Returns a part of a backup. Only `aklight backup --cluster` of the same release can use it.

@@ -39,11 +39,19 @@ pub(super) enum Authorization<'a> {
 impl<'a> Authorization<'a> {
     /// Reads the header, if the request has one.
     pub(super) fn from_headers(headers: &'a HeaderMap) -> Result<Option<Self>, AuthError> {
-        let Some(value) = headers.get(header::AUTHORIZATION) else { return Ok(None) };
-        value.to_str().ok().and_then(Self::parse).map(Some).ok_or_else(|| {
-            let text = "the header Authorization is malformed: send Bearer and a key or a token";
-            AuthError::Unauthorized(text.to_owned())
-        })
+        let Some(value) = headers.get(header::AUTHORIZATION) else {
+            return Ok(None);
+        };
+        value
+            .to_str()
+            .ok()
+            .and_then(Self::parse)
+            .map(Some)
+            .ok_or_else(|| {
+                let text =
+                    "the header Authorization is malformed: send Bearer and a key or a token";
+                AuthError::Unauthorized(text.to_owned())
+            })
     }
 
     fn parse(text: &'a str) -> Option<Self> {
@@ -54,7 +62,10 @@ impl<'a> Authorization<'a> {
         } else if scheme.eq_ignore_ascii_case("Basic") {
             let pair = String::from_utf8(STANDARD.decode(rest).ok()?).ok()?;
             let (id, secret) = pair.split_once(':')?;
-            Some(Self::Basic { id: id.to_owned(), secret: secret.to_owned() })
+            Some(Self::Basic {
+                id: id.to_owned(),
+                secret: secret.to_owned(),
+            })
         } else {
             (scheme == SIGV4_SCHEME).then_some(Self::Signed(rest))
         }
@@ -71,11 +82,20 @@ pub(super) fn parse_signature(
     // A header value that is not UTF-8 is replaced by U+FFFD. If it were left out, an attacker could add such a value
     // to a signed header without breaking the signature.
     let text = |value| std::str::from_utf8(value).unwrap_or("\u{fffd}");
-    let headers: Vec<_> =
-        parts.headers.iter().map(|(name, value)| (name.as_str(), text(value.as_bytes()))).collect();
+    let headers: Vec<_> = parts
+        .headers
+        .iter()
+        .map(|(name, value)| (name.as_str(), text(value.as_bytes())))
+        .collect();
     let (method, path) = (parts.method.as_str(), parts.uri.path());
     let query = parts.uri.query().unwrap_or_default();
-    let request = SignedRequest { method, path, query, headers: &headers, body };
+    let request = SignedRequest {
+        method,
+        path,
+        query,
+        headers: &headers,
+        body,
+    };
     let signature = RequestSignature::parse(fields, &request)?;
     let Some((_, public)) = public_url.and_then(|url| url.split_once("://")) else {
         return Ok(signature);
@@ -84,8 +104,14 @@ pub(super) fn parse_signature(
     let path = &format!("{}{path}", prefix.trim_end_matches('/'));
     let replace_host = |&(name, value)| (name, if name == "host" { host } else { value });
     let headers: &Vec<_> = &headers.iter().map(replace_host).collect();
-    Ok(signature
-        .or_public(RequestSignature::parse(fields, &SignedRequest { path, headers, ..request })?))
+    Ok(signature.or_public(RequestSignature::parse(
+        fields,
+        &SignedRequest {
+            path,
+            headers,
+            ..request
+        },
+    )?))
 }
 
 /// Marks a request that was signed for the broker's public URL.
@@ -103,14 +129,23 @@ pub(super) fn find_session<'a>(
     let cookies = headers.get_all(header::COOKIE).into_iter();
     let cookies = cookies.flat_map(|header| header.as_bytes().split(|byte| *byte == b';'));
     let mut own_cookies = cookies.filter_map(|cookie| {
-        std::str::from_utf8(cookie).ok()?.trim().strip_prefix(COOKIE_PREFIX)?.split_once('=')
+        std::str::from_utf8(cookie)
+            .ok()?
+            .trim()
+            .strip_prefix(COOKIE_PREFIX)?
+            .split_once('=')
     });
     let Some(store) = store else {
-        return own_cookies.next().map_or(Ok(None), |_| Err(Problem::starting()));
+        return own_cookies
+            .next()
+            .map_or(Ok(None), |_| Err(Problem::starting()));
     };
-    let Some(value) = header_text(headers, SESSION_HEADER) else { return Ok(None) };
-    let (secret, port) =
-        value.split_once('.').map_or((value, None), |(secret, port)| (secret, port.parse().ok()));
+    let Some(value) = header_text(headers, SESSION_HEADER) else {
+        return Ok(None);
+    };
+    let (secret, port) = value
+        .split_once('.')
+        .map_or((value, None), |(secret, port)| (secret, port.parse().ok()));
     let name = cookie_name(store, port);
     Ok(own_cookies
         .find(|(cookie, _)| *cookie == name)
@@ -128,7 +163,11 @@ fn cookie_name(store: &Store, port: Option<u16>) -> String {
 
 /// Returns the port in the `Origin` of a POST. `Host` is not used, because a proxy may replace it.
 fn origin_port(headers: &HeaderMap) -> Option<u16> {
-    header_text(headers, header::ORIGIN)?.rsplit_once(':')?.1.parse().ok()
+    header_text(headers, header::ORIGIN)?
+        .rsplit_once(':')?
+        .1
+        .parse()
+        .ok()
 }
 
 /// Returns the value for [`SESSION_HEADER`]. `headers` are those of the login request.

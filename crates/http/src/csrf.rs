@@ -50,7 +50,12 @@ impl OriginPolicy {
         let url = config.public_url.as_deref();
         let public_host = url.and_then(|url| url.split_once("://")?.1.split('/').next());
         let (hosts, public_host) = (config.hosts.clone(), public_host.map(str::to_owned));
-        Self { store_cell, hosts, public_host, is_auth_disabled }
+        Self {
+            store_cell,
+            hosts,
+            public_host,
+            is_auth_disabled,
+        }
     }
 
     /// Checks whether a request may read and change data. If not, returns the reason.
@@ -62,7 +67,9 @@ impl OriginPolicy {
             return Err(Problem::forbidden("refused: cross-site request"));
         }
         if let Some(origin) = text("origin") {
-            let authority = origin.split_once("://").map_or("", |(_, authority)| authority);
+            let authority = origin
+                .split_once("://")
+                .map_or("", |(_, authority)| authority);
             let name = host_name(authority);
             // `Origin` normally equals `Host`, but a proxy may have changed `Host`. So two other kinds of origin are
             // accepted. The first is `--public-url`, or a name listed in `--http-hosts`. The second is a name that no
@@ -73,7 +80,10 @@ impl OriginPolicy {
                 && host_name(host) != host
                 && host_name(host).eq_ignore_ascii_case(name);
             let is_own = authority.eq_ignore_ascii_case(host)
-                || self.public_host.as_ref().is_some_and(|it| authority.eq_ignore_ascii_case(it))
+                || self
+                    .public_host
+                    .as_ref()
+                    .is_some_and(|it| authority.eq_ignore_ascii_case(it))
                 || self.is_listed(name) && !is_other_port
                 || site.is_some() && self.is_trusted_host(name);
             if authority.is_empty() || !is_own {
@@ -105,7 +115,9 @@ impl OriginPolicy {
 
     /// Returns whether `--http-hosts` lists this name.
     fn is_listed(&self, name: &str) -> bool {
-        self.hosts.iter().any(|host| host_name(host).eq_ignore_ascii_case(name))
+        self.hosts
+            .iter()
+            .any(|host| host_name(host).eq_ignore_ascii_case(name))
     }
 }
 
@@ -166,15 +178,24 @@ mod tests {
 
     fn header_map(headers: &[(&'static str, &str)]) -> HeaderMap {
         let pairs = headers.iter();
-        pairs.map(|(name, it)| (HeaderName::from_static(name), it.parse().expect("text"))).collect()
+        pairs
+            .map(|(name, it)| (HeaderName::from_static(name), it.parse().expect("text")))
+            .collect()
     }
 
     fn check(headers: &[(&'static str, &str)]) -> Option<StatusCode> {
         let hosts = vec!["mon.example.com".into()];
         let public_url = Some("http://localhost:7070".into());
-        let config = HttpConfig { hosts, public_url, ..HttpConfig::default() };
+        let config = HttpConfig {
+            hosts,
+            public_url,
+            ..HttpConfig::default()
+        };
         let policy = OriginPolicy::new(StoreCell::default(), &config, true);
-        policy.check(&header_map(headers)).err().map(|problem| problem.status)
+        policy
+            .check(&header_map(headers))
+            .err()
+            .map(|problem| problem.status)
     }
 
     #[test]
@@ -190,8 +211,16 @@ mod tests {
         ] {
             assert_eq!(check(&[("host", host)]), None, "{host}");
         }
-        for host in ["evil.com:7070", "localhost.evil.com", "127.0.0.1.nip.io:7070"] {
-            assert_eq!(check(&[("host", host)]), Some(StatusCode::FORBIDDEN), "{host}");
+        for host in [
+            "evil.com:7070",
+            "localhost.evil.com",
+            "127.0.0.1.nip.io:7070",
+        ] {
+            assert_eq!(
+                check(&[("host", host)]),
+                Some(StatusCode::FORBIDDEN),
+                "{host}"
+            );
         }
     }
 
@@ -203,10 +232,17 @@ mod tests {
             assert!(check(&[host, ("origin", origin)]).is_some(), "{origin}");
         }
         // A browser sends no `Origin` header when it loads an image for a page, so `Sec-Fetch-Site` alone must decide.
-        for (site, rejected) in
-            [("cross-site", true), ("same-site", true), ("same-origin", false), ("none", false)]
-        {
-            assert_eq!(check(&[host, ("sec-fetch-site", site)]).is_some(), rejected, "{site}");
+        for (site, rejected) in [
+            ("cross-site", true),
+            ("same-site", true),
+            ("same-origin", false),
+            ("none", false),
+        ] {
+            assert_eq!(
+                check(&[host, ("sec-fetch-site", site)]).is_some(),
+                rejected,
+                "{site}"
+            );
         }
     }
 
@@ -230,7 +266,10 @@ mod tests {
     fn a_cookie_is_not_accepted_from_another_port() {
         let (host, cookie) = (("host", "mon.example.com:7070"), ("cookie", "aklight_a=b"));
         assert!(check(&[host, cookie, ("origin", "http://mon.example.com:3000")]).is_some());
-        assert_eq!(check(&[host, cookie, ("origin", "http://mon.example.com:7070")]), None);
+        assert_eq!(
+            check(&[host, cookie, ("origin", "http://mon.example.com:7070")]),
+            None
+        );
     }
 
     #[test]

@@ -42,14 +42,20 @@ pub(super) fn parse_request(headers: &HeaderMap, body: &Bytes) -> Result<(Bytes,
         {
             Ok((body.slice_ref(message), flag == 1))
         }
-        _ => Err(Problem::bad_request("the body must be exactly one gRPC message")),
+        _ => Err(Problem::bad_request(
+            "the body must be exactly one gRPC message",
+        )),
     }
 }
 
 /// Returns the response to a successful call.
 pub(super) fn response(message: &impl Message) -> Response {
-    let frame = [&[0], &(message.encoded_len() as u32).to_be_bytes()[..], &message.encode_to_vec()]
-        .concat();
+    let frame = [
+        &[0],
+        &(message.encoded_len() as u32).to_be_bytes()[..],
+        &message.encode_to_vec(),
+    ]
+    .concat();
     let trailers = HeaderMap::from_iter([(STATUS, HeaderValue::from(0))]);
     (
         [(CONTENT_TYPE, GRPC)],
@@ -74,7 +80,9 @@ pub(super) async fn convert_error(response: Response) -> Response {
         _ => 13,
     };
     let is_unknown = response.status() == StatusCode::NOT_FOUND;
-    let body = to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
+    let body = to_bytes(response.into_body(), usize::MAX)
+        .await
+        .unwrap_or_default();
     let problem: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
     let text = if is_unknown {
         "AKLight stores only metrics: turn off the export of traces and logs"

@@ -25,10 +25,22 @@ pub(super) struct EventResponse {
 
 impl From<BrokerEvent> for EventResponse {
     fn from(event: BrokerEvent) -> Self {
-        let BrokerEvent { at_ms, level, kind, text } = event;
-        let time = i64::try_from(at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+        let BrokerEvent {
+            at_ms,
+            level,
+            kind,
+            text,
+        } = event;
+        let time = i64::try_from(at_ms)
+            .ok()
+            .and_then(|ms| Timestamp::from_millisecond(ms).ok());
         let at = time.map_or_else(String::new, |time| time.to_string());
-        Self { at, level: level.as_str(), kind, text }
+        Self {
+            at,
+            level: level.as_str(),
+            kind,
+            text,
+        }
     }
 }
 
@@ -70,7 +82,12 @@ pub(super) async fn readyz(
     query: Result<Query<ReadyQuery>, QueryRejection>,
 ) -> (StatusCode, String) {
     let alerting = match query.map(|Query(query)| query.exclude) {
-        Err(_) => return (StatusCode::BAD_REQUEST, "exclude must be `alerting`".to_owned()),
+        Err(_) => {
+            return (
+                StatusCode::BAD_REQUEST,
+                "exclude must be `alerting`".to_owned(),
+            );
+        }
         Ok(Some(ReadinessCheck::Alerting)) => AlertingCheck::Skip,
         Ok(None) if state.config.expects_consumer => AlertingCheck::Required,
         Ok(None) => AlertingCheck::IfKnown,
@@ -82,7 +99,12 @@ pub(super) async fn readyz(
             false => summary.to_owned(),
         };
     let mut reasons: Vec<_> = match state.store_cell.get() {
-        Some(store) => store.readiness_failures(alerting).await.into_iter().map(describe).collect(),
+        Some(store) => store
+            .readiness_failures(alerting)
+            .await
+            .into_iter()
+            .map(describe)
+            .collect(),
         None => vec!["this broker is starting: see /debug/events for progress".to_owned()],
     };
     reasons.dedup();
@@ -91,8 +113,10 @@ pub(super) async fn readyz(
         false => (StatusCode::SERVICE_UNAVAILABLE, reasons.join("\n")),
     };
     // This does not fail the check, because all brokers would then be taken out of service at once.
-    if let Some(count @ 1..) =
-        state.store_cell.get().map(|store| store.under_replicated_partitions())
+    if let Some(count @ 1..) = state
+        .store_cell
+        .get()
+        .map(|store| store.under_replicated_partitions())
     {
         text += &format!("\nwarning: under-replicated partitions: {count}");
     }
@@ -106,5 +130,12 @@ pub(super) async fn readyz(
 #[cfg_attr(test, utoipa::path(get, path = "/debug/events",
     responses((status = 200, description = "The events", body = Vec<EventResponse>))))]
 pub(super) async fn events(State(state): State<SharedState>) -> Json<Vec<EventResponse>> {
-    Json(state.events.recent().into_iter().map(EventResponse::from).collect())
+    Json(
+        state
+            .events
+            .recent()
+            .into_iter()
+            .map(EventResponse::from)
+            .collect(),
+    )
 }

@@ -43,12 +43,16 @@ async fn submit(
     job: Job,
 ) -> Result<(PartitionId, Offset), Problem> {
     let ts = store.now_us() / 1000;
-    let lease = latest_json(store, &[SERVER], &store.request_budget()).await?.pop();
+    let lease = latest_json(store, &[SERVER], &store.request_budget())
+        .await?
+        .pop();
     if !lease
         .and_then(|it| JobsServerLease::deserialize(it.payload).ok())
         .is_some_and(|it| it.is_live(ts))
     {
-        return Err(conflict("no jobs server is running: start one with `aklight-jobs server`"));
+        return Err(conflict(
+            "no jobs server is running: start one with `aklight-jobs server`",
+        ));
     }
     let payload = serde_json::to_vec(&JobCommand { ts, action, job }).map_err(Problem::internal)?;
     store
@@ -61,7 +65,9 @@ async fn submit(
 async fn find_job(store: &StoreHandle, name: &str) -> Result<JobStatus, Problem> {
     check_name(name).map_err(Problem::bad_request)?;
     let topic = format!("{STATUS}/{name}");
-    let record = latest_json(store, &[&topic], &store.request_budget()).await?.pop();
+    let record = latest_json(store, &[&topic], &store.request_budget())
+        .await?
+        .pop();
     let status = record.and_then(|it| JobStatus::deserialize(it.payload).ok());
     status.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, format!("there is no job {name}")))
 }
@@ -83,7 +89,10 @@ fn read_at(
         },
     )?;
     payload.ok_or_else(|| {
-        Problem::new(StatusCode::NOT_FOUND, format!("there is no such record of {topic}"))
+        Problem::new(
+            StatusCode::NOT_FOUND,
+            format!("there is no such record of {topic}"),
+        )
     })
 }
 
@@ -98,7 +107,9 @@ fn read_staged(store: &StoreHandle, job: &Job, chunks: &[(u32, u64)]) -> Result<
 /// Returns the error of a job, with its details if the client may read them.
 fn error_of(store: &StoreHandle, status: &JobStatus) -> Option<String> {
     let staged = read_staged(store, &status.job, &status.staged_error).ok();
-    staged.filter(|text| !text.is_empty()).or_else(|| status.error.clone())
+    staged
+        .filter(|text| !text.is_empty())
+        .or_else(|| status.error.clone())
 }
 
 #[derive(Serialize)]
@@ -123,16 +134,21 @@ pub(crate) async fn failures(
     let patterns = parse_patterns(&[&status.job.commit_topic()])?;
     let read = context.read(patterns.clone(), move |store, _| {
         let mut commits = Vec::<RunCommit>::new();
-        store.time_range_reader(&patterns, 0, READ_BYTES_MAX)?.read(
-            &(0..u64::MAX),
-            &mut |_, _, record| {
+        store
+            .time_range_reader(&patterns, 0, READ_BYTES_MAX)?
+            .read(&(0..u64::MAX), &mut |_, _, record| {
                 commits.extend(serde_json::from_slice(record.payload).ok());
-            },
-        )?;
-        let dead_letters =
-            unretried(commits).into_iter().flat_map(|it| it.dead).take(DEAD_LETTERS_MAX).collect();
-        serde_json::to_vec(&JobFailures { error: error_of(store, &status), dead_letters })
-            .map_err(Problem::internal)
+            })?;
+        let dead_letters = unretried(commits)
+            .into_iter()
+            .flat_map(|it| it.dead)
+            .take(DEAD_LETTERS_MAX)
+            .collect();
+        serde_json::to_vec(&JobFailures {
+            error: error_of(store, &status),
+            dead_letters,
+        })
+        .map_err(Problem::internal)
     });
     read.await
 }
@@ -151,7 +167,9 @@ pub(crate) async fn stop(
     }
     submit(&store, JobAction::Stop, status.job).await?;
     store.audit(&format!("stop the job {name}"));
-    Ok(DoneResponse::json(format!("the job {name} is being stopped")))
+    Ok(DoneResponse::json(format!(
+        "the job {name} is being stopped"
+    )))
 }
 
 /// Continues a job that has failed or was stopped, and repeats its runs that have dead letters.
@@ -163,10 +181,14 @@ pub(crate) async fn retry(
     Path(name): Path<String>,
 ) -> Result<Json<DoneResponse>, Problem> {
     let status = find_job(&store, &name).await?;
-    status.check_retry().map_err(|reason| conflict(format!("the job {name} {reason}")))?;
+    status
+        .check_retry()
+        .map_err(|reason| conflict(format!("the job {name} {reason}")))?;
     submit(&store, JobAction::Retry, status.job).await?;
     store.audit(&format!("retry the job {name}"));
-    Ok(DoneResponse::json(format!("the job {name} is being retried")))
+    Ok(DoneResponse::json(format!(
+        "the job {name} is being retried"
+    )))
 }
 
 #[derive(Deserialize)]
@@ -205,7 +227,12 @@ pub(crate) async fn start_query(
     let job = Job {
         id: Job::new_id(None),
         name: None,
-        work: Computation::Sql { sql, from: None, last: None, verify: false },
+        work: Computation::Sql {
+            sql,
+            from: None,
+            last: None,
+            verify: false,
+        },
         into: OutputTarget::Client,
         format: RowFormat::Csv,
         every_ms: None,
@@ -234,7 +261,13 @@ fn find_query(store: &StoreHandle, id: &str) -> Result<(Job, (u32, u64)), Proble
         .and_then(|(partition, offset)| partition.parse().ok().zip(offset.parse().ok()));
     let position = position.ok_or_else(missing)?;
     let command = serde_json::from_slice::<JobCommand>(&read_at(store, COMMANDS, position)?).ok();
-    Ok((command.map(|it| it.job).filter(|job| job.name.is_none()).ok_or_else(missing)?, position))
+    Ok((
+        command
+            .map(|it| it.job)
+            .filter(|job| job.name.is_none())
+            .ok_or_else(missing)?,
+        position,
+    ))
 }
 
 /// Returns the state of a query, and its result once it is done.
@@ -259,8 +292,11 @@ pub(crate) async fn query_status(
                 last.is_none()
             },
         )?;
-        let mut response =
-            SqlQueryStatus { id, state: JobState::Running.as_str(), ..SqlQueryStatus::default() };
+        let mut response = SqlQueryStatus {
+            id,
+            state: JobState::Running.as_str(),
+            ..SqlQueryStatus::default()
+        };
         match last {
             Some(status) => {
                 (response.state, response.error) =

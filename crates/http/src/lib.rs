@@ -133,7 +133,12 @@ impl AppState {
 
     /// Whether the client's browser uses TLS, to this broker or to a proxy in front of it.
     fn is_https(&self, conn: &ConnectionContext) -> bool {
-        conn.is_tls || self.config.public_url.as_ref().is_some_and(|url| url.starts_with("https:"))
+        conn.is_tls
+            || self
+                .config
+                .public_url
+                .as_ref()
+                .is_some_and(|url| url.starts_with("https:"))
     }
 }
 
@@ -190,8 +195,16 @@ impl HttpServer {
             authenticator,
             config,
         });
-        let plaintext_router = state.config.requires_tls.then(|| routes::plaintext_router(&state));
-        Self { router: routes::router(&state, |_| true), plaintext_router, state, shutdown }
+        let plaintext_router = state
+            .config
+            .requires_tls
+            .then(|| routes::plaintext_router(&state));
+        Self {
+            router: routes::router(&state, |_| true),
+            plaintext_router,
+            state,
+            shutdown,
+        }
     }
 
     /// Lets messaging clients use `fds` file descriptors in addition to [`CONNECTIONS_MAX`].
@@ -231,10 +244,20 @@ impl ConnectionHandler for HttpHandler {
         set_socket_options(&socket);
         let result = async {
             let (shutdown, read_timeout) = (&self.server.shutdown, limits::HEADER_TIMEOUT);
-            let accepted = self.acceptor.accept(socket, &permit, shutdown, read_timeout).await?;
+            let accepted = self
+                .acceptor
+                .accept(socket, &permit, shutdown, read_timeout)
+                .await?;
             let is_tls = accepted.is_tls();
             let (reader, writer) = accepted.split();
-            serve_connection(reader, writer, self.server.clone(), Arc::new(permit), is_tls).await
+            serve_connection(
+                reader,
+                writer,
+                self.server.clone(),
+                Arc::new(permit),
+                is_tls,
+            )
+            .await
         };
         if let Err(error) = result.await {
             tracing::debug!(%error, "HTTP connection failed");
@@ -242,10 +265,10 @@ impl ConnectionHandler for HttpHandler {
     }
 
     fn report_accept_error(&self, error: io::Error) {
-        self.server
-            .state
-            .events
-            .warn("accept", format!("a connection cannot be accepted: {error}"));
+        self.server.state.events.warn(
+            "accept",
+            format!("a connection cannot be accepted: {error}"),
+        );
     }
 }
 
@@ -260,13 +283,20 @@ pub async fn serve_connection(
     permit: Arc<ConnectionPermit>,
     is_tls: bool,
 ) -> io::Result<()> {
-    let router = server.plaintext_router.filter(|_| !is_tls).unwrap_or(server.router);
+    let router = server
+        .plaintext_router
+        .filter(|_| !is_tls)
+        .unwrap_or(server.router);
     let socket = LimitedConnection::new(tokio::io::join(reader, writer), permit, is_tls);
     let (conn, routes) = (socket.conn.clone(), TowerToHyperService::new(router));
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(conn.clone()));
         // HTTP/2 has the host in the URI.
-        if let Some(host) = request.uri().authority().and_then(|it| it.as_str().parse().ok()) {
+        if let Some(host) = request
+            .uri()
+            .authority()
+            .and_then(|it| it.as_str().parse().ok())
+        {
             request.headers_mut().entry(HOST).or_insert(host);
         }
         let (is_grpc, response) = (grpc::is_grpc(request.headers()), routes.call(request));
@@ -291,7 +321,9 @@ pub async fn serve_connection(
     if start?? == HTTP2_PREFIX {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         // The limits of a connection assume one request at a time.
-        builder.max_concurrent_streams(1).max_header_list_size(limits::HEADER_BYTES_MAX as u32);
+        builder
+            .max_concurrent_streams(1)
+            .max_header_list_size(limits::HEADER_BYTES_MAX as u32);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
         // Pings could keep a connection open without any request. gRPC clients reconnect after a graceful shutdown.
         if let Some(Ok(result)) = server
@@ -302,14 +334,24 @@ pub async fn serve_connection(
             return result.map_err(io::Error::other);
         }
         connection.as_mut().graceful_shutdown();
-        return timeout(limits::MAX_LIFETIME, connection).await?.map_err(io::Error::other);
+        return timeout(limits::MAX_LIFETIME, connection)
+            .await?
+            .map_err(io::Error::other);
     }
     let mut builder = http1::Builder::new();
     // `max_buf_size` also limits how much of an event stream hyper buffers for a client that does not read.
-    builder.max_buf_size(limits::HEADER_BYTES_MAX).max_header_size(limits::HEADER_BYTES_MAX);
-    builder.timer(TokioTimer::new()).header_read_timeout(limits::HEADER_TIMEOUT);
+    builder
+        .max_buf_size(limits::HEADER_BYTES_MAX)
+        .max_header_size(limits::HEADER_BYTES_MAX);
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(limits::HEADER_TIMEOUT);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
-    if let Some(result) = server.shutdown.run_until_cancelled(connection.as_mut()).await {
+    if let Some(result) = server
+        .shutdown
+        .run_until_cancelled(connection.as_mut())
+        .await
+    {
         return result.map_err(io::Error::other);
     }
     connection.as_mut().graceful_shutdown();

@@ -119,7 +119,12 @@ struct ConnectionPermits {
 impl ConnectionContext {
     /// Returns the connection's current permit.
     pub(super) fn permit(&self) -> &Arc<ConnectionPermit> {
-        let ConnectionPermits { messaging, authenticated, initial, .. } = &*self.permits;
+        let ConnectionPermits {
+            messaging,
+            authenticated,
+            initial,
+            ..
+        } = &*self.permits;
         messaging.get().or(authenticated.get()).unwrap_or(initial)
     }
 
@@ -139,7 +144,9 @@ impl ConnectionContext {
         principal: &Principal,
         limits: &ConcurrencyLimits,
     ) -> Result<(), AuthError> {
-        let Some(name) = principal.account_name() else { return Ok(()) };
+        let Some(name) = principal.account_name() else {
+            return Ok(());
+        };
         let mut account = self.permits.account.lock();
         if account.as_ref().is_none_or(|(account, _)| account != name) {
             *account = Some((
@@ -155,7 +162,9 @@ impl ConnectionContext {
 
     /// Moves the connection to `pool`, and stores the new permit in `slot`. Does nothing if no permit is available.
     fn move_to(&self, pool: &Arc<ConnectionLimiter>, slot: &OnceLock<Arc<ConnectionPermit>>) {
-        let Some(permit) = pool.try_acquire(self.peer_ip()) else { return };
+        let Some(permit) = pool.try_acquire(self.peer_ip()) else {
+            return;
+        };
         self.permit().release();
         // A connection that has just been evicted does not get the new permit. It must close, because only a few
         // evicted connections may be open at a time.
@@ -243,7 +252,8 @@ impl ConcurrencyLimits {
     }
 
     pub(super) fn set_messaging_fd_budget(&self, fds: usize) {
-        self.messaging.set_limit((MESSAGING_MIN + fds).min(MESSAGING_MAX));
+        self.messaging
+            .set_limit((MESSAGING_MIN + fds).min(MESSAGING_MAX));
     }
 
     /// Moves the connection to the pool for messaging clients if its request is for messages. Otherwise does nothing.
@@ -280,17 +290,27 @@ impl ConcurrencyLimits {
             }
             _ => return body::read(body).await,
         }
-        let is_short = body.size_hint().upper().is_some_and(|bytes| bytes <= SHORT_BODY_BYTES);
+        let is_short = body
+            .size_hint()
+            .upper()
+            .is_some_and(|bytes| bytes <= SHORT_BODY_BYTES);
         if is_short || conn.permits.long_body.lock().is_some() {
             return body::read_up_to(body, body::MESSAGES_BYTES_MAX).await;
         }
-        let bodies =
-            if conn.is_unauthenticated() { &self.pre_auth_bodies } else { &self.long_bodies };
+        let bodies = if conn.is_unauthenticated() {
+            &self.pre_auth_bodies
+        } else {
+            &self.long_bodies
+        };
         let permit = timeout(QUEUE_TIMEOUT, bodies.acquire(conn.peer_ip())).await;
         let permit = permit.map_err(|_| busy())?;
         permit.set_busy(false);
         let read = body::read_up_to(body, body::MESSAGES_BYTES_MAX);
-        let bytes = permit.evicted().run_until_cancelled(read).await.ok_or_else(busy)??;
+        let bytes = permit
+            .evicted()
+            .run_until_cancelled(read)
+            .await
+            .ok_or_else(busy)??;
         permit.set_busy(true);
         *conn.permits.long_body.lock() = Some(permit);
         Ok(bytes)
@@ -302,7 +322,9 @@ impl ConcurrencyLimits {
         effective_class: RequestClass,
         conn: &ConnectionContext,
     ) -> Option<AccountPermit> {
-        let RequestClass::Interactive = effective_class else { return None };
+        let RequestClass::Interactive = effective_class else {
+            return None;
+        };
         let account = conn.permits.account.lock().as_ref()?.0.clone();
         Some(self.account_interactive.acquire(&account).await)
     }
@@ -338,7 +360,9 @@ impl ConcurrencyLimits {
             },
             None => (None, None),
         };
-        conn.permits.is_response_pending.store(permit.is_none(), Ordering::Relaxed);
+        conn.permits
+            .is_response_pending
+            .store(permit.is_none(), Ordering::Relaxed);
         conn_permit.set_busy(true);
         let response = tokio::select! {
             response = response => response,
@@ -384,7 +408,10 @@ impl<S> LimitedConnection<S> {
         });
         Self {
             evicted: Box::pin(permit.evicted().clone().cancelled_owned()),
-            socket: ActivityTracker { inner: socket, permit },
+            socket: ActivityTracker {
+                inner: socket,
+                permit,
+            },
             deadline: Box::pin(sleep(MAX_LIFETIME)),
             conn: ConnectionContext { is_tls, permits },
         }
@@ -398,10 +425,18 @@ impl<S> LimitedConnection<S> {
             self.evicted.set(permit.evicted().clone().cancelled_owned());
             self.socket.permit = permit.clone();
         }
-        let has_deadline = !self.conn.permits.is_response_pending.load(Ordering::Relaxed);
+        let has_deadline = !self
+            .conn
+            .permits
+            .is_response_pending
+            .load(Ordering::Relaxed);
         let is_expired = has_deadline && self.deadline.as_mut().poll(context).is_ready()
             || self.evicted.as_mut().poll(context).is_ready();
-        if is_expired { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
+        if is_expired {
+            Err(io::ErrorKind::TimedOut.into())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -430,12 +465,21 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedConnection<S> {
         context: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.conn.permits.is_response_pending.swap(false, Ordering::Relaxed) {
+        if self
+            .conn
+            .permits
+            .is_response_pending
+            .swap(false, Ordering::Relaxed)
+        {
             self.deadline.set(sleep(MAX_LIFETIME));
         }
         self.check(context)?;
         let written = Pin::new(&mut self.socket).poll_write_vectored(context, buffers);
-        let ConnectionPermits { is_stream, messaging, .. } = &*self.conn.permits;
+        let ConnectionPermits {
+            is_stream,
+            messaging,
+            ..
+        } = &*self.conn.permits;
         if written.is_ready() && (is_stream.load(Ordering::Relaxed) || messaging.get().is_some()) {
             self.deadline.set(sleep(MAX_LIFETIME));
         }

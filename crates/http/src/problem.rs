@@ -57,12 +57,20 @@ pub(crate) struct Problem {
 
 impl Problem {
     pub(super) fn new(status: StatusCode, text: impl ToString) -> Self {
-        Self { status, text: text.to_string(), retry_after: None, field: None }
+        Self {
+            status,
+            text: text.to_string(),
+            retry_after: None,
+            field: None,
+        }
     }
 
     /// Names the field of the request that has caused this error.
     pub(super) fn with_field(self, field: &str) -> Self {
-        Self { field: Some(field.to_owned()), ..self }
+        Self {
+            field: Some(field.to_owned()),
+            ..self
+        }
     }
 
     /// Returns a response with the status and the headers of this error, and with another body.
@@ -156,7 +164,12 @@ impl From<AuthError> for Problem {
             AuthError::Conflict(_) => (StatusCode::CONFLICT, None),
             AuthError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, None),
         };
-        Self { status, text: auth_error.to_string(), retry_after, field: None }
+        Self {
+            status,
+            text: auth_error.to_string(),
+            retry_after,
+            field: None,
+        }
     }
 }
 
@@ -183,7 +196,9 @@ pub(super) async fn standardize(response: Response) -> Response {
         return response;
     }
     let (mut parts, body) = response.into_parts();
-    let original = to_bytes(body, AXUM_ERROR_BYTES_MAX).await.unwrap_or_default();
+    let original = to_bytes(body, AXUM_ERROR_BYTES_MAX)
+        .await
+        .unwrap_or_default();
     let text = match parts.status {
         _ if !original.is_empty() => String::from_utf8_lossy(&original),
         StatusCode::NOT_FOUND => "this broker has no such path: /docs lists its routes".into(),

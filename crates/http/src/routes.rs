@@ -94,12 +94,20 @@ fn settings_routes() -> Vec<Route> {
     use RoutePolicy::{AllTopics, AnyPermission, AnyTopic};
     let editor = AnyPermission(&[Admin, Write]);
     vec![
-        get!("/settings/{kind}", AnyPermission(&[Read, Admin]), settings::list)
-            .with_class(Interactive),
+        get!(
+            "/settings/{kind}",
+            AnyPermission(&[Read, Admin]),
+            settings::list
+        )
+        .with_class(Interactive),
         put!("/settings/{kind}/{name}", editor, settings::put).with_class(Promql),
         delete!("/settings/{kind}/{name}", editor, settings::delete).with_class(Interactive),
-        post!("/api/alerts/test", AllTopics(Admin, "#"), channel_test::handler)
-            .with_class(Messages),
+        post!(
+            "/api/alerts/test",
+            AllTopics(Admin, "#"),
+            channel_test::handler
+        )
+        .with_class(Messages),
         post!("/api/alerts/preview", AnyTopic(Read), preview::handler).with_class(Promql),
     ]
 }
@@ -125,7 +133,10 @@ fn job_routes() -> Vec<Route> {
 fn stream_routes() -> Vec<Route> {
     use RequestClass::Interactive;
     use RoutePolicy::AnyPermission;
-    let (viewer, owner) = (AnyPermission(&[Read, Write, Admin]), AnyPermission(&[Write, Admin]));
+    let (viewer, owner) = (
+        AnyPermission(&[Read, Write, Admin]),
+        AnyPermission(&[Write, Admin]),
+    );
     vec![
         get!("/streams", viewer, streams::list).with_class(Interactive),
         post!("/streams", owner, streams::create).with_class(Interactive),
@@ -174,8 +185,10 @@ fn messaging_routes() -> Vec<Route> {
     use RequestClass::{Interactive, Messages};
     use RoutePolicy::{AnyPermission, AnyTopic};
     let (reader, writer, worker) = (AnyTopic(Read), AnyTopic(Write), AnyTopic(Consume));
-    let (queue_user, viewer) =
-        (AnyPermission(&[Write, Consume]), AnyPermission(&[Read, Write, Consume]));
+    let (queue_user, viewer) = (
+        AnyPermission(&[Write, Consume]),
+        AnyPermission(&[Read, Write, Consume]),
+    );
     // The permission `work` is enough for the publishing route, because a worker may publish its state below
     // `workers/`.
     let publisher = queue_user;
@@ -184,35 +197,78 @@ fn messaging_routes() -> Vec<Route> {
         get!("/messages/tree", reader, topic_tree::handler).with_class(Interactive),
         post!("/messages/topics", writer, topics::create).with_class(Interactive),
         delete!("/messages/topics/{*name}", writer, topics::delete).with_class(Interactive),
-        post!("/messages/messages/topic/{*name}", publisher, topics::publish).with_class(Messages),
-        get!("/messages/messages/topic/{*name}", reader, stream::subscribe).with_class(Messages),
+        post!(
+            "/messages/messages/topic/{*name}",
+            publisher,
+            topics::publish
+        )
+        .with_class(Messages),
+        get!(
+            "/messages/messages/topic/{*name}",
+            reader,
+            stream::subscribe
+        )
+        .with_class(Messages),
         get!("/messages/consumers", reader, consumers::list).with_class(Interactive),
         get!("/messages/consumers/{id}", reader, consumers::get).with_class(Interactive),
         delete!("/messages/consumers/{id}", reader, consumers::delete).with_class(Interactive),
         post!("/messages/consumers/{id}/reset", reader, consumers::reset).with_class(Interactive),
         post!("/messages/consumers/{id}/rewind", reader, consumers::rewind).with_class(Interactive),
-        get!("/messages/transactions", AnyPermission(&[Read, Write, Admin]), transactions::list)
-            .with_class(Interactive),
-        post!("/messages/transactions/abort", AnyTopic(Admin), transactions::abort)
-            .with_class(Interactive),
+        get!(
+            "/messages/transactions",
+            AnyPermission(&[Read, Write, Admin]),
+            transactions::list
+        )
+        .with_class(Interactive),
+        post!(
+            "/messages/transactions/abort",
+            AnyTopic(Admin),
+            transactions::abort
+        )
+        .with_class(Interactive),
         get!("/messages/queues", viewer, queues::list).with_class(Interactive),
         post!("/messages/queues", queue_user, queues::create).with_class(Interactive),
         get!("/messages/queues/{name}", viewer, queues::get).with_class(Interactive),
         patch!("/messages/queues/{name}", worker, queues::update).with_class(Interactive),
         delete!("/messages/queues/{name}", worker, queues::delete).with_class(Interactive),
-        get!("/messages/queues/{name}/messages", AnyPermission(&[Consume, Read]), queues::peek)
-            .with_class(Interactive),
+        get!(
+            "/messages/queues/{name}/messages",
+            AnyPermission(&[Consume, Read]),
+            queues::peek
+        )
+        .with_class(Interactive),
         post!("/messages/queues/{name}/purge", worker, queues::purge).with_class(Interactive),
         post!("/messages/queues/{name}/redrive", worker, queues::redrive).with_class(Interactive),
-        post!("/messages/messages/queue/{name}", writer, queue_messages::send).with_class(Messages),
-        get!("/messages/messages/queue/{name}", worker, queue_messages::receive)
-            .with_class(Messages),
-        post!("/messages/messages/queue/{name}/{receipt}/done", worker, queue_messages::ack)
-            .with_class(Messages),
-        post!("/messages/messages/queue/{name}/{receipt}/return", worker, queue_messages::nack)
-            .with_class(Messages),
-        post!("/messages/messages/queue/{name}/{receipt}/hold", worker, queue_messages::extend)
-            .with_class(Messages),
+        post!(
+            "/messages/messages/queue/{name}",
+            writer,
+            queue_messages::send
+        )
+        .with_class(Messages),
+        get!(
+            "/messages/messages/queue/{name}",
+            worker,
+            queue_messages::receive
+        )
+        .with_class(Messages),
+        post!(
+            "/messages/messages/queue/{name}/{receipt}/done",
+            worker,
+            queue_messages::ack
+        )
+        .with_class(Messages),
+        post!(
+            "/messages/messages/queue/{name}/{receipt}/return",
+            worker,
+            queue_messages::nack
+        )
+        .with_class(Messages),
+        post!(
+            "/messages/messages/queue/{name}/{receipt}/hold",
+            worker,
+            queue_messages::extend
+        )
+        .with_class(Messages),
         post!("/", queue_user, sqs::handler).with_class(Messages),
         post!("/123456789012/{queue}", queue_user, sqs::queue_handler).with_class(Messages),
     ]
@@ -245,11 +301,19 @@ fn broker_routes() -> Vec<Route> {
         post!("/api/series/flush", admin, series::flush).with_class(ClusterChanges),
         get!("/api/records", AnyTopic(Read), records::handler).with_class(Interactive),
         get!("/api/live", AnyTopic(Read), live::handler).with_class(Interactive),
-        post!("/api/alerts/actions", AllTopics(Write, actions::TOPIC), actions::handler)
-            .with_class(Interactive),
+        post!(
+            "/api/alerts/actions",
+            AllTopics(Write, actions::TOPIC),
+            actions::handler
+        )
+        .with_class(Interactive),
         post!("/api/forget", AnyTopic(Write), forget::handler).with_class(Interactive),
-        post!("/metrics/{*topic}", AnyTopic(Write), custom_metrics::handler)
-            .with_class(Interactive),
+        post!(
+            "/metrics/{*topic}",
+            AnyTopic(Write),
+            custom_metrics::handler
+        )
+        .with_class(Interactive),
         get!("/cluster", Authenticated, cluster::status),
         post!("/cluster/add", admin, cluster::add).with_class(ClusterChanges),
         post!("/cluster/remove", admin, cluster::remove).with_class(ClusterChanges),
@@ -285,13 +349,28 @@ fn broker_routes() -> Vec<Route> {
 pub(super) fn router(state: &SharedState, include: impl Fn(&str) -> bool) -> Router {
     let rows = routes().into_iter().filter(|route| include(route.path));
     let router = rows.fold(Router::new(), |router, route| {
-        let Route { method, path, policy, class, handler, .. } = route;
+        let Route {
+            method,
+            path,
+            policy,
+            class,
+            handler,
+            ..
+        } = route;
         if policy == RoutePolicy::Public {
             return router.route(path, handler);
         }
         let action = format!("{method} {path}").into();
-        let layer = AuthLayer { state: state.clone(), action, policy, class };
-        router.route(path, handler.route_layer(from_fn_with_state(layer, auth_layer::authorize)))
+        let layer = AuthLayer {
+            state: state.clone(),
+            action,
+            policy,
+            class,
+        };
+        router.route(
+            path,
+            handler.route_layer(from_fn_with_state(layer, auth_layer::authorize)),
+        )
     });
     router.with_state(state.clone())
 }
@@ -314,6 +393,9 @@ pub(super) fn plaintext_router(state: &SharedState) -> Router {
 
 impl Route {
     fn with_class(self, class: RequestClass) -> Self {
-        Self { class: Some(class), ..self }
+        Self {
+            class: Some(class),
+            ..self
+        }
     }
 }

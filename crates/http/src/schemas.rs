@@ -4,7 +4,10 @@
 //! read and write. The comments in this file are shown to users. An end-to-end test compares the schemas with the
 //! responses of a broker.
 
-#![expect(dead_code, reason = "these types describe JSON, and are never constructed")]
+#![expect(
+    dead_code,
+    reason = "these types describe JSON, and are never constructed"
+)]
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -72,7 +75,11 @@ struct Series {
 #[serde(untagged)]
 pub(super) enum Sample {
     Number(f64),
-    Object { value: f64, unit: Option<String>, ts: Option<u64> },
+    Object {
+        value: f64,
+        unit: Option<String>,
+        ts: Option<u64>,
+    },
 }
 
 /// Roles (`admin`, `viewer`, `producer`, `consumer`) and permissions, such as `write metrics/shop/#` or `machine web1`.

@@ -46,7 +46,13 @@ impl SseWaiter {
             store.subscribe(&mut subscriptions, pattern, start.clone())?;
         }
         let (shutdown, idle_timer) = (store.stopping(), Box::pin(sleep(keepalive_interval)));
-        Ok(Self { store, subscriptions, shutdown, idle_timer, keepalive_interval })
+        Ok(Self {
+            store,
+            subscriptions,
+            shutdown,
+            idle_timer,
+            keepalive_interval,
+        })
     }
 
     /// Must be called after the stream has sent an event.

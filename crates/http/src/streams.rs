@@ -39,12 +39,19 @@ fn parse<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
 
 /// Applies a JSON merge patch (RFC 7396). Refuses a retention limit that the cleanup policy would ignore.
 fn apply_patch(settings: &mut StreamSettings, patch: JsonObject) -> Result<(), Problem> {
-    let is_limit = |name| patch.get(name).and_then(Value::as_u64).is_some_and(|limit| limit > 0);
+    let is_limit = |name| {
+        patch
+            .get(name)
+            .and_then(Value::as_u64)
+            .is_some_and(|limit| limit > 0)
+    };
     let sets_limit = is_limit("retention_ms") || is_limit("retention_bytes");
     for (name, value) in patch {
         if !SETTING_NAMES.contains(&name.as_str()) {
             let names = SETTING_NAMES.join(", ");
-            return Err(Problem::bad_request(format!("'{name}' cannot be set: use {names}")));
+            return Err(Problem::bad_request(format!(
+                "'{name}' cannot be set: use {names}"
+            )));
         }
         let mut fields: JsonObject = parse(json!(settings))?;
         match value {
@@ -83,7 +90,9 @@ pub(crate) struct StreamList {
 pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<StreamList>, Problem> {
-    Ok(Json(StreamList { streams: store.streams().await? }))
+    Ok(Json(StreamList {
+        streams: store.streams().await?,
+    }))
 }
 
 /// Creates a stream.
@@ -171,9 +180,9 @@ pub(crate) struct DeleteRecordsQuery {
 async fn check_no_body(mut request: Request) -> Result<(), Problem> {
     match body::read(request.body_mut()).await?.is_empty() {
         true => Ok(()),
-        false => {
-            Err(Problem::bad_request("this request takes no body: put its parameters in the query"))
-        }
+        false => Err(Problem::bad_request(
+            "this request takes no body: put its parameters in the query",
+        )),
     }
 }
 
@@ -190,7 +199,9 @@ pub(crate) async fn delete_records(
     request: Request,
 ) -> Result<Json<StreamView>, Problem> {
     check_no_body(request).await?;
-    store.delete_records(&name, partition.map(PartitionId), before.map(Offset)).await?;
+    store
+        .delete_records(&name, partition.map(PartitionId), before.map(Offset))
+        .await?;
     Ok(Json(store.stream(&name).await?))
 }
 

@@ -81,16 +81,23 @@ pub struct LocalArgs {
 struct BrokerAddresses(Vec<String>);
 
 fn parse_addresses(list: &str) -> Result<BrokerAddresses, String> {
-    parse_brokers(list).map(BrokerAddresses).map_err(|error| error.to_string())
+    parse_brokers(list)
+        .map(BrokerAddresses)
+        .map_err(|error| error.to_string())
 }
 
 fn existing_dir(text: &str) -> Result<PathBuf, String> {
-    let path = std::fs::canonicalize(text).ok().filter(|path| path.is_dir());
+    let path = std::fs::canonicalize(text)
+        .ok()
+        .filter(|path| path.is_dir());
     path.ok_or_else(|| "this directory does not exist".to_owned())
 }
 
 fn host_name() -> String {
-    nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned()
+    nix::unistd::gethostname()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned()
 }
 
 impl SharedArgs {
@@ -112,7 +119,9 @@ impl SharedArgs {
 
 impl ServerArgs {
     pub fn files(&self) -> FileAccess {
-        self.files.clone().map_or(FileAccess::Denied, FileAccess::Within)
+        self.files
+            .clone()
+            .map_or(FileAccess::Denied, FileAccess::Within)
     }
 
     /// Returns the host at which workers reach a server that listens at `address`.
@@ -127,8 +136,10 @@ impl ServerArgs {
 
 /// Waits for SIGTERM or SIGINT.
 pub async fn shutdown_signal() -> anyhow::Result<()> {
-    let (mut terminated, mut interrupted) =
-        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let (mut terminated, mut interrupted) = (
+        signal(SignalKind::terminate())?,
+        signal(SignalKind::interrupt())?,
+    );
     tokio::select! {
         _ = terminated.recv() => Ok(()),
         _ = interrupted.recv() => Ok(()),

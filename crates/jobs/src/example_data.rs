@@ -96,23 +96,34 @@ fn write(args: &ExampleDataArgs) -> Result<()> {
     file.flush()?;
     let mut file = args.create("users", "user_id,birthdate")?;
     for id in 1..=users {
-        writeln!(file, "{id},{}", date(1960, 1, 1) + (rng.below(17_000) as i64).days())?;
+        writeln!(
+            file,
+            "{id},{}",
+            date(1960, 1, 1) + (rng.below(17_000) as i64).days()
+        )?;
     }
     file.flush()?;
     write_sales(args, &mut rng, users)
 }
 
 fn write_sales(args: &ExampleDataArgs, rng: &mut SplitMix64, users: u64) -> Result<()> {
-    let mut sales =
-        args.create("transactions", "transaction_id,store_id,user_id,final_amount,created_at")?;
-    let mut items =
-        args.create("items", "transaction_id,product_id,quantity,subtotal,created_at")?;
+    let mut sales = args.create(
+        "transactions",
+        "transaction_id,store_id,user_id,final_amount,created_at",
+    )?;
+    let mut items = args.create(
+        "items",
+        "transaction_id,product_id,quantity,subtotal,created_at",
+    )?;
     for month in (0..i64::from(args.months)).map(|number| FIRST_MONTH + number.months()) {
         let seconds = month.days_in_month() as u64 * 86_400;
         for number in 0..args.transactions {
             let time =
                 month.at(0, 0, 0, 0) + ((number * seconds / args.transactions) as i64).seconds();
-            let (id, time) = (format!("{:016x}", rng.next()), time.strftime("%F %T").to_string());
+            let (id, time) = (
+                format!("{:016x}", rng.next()),
+                time.strftime("%F %T").to_string(),
+            );
             let mut total = 0;
             for _ in 0..=rng.below(4) {
                 let (product, quantity) = (rng.below(8), 1 + rng.below(3));
@@ -132,7 +143,12 @@ fn write_sales(args: &ExampleDataArgs, rng: &mut SplitMix64, users: u64) -> Resu
             } else {
                 (1 + rng.below(user_range)).to_string()
             };
-            writeln!(sales, "{id},{},{user},{},{time}", 1 + rng.below(10), format_cents(total))?;
+            writeln!(
+                sales,
+                "{id},{},{user},{},{time}",
+                1 + rng.below(10),
+                format_cents(total)
+            )?;
         }
     }
     sales.flush()?;

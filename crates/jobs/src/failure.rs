@@ -27,7 +27,10 @@ pub fn broker_error_text(error: &ClientError) -> String {
         }
         // The next attempt lists the partitions again.
         ClientError::Rejected(rejection) if rejection.code == ErrorCode::BadNumber => {
-            format!("a stream of the input was deleted: {} ({TEMPORARY})", rejection.text)
+            format!(
+                "a stream of the input was deleted: {} ({TEMPORARY})",
+                rejection.text
+            )
         }
         _ => error.to_string(),
     }
@@ -42,11 +45,14 @@ pub fn error_text(error: &anyhow::Error) -> String {
         return broker_error_text(error);
     }
     // DataFusion's errors already include the texts of their causes, so a cause is appended only if it is new.
-    error.chain().map(ToString::to_string).fold(String::new(), |text, cause| match text.as_str() {
-        "" => cause,
-        _ if text.contains(&cause) => text,
-        _ => format!("{text}: {cause}"),
-    })
+    error
+        .chain()
+        .map(ToString::to_string)
+        .fold(String::new(), |text, cause| match text.as_str() {
+            "" => cause,
+            _ if text.contains(&cause) => text,
+            _ => format!("{text}: {cause}"),
+        })
 }
 
 /// Converts an error for DataFusion, which passes on only its text.
@@ -63,7 +69,9 @@ pub fn is_temporary(text: &str) -> bool {
 /// Returns the message in an error from Ballista, which formats the error of a task with `Debug`, as in
 /// `Job failed …: Task failed due to …: DataFusionError(Execution("the message"))`.
 pub fn without_debug_format(error: &str) -> String {
-    let task = error.split_once("Task failed due to ").and_then(|(_, task)| task.split_once(": "));
+    let task = error
+        .split_once("Task failed due to ")
+        .and_then(|(_, task)| task.split_once(": "));
     // If several tasks have failed, each has a line.
     task.map_or_else(
         || error.to_owned(),
@@ -77,18 +85,27 @@ fn extract_message(debug: &str) -> String {
     while chars.any(|c| c == '"') {
         let mut string = String::new();
         while let Some(c) = chars.next().filter(|c| *c != '"') {
-            string.extend(if c == '\\' { unescape(&mut chars) } else { Some(c) });
+            string.extend(if c == '\\' {
+                unescape(&mut chars)
+            } else {
+                Some(c)
+            });
         }
         strings.extend((!string.is_empty()).then_some(string));
     }
     if !strings.is_empty() {
         return strings.join(": ");
     }
-    let variant = debug.split([',', ')']).next().and_then(|it| it.rsplit('(').next());
-    let words = variant
-        .unwrap_or(debug)
-        .chars()
-        .flat_map(|c| c.is_uppercase().then_some(' ').into_iter().chain(c.to_lowercase()));
+    let variant = debug
+        .split([',', ')'])
+        .next()
+        .and_then(|it| it.rsplit('(').next());
+    let words = variant.unwrap_or(debug).chars().flat_map(|c| {
+        c.is_uppercase()
+            .then_some(' ')
+            .into_iter()
+            .chain(c.to_lowercase())
+    });
     words.collect::<String>().trim().to_owned()
 }
 
@@ -113,9 +130,18 @@ mod tests {
     #[test]
     fn the_error_of_a_task_is_shown_without_its_types() {
         for (debug, expected) in [
-            (r#"DataFusionError(Shared(Execution("no \"map\"\u{301}")))"#, "no \"map\"\u{301}"),
-            (r#"DataFusionError(ArrowError(DivideByZero, Some("")))"#, "divide by zero"),
-            (r#"IoError(Os { code: 28, message: "No space" })"#, "No space"),
+            (
+                r#"DataFusionError(Shared(Execution("no \"map\"\u{301}")))"#,
+                "no \"map\"\u{301}",
+            ),
+            (
+                r#"DataFusionError(ArrowError(DivideByZero, Some("")))"#,
+                "divide by zero",
+            ),
+            (
+                r#"IoError(Os { code: 28, message: "No space" })"#,
+                "No space",
+            ),
         ] {
             let task = format!("Task failed due to runtime execution error: {debug}\n");
             let error = format!("Job failed due to stage 1 failed: {task}{task}");

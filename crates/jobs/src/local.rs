@@ -27,23 +27,42 @@ use crate::server::commands;
 /// Reads a job, as JSON, from standard input and runs it.
 pub async fn run(args: LocalArgs) -> Result<()> {
     let local_input = serde_json::from_reader(io::stdin().lock());
-    let LocalJobInput { brokers, login, job, command } =
-        local_input.context("aklight and aklight-jobs must be of the same release")?;
-    let pool = ConnectionPool::new(ClientConfig { login, ..ClientConfig::new(brokers, "jobs") });
+    let LocalJobInput {
+        brokers,
+        login,
+        job,
+        command,
+    } = local_input.context("aklight and aklight-jobs must be of the same release")?;
+    let pool = ConnectionPool::new(ClientConfig {
+        login,
+        ..ClientConfig::new(brokers, "jobs")
+    });
     let files = FileAccess::All(Arc::new(Mutex::new(args.files.into_iter().collect())));
     let engine = Engine::new(pool, files, ProgramDir(Some(job.dir.clone())));
-    let Some((offset, action)) = command else { return print_query(&engine, &job).await };
-    let stored = engine.journal.jobs().await?.into_iter().find(|it| it.job.name == job.name);
+    let Some((offset, action)) = command else {
+        return print_query(&engine, &job).await;
+    };
+    let stored = engine
+        .journal
+        .jobs()
+        .await?
+        .into_iter()
+        .find(|it| it.job.name == job.name);
     let status = commands::apply(stored.clone(), offset, action, job.clone());
     // `apply` returns `None` if a jobs server has already applied the command. The stored status is then used.
-    let status =
-        status.or(stored.filter(|it| it.job.id == job.id)).context("the job was replaced")?;
-    JobRunner::new(engine, JobStatus { job, ..status }, None).run().await
+    let status = status
+        .or(stored.filter(|it| it.job.id == job.id))
+        .context("the job was replaced")?;
+    JobRunner::new(engine, JobStatus { job, ..status }, None)
+        .run()
+        .await
 }
 
 /// Writes the result of a query to standard output as it is computed.
 async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
-    let Computation::Sql { sql, verify, .. } = &job.work else { bail!("a query is SQL") };
+    let Computation::Sql { sql, verify, .. } = &job.work else {
+        bail!("a query is SQL")
+    };
     // `--verify` computes the query twice over the same records, so the end offsets are fixed here. An error is
     // ignored, because a query over files needs no broker.
     let to = if *verify {
@@ -52,15 +71,37 @@ async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
         PartitionOffsets::default()
     };
     let (window, now_ms) = (
-        OffsetWindow { from: PartitionOffsets::default(), to },
+        OffsetWindow {
+            from: PartitionOffsets::default(),
+            to,
+        },
         SystemClock::new().wall_us() / 1_000,
     );
-    let input =
-        RunContext { dir: &job.dir, window, now_ms, progress: Arc::default(), invalid: None };
-    let rows =
-        engine.query(&input, &Query { sql, from: None, last: None, verify: *verify }).await?;
+    let input = RunContext {
+        dir: &job.dir,
+        window,
+        now_ms,
+        progress: Arc::default(),
+        invalid: None,
+    };
+    let rows = engine
+        .query(
+            &input,
+            &Query {
+                sql,
+                from: None,
+                last: None,
+                verify: *verify,
+            },
+        )
+        .await?;
     let mut out = BufWriter::with_capacity(64 << 10, Stdout);
-    output::write((rows.schema(), rows.err_into()), (job.format, true), &mut out).await?;
+    output::write(
+        (rows.schema(), rows.err_into()),
+        (job.format, true),
+        &mut out,
+    )
+    .await?;
     Ok(out.flush()?)
 }
 

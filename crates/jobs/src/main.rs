@@ -78,7 +78,10 @@ fn main() -> ExitCode {
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let Cli { mut log, command } = settings::parse();
     let is_service = matches!(command, Command::Server(_) | Command::Worker(_));
-    #[expect(clippy::disallowed_methods, reason = "the variable of the logging library")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the variable of the logging library"
+    )]
     if is_service && std::env::var_os("RUST_LOG").is_none() {
         log.log_level.get_or_insert_with(|| SERVICE_LOG.to_owned());
     }
@@ -87,16 +90,26 @@ fn main() -> ExitCode {
     } else {
         log.init_quiet();
     }
-    let name = if matches!(command, Command::Local(_)) { "aklight" } else { "aklight-jobs" };
-    let Err(error) = run(command) else { return ExitCode::SUCCESS };
+    let name = if matches!(command, Command::Local(_)) {
+        "aklight"
+    } else {
+        "aklight-jobs"
+    };
+    let Err(error) = run(command) else {
+        return ExitCode::SUCCESS;
+    };
     let text = failure::error_text(&error).replace(&format!(" ({})", failure::TEMPORARY), "");
     eprintln!("{name}: {}", output::printable(&text));
     ExitCode::FAILURE
 }
 
 fn run(command: Command) -> anyhow::Result<()> {
-    let runtime =
-        || Builder::new_multi_thread().enable_all().thread_stack_size(STACK_BYTES).build();
+    let runtime = || {
+        Builder::new_multi_thread()
+            .enable_all()
+            .thread_stack_size(STACK_BYTES)
+            .build()
+    };
     let main_runtime = runtime()?;
     let result = match command {
         Command::Server(args) => {

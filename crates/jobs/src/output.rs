@@ -29,9 +29,11 @@ pub async fn write(
         RowFormat::Csv => OutputWriter::Csv(Box::new(
             csv::WriterBuilder::new().with_header(has_header).build(out),
         )),
-        RowFormat::Json => {
-            OutputWriter::Json(json::WriterBuilder::new().with_explicit_nulls(true).build(out))
-        }
+        RowFormat::Json => OutputWriter::Json(
+            json::WriterBuilder::new()
+                .with_explicit_nulls(true)
+                .build(out),
+        ),
         RowFormat::Parquet => {
             let properties =
                 WriterProperties::builder().set_compression(Compression::ZSTD(Default::default()));
@@ -60,7 +62,9 @@ impl<W: Write + Send> OutputWriter<W> {
     fn write(&mut self, batch: &RecordBatch, rows_before: usize) -> Result<()> {
         match self {
             Self::Table(batches, _) => {
-                let remaining = TABLE_ROWS_MAX.saturating_sub(rows_before).min(batch.num_rows());
+                let remaining = TABLE_ROWS_MAX
+                    .saturating_sub(rows_before)
+                    .min(batch.num_rows());
                 batches.extend((remaining > 0).then(|| batch.slice(0, remaining)));
             }
             Self::Csv(writer) => writer.write(batch)?,
@@ -105,7 +109,9 @@ pub fn split_records(lines: &[u8], is_csv: bool) -> Vec<&[u8]> {
         is_quoted ^= is_csv && *byte == b'"';
         *byte == b'\n' && !is_quoted
     };
-    lines.strip_suffix(b"\n").map_or_else(Vec::new, |lines| lines.split(ends_row).collect())
+    lines
+        .strip_suffix(b"\n")
+        .map_or_else(Vec::new, |lines| lines.split(ends_row).collect())
 }
 
 #[cfg(test)]
@@ -115,7 +121,10 @@ mod tests {
     #[test]
     fn a_line_break_in_a_field_of_csv_does_not_end_the_record() {
         let lines = b"1,\"a\n\"\"b\"\n\n2,c\n";
-        assert_eq!(split_records(lines, true), [&b"1,\"a\n\"\"b\""[..], b"", b"2,c"]);
+        assert_eq!(
+            split_records(lines, true),
+            [&b"1,\"a\n\"\"b\""[..], b"", b"2,c"]
+        );
         assert_eq!(split_records(lines, false).len(), 4);
         assert!(split_records(b"", true).is_empty());
     }

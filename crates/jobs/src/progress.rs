@@ -33,7 +33,10 @@ impl RunProgress {
         self.worker_stages.lock().clone().unwrap_or_else(|| {
             // One more task stands for the work after the last split.
             let tasks = self.splits.load(Ordering::Relaxed) + 1;
-            vec![StageProgress { tasks, done: self.splits_read.load(Ordering::Relaxed).min(tasks) }]
+            vec![StageProgress {
+                tasks,
+                done: self.splits_read.load(Ordering::Relaxed).min(tasks),
+            }]
         })
     }
 }

@@ -3,7 +3,10 @@
 //! The worker learns the server's address and certificate from the log. Ballista's executor serves one scheduler for the
 //! life of its process. So the worker re-executes itself when another server takes over, or when the
 //! scheduler has declared the worker lost.
-#![expect(clippy::disallowed_methods, reason = "manages its work directory, and restarts itself")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "manages its work directory, and restarts itself"
+)]
 
 use std::fs::{self, File};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -45,7 +48,9 @@ pub async fn run(args: &WorkerArgs) -> Result<()> {
         let dir = args.work_dir.display();
         format!("{dir} cannot be used: choose another directory with --work-dir")
     })?;
-    let journal = JobJournal { pool: ConnectionPool::new(args.shared.config()) };
+    let journal = JobJournal {
+        pool: ConnectionPool::new(args.shared.config()),
+    };
     let is_shutdown = tokio::select! {
         // The shutdown signal is checked first. Otherwise Ballista, which also receives the signal, would wait for its
         // running tasks. That is pointless, because the server retries the whole run anyway.
@@ -60,8 +65,11 @@ pub async fn run(args: &WorkerArgs) -> Result<()> {
     }
     let mut arguments = std::env::args_os();
     let mut reexec = std::process::Command::new("/proc/self/exe");
-    Err(reexec.arg0(arguments.next().unwrap_or_default()).args(arguments).exec())
-        .context("cannot restart the worker")
+    Err(reexec
+        .arg0(arguments.next().unwrap_or_default())
+        .args(arguments)
+        .exec())
+    .context("cannot restart the worker")
 }
 
 /// Works for one server, until another server takes over or the server deregisters this worker.
@@ -98,7 +106,10 @@ async fn wait_for_server(journal: &JobJournal, current: Option<&str>) -> WorkerI
         let status = match journal.active_lease().await {
             Ok(Some(lease)) if current == Some(&lease.instance) => String::new(),
             Ok(Some(lease)) if lease.scheduler.is_some() => {
-                match journal.latest::<WorkerIdentity>(WORKER_IDENTITY).await.map(|mut it| it.pop())
+                match journal
+                    .latest::<WorkerIdentity>(WORKER_IDENTITY)
+                    .await
+                    .map(|mut it| it.pop())
                 {
                     Ok(Some((_, identity))) if identity.instance == lease.instance => {
                         return identity;
@@ -133,15 +144,27 @@ async fn executor_config(
         .context("cannot resolve the host name")?;
     let local_ip = local_address(server)?;
     let host = |address: IpAddr| {
-        if address.is_ipv6() { format!("[{address}]") } else { address.to_string() }
+        if address.is_ipv6() {
+            format!("[{address}]")
+        } else {
+            address.to_string()
+        }
     };
     let (port, grpc_port) = match args.port {
         Some(port) => (port, port + 1),
-        None => (port_reservation::reserve(0)?.port(), port_reservation::reserve(0)?.port()),
+        None => (
+            port_reservation::reserve(0)?.port(),
+            port_reservation::reserve(0)?.port(),
+        ),
     };
-    let (pool, spills) = (ConnectionPool::new(args.shared.config()), dir.join("spills"));
-    let files =
-        identity.files.clone().map_or(engine::FileAccess::Denied, engine::FileAccess::Within);
+    let (pool, spills) = (
+        ConnectionPool::new(args.shared.config()),
+        dir.join("spills"),
+    );
+    let files = identity
+        .files
+        .clone()
+        .map_or(engine::FileAccess::Denied, engine::FileAccess::Within);
     let runtime = move |_: &_| {
         engine::runtime(pool.clone(), files.clone(), Arc::default())
             .with_temp_file_path(&spills)
@@ -188,14 +211,21 @@ fn flight_server(identity: WorkerIdentity, address: SocketAddr) -> Arc<ArrowFlig
         let service = service.max_encoding_message_size(MESSAGE_BYTES_MAX as usize);
         let server = identity.server(&config);
         tokio::spawn(async move {
-            Ok(server?.add_service(service).serve_with_shutdown(address, shutdown.recv()).await?)
+            Ok(server?
+                .add_service(service)
+                .serve_with_shutdown(address, shutdown.recv())
+                .await?)
         })
     })
 }
 
 /// Returns the address of this host on its route to the server. No packet is sent.
 fn local_address(server: SocketAddr) -> std::io::Result<IpAddr> {
-    let socket = UdpSocket::bind(if server.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" })?;
+    let socket = UdpSocket::bind(if server.is_ipv6() {
+        "[::]:0"
+    } else {
+        "0.0.0.0:0"
+    })?;
     socket.connect(server)?;
     Ok(socket.local_addr()?.ip())
 }

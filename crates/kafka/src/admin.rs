@@ -87,9 +87,14 @@ fn check_assignments<'a>(
     }
     let running: Vec<_> = client.nodes().iter().map(|node| node.id).collect();
     for brokers in assignments {
-        let distinct = running.iter().filter(|id| brokers.clone().any(|it| it == **id)).count();
+        let distinct = running
+            .iter()
+            .filter(|id| brokers.clone().any(|it| it == **id))
+            .count();
         if distinct == 0 || distinct != brokers.len() {
-            return invalid(format!("the replicas must be distinct brokers out of {running:?}"));
+            return invalid(format!(
+                "the replicas must be distinct brokers out of {running:?}"
+            ));
         }
         if distinct != client.handle.broker_count() as usize {
             return invalid(
@@ -102,8 +107,17 @@ fn check_assignments<'a>(
 
 /// Translates the definition of a topic into that of its stream.
 fn new_stream(client: &KafkaClient, topic: CreatableTopic<'_>) -> Result<NewStream, KafkaError> {
-    let CreatableTopic { mut partitions, replicas, assignments, configs: changes, .. } = topic;
-    let (mut replicas, brokers) = (i32::from(replicas), client.handle.broker_count().cast_signed());
+    let CreatableTopic {
+        mut partitions,
+        replicas,
+        assignments,
+        configs: changes,
+        ..
+    } = topic;
+    let (mut replicas, brokers) = (
+        i32::from(replicas),
+        client.handle.broker_count().cast_signed(),
+    );
     if assignments.len() > 0 {
         if (partitions, replicas) != (DEFAULT_COUNT, DEFAULT_COUNT) {
             let text =
@@ -122,15 +136,21 @@ fn new_stream(client: &KafkaClient, topic: CreatableTopic<'_>) -> Result<NewStre
         );
         return Err(KafkaError::new(INVALID_REPLICATION_FACTOR, text));
     }
-    let mut settings =
-        StreamSettings { replicas: u32::try_from(replicas).ok(), ..StreamSettings::default() };
+    let mut settings = StreamSettings {
+        replicas: u32::try_from(replicas).ok(),
+        ..StreamSettings::default()
+    };
     configs::apply(client, &mut settings, changes)?;
     let partitions = match partitions {
         DEFAULT_COUNT => topics::default_partitions(client),
         // The store refuses 0.
         count => u32::try_from(count).unwrap_or_default(),
     };
-    Ok(NewStream { partitions: Some(partitions), settings, ..NewStream::default() })
+    Ok(NewStream {
+        partitions: Some(partitions),
+        settings,
+        ..NewStream::default()
+    })
 }
 
 /// Handles CreateTopics.
@@ -141,7 +161,10 @@ pub(super) async fn create_topics(
     out: &mut Encoder,
 ) {
     let mut counts = HashMap::new();
-    for pattern in topics.clone().filter_map(|topic| to_pattern(topic.name).ok()) {
+    for pattern in topics
+        .clone()
+        .filter_map(|topic| to_pattern(topic.name).ok())
+    {
         *counts.entry(pattern.to_string()).or_insert(0_u32) += 1;
     }
     out.throttle(2).count(topics.len());
@@ -151,7 +174,9 @@ pub(super) async fn create_topics(
             let topic = to_topic(requested.name).and_then(|topic| {
                 let is_unique = counts.get(topic.as_str()) == Some(&1);
                 let text = "the request names this topic more than once";
-                is_unique.then_some(topic).ok_or_else(|| KafkaError::new(INVALID_REQUEST, text))
+                is_unique
+                    .then_some(topic)
+                    .ok_or_else(|| KafkaError::new(INVALID_REQUEST, text))
             });
             names.push(requested.name);
             let stream = new_stream(client, requested);
@@ -174,16 +199,30 @@ async fn create_topic(
 ) -> Result<(), KafkaError> {
     let topic = topic?;
     if topic.as_str().starts_with('$') {
-        return Err(KafkaError::new(INVALID_TOPIC, "topics that begin with $ are reserved"));
+        return Err(KafkaError::new(
+            INVALID_TOPIC,
+            "topics that begin with $ are reserved",
+        ));
     }
     // An existing topic is reported in preference to an invalid definition, as in Kafka. Applications rely on that if
     // their topics were created for them, for example with fewer replicas than they request.
-    let (definition, validate_only) =
-        (stream.clone().unwrap_or_default(), validate_only || stream.is_err());
-    if Box::pin(client.handle.create_topic(&topic, definition, validate_only)).await? {
+    let (definition, validate_only) = (
+        stream.clone().unwrap_or_default(),
+        validate_only || stream.is_err(),
+    );
+    if Box::pin(
+        client
+            .handle
+            .create_topic(&topic, definition, validate_only),
+    )
+    .await?
+    {
         return stream.map(drop);
     }
-    Err(KafkaError::new(TOPIC_ALREADY_EXISTS, format!("the topic {topic} exists")))
+    Err(KafkaError::new(
+        TOPIC_ALREADY_EXISTS,
+        format!("the topic {topic} exists"),
+    ))
 }
 
 /// Handles DeleteTopics.
@@ -268,7 +307,8 @@ pub(super) async fn delete_records(
                 Ok((stream, layout)) => delete_before(client, stream, layout, requested).await,
                 Err(error) => Err(error.clone()),
             };
-            out.i32(requested.index).i64(start.as_ref().map_or(-1, |it| it.0.cast_signed()));
+            out.i32(requested.index)
+                .i64(start.as_ref().map_or(-1, |it| it.0.cast_signed()));
             out.i16(error::code_and_message(&start).0);
             consume_budget().await;
         }
@@ -286,7 +326,12 @@ async fn delete_before(
     let before = match requested.offset {
         HIGH_WATERMARK => None,
         offset @ 0.. => Some(Offset(offset.cast_unsigned())),
-        _ => return Err(KafkaError::new(OFFSET_OUT_OF_RANGE, "the topic has no such offset")),
+        _ => {
+            return Err(KafkaError::new(
+                OFFSET_OUT_OF_RANGE,
+                "the topic has no such offset",
+            ));
+        }
     };
     Box::pin(client.handle.delete_records(stream, Some(id), before)).await?;
     let deleted = || KafkaError::new(UNKNOWN_TOPIC_OR_PARTITION, "the topic was deleted");
@@ -299,7 +344,11 @@ pub(super) async fn alter_configs(
     request: AlterConfigsRequest<'_>,
     out: &mut Encoder,
 ) {
-    let AlterConfigsRequest { resources, is_incremental, validate_only } = request;
+    let AlterConfigsRequest {
+        resources,
+        is_incremental,
+        validate_only,
+    } = request;
     out.throttle(0).count(resources.len());
     for resource in resources {
         let (kind, name) = (resource.kind, resource.name);
@@ -316,7 +365,11 @@ async fn alter_resource(
     is_incremental: bool,
     validate_only: bool,
 ) -> Result<(), KafkaError> {
-    let AlterConfigsResource { kind, name, changes } = resource;
+    let AlterConfigsResource {
+        kind,
+        name,
+        changes,
+    } = resource;
     if kind != RESOURCE_TOPIC {
         let text = "only the settings of topics can be changed: restart a broker with other flags";
         return Err(KafkaError::new(INVALID_REQUEST, text));
@@ -325,7 +378,10 @@ async fn alter_resource(
     let update = move |settings: &mut StreamSettings| {
         if !is_incremental {
             // The replication factor is none of the settings that this request replaces.
-            *settings = StreamSettings { replicas: settings.replicas, ..StreamSettings::default() };
+            *settings = StreamSettings {
+                replicas: settings.replicas,
+                ..StreamSettings::default()
+            };
         }
         configs::apply(client, settings, changes)
     };

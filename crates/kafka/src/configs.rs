@@ -69,7 +69,9 @@ pub(super) fn apply(
     settings: &mut StreamSettings,
     changes: List<'_, ConfigChange<'_>>,
 ) -> Result<(), KafkaError> {
-    let replicas = settings.replicas.unwrap_or_else(|| client.handle.default_replication_factor());
+    let replicas = settings
+        .replicas
+        .unwrap_or_else(|| client.handle.default_replication_factor());
     let limits = TopicLimits {
         majority: majority(replicas),
         has_object_store: client.handle.has_object_store(),
@@ -84,7 +86,10 @@ pub(super) fn apply(
         return Err(KafkaError::new(INVALID_CONFIG, text));
     }
     let is_tiered = settings.local_retention_bytes > Some(0)
-        || settings.kafka_configs.get("remote.storage.enable").is_some_and(|it| it == "true");
+        || settings
+            .kafka_configs
+            .get("remote.storage.enable")
+            .is_some_and(|it| it == "true");
     if is_tiered && settings.cleanup.compacts() {
         let text = "a compacted topic stays on the local disk: omit remote.storage.enable and local.retention.bytes";
         return Err(KafkaError::new(INVALID_CONFIG, text));
@@ -94,7 +99,11 @@ pub(super) fn apply(
 
 fn apply_change(
     settings: &mut StreamSettings,
-    ConfigChange { name, operation, value }: ConfigChange<'_>,
+    ConfigChange {
+        name,
+        operation,
+        value,
+    }: ConfigChange<'_>,
     limits: TopicLimits,
 ) -> Result<(), String> {
     let listed = value.unwrap_or_default();
@@ -105,7 +114,13 @@ fn apply_change(
         ConfigOperation::Append => format!("{},{listed}", settings.cleanup.as_str()),
         ConfigOperation::Subtract => {
             let is_kept = |policy: &&str| listed.split(',').all(|it| it.trim() != *policy);
-            settings.cleanup.as_str().split(',').filter(is_kept).collect::<Vec<_>>().join(",")
+            settings
+                .cleanup
+                .as_str()
+                .split(',')
+                .filter(is_kept)
+                .collect::<Vec<_>>()
+                .join(",")
         }
     };
     set(settings, name, Some(policies.as_str()), limits)
@@ -118,11 +133,20 @@ fn set(
     value: Option<&str>,
     limits: TopicLimits,
 ) -> Result<(), String> {
-    let at_least = |min: i64| value.map(|it| parse_integer(it, min..=i64::MAX)).transpose();
+    let at_least = |min: i64| {
+        value
+            .map(|it| parse_integer(it, min..=i64::MAX))
+            .transpose()
+    };
     let number = |min: i64| at_least(min).map(|number| number.map(i64::cast_unsigned));
     // For a stream, 0 stands for no limit. So Kafka's 0 becomes the smallest limit.
-    let to_limit =
-        |number: i64| if number == UNLIMITED { 0 } else { number.max(1).cast_unsigned() };
+    let to_limit = |number: i64| {
+        if number == UNLIMITED {
+            0
+        } else {
+            number.max(1).cast_unsigned()
+        }
+    };
     match name {
         "cleanup.policy" => {
             settings.cleanup = value.map_or(Ok(CleanupPolicy::default()), str::parse)?;
@@ -169,28 +193,33 @@ fn normalize(name: &str, value: &str, limits: TopicLimits) -> Option<Result<Stri
             integer(1..=limits.majority),
             "a majority of the replicas acknowledges each record",
         ),
-        "max.message.bytes" => {
-            because(integer(MESSAGE_BYTES_RANGE), "all topics have the same limit")
-        }
-        "unclean.leader.election.enable" => {
-            because(one_of(&["false"]), "a leader always has all acknowledged records")
-        }
-        "flush.messages" | "flush.ms" => {
-            because(integer(i64::MAX..=i64::MAX), "the flag --fsync of the brokers decides this")
-        }
+        "max.message.bytes" => because(
+            integer(MESSAGE_BYTES_RANGE),
+            "all topics have the same limit",
+        ),
+        "unclean.leader.election.enable" => because(
+            one_of(&["false"]),
+            "a leader always has all acknowledged records",
+        ),
+        "flush.messages" | "flush.ms" => because(
+            integer(i64::MAX..=i64::MAX),
+            "the flag --fsync of the brokers decides this",
+        ),
         "message.timestamp.before.max.ms"
         | "message.timestamp.after.max.ms"
-        | "message.timestamp.difference.max.ms" => {
-            because(integer(i64::MAX..=i64::MAX), "AKLight accepts every timestamp")
-        }
+        | "message.timestamp.difference.max.ms" => because(
+            integer(i64::MAX..=i64::MAX),
+            "AKLight accepts every timestamp",
+        ),
         "remote.storage.enable" if limits.has_object_store => one_of(&["true", "false"]),
         "remote.storage.enable" => {
             because(one_of(&["false"]), "the brokers have no --object-store")
         }
         "local.retention.bytes" => because(one_of(&["-2"]), "the brokers have no --object-store"),
-        "local.retention.ms" => {
-            because(one_of(&["-2"]), "only local.retention.bytes limits the local records")
-        }
+        "local.retention.ms" => because(
+            one_of(&["-2"]),
+            "only local.retention.bytes limits the local records",
+        ),
         // Settings that tune Kafka's storage.
         "compression.type" => {
             one_of(&["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"])
@@ -212,7 +241,10 @@ fn normalize(name: &str, value: &str, limits: TopicLimits) -> Option<Result<Stri
 }
 
 fn parse_integer(text: &str, range: RangeInclusive<i64>) -> Result<i64, String> {
-    let number = text.parse::<i64>().ok().filter(|number| range.contains(number));
+    let number = text
+        .parse::<i64>()
+        .ok()
+        .filter(|number| range.contains(number));
     number.ok_or_else(|| match range.into_inner() {
         (min, max) if min == max => format!("the value must be {min}"),
         (min, i64::MAX) => format!("the value must be an integer of at least {min}"),
@@ -225,7 +257,10 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, (String
     let stream = client.handle.stream_of(topic);
     let (given, effective) = (stream.settings, stream.effective);
     let number = |given: Option<u64>, effective: Option<u64>| {
-        (given.or(effective).unwrap_or_default().to_string(), given.is_some())
+        (
+            given.or(effective).unwrap_or_default().to_string(),
+            given.is_some(),
+        )
     };
     let limit = |given: Option<u64>, effective: Option<u64>| match given.or(effective) {
         Some(0) => (UNLIMITED.to_string(), given.is_some()),
@@ -234,13 +269,28 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, (String
     let default = |value: &str| (value.to_owned(), false);
     let has_cleanup = given.cleanup != CleanupPolicy::default();
     let entries = [
-        ("cleanup.policy", (given.cleanup.as_str().to_owned(), has_cleanup)),
-        ("retention.ms", limit(given.retention_ms, effective.retention_ms)),
-        ("retention.bytes", limit(given.retention_bytes, effective.retention_bytes)),
-        ("segment.bytes", number(given.segment_bytes, effective.segment_bytes)),
+        (
+            "cleanup.policy",
+            (given.cleanup.as_str().to_owned(), has_cleanup),
+        ),
+        (
+            "retention.ms",
+            limit(given.retention_ms, effective.retention_ms),
+        ),
+        (
+            "retention.bytes",
+            limit(given.retention_bytes, effective.retention_bytes),
+        ),
+        (
+            "segment.bytes",
+            number(given.segment_bytes, effective.segment_bytes),
+        ),
         (
             "delete.retention.ms",
-            number(given.tombstone_retention_ms, effective.tombstone_retention_ms),
+            number(
+                given.tombstone_retention_ms,
+                effective.tombstone_retention_ms,
+            ),
         ),
         (
             "min.compaction.lag.ms",
@@ -253,17 +303,28 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, (String
         ("compression.type", default("uncompressed")),
         ("max.message.bytes", default(&LINE_BYTES_MAX.to_string())),
         ("message.timestamp.type", default("CreateTime")),
-        ("min.insync.replicas", default(&majority(stream.replicas).to_string())),
+        (
+            "min.insync.replicas",
+            default(&majority(stream.replicas).to_string()),
+        ),
         ("unclean.leader.election.enable", default("false")),
     ];
     let mut entries = BTreeMap::from(entries.map(|(name, entry)| (name.to_owned(), entry)));
     if client.handle.has_object_store() {
         let is_tiered = effective.local_retention_bytes != Some(0);
-        entries.insert("remote.storage.enable".to_owned(), default(&is_tiered.to_string()));
+        entries.insert(
+            "remote.storage.enable".to_owned(),
+            default(&is_tiered.to_string()),
+        );
         let local_bytes = limit(given.local_retention_bytes, effective.local_retention_bytes);
         entries.insert("local.retention.bytes".to_owned(), local_bytes);
     }
-    entries.extend(given.kafka_configs.into_iter().map(|(name, value)| (name, (value, true))));
+    entries.extend(
+        given
+            .kafka_configs
+            .into_iter()
+            .map(|(name, value)| (name, (value, true))),
+    );
     entries
 }
 
@@ -274,12 +335,20 @@ fn broker_configs(client: &KafkaClient) -> BTreeMap<String, (String, bool)> {
         .map(|(name, in_topic)| (name, defaults.remove(in_topic).unwrap_or_default().0));
     let others = [
         ("auto.create.topics.enable", "true".to_owned()),
-        ("default.replication.factor", client.handle.default_replication_factor().to_string()),
+        (
+            "default.replication.factor",
+            client.handle.default_replication_factor().to_string(),
+        ),
         ("delete.topic.enable", "true".to_owned()),
-        ("num.partitions", topics::default_partitions(client).to_string()),
+        (
+            "num.partitions",
+            topics::default_partitions(client).to_string(),
+        ),
     ];
     let entries = defaults.into_iter().chain(others);
-    entries.map(|(name, value)| (name.to_owned(), (value, false))).collect()
+    entries
+        .map(|(name, value)| (name.to_owned(), (value, false)))
+        .collect()
 }
 
 fn resource_configs(
@@ -291,13 +360,17 @@ fn resource_configs(
         RESOURCE_TOPIC => {
             let pattern = topics::authorize_use(client, name)?;
             let is_read_only = !topics::layout(client, &pattern)?.is_exclusive;
-            Ok(ResourceConfigs { entries: stream_configs(client, pattern.as_str()), is_read_only })
+            Ok(ResourceConfigs {
+                entries: stream_configs(client, pattern.as_str()),
+                is_read_only,
+            })
         }
         // The empty name stands for the settings that were changed for all brokers while they run.
         RESOURCE_BROKER if name.is_empty() => Ok(ResourceConfigs::default()),
-        RESOURCE_BROKER if name == client.own_node_id().to_string() => {
-            Ok(ResourceConfigs { entries: broker_configs(client), is_read_only: true })
-        }
+        RESOURCE_BROKER if name == client.own_node_id().to_string() => Ok(ResourceConfigs {
+            entries: broker_configs(client),
+            is_read_only: true,
+        }),
         _ => {
             let text =
                 "a broker describes only topics and itself: name a topic, or this broker's id";
@@ -315,10 +388,15 @@ pub(super) async fn describe(
     let refreshed = topics::refresh(client).await;
     out.throttle(0).count(resources.len());
     for ConfigResource { kind, name, keys } in resources {
-        let found = refreshed.clone().and_then(|()| resource_configs(client, kind, name));
+        let found = refreshed
+            .clone()
+            .and_then(|()| resource_configs(client, kind, name));
         let (code, text) = admin::code_and_message(&found, INVALID_REQUEST);
         out.i16(code).nullable_string(text).i8(kind).string(name);
-        let ResourceConfigs { mut entries, is_read_only } = found.unwrap_or_default();
+        let ResourceConfigs {
+            mut entries,
+            is_read_only,
+        } = found.unwrap_or_default();
         if let Some(keys) = keys.filter(|keys| keys.len() > 0) {
             entries = keys.filter_map(|key| entries.remove_entry(key)).collect();
         }
@@ -330,7 +408,10 @@ pub(super) async fn describe(
                 true => DYNAMIC_TOPIC_CONFIG,
                 false => DEFAULT_CONFIG,
             };
-            out.string(&key).string(&value).i8(is_read_only.into()).i8(source);
+            out.string(&key)
+                .string(&value)
+                .i8(is_read_only.into())
+                .i8(source);
             out.i8(0).since(1).count(0);
         }
         consume_budget().await;

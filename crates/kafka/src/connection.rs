@@ -79,15 +79,26 @@ pub async fn serve_connection(
         login_timeout = Duration::MAX;
     }
     let login = login::authenticate(&server.shared, permit.peer_ip(), &mut input, &mut output);
-    let login = store.stopping().run_until_cancelled(Box::pin(timeout(login_timeout, login)));
-    let Some(Ok(authenticated)) = login.await else { return Ok(()) };
+    let login = store
+        .stopping()
+        .run_until_cancelled(Box::pin(timeout(login_timeout, login)));
+    let Some(Ok(authenticated)) = login.await else {
+        return Ok(());
+    };
     let ((handle, _connection_guard), first) = authenticated?;
     permit.set_busy(true);
     input.set_authenticated(REQUEST_BYTES_MAX);
     let (host, first_sequences) = (permit.peer_ip().to_string(), Default::default());
     let request_epoch = Default::default();
-    let client =
-        KafkaClient { server, handle, listener, host, first_sequences, position, request_epoch };
+    let client = KafkaClient {
+        server,
+        handle,
+        listener,
+        host,
+        first_sequences,
+        position,
+        request_epoch,
+    };
     let (queue, queued) = mpsc::channel(QUEUED_MAX);
     let serving = async {
         let mut writing = Box::pin(write_responses(&client, queued, output));
@@ -142,7 +153,14 @@ struct RequestReader {
 impl RequestReader {
     /// Adds one item to the queue, and then returns without waiting again. This method is not cancel-safe.
     async fn queue_next(&mut self, client: &KafkaClient) -> io::Result<()> {
-        let Self { input, frames, queue, memory, cache, unthrottled } = self;
+        let Self {
+            input,
+            frames,
+            queue,
+            memory,
+            cache,
+            unthrottled,
+        } = self;
         let principal = client.handle.principal();
         principal.throttle(unthrottled.0, unthrottled.1).await;
         if frames.is_empty() {
@@ -175,11 +193,25 @@ impl RequestReader {
             }
         }
         // A rate limit is applied after each item, so a large item would exceed it.
-        let count_max = if principal.is_rate_limited() { 1 } else { ITEM_REQUESTS_MAX };
+        let count_max = if principal.is_rate_limited() {
+            1
+        } else {
+            ITEM_REQUESTS_MAX
+        };
         let requests = decode_produce_requests(frames, count_max)?;
         let count = requests.len().max(1);
-        let mut bytes: usize = frames.iter().take(count).map(|frame| frame.bytes.len()).sum();
-        client.server.shared.store.stats().bytes_received.inc_by(bytes as u64);
+        let mut bytes: usize = frames
+            .iter()
+            .take(count)
+            .map(|frame| frame.bytes.len())
+            .sum();
+        client
+            .server
+            .shared
+            .store
+            .stats()
+            .bytes_received
+            .inc_by(bytes as u64);
         if requests.is_empty() {
             drop(requests);
             let frame = frames[0].bytes.clone();
@@ -213,8 +245,13 @@ fn decode_produce_requests(
     frames: &VecDeque<Frame>,
     count_max: usize,
 ) -> io::Result<Vec<ProduceRequest<'_>>> {
-    let mut decoded = frames.iter().take(count_max).map(|it| ProduceRequest::decode(&it.bytes));
-    let Some(first) = decoded.next().transpose()?.flatten() else { return Ok(Vec::new()) };
+    let mut decoded = frames
+        .iter()
+        .take(count_max)
+        .map(|it| ProduceRequest::decode(&it.bytes));
+    let Some(first) = decoded.next().transpose()?.flatten() else {
+        return Ok(Vec::new());
+    };
     let mut requests = vec![first];
     if requests[0].is_small() {
         requests.extend(decoded.map_while(|it| it.ok().flatten().filter(ProduceRequest::is_small)));
@@ -228,8 +265,14 @@ async fn reserve_slot<'a>(
     memory: &Arc<Semaphore>,
     bytes: usize,
 ) -> io::Result<(mpsc::Permit<'a, RequestWithPermit>, OwnedSemaphorePermit)> {
-    let permit = memory.clone().acquire_many_owned(bytes.min(QUEUED_BYTES_MAX) as u32).await;
-    Ok((queue.reserve().await.map_err(io::Error::other)?, permit.map_err(io::Error::other)?))
+    let permit = memory
+        .clone()
+        .acquire_many_owned(bytes.min(QUEUED_BYTES_MAX) as u32)
+        .await;
+    Ok((
+        queue.reserve().await.map_err(io::Error::other)?,
+        permit.map_err(io::Error::other)?,
+    ))
 }
 
 /// Waits for the next item of the queue. The caller must be polled after each change of the queue, because this
@@ -322,12 +365,14 @@ async fn respond(
         Request::Metadata { names, auto_create } => {
             topics::metadata(client, names, auto_create, out).await
         }
-        Request::CreateTopics { topics, validate_only } => {
-            admin::create_topics(client, topics, validate_only, out).await
-        }
-        Request::CreatePartitions { topics, validate_only } => {
-            admin::create_partitions(client, topics, validate_only, out).await
-        }
+        Request::CreateTopics {
+            topics,
+            validate_only,
+        } => admin::create_topics(client, topics, validate_only, out).await,
+        Request::CreatePartitions {
+            topics,
+            validate_only,
+        } => admin::create_partitions(client, topics, validate_only, out).await,
         Request::DeleteTopics(names) => admin::delete_topics(client, names, out).await,
         Request::DeleteRecords(requested) => admin::delete_records(client, requested, out).await,
         Request::AlterConfigs(alter) => admin::alter_configs(client, alter, out).await,
@@ -335,9 +380,11 @@ async fn respond(
         Request::OffsetCommit(member, requested) => {
             offsets::commit(client, member, requested, out).await
         }
-        Request::OffsetFetch { group, topics, requires_stable } => {
-            offsets::fetch(client, group, topics, requires_stable, out).await
-        }
+        Request::OffsetFetch {
+            group,
+            topics,
+            requires_stable,
+        } => offsets::fetch(client, group, topics, requires_stable, out).await,
         Request::FindCoordinator { transactional_id } => {
             groups::find_coordinator(client, transactional_id, out).await
         }
@@ -350,7 +397,11 @@ async fn respond(
         Request::ListGroups => groups::list(client, out),
         Request::DescribeGroups(ids) => groups::describe(client, ids, out),
         Request::DeleteGroups(ids) => groups::delete(client, ids, out).await,
-        Request::InitProducerId { transactional_id, timeout_ms, current } => {
+        Request::InitProducerId {
+            transactional_id,
+            timeout_ms,
+            current,
+        } => {
             transactions::init_producer_id(client, transactional_id, timeout_ms, current, out).await
         }
         Request::AddPartitionsToTxn(transaction, requested) => {
@@ -362,9 +413,10 @@ async fn respond(
         Request::TxnOffsetCommit(transaction, member, requested) => {
             transactions::commit_offsets(client, transaction, member, requested, out).await?
         }
-        Request::EndTxn { transaction, commits } => {
-            transactions::end(client, transaction, commits, out).await?
-        }
+        Request::EndTxn {
+            transaction,
+            commits,
+        } => transactions::end(client, transaction, commits, out).await?,
         Request::ApiVersions { is_supported } => login::api_versions(is_supported, out),
         // Produce and Fetch are handled by the caller.
         Request::Produce { .. }

@@ -68,7 +68,10 @@ pub(super) struct GroupMember {
 impl GroupMember {
     /// Returns the metadata that the member sent for a protocol, or `None` if it does not support the protocol.
     pub(super) fn metadata(&self, protocol: &str) -> Option<&[u8]> {
-        self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, bytes)| &bytes.0[..])
+        self.protocols
+            .iter()
+            .find(|(name, _)| name == protocol)
+            .map(|(_, bytes)| &bytes.0[..])
     }
 
     /// Returns the topics of a consumer. Its metadata begins with a version number and the list of its topics.
@@ -84,7 +87,10 @@ impl GroupMember {
 
     /// Returns the size in bytes of the data that the member sent when it joined.
     pub(super) fn subscription_bytes(&self) -> usize {
-        let protocols = self.protocols.iter().map(|(name, bytes)| 64 + name.len() + bytes.0.len());
+        let protocols = self
+            .protocols
+            .iter()
+            .map(|(name, bytes)| 64 + name.len() + bytes.0.len());
         let names = self.client_id.len() + self.instance.as_ref().map_or(0, String::len);
         names + protocols.sum::<usize>()
     }
@@ -124,10 +130,13 @@ pub(super) struct ConsumerGroup {
 impl ConsumerGroup {
     /// Expires members, and begins the next generation once all remaining members have joined.
     pub(super) fn tick(&mut self, now_ms: u64) {
-        self.remove(now_ms, |member| now_ms > member.last_heartbeat_ms + member.session_ms);
+        self.remove(now_ms, |member| {
+            now_ms > member.last_heartbeat_ms + member.session_ms
+        });
         match self.phase {
             GroupPhase::Joining { deadline_ms } => {
-                self.members.retain(|member| member.has_joined || now_ms < deadline_ms);
+                self.members
+                    .retain(|member| member.has_joined || now_ms < deadline_ms);
                 if self.members.iter().all(|member| member.has_joined) {
                     self.begin_generation(now_ms);
                 }
@@ -143,7 +152,11 @@ impl ConsumerGroup {
     fn begin_generation(&mut self, now_ms: u64) {
         self.generation = self.generation.checked_add(1).unwrap_or(1);
         self.revision += 1;
-        let mut names = self.members.iter().take(1).flat_map(|leader| &leader.protocols);
+        let mut names = self
+            .members
+            .iter()
+            .take(1)
+            .flat_map(|leader| &leader.protocols);
         let shared =
             names.find(|(name, _)| self.members.iter().all(|it| it.metadata(name).is_some()));
         self.protocol = shared.map(|(name, _)| name.clone()).unwrap_or_default();
@@ -159,12 +172,20 @@ impl ConsumerGroup {
     }
 
     fn deadline(&self, now_ms: u64) -> u64 {
-        now_ms + self.members.iter().map(|member| member.rebalance_ms).max().unwrap_or_default()
+        now_ms
+            + self
+                .members
+                .iter()
+                .map(|member| member.rebalance_ms)
+                .max()
+                .unwrap_or_default()
     }
 
     fn rebalance(&mut self, now_ms: u64) {
         if !matches!(self.phase, GroupPhase::Joining { .. }) {
-            self.phase = GroupPhase::Joining { deadline_ms: self.deadline(now_ms) };
+            self.phase = GroupPhase::Joining {
+                deadline_ms: self.deadline(now_ms),
+            };
         }
     }
 
@@ -190,18 +211,23 @@ impl ConsumerGroup {
     /// Returns the position in `members` of the member with the same instance id, if `identity` has one.
     fn static_member(&self, identity: MemberIdentity<'_>) -> Option<usize> {
         let instance = identity.instance?;
-        self.members.iter().position(|member| member.instance.as_deref() == Some(instance))
+        self.members
+            .iter()
+            .position(|member| member.instance.as_deref() == Some(instance))
     }
 
     /// Returns the position of a member in `members`.
     fn position(&self, identity: MemberIdentity<'_>) -> Result<usize, ErrorCode> {
-        self.members.iter().position(|member| member.id == identity.member).ok_or_else(|| {
-            if self.static_member(identity).is_some() {
-                FENCED_INSTANCE_ID
-            } else {
-                UNKNOWN_MEMBER_ID
-            }
-        })
+        self.members
+            .iter()
+            .position(|member| member.id == identity.member)
+            .ok_or_else(|| {
+                if self.static_member(identity).is_some() {
+                    FENCED_INSTANCE_ID
+                } else {
+                    UNKNOWN_MEMBER_ID
+                }
+            })
     }
 
     /// Records that a member is alive, and returns its position in `members`.
@@ -222,7 +248,11 @@ impl ConsumerGroup {
         now_ms: u64,
     ) -> Result<usize, ErrorCode> {
         let index = self.touch(identity, now_ms)?;
-        if identity.generation == self.generation { Ok(index) } else { Err(ILLEGAL_GENERATION) }
+        if identity.generation == self.generation {
+            Ok(index)
+        } else {
+            Err(ILLEGAL_GENERATION)
+        }
     }
 
     /// Adds a member to the next generation. For a new member, `identity.member` is empty. A new member replaces an old
@@ -239,18 +269,27 @@ impl ConsumerGroup {
             "" => self.static_member(identity),
             _ => Some(self.touch(identity, now_ms)?),
         };
-        let others =
-            || self.members.iter().enumerate().filter(|(index, _)| Some(*index) != existing);
+        let others = || {
+            self.members
+                .iter()
+                .enumerate()
+                .filter(|(index, _)| Some(*index) != existing)
+        };
         let is_shared = |name: &str| others().all(|(_, other)| other.metadata(name).is_some());
         if !member.protocols.iter().any(|(name, _)| is_shared(name))
             || others().count() > 0 && self.protocol_type != protocol_type
         {
             return Err(INCONSISTENT_GROUP_PROTOCOL);
         }
-        let member = GroupMember { last_heartbeat_ms: now_ms, has_joined: true, ..member };
+        let member = GroupMember {
+            last_heartbeat_ms: now_ms,
+            has_joined: true,
+            ..member
+        };
         let is_restart = identity.member.is_empty() && self.phase == GroupPhase::Stable;
         let has_same_topics = |old: &GroupMember| {
-            old.topics(&self.protocol).is_some_and(|it| Some(it) == member.topics(&self.protocol))
+            old.topics(&self.protocol)
+                .is_some_and(|it| Some(it) == member.topics(&self.protocol))
         };
         match existing {
             Some(index)
@@ -259,7 +298,11 @@ impl ConsumerGroup {
                     && has_same_topics(&self.members[index]) =>
             {
                 let assignment = std::mem::take(&mut self.members[index].assignment);
-                self.members[index] = GroupMember { assignment, has_joined: false, ..member };
+                self.members[index] = GroupMember {
+                    assignment,
+                    has_joined: false,
+                    ..member
+                };
                 self.revision += 1;
                 return Ok(());
             }
@@ -335,7 +378,11 @@ impl ConsumerGroup {
             return Ok(());
         }
         self.position(identity)?;
-        if identity.generation == self.generation { Ok(()) } else { Err(ILLEGAL_GENERATION) }
+        if identity.generation == self.generation {
+            Ok(())
+        } else {
+            Err(ILLEGAL_GENERATION)
+        }
     }
 }
 
@@ -344,7 +391,12 @@ mod tests {
     use super::*;
 
     fn identity(member: &str, generation: i32) -> MemberIdentity<'_> {
-        MemberIdentity { group: "g", generation, member, instance: None }
+        MemberIdentity {
+            group: "g",
+            generation,
+            member,
+            instance: None,
+        }
     }
 
     fn join(
@@ -354,8 +406,10 @@ mod tests {
         now_ms: u64,
     ) -> Result<(), ErrorCode> {
         let is_member = group.members.iter().any(|member| member.id == id);
-        let protocols =
-            protocols.iter().map(|name| ((*name).to_owned(), OpaqueBytes::default())).collect();
+        let protocols = protocols
+            .iter()
+            .map(|name| ((*name).to_owned(), OpaqueBytes::default()))
+            .collect();
         let member = GroupMember {
             id: id.into(),
             session_ms: 10,
@@ -363,8 +417,12 @@ mod tests {
             protocols,
             ..GroupMember::default()
         };
-        let joined =
-            group.join(identity(if is_member { id } else { "" }, -1), "consumer", member, now_ms);
+        let joined = group.join(
+            identity(if is_member { id } else { "" }, -1),
+            "consumer",
+            member,
+            now_ms,
+        );
         group.tick(now_ms);
         joined
     }
@@ -374,14 +432,32 @@ mod tests {
         let mut group = ConsumerGroup::default();
         join(&mut group, "a", &["sticky", "range"], 0).expect("joins");
         join(&mut group, "b", &["range"], 0).expect("joins");
-        assert_eq!(group.heartbeat(identity("a", 1), 0), Err(REBALANCE_IN_PROGRESS));
+        assert_eq!(
+            group.heartbeat(identity("a", 1), 0),
+            Err(REBALANCE_IN_PROGRESS)
+        );
         join(&mut group, "a", &["sticky", "range"], 0).expect("joins");
-        assert_eq!((group.generation, group.leader(), group.protocol.as_str()), (2, "a", "range"));
+        assert_eq!(
+            (group.generation, group.leader(), group.protocol.as_str()),
+            (2, "a", "range")
+        );
         let assignments = [("a", &b"0"[..]), ("b", b"1")].into_iter();
-        assert_eq!(group.sync(identity("b", 2), assignments.clone(), 0), Ok(None));
-        assert_eq!(group.check_commit(identity("b", 2), 0), Err(REBALANCE_IN_PROGRESS));
-        assert_eq!(group.sync(identity("a", 2), assignments.clone(), 0), Ok(Some(b"0".to_vec())));
-        assert_eq!(group.sync(identity("b", 2), assignments, 0), Ok(Some(b"1".to_vec())));
+        assert_eq!(
+            group.sync(identity("b", 2), assignments.clone(), 0),
+            Ok(None)
+        );
+        assert_eq!(
+            group.check_commit(identity("b", 2), 0),
+            Err(REBALANCE_IN_PROGRESS)
+        );
+        assert_eq!(
+            group.sync(identity("a", 2), assignments.clone(), 0),
+            Ok(Some(b"0".to_vec()))
+        );
+        assert_eq!(
+            group.sync(identity("b", 2), assignments, 0),
+            Ok(Some(b"1".to_vec()))
+        );
         group
     }
 
@@ -390,12 +466,21 @@ mod tests {
         let mut group = two_members();
         group.heartbeat(identity("b", 2), 8).expect("stable");
         group.tick(11);
-        assert_eq!(group.check_commit(identity("a", 2), 11), Err(UNKNOWN_MEMBER_ID));
+        assert_eq!(
+            group.check_commit(identity("a", 2), 11),
+            Err(UNKNOWN_MEMBER_ID)
+        );
         assert_eq!(group.check_commit(identity("b", 2), 11), Ok(()));
         join(&mut group, "b", &["range"], 12).expect("joins");
         assert_eq!((group.generation, group.leader()), (3, "b"));
-        assert_eq!(group.check_commit(identity("b", 2), 12), Err(ILLEGAL_GENERATION));
-        assert_eq!(group.check_commit(identity("", -1), 12), Err(UNKNOWN_MEMBER_ID));
+        assert_eq!(
+            group.check_commit(identity("b", 2), 12),
+            Err(ILLEGAL_GENERATION)
+        );
+        assert_eq!(
+            group.check_commit(identity("", -1), 12),
+            Err(UNKNOWN_MEMBER_ID)
+        );
     }
 
     #[test]
@@ -404,37 +489,65 @@ mod tests {
         join(&mut group, "b", &["range"], 0).expect("joins");
         for now_ms in [9, 18, 27, 30] {
             assert_eq!(group.generation, 2);
-            ["a", "b"].iter().for_each(|id| _ = group.touch(identity(id, 2), now_ms));
+            ["a", "b"]
+                .iter()
+                .for_each(|id| _ = group.touch(identity(id, 2), now_ms));
             group.tick(now_ms);
         }
-        assert_eq!((group.generation, group.leader(), group.members.len()), (3, "b", 1));
+        assert_eq!(
+            (group.generation, group.leader(), group.members.len()),
+            (3, "b", 1)
+        );
     }
 
     #[test]
     fn a_static_member_restarts_without_a_rebalance_unless_its_topics_change() {
-        let protocols_for =
-            |topic| vec![("range".to_owned(), OpaqueBytes(vec![0, 0, 0, 0, 0, 1, 0, 1, topic]))];
-        let static_member = |id| MemberIdentity { instance: Some("host"), ..identity(id, 2) };
+        let protocols_for = |topic| {
+            vec![(
+                "range".to_owned(),
+                OpaqueBytes(vec![0, 0, 0, 0, 0, 1, 0, 1, topic]),
+            )]
+        };
+        let static_member = |id| MemberIdentity {
+            instance: Some("host"),
+            ..identity(id, 2)
+        };
         let mut group = two_members();
         (group.members[1].instance, group.members[1].protocols) =
             (Some("host".into()), protocols_for(b't'));
         let restart = |group: &mut ConsumerGroup, id: &str, topic| {
             let (id, protocols, assignment) =
                 (id.into(), protocols_for(topic), OpaqueBytes::default());
-            let member = GroupMember { id, protocols, assignment, ..group.members[1].clone() };
-            group.join(static_member(""), "consumer", member, 0).expect("joins");
+            let member = GroupMember {
+                id,
+                protocols,
+                assignment,
+                ..group.members[1].clone()
+            };
+            group
+                .join(static_member(""), "consumer", member, 0)
+                .expect("joins");
             group.heartbeat(identity("a", 2), 0)
         };
         assert_eq!(restart(&mut group, "c", b't'), Ok(()));
-        assert_eq!(group.sync(static_member("c"), std::iter::empty(), 0), Ok(Some(b"1".to_vec())));
-        assert_eq!(group.heartbeat(static_member("b"), 0), Err(FENCED_INSTANCE_ID));
+        assert_eq!(
+            group.sync(static_member("c"), std::iter::empty(), 0),
+            Ok(Some(b"1".to_vec()))
+        );
+        assert_eq!(
+            group.heartbeat(static_member("b"), 0),
+            Err(FENCED_INSTANCE_ID)
+        );
         assert_eq!(restart(&mut group, "d", b'u'), Err(REBALANCE_IN_PROGRESS));
     }
 
     #[test]
     fn a_member_without_a_shared_protocol_does_not_disturb_the_group() {
         let mut group = two_members();
-        assert_eq!(join(&mut group, "c", &["sticky"], 0), Err(INCONSISTENT_GROUP_PROTOCOL));
+        assert_eq!(
+            join(&mut group, "c", &["sticky"], 0),
+            Err(INCONSISTENT_GROUP_PROTOCOL)
+        );
         assert_eq!(group.phase, GroupPhase::Stable);
     }
 }

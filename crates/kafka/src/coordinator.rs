@@ -37,12 +37,18 @@ struct LoadedGroups {
 
 impl GroupCoordinator {
     pub(super) fn new() -> Self {
-        Self { started: Instant::now(), loaded: Mutex::new(None), changed: Notify::new() }
+        Self {
+            started: Instant::now(),
+            loaded: Mutex::new(None),
+            changed: Notify::new(),
+        }
     }
 
     /// Frees the groups if their epoch began before a Raft term of the metadata.
     pub(super) fn discard_groups_before(&self, term: u64) {
-        self.loaded.lock().take_if(|loaded| loaded.epoch.term < term);
+        self.loaded
+            .lock()
+            .take_if(|loaded| loaded.epoch.term < term);
     }
 
     /// Calls `action` with the group `id` and the current time. If the group is not in memory, `load` reads its saved
@@ -64,7 +70,10 @@ impl GroupCoordinator {
         });
         let (id, mut group) = loaded.groups.remove_entry(id).unwrap_or_else(|| {
             let mut group = load().unwrap_or_default();
-            group.members.iter_mut().for_each(|member| member.last_heartbeat_ms = loaded.since_ms);
+            group
+                .members
+                .iter_mut()
+                .for_each(|member| member.last_heartbeat_ms = loaded.since_ms);
             (id.to_owned(), group)
         });
         let (before, had_members) = ((group.generation, group.phase), !group.members.is_empty());
@@ -90,12 +99,20 @@ impl GroupCoordinator {
                 group.tick(now_ms);
                 for member in &group.members {
                     used += member.bytes();
-                    own += if member.account == account { member.bytes() } else { 0 };
+                    own += if member.account == account {
+                        member.bytes()
+                    } else {
+                        0
+                    };
                 }
                 !group.members.is_empty()
             });
         }
-        QuotaUsage { own: own as u64, used: used as u64, limit: BYTES_MAX as u64 }
+        QuotaUsage {
+            own: own as u64,
+            used: used as u64,
+            limit: BYTES_MAX as u64,
+        }
     }
 }
 
@@ -108,7 +125,12 @@ mod tests {
 
     fn saved(assignment_bytes: usize) -> Option<ConsumerGroup> {
         let (account, assignment) = ("shop".into(), OpaqueBytes(vec![0; assignment_bytes]));
-        let member = GroupMember { account, session_ms: 10_000, assignment, ..Default::default() };
+        let member = GroupMember {
+            account,
+            session_ms: 10_000,
+            assignment,
+            ..Default::default()
+        };
         let mut group = ConsumerGroup::default();
         group.members.push(member);
         Some(group)
@@ -133,7 +155,10 @@ mod tests {
     async fn one_account_cannot_use_all_memory() {
         let coordinator = GroupCoordinator::new();
         let epoch = || Ok(CoordinatorEpoch::default());
-        assert_eq!(coordinator.with_group("g", epoch, || saved(100 << 20), |_, _| Ok(())), Ok(()));
+        assert_eq!(
+            coordinator.with_group("g", epoch, || saved(100 << 20), |_, _| Ok(())),
+            Ok(())
+        );
         assert_eq!(coordinator.usage("shop").remaining(), 0);
         assert!((1..30 << 20).contains(&coordinator.usage("garden").remaining()));
     }

@@ -71,7 +71,11 @@ pub struct KafkaError {
 
 impl KafkaError {
     pub(super) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), records: Vec::new() }
+        Self {
+            code,
+            message: message.into(),
+            records: Vec::new(),
+        }
     }
 }
 
@@ -131,5 +135,7 @@ pub(super) fn group_error_code(error: StoreError) -> ErrorCode {
 
 /// Returns the code and the reason of a result.
 pub(super) fn code_and_message<T>(result: &Result<T, KafkaError>) -> (ErrorCode, Option<&str>) {
-    result.as_ref().err().map_or((NONE, None), |error| (error.code, Some(error.message.as_str())))
+    result.as_ref().err().map_or((NONE, None), |error| {
+        (error.code, Some(error.message.as_str()))
+    })
 }

@@ -72,14 +72,22 @@ struct ReportedOffsets {
 impl ReportedOffsets {
     /// Returns the offsets of a topic without an open transaction.
     const fn stable(start: Offset, end: Offset) -> Self {
-        Self { start, last_stable: end, high_watermark: end }
+        Self {
+            start,
+            last_stable: end,
+            high_watermark: end,
+        }
     }
 }
 
 impl TopicPartition {
     /// Returns the level with which the partition is read for a client that has requested `isolation`.
     const fn isolation(&self, isolation: IsolationLevel) -> IsolationLevel {
-        if self.is_exclusive { isolation } else { IsolationLevel::ReadCommitted }
+        if self.is_exclusive {
+            isolation
+        } else {
+            IsolationLevel::ReadCommitted
+        }
     }
 }
 
@@ -105,36 +113,70 @@ impl FetchScanState {
         let wait_ms = FETCH_WAIT_MS_MAX.min(to_usize(fetch.wait_ms) as u64);
         let deadline = Instant::now() + Duration::from_millis(wait_ms);
         let stopping = client.handle.stopping();
-        out.throttle(1).since(7).i16(NONE).since(7).i32(0).count(fetch.topics.len());
-        let (header_len, items) =
-            (out.bytes.len(), fetch.topics.clone().map(|it| 1 + it.1.len()).sum::<usize>());
+        out.throttle(1)
+            .since(7)
+            .i16(NONE)
+            .since(7)
+            .i32(0)
+            .count(fetch.topics.len());
+        let (header_len, items) = (
+            out.bytes.len(),
+            fetch.topics.clone().map(|it| 1 + it.1.len()).sum::<usize>(),
+        );
         loop {
             let found = readable_partitions(client, fetch.topics.clone(), |it| it.index).await;
-            let permit =
-                client.server.fetch_budget.clone().try_acquire_many_owned(BYTES_MAX as u32).ok();
-            let remaining = to_usize(fetch.bytes_max)
-                .clamp(1, if permit.is_some() { BYTES_MAX } else { BYTES_MIN });
+            let permit = client
+                .server
+                .fetch_budget
+                .clone()
+                .try_acquire_many_owned(BYTES_MAX as u32)
+                .ok();
+            let remaining = to_usize(fetch.bytes_max).clamp(
+                1,
+                if permit.is_some() {
+                    BYTES_MAX
+                } else {
+                    BYTES_MIN
+                },
+            );
             let (mut found, isolation, ends) =
                 (found.into_iter(), fetch.isolation, BTreeMap::new());
-            let mut attempt =
-                FetchAttempt { client, isolation, ends, remaining, records: 0, is_complete: false };
+            let mut attempt = FetchAttempt {
+                client,
+                isolation,
+                ends,
+                remaining,
+                records: 0,
+                is_complete: false,
+            };
             for (name, requested) in fetch.topics.clone() {
                 out.string(name).count(requested.len());
                 for (requested, found) in requested.zip(&mut found) {
-                    self.fetch_partition(&mut attempt, found, requested, out).await;
+                    self.fetch_partition(&mut attempt, found, requested, out)
+                        .await;
                     consume_budget().await;
                 }
             }
             let has_enough =
                 attempt.is_complete || remaining - attempt.remaining >= to_usize(fetch.bytes_min);
             if has_enough || Instant::now() >= deadline || stopping.is_cancelled() {
-                client.server.shared.store.stats().records_pushed.inc_by(attempt.records);
+                client
+                    .server
+                    .shared
+                    .store
+                    .stats()
+                    .records_pushed
+                    .inc_by(attempt.records);
                 return permit.filter(|_| out.bytes.len() > BYTES_MIN);
             }
             drop(permit);
             out.bytes.truncate(header_len);
             out.bytes.shrink_to(BYTES_MIN);
-            let pause = if attempt.records > 0 { PAUSE_BELOW_MIN_BYTES } else { Duration::ZERO };
+            let pause = if attempt.records > 0 {
+                PAUSE_BELOW_MIN_BYTES
+            } else {
+                Duration::ZERO
+            };
             let pause = pause + PAUSE_PER_PARTITION * items as u32;
             // A pause of less than a millisecond is skipped, because the timer cannot wait so briefly.
             if pause.as_millis() > 0 {
@@ -142,7 +184,9 @@ impl FetchScanState {
             }
             let records = client.handle.wait_for_records(&attempt.ends);
             // The result is ignored, because the response is built again after a commit, a timeout or a shutdown alike.
-            let _ = stopping.run_until_cancelled(timeout_at(deadline, records)).await;
+            let _ = stopping
+                .run_until_cancelled(timeout_at(deadline, records))
+                .await;
         }
     }
 
@@ -151,7 +195,11 @@ impl FetchScanState {
         &mut self,
         attempt: &mut FetchAttempt<'_>,
         found: Result<TopicPartition, ErrorCode>,
-        FetchPartition { index, offset, bytes_max }: FetchPartition,
+        FetchPartition {
+            index,
+            offset,
+            bytes_max,
+        }: FetchPartition,
         out: &mut Encoder,
     ) {
         let header_start = out.i32(index).bytes.len();
@@ -174,11 +222,15 @@ impl FetchScanState {
             return;
         }
         let records_start = out.bytes.len();
-        let remaining =
-            usize::try_from(bytes_max).unwrap_or_default().max(1).min(attempt.remaining);
+        let remaining = usize::try_from(bytes_max)
+            .unwrap_or_default()
+            .max(1)
+            .min(attempt.remaining);
         let read = match &found {
             Ok(found) => {
-                let read = self.read(attempt, found, offset, remaining, &mut out.bytes).await;
+                let read = self
+                    .read(attempt, found, offset, remaining, &mut out.bytes)
+                    .await;
                 read.map_err(|error| error.code)
             }
             Err(code) => Err(*code),
@@ -225,9 +277,11 @@ impl FetchScanState {
         // `end` is where the topic ends for this client. It may be beyond the offsets that were read above.
         let report = |start, end: Offset| match isolation {
             _ if !found.is_exclusive => ReportedOffsets::stable(start, end),
-            IsolationLevel::ReadUncommitted => {
-                ReportedOffsets { start, last_stable: partition.end.min(end), high_watermark: end }
-            }
+            IsolationLevel::ReadUncommitted => ReportedOffsets {
+                start,
+                last_stable: partition.end.min(end),
+                high_watermark: end,
+            },
             IsolationLevel::ReadCommitted => ReportedOffsets {
                 start,
                 last_stable: end,
@@ -235,14 +289,25 @@ impl FetchScanState {
             },
         };
         let is_pattern = pattern.as_literal().is_none();
-        let scanned = self.scanned.get(&(pattern.clone(), id)).filter(|it| it.0 == offset);
+        let scanned = self
+            .scanned
+            .get(&(pattern.clone(), id))
+            .filter(|it| it.0 == offset);
         let from = scanned.map_or(offset, |it| it.1);
         // For a pattern, the bounds of the whole partition are used unless retention may have deleted requested
         // records. Computing the exact range would visit every matching topic.
         let range = if found.is_exclusive {
-            OffsetRange { start: partition.start, end: partition_end, lost_before: partition.start }
+            OffsetRange {
+                start: partition.start,
+                end: partition_end,
+                lost_before: partition.start,
+            }
         } else if is_pattern && from >= partition.start {
-            OffsetRange { start: partition.start, end: partition_end, lost_before: Offset(0) }
+            OffsetRange {
+                start: partition.start,
+                end: partition_end,
+                lost_before: Offset(0),
+            }
         } else {
             handle.offset_range(pattern, id).await?
         };
@@ -256,8 +321,10 @@ impl FetchScanState {
         let (mut end, mut scanned_to, mut is_truncated) = (offset, partition_end.max(from), false);
         if from < range.end {
             let mut batches = BatchEncoder::new(found.uses_log_append_time);
-            let (limit, filter) =
-                (out.len() + remaining, handle.filter(pattern)?.with_isolation(isolation));
+            let (limit, filter) = (
+                out.len() + remaining,
+                handle.filter(pattern)?.with_isolation(isolation),
+            );
             let initial_len = out.len();
             let reading = handle.read_from((id, from), &filter, |offset, record| {
                 // The first record is sent whatever its size, so that the client makes progress.
@@ -276,7 +343,11 @@ impl FetchScanState {
             }
             // The last records are aborted or compacted, and the client must still reach the end.
             if found.is_exclusive && !is_truncated && end < scanned_to {
-                put_gap_batch(out, scanned_to.0 - 1, local_replica(handle, id)?.has_transactions);
+                put_gap_batch(
+                    out,
+                    scanned_to.0 - 1,
+                    local_replica(handle, id)?.has_transactions,
+                );
                 end = scanned_to;
             }
         }
@@ -284,10 +355,18 @@ impl FetchScanState {
             if self.scanned.len() >= SCANNED_MAX {
                 self.scanned.clear();
             }
-            self.scanned.insert((pattern.clone(), id), (end, scanned_to));
+            self.scanned
+                .insert((pattern.clone(), id), (end, scanned_to));
         }
         attempt.is_complete |= is_truncated;
-        Ok(report(start, if is_truncated { range.end.max(scanned_to.next()) } else { end }))
+        Ok(report(
+            start,
+            if is_truncated {
+                range.end.max(scanned_to.next())
+            } else {
+                end
+            },
+        ))
     }
 }
 
@@ -300,7 +379,11 @@ fn on_this_broker(
         .into_iter()
         .map(|it| {
             it.and_then(|it| {
-                if client.handle.is_remote(it.id) { Err(NOT_LEADER_OR_FOLLOWER) } else { Ok(it) }
+                if client.handle.is_remote(it.id) {
+                    Err(NOT_LEADER_OR_FOLLOWER)
+                } else {
+                    Ok(it)
+                }
             })
         })
         .collect()
@@ -320,10 +403,15 @@ pub(super) async fn list_offsets(
     topics: TopicList<'_, ListOffsetsPartition>,
     out: &mut Encoder,
 ) {
-    let found =
-        on_this_broker(client, readable_partitions(client, topics.clone(), |it| it.index).await);
+    let found = on_this_broker(
+        client,
+        readable_partitions(client, topics.clone(), |it| it.index).await,
+    );
     // This broker catches up with the log first. An outdated end offset would make a new consumer begin too early.
-    let caught_up = client.handle.read_barrier(ReadScope::Partitions(&partition_ids(&found))).await;
+    let caught_up = client
+        .handle
+        .read_barrier(ReadScope::Partitions(&partition_ids(&found)))
+        .await;
     let mut found = found.into_iter();
     out.throttle(2).count(topics.len());
     for (name, requested) in topics {
@@ -357,10 +445,15 @@ pub(super) async fn offset_for_leader_epoch(
     topics: TopicList<'_, i32>,
     out: &mut Encoder,
 ) {
-    let found =
-        on_this_broker(client, readable_partitions(client, topics.clone(), |index| index).await);
+    let found = on_this_broker(
+        client,
+        readable_partitions(client, topics.clone(), |index| index).await,
+    );
     let ids = partition_ids(&found);
-    let caught_up = client.handle.strict_read_barrier(ReadScope::Partitions(&ids)).await;
+    let caught_up = client
+        .handle
+        .strict_read_barrier(ReadScope::Partitions(&ids))
+        .await;
     let caught_up = caught_up.map_err(|error| KafkaError::from(error).code);
     let mut found = found.into_iter();
     out.throttle(2).count(topics.len());
@@ -371,7 +464,11 @@ pub(super) async fn offset_for_leader_epoch(
                 let replica = caught_up.map(|()| client.handle.partition(found.id))?;
                 Ok(replica.map_or(0, |replica| replica.high_watermark.0.cast_signed()))
             });
-            out.i16(end.err().unwrap_or(NONE)).i32(index).since(1).i32(0).i64(end.unwrap_or(-1));
+            out.i16(end.err().unwrap_or(NONE))
+                .i32(index)
+                .since(1)
+                .i32(0)
+                .i64(end.unwrap_or(-1));
         }
     }
 }

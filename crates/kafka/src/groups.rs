@@ -48,7 +48,9 @@ impl KafkaClient {
         if !(1..=ID_BYTES_MAX).contains(&group.len()) {
             return Err(INVALID_GROUP_ID);
         }
-        self.handle.consumer_state(kind, group).map_err(group_error_code)
+        self.handle
+            .consumer_state(kind, group)
+            .map_err(group_error_code)
     }
 
     /// Claims the role of the coordinator if it is vacant, and sets the epoch of the request.
@@ -58,7 +60,9 @@ impl KafkaClient {
             tracing::debug!(%error, "this broker cannot become the coordinator yet");
         }
         *self.request_epoch.lock() = store.coordinator_epoch();
-        self.server.coordinator.discard_groups_before(store.metadata_term());
+        self.server
+            .coordinator
+            .discard_groups_before(store.metadata_term());
     }
 
     /// Checks that this broker has been the only coordinator since the request began, as far as its metadata shows.
@@ -75,9 +79,14 @@ impl KafkaClient {
         id: &str,
         action: impl FnOnce(&mut ConsumerGroup, u64) -> Result<T, ErrorCode>,
     ) -> Result<T, ErrorCode> {
-        let stored = self.handle.get_consumer_state(MEMBERS, id).map_err(group_error_code)?;
+        let stored = self
+            .handle
+            .get_consumer_state(MEMBERS, id)
+            .map_err(group_error_code)?;
         let load = || serde_json::from_str(&stored?.value).ok();
-        self.server.coordinator.with_group(id, || self.check_coordinator(), load, action)
+        self.server
+            .coordinator
+            .with_group(id, || self.check_coordinator(), load, action)
     }
 
     /// Checks that the coordinator has memory for `bytes` more bytes. If not, the error makes the client retry.
@@ -85,10 +94,16 @@ impl KafkaClient {
         let (principal, bytes) = (self.handle.principal(), bytes as u64);
         let has_capacity = bytes == 0 || {
             let usage = self.server.coordinator.usage(principal.name());
-            principal.check_quota(SharedResource::GroupMembers, usage, bytes).is_ok()
+            principal
+                .check_quota(SharedResource::GroupMembers, usage, bytes)
+                .is_ok()
                 && usage.used + bytes <= usage.limit
         };
-        if has_capacity { Ok(()) } else { Err(COORDINATOR_NOT_AVAILABLE) }
+        if has_capacity {
+            Ok(())
+        } else {
+            Err(COORDINATOR_NOT_AVAILABLE)
+        }
     }
 
     /// Calls `poll` with a group until it returns a value.
@@ -170,12 +185,17 @@ pub(super) async fn find_coordinator(
 ) {
     // Of a transactional producer's requests, only this one has a response that can give the reason for a refusal.
     let allowed = async {
-        let Some(id) = transactional_id else { return Ok(()) };
+        let Some(id) = transactional_id else {
+            return Ok(());
+        };
         let transaction = client.handle.transaction(id, &|| true)?;
-        transaction.check_space().await.map_err(|error| match error {
-            StoreError::Refused(text) => StoreError::Invalid(text),
-            error => error,
-        })
+        transaction
+            .check_space()
+            .await
+            .map_err(|error| match error {
+                StoreError::Refused(text) => StoreError::Invalid(text),
+                error => error,
+            })
     };
     let allowed = allowed.await.map_err(|error| match error {
         // librdkafka repeats the request after any other code, and never shows the reason.
@@ -185,8 +205,12 @@ pub(super) async fn find_coordinator(
         error => TransactionError::from(error).into(),
     });
     let found = allowed.and_then(|()| {
-        let electing =
-            || KafkaError::new(COORDINATOR_NOT_AVAILABLE, "the brokers are electing a leader");
+        let electing = || {
+            KafkaError::new(
+                COORDINATOR_NOT_AVAILABLE,
+                "the brokers are electing a leader",
+            )
+        };
         client.coordinator().ok_or_else(electing)
     });
     let (code, text) = error::code_and_message(&found);
@@ -224,7 +248,10 @@ pub(super) async fn join(
     } else {
         join.identity.member.to_owned()
     };
-    let identity = MemberIdentity { member: &id, ..join.identity };
+    let identity = MemberIdentity {
+        member: &id,
+        ..join.identity
+    };
     let mut guard = NewMemberGuard(client, None);
     let joined = async {
         add_member(client, client_id, &join, &id)?;
@@ -234,11 +261,16 @@ pub(super) async fn join(
             if group.members[index].has_joined {
                 return Ok(None);
             }
-            out.throttle(2).i16(NONE).i32(group.generation).string(&group.protocol);
+            out.throttle(2)
+                .i16(NONE)
+                .i32(group.generation)
+                .string(&group.protocol);
             let members = if index == 0 { &group.members[..] } else { &[] };
             out.string(group.leader()).string(&id).count(members.len());
             for member in members {
-                out.string(&member.id).since(5).nullable_string(member.instance.as_deref());
+                out.string(&member.id)
+                    .since(5)
+                    .nullable_string(member.instance.as_deref());
                 out.bytes(member.metadata(&group.protocol).unwrap_or_default());
             }
             Ok(Some(()))
@@ -302,10 +334,15 @@ pub(super) async fn sync(
 ) {
     let synced = async {
         let stored = client.state_handle(MEMBERS, identity.group)?;
-        if assignments.clone().any(|(_, bytes)| bytes.len() > MEMBER_BYTES_MAX) {
+        if assignments
+            .clone()
+            .any(|(_, bytes)| bytes.len() > MEMBER_BYTES_MAX)
+        {
             return Err(GROUP_MAX_SIZE_REACHED);
         }
-        let excess = assignments.clone().map(|it| it.1.len().saturating_sub(RESERVED_BYTES));
+        let excess = assignments
+            .clone()
+            .map(|it| it.1.len().saturating_sub(RESERVED_BYTES));
         client.check_capacity(excess.sum())?;
         let sync =
             |group: &mut ConsumerGroup, now_ms| group.sync(identity, assignments.clone(), now_ms);
@@ -331,11 +368,21 @@ pub(super) async fn heartbeat(
         let offsets = client.state_handle(OFFSETS, identity.group)?;
         let (result, session_ms) = client.with_group(identity.group, |group, now_ms| {
             let result = group.heartbeat(identity, now_ms);
-            Ok((result, group.members.iter().map(|it| it.session_ms).max().unwrap_or_default()))
+            Ok((
+                result,
+                group
+                    .members
+                    .iter()
+                    .map(|it| it.session_ms)
+                    .max()
+                    .unwrap_or_default(),
+            ))
         })?;
         if matches!(result, Ok(()) | Err(REBALANCE_IN_PROGRESS)) {
             // A failure is ignored, because the next heartbeat tries again.
-            let _ = client.renew(&members, kafka_members_renewal_ms(session_ms)).await;
+            let _ = client
+                .renew(&members, kafka_members_renewal_ms(session_ms))
+                .await;
             let _ = client.renew(&offsets, u64::MAX).await;
         }
         result
@@ -358,7 +405,11 @@ pub(super) async fn leave(
                     "" => instance.is_some() && member.instance.as_deref() == instance,
                     id => member.id == id,
                 };
-                if group.remove(now_ms, is_leaving) { NONE } else { UNKNOWN_MEMBER_ID }
+                if group.remove(now_ms, is_leaving) {
+                    NONE
+                } else {
+                    UNKNOWN_MEMBER_ID
+                }
             };
             Ok(members.clone().map(leave).collect::<Vec<_>>())
         })?;
@@ -366,7 +417,9 @@ pub(super) async fn leave(
         let _ = client.save_members(group, &stored).await;
         Ok(codes)
     };
-    let (code, codes) = result.await.map_or_else(|code| (code, Vec::new()), |codes| (NONE, codes));
+    let (code, codes) = result
+        .await
+        .map_or_else(|code| (code, Vec::new()), |codes| (NONE, codes));
     if out.version < 3 {
         out.throttle(1).i16(codes.first().copied().unwrap_or(code));
         return;
@@ -387,7 +440,11 @@ pub(super) fn list(client: &KafkaClient, out: &mut Encoder) {
     let ids = kinds.flat_map(|kind| client.handle.consumers_with_state(kind).unwrap_or_default());
     let ids: std::collections::BTreeSet<_> = ids.collect();
     // Without an error, the client would report that there are no groups.
-    let code = if is_local || is_remote { NONE } else { COORDINATOR_NOT_AVAILABLE };
+    let code = if is_local || is_remote {
+        NONE
+    } else {
+        COORDINATOR_NOT_AVAILABLE
+    };
     out.throttle(1).i16(code).count(ids.len());
     for id in ids {
         let kind = client.with_group(&id, |group, _| Ok(protocol_type(group).to_owned()));
@@ -396,14 +453,20 @@ pub(super) fn list(client: &KafkaClient, out: &mut Encoder) {
 }
 
 fn protocol_type(group: &ConsumerGroup) -> &str {
-    if group.members.is_empty() { "consumer" } else { &group.protocol_type }
+    if group.members.is_empty() {
+        "consumer"
+    } else {
+        &group.protocol_type
+    }
 }
 
 pub(super) fn describe(client: &KafkaClient, ids: List<'_, &str>, out: &mut Encoder) {
     out.throttle(1).count(ids.len());
     for id in ids {
-        let has_offsets =
-            client.handle.get_consumer_state(OFFSETS, id).is_ok_and(|state| state.is_some());
+        let has_offsets = client
+            .handle
+            .get_consumer_state(OFFSETS, id)
+            .is_ok_and(|state| state.is_some());
         let described = client.with_group(id, |group, _| {
             let state = match group.phase {
                 _ if group.members.is_empty() && has_offsets => "Empty",
@@ -412,10 +475,15 @@ pub(super) fn describe(client: &KafkaClient, ids: List<'_, &str>, out: &mut Enco
                 GroupPhase::Joining { .. } => "PreparingRebalance",
                 GroupPhase::Syncing { .. } => "CompletingRebalance",
             };
-            out.i16(NONE).string(id).string(state).string(protocol_type(group));
+            out.i16(NONE)
+                .string(id)
+                .string(state)
+                .string(protocol_type(group));
             out.string(&group.protocol).count(group.members.len());
             for member in &group.members {
-                out.string(&member.id).since(4).nullable_string(member.instance.as_deref());
+                out.string(&member.id)
+                    .since(4)
+                    .nullable_string(member.instance.as_deref());
                 out.string(&member.client_id).string(&member.host);
                 out.bytes(member.metadata(&group.protocol).unwrap_or_default());
                 out.bytes(&member.assignment.0);
@@ -423,7 +491,12 @@ pub(super) fn describe(client: &KafkaClient, ids: List<'_, &str>, out: &mut Enco
             Ok(())
         });
         if let Err(code) = described {
-            out.i16(code).string(id).string("").string("").string("").count(0);
+            out.i16(code)
+                .string(id)
+                .string("")
+                .string("")
+                .string("")
+                .count(0);
         }
         out.since(3).i32(OPERATIONS_OMITTED);
     }
@@ -433,8 +506,10 @@ pub(super) async fn delete(client: &KafkaClient, ids: List<'_, &str>, out: &mut 
     out.throttle(0).count(ids.len());
     for id in ids {
         let deleted = async {
-            let (members, offsets) =
-                (client.state_handle(MEMBERS, id)?, client.state_handle(OFFSETS, id)?);
+            let (members, offsets) = (
+                client.state_handle(MEMBERS, id)?,
+                client.state_handle(OFFSETS, id)?,
+            );
             if client.with_group(id, |group, _| Ok(!group.members.is_empty()))?
                 || client.handle.has_pending_offsets(id)
             {
@@ -444,10 +519,21 @@ pub(super) async fn delete(client: &KafkaClient, ids: List<'_, &str>, out: &mut 
             client.save_members(id, &members).await?;
             let _guard = client.server.shared.lock_state(offsets.key()).await;
             let Some(old) = offsets.get() else {
-                return if had_members { Ok(()) } else { Err(GROUP_ID_NOT_FOUND) };
+                return if had_members {
+                    Ok(())
+                } else {
+                    Err(GROUP_ID_NOT_FOUND)
+                };
             };
-            let is_deleted = offsets.replace(Some(&old), None).await.map_err(group_error_code)?;
-            if is_deleted { Ok(()) } else { Err(NOT_COORDINATOR) }
+            let is_deleted = offsets
+                .replace(Some(&old), None)
+                .await
+                .map_err(group_error_code)?;
+            if is_deleted {
+                Ok(())
+            } else {
+                Err(NOT_COORDINATOR)
+            }
         };
         let code = deleted.await.err().unwrap_or(NONE);
         if code == NONE {

@@ -34,17 +34,28 @@ pub(super) fn begin_response(header: RequestHeader<'_>) -> Encoder {
 
 /// Writes a response.
 pub(super) async fn send(output: &mut FrameWriter, out: Encoder) -> io::Result<()> {
-    let too_large =
-        || io::Error::new(io::ErrorKind::InvalidData, "the response would be too large");
+    let too_large = || {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the response would be too large",
+        )
+    };
     output.send_only(out.finish().ok_or_else(too_large)?).await
 }
 
 /// Handles ApiVersions. If the request's version is too new (`is_supported` is false), the response is written in the
 /// format of version 0. The client then retries with an older version.
 pub(super) fn api_versions(is_supported: bool, out: &mut Encoder) {
-    out.i16(if is_supported { NONE } else { UNSUPPORTED_VERSION }).count(SUPPORTED_APIS.len());
+    out.i16(if is_supported {
+        NONE
+    } else {
+        UNSUPPORTED_VERSION
+    })
+    .count(SUPPORTED_APIS.len());
     for api in SUPPORTED_APIS {
-        out.i16(api.key as i16).i16(*api.versions.start()).i16(*api.versions.end());
+        out.i16(api.key as i16)
+            .i16(*api.versions.start())
+            .i16(*api.versions.end());
     }
     if is_supported {
         out.throttle(1);
@@ -77,7 +88,11 @@ pub(super) async fn authenticate(
         match request {
             Request::ApiVersions { is_supported } => api_versions(is_supported, &mut out),
             Request::SaslHandshake(mechanism) => {
-                let code = if mechanism == PLAIN { NONE } else { UNSUPPORTED_SASL_MECHANISM };
+                let code = if mechanism == PLAIN {
+                    NONE
+                } else {
+                    UNSUPPORTED_SASL_MECHANISM
+                };
                 out.i16(code).count(1).string(PLAIN);
                 // After a handshake of version 0, the SASL token and its response are sent as frames without a header.
                 if header.version == 0 && code == NONE {
@@ -86,7 +101,9 @@ pub(super) async fn authenticate(
                     let authenticated = authenticate_plain(shared, peer_ip, &token[4..])
                         .await
                         .map_err(to_io_error)?;
-                    return send(output, Encoder::new(0)).await.map(|()| (authenticated, None));
+                    return send(output, Encoder::new(0))
+                        .await
+                        .map(|()| (authenticated, None));
                 }
             }
             Request::SaslAuthenticate(token) => {
@@ -100,9 +117,9 @@ pub(super) async fn authenticate(
                     ) => {
                         return Err(to_io_error(auth_error.clone()));
                     }
-                    Err(auth_error) => {
-                        out.i16(SASL_AUTHENTICATION_FAILED).string(&auth_error.to_string())
-                    }
+                    Err(auth_error) => out
+                        .i16(SASL_AUTHENTICATION_FAILED)
+                        .string(&auth_error.to_string()),
                 };
                 out.bytes(&[]).since(1).i64(0);
                 send(output, out).await?;
@@ -121,5 +138,7 @@ async fn authenticate_plain(
 ) -> Result<(StoreHandle, ConnectionGuard), AuthError> {
     let mut parts = token.splitn(3, |byte| *byte == 0).skip(1);
     let user = parts.next().and_then(|user| std::str::from_utf8(user).ok());
-    shared.authenticate(peer_ip, "log in with SASL/PLAIN", user.zip(parts.next())).await
+    shared
+        .authenticate(peer_ip, "log in with SASL/PLAIN", user.zip(parts.next()))
+        .await
 }

@@ -34,16 +34,28 @@ fn parse_offsets<P: Ord>(
     state: Option<&ClientState>,
     key: fn(i32, u32) -> P,
 ) -> GroupOffsets<P> {
-    let saved: GroupOffsets<u32> =
-        state.and_then(|state| serde_json::from_str(&state.value).ok()).unwrap_or_default();
+    let saved: GroupOffsets<u32> = state
+        .and_then(|state| serde_json::from_str(&state.value).ok())
+        .unwrap_or_default();
     let mut offsets = GroupOffsets::new();
     for (topic, committed) in saved {
-        let Ok(pattern) = Pattern::new(&topic) else { continue };
-        let (ids, mut valid) = (client.handle.topic_layout(&pattern).partitions, BTreeMap::new());
+        let Ok(pattern) = Pattern::new(&topic) else {
+            continue;
+        };
+        let (ids, mut valid) = (
+            client.handle.topic_layout(&pattern).partitions,
+            BTreeMap::new(),
+        );
         for (id, (offset, metadata)) in committed {
-            let Ok(index) = ids.binary_search(&PartitionId(id)) else { continue };
+            let Ok(index) = ids.binary_search(&PartitionId(id)) else {
+                continue;
+            };
             // A deleted partition of a pattern ends at 0. Its former offset would show as a negative lag.
-            let offset = if client.handle.is_deleted_partition(ids[index]) { 0 } else { offset };
+            let offset = if client.handle.is_deleted_partition(ids[index]) {
+                0
+            } else {
+                offset
+            };
             valid.insert(key(index as i32, id), (offset, metadata));
         }
         if !valid.is_empty() {
@@ -56,12 +68,22 @@ fn parse_offsets<P: Ord>(
 /// Waits for a permit if a group has many offsets. Even a request of a few bytes then has to parse all of them.
 async fn permit_for(client: &KafkaClient, state: Option<&ClientState>) -> Option<AccountPermit> {
     state.filter(|state| state.value.len() > LARGE_BYTES)?;
-    Some(client.server.large_groups.acquire(client.handle.principal().name()).await)
+    Some(
+        client
+            .server
+            .large_groups
+            .acquire(client.handle.principal().name())
+            .await,
+    )
 }
 
 /// Runs `work`, as a blocking operation if it needed a permit.
 fn run_with_permit<T>(permit: Option<&AccountPermit>, work: impl FnOnce() -> T) -> T {
-    if permit.is_some() { run_blocking(work) } else { work() }
+    if permit.is_some() {
+        run_blocking(work)
+    } else {
+        work()
+    }
 }
 
 pub(super) async fn commit(
@@ -110,7 +132,9 @@ pub(super) fn put_commit_codes(
     for (name, offsets) in topics {
         out.string(name).count(offsets.len());
         for (partition, code) in offsets.zip(&mut codes) {
-            out.i32(partition.index).i16(failure.unwrap_or(code)).tagged_fields();
+            out.i32(partition.index)
+                .i16(failure.unwrap_or(code))
+                .tagged_fields();
         }
         out.tagged_fields();
     }
@@ -124,7 +148,9 @@ async fn save_offsets(
 ) -> Result<(), ErrorCode> {
     let saved = client.state_handle(OFFSETS, identity.group)?;
     let _guard = client.server.shared.lock_state(saved.key()).await;
-    client.with_group(identity.group, |group, now_ms| group.check_commit(identity, now_ms))?;
+    client.with_group(identity.group, |group, now_ms| {
+        group.check_commit(identity, now_ms)
+    })?;
     if new.is_empty() {
         return Ok(());
     }
@@ -142,8 +168,11 @@ async fn save_offsets(
         }
         serde_json::to_string(&offsets).unwrap_or_default()
     });
-    let new =
-        ClientState { value, keep_ms: client.handle.offsets_ttl_ms(), ..ClientState::default() };
+    let new = ClientState {
+        value,
+        keep_ms: client.handle.offsets_ttl_ms(),
+        ..ClientState::default()
+    };
     match saved.replace(old.as_deref(), Some(new)).await {
         Ok(true) => Ok(()),
         // The saved offsets have changed since they were read. Only another coordinator can have done that.
@@ -163,8 +192,11 @@ pub(super) async fn fetch(
 ) {
     let refreshed = client.handle.refresh_states().await;
     // In the other order, a transaction that commits in between would be missed by both reads.
-    let unstable =
-        if requires_stable { unstable_partitions(client, group) } else { BTreeSet::new() };
+    let unstable = if requires_stable {
+        unstable_partitions(client, group)
+    } else {
+        BTreeSet::new()
+    };
     let state = refreshed.and_then(|()| client.handle.get_consumer_state(OFFSETS, group));
     let state = state.map_err(error::group_error_code);
     let (failure, state) = (state.as_ref().err().copied(), state.unwrap_or_default());
@@ -186,7 +218,12 @@ fn unstable_partitions(client: &KafkaClient, group: &str) -> BTreeSet<(String, i
             .ok()?;
         Some((topic, index as i32))
     };
-    client.handle.unstable_offsets(group).into_iter().filter_map(number).collect()
+    client
+        .handle
+        .unstable_offsets(group)
+        .into_iter()
+        .filter_map(number)
+        .collect()
 }
 
 fn put_offsets(
@@ -197,12 +234,15 @@ fn put_offsets(
     out: &mut Encoder,
 ) {
     let put = |out: &mut Encoder, topic: Result<&str, ErrorCode>, index| {
-        let found = topic.and_then(|topic| match unstable.contains(&(topic.to_owned(), index)) {
-            true => Err(UNSTABLE_OFFSET_COMMIT),
-            false => Ok(offsets.get(topic).and_then(|it| it.get(&index))),
-        });
-        let (offset, metadata) =
-            found.unwrap_or(None).map_or((-1, ""), |(offset, metadata)| (*offset, metadata));
+        let found = topic.and_then(
+            |topic| match unstable.contains(&(topic.to_owned(), index)) {
+                true => Err(UNSTABLE_OFFSET_COMMIT),
+                false => Ok(offsets.get(topic).and_then(|it| it.get(&index))),
+            },
+        );
+        let (offset, metadata) = found
+            .unwrap_or(None)
+            .map_or((-1, ""), |(offset, metadata)| (*offset, metadata));
         out.i32(index).i64(offset).since(5).i32(-1).string(metadata);
         out.i16(found.err().unwrap_or(NONE)).tagged_fields();
     };
@@ -211,8 +251,10 @@ fn put_offsets(
         out.count(topics.len());
         for (name, partitions) in topics {
             let pattern = authorize_read(client, name);
-            let topic =
-                failure.map_or(pattern.as_ref().map(Pattern::as_str).map_err(|code| *code), Err);
+            let topic = failure.map_or(
+                pattern.as_ref().map(Pattern::as_str).map_err(|code| *code),
+                Err,
+            );
             out.string(name).count(partitions.len());
             partitions.for_each(|index| put(out, topic, index));
             out.tagged_fields();
@@ -223,12 +265,16 @@ fn put_offsets(
             let checked = acl.as_ref().zip(Pattern::new(topic).ok());
             checked.is_some_and(|(acl, pattern)| !acl.readable(&pattern).is_empty())
         };
-        let authorized_offsets: Vec<_> =
-            offsets.iter().filter(|(topic, _)| may_read(topic)).collect();
+        let authorized_offsets: Vec<_> = offsets
+            .iter()
+            .filter(|(topic, _)| may_read(topic))
+            .collect();
         out.count(authorized_offsets.len());
         for (topic, partitions) in authorized_offsets {
             out.string(&to_kafka_name(topic)).count(partitions.len());
-            partitions.keys().for_each(|index| put(out, Ok(topic), *index));
+            partitions
+                .keys()
+                .for_each(|index| put(out, Ok(topic), *index));
             out.tagged_fields();
         }
     }

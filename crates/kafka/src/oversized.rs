@@ -28,8 +28,10 @@ pub(super) async fn refuse(
     }
     let mut out = Encoder::new(version);
     out.i32(frame.read_i32().await?);
-    let (_client_id, _transactional_id) =
-        (read_string(&mut frame).await?, read_string(&mut frame).await?);
+    let (_client_id, _transactional_id) = (
+        read_string(&mut frame).await?,
+        read_string(&mut frame).await?,
+    );
     let (acks, _timeout_ms) = (frame.read_i16().await?, frame.read_i32().await?);
     let text = format!("the request has {length} bytes, and the limit is {bytes_max}");
     let topics = frame.read_u32().await?;
@@ -38,8 +40,16 @@ pub(super) async fn refuse(
         let (name, partitions) = (read_string(&mut frame).await?, frame.read_u32().await?);
         out.string(&name).count(partitions as usize);
         for _ in 0..partitions {
-            out.i32(frame.read_i32().await?).i16(MESSAGE_TOO_LARGE).i64(-1).i64(NO_TIMESTAMP);
-            out.since(5).i64(-1).since(8).count(0).since(8).string(&text);
+            out.i32(frame.read_i32().await?)
+                .i16(MESSAGE_TOO_LARGE)
+                .i64(-1)
+                .i64(NO_TIMESTAMP);
+            out.since(5)
+                .i64(-1)
+                .since(8)
+                .count(0)
+                .since(8)
+                .string(&text);
             let batch_bytes = u64::try_from(frame.read_i32().await?).unwrap_or(0);
             tokio::io::copy(&mut (&mut frame).take(batch_bytes), &mut tokio::io::sink()).await?;
             if out.bytes.len() > RESPONSE_BYTES_MAX {
@@ -57,7 +67,10 @@ pub(super) async fn refuse(
 
 /// Reads a string. Null becomes the empty string.
 async fn read_string(frame: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
-    let (length, mut text) = (u64::try_from(frame.read_i16().await?).unwrap_or(0), String::new());
+    let (length, mut text) = (
+        u64::try_from(frame.read_i16().await?).unwrap_or(0),
+        String::new(),
+    );
     frame.take(length).read_to_string(&mut text).await?;
     Ok(text)
 }

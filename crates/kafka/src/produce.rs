@@ -75,8 +75,15 @@ pub(super) struct ProduceRequest<'a> {
 impl<'a> ProduceRequest<'a> {
     /// Decodes a frame. Returns `None` if it is another request.
     pub(super) fn decode(frame: &'a [u8]) -> io::Result<Option<Self>> {
-        let (header, Request::Produce { transactional_id, acks, timeout_ms, topics }) =
-            decode(frame)?
+        let (
+            header,
+            Request::Produce {
+                transactional_id,
+                acks,
+                timeout_ms,
+                topics,
+            },
+        ) = decode(frame)?
         else {
             return Ok(None);
         };
@@ -131,7 +138,11 @@ impl BatchTransaction {
         partition: PartitionId,
         refreshed: &mut Option<Result<(), KafkaError>>,
     ) -> Result<u64, KafkaError> {
-        let find = || client.handle.transaction_branch(&self.id, self.producer, partition);
+        let find = || {
+            client
+                .handle
+                .transaction_branch(&self.id, self.producer, partition)
+        };
         if let Ok(branch) = find() {
             return Ok(branch);
         }
@@ -147,9 +158,15 @@ async fn refresh_once(
 ) -> Result<(), KafkaError> {
     match refreshed {
         Some(result) => result.clone(),
-        None => {
-            refreshed.insert(client.handle.refresh_states().await.map_err(KafkaError::from)).clone()
-        }
+        None => refreshed
+            .insert(
+                client
+                    .handle
+                    .refresh_states()
+                    .await
+                    .map_err(KafkaError::from),
+            )
+            .clone(),
     }
 }
 
@@ -219,7 +236,10 @@ pub(super) async fn begin(
 ) -> PendingProduce {
     let is_small = requests.iter().all(ProduceRequest::is_small);
     let is_compressed = requests.iter().any(|request| request.is_compressed);
-    let timeout = requests.iter().map(|request| request.timeout).fold(TIMEOUT_MIN, Duration::max);
+    let timeout = requests
+        .iter()
+        .map(|request| request.timeout)
+        .fold(TIMEOUT_MIN, Duration::max);
     let mut pending = PendingProduce {
         bytes: 0,
         received_ms: client.now_ms(),
@@ -231,10 +251,20 @@ pub(super) async fn begin(
     // Routing may wait for the metadata, so it is done before the permits that other clients need are acquired.
     let batches = route(client, cache, requests, &mut pending).await;
     let _decompression = match is_compressed {
-        true => Some(client.server.decompressions.acquire(client.handle.principal().name()).await),
+        true => Some(
+            client
+                .server
+                .decompressions
+                .acquire(client.handle.principal().name())
+                .await,
+        ),
         false => None,
     };
-    let _decode = if is_small { None } else { Some(client.server.decodes.acquire().await) };
+    let _decode = if is_small {
+        None
+    } else {
+        Some(client.server.decodes.acquire().await)
+    };
     let mut appender = BatchAppender {
         client,
         cache,
@@ -246,7 +276,11 @@ pub(super) async fn begin(
     };
     if is_compressed {
         // The size of a compressed request does not limit its cost: 25 KB can take a tenth of a second.
-        run_blocking(|| pending.batches.extend(batches.into_iter().map(|it| appender.add(it))));
+        run_blocking(|| {
+            pending
+                .batches
+                .extend(batches.into_iter().map(|it| appender.add(it)))
+        });
     } else {
         for batch in batches {
             pending.batches.push(appender.add(batch));
@@ -274,25 +308,44 @@ async fn route<'a>(
         (None, None);
     for request in requests {
         let is_small = request.is_small();
-        let ProduceRequest { version, correlation_id, transactional_id, acks, topics, .. } =
-            request;
+        let ProduceRequest {
+            version,
+            correlation_id,
+            transactional_id,
+            acks,
+            topics,
+            ..
+        } = request;
         let transactional_id = transactional_id.map(Arc::<str>::from);
         let allowed = match acks {
             -1..=1 => Ok(()),
-            _ => Err(KafkaError::new(INVALID_REQUIRED_ACKS, "acks must be 0, 1 or -1")),
+            _ => Err(KafkaError::new(
+                INVALID_REQUIRED_ACKS,
+                "acks must be 0, 1 or -1",
+            )),
         };
         let (request, topic_count) = (pending.requests.len(), topics.len());
         let expects_response = acks != 0;
-        let waiting = PendingRequest { version, correlation_id, expects_response, topic_count };
+        let waiting = PendingRequest {
+            version,
+            correlation_id,
+            expects_response,
+            topic_count,
+        };
         pending.requests.push(waiting);
         for (name, partitions) in topics {
             let mut topic = allowed.clone().and_then(|()| cache.topic(client, name));
-            let shared_name = topic.as_ref().map_or_else(|_| name.into(), |it| it.name.clone());
+            let shared_name = topic
+                .as_ref()
+                .map_or_else(|_| name.into(), |it| it.name.clone());
             pending.topics.push((shared_name, partitions.len()));
             for ProducePartition { index, batch } in partitions {
                 let mut destination = find_destination(&topic, index);
                 // The client may know the topic or the partition from a broker that is further ahead.
-                if destination.as_ref().is_err_and(|it| it.code == UNKNOWN_TOPIC_OR_PARTITION) {
+                if destination
+                    .as_ref()
+                    .is_err_and(|it| it.code == UNKNOWN_TOPIC_OR_PARTITION)
+                {
                     if refreshed.is_none() {
                         refreshed = Some(refresh(client).await);
                         cache.refresh(handle);
@@ -315,7 +368,12 @@ async fn route<'a>(
                     ))
                     .await;
                 }
-                batches.push(RoutedBatch { request, index, destination, bytes: batch });
+                batches.push(RoutedBatch {
+                    request,
+                    index,
+                    destination,
+                    bytes: batch,
+                });
             }
             if !is_small {
                 consume_budget().await;
@@ -336,8 +394,13 @@ async fn with_transaction(
         "a request must have a transactional id exactly if its batches are transactional",
     );
     let transaction = transaction.ok_or_else(|| KafkaError::new(INVALID_TXN_STATE, text))?;
-    let branch = transaction.branch(client, destination.partition, refreshed).await?;
-    Ok(Destination { transaction: Some((transaction, branch)), ..destination })
+    let branch = transaction
+        .branch(client, destination.partition, refreshed)
+        .await?;
+    Ok(Destination {
+        transaction: Some((transaction, branch)),
+        ..destination
+    })
 }
 
 /// Returns a retriable error.
@@ -361,7 +424,12 @@ fn find_destination(
 
 impl BatchAppender<'_> {
     fn add(&mut self, batch: RoutedBatch<'_>) -> (i32, BatchResult) {
-        let RoutedBatch { request, index, destination, bytes } = batch;
+        let RoutedBatch {
+            request,
+            index,
+            destination,
+            bytes,
+        } = batch;
         if request != self.request {
             (self.request, self.remaining) = (request, STORED_BYTES_MAX);
         }
@@ -369,16 +437,26 @@ impl BatchAppender<'_> {
         let mut added = destination.and_then(|destination| self.add_records(&destination, bytes));
         self.bytes += remaining - self.remaining;
         if remaining < STORED_BYTES_MAX && added.as_ref().is_err_and(|it| *it == too_large()) {
-            added = Err(retriable("other batches of the request have used up its size limit"));
+            added = Err(retriable(
+                "other batches of the request have used up its size limit",
+            ));
         }
         (index, added)
     }
 
     fn add_records(&mut self, destination: &Destination, bytes: &[u8]) -> BatchResult {
-        let Destination { ref topic, partition, requires_key, uses_log_append_time, .. } =
-            *destination;
+        let Destination {
+            ref topic,
+            partition,
+            requires_key,
+            uses_log_append_time,
+            ..
+        } = *destination;
         let (transaction, branch) = destination.transaction.clone().unzip();
-        let remaining = self.remaining.checked_sub(BATCH_COST).ok_or_else(too_large)?;
+        let remaining = self
+            .remaining
+            .checked_sub(BATCH_COST)
+            .ok_or_else(too_large)?;
         // An invalid batch uses up the request's whole size limit, which prevents endless decompression.
         let batch = ProducedBatch::parse(bytes, remaining).inspect_err(|_| self.remaining = 0)?;
         let (mut cost, mut index, mut without_key) = (batch.size(), 0, Vec::new());
@@ -395,11 +473,22 @@ impl BatchAppender<'_> {
             Ok(())
         });
         self.remaining = remaining.saturating_sub(cost.max(batch.decompress_cost));
-        checked.and_then(|()| if cost <= remaining { Ok(()) } else { Err(too_large()) })?;
+        checked.and_then(|()| {
+            if cost <= remaining {
+                Ok(())
+            } else {
+                Err(too_large())
+            }
+        })?;
         if !without_key.is_empty() {
-            let error =
-                KafkaError::new(INVALID_RECORD, "the topic is compacted: give each record a key");
-            return Err(KafkaError { records: without_key, ..error });
+            let error = KafkaError::new(
+                INVALID_RECORD,
+                "the topic is compacted: give each record a key",
+            );
+            return Err(KafkaError {
+                records: without_key,
+                ..error
+            });
         }
         if self.client.handle.is_remote(partition) {
             return Err(KafkaError::new(
@@ -416,17 +505,28 @@ impl BatchAppender<'_> {
         let added = batch.for_each(|entry| {
             let sequence = sequence.as_mut().map(|(producer, next)| {
                 *next += 1;
-                ProducerSequence { producer, sequence: *next }
+                ProducerSequence {
+                    producer,
+                    sequence: *next,
+                }
             });
             let [first_buffer, second_buffer] = &mut self.attributes;
             let attributes = match entry.timestamp_ms.filter(|_| !uses_log_append_time) {
                 Some(time_ms) => entry.attributes.with_timestamp(time_ms, first_buffer),
                 None => entry.attributes,
             };
-            let attributes =
-                branch.map_or(attributes, |branch| attributes.with_branch(branch, second_buffer));
+            let attributes = branch.map_or(attributes, |branch| {
+                attributes.with_branch(branch, second_buffer)
+            });
             let record = Record::new(topic.as_str(), entry.key.unwrap_or_default(), entry.payload);
-            self.writer.add_to_partition(partition, &Record { sequence, attributes, ..record })?;
+            self.writer.add_to_partition(
+                partition,
+                &Record {
+                    sequence,
+                    attributes,
+                    ..record
+                },
+            )?;
             Ok(())
         });
         // The store can refuse any record, for example because of a quota.
@@ -437,7 +537,14 @@ impl BatchAppender<'_> {
         }
         added?;
         let (count, producer) = (batch.count, sequence);
-        Ok(BatchPosition { partition, first, count, producer, uses_log_append_time, transaction })
+        Ok(BatchPosition {
+            partition,
+            first,
+            count,
+            producer,
+            uses_log_append_time,
+            transaction,
+        })
     }
 
     /// Returns the store's id for a producer, and the store's sequence number before the batch.
@@ -447,15 +554,26 @@ impl BatchAppender<'_> {
         topic: &Pattern,
         partition: PartitionId,
     ) -> Result<(Arc<str>, u64), KafkaError> {
-        let KafkaClient { handle, first_sequences, .. } = self.client;
+        let KafkaClient {
+            handle,
+            first_sequences,
+            ..
+        } = self.client;
         let id = self.cache.producer_id(handle, producer, topic);
         let highest = handle.highest_sequence(&id, partition);
         if highest.is_none()
-            && !first_sequences.lock().accepts((id.clone(), partition), producer.sequence)
+            && !first_sequences
+                .lock()
+                .accepts((id.clone(), partition), producer.sequence)
         {
-            return Err(retriable("an earlier batch of this producer may not be stored yet"));
+            return Err(retriable(
+                "an earlier batch of this producer may not be stored yet",
+            ));
         }
-        Ok((id, unwrap_sequence(producer.sequence, highest.unwrap_or_default())))
+        Ok((
+            id,
+            unwrap_sequence(producer.sequence, highest.unwrap_or_default()),
+        ))
     }
 }
 
@@ -463,8 +581,10 @@ impl BatchAppender<'_> {
 /// to `reference`.
 fn unwrap_sequence(sequence: i32, reference: u64) -> u64 {
     let sequence = u64::from(sequence.cast_unsigned());
-    let wraps =
-        reference.saturating_add(SEQUENCE_MODULUS / 2).saturating_sub(sequence) / SEQUENCE_MODULUS;
+    let wraps = reference
+        .saturating_add(SEQUENCE_MODULUS / 2)
+        .saturating_sub(sequence)
+        / SEQUENCE_MODULUS;
     (wraps * SEQUENCE_MODULUS).min(u64::MAX / 2) + sequence
 }
 
@@ -472,7 +592,14 @@ impl PendingProduce {
     /// Waits until the records are stored. Returns the frames of the responses, and an error if the connection must be
     /// closed after they are written.
     pub(super) async fn respond(self, client: &KafkaClient) -> (Vec<u8>, io::Result<()>) {
-        let Self { received_ms, appends, requests, topics, batches, .. } = self;
+        let Self {
+            received_ms,
+            appends,
+            requests,
+            topics,
+            batches,
+            ..
+        } = self;
         let (mut partitions, mut results) = (Vec::new(), Vec::new());
         for append in appends {
             partitions.push(append.partition);
@@ -482,7 +609,13 @@ impl PendingProduce {
         let (stats, mut is_caught_up) = (client.server.shared.store.stats(), None);
         let (mut out, mut refreshed) = (Encoder::new(0), None);
         out.bytes.clear();
-        for PendingRequest { version, correlation_id, expects_response, topic_count } in requests {
+        for PendingRequest {
+            version,
+            correlation_id,
+            expects_response,
+            topic_count,
+        } in requests
+        {
             let (start, mut first_error) = (out.bytes.len(), None);
             out.version = version;
             out.i32(0).i32(correlation_id).count(topic_count);
@@ -493,14 +626,18 @@ impl PendingProduce {
                         let added = added?;
                         let position = partitions.binary_search(&added.partition).ok();
                         let offset = base_offset(&added, position.map(|it| &results[it]));
-                        if offset.as_ref().is_err_and(|it| it.code == OUT_OF_ORDER_SEQUENCE_NUMBER)
+                        if offset
+                            .as_ref()
+                            .is_err_and(|it| it.code == OUT_OF_ORDER_SEQUENCE_NUMBER)
                         {
                             let confirming =
                                 confirm_gap(client, &added, &partitions, &mut is_caught_up);
                             Box::pin(confirming).await?;
                         }
                         if let Some(transaction) = &added.transaction
-                            && offset.as_ref().is_err_and(|it| it.code == NOT_LEADER_OR_FOLLOWER)
+                            && offset
+                                .as_ref()
+                                .is_err_and(|it| it.code == NOT_LEADER_OR_FOLLOWER)
                         {
                             // The leader may have refused the batch because its transaction has ended.
                             Box::pin(refresh_once(client, &mut refreshed)).await?;
@@ -510,10 +647,16 @@ impl PendingProduce {
                         let offset = offset?;
                         stats.records_stored.inc_by(added.count.into());
                         if let Some((producer, _)) = added.producer {
-                            client.first_sequences.lock().remove(&(producer, added.partition));
+                            client
+                                .first_sequences
+                                .lock()
+                                .remove(&(producer, added.partition));
                         }
-                        let time_ms =
-                            if added.uses_log_append_time { received_ms } else { NO_TIMESTAMP };
+                        let time_ms = if added.uses_log_append_time {
+                            received_ms
+                        } else {
+                            NO_TIMESTAMP
+                        };
                         Ok::<_, KafkaError>((offset, time_ms))
                     };
                     let stored = outcome.await;
@@ -521,7 +664,11 @@ impl PendingProduce {
                     let (offset, time_ms) = *stored.as_ref().unwrap_or(&(-1, NO_TIMESTAMP));
                     out.i32(index).i16(code).i64(offset).since(2).i64(time_ms);
                     // Without a log start offset, the Java client repeats a batch for ever after this error.
-                    let log_start = if code == error::UNKNOWN_PRODUCER_ID { 0 } else { -1 };
+                    let log_start = if code == error::UNKNOWN_PRODUCER_ID {
+                        0
+                    } else {
+                        -1
+                    };
                     let records = stored.as_ref().err().map_or(&[][..], |it| &it.records);
                     out.since(5).i64(log_start).since(8).count(records.len());
                     for (position, record) in records.iter().enumerate() {
@@ -532,7 +679,9 @@ impl PendingProduce {
                             .nullable_string(text.filter(|_| position == 0));
                     }
                     out.since(8).nullable_string(text);
-                    let error = stored.err().filter(|it| it.code != DUPLICATE_SEQUENCE_NUMBER);
+                    let error = stored
+                        .err()
+                        .filter(|it| it.code != DUPLICATE_SEQUENCE_NUMBER);
                     first_error = first_error.or(error);
                 }
             }
@@ -550,7 +699,10 @@ impl PendingProduce {
                 Some(error) => error.message,
                 None => continue,
             };
-            return (out.bytes, Err(io::Error::new(io::ErrorKind::InvalidData, reason)));
+            return (
+                out.bytes,
+                Err(io::Error::new(io::ErrorKind::InvalidData, reason)),
+            );
         }
         (out.bytes, Ok(()))
     }
@@ -566,7 +718,9 @@ async fn confirm_gap(
     is_caught_up: &mut Option<bool>,
 ) -> Result<(), KafkaError> {
     if is_caught_up.is_none() {
-        let barrier = client.handle.strict_read_barrier(ReadScope::Partitions(partitions));
+        let barrier = client
+            .handle
+            .strict_read_barrier(ReadScope::Partitions(partitions));
         *is_caught_up = Some(barrier.await.is_ok());
     }
     let is_missing = |(producer, last): &(Arc<str>, u64)| {
@@ -595,8 +749,14 @@ fn base_offset(
     result: Option<&Result<AppendResult, KafkaError>>,
 ) -> Result<i64, KafkaError> {
     let unknown = || KafkaError::new(REQUEST_TIMED_OUT, "the partition has not responded");
-    let result = result.ok_or_else(unknown)?.as_ref().map_err(KafkaError::clone)?;
-    match (result.get(added.first), result.get(added.first + added.count - 1)) {
+    let result = result
+        .ok_or_else(unknown)?
+        .as_ref()
+        .map_err(KafkaError::clone)?;
+    match (
+        result.get(added.first),
+        result.get(added.first + added.count - 1),
+    ) {
         (_, Some(AppendOutcome::OutOfOrder(next))) => {
             let next = next.saturating_sub(1) % SEQUENCE_MODULUS;
             let text = format!("the sequence number {next} must come first");
@@ -605,9 +765,10 @@ fn base_offset(
         (Some(AppendOutcome::Stored(offset)), _) => Ok(offset.0.cast_signed()),
         // The sequence number is older than the partition remembers. Gaps are refused, so the batch must have been
         // stored. Clients treat this code as a success.
-        (Some(AppendOutcome::TooOld(_)), _) => {
-            Err(KafkaError::new(DUPLICATE_SEQUENCE_NUMBER, "the batch was stored before"))
-        }
+        (Some(AppendOutcome::TooOld(_)), _) => Err(KafkaError::new(
+            DUPLICATE_SEQUENCE_NUMBER,
+            "the batch was stored before",
+        )),
         _ => Err(unknown()),
     }
 }
@@ -621,7 +782,13 @@ mod tests {
         assert_eq!(unwrap_sequence(7, 0), 7);
         assert_eq!(unwrap_sequence(i32::MAX, 0), SEQUENCE_MODULUS - 1);
         assert_eq!(unwrap_sequence(0, SEQUENCE_MODULUS - 5), SEQUENCE_MODULUS);
-        assert_eq!(unwrap_sequence(i32::MAX - 3, SEQUENCE_MODULUS + 100), SEQUENCE_MODULUS - 4);
-        assert_eq!(unwrap_sequence(100, 3 * SEQUENCE_MODULUS + 100), 3 * SEQUENCE_MODULUS + 100);
+        assert_eq!(
+            unwrap_sequence(i32::MAX - 3, SEQUENCE_MODULUS + 100),
+            SEQUENCE_MODULUS - 4
+        );
+        assert_eq!(
+            unwrap_sequence(100, 3 * SEQUENCE_MODULUS + 100),
+            3 * SEQUENCE_MODULUS + 100
+        );
     }
 }

@@ -47,7 +47,10 @@ impl ProduceCache {
     pub(super) fn refresh(&mut self, handle: &StoreHandle) {
         let streams_version = handle.streams_version();
         if streams_version != self.streams_version {
-            *self = Self { streams_version, ..Self::default() };
+            *self = Self {
+                streams_version,
+                ..Self::default()
+            };
         }
     }
 
@@ -62,14 +65,21 @@ impl ProduceCache {
             return Ok(cached.clone());
         }
         let topic = to_pattern(name)?;
-        if topic.as_literal().is_none_or(|topic| topic.starts_with(TOPIC_PREFIX)) {
+        if topic
+            .as_literal()
+            .is_none_or(|topic| topic.starts_with(TOPIC_PREFIX))
+        {
             let text = "records can be written to a topic, but not to a pattern or a queue";
             return Err(KafkaError::new(INVALID_TOPIC, text));
         }
         client.handle.authorize_write(topic.as_str())?;
         let layout = layout(client, &topic)?;
         self.reserve(2 * name.len() + size_of_val(&layout.partitions[..]));
-        let cached = Arc::new(CachedTopic { name: name.into(), topic, layout });
+        let cached = Arc::new(CachedTopic {
+            name: name.into(),
+            topic,
+            layout,
+        });
         self.topics.insert(cached.name.clone(), cached.clone());
         Ok(cached)
     }
@@ -94,7 +104,10 @@ impl ProduceCache {
 
     fn reserve(&mut self, bytes: usize) {
         if self.bytes >= BYTES_MAX {
-            *self = Self { streams_version: self.streams_version, ..Self::default() };
+            *self = Self {
+                streams_version: self.streams_version,
+                ..Self::default()
+            };
         }
         self.bytes += ENTRY_BYTES + bytes;
     }

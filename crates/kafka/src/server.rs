@@ -74,11 +74,18 @@ impl KafkaServer {
     /// Reserves memory for a request or a response without records, if it is large. The bytes are already in memory,
     /// so waiting would not help. An error closes the connection instead, and the client retries.
     pub(super) fn reserve(&self, bytes: usize) -> io::Result<Option<OwnedSemaphorePermit>> {
-        let acquire = || self.other_budget.clone().try_acquire_many_owned(bytes as u32);
-        (bytes > LARGE_BYTES).then(acquire).transpose().map_err(|_| {
-            let text = "other clients use all memory for large requests and responses";
-            io::Error::new(io::ErrorKind::InvalidData, text)
-        })
+        let acquire = || {
+            self.other_budget
+                .clone()
+                .try_acquire_many_owned(bytes as u32)
+        };
+        (bytes > LARGE_BYTES)
+            .then(acquire)
+            .transpose()
+            .map_err(|_| {
+                let text = "other clients use all memory for large requests and responses";
+                io::Error::new(io::ErrorKind::InvalidData, text)
+            })
     }
 }
 
@@ -118,16 +125,26 @@ impl KafkaClient {
     /// librdkafka waits forever for the coordinator of a transaction's offsets if that is no longer listed (its issue 5511).
     /// Other accounts do not, because tools that ask all brokers, as for a list of groups, wait for the dead ones.
     pub(super) fn listed_nodes(&self) -> Vec<KafkaNode> {
-        self.to_nodes(self.handle.kafka_addresses(self.handle.has_transactional_ids()))
+        self.to_nodes(
+            self.handle
+                .kafka_addresses(self.handle.has_transactional_ids()),
+        )
     }
 
     fn to_nodes(&self, mut brokers: BTreeMap<BrokerId, Vec<String>>) -> Vec<KafkaNode> {
         // The metadata may not have this broker's current addresses yet.
-        brokers.insert(self.handle.broker_and_leader().0, self.server.advertised.clone());
+        brokers.insert(
+            self.handle.broker_and_leader().0,
+            self.server.advertised.clone(),
+        );
         let node = |(id, addresses): (BrokerId, Vec<String>)| {
             let address = addresses.get(self.listener).or(addresses.first())?;
             let port = address.rsplit_once(':')?.1.parse().ok()?;
-            Some(KafkaNode { id: node_id(id), host: host_of(address).to_owned(), port })
+            Some(KafkaNode {
+                id: node_id(id),
+                host: host_of(address).to_owned(),
+                port,
+            })
         };
         brokers.into_iter().filter_map(node).collect()
     }
@@ -135,7 +152,9 @@ impl KafkaClient {
     /// Returns the coordinator of all groups and transactions.
     pub(super) fn coordinator(&self) -> Option<KafkaNode> {
         let id = node_id(self.server.shared.store.coordinator()?);
-        self.to_nodes(self.handle.kafka_addresses(true)).into_iter().find(|node| node.id == id)
+        self.to_nodes(self.handle.kafka_addresses(true))
+            .into_iter()
+            .find(|node| node.id == id)
     }
 
     pub(super) fn own_node_id(&self) -> i32 {

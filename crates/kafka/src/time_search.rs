@@ -39,7 +39,11 @@ struct TimeIndex {
 
 fn merge(first: CreateTimeRange, second: CreateTimeRange) -> CreateTimeRange {
     let time_ms_max = first.time_ms_max.max(second.time_ms_max);
-    CreateTimeRange { end: second.end, bytes: first.bytes + second.bytes, time_ms_max }
+    CreateTimeRange {
+        end: second.end,
+        bytes: first.bytes + second.bytes,
+        time_ms_max,
+    }
 }
 
 impl TimeIndex {
@@ -57,7 +61,9 @@ impl TimeIndex {
         }
         if self.ranges.len() >= RANGES_MAX {
             let pairs = self.ranges.chunks(2);
-            self.ranges = pairs.filter_map(|pair| pair.iter().copied().reduce(merge)).collect();
+            self.ranges = pairs
+                .filter_map(|pair| pair.iter().copied().reduce(merge))
+                .collect();
             self.doublings += 1;
         }
     }
@@ -99,10 +105,13 @@ impl TimeIndexes {
         mut offsets: Range<Offset>,
         time_ms: i64,
     ) -> Result<Option<Range<Offset>>, KafkaError> {
-        let start = handle.partition(id).map_or(Offset(0), |partition| partition.start);
+        let start = handle
+            .partition(id)
+            .map_or(Offset(0), |partition| partition.start);
         while !offsets.is_empty() {
-            let (found, end) =
-                self.with_index(id, |index| (index.find(offsets.start, time_ms), index.end()));
+            let (found, end) = self.with_index(id, |index| {
+                (index.find(offsets.start, time_ms), index.end())
+            });
             if let Some(found) = found {
                 return Ok(Some(found).filter(|found| found.start < offsets.end));
             }
@@ -140,20 +149,34 @@ pub(super) async fn offset_for_timestamp(
     indexes.remove_deleted(handle);
     let mut range = handle.offset_range(pattern, partition).await?;
     if isolation == IsolationLevel::ReadUncommitted {
-        range.end = handle.partition(partition).map_or(range.end, |it| it.high_watermark);
+        range.end = handle
+            .partition(partition)
+            .map_or(range.end, |it| it.high_watermark);
     }
     match time_ms {
         LATEST => return Ok((NO_TIMESTAMP, range.end.0.cast_signed())),
         EARLIEST => return Ok((NO_TIMESTAMP, range.start.0.cast_signed())),
         // Later versions of ListOffsets define more sentinels, which some clients send in any version.
-        ..0 => return Err(KafkaError::new(UNSUPPORTED_VERSION, "unknown sentinel timestamp")),
+        ..0 => {
+            return Err(KafkaError::new(
+                UNSUPPORTED_VERSION,
+                "unknown sentinel timestamp",
+            ));
+        }
         _ => {}
     }
-    let (filter, mut from, mut found) =
-        (handle.filter(pattern)?.with_isolation(isolation), range.start, None);
+    let (filter, mut from, mut found) = (
+        handle.filter(pattern)?.with_isolation(isolation),
+        range.start,
+        None,
+    );
     while found.is_none() && from < range.end {
-        let candidates = indexes.find(handle, partition, from..range.end, time_ms).await?;
-        let Some(Range { start, end }) = candidates else { break };
+        let candidates = indexes
+            .find(handle, partition, from..range.end, time_ms)
+            .await?;
+        let Some(Range { start, end }) = candidates else {
+            break;
+        };
         let reading = handle.read_from((partition, start), &filter, |offset, record| {
             let record_ms = record.create_time_ms();
             found = (record_ms >= time_ms).then_some((record_ms, offset.0.cast_signed()));
@@ -169,7 +192,11 @@ mod tests {
     use super::*;
 
     fn range(end: u64, time_ms_max: i64) -> CreateTimeRange {
-        CreateTimeRange { end: Offset(end), bytes: READ_BYTES, time_ms_max }
+        CreateTimeRange {
+            end: Offset(end),
+            bytes: READ_BYTES,
+            time_ms_max,
+        }
     }
 
     #[test]

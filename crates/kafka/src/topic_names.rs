@@ -39,7 +39,9 @@ pub(super) fn to_pattern(name: &str) -> Result<Pattern, KafkaError> {
 
 /// If `text` begins with an escape of the form `_xHH_`, returns the byte that it encodes.
 fn parse_escape(text: &[u8]) -> Option<u8> {
-    let [b'_', b'x', high, low, b'_', ..] = text else { return None };
+    let [b'_', b'x', high, low, b'_', ..] = text else {
+        return None;
+    };
     let digit = |digit: &u8| char::from(*digit).to_digit(16);
     u8::try_from(digit(high)? * 16 + digit(low)?).ok()
 }
@@ -98,7 +100,10 @@ mod tests {
             assert_eq!(to_pattern(kafka), to_pattern(native));
             assert_eq!(to_pattern(kafka).expect("valid").as_str(), native);
         }
-        assert_eq!(to_pattern("a..b").map_err(|error| error.code), Err(INVALID_TOPIC));
+        assert_eq!(
+            to_pattern("a..b").map_err(|error| error.code),
+            Err(INVALID_TOPIC)
+        );
     }
 
     proptest! {

@@ -50,7 +50,9 @@ pub(super) struct TopicPartition {
 /// Whether a topic or pattern exists, by this broker's metadata.
 pub(super) fn exists(client: &KafkaClient, pattern: &Pattern) -> bool {
     pattern.as_literal().is_none_or(|topic| {
-        IMPLICIT_PREFIXES.iter().any(|prefix| topic.starts_with(*prefix))
+        IMPLICIT_PREFIXES
+            .iter()
+            .any(|prefix| topic.starts_with(*prefix))
             || client.handle.is_known_topic(topic)
     })
 }
@@ -67,9 +69,14 @@ pub(super) fn layout(client: &KafkaClient, pattern: &Pattern) -> Result<TopicLay
 
 /// Returns the id of the partition that has the number `index`.
 pub(super) fn partition_at(layout: &TopicLayout, index: i32) -> Result<PartitionId, KafkaError> {
-    let id = usize::try_from(index).ok().and_then(|index| layout.partitions.get(index));
+    let id = usize::try_from(index)
+        .ok()
+        .and_then(|index| layout.partitions.get(index));
     id.copied().ok_or_else(|| {
-        let text = format!("the topic has {} partitions, counted from 0", layout.partitions.len());
+        let text = format!(
+            "the topic has {} partitions, counted from 0",
+            layout.partitions.len()
+        );
         KafkaError::new(UNKNOWN_TOPIC_OR_PARTITION, text)
     })
 }
@@ -91,7 +98,10 @@ pub(super) async fn readable_partitions<T>(
     for (name, requested) in topics {
         let (pattern, first) = (authorize_read(client, name), found.len());
         found.extend(look_up(client, &pattern, requested.clone().map(index_of)));
-        if found[first..].iter().any(|it| matches!(it, Err(UNKNOWN_TOPIC_OR_PARTITION))) {
+        if found[first..]
+            .iter()
+            .any(|it| matches!(it, Err(UNKNOWN_TOPIC_OR_PARTITION)))
+        {
             if refreshed.is_none() {
                 refreshed = Some(refresh(client).await.map_err(|error| error.code));
             }
@@ -110,7 +120,9 @@ fn look_up(
     indexes: impl Iterator<Item = i32>,
 ) -> Vec<Result<TopicPartition, ErrorCode>> {
     let topic = pattern.clone().and_then(|pattern| {
-        layout(client, &pattern).map(|layout| (pattern, layout)).map_err(|error| error.code)
+        layout(client, &pattern)
+            .map(|layout| (pattern, layout))
+            .map_err(|error| error.code)
     });
     let find = |index: i32| -> Result<TopicPartition, ErrorCode> {
         let (pattern, layout) = topic.as_ref().map_err(|code| *code)?;
@@ -129,7 +141,9 @@ fn look_up(
 /// Checks that a name is valid, and that the client may read it.
 pub(super) fn authorize_read(client: &KafkaClient, name: &str) -> Result<Pattern, ErrorCode> {
     let check = |pattern: Pattern| {
-        client.handle.authorize_read(std::slice::from_ref(&pattern))?;
+        client
+            .handle
+            .authorize_read(std::slice::from_ref(&pattern))?;
         Ok(pattern)
     };
     to_pattern(name).and_then(check).map_err(|error| error.code)
@@ -139,14 +153,19 @@ pub(super) fn authorize_read(client: &KafkaClient, name: &str) -> Result<Pattern
 pub(super) fn authorize_use(client: &KafkaClient, name: &str) -> Result<Pattern, KafkaError> {
     let pattern = to_pattern(name)?;
     let allows = |permissions: &Acl| {
-        pattern.as_literal().is_some_and(|topic| permissions.can_write(topic.as_bytes()))
+        pattern
+            .as_literal()
+            .is_some_and(|topic| permissions.can_write(topic.as_bytes()))
             || !permissions.readable(&pattern).is_empty()
     };
     // The error names both permissions, because the request does not show whether the client is a producer or a
     // consumer.
     let required = format!("read {pattern}' or 'write {pattern}");
     let checked =
-        client.handle.principal().authorize(format_args!("use {pattern}"), required, allows);
+        client
+            .handle
+            .principal()
+            .authorize(format_args!("use {pattern}"), required, allows);
     checked.map_err(StoreError::from)?;
     Ok(pattern)
 }
@@ -159,13 +178,25 @@ pub(super) fn default_partitions(client: &KafkaClient) -> u32 {
 /// Returns the topics that the client may read, with their names. A name that is too long for Kafka is omitted, because
 /// sarama 1.22 discards the whole list if one topic has an error.
 async fn list_topics(client: &KafkaClient) -> Vec<(String, Result<Pattern, ErrorCode>)> {
-    if !client.handle.principal().acl().is_ok_and(|acl| acl.has_any(Permission::Read)) {
+    if !client
+        .handle
+        .principal()
+        .acl()
+        .is_ok_and(|acl| acl.has_any(Permission::Read))
+    {
         return Vec::new();
     }
-    let topics = client.handle.listed_topics(&Pattern::all()).await.unwrap_or_default();
-    let named =
-        topics.keys().filter_map(|it| Some((to_kafka_name(it), Ok(Pattern::new(it).ok()?))));
-    named.filter(|(name, _)| name.len() <= NAME_BYTES_MAX).collect()
+    let topics = client
+        .handle
+        .listed_topics(&Pattern::all())
+        .await
+        .unwrap_or_default();
+    let named = topics
+        .keys()
+        .filter_map(|it| Some((to_kafka_name(it), Ok(Pattern::new(it).ok()?))));
+    named
+        .filter(|(name, _)| name.len() <= NAME_BYTES_MAX)
+        .collect()
 }
 
 /// Returns the topics that a request names. Creates the missing ones if `auto_create` is set.
@@ -177,13 +208,21 @@ async fn find_topics(
     let (mut topics, mut missing) = (Vec::new(), BTreeSet::new());
     for name in names {
         let pattern = authorize_use(client, name).map_err(|error| error.code);
-        missing.extend(pattern.clone().ok().filter(|pattern| !exists(client, pattern)));
+        missing.extend(
+            pattern
+                .clone()
+                .ok()
+                .filter(|pattern| !exists(client, pattern)),
+        );
         topics.push((name.to_owned(), pattern));
     }
     if !missing.is_empty() {
         let codes = resolve_missing(client, missing, auto_create).await;
         for (_, topic) in &mut topics {
-            let code = topic.as_ref().ok().and_then(|pattern| codes.get(pattern).copied());
+            let code = topic
+                .as_ref()
+                .ok()
+                .and_then(|pattern| codes.get(pattern).copied());
             if let Some(code) = code.filter(|code| *code != NONE) {
                 *topic = Err(code);
             }
@@ -202,8 +241,13 @@ async fn resolve_missing(
     let is_current = refresh(client).await.is_ok();
     let acl = client.handle.principal().acl().ok().filter(|_| auto_create);
     let (mut codes, mut creations) = (BTreeMap::new(), Vec::new());
-    for pattern in missing.into_iter().filter(|pattern| !exists(client, pattern)) {
-        let may_create = acl.as_ref().is_some_and(|acl| acl.can_write(pattern.as_str().as_bytes()));
+    for pattern in missing
+        .into_iter()
+        .filter(|pattern| !exists(client, pattern))
+    {
+        let may_create = acl
+            .as_ref()
+            .is_some_and(|acl| acl.can_write(pattern.as_str().as_bytes()));
         if is_current && may_create && creations.len() < CONCURRENT_CHANGES_MAX {
             creations.push(create_with_defaults(client, pattern));
         } else if is_current && !may_create {
@@ -221,9 +265,14 @@ async fn create_with_defaults(client: &KafkaClient, pattern: Pattern) -> (Patter
     let Ok(topic) = Topic::new(pattern.as_str()) else {
         return (pattern, UNKNOWN_TOPIC_OR_PARTITION);
     };
-    let stream = NewStream { partitions: Some(default_partitions(client)), ..NewStream::default() };
+    let stream = NewStream {
+        partitions: Some(default_partitions(client)),
+        ..NewStream::default()
+    };
     let created = Box::pin(client.handle.create_topic(&topic, stream, false)).await;
-    let Err(error) = created else { return (pattern, NONE) };
+    let Err(error) = created else {
+        return (pattern, NONE);
+    };
     // The response has no field for the reason.
     tracing::debug!(%error, %topic, "a topic is not created");
     let code = match error {
@@ -248,19 +297,30 @@ pub(super) async fn metadata(
     let (nodes, listed, own_id) = (client.nodes(), client.listed_nodes(), client.own_node_id());
     out.throttle(3).count(listed.len());
     for node in &listed {
-        out.i32(node.id).string(&node.host).i32(node.port).since(1).nullable_string(None);
+        out.i32(node.id)
+            .string(&node.host)
+            .i32(node.port)
+            .since(1)
+            .nullable_string(None);
     }
-    out.since(2).string(&client.server.shared.store.cluster_name());
-    out.since(1).i32(client.coordinator().map_or(own_id, |node| node.id));
+    out.since(2)
+        .string(&client.server.shared.store.cluster_name());
+    out.since(1)
+        .i32(client.coordinator().map_or(own_id, |node| node.id));
     out.count(topics.len());
-    let (mut leaders, is_alive) =
-        (BTreeMap::new(), |id: &i32| nodes.iter().any(|node| node.id == *id));
+    let (mut leaders, is_alive) = (BTreeMap::new(), |id: &i32| {
+        nodes.iter().any(|node| node.id == *id)
+    });
     for (name, topic) in topics {
         let ids = match &topic {
             Ok(pattern) if !out.is_full() => client.handle.topic_layout(pattern).partitions,
             _ => Vec::new(),
         };
-        out.i16(topic.err().unwrap_or(NONE)).string(&name).since(1).i8(0).count(ids.len());
+        out.i16(topic.err().unwrap_or(NONE))
+            .string(&name)
+            .since(1)
+            .i8(0)
+            .count(ids.len());
         for (index, id) in (0..).zip(ids) {
             let (leader, replicas) = &*leaders.entry(id).or_insert_with(|| {
                 let replicas: Vec<_> = match client.handle.replicas_of(id) {
@@ -268,12 +328,25 @@ pub(super) async fn metadata(
                     None => nodes.iter().map(|node| node.id).collect(),
                 };
                 // Any replica is named if the leader is unknown or unreachable, because each accepts all requests.
-                let leader = client.handle.partition(id).and_then(|it| it.leader).map(node_id);
-                let mut candidates =
-                    leader.into_iter().chain([own_id]).chain(replicas.iter().copied());
-                (candidates.find(|id| replicas.contains(id) && is_alive(id)), replicas)
+                let leader = client
+                    .handle
+                    .partition(id)
+                    .and_then(|it| it.leader)
+                    .map(node_id);
+                let mut candidates = leader
+                    .into_iter()
+                    .chain([own_id])
+                    .chain(replicas.iter().copied());
+                (
+                    candidates.find(|id| replicas.contains(id) && is_alive(id)),
+                    replicas,
+                )
             });
-            out.i16(if leader.is_some() { NONE } else { LEADER_NOT_AVAILABLE });
+            out.i16(if leader.is_some() {
+                NONE
+            } else {
+                LEADER_NOT_AVAILABLE
+            });
             out.i32(index).i32(leader.unwrap_or(-1)).since(7).i32(-1);
             let (in_sync, offline): (Vec<_>, Vec<_>) = replicas.iter().copied().partition(is_alive);
             for (since, ids) in [(0, replicas), (0, &in_sync), (5, &offline)] {

@@ -68,7 +68,10 @@ struct OrderedRequest {
 impl ConnectionOrder {
     /// Returns the position of a connection that is accepted now.
     pub(super) fn next(&self, epoch: Option<CoordinatorEpoch>) -> ConnectionPosition {
-        ConnectionPosition { epoch, serial: self.next_serial.fetch_add(1, Ordering::Relaxed) }
+        ConnectionPosition {
+            epoch,
+            serial: self.next_serial.fetch_add(1, Ordering::Relaxed),
+        }
     }
 }
 
@@ -86,10 +89,19 @@ impl KafkaClient {
             connections.live = connections.serials.len();
         }
 
-        let account = self.handle.principal().account_name().unwrap_or_default().to_owned();
+        let account = self
+            .handle
+            .principal()
+            .account_name()
+            .unwrap_or_default()
+            .to_owned();
         let newest = connections
             .serials
-            .entry(OrderedRequest { account, producer, api_key: key as i16 })
+            .entry(OrderedRequest {
+                account,
+                producer,
+                api_key: key as i16,
+            })
             .or_insert(serial);
         *newest = serial.max(*newest);
         *newest > serial || epoch != *self.request_epoch.lock()
@@ -150,19 +162,29 @@ pub(super) async fn init_producer_id(
     current: Option<ProducerEpoch>,
     out: &mut Encoder,
 ) {
-    let timeout_ms =
-        u32::try_from(timeout_ms).ok().filter(|it| (1..=TRANSACTION_TIMEOUT_MS_MAX).contains(it));
+    let timeout_ms = u32::try_from(timeout_ms)
+        .ok()
+        .filter(|it| (1..=TRANSACTION_TIMEOUT_MS_MAX).contains(it));
     let result = match (transactional_id, timeout_ms) {
-        (None, _) => Ok(ProducerEpoch { id: rand::random::<i64>() & i64::MAX, epoch: 0 }),
+        (None, _) => Ok(ProducerEpoch {
+            id: rand::random::<i64>() & i64::MAX,
+            epoch: 0,
+        }),
         (Some(_), None) => Err(INVALID_TRANSACTION_TIMEOUT),
         (Some(id), Some(timeout_ms)) => {
             client
-                .coordinate(id, || false, async |it| it.init_producer(current, timeout_ms).await)
+                .coordinate(
+                    id,
+                    || false,
+                    async |it| it.init_producer(current, timeout_ms).await,
+                )
                 .await
         }
     };
-    let (code, ProducerEpoch { id, epoch }) =
-        (code(result, 4, out), result.unwrap_or(ProducerEpoch { id: -1, epoch: -1 }));
+    let (code, ProducerEpoch { id, epoch }) = (
+        code(result, 4, out),
+        result.unwrap_or(ProducerEpoch { id: -1, epoch: -1 }),
+    );
     out.throttle(0).i16(code).i64(id).i16(epoch).tagged_fields();
 }
 
@@ -186,7 +208,11 @@ pub(super) async fn add_partitions(
     let added = match found.iter().copied().collect::<Result<Vec<_>, _>>() {
         Ok(ids) => {
             client
-                .coordinate(id, || false, async |it| it.add_partitions(producer, &ids).await)
+                .coordinate(
+                    id,
+                    || false,
+                    async |it| it.add_partitions(producer, &ids).await,
+                )
                 .await
         }
         Err(_) => Err(OPERATION_NOT_ATTEMPTED),
@@ -214,11 +240,17 @@ fn writable_partitions(
         client.handle.authorize_write(topic.as_str())?;
         let layout = topics::layout(client, &topic)?;
         // The first partition of a pattern belongs to the stream `default`, which is refused.
-        client.handle.authorize_transactional_write(topics::partition_at(&layout, 0)?)?;
+        client
+            .handle
+            .authorize_transactional_write(topics::partition_at(&layout, 0)?)?;
         Ok(layout)
     });
     let layout = layout.map_err(|error| {
-        if error.code == NOT_LEADER_OR_FOLLOWER { COORDINATOR_NOT_AVAILABLE } else { error.code }
+        if error.code == NOT_LEADER_OR_FOLLOWER {
+            COORDINATOR_NOT_AVAILABLE
+        } else {
+            error.code
+        }
     });
     indexes.map(move |index| {
         topics::partition_at(layout.as_ref().map_err(|code| *code)?, index)
@@ -235,7 +267,9 @@ pub(super) async fn add_group(
 ) {
     let added = match client.state_handle(OFFSETS, group) {
         Ok(_) => {
-            client.coordinate(id, || false, async |it| it.add_group(producer, group).await).await
+            client
+                .coordinate(id, || false, async |it| it.add_group(producer, group).await)
+                .await
         }
         Err(code) => Err(code),
     };
@@ -255,8 +289,11 @@ pub(super) async fn commit_offsets(
     out: &mut Encoder,
 ) -> io::Result<()> {
     let (new, codes) = offsets::resolve_commit(client, topics.clone()).await;
-    let check_member =
-        || client.with_group(member.group, |group, _| group.check_transactional_commit(member));
+    let check_member = || {
+        client.with_group(member.group, |group, _| {
+            group.check_transactional_commit(member)
+        })
+    };
     let is_superseded = || client.is_superseded(producer, ApiKey::TxnOffsetCommit);
     let added = async {
         client.state_handle(OFFSETS, member.group)?;
@@ -271,8 +308,13 @@ pub(super) async fn commit_offsets(
     };
     let failure = client.close_if_superseded(added.await)?.err();
     // Not every client repeats this request after the first code.
-    let failure = failure
-        .map(|code| if code == CONCURRENT_TRANSACTIONS { COORDINATOR_NOT_AVAILABLE } else { code });
+    let failure = failure.map(|code| {
+        if code == CONCURRENT_TRANSACTIONS {
+            COORDINATOR_NOT_AVAILABLE
+        } else {
+            code
+        }
+    });
     offsets::put_commit_codes(topics, codes, failure, out.throttle(0));
     Ok(())
 }

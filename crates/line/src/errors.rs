@@ -45,11 +45,15 @@ pub(super) const HTTP_START_BYTES: usize = "OPTIONS ".len();
 /// Returns an error if `start`, the first bytes of a connection, begin an HTTP request. The connection must then be
 /// closed: any web page can make a browser send such a request, and the lines of its body would be executed.
 pub(super) fn reject_http(start: &[u8]) -> Option<WireError> {
-    const METHODS: [&str; 8] =
-        ["GET ", "HEAD ", "POST ", "PUT ", "PATCH ", "DELETE ", "OPTIONS ", "CONNECT "];
-    METHODS.iter().any(|method| start.starts_with(method.as_bytes())).then(|| {
-        ErrorCode::BadCommand.with_message(
-            "this port does not serve HTTP: use the port of --listen-http, 7070 by default",
-        )
-    })
+    const METHODS: [&str; 8] = [
+        "GET ", "HEAD ", "POST ", "PUT ", "PATCH ", "DELETE ", "OPTIONS ", "CONNECT ",
+    ];
+    METHODS
+        .iter()
+        .any(|method| start.starts_with(method.as_bytes()))
+        .then(|| {
+            ErrorCode::BadCommand.with_message(
+                "this port does not serve HTTP: use the port of --listen-http, 7070 by default",
+            )
+        })
 }

@@ -44,7 +44,16 @@ impl FetchRequest {
         if self.partition.is_none() {
             let covering = store.covering_partitions(std::slice::from_ref(&self.pattern));
             let visible = covering.into_iter().filter(|id| store.is_visible(*id));
-            let position = |id| (id, if next.contains(id) { next.get(id) } else { self.offset });
+            let position = |id| {
+                (
+                    id,
+                    if next.contains(id) {
+                        next.get(id)
+                    } else {
+                        self.offset
+                    },
+                )
+            };
             *next = visible.map(position).collect();
         }
     }
@@ -80,14 +89,18 @@ pub(crate) async fn fetch(
     let mut filter = store.filter(&request.pattern)?;
     // The client may know the partition from a broker that has learned of a new stream earlier than this one.
     // Of a partition on another broker, not even the start offset is known without a barrier.
-    let mut is_caught_up = request.partition.is_some_and(|id| store.partition(id).is_none())
+    let mut is_caught_up = request
+        .partition
+        .is_some_and(|id| store.partition(id).is_none())
         || !store.is_local(request.scope());
     if is_caught_up {
         store.read_barrier(request.scope()).await?;
     }
     // This receiver notices every commit from here on, so no commit is missed between a scan and the wait after it.
     let mut commits = store.commits();
-    let start = store.start_positions(&request.pattern, request.partition, request.offset).await?;
+    let start = store
+        .start_positions(&request.pattern, request.partition, request.offset)
+        .await?;
     let mut next: PartitionOffsets = start.into_iter().collect();
     let wait = Duration::from_millis(request.wait_ms.min(FETCH_WAIT_MS_MAX));
     let mut deadline = std::pin::pin!(tokio::time::sleep(wait));
@@ -145,7 +158,10 @@ pub(crate) async fn fetch(
         filter = store.filter(&request.pattern)?;
         request.update_partitions(store, &mut next);
     }
-    out.push(&Reply::End { count: sent, next: Some(next.iter().collect()) });
+    out.push(&Reply::End {
+        count: sent,
+        next: Some(next.iter().collect()),
+    });
     Ok(())
 }
 
@@ -230,14 +246,20 @@ pub(crate) async fn last(
     pattern: &Pattern,
     out: &mut WriteBuffer,
 ) -> Result<(), CommandError> {
-    store.read_barrier(ReadScope::Patterns(std::slice::from_ref(pattern))).await?;
+    store
+        .read_barrier(ReadScope::Patterns(std::slice::from_ref(pattern)))
+        .await?;
     let mut count = 0;
     let shows_headers = out.shows_headers();
     let attributes_of = |record: &Record<'_>| match shows_headers {
         true => record.attributes.to_buf(),
         false => RecordAttributes::NONE.to_buf(),
     };
-    let mut topics = store.latest(std::slice::from_ref(pattern)).await?.into_iter().peekable();
+    let mut topics = store
+        .latest(std::slice::from_ref(pattern))
+        .await?
+        .into_iter()
+        .peekable();
     while topics.peek().is_some() {
         // The response has the order of the names, but reading in that order would decode a batch for each record.
         let mut window: Vec<_> = topics.by_ref().take(LAST_WINDOW_TOPICS).collect();
@@ -248,8 +270,11 @@ pub(crate) async fn last(
                 if record.key.len() + record.payload.len() + record.attributes.size()
                     <= LAST_SMALL_BYTES
                 {
-                    let parts =
-                        (record.key.to_vec(), record.payload.to_vec(), attributes_of(record));
+                    let parts = (
+                        record.key.to_vec(),
+                        record.payload.to_vec(),
+                        attributes_of(record),
+                    );
                     small.insert((partition, offset), parts);
                 }
             });
@@ -273,7 +298,10 @@ pub(crate) async fn last(
                     out.push(&message(
                         partition,
                         offset,
-                        &Record { attributes: attributes_of(record).get(), ..*record },
+                        &Record {
+                            attributes: attributes_of(record).get(),
+                            ..*record
+                        },
                     ));
                 });
                 count += reading.await?;
@@ -295,11 +323,16 @@ pub(crate) async fn topics(
     pattern: &Pattern,
     out: &mut WriteBuffer,
 ) -> Result<(), CommandError> {
-    store.read_barrier(ReadScope::Patterns(std::slice::from_ref(pattern))).await?;
+    store
+        .read_barrier(ReadScope::Patterns(std::slice::from_ref(pattern)))
+        .await?;
     let counts = store.topics(pattern).await?;
     let count = counts.len() as u64;
     for (name, records) in counts {
-        out.push(&Reply::Topic { name: &name, records });
+        out.push(&Reply::Topic {
+            name: &name,
+            records,
+        });
         out.flush_when_large().await?;
     }
     out.push(&Reply::End { count, next: None });
@@ -314,12 +347,28 @@ pub(crate) async fn cluster(store: &StoreHandle, out: &mut WriteBuffer) {
     // status yet.
     brokers.retain(|broker| !broker.address.is_empty());
     for broker in &brokers {
-        let state = if broker.state == BrokerState::Alive { "alive" } else { "dead" };
+        let state = if broker.state == BrokerState::Alive {
+            "alive"
+        } else {
+            "dead"
+        };
         let (id, address) = (BrokerId(broker.id), &broker.address[..]);
         out.push(&Reply::Broker { id, address, state });
     }
-    for &PartitionView { id, leader, start, end, .. } in &partitions {
-        out.push(&Reply::Partition { id, leader, start, end });
+    for &PartitionView {
+        id,
+        leader,
+        start,
+        end,
+        ..
+    } in &partitions
+    {
+        out.push(&Reply::Partition {
+            id,
+            leader,
+            start,
+            end,
+        });
     }
     let count = (brokers.len() + partitions.len()) as u64;
     out.push(&Reply::End { count, next: None });

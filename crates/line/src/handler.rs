@@ -74,7 +74,9 @@ struct BatchReply {
 fn find_batch(batches: &mut [BatchReply], partition: PartitionId) -> Option<&mut BatchReply> {
     let index = match batches.get(partition.0 as usize) {
         Some(batch) if batch.partition == partition => partition.0 as usize,
-        _ => batches.binary_search_by_key(&partition, |batch| batch.partition).ok()?,
+        _ => batches
+            .binary_search_by_key(&partition, |batch| batch.partition)
+            .ok()?,
     };
     batches.get_mut(index)
 }
@@ -121,17 +123,19 @@ impl CommandHandler {
         let result = self.handle_all(queue).await;
         // The worker's messages are not returned to their queues if the broker itself ends the connection. The worker
         // may be alive, and can finish them on another connection.
-        let keep_in_flight =
-            result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut)
-                || self.server.store.stopping().is_cancelled()
-                || self.permit.evicted().is_cancelled()
-                || self.store.principal().acl().is_err();
+        let keep_in_flight = result
+            .as_ref()
+            .is_err_and(|error| error.kind() == io::ErrorKind::TimedOut)
+            || self.server.store.stopping().is_cancelled()
+            || self.permit.evicted().is_cancelled()
+            || self.store.principal().acl().is_err();
         if self.worker.has_in_flight() && !keep_in_flight {
             Box::pin(self.worker.nack_in_flight()).await;
         }
         result?;
         if let Err(auth_error) = self.store.principal().acl() {
-            self.out.push(&Reply::Err(errors::from_auth_error(&auth_error)));
+            self.out
+                .push(&Reply::Err(errors::from_auth_error(&auth_error)));
         } else if self.permit.evicted().is_cancelled() {
             self.out.push(&Reply::Err(ErrorCode::Busy.with_message(
                 "this broker has reached its limit of connections (--max-connections), and closed this one for another client: connect again, or to another broker",
@@ -195,7 +199,8 @@ impl CommandHandler {
         // There is nothing to do, so the client gets the buffered replies before this task sleeps.
         self.out.flush().await?;
         let subscribed = !self.subscriptions.is_empty();
-        self.permit.set_busy(subscribed || self.worker.has_in_flight());
+        self.permit
+            .set_busy(subscribed || self.worker.has_in_flight());
         let wake = tokio::select! {
             biased;
             queued = queue.recv() => queued.map_or(NextAction::End, NextAction::Work),
@@ -220,12 +225,15 @@ impl CommandHandler {
     fn push(&mut self) -> bool {
         let LineServer { store, fanout, .. } = &*self.server;
         let pushed =
-            self.push_encoder.push(&mut self.subscriptions, &self.store, fanout, &mut self.out);
+            self.push_encoder
+                .push(&mut self.subscriptions, &self.store, fanout, &mut self.out);
         let has_more = match pushed {
             Ok(pushed) => {
                 store.stats().records_pushed.inc_by(pushed.records);
                 for gap in pushed.gaps {
-                    store.events().warn("gap", format!("a subscriber skips records: {gap}"));
+                    store
+                        .events()
+                        .warn("gap", format!("a subscriber skips records: {gap}"));
                 }
                 pushed.has_more
             }
@@ -246,11 +254,14 @@ impl CommandHandler {
     fn report_stall(&mut self) {
         let error = self.subscriptions.read_error();
         self.stalled_since = error.map(|_| self.stalled_since.unwrap_or_else(Instant::now));
-        let is_stalled = self.stalled_since.is_some_and(|since| since.elapsed() >= STALL_DELAY);
+        let is_stalled = self
+            .stalled_since
+            .is_some_and(|since| since.elapsed() >= STALL_DELAY);
         if std::mem::replace(&mut self.has_reported_stall, is_stalled) != is_stalled {
-            let reason = error
-                .unwrap_or_default()
-                .replace(|character: char| character == '|' || character.is_control(), " ");
+            let reason = error.unwrap_or_default().replace(
+                |character: char| character == '|' || character.is_control(),
+                " ",
+            );
             self.out.push(&Reply::Stalled(reason.as_bytes()));
         }
     }
@@ -261,7 +272,12 @@ impl CommandHandler {
         if self.worker.has_pending_done()
             && !matches!(&work, WorkItem::Done(queue, receipts) if self.worker.can_batch_done(queue, receipts))
         {
-            self.flush_done(if let WorkItem::Command(line) = &work { line } else { b"" }).await;
+            self.flush_done(if let WorkItem::Command(line) = &work {
+                line
+            } else {
+                b""
+            })
+            .await;
         }
         match work {
             WorkItem::Done(queue, receipts) => self.worker.batch_done(queue, &receipts),
@@ -280,13 +296,19 @@ impl CommandHandler {
     }
 
     fn reply_error(&mut self, error: WireError) {
-        self.has_refusal.fetch_or(error.code == ErrorCode::Unavailable, Ordering::Relaxed);
+        self.has_refusal
+            .fetch_or(error.code == ErrorCode::Unavailable, Ordering::Relaxed);
         self.server.store.stats().commands_refused.inc();
         self.out.push(&Reply::Err(error));
     }
 
     async fn reply_to_run(&mut self, run: ProducePipeline) -> io::Result<()> {
-        let ProducePipeline { text, slots, errors, appends } = run;
+        let ProducePipeline {
+            text,
+            slots,
+            errors,
+            appends,
+        } = run;
         let mut batches = Vec::with_capacity(appends.len());
         for mut append in appends {
             let partition = append.partition;
@@ -301,10 +323,17 @@ impl CommandHandler {
             };
             let result = result.map_err(|error| errors::from_store_error(&error));
             let lines = AckLineEncoder::new(partition);
-            batches.push(BatchReply { partition, result, lines, replied: 0 });
+            batches.push(BatchReply {
+                partition,
+                result,
+                lines,
+                replied: 0,
+            });
         }
         let mut stored = 0;
-        let result = self.reply_to_slots(&text, slots, errors, &mut batches, &mut stored).await;
+        let result = self
+            .reply_to_slots(&text, slots, errors, &mut batches, &mut stored)
+            .await;
         self.server.store.stats().records_stored.inc_by(stored);
         result
     }
@@ -321,7 +350,12 @@ impl CommandHandler {
         for slot in slots {
             match slot {
                 ReplySlot::Batch { partition, topic } => match find_batch(batches, partition) {
-                    Some(BatchReply { result: Ok(result), lines, replied, .. }) => {
+                    Some(BatchReply {
+                        result: Ok(result),
+                        lines,
+                        replied,
+                        ..
+                    }) => {
                         let outcome = result.get(*replied);
                         *replied += 1;
                         match outcome {
@@ -343,7 +377,9 @@ impl CommandHandler {
                             None => self.reply_error(unknown_outcome()),
                         }
                     }
-                    Some(BatchReply { result: Err(error), .. }) => self.reply_error(error.clone()),
+                    Some(BatchReply {
+                        result: Err(error), ..
+                    }) => self.reply_error(error.clone()),
                     None => self.reply_error(unknown_outcome()),
                 },
                 ReplySlot::Refused => {
@@ -385,7 +421,9 @@ impl CommandHandler {
                 self.reply_positions(&offsets);
             }
             Command::ForgetConsumer { id } => {
-                self.store.change_cluster(ClusterChange::DeleteConsumer(id.to_owned())).await?;
+                self.store
+                    .change_cluster(ClusterChange::DeleteConsumer(id.to_owned()))
+                    .await?;
                 self.out.push(&Reply::Ok);
             }
             Command::Subscribe { pattern } => {
@@ -399,10 +437,24 @@ impl CommandHandler {
                 self.subscriber.take_if(|_| self.subscriptions.is_empty());
                 self.out.push(&Reply::Ok);
             }
-            Command::Ack { offset, partition, .. } => self.ack(partition, offset).await?,
-            Command::Fetch { pattern, offset, partition, max, wait_ms } => {
+            Command::Ack {
+                offset, partition, ..
+            } => self.ack(partition, offset).await?,
+            Command::Fetch {
+                pattern,
+                offset,
+                partition,
+                max,
+                wait_ms,
+            } => {
                 let pattern = parse_pattern(pattern)?;
-                let request = FetchRequest { pattern, offset, partition, max, wait_ms };
+                let request = FetchRequest {
+                    pattern,
+                    offset,
+                    partition,
+                    max,
+                    wait_ms,
+                };
                 fetch::fetch(&self.store, &request, &self.closed, &mut self.out).await?;
             }
             Command::Last { pattern } => {
@@ -433,7 +485,10 @@ impl CommandHandler {
                     let payload = serde_json::to_vec(setting).unwrap_or_default().into();
                     self.out.push(&Reply::Row { name, ms, payload });
                 }
-                self.out.push(&Reply::End { count: settings.len() as u64, next: None });
+                self.out.push(&Reply::End {
+                    count: settings.len() as u64,
+                    next: None,
+                });
             }
             Command::Join { .. } => {
                 let text = "this connection needs no join token: it has logged in, or authentication is off";
@@ -488,7 +543,10 @@ impl CommandHandler {
     }
 
     fn reply_positions(&mut self, positions: &PartitionOffsets) {
-        let visible = positions.iter().filter(|(id, _)| self.store.is_visible(*id)).collect();
+        let visible = positions
+            .iter()
+            .filter(|(id, _)| self.store.is_visible(*id))
+            .collect();
         self.out.push(&Reply::OkPositions(visible));
     }
 
@@ -507,12 +565,19 @@ impl CommandHandler {
         if !is_known && self.has_new_partitions(patterns) {
             // A new subscription starts at the end of the log. This broker's replica may lag, so wait
             // until it is up to date.
-            self.store.read_barrier(ReadScope::Patterns(patterns)).await?;
+            self.store
+                .read_barrier(ReadScope::Patterns(patterns))
+                .await?;
         }
-        let committed = self.consumer.as_ref().and_then(RegisteredConsumer::positions);
+        let committed = self
+            .consumer
+            .as_ref()
+            .and_then(RegisteredConsumer::positions);
         let start = committed.unwrap_or_else(|| self.store.ends(patterns));
-        self.store.subscribe(&mut self.subscriptions, pattern, start)?;
-        self.subscriber.get_or_insert_with(|| self.server.fanout.register());
+        self.store
+            .subscribe(&mut self.subscriptions, pattern, start)?;
+        self.subscriber
+            .get_or_insert_with(|| self.server.fanout.register());
         self.out.push(&Reply::Ok);
         Ok(())
     }
@@ -521,7 +586,11 @@ impl CommandHandler {
     fn has_new_partitions(&self, patterns: &[Pattern]) -> bool {
         let read = self.subscriptions.positions();
         self.subscriptions.is_empty()
-            || self.store.covering_partitions(patterns).into_iter().any(|id| !read.contains(id))
+            || self
+                .store
+                .covering_partitions(patterns)
+                .into_iter()
+                .any(|id| !read.contains(id))
     }
 
     async fn ack(&mut self, partition: PartitionId, offset: Offset) -> Result<(), CommandError> {
@@ -529,7 +598,9 @@ impl CommandHandler {
             let text = "ACK needs REGISTER_CONSUMER|id|1 before it on this connection";
             return Err(ErrorCode::NotRegistered.with_message(text).into());
         };
-        let ack_number = consumer.acknowledge(&mut self.subscriptions, partition, offset).await?;
+        let ack_number = consumer
+            .acknowledge(&mut self.subscriptions, partition, offset)
+            .await?;
         self.last_ack = ack_number.unwrap_or(self.last_ack);
         Ok(())
     }

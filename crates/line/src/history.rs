@@ -41,7 +41,8 @@ impl Rows {
     fn push(&mut self, name: &str, ms: i64, payload: &[u8]) {
         self.bytes.extend_from_slice(name.as_bytes());
         self.bytes.extend_from_slice(payload);
-        self.rows.push((name.len(), ms.try_into().unwrap_or_default(), payload.len()));
+        self.rows
+            .push((name.len(), ms.try_into().unwrap_or_default(), payload.len()));
     }
 }
 
@@ -50,11 +51,14 @@ impl From<Error> for CommandError {
         match error {
             Error::Querier(error) => error
                 .downcast()
-                .map_or_else(|error| StoreError::Internal(error.to_string()), |error| *error)
+                .map_or_else(
+                    |error| StoreError::Internal(error.to_string()),
+                    |error| *error,
+                )
                 .into(),
-            error => {
-                ErrorCode::BadCommand.with_message(&format!("{:.4096}", error.to_string())).into()
-            }
+            error => ErrorCode::BadCommand
+                .with_message(&format!("{:.4096}", error.to_string()))
+                .into(),
         }
     }
 }
@@ -109,7 +113,9 @@ fn query(
     )? {
         let name = series.labels.to_string();
         for (ms, value) in steps.times().zip(&series.values) {
-            value.as_ref().inspect(|value| rows.push(&name, ms, &value_to_json(value)));
+            value
+                .as_ref()
+                .inspect(|value| rows.push(&name, ms, &value_to_json(value)));
             if rows.bytes.len() + size_of_val(&rows.rows[..]) > QUERY_BYTES_MAX {
                 let text = format!(
                     "the result has over {} MiB: select fewer series, or a shorter time",
@@ -132,22 +138,38 @@ pub(crate) async fn handle(
     command: Command<'_>,
     out: &mut WriteBuffer,
 ) -> Result<(), CommandError> {
-    let pattern =
-        parse_pattern(if let Command::History { pattern, .. } = command { pattern } else { "#" })?;
+    let pattern = parse_pattern(if let Command::History { pattern, .. } = command {
+        pattern
+    } else {
+        "#"
+    })?;
     let sources = series::split_pattern(&pattern).map(|(sources, _)| sources);
-    store.authorize_read(&Vec::from_iter([pattern.clone()].into_iter().chain(sources)))?;
+    store.authorize_read(&Vec::from_iter(
+        [pattern.clone()].into_iter().chain(sources),
+    ))?;
     let Rows { bytes, rows } = match command {
-        Command::Query { times, step_ms, promql } => {
+        Command::Query {
+            times,
+            step_ms,
+            promql,
+        } => {
             let (times, promql) = (signed(times), promql.into_owned());
             let steps = EvalSteps::new(
                 *times.start(),
                 *times.end(),
                 step_ms.try_into().unwrap_or(i64::MAX),
             )?;
-            read(store, input_closed, move |reader, rows| query(reader, &promql, steps, rows))
-                .await?
+            read(store, input_closed, move |reader, rows| {
+                query(reader, &promql, steps, rows)
+            })
+            .await?
         }
-        Command::History { times, scope, after, .. } => {
+        Command::History {
+            times,
+            scope,
+            after,
+            ..
+        } => {
             let after = after.map(|(topic, ms)| (topic.to_owned(), ms.min(MS_MAX).cast_signed()));
             let page = read(store, input_closed, move |reader, rows| {
                 let mut found = match scope {
@@ -179,7 +201,10 @@ pub(crate) async fn handle(
         }
         _ => {
             let days = read(store, input_closed, |reader, rows| {
-                reader.days()?.into_iter().for_each(|day| rows.push("", day * DAY_MS, b""));
+                reader
+                    .days()?
+                    .into_iter()
+                    .for_each(|day| rows.push("", day * DAY_MS, b""));
                 Ok(())
             });
             days.await?

@@ -39,8 +39,10 @@ impl InFlightReceipts {
     /// Removes the messages of a receipt, whatever their attempt.
     pub(super) fn remove(&mut self, queue: &QueueName, receipt: Receipt) {
         let removed = receipt.ids();
-        while let Some(((name, _), &(existing, _))) =
-            self.receipts.range(..(queue.clone(), removed.end)).next_back()
+        while let Some(((name, _), &(existing, _))) = self
+            .receipts
+            .range(..(queue.clone(), removed.end))
+            .next_back()
             && name == queue
             && existing.ids().end > removed.start
         {
@@ -51,13 +53,21 @@ impl InFlightReceipts {
     }
 
     fn insert(&mut self, queue: &QueueName, ids: Range<u64>, attempt: u32) {
-        let Ok(count @ 1..) = u32::try_from(ids.end.saturating_sub(ids.start)) else { return };
-        let receipt = Receipt { id: ids.start, count, attempt };
-        self.receipts.insert((queue.clone(), ids.start), (receipt, self.inserted));
+        let Ok(count @ 1..) = u32::try_from(ids.end.saturating_sub(ids.start)) else {
+            return;
+        };
+        let receipt = Receipt {
+            id: ids.start,
+            count,
+            attempt,
+        };
+        self.receipts
+            .insert((queue.clone(), ids.start), (receipt, self.inserted));
         self.inserted += 1;
         if self.receipts.len() > 2 * RECEIPTS_RETAINED {
             let oldest_retained = self.inserted - RECEIPTS_RETAINED;
-            self.receipts.retain(|_, (_, serial)| *serial >= oldest_retained);
+            self.receipts
+                .retain(|_, (_, serial)| *serial >= oldest_retained);
         }
     }
 
@@ -88,7 +98,10 @@ mod tests {
         (0..2 * RECEIPTS_RETAINED as u64).for_each(|n| in_flight.add(&b, Receipt::new(2 * n, 1)));
         in_flight.add(&a, Receipt::new(7, 1));
         let queues = in_flight.into_queues();
-        assert_eq!((queues[&a].len(), queues[&b].len()), (1, RECEIPTS_RETAINED - 1));
+        assert_eq!(
+            (queues[&a].len(), queues[&b].len()),
+            (1, RECEIPTS_RETAINED - 1)
+        );
         assert!(queues[&b][0].id > 2 * RECEIPTS_RETAINED as u64);
     }
 

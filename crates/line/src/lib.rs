@@ -78,6 +78,12 @@ impl LineServer {
         let permits = (LONG_LINES_BYTES / limits.line_bytes_max).max(2);
         let long_lines = ConnectionLimiter::new(permits, LONG_LINE_GRACE, clock);
         let (fanout, response_budget) = (Arc::default(), Arc::default());
-        Arc::new(Self { store, limits, fanout, long_lines, response_budget })
+        Arc::new(Self {
+            store,
+            limits,
+            fanout,
+            long_lines,
+            response_budget,
+        })
     }
 }

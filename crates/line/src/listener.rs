@@ -78,8 +78,14 @@ pub async fn reject_while_starting(listener: Arc<TcpListener>) -> Infallible {
 pub async fn serve(listener: ClientListener, server: Arc<LineServer>) {
     let (store, acceptor) = (server.store.clone(), listener.acceptor.clone());
     let lingering = Arc::new(Semaphore::new(LINGERING_MAX));
-    let handler = LineConnectionHandler { server, acceptor, lingering };
-    listener.serve(store, "line protocol", EVICTION_TIMEOUTS, handler).await;
+    let handler = LineConnectionHandler {
+        server,
+        acceptor,
+        lingering,
+    };
+    listener
+        .serve(store, "line protocol", EVICTION_TIMEOUTS, handler)
+        .await;
 }
 
 struct LineConnectionHandler {
@@ -124,7 +130,12 @@ impl ConnectionHandler for LineConnectionHandler {
 
 /// Serves a new connection. If authentication is required, it holds `pre_auth_permit` until it logs in.
 async fn serve_socket(
-    AcceptedConnection { socket, permit, pre_auth_permit, .. }: AcceptedConnection,
+    AcceptedConnection {
+        socket,
+        permit,
+        pre_auth_permit,
+        ..
+    }: AcceptedConnection,
     acceptor: &MaybeTlsAcceptor,
     server: Arc<LineServer>,
 ) -> io::Result<()> {
@@ -132,12 +143,16 @@ async fn serve_socket(
     // The future is boxed, so that the memory of the handshake and the login is freed when they are over.
     let connecting = Box::pin(handshake(socket, acceptor, &server, &permit));
     let connected = match pre_auth_permit {
-        Some(pre_auth_permit) => {
-            pre_auth_permit.evicted().run_until_cancelled(connecting).await.unwrap_or(Ok(None))
-        }
+        Some(pre_auth_permit) => pre_auth_permit
+            .evicted()
+            .run_until_cancelled(connecting)
+            .await
+            .unwrap_or(Ok(None)),
         None => connecting.await,
     };
-    let Some(client) = connected? else { return Ok(()) };
+    let Some(client) = connected? else {
+        return Ok(());
+    };
     // The future is boxed, so that its memory is allocated only for an authenticated client.
     Box::pin(serve_client(client, server, permit)).await
 }
@@ -149,14 +164,27 @@ async fn handshake(
     server: &LineServer,
     permit: &Arc<ConnectionPermit>,
 ) -> io::Result<Option<AuthenticatedConnection>> {
-    let stream = open_stream(socket, permit, acceptor, &server.store, login::LOGIN_TIMEOUT).await?;
+    let stream = open_stream(
+        socket,
+        permit,
+        acceptor,
+        &server.store,
+        login::LOGIN_TIMEOUT,
+    )
+    .await?;
     let (reader, writer) = match stream {
         MaybeTlsStream::Plain(socket) if acceptor.is_required() => {
             let text = "this broker accepts only TLS (--tls required): give the program --ca";
             let (peer_ip, denial) = (permit.peer_ip(), AuthError::Forbidden(text.to_owned()));
-            server.store.authenticator().record_denial(peer_ip, "connect in plain text", &denial);
+            server
+                .store
+                .authenticator()
+                .record_denial(peer_ip, "connect in plain text", &denial);
             let refused = send_error_and_close(socket, ErrorCode::Unauthorized.with_message(text))?;
-            return timeout(LINGER, drain(refused)).await.unwrap_or(Ok(())).map(|()| None);
+            return timeout(LINGER, drain(refused))
+                .await
+                .unwrap_or(Ok(()))
+                .map(|()| None);
         }
         // A plain socket is split directly, to avoid a second `Box` that every read and write would pass through.
         MaybeTlsStream::Plain(socket) => track_activity(socket_writer::split(socket), permit),
@@ -174,8 +202,17 @@ where
     R: AsyncRead + Send + Sync + Unpin + 'static,
     W: AsyncWrite + Send + Sync + Unpin + 'static,
 {
-    let reader = Box::new(ActivityTracker { inner: reader, permit: permit.clone() });
-    (reader, Box::new(ActivityTracker { inner: writer, permit: permit.clone() }))
+    let reader = Box::new(ActivityTracker {
+        inner: reader,
+        permit: permit.clone(),
+    });
+    (
+        reader,
+        Box::new(ActivityTracker {
+            inner: writer,
+            permit: permit.clone(),
+        }),
+    )
 }
 
 /// Serves one client over any bidirectional byte stream. Returns when either side ends the connection, or
@@ -190,7 +227,9 @@ pub async fn serve_connection(
     server: Arc<LineServer>,
     permit: Arc<ConnectionPermit>,
 ) -> io::Result<()> {
-    let Some(client) = log_in(reader, writer, &server, &permit).await? else { return Ok(()) };
+    let Some(client) = log_in(reader, writer, &server, &permit).await? else {
+        return Ok(());
+    };
     serve_client(client, server, permit).await
 }
 
@@ -217,10 +256,17 @@ async fn log_in(
     };
     let Some(login) = login else {
         let closed = async { writer.shutdown().await.and(drain(reader).await) };
-        return timeout(LINGER, closed).await.unwrap_or(Ok(())).map(|()| None);
+        return timeout(LINGER, closed)
+            .await
+            .unwrap_or(Ok(()))
+            .map(|()| None);
     };
     permit.set_busy(true);
-    Ok(Some(AuthenticatedConnection { reader, writer, login }))
+    Ok(Some(AuthenticatedConnection {
+        reader,
+        writer,
+        login,
+    }))
 }
 
 async fn serve_client(
@@ -228,7 +274,11 @@ async fn serve_client(
     server: Arc<LineServer>,
     permit: Arc<ConnectionPermit>,
 ) -> io::Result<()> {
-    let AuthenticatedConnection { reader, writer, login } = client;
+    let AuthenticatedConnection {
+        reader,
+        writer,
+        login,
+    } = client;
     let closed = server.store.stopping().child_token();
     let handle = server.store.handle(login.principal.clone());
     let (queue, work) = mpsc::channel(WORK_ITEMS_MAX);
@@ -292,7 +342,10 @@ async fn close_on_eviction(
     principal: &Principal,
     closed: &CancellationToken,
 ) {
-    permit.evicted().run_until_cancelled(principal.revoked()).await;
+    permit
+        .evicted()
+        .run_until_cancelled(principal.revoked())
+        .await;
     closed.cancel();
     tokio::time::sleep(LINGER).await;
 }

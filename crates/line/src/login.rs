@@ -43,9 +43,16 @@ pub(super) async fn authenticate(
     reader: &mut BoxedReader,
     writer: &mut BoxedWriter,
 ) -> io::Result<Option<AuthenticatedClient>> {
-    let anonymous = AuthRequest { credential: Credential::None, from: peer_ip, action: "connect" };
+    let anonymous = AuthRequest {
+        credential: Credential::None,
+        from: peer_ip,
+        action: "connect",
+    };
     if let Ok(principal) = store.authenticator().try_authenticate(&anonymous) {
-        return Ok(Some(AuthenticatedClient { principal, _connection_guard: None }));
+        return Ok(Some(AuthenticatedClient {
+            principal,
+            _connection_guard: None,
+        }));
     }
     let mut login = LoginExchange {
         store,
@@ -55,7 +62,9 @@ pub(super) async fn authenticate(
         buffer: Vec::new(),
         remaining: BYTES_MAX,
     };
-    let Ok(client) = timeout(LOGIN_TIMEOUT, login.run(reader)).await else { return Ok(None) };
+    let Ok(client) = timeout(LOGIN_TIMEOUT, login.run(reader)).await else {
+        return Ok(None);
+    };
     if !login.buffer.is_empty() {
         let rest = std::mem::replace(reader, Box::new(tokio::io::empty()));
         *reader = Box::new(Cursor::new(login.buffer).chain(rest));
@@ -76,7 +85,9 @@ struct LoginExchange<'a> {
 impl LoginExchange<'_> {
     async fn run(&mut self, reader: &mut BoxedReader) -> io::Result<Option<AuthenticatedClient>> {
         for _ in 0..OTHER_LINES_MAX {
-            let Some(line) = self.read_line(reader).await? else { break };
+            let Some(line) = self.read_line(reader).await? else {
+                break;
+            };
             if let Some(error) = errors::reject_http(&line) {
                 return self.send(&Reply::Err(error)).await.map(|()| None);
             }
@@ -111,7 +122,11 @@ impl LoginExchange<'_> {
                 return self.refuse("a long line").await.map(|()| None);
             }
             self.buffer.reserve_exact(self.remaining);
-            match (&mut *reader).take(self.remaining as u64).read_buf(&mut self.buffer).await? {
+            match (&mut *reader)
+                .take(self.remaining as u64)
+                .read_buf(&mut self.buffer)
+                .await?
+            {
                 0 => return Ok(None),
                 read => self.remaining -= read,
             }
@@ -124,31 +139,56 @@ impl LoginExchange<'_> {
         restriction: Option<&str>,
     ) -> io::Result<Option<AuthenticatedClient>> {
         let credential = Credential::parse(std::str::from_utf8(token).unwrap_or_default());
-        let request = AuthRequest { credential, from: self.peer_ip, action: "AUTH" };
-        let client = self.store.authenticate(&request).await.and_then(|principal| {
-            let principal = principal.restricted_to(restriction)?;
-            Ok(AuthenticatedClient {
-                _connection_guard: Some(principal.connect("line", self.connections_max)?),
-                principal,
-            })
-        });
+        let request = AuthRequest {
+            credential,
+            from: self.peer_ip,
+            action: "AUTH",
+        };
+        let client = self
+            .store
+            .authenticate(&request)
+            .await
+            .and_then(|principal| {
+                let principal = principal.restricted_to(restriction)?;
+                Ok(AuthenticatedClient {
+                    _connection_guard: Some(principal.connect("line", self.connections_max)?),
+                    principal,
+                })
+            });
         match client {
             Ok(client) => self.send(&Reply::Ok).await.map(|()| Some(client)),
-            Err(auth_error) => {
-                self.send(&Reply::Err(errors::from_auth_error(&auth_error))).await.map(|()| None)
-            }
+            Err(auth_error) => self
+                .send(&Reply::Err(errors::from_auth_error(&auth_error)))
+                .await
+                .map(|()| None),
         }
     }
 
     /// Sends the key for which a join token is exchanged. The connection is closed afterwards.
     async fn join(&mut self, token: &[u8]) -> io::Result<()> {
-        match self.store.redeem_join_token(self.peer_ip, &String::from_utf8_lossy(token)).await {
+        match self
+            .store
+            .redeem_join_token(self.peer_ip, &String::from_utf8_lossy(token))
+            .await
+        {
             Ok(key) => {
                 let (name, payload) = (b"key"[..].into(), key.as_bytes().into());
-                self.send(&Reply::Row { name, ms: 0, payload }).await?;
-                self.send(&Reply::End { count: 1, next: None }).await
+                self.send(&Reply::Row {
+                    name,
+                    ms: 0,
+                    payload,
+                })
+                .await?;
+                self.send(&Reply::End {
+                    count: 1,
+                    next: None,
+                })
+                .await
             }
-            Err(error) => self.send(&Reply::Err(errors::from_store_error(&error))).await,
+            Err(error) => {
+                self.send(&Reply::Err(errors::from_store_error(&error)))
+                    .await
+            }
         }
     }
 
@@ -157,8 +197,11 @@ impl LoginExchange<'_> {
             "this broker needs a key: send AUTH|id.secret first, or give the program --key-file; `aklight keys` makes keys"
                 .to_owned(),
         );
-        self.store.authenticator().record_denial(self.peer_ip, action, &auth_error);
-        self.send(&Reply::Err(errors::from_auth_error(&auth_error))).await
+        self.store
+            .authenticator()
+            .record_denial(self.peer_ip, action, &auth_error);
+        self.send(&Reply::Err(errors::from_auth_error(&auth_error)))
+            .await
     }
 
     async fn send(&mut self, reply: &Reply<'_>) -> io::Result<()> {

@@ -17,7 +17,10 @@ use super::errors;
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ReplySlot {
     /// The reply is the result of the next record in the batch that was sent to this partition.
-    Batch { partition: PartitionId, topic: TopicSpan },
+    Batch {
+        partition: PartitionId,
+        topic: TopicSpan,
+    },
     /// The command was refused. The reply is the next error in `errors`.
     Refused,
 }
@@ -46,12 +49,17 @@ impl ReceivedBytes {
         // `start` fits into a `u32`, because one socket read is much shorter than 4 GiB. The topic's length fits into a
         // `u8`, because it was checked earlier.
         let (start, len) = (u32::try_from(start), u8::try_from(topic.len()));
-        TopicSpan { start: start.unwrap_or(u32::MAX), len: len.unwrap_or(u8::MAX) }
+        TopicSpan {
+            start: start.unwrap_or(u32::MAX),
+            len: len.unwrap_or(u8::MAX),
+        }
     }
 
     pub(super) fn topic(&self, position: TopicSpan) -> &[u8] {
         let start = position.start as usize;
-        self.0.get(start..start + usize::from(position.len)).unwrap_or_default()
+        self.0
+            .get(start..start + usize::from(position.len))
+            .unwrap_or_default()
     }
 }
 
@@ -119,15 +127,37 @@ impl ProducePipelineBuilder {
     pub(super) fn add(&mut self, line: &[u8], command: &Command<'_>, producer: Option<&str>) {
         self.bytes += line.len();
         match command {
-            Command::Produce { topic, key, payload } => {
+            Command::Produce {
+                topic,
+                key,
+                payload,
+            } => {
                 self.append(&Record::new(topic, key, payload));
             }
-            Command::ProduceOnce { sequence, topic, key, payload } => {
-                let Some(producer) = producer else { return self.refuse(not_registered()) };
-                let sequence = Some(ProducerSequence { producer, sequence: *sequence });
-                self.append(&Record { sequence, ..Record::new(topic, key, payload) });
+            Command::ProduceOnce {
+                sequence,
+                topic,
+                key,
+                payload,
+            } => {
+                let Some(producer) = producer else {
+                    return self.refuse(not_registered());
+                };
+                let sequence = Some(ProducerSequence {
+                    producer,
+                    sequence: *sequence,
+                });
+                self.append(&Record {
+                    sequence,
+                    ..Record::new(topic, key, payload)
+                });
             }
-            Command::ProduceWith { options, topic, key, payload } => {
+            Command::ProduceWith {
+                options,
+                topic,
+                key,
+                payload,
+            } => {
                 let sequence = match (options.sequence, producer) {
                     (None, _) => None,
                     (Some(sequence), Some(producer)) => {
@@ -136,7 +166,11 @@ impl ProducePipelineBuilder {
                     (Some(_), None) => return self.refuse(not_registered()),
                 };
                 let attributes = options.attributes.get();
-                self.append(&Record { sequence, attributes, ..Record::new(topic, key, payload) });
+                self.append(&Record {
+                    sequence,
+                    attributes,
+                    ..Record::new(topic, key, payload)
+                });
             }
             _ => {
                 self.refuse(ErrorCode::Internal.with_message("this command does not send a record"))
@@ -155,7 +189,10 @@ impl ProducePipelineBuilder {
             // (`previous_len`), because a client that has sent many records will probably send as many again.
             self.slots.reserve(self.previous_len);
         }
-        self.slots.push(ReplySlot::Batch { partition, topic: self.text.span(record.topic) });
+        self.slots.push(ReplySlot::Batch {
+            partition,
+            topic: self.text.span(record.topic),
+        });
     }
 
     /// Sends each partition its batch. Waits up to a few seconds for memory and for space in the partition's queue, and
@@ -167,7 +204,12 @@ impl ProducePipelineBuilder {
         let slots = std::mem::take(&mut self.slots);
         self.previous_len = slots.len();
         let errors = std::mem::take(&mut self.errors);
-        ProducePipeline { text: self.text.clone(), slots, errors, appends }
+        ProducePipeline {
+            text: self.text.clone(),
+            slots,
+            errors,
+            appends,
+        }
     }
 }
 
@@ -184,6 +226,7 @@ pub(super) fn sequence_too_old(up_to: u64) -> WireError {
 
 /// Returns the error for a record that would leave a gap in the sequence numbers of its producer.
 pub(super) fn sequence_gap(next: u64) -> WireError {
-    ErrorCode::BadSequence
-        .with_message(&format!("this producer may not skip a sequence: send {next} first"))
+    ErrorCode::BadSequence.with_message(&format!(
+        "this producer may not skip a sequence: send {next} first"
+    ))
 }

@@ -94,7 +94,10 @@ impl MatchCache {
     fn validate(&mut self, table_id: u64, generation: u64) {
         let state = Some((table_id, generation));
         if self.state != state {
-            *self = Self { state, results: Vec::new() };
+            *self = Self {
+                state,
+                results: Vec::new(),
+            };
         }
     }
 

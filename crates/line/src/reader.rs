@@ -176,9 +176,11 @@ impl CommandReader {
         let read = async {
             match &self.long_line {
                 None => read.await.ok(),
-                Some(long_line_permit) => {
-                    long_line_permit.evicted().run_until_cancelled(read).await?.ok()
-                }
+                Some(long_line_permit) => long_line_permit
+                    .evicted()
+                    .run_until_cancelled(read)
+                    .await?
+                    .ok(),
             }
         };
         let read = match closed.run_until_cancelled(read).await {
@@ -187,8 +189,11 @@ impl CommandReader {
             Some(None) => return Err(io::ErrorKind::TimedOut.into()),
         };
         let is_full = read >= self.read_size;
-        self.read_size =
-            if is_full { (2 * self.read_size).min(READ_BYTES_MAX) } else { READ_BYTES };
+        self.read_size = if is_full {
+            (2 * self.read_size).min(READ_BYTES_MAX)
+        } else {
+            READ_BYTES
+        };
         Ok(read)
     }
 
@@ -196,9 +201,14 @@ impl CommandReader {
         let lines = self.decoder.lines();
         if self.store.principal().is_rate_limited() {
             let count = memchr::memchr_iter(b'\n', lines.bytes()).count();
-            let throttled =
-                self.store.principal().throttle(count as u64, lines.bytes().len() as u64);
-            self.closed.run_until_cancelled(throttled).await.ok_or(ConnectionClosed)?;
+            let throttled = self
+                .store
+                .principal()
+                .throttle(count as u64, lines.bytes().len() as u64);
+            self.closed
+                .run_until_cancelled(throttled)
+                .await
+                .ok_or(ConnectionClosed)?;
         }
         self.run.read_from(lines.bytes());
         for line in lines.iter() {
@@ -238,9 +248,14 @@ impl CommandReader {
                 self.run.add(line, record, None);
                 None
             }
-            Ok(record @ Command::ProduceOnce { topic, sequence, .. })
-                if !self.run.writer.is_moving(topic)
-                    && self.retry_order.try_admit(*sequence, self.run.writer.streams_version()) =>
+            Ok(
+                record @ Command::ProduceOnce {
+                    topic, sequence, ..
+                },
+            ) if !self.run.writer.is_moving(topic)
+                && self
+                    .retry_order
+                    .try_admit(*sequence, self.run.writer.streams_version()) =>
             {
                 self.run.add(line, record, self.producer.as_deref());
                 None
@@ -264,7 +279,9 @@ impl CommandReader {
         }
         self.permit.mark_valid();
         let record = match &command {
-            Command::ProduceOnce { topic, sequence, .. } => Some((*topic, Some(*sequence))),
+            Command::ProduceOnce {
+                topic, sequence, ..
+            } => Some((*topic, Some(*sequence))),
             Command::ProduceWith { options, topic, .. } => Some((*topic, options.sequence)),
             _ => None,
         };
@@ -289,7 +306,8 @@ impl CommandReader {
         }
         // The line is copied. Otherwise, a small line would keep the whole read buffer allocated while it
         // waits in the queue.
-        self.queue(WorkItem::Command(Bytes::copy_from_slice(line)), bytes).await?;
+        self.queue(WorkItem::Command(Bytes::copy_from_slice(line)), bytes)
+            .await?;
         if quits { Err(ConnectionClosed) } else { Ok(()) }
     }
 
@@ -336,8 +354,15 @@ impl CommandReader {
 
     async fn queue(&self, work: WorkItem, bytes: usize) -> Result<(), ConnectionClosed> {
         let needed = permits(bytes).min(self.budget_permits);
-        let permit =
-            self.budget.clone().acquire_many_owned(needed).await.map_err(|_| ConnectionClosed)?;
-        self.queue.send((work, permit)).await.map_err(|_| ConnectionClosed)
+        let permit = self
+            .budget
+            .clone()
+            .acquire_many_owned(needed)
+            .await
+            .map_err(|_| ConnectionClosed)?;
+        self.queue
+            .send((work, permit))
+            .await
+            .map_err(|_| ConnectionClosed)
     }
 }

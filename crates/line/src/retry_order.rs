@@ -54,7 +54,8 @@ impl RetryOrderGuard {
             self.refuse_until = Some(Instant::now() + APPEND_TIMEOUT);
         }
         (self.last_sequence, self.streams_version) = (sequence, streams_version);
-        self.refuse_until.take_if(|deadline| *deadline <= Instant::now());
+        self.refuse_until
+            .take_if(|deadline| *deadline <= Instant::now());
         match self.refuse_until {
             None => Ok(()),
             Some(_) => Err(ErrorCode::Unavailable.with_message(

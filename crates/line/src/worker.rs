@@ -85,30 +85,53 @@ impl QueueWorker {
         out: &mut WriteBuffer,
     ) -> Result<(), CommandError> {
         let (receipt, effects) = match command {
-            Command::Receive { queue, max, wait_ms, visibility_timeout_ms } => {
-                let request =
-                    ReceiveRequest { max, wait_ms, visibility_timeout_ms, whole_groups: false };
+            Command::Receive {
+                queue,
+                max,
+                wait_ms,
+                visibility_timeout_ms,
+            } => {
+                let request = ReceiveRequest {
+                    max,
+                    wait_ms,
+                    visibility_timeout_ms,
+                    whole_groups: false,
+                };
                 let queue = self.queue(queue)?;
                 let mut count = 0;
                 if let Some((messages, budget_permit)) = self.receive(&queue, request, out).await? {
-                    self.write_messages(queue.name(), &messages, &budget_permit, out).await?;
+                    self.write_messages(queue.name(), &messages, &budget_permit, out)
+                        .await?;
                     count = messages.len() as u64;
                 }
                 out.push(&Reply::End { count, next: None });
                 return Ok(());
             }
-            Command::Return { queue, receipt, delay_ms, reason } => {
+            Command::Return {
+                queue,
+                receipt,
+                delay_ms,
+                reason,
+            } => {
                 let (queue, reason) = (self.queue(queue)?, String::from_utf8_lossy(&reason));
-                let effects =
-                    queue.nack(&[receipt], delay_ms, &reason).await.map_err(to_wire_error)?;
+                let effects = queue
+                    .nack(&[receipt], delay_ms, &reason)
+                    .await
+                    .map_err(to_wire_error)?;
                 if effects == [true] {
                     self.in_flight.remove(queue.name(), receipt);
                 }
                 (receipt, effects)
             }
-            Command::Hold { queue, receipt, visibility_timeout_ms } => {
+            Command::Hold {
+                queue,
+                receipt,
+                visibility_timeout_ms,
+            } => {
                 let queue = self.queue(queue)?;
-                let effects = queue.set_visibility_timeout(&[receipt], visibility_timeout_ms).await;
+                let effects = queue
+                    .set_visibility_timeout(&[receipt], visibility_timeout_ms)
+                    .await;
                 (receipt, effects.map_err(to_wire_error)?)
             }
             _ => {
@@ -128,7 +151,9 @@ impl QueueWorker {
 
     fn queue(&self, name: &str) -> Result<QueueHandle, WireError> {
         let name = name.parse::<QueueName>();
-        Ok(self.store.queue(name.map_err(|error| ErrorCode::BadTopic.with_message(&error.0))?))
+        Ok(self
+            .store
+            .queue(name.map_err(|error| ErrorCode::BadTopic.with_message(&error.0))?))
     }
 
     /// Handles a RECEIVE. Returns `None` if the client has disconnected.
@@ -149,13 +174,20 @@ impl QueueWorker {
         // The store is first queried without waiting, and this request cannot be cancelled. So a client that has
         // half-closed the connection still gets the messages that are available now.
         let receive = |request| self.response_budget.receive(queue, request, &self.permit);
-        let first = receive(ReceiveRequest { wait_ms: 0, ..request.clone() }).await;
+        let first = receive(ReceiveRequest {
+            wait_ms: 0,
+            ..request.clone()
+        })
+        .await;
         let (messages, budget_permit) = first.map_err(to_wire_error)?;
         if !messages.is_empty() || request.wait_ms == 0 {
             return Ok(Some((messages, budget_permit)));
         }
         drop(budget_permit);
-        let received = self.input_closed.run_until_cancelled(receive(request)).await;
+        let received = self
+            .input_closed
+            .run_until_cancelled(receive(request))
+            .await;
         Ok(received.transpose().map_err(to_wire_error)?)
     }
 
@@ -172,7 +204,9 @@ impl QueueWorker {
             message.receipt.add_to(&mut receipts);
             bytes += message_bytes(&message);
         }
-        receipts.into_iter().for_each(|receipt| self.in_flight.add(queue, receipt));
+        receipts
+            .into_iter()
+            .for_each(|receipt| self.in_flight.add(queue, receipt));
         budget_permit.resize(bytes);
         let writing = async {
             for message in messages.iter() {
@@ -205,7 +239,11 @@ impl QueueWorker {
 
     /// Batches a DONE for which [`Self::can_batch_done`] is true.
     pub(super) fn batch_done(&mut self, queue: QueueName, receipts: &[Receipt]) {
-        let new = || PendingDone { queue, receipts: Vec::new(), counts: Vec::new() };
+        let new = || PendingDone {
+            queue,
+            receipts: Vec::new(),
+            counts: Vec::new(),
+        };
         let pending_done = self.pending_done.get_or_insert_with(new);
         pending_done.receipts.extend_from_slice(receipts);
         pending_done.counts.push(receipts.len());
@@ -217,13 +255,29 @@ impl QueueWorker {
         &self,
         line: &[u8],
     ) -> Option<Result<(DeliveredMessages, BudgetPermit), WireError>> {
-        let command = Command::decode(line).ok().filter(|_| !self.closed.is_cancelled())?;
-        let Command::Receive { queue, max, visibility_timeout_ms, .. } = command else {
+        let command = Command::decode(line)
+            .ok()
+            .filter(|_| !self.closed.is_cancelled())?;
+        let Command::Receive {
+            queue,
+            max,
+            visibility_timeout_ms,
+            ..
+        } = command
+        else {
             return None;
         };
-        let request =
-            ReceiveRequest { max, wait_ms: 0, visibility_timeout_ms, whole_groups: false };
-        match self.response_budget.receive(&self.queue(queue).ok()?, request, &self.permit).await {
+        let request = ReceiveRequest {
+            max,
+            wait_ms: 0,
+            visibility_timeout_ms,
+            whole_groups: false,
+        };
+        match self
+            .response_budget
+            .receive(&self.queue(queue).ok()?, request, &self.permit)
+            .await
+        {
             Ok((messages, _)) if messages.is_empty() => None,
             received => Some(received.map_err(to_wire_error)),
         }
@@ -232,7 +286,12 @@ impl QueueWorker {
     /// Executes the pending DONEs, and replies to each. Returns how many were refused. `next` is the line of the
     /// command that the caller handles next, or empty.
     pub(super) async fn flush_done(&mut self, next: &[u8], out: &mut WriteBuffer) -> u64 {
-        let Some(PendingDone { queue, receipts, counts }) = self.pending_done.take() else {
+        let Some(PendingDone {
+            queue,
+            receipts,
+            counts,
+        }) = self.pending_done.take()
+        else {
             return 0;
         };
         let done_queue = self.store.queue(queue.clone());
@@ -284,7 +343,10 @@ impl QueueWorker {
 
 /// Returns the approximate memory that a message takes, in bytes.
 fn message_bytes(message: &DeliveredMessage<'_>) -> usize {
-    let headers = message.attributes.headers().map(|(name, value)| name.len() + value.len());
+    let headers = message
+        .attributes
+        .headers()
+        .map(|(name, value)| name.len() + value.len());
     message.group.len() + message.payload.len() + headers.sum::<usize>()
 }
 

@@ -96,8 +96,18 @@ impl WriteBuffer {
     /// Adds the line of a message of a queue.
     pub(crate) fn push_task(&mut self, queue: &str, task: &DeliveredMessage<'_>) {
         self.flush_cumulative_acks();
-        let attributes = if self.shows_headers { task.attributes } else { RecordAttributes::NONE };
-        put_task(&mut self.bytes, queue, task.receipt, (task.group, task.payload), attributes);
+        let attributes = if self.shows_headers {
+            task.attributes
+        } else {
+            RecordAttributes::NONE
+        };
+        put_task(
+            &mut self.bytes,
+            queue,
+            task.receipt,
+            (task.group, task.payload),
+            attributes,
+        );
     }
 
     /// Adds one line for each record, until the output is large enough to be written. `remaining` is the number of
@@ -204,7 +214,10 @@ impl WriteBuffer {
 
     async fn disconnect_stalled(&mut self, written: usize) -> io::Result<()> {
         let slices = io_slices(&self.bytes, self.start, &self.shared);
-        let output: Vec<_> = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
+        let output: Vec<_> = slices
+            .iter()
+            .flat_map(|slice| slice.iter().copied())
+            .collect();
         let (sent, unsent) = output.split_at(written);
         // If the last write ended within a line, the rest of that line is sent first, so that the error message below
         // begins on a new line.
@@ -221,8 +234,12 @@ impl WriteBuffer {
         ));
         Reply::Err(error).encode(&mut last_bytes);
         self.reset();
-        let sent =
-            async { self.socket.write_all(&last_bytes).await.and(self.socket.flush().await) };
+        let sent = async {
+            self.socket
+                .write_all(&last_bytes)
+                .await
+                .and(self.socket.flush().await)
+        };
         let _ = timeout(CLOSE_TIMEOUT, sent).await;
         Err(io::ErrorKind::TimedOut.into())
     }
@@ -247,7 +264,11 @@ pub(crate) enum WriteProgress {
 impl<'a> FilteredRecords<'a> {
     /// Returns the records of `chunk` whose topics match `filter`. `chunk` is a batch or a part of a batch.
     pub(crate) fn new(chunk: &'a ScanChunk, filter: &'a TopicFilter) -> Self {
-        Self { filter, records: chunk.records(), next_offset: chunk.base_offset() }
+        Self {
+            filter,
+            records: chunk.records(),
+            next_offset: chunk.base_offset(),
+        }
     }
 
     /// Returns the offset after the last record that was read, whether or not its topic matched.
@@ -271,7 +292,9 @@ impl<'a> FilteredRecords<'a> {
         let filter = self.filter;
         while *remaining > 0 && out.len() < bytes_max {
             let name = |name| Some(filter.matches(name).then_some(name));
-            let Some(record) = self.records.next(name) else { return Ok(WriteProgress::Complete) };
+            let Some(record) = self.records.next(name) else {
+                return Ok(WriteProgress::Complete);
+            };
             let record = record?;
             let offset = self.next_offset;
             self.next_offset = offset.next();
@@ -281,7 +304,13 @@ impl<'a> FilteredRecords<'a> {
                 if WITH_TIMESTAMPS {
                     Reply::Time(record.time_us / 1000).encode(out);
                 }
-                lines.put(out, topic, offset, (record.key, record.payload), record.attributes);
+                lines.put(
+                    out,
+                    topic,
+                    offset,
+                    (record.key, record.payload),
+                    record.attributes,
+                );
                 *remaining -= 1;
             }
         }
@@ -314,7 +343,10 @@ mod tests {
 
     /// 1,000 lines of 10 bytes.
     fn lines() -> Bytes {
-        (0..1000).map(|n| format!("line {n:04}\n")).collect::<String>().into()
+        (0..1000)
+            .map(|n| format!("line {n:04}\n"))
+            .collect::<String>()
+            .into()
     }
 
     #[tokio::test]
@@ -357,11 +389,19 @@ mod tests {
             sleep(STALL_TIMEOUT + CLOSE_TIMEOUT / 2).await;
             let mut actual = String::new();
             client.read_to_string(&mut actual).await.expect("it ends");
-            assert_eq!(flushed.await.expect("no panic"), Err(io::ErrorKind::TimedOut));
+            assert_eq!(
+                flushed.await.expect("no panic"),
+                Err(io::ErrorKind::TimedOut)
+            );
             let whole =
                 std::str::from_utf8(&lines[..accepted.next_multiple_of(10)]).expect("ASCII");
-            let rest = actual.strip_prefix("OK\n").and_then(|actual| actual.strip_prefix(whole));
-            assert!(rest.is_some_and(|rest| rest.starts_with("ERR|busy|cut off")), "{accepted}");
+            let rest = actual
+                .strip_prefix("OK\n")
+                .and_then(|actual| actual.strip_prefix(whole));
+            assert!(
+                rest.is_some_and(|rest| rest.starts_with("ERR|busy|cut off")),
+                "{accepted}"
+            );
         }
     }
 }

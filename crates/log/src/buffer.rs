@@ -23,8 +23,15 @@ pub(crate) struct ReadBuffer {
 
 impl ReadBuffer {
     pub(crate) fn new(len: usize) -> Self {
-        let pooled = if len <= BUFFER_BYTES { POOL.lock().pop() } else { None };
-        Self { memory: pooled.unwrap_or_else(|| vec![0; len.max(BUFFER_BYTES)]), len }
+        let pooled = if len <= BUFFER_BYTES {
+            POOL.lock().pop()
+        } else {
+            None
+        };
+        Self {
+            memory: pooled.unwrap_or_else(|| vec![0; len.max(BUFFER_BYTES)]),
+            len,
+        }
     }
 
     /// Returns the first `len` bytes as `Bytes`, without copying. The buffer is released when the last clone is
@@ -67,7 +74,10 @@ mod tests {
             assert_eq!(buffer.as_ref().len(), len);
             buffer.as_mut().fill(7);
             let shared = buffer.into_bytes(len / 2);
-            assert_eq!((shared.len(), shared.iter().all(|byte| *byte == 7)), (len / 2, true));
+            assert_eq!(
+                (shared.len(), shared.iter().all(|byte| *byte == 7)),
+                (len / 2, true)
+            );
         }
     }
 

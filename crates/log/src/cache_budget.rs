@@ -53,13 +53,20 @@ impl CacheBudget {
 
     /// Returns a share of 0 bytes for the cache of a log.
     pub(crate) fn share(&'static self, log: &Weak<SharedLog>) -> BudgetShare {
-        BudgetShare { budget: self, log: log.clone(), bytes: 0, key: None }
+        BudgetShare {
+            budget: self,
+            log: log.clone(),
+            bytes: 0,
+            key: None,
+        }
     }
 
     /// Empties caches until the budget is kept. The caller must not hold the lock of any cache of this kind.
     pub(crate) fn enforce(&self) {
         while self.bytes.load(Ordering::Relaxed) > self.bytes_max {
-            let Some((_, log)) = self.logs.lock().pop_first() else { return };
+            let Some((_, log)) = self.logs.lock().pop_first() else {
+                return;
+            };
             if let Some(log) = log.upgrade() {
                 (self.evict)(&log);
             }
@@ -82,10 +89,14 @@ impl BudgetShare {
     pub(crate) fn set_bytes(&mut self, bytes: usize) {
         let budget = self.budget;
         // The addition wraps, so it also subtracts.
-        budget.bytes.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+        budget
+            .bytes
+            .fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
         self.bytes = bytes;
         if bytes > 0 && self.key.is_none() {
-            let key = *self.key.insert(budget.next_key.fetch_add(1, Ordering::Relaxed));
+            let key = *self
+                .key
+                .insert(budget.next_key.fetch_add(1, Ordering::Relaxed));
             budget.logs.lock().insert(key, self.log.clone());
         } else if let Some(key) = self.key.take_if(|_| bytes == 0) {
             budget.logs.lock().remove(&key);
@@ -115,7 +126,9 @@ mod tests {
 
     fn open() -> Log {
         let (disk, clock) = (MemoryDisk::new().shared(), ManualClock::at(1));
-        Log::open(disk, Path::new(DIR), LogOptions::default(), clock).expect("it opens").0
+        Log::open(disk, Path::new(DIR), LogOptions::default(), clock)
+            .expect("it opens")
+            .0
     }
 
     fn write(log: &Log, bytes: usize) {
@@ -133,8 +146,13 @@ mod tests {
     fn idle_logs_lose_their_tails_to_busy_ones_but_driven_logs_do_not() {
         const BYTES: usize = 2 << 20;
         let (disk, clock) = (MemoryDisk::new().shared(), ManualClock::at(1));
-        let opened =
-            Log::open_driven(disk, Path::new(DIR), LogOptions::default(), clock, Arc::new(|| {}));
+        let opened = Log::open_driven(
+            disk,
+            Path::new(DIR),
+            LogOptions::default(),
+            clock,
+            Arc::new(|| {}),
+        );
         let (driven, _, _driver) = opened.expect("it opens");
         write(&driven, BYTES);
         let logs: Vec<_> = (0..TAIL_BYTES_MAX / BYTES + 2).map(|_| open()).collect();
@@ -142,7 +160,9 @@ mod tests {
         let cached: Vec<_> = logs.iter().map(has_tail).collect();
         assert_eq!(cached.iter().position(|is_cached| *is_cached), Some(3));
         assert!(cached.is_sorted() && has_tail(&driven), "{cached:?}");
-        let read = logs[0].read_indexes(RaftIndex(0), RaftIndex(1), 0).expect("it is on disk");
+        let read = logs[0]
+            .read_indexes(RaftIndex(0), RaftIndex(1), 0)
+            .expect("it is on disk");
         assert_eq!(read[0].body.len(), BYTES);
     }
 
@@ -150,7 +170,9 @@ mod tests {
     fn index_caches_share_a_budget_and_return_their_shares() {
         let fill = |log: &Log| {
             let entries = INDEX_BYTES_MAX * 2 / 5 / size_of::<(RaftIndex, Offset)>();
-            log.shared().indexes.set_last_read(vec![(RaftIndex(0), Offset(0)); entries]);
+            log.shared()
+                .indexes
+                .set_last_read(vec![(RaftIndex(0), Offset(0)); entries]);
         };
         let is_cached = |log: &Log| log.shared().indexes.offset_of(RaftIndex(0)).is_some();
         let logs = [open(), open(), open()];

@@ -37,7 +37,9 @@ pub(crate) fn write(disk: &dyn Disk, dir: &Path, index: RaftIndex, bytes: &[u8])
 /// Returns the file system's error.
 pub fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<(RaftIndex, Vec<u8>)>> {
     let path = path(dir);
-    let Some(bytes) = read_if_exists(disk.open_read(&path))? else { return Ok(None) };
+    let Some(bytes) = read_if_exists(disk.open_read(&path))? else {
+        return Ok(None);
+    };
     let decoded = decode(&bytes);
     if decoded.is_none() {
         tracing::warn!(path = %path.display(), "the checkpoint is corrupt and is ignored");
@@ -73,7 +75,11 @@ mod tests {
         write(&disk, Path::new(DIR), RaftIndex(3), b"old").expect("written");
         disk.fail("sync names", "", 0, io::ErrorKind::Other);
         assert!(write(&disk, Path::new(DIR), RaftIndex(4), b"newer").is_err());
-        let read = |seed| read(&disk.crash(seed), Path::new(DIR)).expect("readable").map(|c| c.1);
+        let read = |seed| {
+            read(&disk.crash(seed), Path::new(DIR))
+                .expect("readable")
+                .map(|c| c.1)
+        };
         let after: Vec<_> = (0..64).map(read).collect();
         assert!(after.contains(&Some(b"old".to_vec())));
         assert!(after.contains(&Some(b"newer".to_vec())));

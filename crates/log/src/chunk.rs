@@ -61,8 +61,9 @@ impl SharedLog {
             if offset < state.first_readable() || state.tail.since_offset(offset).is_some() {
                 return None;
             }
-            let next_segment =
-                state.segments.partition_point(|segment| segment.base_offset <= offset);
+            let next_segment = state
+                .segments
+                .partition_point(|segment| segment.base_offset <= offset);
             state.segments.get(next_segment.checked_sub(1)?)?.clone()
         };
         let is_lost =

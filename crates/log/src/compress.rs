@@ -57,7 +57,9 @@ impl Log {
         let _guard = shared.compressing.lock();
         while let Some(segment) = shared.next_to_compress(upto) {
             let skip = || segment.skip_compression.store(true, Ordering::Relaxed);
-            let Some(bytes) = shared.estimate_compressed_size(&segment).inspect_err(|_| skip())?
+            let Some(bytes) = shared
+                .estimate_compressed_size(&segment)
+                .inspect_err(|_| skip())?
             else {
                 skip();
                 continue;
@@ -138,7 +140,9 @@ impl SharedLog {
     /// Whether the disk has space for `bytes` in addition to what votes and checkpoints need.
     fn has_free_space(&self, bytes: u64) -> bool {
         let needed = bytes + bytes / 8 + self.options.reserve_bytes.min(METADATA_RESERVE_BYTES);
-        self.disk.free_bytes(&self.dir).is_ok_and(|free| free >= needed)
+        self.disk
+            .free_bytes(&self.dir)
+            .is_ok_and(|free| free >= needed)
     }
 
     fn next_to_compress(&self, upto: RaftIndex) -> Option<Arc<Segment>> {
@@ -166,7 +170,9 @@ impl SharedLog {
         }
         let now_us = self.clock.monotonic_us();
         let staged = stage_compressed(&*self.disk, &segment.path, now_us, &**file, summary.size)?;
-        let Some(staged) = staged else { return Ok(None) };
+        let Some(staged) = staged else {
+            return Ok(None);
+        };
         let error = match first_corrupt_index(staged.file(), summary) {
             Ok(None) => return Ok(Some(staged)),
             Ok(Some(corrupt_index)) => {

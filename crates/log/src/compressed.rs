@@ -61,7 +61,10 @@ pub(crate) struct SegmentFile {
 /// Opens a segment's file, compressed or not.
 pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
     let size = file.size()?;
-    let raw = SegmentFile { file: file.clone(), compressed_bytes: None };
+    let raw = SegmentFile {
+        file: file.clone(),
+        compressed_bytes: None,
+    };
     if size < 2 * HEADER_BYTES as u64 {
         return Ok(raw);
     }
@@ -75,7 +78,9 @@ pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
         return Ok(raw);
     }
     let last = CompressedHeader::decode(&header_at(size - HEADER_BYTES as u64)?);
-    let Some(header) = CompressedHeader::decode(&first).or(last) else { return Ok(raw) };
+    let Some(header) = CompressedHeader::decode(&first).or(last) else {
+        return Ok(raw);
+    };
     let CompressedHeader { bytes, blocks } = header;
     let computed_position =
         (size - HEADER_BYTES as u64).checked_sub(u64::from(blocks) * POSITION_BYTES as u64);
@@ -91,7 +96,10 @@ pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
         blocks_end,
         scanned_positions,
     });
-    Ok(SegmentFile { file, compressed_bytes: Some(size) })
+    Ok(SegmentFile {
+        file,
+        compressed_bytes: Some(size),
+    })
 }
 
 /// The header of a compressed segment, which is stored at the beginning and at the end of its file.
@@ -132,7 +140,9 @@ impl CompressedHeader {
 
 /// Decodes the first four bytes as a little-endian `u32`; 0 if there are fewer.
 fn read_u32(bytes: &[u8]) -> u32 {
-    bytes.first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes))
+    bytes
+        .first_chunk()
+        .map_or(0, |bytes| u32::from_le_bytes(*bytes))
 }
 
 /// A compressed segment file that decompresses on reading, so that readers see the original bytes.
@@ -159,25 +169,40 @@ impl CompressedFile {
     /// position where the last of them ends. The positions come from the block table. The result is empty if the table
     /// cannot be found.
     fn read_positions(&self, from: u64, blocks: u64) -> io::Result<Vec<u64>> {
-        let Some(table_position) = self.table_position else { return Ok(Vec::new()) };
+        let Some(table_position) = self.table_position else {
+            return Ok(Vec::new());
+        };
         let has_next = from + blocks < u64::from(self.blocks);
         let count = usize::try_from(blocks).map_err(io::Error::other)? + usize::from(has_next);
         let mut bytes = vec![0; count * POSITION_BYTES];
-        read_exact_at(&*self.file, &mut bytes, table_position + from * POSITION_BYTES as u64)?;
+        read_exact_at(
+            &*self.file,
+            &mut bytes,
+            table_position + from * POSITION_BYTES as u64,
+        )?;
         let (positions, _) = bytes.as_chunks();
-        let positions = positions.iter().map(|position| u64::from_le_bytes(*position));
-        Ok(positions.chain((!has_next).then_some(self.blocks_end)).collect())
+        let positions = positions
+            .iter()
+            .map(|position| u64::from_le_bytes(*position));
+        Ok(positions
+            .chain((!has_next).then_some(self.blocks_end))
+            .collect())
     }
 
     /// Returns the stored (compressed) size of block number `block`. The block is expected at the file
     /// position `position`. Returns `None` if it does not begin there.
     fn read_stored_len(&self, position: u64, block: u64) -> io::Result<Option<usize>> {
-        let remaining =
-            self.blocks_end.checked_sub(position.saturating_add(BLOCK_HEADER_BYTES as u64));
-        let Some(remaining) = remaining else { return Ok(None) };
+        let remaining = self
+            .blocks_end
+            .checked_sub(position.saturating_add(BLOCK_HEADER_BYTES as u64));
+        let Some(remaining) = remaining else {
+            return Ok(None);
+        };
         let mut header = [0; BLOCK_HEADER_BYTES];
         read_exact_at(&*self.file, &mut header, position)?;
-        Ok(self.stored_len(&header, block).filter(|stored| *stored as u64 <= remaining))
+        Ok(self
+            .stored_len(&header, block)
+            .filter(|stored| *stored as u64 <= remaining))
     }
 
     /// Reads the stored (compressed) size of a block from the block header `header`. Returns `None` if `header` is not
@@ -200,7 +225,10 @@ impl CompressedFile {
         let mut found = Vec::new();
         let mut expected = Some(HEADER_BYTES as u64);
         for block in 0..u64::from(self.blocks) {
-            let by_table = usize::try_from(block).ok().and_then(|block| table.get(block)).copied();
+            let by_table = usize::try_from(block)
+                .ok()
+                .and_then(|block| table.get(block))
+                .copied();
             let mut located = None;
             for position in [expected, by_table].into_iter().flatten() {
                 if let Some(stored) = self.read_stored_len(position, block)? {
@@ -218,15 +246,23 @@ impl CompressedFile {
     /// Decodes a block whose position in the block table is wrong or missing.
     fn decode_by_scan(&self, block: u64, into: &mut [u8]) -> io::Result<()> {
         let positions = self.scan_blocks()?;
-        let position = usize::try_from(block).ok().and_then(|block| *positions.get(block)?);
-        let stored =
-            position.map(|position| self.read_stored_len(position, block)).transpose()?.flatten();
+        let position = usize::try_from(block)
+            .ok()
+            .and_then(|block| *positions.get(block)?);
+        let stored = position
+            .map(|position| self.read_stored_len(position, block))
+            .transpose()?
+            .flatten();
         let (Some(position), Some(stored)) = (position, stored) else {
             into.fill(0);
             return Ok(());
         };
         let mut bytes = vec![0; stored];
-        read_exact_at(&*self.file, &mut bytes, position + BLOCK_HEADER_BYTES as u64)?;
+        read_exact_at(
+            &*self.file,
+            &mut bytes,
+            position + BLOCK_HEADER_BYTES as u64,
+        )?;
         decode(&bytes, into);
         Ok(())
     }
@@ -257,15 +293,20 @@ impl DiskFile for CompressedFile {
             return Ok(0);
         }
         let first = pos / BLOCK_BYTES as u64;
-        let end_block =
-            (pos + read_len).div_ceil(BLOCK_BYTES as u64).min(first + BLOCKS_PER_READ_MAX);
+        let end_block = (pos + read_len)
+            .div_ceil(BLOCK_BYTES as u64)
+            .min(first + BLOCKS_PER_READ_MAX);
         let positions = self.read_positions(first, end_block - first)?;
         let (from, end) = (positions.first().copied(), positions.last().copied());
         let (from, end) = (from.unwrap_or_default(), end.unwrap_or_default());
         let is_plausible = positions.is_sorted()
             && end <= self.blocks_end
             && end - from <= (end_block - first) * (BLOCK_HEADER_BYTES + BLOCK_BYTES) as u64;
-        let len = if is_plausible { usize::try_from(end - from).unwrap_or(0) } else { 0 };
+        let len = if is_plausible {
+            usize::try_from(end - from).unwrap_or(0)
+        } else {
+            0
+        };
         let mut encoded = ReadBuffer::new(len);
         read_exact_at(&*self.file, encoded.as_mut(), from)?;
 
@@ -322,7 +363,10 @@ impl DiskFile for CompressedFile {
 }
 
 fn read_only_error() -> io::Error {
-    io::Error::new(io::ErrorKind::ReadOnlyFilesystem, "a compressed segment cannot be written to")
+    io::Error::new(
+        io::ErrorKind::ReadOnlyFilesystem,
+        "a compressed segment cannot be written to",
+    )
 }
 
 #[cfg(test)]
@@ -350,7 +394,11 @@ mod tests {
             let mut noise = u32::from(*byte).wrapping_mul(2_654_435_761) + 1;
             for _ in 0..*len {
                 noise = noise.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-                content.push(if *byte < 16 { (noise >> 24) as u8 } else { *byte });
+                content.push(if *byte < 16 {
+                    (noise >> 24) as u8
+                } else {
+                    *byte
+                });
             }
         }
         let disk = MemoryDisk::new();

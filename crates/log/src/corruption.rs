@@ -59,7 +59,9 @@ fn copy(
         disk.sync_dir(copy_path.parent().unwrap_or(Path::new(".")))?;
         return Ok(copy_path);
     }
-    Err(io::Error::other(format!("there are already {COPIES_MAX} other copies of this position")))
+    Err(io::Error::other(format!(
+        "there are already {COPIES_MAX} other copies of this position"
+    )))
 }
 
 /// A position in a segment at which the data is corrupt.
@@ -81,8 +83,9 @@ impl CorruptRange<'_> {
     pub(crate) fn examine(&self) -> io::Result<Corruption> {
         let rest = read_rest(self.file, self.position, self.end)?;
         let found = next_valid_batch(&rest, 0, self.from);
-        let (bytes, resume) =
-            found.map_or((rest.len(), self.segment_end), |found| (found.position, found.start));
+        let (bytes, resume) = found.map_or((rest.len(), self.segment_end), |found| {
+            (found.position, found.start)
+        });
         Ok(self.report(bytes as u64, resume))
     }
 
@@ -93,7 +96,12 @@ impl CorruptRange<'_> {
             _ => quarantine(self.disk, self.segment, self.file, self.position, bytes),
         };
         let missing = Corruption::missing(self.segment, self.from, resume);
-        let corruption = Corruption { position: self.position, bytes, file, ..missing };
+        let corruption = Corruption {
+            position: self.position,
+            bytes,
+            file,
+            ..missing
+        };
         tracing::error!(segment = %corruption.segment.display(), position = corruption.position,
             bytes = corruption.bytes, from = corruption.from.0, resume = corruption.resume.0,
             file = %corruption.file.display(), "a range of the log is corrupt");

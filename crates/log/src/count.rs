@@ -79,7 +79,9 @@ impl SharedLog {
         ranges: &[Range<Offset>],
         filter: &dyn Fn(&str) -> bool,
     ) -> Result<u64, ReadError> {
-        let Some(end) = ranges.last().map(|range| range.end) else { return Ok(0) };
+        let Some(end) = ranges.last().map(|range| range.end) else {
+            return Ok(0);
+        };
         let (mut next, mut count) = (Offset(0), 0);
         for range in ranges {
             next = next.max(range.start);
@@ -87,7 +89,9 @@ impl SharedLog {
                 // The read has no upper limit, because it would leave out a batch that extends past the limit.
                 let batches = self.read_offsets(next, Offset(u64::MAX), READ_BYTES)?;
                 // Nothing is read if the log was truncated during the count.
-                let Some(last) = batches.last() else { return Ok(count) };
+                let Some(last) = batches.last() else {
+                    return Ok(count);
+                };
                 for batch in &batches {
                     for (offset, record) in (batch.header.base_offset.0..).zip(batch.records()) {
                         let is_in_range = (next..end).contains(&Offset(offset));

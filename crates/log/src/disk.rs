@@ -196,7 +196,9 @@ pub fn remove_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<()> {
 /// Returns the file system's error. After an error or a crash, any of the files may remain: repeat the call.
 pub fn remove_dir_all(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     ignore_not_found(disk.list(dir).and_then(|names| {
-        names.iter().try_for_each(|name| remove_if_exists(disk, &dir.join(name)))?;
+        names
+            .iter()
+            .try_for_each(|name| remove_if_exists(disk, &dir.join(name)))?;
         disk.sync_dir(dir)?;
         disk.remove_dir(dir)
     }))?;

@@ -66,11 +66,17 @@ impl DoubleWriteFile {
         };
         let first = read_slot(&*file, 0)?;
         let second = read_slot(&*file, SLOT_STRIDE)?;
-        let newest = first.into_iter().chain(second).max_by_key(|(sequence, _)| *sequence);
+        let newest = first
+            .into_iter()
+            .chain(second)
+            .max_by_key(|(sequence, _)| *sequence);
         Ok(match newest {
-            Some((sequence, value)) => {
-                OpenedMetadata::Value(Self { file, sequence, value, is_durable: false })
-            }
+            Some((sequence, value)) => OpenedMetadata::Value(Self {
+                file,
+                sequence,
+                value,
+                is_durable: false,
+            }),
             None => OpenedMetadata::Corrupt,
         })
     }
@@ -80,7 +86,12 @@ impl DoubleWriteFile {
     pub(crate) fn create(disk: &dyn Disk, path: &Path) -> io::Result<Self> {
         let temp = temp_path(path);
         let file = disk.create(&temp)?;
-        let mut slot_file = Self { file, sequence: 0, value: Vec::new(), is_durable: false };
+        let mut slot_file = Self {
+            file,
+            sequence: 0,
+            value: Vec::new(),
+            is_durable: false,
+        };
         slot_file.write(&[])?;
         slot_file.write(&[])?;
         slot_file.sync()?;
@@ -97,7 +108,10 @@ impl DoubleWriteFile {
         if value.len() > PAYLOAD_BYTES_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("a value must have at most {PAYLOAD_BYTES_MAX} bytes, not {}", value.len()),
+                format!(
+                    "a value must have at most {PAYLOAD_BYTES_MAX} bytes, not {}",
+                    value.len()
+                ),
             ));
         }
         self.is_durable = false;
@@ -126,7 +140,11 @@ impl DoubleWriteFile {
         bytes.extend_from_slice(value);
         let crc = crc32c::crc32c(&bytes[CRC_DATA_START..]);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
-        write_all_at(&*self.file, &mut [IoSlice::new(&bytes)], sequence % 2 * SLOT_STRIDE)
+        write_all_at(
+            &*self.file,
+            &mut [IoSlice::new(&bytes)],
+            sequence % 2 * SLOT_STRIDE,
+        )
     }
 
     /// Makes the value that was written last durable.
@@ -138,7 +156,10 @@ impl DoubleWriteFile {
 
     /// Closes the file, which has this path.
     pub(crate) fn close(self, path: PathBuf) -> ClosedDoubleWriteFile {
-        ClosedDoubleWriteFile { path, sequence: self.sequence }
+        ClosedDoubleWriteFile {
+            path,
+            sequence: self.sequence,
+        }
     }
 }
 
@@ -152,7 +173,12 @@ impl ClosedDoubleWriteFile {
     /// Writes a value durably.
     pub(crate) fn save(&mut self, disk: &dyn Disk, value: &[u8]) -> io::Result<()> {
         let (file, sequence) = (disk.open(&self.path)?, self.sequence);
-        let mut file = DoubleWriteFile { file, sequence, value: Vec::new(), is_durable: false };
+        let mut file = DoubleWriteFile {
+            file,
+            sequence,
+            value: Vec::new(),
+            is_durable: false,
+        };
         file.write(value)?;
         self.sequence = file.sequence;
         file.sync()

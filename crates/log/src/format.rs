@@ -143,7 +143,10 @@ impl Batch {
             // a body anyway.
             body_len: u32::try_from(body.bytes.len()).unwrap_or(u32::MAX),
         };
-        Self { header, body: body.bytes }
+        Self {
+            header,
+            body: body.bytes,
+        }
     }
 
     /// Returns the records in order. There are none unless the kind is [`BatchKind::Records`].
@@ -161,12 +164,26 @@ impl Batch {
     /// Returns the body, together with the header fields that describe the body.
     #[must_use]
     pub fn body(&self) -> RecordBatch {
-        let BatchHeader { records, first_time_us, last_time_us, .. } = self.header;
-        RecordBatch { records, first_time_us, last_time_us, bytes: self.body.clone() }
+        let BatchHeader {
+            records,
+            first_time_us,
+            last_time_us,
+            ..
+        } = self.header;
+        RecordBatch {
+            records,
+            first_time_us,
+            last_time_us,
+            bytes: self.body.clone(),
+        }
     }
 
     fn record_bytes(&self) -> &[u8] {
-        if self.header.kind == BatchKind::Records { &self.body } else { &[] }
+        if self.header.kind == BatchKind::Records {
+            &self.body
+        } else {
+            &[]
+        }
     }
 }
 
@@ -176,7 +193,11 @@ pub(crate) fn encode_header(
     unsynced: u32,
     body: &[u8],
 ) -> [u8; HEADER_BYTES] {
-    debug_assert_eq!(header.body_len as usize, body.len(), "the header describes this body");
+    debug_assert_eq!(
+        header.body_len as usize,
+        body.len(),
+        "the header describes this body"
+    );
     let mut bytes = [0_u8; HEADER_BYTES];
     bytes[0..4].copy_from_slice(&MAGIC);
     bytes[8..12].copy_from_slice(&header.body_len.to_le_bytes());
@@ -219,9 +240,17 @@ impl RawHeader {
             && bytes[13] == VERSION
             && header.body_len as usize <= BODY_BYTES_MAX
             && (header.kind == BatchKind::Records || header.records == 0)
-            && header.base_offset.0.checked_add(u64::from(header.records)).is_some()
+            && header
+                .base_offset
+                .0
+                .checked_add(u64::from(header.records))
+                .is_some()
             && header.index.0 != u64::MAX;
-        plausible.then_some(Self { header, unsynced: u32_at(bytes, 44), crc: u32_at(bytes, 4) })
+        plausible.then_some(Self {
+            header,
+            unsynced: u32_at(bytes, 44),
+            crc: u32_at(bytes, 4),
+        })
     }
 
     /// Whether the checksum matches the header and the body.

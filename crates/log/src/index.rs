@@ -85,11 +85,17 @@ pub(crate) struct SegmentSummary {
 
 impl SegmentSummary {
     pub(crate) const fn start(&self) -> BatchStart {
-        BatchStart { index: self.first_index, offset: self.base_offset }
+        BatchStart {
+            index: self.first_index,
+            offset: self.base_offset,
+        }
     }
 
     pub(crate) const fn end(&self) -> BatchStart {
-        BatchStart { index: self.next_index, offset: self.end_offset }
+        BatchStart {
+            index: self.next_index,
+            offset: self.end_offset,
+        }
     }
 
     /// Updates the segment's time fields for new records whose timestamp is `time_us`.
@@ -151,16 +157,32 @@ impl ChunkEntry {
         let bytes = batch.body.get(range).unwrap_or_default();
         // The length always fits, because a batch's header stores the length of the body in 32 bits.
         let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-        Self { position, len, records, crc: crc32c::crc32c(bytes) }
+        Self {
+            position,
+            len,
+            records,
+            crc: crc32c::crc32c(bytes),
+        }
     }
 
     /// Appends the position, sizes and checksum of `chunk` to `bytes`. Appends a single zero if `chunk` is `None`,
     /// which means that the index block holds whole batches.
     fn encode(chunk: Option<&Self>, block_position: u64, bytes: &mut Vec<u8>) {
-        let Some(Self { position, len, records, crc }) = chunk else { return put_varint(bytes, 0) };
-        for number in
-            [u64::from(*len), position - block_position, u64::from(*records), u64::from(*crc)]
-        {
+        let Some(Self {
+            position,
+            len,
+            records,
+            crc,
+        }) = chunk
+        else {
+            return put_varint(bytes, 0);
+        };
+        for number in [
+            u64::from(*len),
+            position - block_position,
+            u64::from(*records),
+            u64::from(*crc),
+        ] {
             put_varint(bytes, number);
         }
     }
@@ -177,7 +199,12 @@ impl ChunkEntry {
             return Some(None);
         }
         let position = block_position.checked_add(number()?)?;
-        Some(Some(Self { position, len, records: to_u32(number()?)?, crc: to_u32(number()?)? }))
+        Some(Some(Self {
+            position,
+            len,
+            records: to_u32(number()?)?,
+            crc: to_u32(number()?)?,
+        }))
     }
 }
 
@@ -200,7 +227,12 @@ impl SegmentIndex {
             end_offset: base_offset,
             ..SegmentSummary::default()
         };
-        Self { summary, blocks: Vec::new(), topics: TopicIndex::new(), corruptions: Vec::new() }
+        Self {
+            summary,
+            blocks: Vec::new(),
+            topics: TopicIndex::new(),
+            corruptions: Vec::new(),
+        }
     }
 
     pub(crate) const fn summary(&self) -> &SegmentSummary {
@@ -276,8 +308,12 @@ impl SegmentIndex {
                     self.topics.add(run, block, std::mem::take(&mut count));
                 }
                 let split = records.position();
-                self.blocks[block].chunk =
-                    Some(ChunkEntry::new(batch, body_position, chunk.0..split, number - chunk.1));
+                self.blocks[block].chunk = Some(ChunkEntry::new(
+                    batch,
+                    body_position,
+                    chunk.0..split,
+                    number - chunk.1,
+                ));
                 self.begin_block(
                     body_position + split as u64,
                     batch,
@@ -285,7 +321,9 @@ impl SegmentIndex {
                 );
                 (chunk, block) = ((split, number), block + 1);
             }
-            let Some(record) = records.next(Some) else { break };
+            let Some(record) = records.next(Some) else {
+                break;
+            };
             let Ok(record) = record else {
                 self.topics.add(UNKNOWN_TOPIC.as_bytes(), block, 0);
                 break;
@@ -321,8 +359,11 @@ impl SegmentIndex {
     /// Prepends `dir` to the file names in the index's corruption reports, and returns the index. This is needed
     /// because the index file stores only file names, not full paths.
     pub(crate) fn with_dir(mut self, dir: &Path) -> Self {
-        self.corruptions =
-            self.corruptions.into_iter().map(|corruption| corruption.with_dir(dir)).collect();
+        self.corruptions = self
+            .corruptions
+            .into_iter()
+            .map(|corruption| corruption.with_dir(dir))
+            .collect();
         self
     }
 
@@ -334,18 +375,27 @@ impl SegmentIndex {
 
     /// Returns the block where the search for an offset begins; `None` if the offset is before the first block.
     pub(crate) fn block_of_offset(&self, offset: Offset) -> Option<IndexBlock> {
-        self.last_batch_in(self.blocks.partition_point(|block| block.base_offset <= offset))
+        self.last_batch_in(
+            self.blocks
+                .partition_point(|block| block.base_offset <= offset),
+        )
     }
 
     /// Returns the last block that begins at the start of a batch. Only the first `blocks` blocks are searched.
     fn last_batch_in(&self, blocks: usize) -> Option<IndexBlock> {
-        self.blocks[..blocks].iter().rev().find(|block| block.begins_batch()).copied()
+        self.blocks[..blocks]
+            .iter()
+            .rev()
+            .find(|block| block.begins_batch())
+            .copied()
     }
 
     /// Returns the chunk of a large batch that holds `offset`, and the first offset of that chunk. Returns `None` if
     /// the batch is not divided into chunks.
     pub(crate) fn chunk_of(&self, offset: Offset) -> Option<(Offset, ChunkEntry)> {
-        let after = self.blocks.partition_point(|block| block.base_offset <= offset);
+        let after = self
+            .blocks
+            .partition_point(|block| block.base_offset <= offset);
         let block = self.blocks.get(after.checked_sub(1)?)?;
         block.chunk.map(|chunk| (block.base_offset, chunk))
     }
@@ -353,12 +403,19 @@ impl SegmentIndex {
     /// Returns the block at which to start searching for the first record at or after `time_us`. That block never
     /// begins in the middle of a batch, because all blocks of one batch have the same `time_us_max`.
     pub(crate) fn block_of_time(&self, time_us: u64) -> Option<IndexBlock> {
-        self.blocks.get(self.blocks.partition_point(|block| block.time_us_max < time_us)).copied()
+        self.blocks
+            .get(
+                self.blocks
+                    .partition_point(|block| block.time_us_max < time_us),
+            )
+            .copied()
     }
 
     /// Returns the position in `blocks` of the block that holds an offset; 0 if the offset is before the first block.
     fn ordinal_of(&self, offset: Offset) -> usize {
-        self.blocks.partition_point(|block| block.base_offset <= offset).saturating_sub(1)
+        self.blocks
+            .partition_point(|block| block.base_offset <= offset)
+            .saturating_sub(1)
     }
 
     /// Returns the offset at which a reader should continue in order to find records of the matching topics.
@@ -393,14 +450,19 @@ impl SegmentIndex {
         if self.topics.is_too_large_to_search() {
             return (0..self.blocks.len()).collect();
         }
-        let found = self.topics.iter().filter(|(topic, _)| topic.is_empty() || filter(topic));
+        let found = self
+            .topics
+            .iter()
+            .filter(|(topic, _)| topic.is_empty() || filter(topic));
         self.blocks_of(found.map(|(_, postings)| postings))
     }
 
     /// Returns the blocks that may have this topic, in ascending order.
     pub(crate) fn blocks_with_topic(&self, topic: &str) -> Vec<usize> {
         self.blocks_of(
-            [UNKNOWN_TOPIC, topic].into_iter().filter_map(|topic| self.topics.get(topic)),
+            [UNKNOWN_TOPIC, topic]
+                .into_iter()
+                .filter_map(|topic| self.topics.get(topic)),
         )
     }
 
@@ -415,7 +477,10 @@ impl SegmentIndex {
                 }
             }
         }
-        (0..).zip(is_match).filter_map(|(block, is_match)| is_match.then_some(block)).collect()
+        (0..)
+            .zip(is_match)
+            .filter_map(|(block, is_match)| is_match.then_some(block))
+            .collect()
     }
 
     /// Like [`Self::next_with_topics`], but faster for repeated searches: it reuses the list of blocks that
@@ -431,9 +496,16 @@ impl SegmentIndex {
     /// records are missing.
     fn resume_offset(&self, block: Option<usize>, from: Offset) -> Option<Offset> {
         let block = block.and_then(|block| self.blocks.get(block));
-        let upcoming = self.corruptions.iter().filter(|corruption| corruption.resume > from);
+        let upcoming = self
+            .corruptions
+            .iter()
+            .filter(|corruption| corruption.resume > from);
         let corrupt_offsets = upcoming.map(|corruption| corruption.from.max(from));
-        block.map(|block| block.base_offset.max(from)).into_iter().chain(corrupt_offsets).min()
+        block
+            .map(|block| block.base_offset.max(from))
+            .into_iter()
+            .chain(corrupt_offsets)
+            .min()
     }
 
     /// Returns the number of records of each topic.
@@ -455,7 +527,11 @@ impl SegmentIndex {
         }
         let matching = self.topic_counts().filter(|(topic, _)| filter(topic));
         let matching: u64 = matching.map(|(_, records)| records).sum();
-        let SegmentSummary { base_offset, end_offset, .. } = self.summary;
+        let SegmentSummary {
+            base_offset,
+            end_offset,
+            ..
+        } = self.summary;
         if matching == 0 || *range == (base_offset..end_offset) {
             return Some(matching);
         }
@@ -469,10 +545,16 @@ impl SegmentIndex {
         filter: &dyn Fn(&str) -> bool,
     ) -> Vec<Range<Offset>> {
         let start = |block: usize| {
-            self.blocks.get(block).map_or(self.summary.end_offset, |block| block.base_offset)
+            self.blocks
+                .get(block)
+                .map_or(self.summary.end_offset, |block| block.base_offset)
         };
         let part = |block| start(block).max(range.start)..start(block + 1).min(range.end);
-        self.blocks_with(filter).into_iter().map(part).filter(|part| !part.is_empty()).collect()
+        self.blocks_with(filter)
+            .into_iter()
+            .map(part)
+            .filter(|part| !part.is_empty())
+            .collect()
     }
 
     /// Returns about how many bytes of memory the index takes.
@@ -487,7 +569,11 @@ impl SegmentIndex {
         let summary = &self.summary;
         let has_chunks = self.blocks.iter().any(|block| block.chunk.is_some());
         for number in [
-            if has_chunks { VERSION_WITH_CHUNKS } else { VERSION },
+            if has_chunks {
+                VERSION_WITH_CHUNKS
+            } else {
+                VERSION
+            },
             summary.first_index.0,
             summary.next_index.0,
             summary.base_offset.0,
@@ -501,7 +587,12 @@ impl SegmentIndex {
             put_varint(&mut bytes, number);
         }
         for block in &self.blocks {
-            for number in [block.position, block.index.0, block.base_offset.0, block.time_us_max] {
+            for number in [
+                block.position,
+                block.index.0,
+                block.base_offset.0,
+                block.time_us_max,
+            ] {
                 put_varint(&mut bytes, number);
             }
             if has_chunks {
@@ -564,7 +655,12 @@ impl SegmentIndex {
         for _ in 0..reader.unsigned()? {
             corruptions.push(Corruption::decode(&mut reader)?);
         }
-        reader.is_empty().then_some(Self { summary, blocks, topics, corruptions })
+        reader.is_empty().then_some(Self {
+            summary,
+            blocks,
+            topics,
+            corruptions,
+        })
     }
 }
 
@@ -577,8 +673,16 @@ mod tests {
     fn batch(index: u64, base: u64, topic: &str, payload_bytes: usize) -> Batch {
         let mut builder = RecordBatchBuilder::new();
         let payload = vec![b'x'; payload_bytes];
-        builder.push(&Record { time_us: index * 10, ..Record::new(topic, b"", &payload) });
-        let mut batch = Batch::new(RaftIndex(index), Term(1), BatchKind::Records, builder.finish());
+        builder.push(&Record {
+            time_us: index * 10,
+            ..Record::new(topic, b"", &payload)
+        });
+        let mut batch = Batch::new(
+            RaftIndex(index),
+            Term(1),
+            BatchKind::Records,
+            builder.finish(),
+        );
         batch.header.base_offset = Offset(base);
         batch
     }
@@ -619,10 +723,15 @@ mod tests {
     fn blocks_without_a_matching_topic_are_skipped() {
         let index = sample_index();
         let rare = |topic: &str| topic == "rare/a";
-        let found = index.next_with_topics(Offset(100), &rare).expect("there is one");
+        let found = index
+            .next_with_topics(Offset(100), &rare)
+            .expect("there is one");
         assert!(found <= Offset(130) && found > Offset(120), "{found}");
         assert_eq!(index.next_with_topics(Offset(139), &rare), None);
-        assert_eq!(index.next_with_topics(Offset(104), &|t| t == "usual/b"), Some(Offset(104)));
+        assert_eq!(
+            index.next_with_topics(Offset(104), &|t| t == "usual/b"),
+            Some(Offset(104))
+        );
         assert_eq!(index.next_with_topics(Offset(100), &|_| false), None);
         let stored = SegmentIndex::decode(&index.encode().into()).expect("intact");
         for from in (99..141).map(Offset) {
@@ -651,10 +760,21 @@ mod tests {
             calls.set(calls.get() + 1);
             false
         };
-        assert_eq!(index.next_with_topics(Offset(120), &filter), Some(Offset(120)), "not skipped");
-        assert_eq!((index.blocks_with(&filter).len(), calls.get()), (index.blocks.len(), 0));
+        assert_eq!(
+            index.next_with_topics(Offset(120), &filter),
+            Some(Offset(120)),
+            "not skipped"
+        );
+        assert_eq!(
+            (index.blocks_with(&filter).len(), calls.get()),
+            (index.blocks.len(), 0)
+        );
         let stored = SegmentIndex::decode(&index.encode().into()).expect("intact");
-        assert_eq!(stored.next_with_topics(Offset(120), &filter), None, "it is searched");
+        assert_eq!(
+            stored.next_with_topics(Offset(120), &filter),
+            None,
+            "it is searched"
+        );
     }
 
     #[test]
@@ -672,7 +792,11 @@ mod tests {
         assert_eq!(index.chunk_of(Offset(2)), None);
         let mut single = SegmentIndex::new(RaftIndex(0), Offset(0));
         single.add(0, &marked);
-        assert!(single.chunk_of(Offset(2)).is_some_and(|(base, _)| base == Offset(2)));
+        assert!(
+            single
+                .chunk_of(Offset(2))
+                .is_some_and(|(base, _)| base == Offset(2))
+        );
     }
 
     #[test]

@@ -57,7 +57,9 @@ struct CacheEntry<T> {
 
 impl<T, const MAX: usize> Default for LruCache<T, MAX> {
     fn default() -> Self {
-        Self { entries: VecDeque::new() }
+        Self {
+            entries: VecDeque::new(),
+        }
     }
 }
 
@@ -65,7 +67,10 @@ impl<T, const MAX: usize> LruCache<T, MAX> {
     fn get(&mut self, segment: &Segment) -> Option<Arc<T>> {
         // The paths are compared as strings, because comparing them component by component is much slower.
         let path = segment.path.as_os_str();
-        let position = self.entries.iter().position(|entry| entry.path.as_os_str() == path)?;
+        let position = self
+            .entries
+            .iter()
+            .position(|entry| entry.path.as_os_str() == path)?;
         let entry = self.entries.remove(position)?;
         let value = entry.value.clone();
         self.entries.push_front(entry);
@@ -73,7 +78,11 @@ impl<T, const MAX: usize> LruCache<T, MAX> {
     }
 
     fn put(&mut self, segment: &Segment, value: Arc<T>, bytes: usize) {
-        self.entries.push_front(CacheEntry { path: segment.path.clone(), value, bytes });
+        self.entries.push_front(CacheEntry {
+            path: segment.path.clone(),
+            value,
+            bytes,
+        });
         self.entries.truncate(MAX);
     }
 
@@ -88,14 +97,22 @@ impl<T, const MAX: usize> LruCache<T, MAX> {
 
 impl IndexCache {
     pub(crate) fn new(share: Option<BudgetShare>) -> Self {
-        Self(Mutex::new(CacheState { share, ..CacheState::default() }))
+        Self(Mutex::new(CacheState {
+            share,
+            ..CacheState::default()
+        }))
     }
 
     /// Changes the content of the cache, and keeps the budget.
     fn update(&self, change: impl FnOnce(&mut CacheState)) {
         let mut state = self.0.lock();
         change(&mut state);
-        let CacheState { indexes, sparse_indexes, last_read, share: Some(share) } = &mut *state
+        let CacheState {
+            indexes,
+            sparse_indexes,
+            last_read,
+            share: Some(share),
+        } = &mut *state
         else {
             return;
         };
@@ -107,7 +124,10 @@ impl IndexCache {
     /// Empties the cache, and gives up its share of the budget.
     pub(crate) fn clear(&self) {
         let mut state = self.0.lock();
-        *state = CacheState { share: state.share.take(), ..CacheState::default() };
+        *state = CacheState {
+            share: state.share.take(),
+            ..CacheState::default()
+        };
         if let Some(share) = &mut state.share {
             share.set_bytes(0);
         }
@@ -122,7 +142,9 @@ impl IndexCache {
     /// Returns the base offset of an entry if it is among those that were read last.
     pub(crate) fn offset_of(&self, index: RaftIndex) -> Option<Offset> {
         let last_read = &self.0.lock().last_read;
-        let position = last_read.binary_search_by_key(&index, |(index, _)| *index).ok()?;
+        let position = last_read
+            .binary_search_by_key(&index, |(index, _)| *index)
+            .ok()?;
         Some(last_read[position].1)
     }
 
@@ -153,14 +175,17 @@ impl IndexCache {
         }
         let sparse = Arc::new(SparseIndex::from_index(&*self.get(disk, segment)?));
         self.update(|state| {
-            state.sparse_indexes.put(segment, sparse.clone(), sparse.memory_bytes())
+            state
+                .sparse_indexes
+                .put(segment, sparse.clone(), sparse.memory_bytes())
         });
         Ok(sparse)
     }
 
     /// Returns the sparse index of a sealed segment if the cache holds the sparse index but not the full index.
     pub(crate) fn sparse_index_only(&self, segment: &Segment) -> Option<Arc<SparseIndex>> {
-        self.cached_sparse_index(segment).filter(|_| self.0.lock().indexes.get(segment).is_none())
+        self.cached_sparse_index(segment)
+            .filter(|_| self.0.lock().indexes.get(segment).is_none())
     }
 
     fn cached_sparse_index(&self, segment: &Segment) -> Option<Arc<SparseIndex>> {

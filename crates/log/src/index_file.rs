@@ -29,7 +29,9 @@ pub(crate) fn write(disk: &dyn Disk, segment: &Path, index: &SegmentIndex) {
 /// The index also lists the corrupt ranges of the segment. The index file stores only the names of the files that hold
 /// the corrupt bytes. The returned index has their full paths.
 pub(crate) fn read(disk: &dyn Disk, segment: &Path) -> io::Result<Option<SegmentIndex>> {
-    let Some(bytes) = read_if_exists(disk.open(&index_path(segment)))? else { return Ok(None) };
+    let Some(bytes) = read_if_exists(disk.open(&index_path(segment)))? else {
+        return Ok(None);
+    };
     let dir = segment.parent().unwrap_or(Path::new(""));
     Ok(SegmentIndex::decode(&bytes.into()).map(|index| index.with_dir(dir)))
 }

@@ -109,8 +109,16 @@ impl Log {
 
     fn new(shared: Arc<SharedLog>, queue: OpSender, writer_handle: WriterHandle) -> Self {
         let (submit, checkpoint) = Default::default();
-        let inner = LogInner { shared, queue, submit, writer_handle, checkpoint };
-        Self { inner: Arc::new(inner) }
+        let inner = LogInner {
+            shared,
+            queue,
+            submit,
+            writer_handle,
+            checkpoint,
+        };
+        Self {
+            inner: Arc::new(inner),
+        }
     }
 
     /// Returns the disk that holds the log.
@@ -127,7 +135,10 @@ impl Log {
 
     /// Overrides [`LogOptions::segment_bytes`] for later appends, until the log is closed.
     pub fn set_segment_bytes(&self, bytes: u64) {
-        self.inner.shared.segment_bytes.store(bytes, Ordering::Relaxed);
+        self.inner
+            .shared
+            .segment_bytes
+            .store(bytes, Ordering::Relaxed);
     }
 
     /// Appends batches and assigns them the next offsets. The batches can be read when the call returns. `done` is
@@ -161,8 +172,15 @@ impl Log {
     /// Returns how many calls of [`Self::append_inline`] wrote in the calling thread, and how many were queued instead.
     #[must_use]
     pub fn inline_hits_and_misses(&self) -> (u64, u64) {
-        let SharedLog { inline_hits, inline_misses, .. } = &*self.inner.shared;
-        (inline_hits.load(Ordering::Relaxed), inline_misses.load(Ordering::Relaxed))
+        let SharedLog {
+            inline_hits,
+            inline_misses,
+            ..
+        } = &*self.inner.shared;
+        (
+            inline_hits.load(Ordering::Relaxed),
+            inline_misses.load(Ordering::Relaxed),
+        )
     }
 
     /// Appends batches. The append is first offered to `try_inline`, which may perform it in the calling thread. Any
@@ -186,7 +204,10 @@ impl Log {
             state.check(&batches)?;
             state.plan(batches, &shared.dir, shared.segment_bytes())
         };
-        let bytes = writes.iter().map(|write| write.batch.header.stored_len()).sum();
+        let bytes = writes
+            .iter()
+            .map(|write| write.batch.header.stored_len())
+            .sum();
         shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         if let Some(op) = try_inline(WriterOp::Append { writes, done }) {
             self.enqueue(*closed, op).map_err(|_| LogError::Closed)?;
@@ -200,8 +221,10 @@ impl Log {
     /// operations finish before that, and are as durable as the log's options require.
     pub fn save_vote(&self, vote: Vec<u8>, done: DoneCallback) {
         if vote.len() > VOTE_BYTES_MAX {
-            let message =
-                format!("a vote must have at most {VOTE_BYTES_MAX} bytes, not {}", vote.len());
+            let message = format!(
+                "a vote must have at most {VOTE_BYTES_MAX} bytes, not {}",
+                vote.len()
+            );
             return done(Err(io::Error::new(io::ErrorKind::InvalidInput, message)));
         }
         let queued = {
@@ -220,7 +243,10 @@ impl Log {
     /// Saves the caller's commit position. The caller chooses the format of `bytes`, whose length is at most
     /// `COMMITTED_BYTES_MAX`. The bytes are written soon, without a sync. The call does not wait.
     pub fn save_committed(&self, bytes: Vec<u8>) {
-        debug_assert!(bytes.len() <= COMMITTED_BYTES_MAX, "the hint would not fit its slot");
+        debug_assert!(
+            bytes.len() <= COMMITTED_BYTES_MAX,
+            "the hint would not fit its slot"
+        );
         let was_dirty = {
             let mut committed = self.inner.shared.committed.lock();
             committed.bytes = Some(bytes);
@@ -260,8 +286,10 @@ impl Log {
     /// When the file cannot be read.
     pub fn read_checkpoint(&self) -> Result<Option<(RaftIndex, Vec<u8>)>, LogError> {
         let shared = &self.inner.shared;
-        checkpoint::read(&*shared.disk, &shared.dir)
-            .map_err(|source| LogError::Io { path: checkpoint::path(&shared.dir), source })
+        checkpoint::read(&*shared.disk, &shared.dir).map_err(|source| LogError::Io {
+            path: checkpoint::path(&shared.dir),
+            source,
+        })
     }
 
     /// Removes every entry after `last`; their offsets will be assigned again. The call returns when the entries are no
@@ -271,7 +299,14 @@ impl Log {
         let (applied_tx, applied_rx) = bounded(0);
         let queued = {
             let closed = self.inner.submit.lock();
-            let queued = self.enqueue(*closed, WriterOp::Truncate { last, done, applied_tx });
+            let queued = self.enqueue(
+                *closed,
+                WriterOp::Truncate {
+                    last,
+                    done,
+                    applied_tx,
+                },
+            );
             queued.inspect(|()| self.inner.writer_handle.wait_until_applied(&applied_rx))
         };
         self.finish_submit(queued);
@@ -350,8 +385,16 @@ impl Log {
         // has taken effect.
         let (applied_tx, applied_rx) = bounded(0);
         let applied_tx = is_past_end.then_some(applied_tx);
-        let queued =
-            self.enqueue(*closed, WriterOp::Purge { upto, term, end_offset, done, applied_tx });
+        let queued = self.enqueue(
+            *closed,
+            WriterOp::Purge {
+                upto,
+                term,
+                end_offset,
+                done,
+                applied_tx,
+            },
+        );
         if is_past_end && queued.is_ok() {
             self.inner.writer_handle.wait_until_applied(&applied_rx);
         }
@@ -381,7 +424,10 @@ impl Log {
         if status.flushed >= Some(index) {
             return Ok(true);
         }
-        status.failed.clone().map_or(Ok(false), |reason| Err(io::Error::other(reason)))
+        status
+            .failed
+            .clone()
+            .map_or(Ok(false), |reason| Err(io::Error::other(reason)))
     }
 
     /// Reads entries from `from` up to, but not including, `to`. Returns at most as many entries as fit into
@@ -436,7 +482,9 @@ impl Log {
     ) -> Offset {
         self.inner
             .shared
-            .find_offset(from, to, &mut |_, index, offset| index.next_with_topics(offset, filter))
+            .find_offset(from, to, &mut |_, index, offset| {
+                index.next_with_topics(offset, filter)
+            })
     }
 
     /// Returns a `TopicSearch`, which searches like `next_with_topics` but caches results for repeated searches.
@@ -538,7 +586,9 @@ impl Log {
         };
         self.finish_submit(queued);
         self.inner.writer_handle.drain();
-        receiver.recv().map_err(|_| io::Error::other(LogError::Closed))?
+        receiver
+            .recv()
+            .map_err(|_| io::Error::other(LogError::Closed))?
     }
 
     pub(crate) fn shared(&self) -> &SharedLog {
@@ -556,7 +606,10 @@ impl Log {
             return Err(op);
         }
         self.inner.queue.reserve();
-        self.inner.queue.push(op).inspect(|()| self.inner.writer_handle.schedule())
+        self.inner
+            .queue
+            .push(op)
+            .inspect(|()| self.inner.writer_handle.schedule())
     }
 
     /// Finishes the submission of an operation. If the operation was queued, lets the writer process it.
@@ -592,6 +645,8 @@ impl Drop for LogInner {
 
 impl fmt::Debug for Log {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Log").field("dir", &self.inner.shared.dir).finish_non_exhaustive()
+        f.debug_struct("Log")
+            .field("dir", &self.inner.shared.dir)
+            .finish_non_exhaustive()
     }
 }

@@ -20,7 +20,13 @@ use crate::tail_cache::TailCache;
 use crate::watermarks::LogPosition;
 use crate::writer::{LogWriter, OpSender, op_queue};
 
-pub(crate) type OpenedLog = (Arc<SharedLog>, LogWriter, OpSender, OpenReport, Box<dyn DiskLock>);
+pub(crate) type OpenedLog = (
+    Arc<SharedLog>,
+    LogWriter,
+    OpSender,
+    OpenReport,
+    Box<dyn DiskLock>,
+);
 
 /// Creates the shared state and the writer from what recovery found on disk. A driven log does not share
 /// the budgets of the process.
@@ -72,7 +78,11 @@ pub(crate) fn open_recovered(
     let saved_vote = Some(vote.value().to_vec()).filter(|vote| !vote.is_empty());
     let flushed = recovered.last.map(|last| last.1);
     // `WriterHandle::drain_excess` limits the queue of a driven log.
-    let (sender, queue) = op_queue(if is_driven { usize::MAX } else { options.queue_ops_max });
+    let (sender, queue) = op_queue(if is_driven {
+        usize::MAX
+    } else {
+        options.queue_ops_max
+    });
     let shared = Arc::new_cyclic(|log: &Weak<SharedLog>| SharedLog {
         disk,
         dir: dir.to_owned(),
@@ -84,9 +94,16 @@ pub(crate) fn open_recovered(
             recovered.last,
             recovered.end_offset,
         )),
-        status: Mutex::new(WriterStatus { flushed, failed: None, vote: saved_vote }),
+        status: Mutex::new(WriterStatus {
+            flushed,
+            failed: None,
+            vote: saved_vote,
+        }),
         status_changed: Condvar::new(),
-        committed: Mutex::new(CommitPosition { bytes: hint.committed.clone(), is_dirty: false }),
+        committed: Mutex::new(CommitPosition {
+            bytes: hint.committed.clone(),
+            is_dirty: false,
+        }),
         found_corruption: AtomicBool::new(false),
         queued_bytes: AtomicU64::new(0),
         inline_hits: AtomicU64::new(0),

@@ -49,14 +49,20 @@ impl Corruption {
 
     /// Returns where the log continues after the corruption.
     pub(crate) const fn resume_start(&self) -> BatchStart {
-        BatchStart { index: self.resume_index, offset: self.resume }
+        BatchStart {
+            index: self.resume_index,
+            offset: self.resume,
+        }
     }
 
     /// Encodes the corruption for the index file of the segment. Paths are written without their directory, because the
     /// directory may be moved.
     pub(crate) fn encode(&self, bytes: &mut Vec<u8>) {
         for path in [&self.segment, &self.file] {
-            put_length_prefixed(bytes, path.file_name().unwrap_or_default().as_encoded_bytes());
+            put_length_prefixed(
+                bytes,
+                path.file_name().unwrap_or_default().as_encoded_bytes(),
+            );
         }
         for number in [
             self.position,

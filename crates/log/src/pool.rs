@@ -49,8 +49,17 @@ impl ThreadPool {
         threads_max: usize,
         idle_timeout: Duration,
     ) -> Self {
-        let state = PoolState { tasks: VecDeque::new(), idle: Vec::new(), threads: 0 };
-        Self { name, threads_max, idle_timeout, state: Mutex::new(state) }
+        let state = PoolState {
+            tasks: VecDeque::new(),
+            idle: Vec::new(),
+            threads: 0,
+        };
+        Self {
+            name,
+            threads_max,
+            idle_timeout,
+            state: Mutex::new(state),
+        }
     }
 
     /// Starts the pool's first thread, unless it is running. Must succeed before a task is submitted.
@@ -85,7 +94,9 @@ impl ThreadPool {
 
     fn spawn(&'static self, idle_timeout: Option<Duration>) -> io::Result<()> {
         let builder = std::thread::Builder::new().name(self.name.to_owned());
-        builder.spawn(move || self.run_tasks(idle_timeout)).map(drop)
+        builder
+            .spawn(move || self.run_tasks(idle_timeout))
+            .map(drop)
     }
 
     fn run_tasks(&self, idle_timeout: Option<Duration>) {
@@ -155,7 +166,10 @@ mod tests {
     fn wait_until(pool: &ThreadPool, condition: impl Fn(&PoolState) -> bool) {
         let started = SystemClock::new();
         while !condition(&pool.state.lock()) {
-            assert!(started.monotonic_ms() < 60_000, "the pool does not reach the state");
+            assert!(
+                started.monotonic_ms() < 60_000,
+                "the pool does not reach the state"
+            );
             std::thread::yield_now();
         }
     }
@@ -189,7 +203,10 @@ mod tests {
         static POOL: ThreadPool = ThreadPool::new("test", 3, TIMEOUT);
         POOL.start().expect("started");
         let tasks: Vec<_> = (0..3).map(|_| submit_blocking(&POOL)).collect();
-        let threads: Vec<_> = tasks.iter().map(|task| task.0.recv_timeout(TIMEOUT)).collect();
+        let threads: Vec<_> = tasks
+            .iter()
+            .map(|task| task.0.recv_timeout(TIMEOUT))
+            .collect();
         for (idle, task) in (1..).zip(tasks) {
             drop(task);
             wait_until(&POOL, |state| state.idle.len() == idle);

@@ -127,17 +127,27 @@ impl SharedLog {
             let first = state.first_index();
             let is_purged = state.purged.is_some() || state.start_offset() > Offset(0);
             if from < first && is_purged {
-                return Err(ReadError::Purged { requested: from.0, first: state.start_offset() });
+                return Err(ReadError::Purged {
+                    requested: from.0,
+                    first: state.start_offset(),
+                });
             }
             let end = state.next_index();
             if from > end {
-                return Err(ReadError::BeyondEnd { requested: from.0, end: state.end_offset });
+                return Err(ReadError::BeyondEnd {
+                    requested: from.0,
+                    end: state.end_offset,
+                });
             }
             // The first entry of a log need not be entry 0, even if no entry was ever removed.
             from.max(first)
         };
-        let limit =
-            ReadLimit { to_index: to, to_offset: Offset(u64::MAX), bytes_max, records_only: false };
+        let limit = ReadLimit {
+            to_index: to,
+            to_offset: Offset(u64::MAX),
+            bytes_max,
+            records_only: false,
+        };
         self.read(ReadStart::Index(from), limit)
     }
 
@@ -153,10 +163,16 @@ impl SharedLog {
         {
             let state = self.state.read();
             if from < state.first_readable() {
-                return Err(ReadError::Purged { requested: from.0, first: state.first_readable() });
+                return Err(ReadError::Purged {
+                    requested: from.0,
+                    first: state.first_readable(),
+                });
             }
             if from > state.end_offset {
-                return Err(ReadError::BeyondEnd { requested: from.0, end: state.end_offset });
+                return Err(ReadError::BeyondEnd {
+                    requested: from.0,
+                    end: state.end_offset,
+                });
             }
         }
         let limit = ReadLimit {
@@ -169,7 +185,11 @@ impl SharedLog {
     }
 
     fn read(&self, start: ReadStart, limit: ReadLimit) -> Result<Vec<Batch>, ReadError> {
-        let new = || ReadBatches { batches: Vec::new(), bytes: 0, limit };
+        let new = || ReadBatches {
+            batches: Vec::new(),
+            bytes: 0,
+            limit,
+        };
         let (mut result, mut seek, mut from_disk) = (new(), start, false);
         loop {
             let outcome = match self.locate(seek, &mut result) {
@@ -208,7 +228,9 @@ impl SharedLog {
     /// Caches the offsets of the entries that were read, because callers usually request these offsets right
     /// after the read.
     fn cache_offsets(&self, batches: &[Batch]) {
-        let pairs = batches.iter().map(|batch| (batch.header.index, batch.header.base_offset));
+        let pairs = batches
+            .iter()
+            .map(|batch| (batch.header.index, batch.header.base_offset));
         self.indexes.set_last_read(pairs.collect());
     }
 
@@ -216,12 +238,14 @@ impl SharedLog {
     fn locate(&self, seek: ReadStart, result: &mut ReadBatches) -> BatchLocation {
         let state = self.state.read();
         let in_tail = match seek {
-            ReadStart::Index(index) => {
-                state.tail.since_index(index).map(|tail| push_all(tail, result))
-            }
-            ReadStart::Offset(offset) => {
-                state.tail.since_offset(offset).map(|tail| push_all(tail, result))
-            }
+            ReadStart::Index(index) => state
+                .tail
+                .since_index(index)
+                .map(|tail| push_all(tail, result)),
+            ReadStart::Offset(offset) => state
+                .tail
+                .since_offset(offset)
+                .map(|tail| push_all(tail, result)),
         };
         if in_tail.is_some() {
             return BatchLocation::Tail;
@@ -238,8 +262,9 @@ impl SharedLog {
             ReadStart::Offset(offset) => segment.base_offset <= offset,
         });
         let after = segment_start(&state, next_segment);
-        let Some(segment) =
-            next_segment.checked_sub(1).and_then(|position| state.segments.get(position))
+        let Some(segment) = next_segment
+            .checked_sub(1)
+            .and_then(|position| state.segments.get(position))
         else {
             let missing = Corruption::missing(&self.dir, state.log_start(), after);
             return BatchLocation::Missing(missing);
@@ -266,8 +291,13 @@ impl SharedLog {
         predicate: impl Fn(&Batch) -> bool,
     ) -> io::Result<Option<Batch>> {
         let end = segment.summary().size;
-        let Some(file) = segment.file() else { return Ok(None) };
-        let start = Some(BatchStart { index: block.index, offset: block.base_offset });
+        let Some(file) = segment.file() else {
+            return Ok(None);
+        };
+        let start = Some(BatchStart {
+            index: block.index,
+            offset: block.base_offset,
+        });
         let mut cursor =
             BatchCursor::new(&**file, block.position, end, start, READ_CHUNK_BYTES_MIN);
         while let ScanStep::Batch(_, batch) = cursor.step()? {
@@ -308,8 +338,14 @@ fn push_all<'a>(tail: impl Iterator<Item = &'a Batch>, result: &mut ReadBatches)
 /// returns the index and the offset that follow the end of the log.
 fn segment_start(state: &LogState, position: usize) -> BatchStart {
     match state.segments.get(position) {
-        Some(segment) => BatchStart { index: segment.first_index(), offset: segment.base_offset },
-        None => BatchStart { index: state.next_index(), offset: state.end_offset },
+        Some(segment) => BatchStart {
+            index: segment.first_index(),
+            offset: segment.base_offset,
+        },
+        None => BatchStart {
+            index: state.next_index(),
+            offset: state.end_offset,
+        },
     }
 }
 
@@ -331,7 +367,13 @@ struct SegmentReader<'a> {
 
 impl SegmentReader<'_> {
     fn run(&self, seek: ReadStart, result: &mut ReadBatches) -> io::Result<SegmentReadOutcome> {
-        let SegmentView { segment, summary, is_sealed, next_start, .. } = &self.view;
+        let SegmentView {
+            segment,
+            summary,
+            is_sealed,
+            next_start,
+            ..
+        } = &self.view;
         let Some(file) = segment.file() else {
             // The segment has no file yet, so its batches existed only in memory. The read did not find them in memory,
             // so a truncation must have removed them during this read.
@@ -342,13 +384,20 @@ impl SegmentReader<'_> {
             });
         };
         let (position, next) = match self.shared.find_block(segment, seek) {
-            Ok(Some(block)) => {
-                (block.position, BatchStart { index: block.index, offset: block.base_offset })
-            }
+            Ok(Some(block)) => (
+                block.position,
+                BatchStart {
+                    index: block.index,
+                    offset: block.base_offset,
+                },
+            ),
             // The index cannot be read, so the segment is read from its start.
             Ok(None) | Err(_) => (0, summary.start()),
         };
-        let chunk = result.limit.bytes_max.clamp(READ_CHUNK_BYTES_MIN, READ_CHUNK_BYTES);
+        let chunk = result
+            .limit
+            .bytes_max
+            .clamp(READ_CHUNK_BYTES_MIN, READ_CHUNK_BYTES);
         let mut cursor = BatchCursor::new(&**file, position, summary.size, Some(next), chunk);
         loop {
             if result.is_full_for(cursor.peek_body_len()) {
@@ -433,6 +482,9 @@ impl SegmentReader<'_> {
 impl LogState {
     /// Returns the first entry index and the first offset of the log, even if that entry is missing.
     fn log_start(&self) -> BatchStart {
-        BatchStart { index: self.first_index(), offset: self.start_offset() }
+        BatchStart {
+            index: self.first_index(),
+            offset: self.start_offset(),
+        }
     }
 }

@@ -91,10 +91,14 @@ fn recover_with(
     defers_sync: bool,
 ) -> Result<RecoveredLog, OpenError> {
     disk.create_dir_all(dir).map_err(io_error("create", dir))?;
-    let lock = disk.lock(&dir.join("lock")).map_err(|source| match source.kind() {
-        io::ErrorKind::WouldBlock => OpenError::InUse { dir: dir.to_owned() },
-        _ => io_error("lock", dir)(source),
-    })?;
+    let lock = disk
+        .lock(&dir.join("lock"))
+        .map_err(|source| match source.kind() {
+            io::ErrorKind::WouldBlock => OpenError::InUse {
+                dir: dir.to_owned(),
+            },
+            _ => io_error("lock", dir)(source),
+        })?;
     let names = disk.list(dir).map_err(io_error("list", dir))?;
     let mut segments: Vec<SegmentName> = names.iter().filter_map(|n| n.parse().ok()).collect();
     segments.sort_unstable();
@@ -118,8 +122,15 @@ fn recover_with(
     let purged = decode_position(purge.value());
 
     let acknowledged = hint.acknowledged;
-    let mut recovery =
-        LogRecovery { disk, dir, trusts_index_files, defers_sync, acknowledged, purged, report };
+    let mut recovery = LogRecovery {
+        disk,
+        dir,
+        trusts_index_files,
+        defers_sync,
+        acknowledged,
+        purged,
+        report,
+    };
     let mut loaded_segments = Vec::new();
     for (position, name) in segments.iter().enumerate() {
         let start = recovery.start_of(*name, loaded_segments.last());
@@ -137,7 +148,17 @@ fn recover_with(
     recovery.drop_purged(&mut loaded_segments)?;
     recovery.find_gaps(&mut loaded_segments);
     let end = recovery.resolve_end(&mut loaded_segments)?;
-    recovery.finish(loaded_segments, end, MetadataFiles { lock, vote, purge, hint_file, hint })
+    recovery.finish(
+        loaded_segments,
+        end,
+        MetadataFiles {
+            lock,
+            vote,
+            purge,
+            hint_file,
+            hint,
+        },
+    )
 }
 
 /// The directory's lock and the files `vote`, `purged` and `committed`. Recovery opens them first, and returns them as
@@ -167,19 +188,29 @@ impl LogRecovery<'_> {
         let purged = self.purged.filter(|pos| pos.end_offset <= name.offset);
         let purged = purged.map(|pos| pos.index.next());
         let index = name.index.or(next_index).max(purged).unwrap_or_default();
-        BatchStart { index, offset: name.offset }
+        BatchStart {
+            index,
+            offset: name.offset,
+        }
     }
 
     /// Whether acknowledged entries may have been lost. This is so if the segments end before the last acknowledged
     /// entry, or if the last segment is corrupt. In both cases the commit hint is the only evidence.
     fn needs_hint_sync(&self, loaded_segments: &[LoadedSegment]) -> bool {
-        if loaded_segments.last().is_some_and(|tail| !tail.corruptions.is_empty()) {
+        if loaded_segments
+            .last()
+            .is_some_and(|tail| !tail.corruptions.is_empty())
+        {
             return true;
         }
-        let stored = loaded_segments.iter().rev().find(|loaded| !loaded.is_empty());
+        let stored = loaded_segments
+            .iter()
+            .rev()
+            .find(|loaded| !loaded.is_empty());
         let stored = stored.map(|loaded| loaded.summary.next_index);
         let upto = stored.max(self.purged.map(|pos| pos.index.next()));
-        self.acknowledged.is_some_and(|pos| upto.is_none_or(|upto| pos.index >= upto))
+        self.acknowledged
+            .is_some_and(|pos| upto.is_none_or(|upto| pos.index >= upto))
     }
 
     /// Determines the first entry index of the last segment if that segment is empty. The segment's name may
@@ -193,7 +224,9 @@ impl LogRecovery<'_> {
         if is_first_segment || !tail.is_empty() || tail.leftover > 0 {
             return;
         }
-        let before = self.acknowledged.filter(|pos| pos.end_offset <= tail.name.offset);
+        let before = self
+            .acknowledged
+            .filter(|pos| pos.end_offset <= tail.name.offset);
         let next_index = before.map(|pos| pos.index.next());
         let index = next_index.map_or(tail.summary.next_index, |b| b.max(tail.summary.next_index));
         let empty_index = SegmentIndex::new(index, tail.name.offset);
@@ -203,7 +236,9 @@ impl LogRecovery<'_> {
 
     /// Removes purged segments that are still on disk because the purge was interrupted.
     fn drop_purged(&self, loaded_segments: &mut Vec<LoadedSegment>) -> Result<(), OpenError> {
-        let Some(purged) = self.purged else { return Ok(()) };
+        let Some(purged) = self.purged else {
+            return Ok(());
+        };
         let first_retained = purged.index.next();
         let is_purged = |loaded: &LoadedSegment, is_last: bool| match is_last {
             false => loaded.summary.next_index <= first_retained,
@@ -223,7 +258,9 @@ impl LogRecovery<'_> {
         for LoadedSegment { path, .. } in obsolete {
             remove_segment(self.disk, &path).map_err(io_error("remove", &path))?;
         }
-        self.disk.sync_dir(self.dir).map_err(io_error("sync", self.dir))
+        self.disk
+            .sync_dir(self.dir)
+            .map_err(io_error("sync", self.dir))
     }
 }
 
@@ -263,13 +300,17 @@ fn open_metadata_file(
         OpenedMetadata::Missing if is_new => {
             DoubleWriteFile::create(disk, path).map_err(io_error("create", path))
         }
-        OpenedMetadata::Missing | OpenedMetadata::Corrupt => {
-            Err(OpenError::MetadataCorrupt { path: path.to_owned() })
-        }
+        OpenedMetadata::Missing | OpenedMetadata::Corrupt => Err(OpenError::MetadataCorrupt {
+            path: path.to_owned(),
+        }),
     }
 }
 
 fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenError {
     let path = path.to_owned();
-    move |source| OpenError::Io { operation, path, source }
+    move |source| OpenError::Io {
+        operation,
+        path,
+        source,
+    }
 }

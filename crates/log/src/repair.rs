@@ -161,7 +161,9 @@ pub fn repair(
     let gaps = find_gaps(&recovered);
     let mut matches: Vec<GapReplacement<'_>> = Vec::new();
     for run in runs {
-        let Some(first) = run.first().map(|batch| batch.header.index) else { continue };
+        let Some(first) = run.first().map(|batch| batch.header.index) else {
+            continue;
+        };
         let mut candidates = gaps.iter().filter(|gap| !gap.has_no_missing_entries());
         let gap = candidates.find(|gap| gap.corruption.from_index >= first);
         match gap
@@ -181,20 +183,28 @@ pub fn repair(
     if let Some(end) = matches.iter().position(|matched| matched.truncates_after) {
         matches.truncate(end + 1);
     }
-    let repairer = LogRepair { disk, dir, recovered: &recovered };
+    let repairer = LogRepair {
+        disk,
+        dir,
+        recovered: &recovered,
+    };
     if !matches.is_empty() {
         repairer.apply(&matches)?;
     }
     let end = matches.last().filter(|matched| matched.truncates_after);
     let is_repaired = |gap: &MissingEntries| {
         end.is_some_and(|end| gap.corruption.from_index >= end.corruption.from_index)
-            || matches.iter().any(|matched| gap.ranges.contains(&matched.corruption))
+            || matches
+                .iter()
+                .any(|matched| gap.ranges.contains(&matched.corruption))
     };
     let gaps_where = |repaired: bool| gaps.iter().filter(move |gap| is_repaired(gap) == repaired);
     let report = RepairReport {
         repaired: gaps_where(true).map(|gap| gap.corruption.clone()).collect(),
         replaced: end.and_then(|end| end.replaces),
-        remaining: gaps_where(false).map(|gap| gap.corruption.clone()).collect(),
+        remaining: gaps_where(false)
+            .map(|gap| gap.corruption.clone())
+            .collect(),
         first: first_index(&recovered),
         missing_tail: gaps_where(false).find_map(|gap| gap.missing_tail),
     };
@@ -211,7 +221,9 @@ fn record_end(
     recovered: &mut RecoveredLog,
     end: LogPosition,
 ) -> Result<(), RepairError> {
-    let RecoveredLog { hint_file, hint, .. } = recovered;
+    let RecoveredLog {
+        hint_file, hint, ..
+    } = recovered;
     hint.acknowledged = Some(end);
     hint_file
         .write(&hint.encode())
@@ -221,7 +233,11 @@ fn record_end(
 
 fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RepairError {
     let path = path.to_owned();
-    move |source| RepairError::Io { operation, path, source }
+    move |source| RepairError::Io {
+        operation,
+        path,
+        source,
+    }
 }
 
 struct LogRepair<'a> {
@@ -253,7 +269,9 @@ impl LogRepair<'_> {
     ) -> Result<(SegmentPatch<'b>, usize), RepairError> {
         let corruption = &matched.corruption;
         let segments = &self.recovered.segments;
-        let own_segment = segments.iter().position(|segment| segment.path == corruption.segment);
+        let own_segment = segments
+            .iter()
+            .position(|segment| segment.path == corruption.segment);
         let before = match own_segment {
             Some(i) if is_before_segment(&segments[i], corruption) => i,
             Some(i) if is_after_segment(&segments[i], corruption) => i + 1,
@@ -265,13 +283,19 @@ impl LogRepair<'_> {
         let last = before.checked_sub(1).map(|i| segments[i].name);
         let name = SegmentName::after(last, corruption.from, corruption.from_index);
         if matched.truncates_after || segments.get(before).is_none_or(|next| name < next.name) {
-            return Ok((SegmentPatch::in_new_segment(self.dir, name, matched), before));
+            return Ok((
+                SegmentPatch::in_new_segment(self.dir, name, matched),
+                before,
+            ));
         }
         match own_segment {
             Some(i) if i == before => Ok((SegmentPatch::in_segment(&segments[i], matched), i + 1)),
             _ => {
                 let reason = format!("no segment of {} can hold it", self.dir.display());
-                Err(RepairError::EntryMismatch { index: corruption.from_index, reason })
+                Err(RepairError::EntryMismatch {
+                    index: corruption.from_index,
+                    reason,
+                })
             }
         }
     }
@@ -294,7 +318,11 @@ impl LogRepair<'_> {
 
     /// Removes the segments in `obsolete`, and replaces the changed files with their new versions.
     fn install(&self, staged: &[StagedFile], obsolete: &[Arc<Segment>]) -> Result<(), RepairError> {
-        let sync_dir = || self.disk.sync_dir(self.dir).map_err(io_error("sync", self.dir));
+        let sync_dir = || {
+            self.disk
+                .sync_dir(self.dir)
+                .map_err(io_error("sync", self.dir))
+        };
         // The last segment is removed first. So if a crash interrupts the removal, the removed entries are missing at
         // the end of the log, and not between two segments.
         for path in obsolete.iter().rev().map(|segment| &segment.path) {
@@ -308,7 +336,9 @@ impl LogRepair<'_> {
         }
         sync_dir()?;
         for StagedFile { path, temp_path } in staged {
-            self.disk.rename(temp_path, path).map_err(io_error("replace", path))?;
+            self.disk
+                .rename(temp_path, path)
+                .map_err(io_error("replace", path))?;
         }
         sync_dir()
     }

@@ -36,11 +36,17 @@ pub(crate) struct BatchStart {
 
 impl BatchStart {
     pub(crate) const fn of(header: &BatchHeader) -> Self {
-        Self { index: header.index, offset: header.base_offset }
+        Self {
+            index: header.index,
+            offset: header.base_offset,
+        }
     }
 
     pub(crate) fn after(header: &BatchHeader) -> Self {
-        Self { index: header.index.next(), offset: header.end_offset() }
+        Self {
+            index: header.index.next(),
+            offset: header.end_offset(),
+        }
     }
 }
 
@@ -90,7 +96,13 @@ impl<'a> BatchCursor<'a> {
 
     /// Returns a cursor over all batches of a segment.
     pub(crate) fn for_segment(file: &'a dyn DiskFile, summary: &SegmentSummary) -> Self {
-        Self::new(file, 0, summary.size, Some(summary.start()), READ_CHUNK_BYTES)
+        Self::new(
+            file,
+            0,
+            summary.size,
+            Some(summary.start()),
+            READ_CHUNK_BYTES,
+        )
     }
 
     pub(crate) const fn position(&self) -> u64 {
@@ -117,7 +129,10 @@ impl<'a> BatchCursor<'a> {
 
     /// Continues after a corrupt range.
     pub(crate) fn skip(&mut self, corruption: &Corruption) {
-        self.seek(corruption.position + corruption.bytes, corruption.resume_start());
+        self.seek(
+            corruption.position + corruption.bytes,
+            corruption.resume_start(),
+        );
     }
 
     /// Reads the batch at the cursor and moves past it.
@@ -132,16 +147,23 @@ impl<'a> BatchCursor<'a> {
             return Ok(ScanStep::Invalid);
         };
         let len = HEADER_BYTES + raw.header.body_len as usize;
-        let Some(whole) = self.peek_bytes(len)? else { return Ok(ScanStep::Invalid) };
+        let Some(whole) = self.peek_bytes(len)? else {
+            return Ok(ScanStep::Invalid);
+        };
         let body = whole.slice(HEADER_BYTES..);
-        let follows = self.next.is_none_or(|next| next == BatchStart::of(&raw.header));
+        let follows = self
+            .next
+            .is_none_or(|next| next == BatchStart::of(&raw.header));
         let is_valid = whole
             .first_chunk()
             .is_some_and(|header_bytes| raw.checksum_matches(header_bytes, &body));
         if !follows || !is_valid {
             return Ok(ScanStep::Invalid);
         }
-        let batch = Batch { header: raw.header, body };
+        let batch = Batch {
+            header: raw.header,
+            body,
+        };
         let position = self.position;
         self.synced_upto = position.saturating_sub(u64::from(raw.unsynced));
         self.position += len as u64;
@@ -172,7 +194,8 @@ impl<'a> BatchCursor<'a> {
     fn buffered(&self) -> &[u8] {
         let from = self.position.checked_sub(self.buffer_position);
         let from = from.and_then(|from| usize::try_from(from).ok());
-        from.and_then(|from| self.buffer.get(from..)).unwrap_or_default()
+        from.and_then(|from| self.buffer.get(from..))
+            .unwrap_or_default()
     }
 
     /// Reads at least `len` bytes, or as many as there are.
@@ -182,14 +205,22 @@ impl<'a> BatchCursor<'a> {
         // The read is extended to the end of a compressed block, so that the next read need not decode it again.
         let end = self.position + read_len as u64;
         let rest = (end.next_multiple_of(compressed::BLOCK_BYTES as u64) - end) as usize;
-        let read_len = if read_len + rest <= BUFFER_BYTES { read_len + rest } else { read_len };
+        let read_len = if read_len + rest <= BUFFER_BYTES {
+            read_len + rest
+        } else {
+            read_len
+        };
         let mut buffer = ReadBuffer::new(read_len.min(remaining));
         let bytes = buffer.as_mut();
         // The old buffer may hold the beginning of the next batch. Those bytes are copied instead of being read again.
         let carried = self.buffered().len();
         bytes[..carried].copy_from_slice(self.buffered());
-        let filled =
-            carried + read_up_to(self.file, &mut bytes[carried..], self.position + carried as u64)?;
+        let filled = carried
+            + read_up_to(
+                self.file,
+                &mut bytes[carried..],
+                self.position + carried as u64,
+            )?;
         (self.buffer, self.buffer_position) = (buffer.into_bytes(filled), self.position);
         Ok(())
     }
@@ -251,7 +282,9 @@ pub(crate) fn next_valid_batch(
     }
     // If the header of the invalid batch is intact, it shows where the next batch begins (`after_invalid`). That
     // position is tried first, because a byte-by-byte search could mistake a record's payload for a batch.
-    let header_bytes = rest.get(from..).and_then(|rest| rest.first_chunk::<HEADER_BYTES>());
+    let header_bytes = rest
+        .get(from..)
+        .and_then(|rest| rest.first_chunk::<HEADER_BYTES>());
     let after_invalid = header_bytes
         .and_then(RawHeader::read)
         .filter(|raw| raw.header.index == next.index)
@@ -323,14 +356,34 @@ mod tests {
     /// batch that was not there at the first read.
     #[test]
     fn a_seek_discards_the_buffer() {
-        let blank = Batch::new(RaftIndex(0), Term(1), BatchKind::Blank, RecordBatch::default());
+        let blank = Batch::new(
+            RaftIndex(0),
+            Term(1),
+            BatchKind::Blank,
+            RecordBatch::default(),
+        );
         let batch = encode_header(&blank.header, 0, &blank.body);
-        let file = MemoryDisk::new().shared().create(Path::new("/d/a")).expect("created");
+        let file = MemoryDisk::new()
+            .shared()
+            .create(Path::new("/d/a"))
+            .expect("created");
         file.preallocate(0, 4096).expect("made longer");
         let mut cursor = BatchCursor::new(&*file, 0, 4096, None, 4096);
-        assert!(matches!(cursor.step(), Ok(ScanStep::Invalid)), "there are zeros");
+        assert!(
+            matches!(cursor.step(), Ok(ScanStep::Invalid)),
+            "there are zeros"
+        );
         file.write_at(&[IoSlice::new(&batch)], 0).expect("written");
-        cursor.seek(0, BatchStart { index: RaftIndex(0), offset: Offset(0) });
-        assert!(matches!(cursor.step(), Ok(ScanStep::Batch(0, _))), "there is a batch now");
+        cursor.seek(
+            0,
+            BatchStart {
+                index: RaftIndex(0),
+                offset: Offset(0),
+            },
+        );
+        assert!(
+            matches!(cursor.step(), Ok(ScanStep::Batch(0, _))),
+            "there is a batch now"
+        );
     }
 }

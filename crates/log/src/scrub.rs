@@ -54,12 +54,20 @@ impl Log {
         let segment = {
             let state = shared.state.read();
             let mut sealed = state.segments.iter().filter(|segment| segment.is_sealed());
-            sealed.find(|segment| Some(segment.first_index()) > after)?.clone()
+            sealed
+                .find(|segment| Some(segment.first_index()) > after)?
+                .clone()
         };
         let (summary, first) = (segment.summary(), segment.first_index());
-        let mut report = ScrubReport { first, bytes: summary.size, corruption: None };
+        let mut report = ScrubReport {
+            first,
+            bytes: summary.size,
+            corruption: None,
+        };
         // A segment with known corruption is not read again, because the corruption was reported when it was found.
-        let file = segment.file().filter(|_| segment.corruptions.lock().is_empty());
+        let file = segment
+            .file()
+            .filter(|_| segment.corruptions.lock().is_empty());
         if let Some(file) = file {
             file.evict_cache();
             let corrupt_index = first_corrupt_index(&**file, summary);
@@ -72,7 +80,10 @@ impl Log {
                     let read = shared.read_indexes(corrupt_index, corrupt_index.next(), 0);
                     read.err().map(|error| error.to_string())
                 }
-                Err(error) => Some(format!("{} cannot be read: {error}", segment.path.display())),
+                Err(error) => Some(format!(
+                    "{} cannot be read: {error}",
+                    segment.path.display()
+                )),
             };
         }
         Some(report)

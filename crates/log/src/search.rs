@@ -67,19 +67,34 @@ impl<'a> TopicSearch<'a> {
         shared: Arc<SharedLog>,
         filter: &'a (dyn Fn(&str) -> bool + Sync),
     ) -> Self {
-        Self { shared, filter, only_topic: None, is_sparse: false, cached: None }
+        Self {
+            shared,
+            filter,
+            only_topic: None,
+            is_sparse: false,
+            cached: None,
+        }
     }
 
     /// Limits the search to one topic, which is looked up in the index. No other topic is checked.
     #[must_use]
     pub fn with_topic(self, topic: &'a str) -> Self {
-        Self { only_topic: Some(topic), ..self }
+        Self {
+            only_topic: Some(topic),
+            ..self
+        }
     }
 
     /// Returns the first offset in `from..to` that may hold a record with a matching topic, or `to` if there is none.
     /// The log before `to` must not change during the scan.
     pub fn next(&mut self, from: Offset, to: Offset) -> Offset {
-        let Self { shared, filter, only_topic, is_sparse, cached } = self;
+        let Self {
+            shared,
+            filter,
+            only_topic,
+            is_sparse,
+            cached,
+        } = self;
         shared.find_offset(from, to, &mut |segment, index, offset| {
             if only_topic.is_none() && !*is_sparse {
                 let found = index.next_with_topics(offset, *filter);
@@ -94,7 +109,12 @@ impl<'a> TopicSearch<'a> {
                     None => index.blocks_with(*filter),
                 };
                 let (corruptions, upto) = (index.corruptions().len(), index.summary().end_offset);
-                CachedBlocks { segment, corruptions, upto, blocks }
+                CachedBlocks {
+                    segment,
+                    corruptions,
+                    upto,
+                    blocks,
+                }
             });
             index.next_in(&cached.blocks, offset)
         })
@@ -126,7 +146,9 @@ impl SharedLog {
                 Err(_) => Some(offset),
             };
             let corruptions = segment.corruptions.lock();
-            let upcoming = corruptions.iter().filter(|corruption| corruption.resume > offset);
+            let upcoming = corruptions
+                .iter()
+                .filter(|corruption| corruption.resume > offset);
             let corrupt_offset = upcoming.map(|corruption| corruption.from.max(offset)).min();
             if let Some(found) = found.into_iter().chain(corrupt_offset).min() {
                 return found.min(to.max(from));
@@ -138,8 +160,14 @@ impl SharedLog {
     /// Returns the segment that holds `offset`, and all later segments.
     pub(crate) fn segments_from(&self, offset: Offset) -> Vec<Arc<Segment>> {
         let state = self.state.read();
-        let next_segment = state.segments.partition_point(|segment| segment.base_offset <= offset);
-        state.segments.range(next_segment.saturating_sub(1)..).cloned().collect()
+        let next_segment = state
+            .segments
+            .partition_point(|segment| segment.base_offset <= offset);
+        state
+            .segments
+            .range(next_segment.saturating_sub(1)..)
+            .cloned()
+            .collect()
     }
 
     pub(crate) fn timestamp_ranges(&self) -> Vec<TimestampRange> {
@@ -153,7 +181,10 @@ impl SharedLog {
             }
             if ranges.is_empty() || summary.first_time_us < before_us {
                 let (from, begin_us) = (segment.base_offset, summary.first_time_us);
-                ranges.push(TimestampRange { from: from.max(state.start_offset()), begin_us });
+                ranges.push(TimestampRange {
+                    from: from.max(state.start_offset()),
+                    begin_us,
+                });
             }
             before_us = summary.time_us_max;
         }
@@ -178,16 +209,26 @@ impl SharedLog {
                 .max(start);
         }
         let state = self.state.read();
-        let candidates = state.tail.iter().filter(|batch| batch.header.end_offset() > start);
-        let in_tail = candidates.into_iter().find(|batch| has_record_since(batch, time_us));
-        in_tail.map_or(state.end_offset, |batch| first_record_at(batch, time_us)).max(start)
+        let candidates = state
+            .tail
+            .iter()
+            .filter(|batch| batch.header.end_offset() > start);
+        let in_tail = candidates
+            .into_iter()
+            .find(|batch| has_record_since(batch, time_us));
+        in_tail
+            .map_or(state.end_offset, |batch| first_record_at(batch, time_us))
+            .max(start)
     }
 
     fn block_of_time(&self, segment: &Segment, time_us: u64) -> Option<IndexBlock> {
         if let IndexState::Open(index) = &*segment.index_state.read() {
             return index.block_of_time(time_us);
         }
-        self.indexes.sparse_index(&*self.disk, segment).ok()?.block_of_time(time_us)
+        self.indexes
+            .sparse_index(&*self.disk, segment)
+            .ok()?
+            .block_of_time(time_us)
     }
 
     /// Calls `lookup` with a segment's index. Returns `None` if the index cannot be read.
@@ -199,7 +240,10 @@ impl SharedLog {
         if let IndexState::Open(index) = &*segment.index_state.read() {
             return Some(lookup(index));
         }
-        self.indexes.get(&*self.disk, segment).ok().map(|index| lookup(&index))
+        self.indexes
+            .get(&*self.disk, segment)
+            .ok()
+            .map(|index| lookup(&index))
     }
 
     pub(crate) fn offset_of(&self, index: RaftIndex) -> Option<Offset> {
@@ -215,7 +259,9 @@ impl SharedLog {
         if let Some(offset) = self.indexes.offset_of(index) {
             return Some(offset);
         }
-        self.batch_at(index).ok()?.map(|batch| batch.header.base_offset)
+        self.batch_at(index)
+            .ok()?
+            .map(|batch| batch.header.base_offset)
     }
 
     pub(crate) fn topic_counts_before(&self, upto: RaftIndex) -> Result<TopicCounts, ReadError> {
@@ -223,11 +269,18 @@ impl SharedLog {
         let (segments, first, end) = {
             let state = self.state.read();
             let segments: Vec<_> = state.segments.iter().cloned().collect();
-            (segments, state.first_index(), state.next_index().min(upto.next()))
+            (
+                segments,
+                state.first_index(),
+                state.next_index().min(upto.next()),
+            )
         };
         for (position, segment) in segments.iter().enumerate() {
             let from = segment.first_index().max(first);
-            let next = segments.get(position + 1).map_or(end, |next| next.first_index()).min(end);
+            let next = segments
+                .get(position + 1)
+                .map_or(end, |next| next.first_index())
+                .min(end);
             if from >= next {
                 continue;
             }
@@ -272,15 +325,26 @@ impl SharedLog {
 
     pub(crate) fn expired(&self, retention: &Retention) -> Option<RaftIndex> {
         let state = self.state.read();
-        let summaries: Vec<_> = state.segments.iter().map(|segment| segment.summary()).collect();
+        let summaries: Vec<_> = state
+            .segments
+            .iter()
+            .map(|segment| segment.summary())
+            .collect();
         let ages = ages_us(&summaries);
-        let mut retained_bytes: u64 =
-            state.segments.iter().map(|segment| segment.stored_bytes()).sum();
+        let mut retained_bytes: u64 = state
+            .segments
+            .iter()
+            .map(|segment| segment.stored_bytes())
+            .sum();
         let segments = state.segments.iter().zip(summaries).zip(ages);
         let mut expired = None;
         for ((segment, summary), age_us) in segments.filter(|((s, _), _)| s.is_sealed()) {
-            let too_large = retention.bytes.is_some_and(|bytes_max| retained_bytes > bytes_max);
-            let too_old = retention.age_us.is_some_and(|age_us_max| age_us > age_us_max);
+            let too_large = retention
+                .bytes
+                .is_some_and(|bytes_max| retained_bytes > bytes_max);
+            let too_old = retention
+                .age_us
+                .is_some_and(|age_us_max| age_us > age_us_max);
             if !too_large && !too_old {
                 break;
             }
@@ -291,7 +355,10 @@ impl SharedLog {
     }
 
     pub(crate) fn batch_at(&self, index: RaftIndex) -> Result<Option<Batch>, ReadError> {
-        Ok(self.read_indexes(index, index.next(), 0)?.into_iter().next())
+        Ok(self
+            .read_indexes(index, index.next(), 0)?
+            .into_iter()
+            .next())
     }
 }
 
@@ -332,7 +399,10 @@ fn has_record_since(batch: &Batch, time_us: u64) -> bool {
 /// Returns the offset of the batch's first record that is not older than `time_us`.
 fn first_record_at(batch: &Batch, time_us: u64) -> Offset {
     let base = batch.header.base_offset;
-    let times = batch.records().map_while(Result::ok).map(|record| record.time_us);
+    let times = batch
+        .records()
+        .map_while(Result::ok)
+        .map(|record| record.time_us);
     let older = times.take_while(|time| *time < time_us).count();
     Offset(base.0 + (older as u64).min(u64::from(batch.header.records)))
 }

@@ -38,13 +38,19 @@ pub(crate) struct SegmentName {
 
 impl SegmentName {
     /// The name of the first segment of a log.
-    pub(crate) const FIRST: Self = Self { offset: Offset(0), index: None };
+    pub(crate) const FIRST: Self = Self {
+        offset: Offset(0),
+        index: None,
+    };
 
     /// Returns the name for a segment whose first entry has `offset` and `index`. `before` is the name of the previous
     /// segment.
     pub(crate) fn after(before: Option<Self>, offset: Offset, index: RaftIndex) -> Self {
         let is_taken = before.is_some_and(|before| before.offset >= offset);
-        Self { offset, index: is_taken.then_some(index) }
+        Self {
+            offset,
+            index: is_taken.then_some(index),
+        }
     }
 
     pub(crate) fn file_name(self) -> String {
@@ -55,7 +61,8 @@ impl SegmentName {
 impl fmt::Display for SegmentName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:0DIGITS$}", self.offset.0)?;
-        self.index.map_or(Ok(()), |index| write!(f, "-{:0DIGITS$}", index.0))
+        self.index
+            .map_or(Ok(()), |index| write!(f, "-{:0DIGITS$}", index.0))
     }
 }
 
@@ -69,13 +76,20 @@ impl FromStr for SegmentName {
             Some((offset, index)) => (offset, Some(RaftIndex(parse_digits(index)?))),
             None => (stem, None),
         };
-        Ok(Self { offset: Offset(parse_digits(offset)?), index })
+        Ok(Self {
+            offset: Offset(parse_digits(offset)?),
+            index,
+        })
     }
 }
 
 fn parse_digits(text: &str) -> Result<u64, ()> {
     let is_valid = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
-    if is_valid { text.parse().map_err(|_| ()) } else { Err(()) }
+    if is_valid {
+        text.parse().map_err(|_| ())
+    } else {
+        Err(())
+    }
 }
 
 /// Returns the path of the file that holds a segment's index.
@@ -121,7 +135,11 @@ pub(crate) struct Segment {
 impl Segment {
     /// Creates a segment that has no file yet.
     pub(crate) fn planned(dir: &Path, name: SegmentName, index: RaftIndex, offset: Offset) -> Self {
-        Self::new(dir, name, IndexState::Open(SegmentIndex::new(index, offset)))
+        Self::new(
+            dir,
+            name,
+            IndexState::Open(SegmentIndex::new(index, offset)),
+        )
     }
 
     /// Creates a segment whose file is on disk.
@@ -189,7 +207,11 @@ impl Segment {
 
     /// Returns the known corruption that begins at a position.
     pub(crate) fn corruption_at(&self, position: u64) -> Option<Corruption> {
-        self.corruptions.lock().iter().find(|corruption| corruption.position == position).cloned()
+        self.corruptions
+            .lock()
+            .iter()
+            .find(|corruption| corruption.position == position)
+            .cloned()
     }
 
     pub(crate) fn is_sealed(&self) -> bool {
@@ -215,12 +237,20 @@ mod tests {
         let expected: Vec<_> = names.iter().map(|name| name.to_string()).collect();
         assert_eq!(files, expected);
         assert_eq!(names[0].file_name(), "00000000000000000000.log");
-        assert_eq!(names[1].file_name(), "00000000000000000000-00000000000000000005.log");
+        assert_eq!(
+            names[1].file_name(),
+            "00000000000000000000-00000000000000000005.log"
+        );
     }
 
     #[test]
     fn other_files_are_not_segments() {
-        for name in ["vote", "0.log", "00000000000000000000.index", "+0000000000000000000.log"] {
+        for name in [
+            "vote",
+            "0.log",
+            "00000000000000000000.index",
+            "+0000000000000000000.log",
+        ] {
             assert_eq!(name.parse::<SegmentName>(), Err(()), "{name}");
         }
     }

@@ -136,7 +136,11 @@ impl SharedLog {
     }
 
     pub(crate) fn health(&self) -> LogHealth {
-        self.status.lock().failed.clone().map_or(LogHealth::Writable, LogHealth::Failed)
+        self.status
+            .lock()
+            .failed
+            .clone()
+            .map_or(LogHealth::Writable, LogHealth::Failed)
     }
 
     /// Makes the log refuse all writes from now on.
@@ -153,13 +157,22 @@ impl SharedLog {
             return Ok(());
         }
         let dir = &self.dir;
-        let shared_reserve =
-            self.shared_reserve_bytes.get().map_or(0, |bytes| bytes.load(Ordering::Relaxed));
+        let shared_reserve = self
+            .shared_reserve_bytes
+            .get()
+            .map_or(0, |bytes| bytes.load(Ordering::Relaxed));
         let needed = total - preallocated + self.options.reserve_bytes + shared_reserve;
         match self.disk.free_bytes(dir) {
             Ok(free) if free >= needed => Ok(()),
-            Ok(free) => Err(DiskSpaceError::Full { dir: dir.clone(), free, needed }),
-            Err(source) => Err(DiskSpaceError::Unknown { dir: dir.clone(), source }),
+            Ok(free) => Err(DiskSpaceError::Full {
+                dir: dir.clone(),
+                free,
+                needed,
+            }),
+            Err(source) => Err(DiskSpaceError::Unknown {
+                dir: dir.clone(),
+                source,
+            }),
         }
     }
 }
@@ -202,8 +215,14 @@ impl LogState {
         last: Option<(Term, RaftIndex)>,
         end_offset: Offset,
     ) -> Self {
-        let times = segments.iter().rev().map(|segment| segment.summary().time_us_max);
-        let last_time_us = times.into_iter().find(|time_us| *time_us > 0).unwrap_or_default();
+        let times = segments
+            .iter()
+            .rev()
+            .map(|segment| segment.summary().time_us_max);
+        let last_time_us = times
+            .into_iter()
+            .find(|time_us| *time_us > 0)
+            .unwrap_or_default();
         let mut state = Self {
             planned_bytes: segments.last().map_or(0, |open| open.summary().size),
             segments: segments.into(),
@@ -223,12 +242,20 @@ impl LogState {
 
     /// Recomputes `stored_bytes` after the segments have changed.
     pub(crate) fn recount_stored_bytes(&mut self) {
-        self.stored_bytes = self.segments.iter().map(|segment| segment.stored_bytes()).sum();
+        self.stored_bytes = self
+            .segments
+            .iter()
+            .map(|segment| segment.stored_bytes())
+            .sum();
     }
 
     pub(crate) fn start_offset(&self) -> Offset {
-        let first = self.segments.front().map_or(self.end_offset, |segment| segment.base_offset);
-        self.purged.map_or(first.min(self.end_offset), |pos| pos.end_offset)
+        let first = self
+            .segments
+            .front()
+            .map_or(self.end_offset, |segment| segment.base_offset);
+        self.purged
+            .map_or(first.min(self.end_offset), |pos| pos.end_offset)
     }
 
     /// Returns the first offset that a reader may request.
@@ -240,7 +267,10 @@ impl LogState {
     pub(crate) fn first_index(&self) -> RaftIndex {
         match self.purged {
             Some(purged) => purged.index.next(),
-            None => self.segments.front().map_or(RaftIndex(0), |segment| segment.first_index()),
+            None => self
+                .segments
+                .front()
+                .map_or(RaftIndex(0), |segment| segment.first_index()),
         }
     }
 
@@ -262,7 +292,14 @@ impl LogState {
         }
         // The segment may stay empty for long. Its name holds the index, because no batch shows where it begins.
         let index = self.next_index();
-        self.push_segment(dir, SegmentName { offset: self.end_offset, index: Some(index) }, index)
+        self.push_segment(
+            dir,
+            SegmentName {
+                offset: self.end_offset,
+                index: Some(index),
+            },
+            index,
+        )
     }
 
     fn push_segment(&mut self, dir: &Path, name: SegmentName, index: RaftIndex) -> Arc<Segment> {
@@ -279,17 +316,26 @@ impl LogState {
             let actual = header.index;
             if let Some((term, index)) = last {
                 if actual != index.next() {
-                    return Err(LogError::IndexGap { expected: index.next(), got: actual });
+                    return Err(LogError::IndexGap {
+                        expected: index.next(),
+                        got: actual,
+                    });
                 }
                 if header.term < term {
-                    return Err(LogError::TermRegression { last: term, got: header.term });
+                    return Err(LogError::TermRegression {
+                        last: term,
+                        got: header.term,
+                    });
                 }
             }
             if header.kind != BatchKind::Records && header.records > 0 {
                 return Err(LogError::NoRecordsInKind(actual));
             }
             if body.len() > crate::format::BODY_BYTES_MAX {
-                return Err(LogError::TooLarge { index: actual, bytes: body.len() });
+                return Err(LogError::TooLarge {
+                    index: actual,
+                    bytes: body.len(),
+                });
             }
             last = Some((header.term, actual));
         }
@@ -318,7 +364,11 @@ impl LogState {
                 self.last_time_us = batch.header.last_time_us;
             }
             self.tail.push(batch.clone());
-            planned.push(PendingWrite { segment, position, batch });
+            planned.push(PendingWrite {
+                segment,
+                position,
+                batch,
+            });
         }
         planned
     }

@@ -21,7 +21,11 @@ pub(crate) struct TailCache {
 
 impl TailCache {
     pub(crate) const fn new(share: Option<BudgetShare>) -> Self {
-        Self { batches: VecDeque::new(), bytes: 0, share }
+        Self {
+            batches: VecDeque::new(),
+            bytes: 0,
+            share,
+        }
     }
 
     pub(crate) const fn has_budget(&self) -> bool {
@@ -30,7 +34,9 @@ impl TailCache {
 
     pub(crate) fn push(&mut self, batch: Batch) {
         debug_assert!(
-            self.batches.back().is_none_or(|last| last.header.index.next() == batch.header.index),
+            self.batches
+                .back()
+                .is_none_or(|last| last.header.index.next() == batch.header.index),
             "entries are contiguous"
         );
         self.bytes += cached_size(&batch);
@@ -88,7 +94,9 @@ impl TailCache {
         if offset < self.batches.front()?.header.base_offset {
             return None;
         }
-        let skipped = self.batches.partition_point(|batch| batch.header.end_offset() <= offset);
+        let skipped = self
+            .batches
+            .partition_point(|batch| batch.header.end_offset() <= offset);
         (skipped < self.batches.len()).then(|| self.batches.range(skipped..))
     }
 
@@ -113,7 +121,10 @@ mod tests {
     fn tail(batches: u64) -> TailCache {
         let mut tail = TailCache::new(None);
         for n in 0..batches {
-            let body = RecordBatch { records: 2, ..RecordBatch::opaque(vec![0_u8; 36]) };
+            let body = RecordBatch {
+                records: 2,
+                ..RecordBatch::opaque(vec![0_u8; 36])
+            };
             let mut batch = Batch::new(RaftIndex(10 + n), Term(1), BatchKind::Records, body);
             batch.header.base_offset = Offset(100 + 2 * n);
             tail.push(batch);
@@ -129,7 +140,10 @@ mod tests {
     fn unwritten_batches_are_not_evicted() {
         let mut tail = tail(10);
         tail.shrink(Some(RaftIndex(13)), 0);
-        assert_eq!(tail.iter().next().map(|batch| batch.header.index), Some(RaftIndex(14)));
+        assert_eq!(
+            tail.iter().next().map(|batch| batch.header.index),
+            Some(RaftIndex(14))
+        );
         tail.shrink(Some(RaftIndex(19)), 250);
         assert_eq!(tail.iter().count(), 2);
     }

@@ -17,15 +17,20 @@ struct TimerState {
     next_id: u64,
 }
 
-static STATE: Mutex<TimerState> =
-    Mutex::new(TimerState { is_started: false, calls: BTreeMap::new(), next_id: 0 });
+static STATE: Mutex<TimerState> = Mutex::new(TimerState {
+    is_started: false,
+    calls: BTreeMap::new(),
+    next_id: 0,
+});
 static FIRST_CALL_CHANGED: Condvar = Condvar::new();
 
 /// Starts the timer's thread, unless it is running. Must succeed before [`call_after`] is used.
 pub(crate) fn start() -> io::Result<()> {
     let mut state = STATE.lock();
     if !state.is_started {
-        std::thread::Builder::new().name("log timer".to_owned()).spawn(run)?;
+        std::thread::Builder::new()
+            .name("log timer".to_owned())
+            .spawn(run)?;
         state.is_started = true;
     }
     Ok(())
@@ -34,7 +39,9 @@ pub(crate) fn start() -> io::Result<()> {
 /// Calls a function after `delay`. The function must not block, because all later calls would wait for it.
 pub(crate) fn call_after(delay: Duration, call: impl FnOnce() + Send + 'static) {
     // A deadline that cannot be represented is never reached.
-    let Some(deadline) = Instant::now().checked_add(delay) else { return };
+    let Some(deadline) = Instant::now().checked_add(delay) else {
+        return;
+    };
     let mut state = STATE.lock();
     let key = (deadline, state.next_id);
     state.next_id += 1;

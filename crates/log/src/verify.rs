@@ -122,7 +122,14 @@ pub struct LogProblem {
 
 impl fmt::Display for LogProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kind, file, position, bytes, from, resume } = self;
+        let Self {
+            kind,
+            file,
+            position,
+            bytes,
+            from,
+            resume,
+        } = self;
         let file = file.display();
         match kind {
             LogProblemKind::MetadataFile => return write!(f, "{file} is missing or corrupt"),
@@ -139,9 +146,10 @@ impl fmt::Display for LogProblem {
             LogProblemKind::TermRegression => {
                 write!(f, "the term decreases in {file} at byte {position}")?
             }
-            LogProblemKind::MissingTail => {
-                write!(f, "acknowledged entries are missing in {file} at byte {position}")?
-            }
+            LogProblemKind::MissingTail => write!(
+                f,
+                "acknowledged entries are missing in {file} at byte {position}"
+            )?,
         }
         write!(f, ": from entry {} and offset {}", from.0, from.1)?;
         match resume {
@@ -189,7 +197,10 @@ pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<VerifyReport, OpenError> {
 
 fn verify_once(disk: &dyn Disk, dir: &Path) -> Result<(VerifyReport, Watermarks), OpenError> {
     let mut scanner = EntryScanner::open(disk, dir)?;
-    let mut report = VerifyReport { segments: scanner.segments.len(), ..VerifyReport::default() };
+    let mut report = VerifyReport {
+        segments: scanner.segments.len(),
+        ..VerifyReport::default()
+    };
     let mut first = None;
     for found in &mut scanner {
         match found {
@@ -207,7 +218,9 @@ fn verify_once(disk: &dyn Disk, dir: &Path) -> Result<(VerifyReport, Watermarks)
     let start = purged.map_or(Offset(0), |pos| pos.end_offset);
     report.bounds = LogBounds {
         purged: purged.map(|pos| (pos.term, pos.index)),
-        first: purged.map_or(first.map_or(RaftIndex(0), |entry| entry.index), |p| p.index.next()),
+        first: purged.map_or(first.map_or(RaftIndex(0), |entry| entry.index), |p| {
+            p.index.next()
+        }),
         last: scanner.last,
         start_offset: start,
         end_offset: end.offset.max(start),
@@ -262,7 +275,9 @@ pub struct EntryScanner<'a> {
 
 impl fmt::Debug for EntryScanner<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("EntryScanner").field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("EntryScanner")
+            .field("dir", &self.dir)
+            .finish_non_exhaustive()
     }
 }
 
@@ -273,8 +288,11 @@ impl<'a> EntryScanner<'a> {
     /// When there is no log, or its directory cannot be listed.
     pub fn open(disk: &'a dyn Disk, dir: &Path) -> Result<Self, OpenError> {
         let watermarks = Watermarks::read(disk, dir);
-        let open_error =
-            |source| OpenError::Io { operation: "find a log in", path: dir.to_owned(), source };
+        let open_error = |source| OpenError::Io {
+            operation: "find a log in",
+            path: dir.to_owned(),
+            source,
+        };
         let names = disk.list(dir).map_err(open_error)?;
         let mut segments: Vec<SegmentName> = names.iter().filter_map(|n| n.parse().ok()).collect();
         segments.sort_unstable();
@@ -327,7 +345,10 @@ impl<'a> EntryScanner<'a> {
     ) -> io::Result<()> {
         let size = file.size()?;
         let start = self.next.filter(|next| next.offset >= name.offset);
-        let start = start.unwrap_or(BatchStart { index: self.end().index, offset: name.offset });
+        let start = start.unwrap_or(BatchStart {
+            index: self.end().index,
+            offset: name.offset,
+        });
         let mut cursor = BatchCursor::new(file, 0, size, None, READ_CHUNK_BYTES);
         loop {
             match cursor.step()? {
@@ -341,20 +362,35 @@ impl<'a> EntryScanner<'a> {
             }
             let position = cursor.position();
             let rest = read_rest(file, position, size)?;
-            let data_len = rest.iter().rposition(|byte| *byte != 0).map_or(0, |i| i + 1);
+            let data_len = rest
+                .iter()
+                .rposition(|byte| *byte != 0)
+                .map_or(0, |i| i + 1);
             let rest = &rest[..data_len];
             let next = cursor.next().unwrap_or(start);
             if data_len == 0 || (is_last && self.may_be_torn(rest, next)) {
                 break;
             }
             let Some(found) = next_valid_batch(rest, 0, next) else {
-                self.report(LogProblemKind::Corrupt, path, (position, data_len as u64), next, None);
+                self.report(
+                    LogProblemKind::Corrupt,
+                    path,
+                    (position, data_len as u64),
+                    next,
+                    None,
+                );
                 // No valid batch follows in this segment, so it is not known yet where the corruption ends. The end is
                 // determined later, from the beginning of the next segment or from the last acknowledged entry.
                 break;
             };
             let range = (position, found.position as u64);
-            self.report(LogProblemKind::Corrupt, path, range, next, Some(found.start));
+            self.report(
+                LogProblemKind::Corrupt,
+                path,
+                range,
+                next,
+                Some(found.start),
+            );
             self.next = Some(found.start);
             cursor.seek(position + found.position as u64, found.start);
         }
@@ -373,7 +409,10 @@ impl<'a> EntryScanner<'a> {
         let entry = EntryDigest::from_batch(batch);
         let actual = BatchStart::of(&batch.header);
         // Purged entries are not checked, because any of them may already have been deleted.
-        let is_purged = self.watermarks.purged.is_some_and(|pos| entry.index <= pos.index);
+        let is_purged = self
+            .watermarks
+            .purged
+            .is_some_and(|pos| entry.index <= pos.index);
         if is_purged {
             return;
         }
@@ -381,20 +420,39 @@ impl<'a> EntryScanner<'a> {
             // A log that was never purged must begin at offset 0. The file name `SegmentName::FIRST` does not state a
             // Raft index, so any first index is accepted in that file. In any other file, the first index must be 0.
             (None, None) if self.pending.is_empty() => {
-                let name = path.file_name().and_then(|name| name.to_str()?.parse().ok());
+                let name = path
+                    .file_name()
+                    .and_then(|name| name.to_str()?.parse().ok());
                 let is_first_segment = name == Some(SegmentName::FIRST);
-                let index = if is_first_segment { actual.index } else { RaftIndex(0) };
-                Some(BatchStart { index, offset: Offset(0) })
+                let index = if is_first_segment {
+                    actual.index
+                } else {
+                    RaftIndex(0)
+                };
+                Some(BatchStart {
+                    index,
+                    offset: Offset(0),
+                })
             }
             (next, _) => next,
         };
         if let Some(next) = expected.filter(|next| *next != actual) {
             let is_ahead = actual.index >= next.index && actual.offset >= next.offset;
-            let kind = if is_ahead { LogProblemKind::Missing } else { LogProblemKind::OutOfOrder };
+            let kind = if is_ahead {
+                LogProblemKind::Missing
+            } else {
+                LogProblemKind::OutOfOrder
+            };
             self.report(kind, path, (position, 0), next, Some(actual));
         }
         if self.last.is_some_and(|(term, _)| entry.term < term) {
-            self.report(LogProblemKind::TermRegression, path, (position, 0), actual, None);
+            self.report(
+                LogProblemKind::TermRegression,
+                path,
+                (position, 0),
+                actual,
+                None,
+            );
         }
         self.next = Some(BatchStart::after(&batch.header));
         self.last = Some((entry.term, entry.index));
@@ -433,13 +491,21 @@ impl<'a> EntryScanner<'a> {
 
     /// Compares the end of the log with the last acknowledged entry.
     fn check_end(&mut self) {
-        let Some(pos) = self.watermarks.hint.acknowledged else { return };
+        let Some(pos) = self.watermarks.hint.acknowledged else {
+            return;
+        };
         if self.last.is_some_and(|last| last >= (pos.term, pos.index)) {
             return;
         }
         let (path, position) = self.end_position.clone();
         let (from, resume) = (self.end(), Some(pos.next()));
-        self.report(LogProblemKind::MissingTail, &path, (position, 0), from, resume);
+        self.report(
+            LogProblemKind::MissingTail,
+            &path,
+            (position, 0),
+            from,
+            resume,
+        );
     }
 }
 
@@ -497,7 +563,17 @@ fn check_metadata_files(disk: &dyn Disk, dir: &Path) -> Vec<LogProblem> {
             Err(error) => LogProblemKind::Unreadable(error.to_string()),
         };
         let from = (RaftIndex(0), Offset(0));
-        Some(LogProblem { kind, file, position: 0, bytes: 0, from, resume: None })
+        Some(LogProblem {
+            kind,
+            file,
+            position: 0,
+            bytes: 0,
+            from,
+            resume: None,
+        })
     };
-    files.chain([(path, checkpoint)]).filter_map(problem).collect()
+    files
+        .chain([(path, checkpoint)])
+        .filter_map(problem)
+        .collect()
 }

@@ -30,12 +30,19 @@ pub struct LogPosition {
 
 impl LogPosition {
     pub(crate) const fn of(header: &BatchHeader) -> Self {
-        Self { term: header.term, index: header.index, end_offset: header.end_offset() }
+        Self {
+            term: header.term,
+            index: header.index,
+            end_offset: header.end_offset(),
+        }
     }
 
     /// Returns where the next entry begins.
     pub(crate) fn next(self) -> BatchStart {
-        BatchStart { index: self.index.next(), offset: self.end_offset }
+        BatchStart {
+            index: self.index.next(),
+            offset: self.end_offset,
+        }
     }
 }
 
@@ -54,8 +61,12 @@ pub(crate) fn encode_position(position: Option<LogPosition>) -> [u8; POSITION_BY
 /// Decodes a position; `None` if the bytes do not hold one.
 pub(crate) fn decode_position(bytes: &[u8]) -> Option<LogPosition> {
     let bytes: &[u8; POSITION_BYTES] = bytes.first_chunk()?;
-    let u64_at =
-        |start: usize| bytes[start..start + 8].iter().rev().fold(0, |n, b| n << 8 | u64::from(*b));
+    let u64_at = |start: usize| {
+        bytes[start..start + 8]
+            .iter()
+            .rev()
+            .fold(0, |n, b| n << 8 | u64::from(*b))
+    };
     (bytes[0] == 1).then(|| LogPosition {
         term: Term(u64_at(1)),
         index: RaftIndex(u64_at(9)),
@@ -88,7 +99,10 @@ impl CommitHint {
             Some([1, committed @ ..]) => Some(committed.to_vec()),
             _ => None,
         };
-        Self { acknowledged: decode_position(bytes), committed }
+        Self {
+            acknowledged: decode_position(bytes),
+            committed,
+        }
     }
 }
 
@@ -98,11 +112,17 @@ mod tests {
 
     #[test]
     fn a_hint_round_trips() {
-        let position =
-            LogPosition { term: Term(3), index: RaftIndex(1 << 40), end_offset: Offset(77) };
+        let position = LogPosition {
+            term: Term(3),
+            index: RaftIndex(1 << 40),
+            end_offset: Offset(77),
+        };
         for acknowledged in [None, Some(position)] {
             for committed in [None, Some(Vec::new()), Some(b"bytes".to_vec())] {
-                let hint = CommitHint { acknowledged, committed };
+                let hint = CommitHint {
+                    acknowledged,
+                    committed,
+                };
                 assert_eq!(CommitHint::decode(&hint.encode()), hint);
             }
         }

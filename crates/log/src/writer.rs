@@ -130,7 +130,11 @@ impl LogWriter {
             if self.handle_op(op) {
                 return false;
             }
-            next = if bytes < GROUP_BYTES_MAX { self.queue.try_recv().ok() } else { None };
+            next = if bytes < GROUP_BYTES_MAX {
+                self.queue.try_recv().ok()
+            } else {
+                None
+            };
         }
         self.flush();
         self.flush_hint();
@@ -140,7 +144,10 @@ impl LogWriter {
 
     /// Removes and returns the deferred callbacks, oldest first.
     pub(crate) fn take_callbacks(&mut self) -> Vec<PendingCallback> {
-        self.deferred.as_mut().map(std::mem::take).unwrap_or_default()
+        self.deferred
+            .as_mut()
+            .map(std::mem::take)
+            .unwrap_or_default()
     }
 
     fn complete(&mut self, done: DoneCallback, result: io::Result<()>) {
@@ -176,13 +183,23 @@ impl LogWriter {
                 }
                 self.complete(done, saved);
             }
-            WriterOp::Truncate { last, done, applied_tx } => {
+            WriterOp::Truncate {
+                last,
+                done,
+                applied_tx,
+            } => {
                 self.flush();
                 let truncated = self.truncate(last);
                 drop(applied_tx);
                 self.complete(done, truncated);
             }
-            WriterOp::Purge { upto, term, end_offset, done, applied_tx } => {
+            WriterOp::Purge {
+                upto,
+                term,
+                end_offset,
+                done,
+                applied_tx,
+            } => {
                 self.flush();
                 let purged = self.purge(upto, term, end_offset);
                 drop(applied_tx);
@@ -202,7 +219,11 @@ impl LogWriter {
                 let rolled = self.roll(&next);
                 self.complete(done, rolled);
             }
-            WriterOp::SwapCompressed { segment, staged, done } => {
+            WriterOp::SwapCompressed {
+                segment,
+                staged,
+                done,
+            } => {
                 let swapped = self.swap_compressed(&segment, staged);
                 self.complete(done, swapped);
             }
@@ -221,7 +242,10 @@ impl LogWriter {
         }
         let result = work(self);
         if let Err(error) = &result {
-            let reason = format!("cannot {operation} in {}: {error}", self.shared.dir.display());
+            let reason = format!(
+                "cannot {operation} in {}: {error}",
+                self.shared.dir.display()
+            );
             self.shared.fail(reason);
         }
         result
@@ -242,11 +266,20 @@ impl LogWriter {
             let _ = self.finish_sync(true);
         }
         let writes = std::mem::take(&mut self.writes);
-        let bytes: u64 = writes.iter().map(|write| write.batch.header.stored_len()).sum();
-        let last = writes.last().map(|write| LogPosition::of(&write.batch.header));
+        let bytes: u64 = writes
+            .iter()
+            .map(|write| write.batch.header.stored_len())
+            .sum();
+        let last = writes
+            .last()
+            .map(|write| LogPosition::of(&write.batch.header));
         let flushed = self.try_or_fail("append", |writer| {
             writer.write(&writes)?;
-            if writer.shared.options.fsync == Fsync::Always { writer.sync() } else { Ok(()) }
+            if writer.shared.options.fsync == Fsync::Always {
+                writer.sync()
+            } else {
+                Ok(())
+            }
         });
         drop(writes);
         self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -339,7 +372,9 @@ impl LogWriter {
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?;
         write_all_at(&**file, &mut parts, position)?;
         self.allocated = self.allocated.max(end);
-        self.shared.preallocated_bytes.store(self.allocated - end, Ordering::Relaxed);
+        self.shared
+            .preallocated_bytes
+            .store(self.allocated - end, Ordering::Relaxed);
         Ok(())
     }
 
@@ -358,7 +393,12 @@ impl LogWriter {
         let target = (self.allocated + steps * step).min(self.shared.segment_bytes().max(end));
         let extra_bytes = target - self.allocated;
         let needed = extra_bytes + self.shared.options.reserve_bytes;
-        if self.shared.disk.free_bytes(&self.shared.dir).is_ok_and(|free| free < needed) {
+        if self
+            .shared
+            .disk
+            .free_bytes(&self.shared.dir)
+            .is_ok_and(|free| free < needed)
+        {
             return;
         }
         let Some(file) = self.open.file() else { return };
@@ -382,12 +422,20 @@ impl LogWriter {
                 index.add(write.position, &write.batch);
             }
         }
-        let bytes: u64 = run.iter().map(|write| write.batch.header.stored_len()).sum();
+        let bytes: u64 = run
+            .iter()
+            .map(|write| write.batch.header.stored_len())
+            .sum();
         let mut state = self.shared.state.write();
         state.stored_bytes += bytes;
-        state.written = run.last().map(|write| write.batch.header.index).or(state.written);
+        state.written = run
+            .last()
+            .map(|write| write.batch.header.index)
+            .or(state.written);
         let written = state.written;
-        state.tail.shrink(written, self.shared.options.tail_cache_bytes);
+        state
+            .tail
+            .shrink(written, self.shared.options.tail_cache_bytes);
         let has_budget = state.tail.has_budget();
         drop(state);
         if has_budget {
@@ -433,7 +481,9 @@ impl LogWriter {
         self.is_dirty = true;
         self.sync()?;
         let mut index_state = self.open.index_state.write();
-        let IndexState::Open(index) = &*index_state else { return Ok(()) };
+        let IndexState::Open(index) = &*index_state else {
+            return Ok(());
+        };
         let summary = *index.summary();
         let sealed = std::mem::replace(&mut *index_state, IndexState::Sealed(summary));
         // The index is cached first, so that readers need not wait until the index file is written.
@@ -454,8 +504,13 @@ impl LogWriter {
         // replaced.
         self.flush();
         let disk = self.shared.disk.clone();
-        let is_present =
-            self.shared.state.read().segments.iter().any(|other| Arc::ptr_eq(other, segment));
+        let is_present = self
+            .shared
+            .state
+            .read()
+            .segments
+            .iter()
+            .any(|other| Arc::ptr_eq(other, segment));
         if !is_present || !segment.corruptions.lock().is_empty() {
             segment.skip_compression.store(true, Ordering::Relaxed);
             staged.discard(&*disk);
@@ -466,7 +521,11 @@ impl LogWriter {
         let dir = &self.shared.dir;
         let compressed = Segment::existing(dir, segment.name, sealed, file, Vec::new());
         let mut state = self.shared.state.write();
-        if let Some(slot) = state.segments.iter_mut().find(|other| Arc::ptr_eq(other, segment)) {
+        if let Some(slot) = state
+            .segments
+            .iter_mut()
+            .find(|other| Arc::ptr_eq(other, segment))
+        {
             *slot = Arc::new(compressed);
         }
         state.recount_stored_bytes();
@@ -496,7 +555,10 @@ struct FailOnPanic {
 
 impl FailOnPanic {
     fn new(shared: &Arc<SharedLog>) -> Self {
-        Self { shared: shared.clone(), was_panicking: std::thread::panicking() }
+        Self {
+            shared: shared.clone(),
+            was_panicking: std::thread::panicking(),
+        }
     }
 }
 

@@ -89,7 +89,15 @@ impl WriterHandle {
             wake: wake.clone(),
             allows_inline: allows_inline.clone(),
         };
-        (Self::Driven { cell, wake, queue_ops_max, allows_inline }, driver)
+        (
+            Self::Driven {
+                cell,
+                wake,
+                queue_ops_max,
+                allows_inline,
+            },
+            driver,
+        )
     }
 
     /// Runs an operation in the caller's thread if the writer is idle and the operation is quick. Returns the operation
@@ -125,7 +133,15 @@ impl WriterHandle {
     /// Runs queued operations in the calling thread until at most `queue_ops_max` are left, and calls their callbacks.
     /// Then wakes the log's owner to run the rest. Does nothing unless the log is driven. The caller must hold no lock.
     pub(crate) fn drain_excess(&self) {
-        let Self::Driven { cell, wake, queue_ops_max, .. } = self else { return };
+        let Self::Driven {
+            cell,
+            wake,
+            queue_ops_max,
+            ..
+        } = self
+        else {
+            return;
+        };
         cell.drain(*queue_ops_max);
         cell.run_callbacks();
         if cell.queue_len() > 0 {
@@ -166,12 +182,19 @@ impl WriterHandle {
 impl WriterCell {
     fn new(writer: LogWriter, lock: Box<dyn DiskLock>) -> Self {
         let active = Mutex::new(Some(ActiveWriter { writer, lock }));
-        Self { active, completions: Mutex::default() }
+        Self {
+            active,
+            completions: Mutex::default(),
+        }
     }
 
     fn try_run_inline(&self, op: WriterOp) -> Option<WriterOp> {
-        let Some(mut active) = self.active.try_lock() else { return Some(op) };
-        let Some(ActiveWriter { writer, .. }) = &mut *active else { return Some(op) };
+        let Some(mut active) = self.active.try_lock() else {
+            return Some(op);
+        };
+        let Some(ActiveWriter { writer, .. }) = &mut *active else {
+            return Some(op);
+        };
         let rest = writer.try_run_inline(op);
         if writer.deferred.is_some() {
             self.completions.lock().extend(writer.take_callbacks());
@@ -182,7 +205,9 @@ impl WriterCell {
     /// Runs the operations that are queued now. Returns `false` if the writer has ended.
     fn run_once(&self) -> bool {
         let mut active = self.active.lock();
-        let Some(ActiveWriter { writer, .. }) = &mut *active else { return false };
+        let Some(ActiveWriter { writer, .. }) = &mut *active else {
+            return false;
+        };
         let is_running = writer.run_once();
         self.completions.lock().extend(writer.take_callbacks());
         if !is_running {
@@ -193,7 +218,9 @@ impl WriterCell {
 
     /// Drops the writer and unlocks the directory.
     fn stop(mut active: MutexGuard<'_, Option<ActiveWriter>>) {
-        let Some(ActiveWriter { writer, lock }) = active.take() else { return };
+        let Some(ActiveWriter { writer, lock }) = active.take() else {
+            return;
+        };
         // The directory is unlocked first, because a caller that finds the writer gone may open the log again.
         drop(lock);
         // Dropping the writer may run callers' destructors, which must not run under the lock.
@@ -202,7 +229,10 @@ impl WriterCell {
     }
 
     fn queue_len(&self) -> usize {
-        self.active.lock().as_ref().map_or(0, |active| active.writer.queue.len())
+        self.active
+            .lock()
+            .as_ref()
+            .map_or(0, |active| active.writer.queue.len())
     }
 
     /// Runs the writer until at most `ops_max` operations are queued.

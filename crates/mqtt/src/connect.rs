@@ -45,8 +45,11 @@ pub(super) struct AcceptedClient {
 
 /// Returns how long a session with this expiry interval is kept, in milliseconds.
 pub(super) fn session_ttl_ms(handle: &StoreHandle, expiry_seconds: u32) -> u64 {
-    let requested =
-        if expiry_seconds == u32::MAX { u64::MAX } else { u64::from(expiry_seconds) * 1000 };
+    let requested = if expiry_seconds == u32::MAX {
+        u64::MAX
+    } else {
+        u64::from(expiry_seconds) * 1000
+    };
     requested.min(millis(handle.consumer_expiry()))
 }
 
@@ -57,13 +60,28 @@ pub(super) async fn open(
     input: &mut FrameReader,
     output: &mut FrameWriter,
 ) -> io::Result<(PacketEncoder, AcceptedClient)> {
-    let frame = timeout(LOGIN_TIMEOUT, input.next()).await.map_err(io::Error::other)??;
-    let not_mqtt =
-        || io::Error::new(io::ErrorKind::InvalidData, "its first packet is not MQTT's CONNECT");
+    let frame = timeout(LOGIN_TIMEOUT, input.next())
+        .await
+        .map_err(io::Error::other)??;
+    let not_mqtt = || {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            "its first packet is not MQTT's CONNECT",
+        )
+    };
     let (is_v5, connect) = decode_connect(&frame.bytes).ok_or_else(not_mqtt)?;
     let encoder = PacketEncoder::new(is_v5, connect.as_ref().ok());
-    let accepted =
-        async { accept(server, peer_ip, &encoder, connect?, input, &mut output.bytes).await };
+    let accepted = async {
+        accept(
+            server,
+            peer_ip,
+            &encoder,
+            connect?,
+            input,
+            &mut output.bytes,
+        )
+        .await
+    };
     match accepted.await {
         Ok(accepted) => Ok((encoder, accepted)),
         Err(mut reason) => {
@@ -74,8 +92,11 @@ pub(super) async fn open(
             output.close().await?;
             // A refused login needs no warning, because the audit log has already recorded it.
             let is_login = matches!(reason.code, BAD_USER_NAME_OR_PASSWORD | NOT_AUTHORIZED);
-            let kind =
-                if is_login { io::ErrorKind::PermissionDenied } else { io::ErrorKind::InvalidData };
+            let kind = if is_login {
+                io::ErrorKind::PermissionDenied
+            } else {
+                io::ErrorKind::InvalidData
+            };
             Err(io::Error::new(kind, reason))
         }
     }
@@ -89,9 +110,17 @@ async fn accept(
     input: &mut FrameReader,
     out: &mut Vec<u8>,
 ) -> Result<AcceptedClient, Reason> {
-    let ConnectPacket { clean_start, mut keep_alive, properties, .. } = connect;
+    let ConnectPacket {
+        clean_start,
+        mut keep_alive,
+        properties,
+        ..
+    } = connect;
     if properties.has(AUTHENTICATION_METHOD) {
-        return Err(Reason::new(BAD_AUTHENTICATION_METHOD, "send a key as the password instead"));
+        return Err(Reason::new(
+            BAD_AUTHENTICATION_METHOD,
+            "send a key as the password instead",
+        ));
     }
     let is_id_empty = connect.client_id.is_empty();
     if connect.client_id.len() > CLIENT_ID_BYTES_MAX
@@ -100,8 +129,13 @@ async fn accept(
         let text = format!("a client id must have 1 to {CLIENT_ID_BYTES_MAX} bytes");
         return Err(Reason::new(CLIENT_IDENTIFIER_NOT_VALID, text));
     }
-    let login = connect.password.map(|password| (connect.user.unwrap_or_default(), password));
-    let authenticated = server.shared.authenticate(peer_ip, "connect with MQTT", login).await;
+    let login = connect
+        .password
+        .map(|password| (connect.user.unwrap_or_default(), password));
+    let authenticated = server
+        .shared
+        .authenticate(peer_ip, "connect with MQTT", login)
+        .await;
     let (handle, connection_guard) = authenticated.map_err(|auth_error| match auth_error {
         AuthError::Unauthorized(text) if login.is_some() => {
             Reason::new(BAD_USER_NAME_OR_PASSWORD, text)
@@ -114,10 +148,16 @@ async fn accept(
     } else {
         connect.client_id.to_owned()
     };
-    let will = connect.will.map(|will| build_will(&handle, &will)).transpose()?;
+    let will = connect
+        .will
+        .map(|will| build_will(&handle, &will))
+        .transpose()?;
     let is_persistent = !encoder.is_v5 && !clean_start;
-    let expiry =
-        if is_persistent { u32::MAX } else { properties.number(SESSION_EXPIRY).unwrap_or(0) };
+    let expiry = if is_persistent {
+        u32::MAX
+    } else {
+        properties.number(SESSION_EXPIRY).unwrap_or(0)
+    };
     let ttl_ms = session_ttl_ms(&handle, expiry);
     let (owner, resumed) =
         OwnedSession::acquire(server, &handle, (&client_id, clean_start), ttl_ms, will).await?;
@@ -165,9 +205,14 @@ async fn accept(
 }
 
 fn build_will(handle: &StoreHandle, will: &Message<'_>) -> Result<Will, Reason> {
-    let (topic, attributes) =
-        (topic_names::to_topic(will.topic)?, headers::from_message(will, None)?);
-    let record = Record { attributes: attributes.get(), ..Record::new(&topic, b"", will.payload) };
+    let (topic, attributes) = (
+        topic_names::to_topic(will.topic)?,
+        headers::from_message(will, None)?,
+    );
+    let record = Record {
+        attributes: attributes.get(),
+        ..Record::new(&topic, b"", will.payload)
+    };
     let delay_ms = u64::from(will.properties.number(WILL_DELAY).unwrap_or_default()) * 1000;
     Ok(handle.will(&record, delay_ms)?)
 }

@@ -127,9 +127,14 @@ struct MqttConnection {
 pub async fn serve_connection(client: ClientConnection, server: Arc<MqttServer>) -> io::Result<()> {
     let store = server.shared.store.clone();
     // The futures that open and close the connection are boxed, so that they take no memory while it is idle.
-    let opening =
-        Box::pin(store.stopping().run_until_cancelled(MqttConnection::open(client, server)));
-    let Some(mut connection) = opening.await.transpose()? else { return Ok(()) };
+    let opening = Box::pin(
+        store
+            .stopping()
+            .run_until_cancelled(MqttConnection::open(client, server)),
+    );
+    let Some(mut connection) = opening.await.transpose()? else {
+        return Ok(());
+    };
     let end = connection.run().await;
     Box::pin(connection.disconnect(end)).await
 }
@@ -152,8 +157,13 @@ impl MqttConnection {
         permit.set_busy(true);
         let state = owner.state().map_err(io::Error::other)?;
         let (token, window) = (state.owner.map(|holder| holder.token), encoder.window);
-        let member =
-            SharedMember { client_id, session: state.id, token, window, assigned: Vec::new() };
+        let member = SharedMember {
+            client_id,
+            session: state.id,
+            token,
+            window,
+            assigned: Vec::new(),
+        };
         let group = |filter: &String| match parse_filter(filter) {
             Ok((FilterKind::Shared, pattern)) => {
                 Some(GroupMembership::new(&handle, filter, pattern))
@@ -161,7 +171,10 @@ impl MqttConnection {
             _ => None,
         };
         let groups = session.subscriptions.keys().filter_map(group).collect();
-        let has_statistics = session.subscriptions.keys().any(|filter| filter.starts_with("$SYS/"));
+        let has_statistics = session
+            .subscriptions
+            .keys()
+            .any(|filter| filter.starts_with("$SYS/"));
         Ok(Box::new(Self {
             server,
             handle,
@@ -194,8 +207,9 @@ impl MqttConnection {
         });
         let (mut last_packet_at, mut last_tick) = (Instant::now(), Instant::now());
         loop {
-            let keep_alive_deadline =
-                self.keep_alive_timeout.map(|interval| last_packet_at + interval);
+            let keep_alive_deadline = self
+                .keep_alive_timeout
+                .map(|interval| last_packet_at + interval);
             let ticks =
                 self.session.has_changed && self.owner.ttl_ms > 0 || !self.groups.is_empty();
             let wake_at = keep_alive_deadline
@@ -207,10 +221,18 @@ impl MqttConnection {
             // A client that does not read gets no more responses. One message of the largest size stays below this.
             let can_read = unsent_bytes < 2 * self.server.config.packet_bytes_max;
             let has_work = self.groups.iter().any(|group| group.needs_update)
-                || self.sender.can_deliver(&self.session, &self.encoder, &self.output.bytes);
+                || self
+                    .sender
+                    .can_deliver(&self.session, &self.encoder, &self.output.bytes);
             let has_groups = !self.groups.is_empty();
             let groups = async {
-                select_all(self.groups.iter_mut().map(|group| Box::pin(group.changed()))).await.1
+                select_all(
+                    self.groups
+                        .iter_mut()
+                        .map(|group| Box::pin(group.changed())),
+                )
+                .await
+                .1
             };
             let mut frame = None;
             tokio::select! {
@@ -236,7 +258,9 @@ impl MqttConnection {
             if ticks && now >= last_tick + TICK_INTERVAL {
                 last_tick = now;
                 self.session.must_save |= self.session.has_changed;
-                self.groups.iter_mut().for_each(|group| group.needs_update = true);
+                self.groups
+                    .iter_mut()
+                    .for_each(|group| group.needs_update = true);
             }
             let has_read = frame.is_some();
             // The future of an iteration is boxed, so that it takes no memory while the connection is idle.
@@ -245,7 +269,11 @@ impl MqttConnection {
             }
             // The time that the broker has spent on this iteration does not count towards the client's keep-alive
             // timeout.
-            last_packet_at = if has_read { Instant::now() } else { last_packet_at + now.elapsed() };
+            last_packet_at = if has_read {
+                Instant::now()
+            } else {
+                last_packet_at + now.elapsed()
+            };
         }
     }
 
@@ -255,14 +283,33 @@ impl MqttConnection {
             self.process_packets(frame).await?;
         }
         self.update_groups().await?;
-        let Self { handle, session, encoder, output, sender, .. } = self;
+        let Self {
+            handle,
+            session,
+            encoder,
+            output,
+            sender,
+            ..
+        } = self;
         if sender.can_deliver(session, encoder, &output.bytes) {
             let _permit = match sender.may_search() {
-                true => Some(self.server.searches.acquire(handle.principal().name()).await),
+                true => Some(
+                    self.server
+                        .searches
+                        .acquire(handle.principal().name())
+                        .await,
+                ),
                 false => None,
             };
-            let count = sender.deliver(handle, session, encoder, &mut output.bytes).await?;
-            self.server.shared.store.stats().records_pushed.inc_by(count);
+            let count = sender
+                .deliver(handle, session, encoder, &mut output.bytes)
+                .await?;
+            self.server
+                .shared
+                .store
+                .stats()
+                .records_pushed
+                .inc_by(count);
             self.collect_finished();
         }
         self.save().await?;
@@ -277,20 +324,31 @@ impl MqttConnection {
     /// Processes a packet and the packets that arrived with it, and stores their messages.
     async fn process_packets(&mut self, first: Frame) -> Result<(), DisconnectReason> {
         let (mut next, mut result, mut caught_up) = (Some(first), Ok(()), BTreeSet::new());
-        let deadline =
-            self.handle.principal().is_rate_limited().then(|| Instant::now() + THROTTLED_READ_TIME);
+        let deadline = self
+            .handle
+            .principal()
+            .is_rate_limited()
+            .then(|| Instant::now() + THROTTLED_READ_TIME);
         let mut bytes = 0;
         while let Some(frame) = next {
             bytes += frame.bytes.len() as u64;
             if deadline.is_some() {
-                self.handle.principal().throttle(1, frame.bytes.len() as u64).await;
+                self.handle
+                    .principal()
+                    .throttle(1, frame.bytes.len() as u64)
+                    .await;
             }
             result = self.process_packet(&frame.bytes, &mut caught_up).await;
             let continues =
                 result.is_ok() && deadline.is_none_or(|deadline| Instant::now() < deadline);
             next = continues.then(|| self.input.buffered()).flatten();
         }
-        self.server.shared.store.stats().bytes_received.inc_by(bytes);
+        self.server
+            .shared
+            .store
+            .stats()
+            .bytes_received
+            .inc_by(bytes);
         self.collect_finished();
         let stored = self.store().await;
         result.and(stored.map_err(DisconnectReason::from))
@@ -303,7 +361,16 @@ impl MqttConnection {
         frame: &[u8],
         caught_up: &mut BTreeSet<PartitionId>,
     ) -> Result<(), DisconnectReason> {
-        let Self { handle, session, encoder, output, sender, publishes, owner, .. } = self;
+        let Self {
+            handle,
+            session,
+            encoder,
+            output,
+            sender,
+            publishes,
+            owner,
+            ..
+        } = self;
         match packet::decode(frame, encoder.is_v5)? {
             Packet::Publish { id, message } => match self.publish(id, &message) {
                 Err(reason) if reason.is_temporary() && message.qos == 2 => {
@@ -311,11 +378,17 @@ impl MqttConnection {
                 }
                 result => result?,
             },
-            Packet::Ack { kind: PUBREL, id, .. } => publishes.release(session, id),
+            Packet::Ack {
+                kind: PUBREL, id, ..
+            } => publishes.release(session, id),
             Packet::Ack { kind, id, reason } => {
                 sender.acknowledge(session, (encoder, &mut output.bytes), (kind, id, reason))
             }
-            Packet::Subscribe { id, subscription_id, filters } => {
+            Packet::Subscribe {
+                id,
+                subscription_id,
+                filters,
+            } => {
                 // The broker first stores this client's pending messages and catches up with the log. The subscription
                 // must begin after those messages, and after every message that was acknowledged.
                 if !publishes.is_empty() {
@@ -324,14 +397,17 @@ impl MqttConnection {
                 }
                 let mut results = Vec::new();
                 for (filter, options) in filters {
-                    results
-                        .push(self.subscribe(filter, options, subscription_id, caught_up).await?);
+                    results.push(
+                        self.subscribe(filter, options, subscription_id, caught_up)
+                            .await?,
+                    );
                     consume_budget().await;
                 }
                 // The groups of shared subscriptions are updated now. A new group begins at the end of the log, so it
                 // would miss the client's next message if it were created later.
                 self.update_groups().await?;
-                self.encoder.ack_filters(&mut self.output.bytes, SUBACK, id, &results);
+                self.encoder
+                    .ack_filters(&mut self.output.bytes, SUBACK, id, &results);
             }
             Packet::Unsubscribe { id, filters } => self.unsubscribe(id, filters).await?,
             Packet::Ping if !handle.has_quorum() => {
@@ -339,15 +415,18 @@ impl MqttConnection {
                 return Err(Reason::new(SERVER_BUSY, text).into());
             }
             Packet::Ping => output.bytes.extend_from_slice(&[PINGRESP, 0]),
-            Packet::Disconnect { expiry: Some(1..), .. } if owner.ttl_ms == 0 => {
+            Packet::Disconnect {
+                expiry: Some(1..), ..
+            } if owner.ttl_ms == 0 => {
                 let text = "a session without an expiry interval cannot get one";
                 return Err(Reason::protocol(text).into());
             }
             Packet::Disconnect { reason, expiry } => {
                 // The pending messages are stored first, while the session still has its old expiry interval.
                 let stored = self.store().await;
-                self.owner.ttl_ms = expiry
-                    .map_or(self.owner.ttl_ms, |it| connect::session_ttl_ms(&self.handle, it));
+                self.owner.ttl_ms = expiry.map_or(self.owner.ttl_ms, |it| {
+                    connect::session_ttl_ms(&self.handle, it)
+                });
                 stored.unwrap_or_else(
                     |error| tracing::debug!(%error, "a client's last messages may be lost"),
                 );
@@ -381,22 +460,37 @@ impl MqttConnection {
         };
         let patterns = std::slice::from_ref(&pattern);
         let covering = self.handle.covering_partitions(patterns);
-        if !covering.iter().all(|partition| caught_up.contains(partition)) {
-            self.handle.strict_read_barrier(ReadScope::Patterns(patterns)).await?;
+        if !covering
+            .iter()
+            .all(|partition| caught_up.contains(partition))
+        {
+            self.handle
+                .strict_read_barrier(ReadScope::Patterns(patterns))
+                .await?;
             caught_up.extend(covering);
         }
         let ends = self.handle.ends(patterns);
         let start = existing.map_or_else(|| ends.clone(), |existing| existing.start.clone());
-        let (is_new, pending_retained) =
-            (existing.is_none(), existing.and_then(|existing| existing.pending_retained.clone()));
-        let mut subscription = Subscription { options, id, start, pending_retained };
+        let (is_new, pending_retained) = (
+            existing.is_none(),
+            existing.and_then(|existing| existing.pending_retained.clone()),
+        );
+        let mut subscription = Subscription {
+            options,
+            id,
+            start,
+            pending_retained,
+        };
         if kind == FilterKind::Shared {
             if subscription.is_no_local() {
-                return Err(Reason::protocol("a shared subscription cannot have No Local"));
+                return Err(Reason::protocol(
+                    "a shared subscription cannot have No Local",
+                ));
             }
             // QoS 2 is lowered to 1, because a shared subscription may deliver a message again to another member.
             subscription.options -= subscription.qos() / 2;
-            self.groups.extend(is_new.then(|| GroupMembership::new(&self.handle, filter, pattern)));
+            self.groups
+                .extend(is_new.then(|| GroupMembership::new(&self.handle, filter, pattern)));
         } else {
             if self.encoder.is_bridge {
                 subscription.options |= Subscription::BRIDGE_OPTIONS;
@@ -407,7 +501,9 @@ impl MqttConnection {
             }
             let next = PartitionOffsets::default();
             let added =
-                self.sender.subscriptions.add(&self.handle, (kind, &pattern), &subscription, &next);
+                self.sender
+                    .subscriptions
+                    .add(&self.handle, (kind, &pattern), &subscription, &next);
             if let Err(error) = added {
                 return Ok(Err(error.into()));
             }
@@ -419,7 +515,9 @@ impl MqttConnection {
             self.statistics_at = Some(Instant::now());
         }
         let qos = subscription.qos();
-        self.session.subscriptions.insert(filter.to_owned(), Box::new(subscription));
+        self.session
+            .subscriptions
+            .insert(filter.to_owned(), Box::new(subscription));
         self.session.must_save = true;
         Ok(Ok(qos))
     }
@@ -438,9 +536,14 @@ impl MqttConnection {
             } else if existed && let Ok((kind, pattern)) = parse_filter(filter) {
                 self.sender.subscriptions.remove((kind, &pattern));
             }
-            results.push(Ok(if existed { SUCCESS } else { NO_SUBSCRIPTION_EXISTED }));
+            results.push(Ok(if existed {
+                SUCCESS
+            } else {
+                NO_SUBSCRIPTION_EXISTED
+            }));
         }
-        self.encoder.ack_filters(&mut self.output.bytes, UNSUBACK, id, &results);
+        self.encoder
+            .ack_filters(&mut self.output.bytes, UNSUBACK, id, &results);
         Ok(())
     }
 
@@ -466,7 +569,9 @@ impl MqttConnection {
         let group = &mut self.groups[index];
         if group.needs_update || status != MemberStatus::Connected {
             let context = (&self.server.shared, &self.handle);
-            let assigned = group.update(context, &self.member, status, self.owner.ttl_ms).await?;
+            let assigned = group
+                .update(context, &self.member, status, self.owner.ttl_ms)
+                .await?;
             if let Some(subscription) = self.session.subscriptions.get(&group.filter) {
                 for position in assigned {
                     let delivery =
@@ -481,18 +586,40 @@ impl MqttConnection {
     async fn store(&mut self) -> Result<(), Reason> {
         if !self.publishes.is_empty() {
             self.save().await?;
-            let records = self.publishes.store(&self.encoder, &mut self.output.bytes).await?;
-            self.server.shared.store.stats().records_stored.inc_by(records);
+            let records = self
+                .publishes
+                .store(&self.encoder, &mut self.output.bytes)
+                .await?;
+            self.server
+                .shared
+                .store
+                .stats()
+                .records_stored
+                .inc_by(records);
         }
         Ok(())
     }
 
     #[inline]
     fn publish(&mut self, id: u16, message: &Message<'_>) -> Result<(), Reason> {
-        let Self { handle, session, encoder, sender, publishes, owner, .. } = self;
+        let Self {
+            handle,
+            session,
+            encoder,
+            sender,
+            publishes,
+            owner,
+            ..
+        } = self;
         let (subscriptions, is_v5) = (&sender.subscriptions, encoder.is_v5);
         let is_persistent = owner.ttl_ms > 0 || owner.is_resumed;
-        let publisher = Publisher { handle, session, subscriptions, is_v5, is_persistent };
+        let publisher = Publisher {
+            handle,
+            session,
+            subscriptions,
+            is_v5,
+            is_persistent,
+        };
         publishes.publish(publisher, id, message)
     }
 
@@ -528,7 +655,9 @@ impl MqttConnection {
 
     fn update_positions(&mut self) {
         let partitions = self.server.shared.store.default_partitions();
-        self.sender.subscriptions.update_positions(&mut self.session, partitions);
+        self.sender
+            .subscriptions
+            .update_positions(&mut self.session, partitions);
     }
 
     async fn disconnect(mut self: Box<Self>, mut disconnect: DisconnectReason) -> io::Result<()> {
@@ -538,26 +667,45 @@ impl MqttConnection {
         // Packets that have already arrived are processed before the connection ends. One of them may be the client's
         // DISCONNECT.
         let mut reads = 0..FINAL_READS_MAX;
-        while matches!(disconnect, DisconnectReason::Network(_) | DisconnectReason::ByServer(_)) {
+        while matches!(
+            disconnect,
+            DisconnectReason::Network(_) | DisconnectReason::ByServer(_)
+        ) {
             let frame = self.input.buffered().or_else(|| {
                 reads.next()?;
                 unconstrained(self.input.next()).now_or_never()?.ok()
             });
             let Some(frame) = frame else { break };
-            disconnect = self.process_packets(frame).await.err().unwrap_or(disconnect);
+            disconnect = self
+                .process_packets(frame)
+                .await
+                .err()
+                .unwrap_or(disconnect);
         }
-        let status =
-            if self.owner.ttl_ms > 0 { MemberStatus::Disconnected } else { MemberStatus::Left };
+        let status = if self.owner.ttl_ms > 0 {
+            MemberStatus::Disconnected
+        } else {
+            MemberStatus::Left
+        };
         for index in 0..self.groups.len() {
             // A failure is ignored, because the other members notice by themselves that this connection has ended.
             let _ = self.update_group(index, status).await;
         }
         self.update_positions();
         let (safe_bytes, is_unsaved) = (self.safe_bytes, self.is_unsaved);
-        let Self { handle, mut input, mut output, encoder, owner, session, .. } = *self;
+        let Self {
+            handle,
+            mut input,
+            mut output,
+            encoder,
+            owner,
+            session,
+            ..
+        } = *self;
         let keeps_will = !matches!(disconnect, DisconnectReason::ByClient(SUCCESS));
-        let released =
-            owner.release(&handle, Some(&session).filter(|_| !is_unsaved), keeps_will).await;
+        let released = owner
+            .release(&handle, Some(&session).filter(|_| !is_unsaved), keeps_will)
+            .await;
         if session.must_save && !matches!(released, Ok(true)) {
             output.bytes.truncate(safe_bytes);
         }
@@ -566,9 +714,16 @@ impl MqttConnection {
             encoder.disconnect(&mut output.bytes, reason);
         }
         let is_refused = matches!(disconnect, DisconnectReason::Refused(_));
-        let wait = if is_refused { CLOSE_TIMEOUT_REFUSED } else { CLOSE_TIMEOUT };
+        let wait = if is_refused {
+            CLOSE_TIMEOUT_REFUSED
+        } else {
+            CLOSE_TIMEOUT
+        };
         // Errors are ignored, because the last packets cannot reach a client that has disconnected or does not read.
-        let _ = timeout(wait, async { output.close().await.and(input.discard().await) }).await;
+        let _ = timeout(wait, async {
+            output.close().await.and(input.discard().await)
+        })
+        .await;
         match disconnect {
             DisconnectReason::ByClient(_) | DisconnectReason::ByServer(_) => Ok(()),
             DisconnectReason::Network(error) => Err(error),

@@ -78,15 +78,21 @@ impl MessageSender {
         let mut this = Self::default();
         // The in-flight messages of shared subscriptions are not sent again, because their group reassigns them.
         session.sent.retain(|sent| {
-            !matches!(sent.delivery, Some(Delivery { source: DeliverySource::Shared(_), .. }))
+            !matches!(
+                sent.delivery,
+                Some(Delivery {
+                    source: DeliverySource::Shared(_),
+                    ..
+                })
+            )
         });
         for sent in &mut session.sent {
             this.last_id = sent.id;
             sent.is_current = sent.delivery.is_none();
             match &sent.delivery {
-                Some(delivery) => {
-                    this.listed.push_back((SendReason::Resend(sent.id), delivery.clone()))
-                }
+                Some(delivery) => this
+                    .listed
+                    .push_back((SendReason::Resend(sent.id), delivery.clone())),
                 None => encoder.ack(out, PUBREL, sent.id, None),
             }
         }
@@ -94,9 +100,14 @@ impl MessageSender {
             if let Ok((kind @ (FilterKind::Plain | FilterKind::Last), pattern)) =
                 parse_filter(filter)
             {
-                this.subscriptions.add(handle, (kind, &pattern), subscription, &session.next)?;
-                this.pending_retained
-                    .extend(subscription.pending_retained.as_ref().map(|_| filter.clone()));
+                this.subscriptions
+                    .add(handle, (kind, &pattern), subscription, &session.next)?;
+                this.pending_retained.extend(
+                    subscription
+                        .pending_retained
+                        .as_ref()
+                        .map(|_| filter.clone()),
+                );
             }
         }
         Ok(this)
@@ -110,8 +121,10 @@ impl MessageSender {
 
     fn stop_listing(&mut self, filter: &str) {
         if self.listing.take_if(|listed| listed == filter).is_some() {
-            self.listed.retain(|(reason, _)| *reason != SendReason::Retained);
-            self.loaded.retain(|(reason, _)| *reason != SendReason::Retained);
+            self.listed
+                .retain(|(reason, _)| *reason != SendReason::Retained);
+            self.loaded
+                .retain(|(reason, _)| *reason != SendReason::Retained);
         }
     }
 
@@ -130,8 +143,10 @@ impl MessageSender {
         self.stop_listing(filter);
         self.pending_retained.remove(filter);
         let source = DeliverySource::Shared(filter.to_owned());
-        self.assigned.retain(|(_, delivery)| delivery.source != source);
-        self.loaded.retain(|(_, loaded)| loaded.delivery.source != source);
+        self.assigned
+            .retain(|(_, delivery)| delivery.source != source);
+        self.loaded
+            .retain(|(_, loaded)| loaded.delivery.source != source);
     }
 
     /// Whether the next call of [`Self::deliver`] may search for a filter with a wildcard, which can visit every topic.
@@ -176,7 +191,10 @@ impl MessageSender {
             (self.listed, self.assigned) = (listed, assigned);
         }
         let is_catching_up = self.is_catching_up()
-            || self.loaded.front().is_some_and(|(reason, _)| *reason != SendReason::New);
+            || self
+                .loaded
+                .front()
+                .is_some_and(|(reason, _)| *reason != SendReason::New);
         if !is_catching_up {
             self.subscriptions.read(handle, session)?;
         }
@@ -185,8 +203,9 @@ impl MessageSender {
             self.prefers_new = !self.prefers_new;
             let takes_new = !is_catching_up && (self.prefers_new || self.loaded.is_empty());
             let new = takes_new.then(|| self.subscriptions.pop(handle)).flatten();
-            let next =
-                new.map(|loaded| (SendReason::New, loaded)).or_else(|| self.loaded.pop_front());
+            let next = new
+                .map(|loaded| (SendReason::New, loaded))
+                .or_else(|| self.loaded.pop_front());
             let Some((reason, loaded)) = next else { break };
             in_flight_count +=
                 usize::from(self.send(session, (encoder, out), reason, loaded, now_us));
@@ -209,7 +228,8 @@ impl MessageSender {
             return Ok(());
         }
         if let Some(done) = self.listing.take() {
-            self.pending_retained.extend(self.unlisted.map(|_| done.clone()));
+            self.pending_retained
+                .extend(self.unlisted.map(|_| done.clone()));
             session.subscriptions.entry(done).and_modify(|done| {
                 let rest = done.pending_retained.take().zip(self.unlisted);
                 done.pending_retained = rest.map(|(rest, from)| PendingRetained { from, ..rest });
@@ -217,7 +237,9 @@ impl MessageSender {
             self.listed = VecDeque::new();
         }
         // Each call handles only one filter, because a search may visit every topic.
-        let Some(filter) = self.pending_retained.pop_first() else { return Ok(()) };
+        let Some(filter) = self.pending_retained.pop_first() else {
+            return Ok(());
+        };
         let subscription = session.subscriptions.get(&filter);
         let pending_retained = subscription.and_then(|it| it.pending_retained.as_ref());
         let (Some(pending_retained), Some(subscription), Ok((kind, pattern))) =
@@ -232,31 +254,48 @@ impl MessageSender {
                 Err(StoreError::Denied(_)) => Default::default(),
                 latest => latest?,
             };
-            let earlier =
-                latest.into_iter().filter(|latest| latest.offset < ends.get(latest.partition));
+            let earlier = latest
+                .into_iter()
+                .filter(|latest| latest.offset < ends.get(latest.partition));
             let positions = earlier.map(|latest| (latest.partition, latest.offset));
             (positions.collect(), DeliverySource::Last)
         } else {
-            (handle.retained(&pattern, ends).await?, DeliverySource::Plain)
+            (
+                handle.retained(&pattern, ends).await?,
+                DeliverySource::Plain,
+            )
         };
         // A record is skipped if the subscription will still get it as a new record (its backlog). Sending it now
         // would let it overtake older records of its topic. The backlog has no records before the log start offset.
         let is_in_backlog = |id: PartitionId, offset: Offset| {
-            offset >= subscription.start.get(id).max(self.subscriptions.unsent(id))
-                && handle.partition(id).is_some_and(|partition| offset >= partition.start)
+            offset
+                >= subscription
+                    .start
+                    .get(id)
+                    .max(self.subscriptions.unsent(id))
+                && handle
+                    .partition(id)
+                    .is_some_and(|partition| offset >= partition.start)
         };
         positions.retain(|&(partition, offset)| {
             (partition, offset) >= to_log_position(pending_retained.from)
                 && !is_in_backlog(partition, offset)
         });
         positions.sort_unstable();
-        self.unlisted =
-            positions.get(LISTED_MAX).map(|(partition, offset)| (partition.0, offset.0));
+        self.unlisted = positions
+            .get(LISTED_MAX)
+            .map(|(partition, offset)| (partition.0, offset.0));
         positions.truncate(LISTED_MAX);
         let delivery = |(partition, offset): (PartitionId, Offset)| {
             let delivery = Delivery::new((partition.0, offset.0), source.clone())
                 .with_subscription(subscription);
-            (SendReason::Retained, Delivery { retain: RetainMode::Always, ..delivery })
+            (
+                SendReason::Retained,
+                Delivery {
+                    retain: RetainMode::Always,
+                    ..delivery
+                },
+            )
         };
         self.listed = positions.into_iter().map(delivery).collect();
         Ok(())
@@ -269,9 +308,14 @@ impl MessageSender {
         session: &mut Session,
         list: &mut VecDeque<(SendReason, Delivery)>,
     ) -> Result<(), StoreError> {
-        let positions: Vec<_> =
-            list.iter().take(READ_RECORDS).map(|(_, it)| to_log_position(it.at)).collect();
-        let Some(first) = positions.first() else { return Ok(()) };
+        let positions: Vec<_> = list
+            .iter()
+            .take(READ_RECORDS)
+            .map(|(_, it)| to_log_position(it.at))
+            .collect();
+        let Some(first) = positions.first() else {
+            return Ok(());
+        };
         // `found` maps each position to its record, or to `None` if the record exists but exceeds the memory budget.
         let (mut found, mut bytes) = (HashMap::new(), 0);
         let reading = handle.read_at(&positions, |partition, offset, record| {
@@ -289,9 +333,9 @@ impl MessageSender {
                 break;
             };
             match read.flatten() {
-                Some(loaded) => {
-                    self.loaded.push_back((reason, LoadedRecord { delivery, ..loaded }))
-                }
+                Some(loaded) => self
+                    .loaded
+                    .push_back((reason, LoadedRecord { delivery, ..loaded })),
                 None => self.drop_message(session, reason, delivery),
             }
         }
@@ -307,12 +351,22 @@ impl MessageSender {
         loaded: LoadedRecord,
         now_us: u64,
     ) -> bool {
-        let LoadedRecord { delivery, time_us, topic, payload, attributes } = loaded;
+        let LoadedRecord {
+            delivery,
+            time_us,
+            topic,
+            payload,
+            attributes,
+        } = loaded;
         let (attributes, age_us) = (attributes.get(), now_us.saturating_sub(time_us));
         let qos = delivery.qos.min(headers::qos(attributes));
         let resent = match reason {
             SendReason::Resend(id) => {
-                match session.sent.iter().position(|sent| sent.id == id && !sent.is_current) {
+                match session
+                    .sent
+                    .iter()
+                    .position(|sent| sent.id == id && !sent.is_current)
+                {
                     None => return false,
                     found => found,
                 }
@@ -320,10 +374,13 @@ impl MessageSender {
             _ => None,
         };
         if reason == SendReason::Retained
-            && let Some(pending_retained) = self
-                .listing
-                .as_ref()
-                .and_then(|filter| session.subscriptions.get_mut(filter)?.pending_retained.as_mut())
+            && let Some(pending_retained) = self.listing.as_ref().and_then(|filter| {
+                session
+                    .subscriptions
+                    .get_mut(filter)?
+                    .pending_retained
+                    .as_mut()
+            })
         {
             pending_retained.from = (delivery.at.0, delivery.at.1 + 1);
         }
@@ -337,13 +394,22 @@ impl MessageSender {
         if delivery.source == DeliverySource::Last {
             name = format!("{LAST_PREFIX}{name}").into();
         }
-        let mut properties =
-            if encoder.is_v5 { headers::properties(attributes, age_us) } else { Vec::new() };
+        let mut properties = if encoder.is_v5 {
+            headers::properties(attributes, age_us)
+        } else {
+            Vec::new()
+        };
         delivery.ids.iter().for_each(|id| {
             put_property(&mut properties, SUBSCRIPTION_ID, PropertyValue::Number(*id))
         });
         let flags = u8::from(resent.is_some()) << 3 | qos << 1 | u8::from(retain);
-        let packet = OutgoingPublish { flags, id, topic: &name, properties, payload: &payload };
+        let packet = OutgoingPublish {
+            flags,
+            id,
+            topic: &name,
+            properties,
+            payload: &payload,
+        };
         let is_sent = (resent.is_some() || !headers::has_expired(attributes, age_us))
             && as_valid_str(name.as_bytes()).is_some_and(|name| !name.is_empty())
             && encoder.publish(out, packet);
@@ -351,7 +417,11 @@ impl MessageSender {
             (None, _) => self.drop_message(session, reason, delivery),
             (Some(_), Some(index)) => session.sent[index].is_current = true,
             (Some(id), None) => {
-                let sent = InFlightMessage { id, delivery: Some(delivery), is_current: true };
+                let sent = InFlightMessage {
+                    id,
+                    delivery: Some(delivery),
+                    is_current: true,
+                };
                 session.sent.push_back(sent);
                 session.must_save |= qos == 2;
             }
@@ -361,7 +431,9 @@ impl MessageSender {
 
     /// Drops a message that needs no acknowledgement, or cannot be sent.
     fn drop_message(&mut self, session: &mut Session, reason: SendReason, delivery: Delivery) {
-        session.sent.retain(|sent| reason != SendReason::Resend(sent.id) || sent.is_current);
+        session
+            .sent
+            .retain(|sent| reason != SendReason::Resend(sent.id) || sent.is_current);
         self.finish(delivery);
     }
 
@@ -402,7 +474,9 @@ impl MessageSender {
         } else {
             index.and_then(|index| session.sent.remove(index)?.delivery)
         };
-        delivery.into_iter().for_each(|delivery| self.finish(delivery));
+        delivery
+            .into_iter()
+            .for_each(|delivery| self.finish(delivery));
     }
 }
 

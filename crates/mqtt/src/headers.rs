@@ -45,7 +45,10 @@ pub(super) fn from_message(
         attributes.push(QOS, &[b'0' + message.qos]);
     }
     if message.retain {
-        let seconds = message.properties.number(MESSAGE_EXPIRY).map(|it| it.to_string());
+        let seconds = message
+            .properties
+            .number(MESSAGE_EXPIRY)
+            .map(|it| it.to_string());
         attributes.push(RETAIN_HEADER, seconds.unwrap_or_default().as_bytes());
     }
     if let Some(sender) = sender {
@@ -102,23 +105,27 @@ pub(super) fn has_expired(attributes: RecordAttributes<'_>, age_us: u64) -> bool
 pub(super) fn properties(attributes: RecordAttributes<'_>, age_us: u64) -> Vec<u8> {
     let mut out = Vec::new();
     for (id, name) in PROPERTIES {
-        let Some(bytes) = attributes.header(name) else { continue };
+        let Some(bytes) = attributes.header(name) else {
+            continue;
+        };
         let value = match id {
-            PAYLOAD_FORMAT => {
-                parse_number(bytes).filter(|format| *format <= 1).map(PropertyValue::Number)
-            }
+            PAYLOAD_FORMAT => parse_number(bytes)
+                .filter(|format| *format <= 1)
+                .map(PropertyValue::Number),
             MESSAGE_EXPIRY => {
                 let age = u32::try_from(age_us / 1_000_000).unwrap_or(u32::MAX);
                 parse_number(bytes)
                     .map(|seconds| PropertyValue::Number(seconds.saturating_sub(age)))
             }
-            CORRELATION_DATA => {
-                u16::try_from(bytes.len()).ok().map(|_| PropertyValue::Bytes(bytes))
-            }
+            CORRELATION_DATA => u16::try_from(bytes.len())
+                .ok()
+                .map(|_| PropertyValue::Bytes(bytes)),
             RESPONSE_TOPIC if !is_topic_name(bytes) => None,
             _ => as_valid_str(bytes).map(|_| PropertyValue::Bytes(bytes)),
         };
-        value.into_iter().for_each(|value| put_property(&mut out, id, value));
+        value
+            .into_iter()
+            .for_each(|value| put_property(&mut out, id, value));
     }
     for (name, value) in attributes.headers().filter(|(name, _)| !is_reserved(name)) {
         if let Some((name, value)) = as_valid_str(name.as_bytes()).zip(as_valid_str(value)) {

@@ -49,9 +49,12 @@ pub async fn serve(listener: ClientListener, server: Arc<MqttServer>) {
         let server = server.clone();
         async move {
             let stopping = server.shared.store.stopping();
-            let detected =
-                stopping.run_until_cancelled(websocket::detect(connection, &server)).await;
-            let Some(connection) = detected.transpose()? else { return Ok(()) };
+            let detected = stopping
+                .run_until_cancelled(websocket::detect(connection, &server))
+                .await;
+            let Some(connection) = detected.transpose()? else {
+                return Ok(());
+            };
             serve_connection(connection, server).await
         }
         .boxed()

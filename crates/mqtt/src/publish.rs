@@ -67,8 +67,15 @@ impl PendingPublishes {
         message: &Message<'_>,
     ) -> Result<(), Reason> {
         let aliased = self.resolve_alias(message)?;
-        let message = Message { topic: aliased.as_deref().unwrap_or(message.topic), ..*message };
-        let Session { received, sequence: highest, .. } = &*publisher.session;
+        let message = Message {
+            topic: aliased.as_deref().unwrap_or(message.topic),
+            ..*message
+        };
+        let Session {
+            received,
+            sequence: highest,
+            ..
+        } = &*publisher.session;
         let existing = received.get(&id).copied().filter(|_| message.qos == 2);
         let sequence = (message.qos == 2).then(|| existing.unwrap_or(highest + 1));
         if sequence.is_some() && existing.is_none() && received.len() >= RECEIVE_MAX {
@@ -133,17 +140,32 @@ impl PendingPublishes {
         message: &Message<'_>,
         sequence: Option<u64>,
     ) -> Result<PartitionId, Reason> {
-        let (topic, name) = (topic_names::to_topic(message.topic)?, publisher.session.name);
-        let sender = publisher.subscriptions.is_no_local(&topic).then(|| name.to_string());
+        let (topic, name) = (
+            topic_names::to_topic(message.topic)?,
+            publisher.session.name,
+        );
+        let sender = publisher
+            .subscriptions
+            .is_no_local(&topic)
+            .then(|| name.to_string());
         let attributes = headers::from_message(message, sender.as_deref())?;
         let sequence = sequence.filter(|_| publisher.is_persistent);
-        let producer =
-            sequence.map(|_| publisher.handle.scoped_producer_id(format_args!("mqtt.{name:x}")));
+        let producer = sequence.map(|_| {
+            publisher
+                .handle
+                .scoped_producer_id(format_args!("mqtt.{name:x}"))
+        });
         let sequence = producer.as_deref().zip(sequence);
         let sequence = sequence.map(|(producer, sequence)| ProducerSequence { producer, sequence });
         let record = Record::new(&topic, b"", message.payload);
-        let record = Record { sequence, attributes: attributes.get(), ..record };
-        let writer = self.writer.get_or_insert_with(|| Box::new(publisher.handle.writer()));
+        let record = Record {
+            sequence,
+            attributes: attributes.get(),
+            ..record
+        };
+        let writer = self
+            .writer
+            .get_or_insert_with(|| Box::new(publisher.handle.writer()));
         let partition = writer.add_by_topic(&record)?;
         self.records += 1;
         Ok(partition)
@@ -153,10 +175,18 @@ impl PendingPublishes {
     pub(super) fn release(&mut self, session: &mut Session, id: u16) {
         let is_known = session.received.remove(&id).is_some();
         session.must_save |= is_known;
-        let unknown =
-            || Reason::new(PACKET_IDENTIFIER_NOT_FOUND, "the message was released before");
+        let unknown = || {
+            Reason::new(
+                PACKET_IDENTIFIER_NOT_FOUND,
+                "the message was released before",
+            )
+        };
         let result = is_known.then_some(None).ok_or_else(unknown);
-        self.acks.push(PendingAck { kind: PUBCOMP, id, result });
+        self.acks.push(PendingAck {
+            kind: PUBCOMP,
+            id,
+            result,
+        });
     }
 
     /// Whether nothing waits to be stored or acknowledged.
@@ -186,6 +216,8 @@ impl PendingPublishes {
             encoder.ack(out, kind, id, result.as_ref().err());
         }
         let records = std::mem::take(&mut self.records);
-        failed.pop().map_or(Ok(records), |(_, error)| Err(error.into()))
+        failed
+            .pop()
+            .map_or(Ok(records), |(_, error)| Err(error.into()))
     }
 }

@@ -38,7 +38,10 @@ pub struct Reason {
 
 impl Reason {
     pub(super) fn new(code: u8, text: impl Into<String>) -> Self {
-        Self { code, text: text.into() }
+        Self {
+            code,
+            text: text.into(),
+        }
     }
 
     pub(super) fn malformed(text: &str) -> Self {

@@ -69,8 +69,15 @@ impl MqttServer {
 
     /// Ends the previous connection of a session on this broker, and waits until it has saved the session.
     pub(super) async fn lock_session(self: &Arc<Self>, key: &Arc<str>) -> SessionLock {
-        let lock = SessionLock { server: self.clone(), key: key.clone(), signals: Arc::default() };
-        let previous = self.connections.lock().insert(key.clone(), lock.signals.clone());
+        let lock = SessionLock {
+            server: self.clone(),
+            key: key.clone(),
+            signals: Arc::default(),
+        };
+        let previous = self
+            .connections
+            .lock()
+            .insert(key.clone(), lock.signals.clone());
         if let Some(previous) = previous {
             previous.replaced.cancel();
             previous.ended.cancelled().await;
@@ -89,7 +96,10 @@ impl SessionLock {
 impl Drop for SessionLock {
     fn drop(&mut self) {
         let mut connections = self.server.connections.lock();
-        if connections.get(&self.key).is_some_and(|newest| Arc::ptr_eq(newest, &self.signals)) {
+        if connections
+            .get(&self.key)
+            .is_some_and(|newest| Arc::ptr_eq(newest, &self.signals))
+        {
             connections.remove(&self.key);
         }
         self.signals.ended.cancel();

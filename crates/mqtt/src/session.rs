@@ -130,7 +130,13 @@ pub(super) struct Delivery {
 impl Delivery {
     /// Returns a delivery that belongs to no subscription yet.
     pub(super) const fn new(at: RecordPosition, source: DeliverySource) -> Self {
-        Self { at, source, qos: 0, retain: RetainMode::Never, ids: Vec::new() }
+        Self {
+            at,
+            source,
+            qos: 0,
+            retain: RetainMode::Never,
+            ids: Vec::new(),
+        }
     }
 
     /// Adds a matching subscription: applies its QoS, its identifier and its option Retain As Published.

@@ -53,8 +53,11 @@ impl OwnedSession {
         will: Option<Will>,
     ) -> Result<(Self, Option<Session>), Reason> {
         let stored = handle.account_state(SESSION, client_id);
-        let (lock, mut watch, owner_guard) =
-            (server.lock_session(stored.key()).await, stored.watch(), handle.state_owner());
+        let (lock, mut watch, owner_guard) = (
+            server.lock_session(stored.key()).await,
+            stored.watch(),
+            handle.state_owner(),
+        );
         let is_owned_elsewhere = || {
             let owner = stored.get().and_then(|state| state.owner);
             owner.is_some_and(|owner| owner.broker != owner_guard.owner.broker)
@@ -74,8 +77,9 @@ impl OwnedSession {
             let (old, now_ms) = (stored.get(), handle.now_us() / 1000);
 
             // The store may be publishing this will. It must not arrive after the messages of the new connection.
-            let is_will_due =
-                old.as_ref().is_some_and(|old| old.publishable_will(now_ms).is_some());
+            let is_will_due = old
+                .as_ref()
+                .is_some_and(|old| old.publishable_will(now_ms).is_some());
             if is_will_due && timeout_at(will_deadline, watch.changed()).await.is_ok() {
                 continue;
             }
@@ -86,7 +90,9 @@ impl OwnedSession {
             let session = resumable
                 .map(|state| serde_json::from_str::<Session>(&state.value).unwrap_or_default());
             let new = ClientState {
-                value: resumable.map(|state| state.value.clone()).unwrap_or_default(),
+                value: resumable
+                    .map(|state| state.value.clone())
+                    .unwrap_or_default(),
                 id: resumable.map_or_else(rand::random, |state| state.id),
                 owner: Some(owner_guard.owner),
                 will: will.clone(),
@@ -97,7 +103,9 @@ impl OwnedSession {
                 // This broker catches up with the log, because the session may refer to records that its replica does
                 // not have yet.
                 let partitions = used_partitions(handle, session);
-                handle.strict_read_barrier(ReadScope::Partitions(&partitions)).await?;
+                handle
+                    .strict_read_barrier(ReadScope::Partitions(&partitions))
+                    .await?;
             }
             // The will of the previous connection is published now, unless the client resumes its session before the
             // will's delay has passed.
@@ -105,24 +113,39 @@ impl OwnedSession {
                 resumable
                     .is_none_or(|old| will.delay_ms == 0 || old.publishable_will(now_ms).is_some())
             };
-            let will_to_publish =
-                old.as_ref().and_then(|old| old.will.as_ref()).filter(should_publish);
+            let will_to_publish = old
+                .as_ref()
+                .and_then(|old| old.will.as_ref())
+                .filter(should_publish);
             if let Some(will) = will_to_publish.filter(|_| !has_stored_will) {
                 handle.store_will(will).await?;
                 has_stored_will = true;
             }
             if stored.replace(old.as_deref(), Some(new)).await? {
                 let is_resumed = session.is_some();
-                let owned = Self { ttl_ms, is_resumed, watch, lock, stored, owner_guard };
+                let owned = Self {
+                    ttl_ms,
+                    is_resumed,
+                    watch,
+                    lock,
+                    stored,
+                    owner_guard,
+                };
                 return Ok((owned, session));
             }
         }
-        Err(Reason::new(SERVER_BUSY, "another connection keeps using this client id"))
+        Err(Reason::new(
+            SERVER_BUSY,
+            "another connection keeps using this client id",
+        ))
     }
 
     /// Returns the saved state, if this connection still owns it.
     pub(super) fn state(&self) -> Result<Arc<ClientState>, Reason> {
-        let state = self.stored.get().filter(|state| state.owner == Some(self.owner_guard.owner));
+        let state = self
+            .stored
+            .get()
+            .filter(|state| state.owner == Some(self.owner_guard.owner));
         state.ok_or_else(Reason::taken_over)
     }
 
@@ -130,14 +153,19 @@ impl OwnedSession {
     pub(super) async fn save(&self, session: &mut Session) -> Result<(), Reason> {
         if self.ttl_ms > 0 {
             let old = self.state()?;
-            self.replace(&old, Some(with_session(session, &old))).await?;
+            self.replace(&old, Some(with_session(session, &old)))
+                .await?;
         }
         (session.must_save, session.has_changed) = (false, false);
         Ok(())
     }
 
     async fn replace(&self, old: &ClientState, new: Option<ClientState>) -> Result<(), Reason> {
-        if self.stored.replace(Some(old), new).await? { Ok(()) } else { Err(Reason::taken_over()) }
+        if self.stored.replace(Some(old), new).await? {
+            Ok(())
+        } else {
+            Err(Reason::taken_over())
+        }
     }
 
     /// Releases the session. Publishes the will, or leaves that to the store if the will has a delay. If `session` is
@@ -161,10 +189,18 @@ impl OwnedSession {
         if self.ttl_ms == 0 {
             return self.replace(&old, None).await.map(|()| true);
         }
-        let released = ClientState { owner: None, will, keep_ms: self.ttl_ms, ..(*old).clone() };
+        let released = ClientState {
+            owner: None,
+            will,
+            keep_ms: self.ttl_ms,
+            ..(*old).clone()
+        };
         match session {
             Some(session)
-                if self.replace(&old, Some(with_session(session, &released))).await.is_ok() =>
+                if self
+                    .replace(&old, Some(with_session(session, &released)))
+                    .await
+                    .is_ok() =>
             {
                 Ok(true)
             }
@@ -177,13 +213,22 @@ impl OwnedSession {
 
 /// Returns the partitions that a session reads, those of its messages in flight, and those of the stream `default`.
 fn used_partitions(handle: &StoreHandle, session: &Session) -> Vec<PartitionId> {
-    let filters = session.subscriptions.keys().filter_map(|filter| parse_filter(filter).ok());
+    let filters = session
+        .subscriptions
+        .keys()
+        .filter_map(|filter| parse_filter(filter).ok());
     let patterns: Vec<_> = filters.map(|(_, pattern)| pattern).collect();
-    let sent = session.sent.iter().filter_map(|it| Some(PartitionId(it.delivery.as_ref()?.at.0)));
+    let sent = session
+        .sent
+        .iter()
+        .filter_map(|it| Some(PartitionId(it.delivery.as_ref()?.at.0)));
     let partitions: BTreeSet<_> = sent.chain(handle.covering_partitions(&patterns)).collect();
     partitions.into_iter().collect()
 }
 
 fn with_session(session: &Session, state: &ClientState) -> ClientState {
-    ClientState { value: serde_json::to_string(session).unwrap_or_default(), ..state.clone() }
+    ClientState {
+        value: serde_json::to_string(session).unwrap_or_default(),
+        ..state.clone()
+    }
 }

@@ -145,28 +145,41 @@ impl GroupMembership {
         let _guard = shared.lock_state(self.stored.key()).await;
         for _ in 0..ATTEMPTS_MAX {
             let old = self.stored.get();
-            let saved = old.as_ref().and_then(|old| serde_json::from_str(&old.value).ok());
+            let saved = old
+                .as_ref()
+                .and_then(|old| serde_json::from_str(&old.value).ok());
             let before: SharedGroup = saved.unwrap_or_default();
             let mut group = self.with_own_member(handle, before.clone(), own_member, status);
             self.distribute(handle, &mut group).await?;
-            let keep_ms = old.as_ref().map_or(TTL_MS_MIN, |old| old.keep_ms).max(ttl_ms);
+            let keep_ms = old
+                .as_ref()
+                .map_or(TTL_MS_MIN, |old| old.keep_ms)
+                .max(ttl_ms);
             let needs_renewal = |old: &ClientState| {
                 old.has_expired((handle.now_us() / 1000).saturating_add(keep_ms / 2))
             };
             let is_same = (&group.members, &group.returned) == (&before.members, &before.returned);
             if !is_same || old.as_deref().is_some_and(needs_renewal) {
-                let value =
-                    serde_json::to_string(&group).ok().filter(|_| !group.members.is_empty());
-                let new =
-                    value.map(|value| ClientState { value, keep_ms, ..ClientState::default() });
+                let value = serde_json::to_string(&group)
+                    .ok()
+                    .filter(|_| !group.members.is_empty());
+                let new = value.map(|value| ClientState {
+                    value,
+                    keep_ms,
+                    ..ClientState::default()
+                });
                 if !self.stored.replace(old.as_deref(), new).await? {
                     continue;
                 }
             }
             self.needs_update = false;
-            self.finished.drain(..).for_each(|position| _ = self.dispatched.remove(&position));
-            let own =
-                group.members.iter().filter(|member| member.client_id == own_member.client_id);
+            self.finished
+                .drain(..)
+                .for_each(|position| _ = self.dispatched.remove(&position));
+            let own = group
+                .members
+                .iter()
+                .filter(|member| member.client_id == own_member.client_id);
             let assigned = own.flat_map(|it| &it.assigned).copied();
             let new: Vec<_> = assigned.filter(|it| self.dispatched.insert(*it)).collect();
             let mut missing: Vec<_> = new
@@ -179,14 +192,18 @@ impl GroupMembership {
             if !missing.is_empty() {
                 // This broker catches up with the log. A member at another broker has assigned records that the local
                 // replica does not have yet.
-                handle.strict_read_barrier(ReadScope::Partitions(&missing)).await?;
+                handle
+                    .strict_read_barrier(ReadScope::Partitions(&missing))
+                    .await?;
             }
             return Ok(new);
         }
         // All attempts have failed. That is not an error for a connected member, which tries again in its next
         // iteration.
         let busy = || Reason::new(SERVER_BUSY, "the members of the group keep changing it");
-        (status == MemberStatus::Connected).then(Vec::new).ok_or_else(busy)
+        (status == MemberStatus::Connected)
+            .then(Vec::new)
+            .ok_or_else(busy)
     }
 
     /// Returns `group` after removing this member's finished records and applying its `status`.
@@ -197,20 +214,32 @@ impl GroupMembership {
         own_member: &SharedMember,
         status: MemberStatus,
     ) -> SharedGroup {
-        for member in group.members.iter_mut().filter(|member| member.token == own_member.token) {
-            member.assigned.retain(|position| !self.finished.contains(position));
+        for member in group
+            .members
+            .iter_mut()
+            .filter(|member| member.token == own_member.token)
+        {
+            member
+                .assigned
+                .retain(|position| !self.finished.contains(position));
         }
         group.check_members(handle);
         if group.members.is_empty() {
             let next = handle.ends(std::slice::from_ref(&self.pattern));
-            group = SharedGroup { next, ..SharedGroup::default() };
+            group = SharedGroup {
+                next,
+                ..SharedGroup::default()
+            };
         }
         // A connection that has lost its session must not disturb the one that has it now.
         let session = handle.account_state(SESSION, &own_member.client_id).get();
         if session.and_then(|state| Some(state.owner?.token)) != own_member.token {
             return group;
         }
-        let own = group.members.iter().position(|member| member.client_id == own_member.client_id);
+        let own = group
+            .members
+            .iter()
+            .position(|member| member.client_id == own_member.client_id);
         match (own, status) {
             (None, MemberStatus::Connected) => group.members.push(own_member.clone()),
             (None, _) => {}
@@ -220,7 +249,9 @@ impl GroupMembership {
             }
             (Some(index), MemberStatus::Disconnected) => {
                 group.members[index].token = None;
-                group.returned.extend(group.members[index].assigned.drain(..));
+                group
+                    .returned
+                    .extend(group.members[index].assigned.drain(..));
             }
             (Some(index), MemberStatus::Left) => {
                 group.returned.extend(group.members.remove(index).assigned)
@@ -245,14 +276,20 @@ impl GroupMembership {
             }
             group.returned.pop_front();
         }
-        let (filter, patterns) =
-            (handle.filter(&self.pattern)?, std::slice::from_ref(&self.pattern));
+        let (filter, patterns) = (
+            handle.filter(&self.pattern)?,
+            std::slice::from_ref(&self.pattern),
+        );
         let (covering, ends) = (handle.covering_partitions(patterns), handle.ends(patterns));
         let is_covered = |id: PartitionId| covering.binary_search(&id).is_ok();
         // This drops the positions in deleted streams. A higher id may belong to a stream that is not known here yet.
         self.scanned.retain(|id, _| is_covered(id));
-        group.next.retain(|id, _| is_covered(id) || Some(&id) > covering.last());
-        self.scanned.iter().for_each(|(id, offset)| group.next.raise(id, offset));
+        group
+            .next
+            .retain(|id, _| is_covered(id) || Some(&id) > covering.last());
+        self.scanned
+            .iter()
+            .for_each(|(id, offset)| group.next.raise(id, offset));
         // The loop begins at a random partition. Otherwise a busy partition 0 could starve the others. It then visits
         // all of them in order, so a partition that has waited for a fence comes after the partition of that fence.
         let first = rand::random_range(0..ends.len());

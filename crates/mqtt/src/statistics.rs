@@ -21,25 +21,50 @@ pub(super) fn publish(
     session: &Session,
     (encoder, out): (&mut PacketEncoder, &mut Vec<u8>),
 ) -> bool {
-    let filters = session.subscriptions.keys().filter(|filter| filter.starts_with("$SYS/"));
-    let patterns: Vec<_> = filters.filter_map(|filter| parse_filter(filter).ok()).collect();
+    let filters = session
+        .subscriptions
+        .keys()
+        .filter(|filter| filter.starts_with("$SYS/"));
+    let patterns: Vec<_> = filters
+        .filter_map(|filter| parse_filter(filter).ok())
+        .collect();
     if patterns.is_empty() {
         return false;
     }
     let length = out.len();
     for (topic, payload) in [
-        ("$SYS/broker/uptime", format!("{} seconds", server.started.elapsed().as_secs())),
-        ("$SYS/broker/version", concat!("AKLight version ", env!("CARGO_PKG_VERSION")).to_owned()),
-        ("$SYS/broker/clients/connected", server.connection_count().to_string()),
+        (
+            "$SYS/broker/uptime",
+            format!("{} seconds", server.started.elapsed().as_secs()),
+        ),
+        (
+            "$SYS/broker/version",
+            concat!("AKLight version ", env!("CARGO_PKG_VERSION")).to_owned(),
+        ),
+        (
+            "$SYS/broker/clients/connected",
+            server.connection_count().to_string(),
+        ),
     ] {
         if patterns
             .iter()
             .any(|(kind, pattern)| *kind == FilterKind::Plain && pattern.matches(topic))
-            && handle.principal().acl().is_ok_and(|acl| acl.can_read(topic.as_bytes()))
+            && handle
+                .principal()
+                .acl()
+                .is_ok_and(|acl| acl.can_read(topic.as_bytes()))
         {
             let (properties, payload) = (Vec::new(), payload.as_bytes());
-            encoder
-                .publish(out, OutgoingPublish { flags: 0, id: None, topic, properties, payload });
+            encoder.publish(
+                out,
+                OutgoingPublish {
+                    flags: 0,
+                    id: None,
+                    topic,
+                    properties,
+                    payload,
+                },
+            );
         }
     }
     out.len() > length

@@ -40,7 +40,13 @@ impl LoadedRecord {
     pub(super) fn new(delivery: Delivery, record: &Record<'_>) -> Self {
         let (topic, payload) = (record.topic.to_owned(), record.payload.to_vec());
         let attributes = record.attributes.to_buf();
-        Self { delivery, time_us: record.time_us, topic, payload, attributes }
+        Self {
+            delivery,
+            time_us: record.time_us,
+            topic,
+            payload,
+            attributes,
+        }
     }
 
     /// Returns the approximate memory that a record takes when it is loaded, in bytes.
@@ -78,7 +84,9 @@ impl Subscriptions {
         next: &PartitionOffsets,
     ) -> Result<(), StoreError> {
         // The session's position may be 0 or outdated in a partition that only this filter overlaps.
-        let covering = handle.covering_partitions(std::slice::from_ref(pattern)).into_iter();
+        let covering = handle
+            .covering_partitions(std::slice::from_ref(pattern))
+            .into_iter();
         let start = covering.map(|id| (id, next.get(id).max(subscription.start.get(id))));
         let start = start.filter(|(_, offset)| offset.0 > 0).collect();
         handle.subscribe(&mut self.subscription_set, pattern, start)?;
@@ -128,7 +136,9 @@ impl Subscriptions {
             .map(|(id, _)| (id, self.unsent(id)))
             .filter(|(id, offset)| offset.0 > 0 || (id.0 as usize) < default_partitions)
             .collect();
-        session.half_sent.retain(|(id, offset)| next.get(PartitionId(*id)).0 == *offset);
+        session
+            .half_sent
+            .retain(|(id, offset)| next.get(PartitionId(*id)).0 == *offset);
         session.next = next;
         for LoadedRecord { delivery, .. } in self.read_ahead.iter().filter_map(VecDeque::front) {
             if delivery.source == DeliverySource::Last && !session.half_sent.contains(&delivery.at)
@@ -140,12 +150,18 @@ impl Subscriptions {
 
     /// Returns the first offset of a partition that was neither sent nor skipped.
     pub(super) fn unsent(&self, partition: PartitionId) -> Offset {
-        self.first_read_ahead(partition).unwrap_or_else(|| self.subscription_set.next(partition))
+        self.first_read_ahead(partition)
+            .unwrap_or_else(|| self.subscription_set.next(partition))
     }
 
     fn first_read_ahead(&self, partition: PartitionId) -> Option<Offset> {
-        let mut fronts = self.read_ahead.iter().map(|queue| to_log_position(queue[0].delivery.at));
-        fronts.find(|(id, _)| *id == partition).map(|(_, offset)| offset)
+        let mut fronts = self
+            .read_ahead
+            .iter()
+            .map(|queue| to_log_position(queue[0].delivery.at));
+        fronts
+            .find(|(id, _)| *id == partition)
+            .map(|(_, offset)| offset)
     }
 
     /// Whether there may be a record to deliver.
@@ -160,7 +176,12 @@ impl Subscriptions {
             // The sender lives as long as the store.
             Some(commits) => drop(commits.changed().await),
             None => drop(
-                select_all(self.watches.iter_mut().map(|watch| Box::pin(watch.changed()))).await,
+                select_all(
+                    self.watches
+                        .iter_mut()
+                        .map(|watch| Box::pin(watch.changed())),
+                )
+                .await,
             ),
         }
         self.has_more = true;
@@ -253,7 +274,11 @@ impl ReadAheadBuilder<'_> {
     fn buffer_record(&mut self, partition: PartitionId, offset: u64, record: &Record<'_>) {
         let sender = record.attributes.header(SENDER);
         let is_own = sender.is_some_and(|it| it == self.name.to_string().as_bytes());
-        for (tree, source) in self.trees.iter().zip([DeliverySource::Plain, DeliverySource::Last]) {
+        for (tree, source) in self
+            .trees
+            .iter()
+            .zip([DeliverySource::Plain, DeliverySource::Last])
+        {
             if source == DeliverySource::Plain && self.half_sent.contains(&(partition.0, offset)) {
                 continue;
             }
@@ -263,8 +288,12 @@ impl ReadAheadBuilder<'_> {
                     && !(is_own && subscription.is_no_local())
                 {
                     let new = || Delivery::new((partition.0, offset), source.clone());
-                    delivery =
-                        Some(delivery.take().unwrap_or_else(new).with_subscription(subscription));
+                    delivery = Some(
+                        delivery
+                            .take()
+                            .unwrap_or_else(new)
+                            .with_subscription(subscription),
+                    );
                 }
                 ControlFlow::Continue(())
             });

@@ -35,9 +35,11 @@ mod tests {
 
     #[test]
     fn only_what_our_topics_cannot_hold_is_escaped() {
-        for (mqtt, stored) in
-            [("/a//b|c", "%/a/%/b%7Cc"), ("disk/%2Fdata/100%", "disk/%2Fdata/100%"), ("%", "%25")]
-        {
+        for (mqtt, stored) in [
+            ("/a//b|c", "%/a/%/b%7Cc"),
+            ("disk/%2Fdata/100%", "disk/%2Fdata/100%"),
+            ("%", "%25"),
+        ] {
             assert_eq!(to_topic(mqtt).as_deref(), Ok(stored));
         }
     }

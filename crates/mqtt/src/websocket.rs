@@ -36,13 +36,16 @@ pub(super) async fn detect(
     mut connection: ClientConnection,
     server: &MqttServer,
 ) -> io::Result<ClientConnection> {
-    let first =
-        timeout(LOGIN_TIMEOUT, connection.reader.read_u8()).await.map_err(io::Error::other)??;
+    let first = timeout(LOGIN_TIMEOUT, connection.reader.read_u8())
+        .await
+        .map_err(io::Error::other)??;
     connection.reader = Box::new(io::Cursor::new([first]).chain(connection.reader));
     if first != b'G' {
         return Ok(connection);
     }
-    timeout(LOGIN_TIMEOUT, Box::pin(upgrade(connection, server))).await.map_err(io::Error::other)?
+    timeout(LOGIN_TIMEOUT, Box::pin(upgrade(connection, server)))
+        .await
+        .map_err(io::Error::other)?
 }
 
 async fn upgrade(
@@ -72,10 +75,20 @@ async fn upgrade(
     let authenticator = server.shared.store.authenticator();
     #[expect(clippy::result_large_err, reason = "the library defines the type")]
     let respond = |request: &Request, mut response: Response| {
-        let text = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
+        let text = |name| {
+            request
+                .headers()
+                .get(name)
+                .map(|it| it.to_str().unwrap_or_default())
+        };
         let host = text(header::HOST).unwrap_or_default();
         if let Some(origin) = text(header::ORIGIN)
-            && !is_allowed(origin, host, &server.config.origins, authenticator.allows_anonymous())
+            && !is_allowed(
+                origin,
+                host,
+                &server.config.origins,
+                authenticator.allows_anonymous(),
+            )
         {
             let error =
                 AuthError::Forbidden("the origin of the page is not in --mqtt-origins".into());
@@ -84,12 +97,15 @@ async fn upgrade(
             *refusal.status_mut() = StatusCode::FORBIDDEN;
             return Err(refusal);
         }
-        let offered = text(header::SEC_WEBSOCKET_PROTOCOL).unwrap_or_default().split(',');
+        let offered = text(header::SEC_WEBSOCKET_PROTOCOL)
+            .unwrap_or_default()
+            .split(',');
         let is_offered = |name: &&str| offered.clone().any(|it| it.trim() == *name);
         if let Some(name) = ["mqtt", "mqttv3.1"].into_iter().find(is_offered) {
-            response
-                .headers_mut()
-                .insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(name));
+            response.headers_mut().insert(
+                header::SEC_WEBSOCKET_PROTOCOL,
+                HeaderValue::from_static(name),
+            );
         }
         Ok(response)
     };
@@ -98,9 +114,10 @@ async fn upgrade(
     let stream = stream.map_err(to_io_error).try_filter_map(|message| {
         ready(match message {
             Message::Binary(bytes) => Ok(Some(bytes)),
-            Message::Text(_) => {
-                Err(io::Error::new(io::ErrorKind::InvalidData, "MQTT needs binary frames"))
-            }
+            Message::Text(_) => Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "MQTT needs binary frames",
+            )),
             _ => Ok(None),
         })
     });
@@ -108,16 +125,29 @@ async fn upgrade(
         has_responded.store(true, Ordering::Relaxed);
         ready(Ok::<_, io::Error>(Message::Binary(bytes)))
     });
-    let (reader, writer) = (StreamReader::new(stream), SinkWriter::new(CopyToBytes::new(sink)));
-    Ok(ClientConnection { reader: Box::new(reader), writer: Box::new(writer), ..connection })
+    let (reader, writer) = (
+        StreamReader::new(stream),
+        SinkWriter::new(CopyToBytes::new(sink)),
+    );
+    Ok(ClientConnection {
+        reader: Box::new(reader),
+        writer: Box::new(writer),
+        ..connection
+    })
 }
 
 /// Whether the page at `origin` may connect to `host`. Without authentication, the name of the host must be one that no
 /// attacker can resolve to the broker's address (DNS rebinding).
 fn is_allowed(origin: &str, host: &str, listed: &[String], allows_anonymous: bool) -> bool {
-    let name = host_of(origin.split_once("://").map_or("", |(_, authority)| authority));
+    let name = host_of(
+        origin
+            .split_once("://")
+            .map_or("", |(_, authority)| authority),
+    );
     let is_same_host = !name.is_empty() && name.eq_ignore_ascii_case(host_of(host));
-    listed.iter().any(|it| it == "*" || it.eq_ignore_ascii_case(origin))
+    listed
+        .iter()
+        .any(|it| it == "*" || it.eq_ignore_ascii_case(origin))
         || is_same_host && (!allows_anonymous || is_private_host(name))
 }
 
@@ -145,7 +175,12 @@ mod tests {
             ("http://[::1]:3000", "[::1]:1883", true, true),
             ("https://dash.example.com", "10.0.0.5:1883", true, true),
             ("http://dash.example.com", "10.0.0.5:1883", false, false),
-            ("http://rebound.example.com", "rebound.example.com:1883", false, true),
+            (
+                "http://rebound.example.com",
+                "rebound.example.com:1883",
+                false,
+                true,
+            ),
             ("null", "", false, false),
         ] {
             let allowed = [true, false].map(|is_open| is_allowed(origin, host, &listed, is_open));

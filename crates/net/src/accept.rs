@@ -85,10 +85,17 @@ impl AdmissionPolicy {
                 // The pre-auth permit comes first, so that a client that is rejected evicts no authenticated one.
                 let pre_auth_permit = pre_auth
                     .as_ref()
-                    .map(|limiter| limiter.try_acquire(peer.ip()).ok_or(RejectReason::PreAuthLimit))
+                    .map(|limiter| {
+                        limiter
+                            .try_acquire(peer.ip())
+                            .ok_or(RejectReason::PreAuthLimit)
+                    })
                     .transpose()?;
                 let permit = limiter.try_acquire(peer.ip());
-                Ok((permit.ok_or(RejectReason::ConnectionLimit(limiter.limit()))?, pre_auth_permit))
+                Ok((
+                    permit.ok_or(RejectReason::ConnectionLimit(limiter.limit()))?,
+                    pre_auth_permit,
+                ))
             }
         }
     }
@@ -110,16 +117,29 @@ impl AcceptLoop {
     /// Accepts connections until `stopping` is cancelled. Then closes the listeners, and waits for the connections to
     /// end. Returns the number of connections that are still open after `drain_timeout`. Their tasks are not aborted.
     pub async fn run(self, handler: impl ConnectionHandler) -> usize {
-        let Self { listeners, admission, stopping, drain_timeout } = self;
+        let Self {
+            listeners,
+            admission,
+            stopping,
+            drain_timeout,
+        } = self;
         let (handler, connections) = (Arc::new(handler), TaskTracker::new());
         let accept_one = || async {
             let (socket, peer, listener) =
                 accept(&listeners, |error| handler.report_accept_error(error)).await;
             match admission.admit(peer).await {
                 Ok((permit, pre_auth_permit)) => {
-                    pre_auth_permit.iter().chain([&permit]).for_each(|it| it.set_busy(false));
-                    let connection =
-                        AcceptedConnection { socket, peer, listener, permit, pre_auth_permit };
+                    pre_auth_permit
+                        .iter()
+                        .chain([&permit])
+                        .for_each(|it| it.set_busy(false));
+                    let connection = AcceptedConnection {
+                        socket,
+                        peer,
+                        listener,
+                        permit,
+                        pre_auth_permit,
+                    };
                     let handler = handler.clone();
                     connections.spawn(async move { handler.serve(connection).await });
                 }

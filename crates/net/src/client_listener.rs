@@ -63,7 +63,12 @@ impl ClientListener {
         timeouts: EvictionTimeouts,
         handler: impl ConnectionHandler,
     ) {
-        let Self { listeners, connections_max, clock, .. } = self;
+        let Self {
+            listeners,
+            connections_max,
+            clock,
+            ..
+        } = self;
         if listeners.is_empty() {
             return;
         }
@@ -76,7 +81,12 @@ impl ClientListener {
             stopping: store.stopping().clone(),
             drain_timeout: DRAIN_TIMEOUT,
         };
-        let remaining = accept_loop.run(CountingHandler { store: store.clone(), handler }).await;
+        let remaining = accept_loop
+            .run(CountingHandler {
+                store: store.clone(),
+                handler,
+            })
+            .await;
         if remaining > 0 {
             let text = format!("{remaining} {protocol} clients did not read their last responses");
             store.events().warn("stop", text);
@@ -97,12 +107,18 @@ pub async fn open_stream(
     login_timeout: Duration,
 ) -> io::Result<MaybeTlsStream> {
     socket.set_nodelay(true)?;
-    let keepalive =
-        TcpKeepalive::new().with_time(TCP_KEEPALIVE_IDLE).with_interval(TCP_KEEPALIVE_IDLE / 4);
+    let keepalive = TcpKeepalive::new()
+        .with_time(TCP_KEEPALIVE_IDLE)
+        .with_interval(TCP_KEEPALIVE_IDLE / 4);
     SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
-    let read_timeout =
-        if store.authenticator().allows_anonymous() { Duration::MAX } else { login_timeout };
-    acceptor.accept(socket, permit, store.stopping(), read_timeout).await
+    let read_timeout = if store.authenticator().allows_anonymous() {
+        Duration::MAX
+    } else {
+        login_timeout
+    };
+    acceptor
+        .accept(socket, permit, store.stopping(), read_timeout)
+        .await
 }
 
 /// Counts open and rejected connections. While the fault `dead` is injected, it closes new ones without a response.

@@ -87,7 +87,13 @@ impl ConnectionLimiter {
     pub fn new(max: usize, idle_timeout: Duration, clock: SharedClock) -> Arc<Self> {
         let idle_timeout_us = u64::try_from(idle_timeout.as_micros()).unwrap_or(u64::MAX);
         let (max, state) = (AtomicUsize::new(max), Mutex::default());
-        Arc::new(Self { max, idle_timeout_us, is_by_address: false, clock, state })
+        Arc::new(Self {
+            max,
+            idle_timeout_us,
+            is_by_address: false,
+            clock,
+            state,
+        })
     }
 
     /// Creates a limiter with `max` permits for unauthenticated clients. When all are taken, a new connection evicts an
@@ -96,7 +102,13 @@ impl ConnectionLimiter {
     #[must_use]
     pub fn per_address(max: usize, clock: SharedClock) -> Arc<Self> {
         let (max, state) = (AtomicUsize::new(max), Mutex::default());
-        Arc::new(Self { max, idle_timeout_us: 0, is_by_address: true, clock, state })
+        Arc::new(Self {
+            max,
+            idle_timeout_us: 0,
+            is_by_address: true,
+            clock,
+            state,
+        })
     }
 
     /// Returns the maximum number of permits.
@@ -141,7 +153,10 @@ impl ConnectionLimiter {
         state.next_id += 1;
         let connection = Arc::new(ConnectionState::new(peer_ip, now_us));
         state.connections.insert(id, connection.clone());
-        Some(ConnectionPermit { connection, owner: Some((self.clone(), id)) })
+        Some(ConnectionPermit {
+            connection,
+            owner: Some((self.clone(), id)),
+        })
     }
 
     /// Waits for a permit.
@@ -162,24 +177,33 @@ impl ConnectionLimiter {
         let has_timed_out = |connection: &ConnectionState| {
             let is_producer = connection.is_producer.load(Ordering::Relaxed);
             let factor = if is_producer { PRODUCER_IDLE_FACTOR } else { 1 };
-            connection.last_active_us().saturating_add(factor * self.idle_timeout_us) <= now_us
+            connection
+                .last_active_us()
+                .saturating_add(factor * self.idle_timeout_us)
+                <= now_us
         };
         let idle = connections
             .iter()
             .filter(|(_, connection)| !connection.is_active() && has_timed_out(connection));
-        let counts =
-            if self.is_by_address { count_by_address(connections) } else { HashMap::new() };
+        let counts = if self.is_by_address {
+            count_by_address(connections)
+        } else {
+            HashMap::new()
+        };
         let rank = |connection: &ConnectionState| {
             (Reverse(counts.get(&connection.peer_ip)), connection.rank())
         };
-        idle.min_by_key(|(_, connection)| rank(connection)).map(|(id, _)| *id)
+        idle.min_by_key(|(_, connection)| rank(connection))
+            .map(|(id, _)| *id)
     }
 }
 
 /// Counts the permits of each client address.
 fn count_by_address(connections: &HashMap<u64, Arc<ConnectionState>>) -> HashMap<IpAddr, usize> {
     let mut counts = HashMap::new();
-    connections.values().for_each(|connection| *counts.entry(connection.peer_ip).or_default() += 1);
+    connections
+        .values()
+        .for_each(|connection| *counts.entry(connection.peer_ip).or_default() += 1);
     counts
 }
 
@@ -197,7 +221,9 @@ fn fair_share_candidate(
     let candidates = connections
         .iter()
         .filter(|(_, connection)| connection.peer_ip == top_address && top_count > own_count + 1);
-    candidates.min_by_key(|(_, connection)| connection.rank()).map(|(id, _)| *id)
+    candidates
+        .min_by_key(|(_, connection)| connection.rank())
+        .map(|(id, _)| *id)
 }
 
 impl ConnectionState {
@@ -225,7 +251,12 @@ impl ConnectionState {
     /// Returns the eviction rank. The connection with the lowest rank is evicted first.
     fn rank(&self) -> (bool, bool, bool, u64) {
         let load = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
-        (self.is_active(), load(&self.is_producer), load(&self.is_valid), self.last_active_us())
+        (
+            self.is_active(),
+            load(&self.is_producer),
+            load(&self.is_valid),
+            self.last_active_us(),
+        )
     }
 }
 
@@ -240,7 +271,10 @@ impl ConnectionPermit {
     #[must_use]
     pub fn unlimited() -> Self {
         let connection = Arc::new(ConnectionState::new(Ipv6Addr::LOCALHOST.into(), 0));
-        Self { connection, owner: None }
+        Self {
+            connection,
+            owner: None,
+        }
     }
 
     /// Returns a token that is cancelled when the connection is evicted. The connection must then end.
@@ -277,10 +311,14 @@ impl ConnectionPermit {
     /// Returns for how long the client has not read its pending output, or `None` if no output is pending.
     #[must_use]
     pub(crate) fn stalled_for(&self) -> Option<Duration> {
-        let (limiter, _) =
-            self.owner.as_ref().filter(|_| self.connection.is_stalled.load(Ordering::Relaxed))?;
+        let (limiter, _) = self
+            .owner
+            .as_ref()
+            .filter(|_| self.connection.is_stalled.load(Ordering::Relaxed))?;
         let stalled_us = self.connection.stalled_us.load(Ordering::Relaxed);
-        Some(Duration::from_micros(limiter.clock.monotonic_us().saturating_sub(stalled_us)))
+        Some(Duration::from_micros(
+            limiter.clock.monotonic_us().saturating_sub(stalled_us),
+        ))
     }
 
     /// Records that the client has sent a valid command or message.
@@ -303,14 +341,20 @@ impl ConnectionPermit {
     pub(crate) fn set_stalled(&self, is_stalled: bool) {
         if self.connection.is_stalled.load(Ordering::Relaxed) != is_stalled {
             self.touch();
-            self.connection.stalled_us.store(self.connection.last_active_us(), Ordering::Relaxed);
-            self.connection.is_stalled.store(is_stalled, Ordering::Relaxed);
+            self.connection
+                .stalled_us
+                .store(self.connection.last_active_us(), Ordering::Relaxed);
+            self.connection
+                .is_stalled
+                .store(is_stalled, Ordering::Relaxed);
         }
     }
 
     fn touch(&self) {
         if let Some((limiter, _)) = &self.owner {
-            self.connection.last_active_us.store(limiter.clock.monotonic_us(), Ordering::Relaxed);
+            self.connection
+                .last_active_us
+                .store(limiter.clock.monotonic_us(), Ordering::Relaxed);
         }
     }
 }
@@ -399,7 +443,9 @@ mod tests {
         let limiter = ConnectionLimiter::per_address(4, clock.clone());
         let acquire = |last_octet| {
             clock.advance_us(1);
-            let permit = limiter.try_acquire(address(last_octet)).expect("one is idle");
+            let permit = limiter
+                .try_acquire(address(last_octet))
+                .expect("one is idle");
             permit.set_busy(false);
             permit
         };
@@ -437,13 +483,19 @@ mod tests {
         }
         assert!(acquire().is_none(), "a producer may be idle for longer");
         clock.advance_us(6_000_000);
-        new_permits.iter().chain([&permits[2]]).for_each(ConnectionPermit::touch);
+        new_permits
+            .iter()
+            .chain([&permits[2]])
+            .for_each(ConnectionPermit::touch);
         new_permits.push(acquire().expect("the producer is idle"));
         assert!(is_evicted(&permits[0]));
         assert!(acquire().is_none() && !is_evicted(&permits[2]) && !is_evicted(&permits[4]));
         // A connection can be evicted if its client does not read what the broker sends.
         clock.advance_us(3_000_000);
-        new_permits.iter().chain([&permits[2]]).for_each(|permit| permit.set_busy(true));
+        new_permits
+            .iter()
+            .chain([&permits[2]])
+            .for_each(|permit| permit.set_busy(true));
         assert!(acquire().is_none());
         permits[4].set_stalled(true);
         assert!(acquire().is_none(), "it has only just stopped reading");
@@ -468,7 +520,11 @@ mod tests {
     #[test]
     fn evictions_stop_at_the_limit_of_closing_connections() {
         let limiter = ConnectionLimiter::new(2 * CLOSING_MAX, Duration::ZERO, ManualClock::at(0));
-        let acquire = || limiter.try_acquire(address(1)).inspect(|permit| permit.set_busy(false));
+        let acquire = || {
+            limiter
+                .try_acquire(address(1))
+                .inspect(|permit| permit.set_busy(false))
+        };
         let permits: Vec<_> = std::iter::from_fn(acquire).take(500).collect();
         assert_eq!(permits.len(), 3 * CLOSING_MAX);
         drop(permits);

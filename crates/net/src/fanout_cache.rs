@@ -120,7 +120,8 @@ impl BatchLines {
 
     /// Returns the position in the text at which a line begins.
     pub fn start(&self, line: usize) -> usize {
-        line.checked_sub(1).map_or(0, |previous| self.lines[previous].0 as usize)
+        line.checked_sub(1)
+            .map_or(0, |previous| self.lines[previous].0 as usize)
     }
 
     /// The topic of a line.
@@ -236,14 +237,20 @@ impl FanoutCache {
 
 impl CacheState {
     fn get(&self, cache_key: CacheKey) -> Option<Arc<BatchLines>> {
-        self.batches.iter().rev().find(|cached| cached.cache_key == cache_key).cloned()
+        self.batches
+            .iter()
+            .rev()
+            .find(|cached| cached.cache_key == cache_key)
+            .cloned()
     }
 
     fn insert(&mut self, lines: Arc<BatchLines>, bytes_max: usize) {
         self.cached_bytes += lines.memory_bytes;
         self.batches.push_back(lines);
         while self.cached_bytes > bytes_max || self.batches.len() > CACHED_BATCHES_MAX {
-            let Some(oldest) = self.batches.pop_front() else { break };
+            let Some(oldest) = self.batches.pop_front() else {
+                break;
+            };
             self.cached_bytes -= oldest.memory_bytes;
         }
     }
@@ -271,7 +278,10 @@ static NEXT_TABLE_ID: AtomicU64 = AtomicU64::new(0);
 impl Default for TopicIds {
     fn default() -> Self {
         let table_id = NEXT_TABLE_ID.fetch_add(1, Ordering::Relaxed);
-        Self { ids: HashMap::default(), table_id }
+        Self {
+            ids: HashMap::default(),
+            table_id,
+        }
     }
 }
 
@@ -298,7 +308,13 @@ impl TopicIds {
     ) -> Result<BatchLines, BatchDecodeError> {
         let mut messages = MessageLineEncoder::new(cache_key.0, cache_key.3);
         self.encode_with(cache_key, batch, |text, offset, topic, record| {
-            messages.put(text, topic, offset, (record.key, record.payload), record.attributes);
+            messages.put(
+                text,
+                topic,
+                offset,
+                (record.key, record.payload),
+                record.attributes,
+            );
         })
     }
 
@@ -332,7 +348,14 @@ impl TopicIds {
         }
         let memory_bytes = text.capacity() + lines.capacity() * size_of::<(u32, u32)>();
         let text = Bytes::from(text).slice(start..);
-        Ok(BatchLines { cache_key, base, text, lines, table_id: self.table_id, memory_bytes })
+        Ok(BatchLines {
+            cache_key,
+            base,
+            text,
+            lines,
+            table_id: self.table_id,
+            memory_bytes,
+        })
     }
 }
 
@@ -346,7 +369,12 @@ mod tests {
     use super::*;
 
     fn single_record_batch(index: u64, term: u64, payload: &str) -> Batch {
-        batch(index, term, 7, &[("a/b".to_owned(), Vec::new(), payload.into())])
+        batch(
+            index,
+            term,
+            7,
+            &[("a/b".to_owned(), Vec::new(), payload.into())],
+        )
     }
 
     fn text(lines: &BatchLines) -> &str {
@@ -393,7 +421,14 @@ mod tests {
             let start = bytes.len();
             assert!(bytes.capacity() >= start + capacity);
             let at_page = (start + bytes.as_ptr().addr()).is_multiple_of(PAGE_BYTES);
-            assert!(if capacity < FLUSH_BYTES { start == 0 } else { at_page }, "{capacity}");
+            assert!(
+                if capacity < FLUSH_BYTES {
+                    start == 0
+                } else {
+                    at_page
+                },
+                "{capacity}"
+            );
         }
     }
 
@@ -408,10 +443,19 @@ mod tests {
                 .expect("decodes")
         };
         let first = lookup(0, &single_record_batch(4, 1, "old"));
-        assert!(Arc::ptr_eq(&first, &lookup(0, &single_record_batch(4, 1, "old"))), "encoded once");
+        assert!(
+            Arc::ptr_eq(&first, &lookup(0, &single_record_batch(4, 1, "old"))),
+            "encoded once"
+        );
         assert_eq!(text(&first), "MESSAGE|a/b|7|0||old\n");
-        assert_eq!(text(&lookup(0, &single_record_batch(4, 2, "new"))), "MESSAGE|a/b|7|0||new\n");
-        assert_eq!(text(&lookup(0, &single_record_batch(5, 1, "next"))), "MESSAGE|a/b|7|0||next\n");
+        assert_eq!(
+            text(&lookup(0, &single_record_batch(4, 2, "new"))),
+            "MESSAGE|a/b|7|0||new\n"
+        );
+        assert_eq!(
+            text(&lookup(0, &single_record_batch(5, 1, "next"))),
+            "MESSAGE|a/b|7|0||next\n"
+        );
         assert_eq!(
             text(&lookup(1, &single_record_batch(4, 1, "other"))),
             "MESSAGE|a/b|7|1||other\n"
@@ -423,21 +467,36 @@ mod tests {
         let cache = Arc::new(FanoutCache::default());
         let cached = || {
             let state = cache.state.lock();
-            (state.batches.len(), state.cached_bytes, state.topic_ids.ids.len())
+            (
+                state.batches.len(),
+                state.cached_bytes,
+                state.topic_ids.ids.len(),
+            )
         };
         let read_long = |index, end, bytes| {
-            let (batch, own_ids) =
-                (single_record_batch(index, 1, &"x".repeat(bytes)), &mut TopicIds::default());
-            cache.message_lines((PartitionId(0), false), &batch, end, own_ids).expect("decodes")
+            let (batch, own_ids) = (
+                single_record_batch(index, 1, &"x".repeat(bytes)),
+                &mut TopicIds::default(),
+            );
+            cache
+                .message_lines((PartitionId(0), false), &batch, end, own_ids)
+                .expect("decodes")
         };
         let read = |index, end| read_long(index, end, 100_000);
         let first = cache.register();
         read(1, Offset(8));
-        assert_eq!((cached().0, cached().1), (0, 0), "there is no other subscriber");
+        assert_eq!(
+            (cached().0, cached().1),
+            (0, 0),
+            "there is no other subscriber"
+        );
         let second = cache.register();
         (1..200).for_each(|index| drop(read(index, Offset(8))));
         let (batches, bytes, topics) = cached();
-        assert!(batches > 10 && bytes <= CACHE_BYTES_MAX && topics == 1, "{batches} {bytes}");
+        assert!(
+            batches > 10 && bytes <= CACHE_BYTES_MAX && topics == 1,
+            "{batches} {bytes}"
+        );
         read(900, Offset(7 + CACHE_LAG_MAX + 1));
         read_long(901, Offset(8), BATCH_BYTES_MAX);
         assert_eq!(cached().0, batches, "old and long batches are not cached");
@@ -455,8 +514,9 @@ mod tests {
             let names = (0..TOPIC_IDS_MAX as u64).map(|n| format!("t/{round}/{n}"));
             let records: Vec<_> = names.map(|name| (name, Vec::new(), Vec::new())).collect();
             let cache_key = (PartitionId(0), RaftIndex(round), Term(1), false);
-            let lines =
-                topic_ids.encode(cache_key, &batch(round, 1, 0, &records)).expect("decodes");
+            let lines = topic_ids
+                .encode(cache_key, &batch(round, 1, 0, &records))
+                .expect("decodes");
             assert_eq!(lines.topics().max(), Some(TOPIC_IDS_MAX as u32 - 1));
             assert!(table_id.replace(lines.table_id()) != Some(lines.table_id()));
         }

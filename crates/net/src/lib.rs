@@ -46,10 +46,18 @@ pub fn host_of(address: &str) -> &str {
 /// domain. Those are the domains of RFC 6761, RFC 6762 and RFC 8375, ICANN's `.internal`, and `.lan` and `.home`, which
 /// routers use.
 pub fn is_private_host(name: &str) -> bool {
-    const PRIVATE_DOMAINS: [&str; 6] =
-        [".localhost", ".local", ".home.arpa", ".internal", ".lan", ".home"];
+    const PRIVATE_DOMAINS: [&str; 6] = [
+        ".localhost",
+        ".local",
+        ".home.arpa",
+        ".internal",
+        ".lan",
+        ".home",
+    ];
     let lowercase = name.to_ascii_lowercase();
     !name.contains('.')
         || name.parse::<std::net::IpAddr>().is_ok()
-        || PRIVATE_DOMAINS.iter().any(|domain| lowercase.ends_with(domain))
+        || PRIVATE_DOMAINS
+            .iter()
+            .any(|domain| lowercase.ends_with(domain))
 }

@@ -31,7 +31,10 @@ static CLOSED_CONNECTIONS: AtomicU64 = AtomicU64::new(0);
 /// on changing threads, and each arena keeps the free memory of the largest job that has used it. With 16 arenas, a
 /// broker that used 22 MiB held 96 MiB (`docs/benchmarks/README.md`).
 #[cfg(target_env = "gnu")]
-#[expect(clippy::disallowed_methods, reason = "the variable is glibc's, and no setting of AKLight")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the variable is glibc's, and no setting of AKLight"
+)]
 pub fn limit_arenas(count: usize) {
     if std::env::var_os("MALLOC_ARENA_MAX").is_none() {
         let count = count.try_into().unwrap_or(i32::MAX);
@@ -56,8 +59,11 @@ pub async fn trim_periodically() {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let closed = CLOSED_CONNECTIONS.load(Ordering::Relaxed);
-        let threshold =
-            if closed - previous < CHURN_THRESHOLD { 1 } else { UNTRIMMED_CONNECTIONS_MAX };
+        let threshold = if closed - previous < CHURN_THRESHOLD {
+            1
+        } else {
+            UNTRIMMED_CONNECTIONS_MAX
+        };
         if closed - trimmed >= threshold {
             // Runs on a blocking thread, so that other tasks can continue. Nothing can be done about a failure.
             let _ = tokio::task::spawn_blocking(trim).await;

@@ -83,7 +83,12 @@ impl ResponseBudget {
             let permit = self.reserve(expected, connection).await?;
             // This request does not wait, because memory must not stay reserved during a wait. It may find nothing if
             // another worker has taken the messages first.
-            let messages = queue.receive(ReceiveRequest { wait_ms: 0, ..request.clone() }).await?;
+            let messages = queue
+                .receive(ReceiveRequest {
+                    wait_ms: 0,
+                    ..request.clone()
+                })
+                .await?;
             if !messages.is_empty() || request.wait_ms == 0 {
                 return Ok((messages, permit));
             }
@@ -121,7 +126,10 @@ impl ResponseBudget {
         state.next_id += 1;
         state.bytes += bytes;
         state.responses.insert(id, (bytes, connection.clone()));
-        BudgetPermit { budget: self.clone(), id }
+        BudgetPermit {
+            budget: self.clone(),
+            id,
+        }
     }
 }
 
@@ -162,7 +170,10 @@ impl BudgetPermit {
     /// Ties this permit to a response, so that it is released when the returned bytes are written or dropped.
     pub fn attach(self, response: Bytes) -> Bytes {
         self.resize(response.len());
-        Bytes::from_owner(TrackedBytes { response, _permit: self })
+        Bytes::from_owner(TrackedBytes {
+            response,
+            _permit: self,
+        })
     }
 }
 
@@ -200,7 +211,10 @@ mod tests {
     async fn a_request_waits_for_a_client_that_reads_and_evicts_one_that_does_not() {
         let (clock, budget) = (ManualClock::at(0), Arc::<ResponseBudget>::default());
         let [slow, other] = connections(&clock);
-        let _permit = budget.reserve(SOFT_LIMIT_BYTES, &slow).await.expect("memory");
+        let _permit = budget
+            .reserve(SOFT_LIMIT_BYTES, &slow)
+            .await
+            .expect("memory");
         slow.set_stalled(true);
         clock.advance_us(2_000_000);
         assert!(budget.reserve(1, &other).await.is_err() && !slow.evicted().is_cancelled());
@@ -213,13 +227,19 @@ mod tests {
     fn unreserved_responses_evict_the_longest_stalled_client_at_the_limit() {
         let (clock, budget) = (ManualClock::at(0), Arc::<ResponseBudget>::default());
         let clients: [_; 4] = connections(&clock);
-        let permits = clients.each_ref().map(|connection| budget.add(0, connection));
+        let permits = clients
+            .each_ref()
+            .map(|connection| budget.add(0, connection));
         for stalled in [2, 1] {
             clients[stalled].set_stalled(true);
             clock.advance_us(1);
         }
-        permits.iter().for_each(|permit| permit.resize(HARD_LIMIT_BYTES / 3));
-        let evicted = clients.each_ref().map(|connection| connection.evicted().is_cancelled());
+        permits
+            .iter()
+            .for_each(|permit| permit.resize(HARD_LIMIT_BYTES / 3));
+        let evicted = clients
+            .each_ref()
+            .map(|connection| connection.evicted().is_cancelled());
         assert_eq!(evicted, [false, false, true, false]);
     }
 }

@@ -33,7 +33,13 @@ pub struct SocketWriter {
 /// Returns the read and write halves of a socket.
 pub fn split(socket: TcpStream) -> (OwnedReadHalf, SocketWriter) {
     let (reader, socket) = socket.into_split();
-    (reader, SocketWriter { socket, retry: None })
+    (
+        reader,
+        SocketWriter {
+            socket,
+            retry: None,
+        },
+    )
 }
 
 impl SocketWriter {
@@ -50,7 +56,9 @@ impl SocketWriter {
             return written;
         }
         loop {
-            let retry = self.retry.get_or_insert_with(|| Box::pin(sleep(RETRY_INTERVAL)));
+            let retry = self
+                .retry
+                .get_or_insert_with(|| Box::pin(sleep(RETRY_INTERVAL)));
             ready!(retry.as_mut().poll(context));
             let socket = SockRef::from(self.socket.as_ref());
             match socket.send_vectored_with_flags(slices, MsgFlags::MSG_NOSIGNAL.bits()) {

@@ -1,5 +1,8 @@
 //! TCP connections for protocols other than HTTP. As with curl, only `ALL_PROXY` applies to them.
-#![expect(clippy::disallowed_methods, reason = "the proxy is named in the environment")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the proxy is named in the environment"
+)]
 
 use std::error::Error;
 use std::io;
@@ -29,17 +32,24 @@ type BoxError = Box<dyn Error + Send + Sync>;
 pub async fn connect(host: &str, port: u16, timeout: Duration) -> io::Result<TcpStream> {
     match tokio::time::timeout(timeout, connect_through_proxy(host, port)).await? {
         Ok(stream) => Ok(stream),
-        Err(error) => Err(io::Error::other(innermost(&*error).unwrap_or(&*error).to_string())),
+        Err(error) => Err(io::Error::other(
+            innermost(&*error).unwrap_or(&*error).to_string(),
+        )),
     }
 }
 
 async fn connect_through_proxy(host: &str, port: u16) -> Result<TcpStream, BoxError> {
     let variable = |name: &str| {
-        std::env::var(name).or_else(|_| std::env::var(name.to_lowercase())).unwrap_or_default()
+        std::env::var(name)
+            .or_else(|_| std::env::var(name.to_lowercase()))
+            .unwrap_or_default()
     };
     // The library matches only URIs of HTTP.
     let destination = format!("https://{host}:{port}").parse()?;
-    let matcher = Matcher::builder().all(variable("ALL_PROXY")).no(variable("NO_PROXY")).build();
+    let matcher = Matcher::builder()
+        .all(variable("ALL_PROXY"))
+        .no(variable("NO_PROXY"))
+        .build();
     let mut direct = HttpConnector::new();
     direct.enforce_http(false);
     let Some(proxy) = matcher.intercept(&destination) else {
@@ -86,7 +96,10 @@ where
         let stream = self.0.call(uri);
         Box::pin(async {
             let (reader, writer) = stream.await?.into_inner().into_split();
-            Ok(TokioIo::new(tokio::io::join(SingleByteReader(reader), writer)))
+            Ok(TokioIo::new(tokio::io::join(
+                SingleByteReader(reader),
+                writer,
+            )))
         })
     }
 }

@@ -15,7 +15,9 @@ use tokio_rustls::client::TlsStream;
 
 /// The certificates of the operating system, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR` if either is set.
 static SYSTEM_VERIFIER: LazyLock<Arc<CertificateVerifier>> = LazyLock::new(|| {
-    Arc::new(CertificateVerifier::new(rustls_native_certs::load_native_certs().certs))
+    Arc::new(CertificateVerifier::new(
+        rustls_native_certs::load_native_certs().certs,
+    ))
 });
 
 /// The default trusts the certificates of the system.
@@ -55,7 +57,11 @@ pub enum TlsError {
 /// # Errors
 /// [`TlsError::NoRoots`]
 pub fn check_system_roots() -> Result<(), TlsError> {
-    if SYSTEM_VERIFIER.roots().is_empty() { Err(TlsError::NoRoots) } else { Ok(()) }
+    if SYSTEM_VERIFIER.roots().is_empty() {
+        Err(TlsError::NoRoots)
+    } else {
+        Ok(())
+    }
 }
 
 /// Performs the handshake on an open connection, and trusts the system's certificates. `host` is written as in a URL.
@@ -65,8 +71,13 @@ pub fn check_system_roots() -> Result<(), TlsError> {
 #[boxed]
 pub async fn start_tls(stream: TcpStream, host: &str) -> io::Result<TlsStream<TcpStream>> {
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
-    let config = SYSTEM_VERIFIER.clone().client_config().with_no_client_auth();
-    TlsConnector::from(Arc::new(config)).connect(name.map_err(io::Error::other)?, stream).await
+    let config = SYSTEM_VERIFIER
+        .clone()
+        .client_config()
+        .with_no_client_auth();
+    TlsConnector::from(Arc::new(config))
+        .connect(name.map_err(io::Error::other)?, stream)
+        .await
 }
 
 impl TlsSettings {
@@ -93,6 +104,12 @@ impl TlsSettings {
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     CertificateDer::pem_file_iter(path)
         .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-        .and_then(|all| if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) })
+        .and_then(|all| {
+            if all.is_empty() {
+                Err(pem::Error::NoItemsFound)
+            } else {
+                Ok(all)
+            }
+        })
         .map_err(|error| TlsError::File(path.to_owned(), error))
 }

@@ -18,7 +18,10 @@ fn group_series(
 ) -> BTreeMap<Labels, Vec<ResultSeries>> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for series in vector {
-        groups.entry(grouping.key(&series.labels)).or_default().push(series);
+        groups
+            .entry(grouping.key(&series.labels))
+            .or_default()
+            .push(series);
     }
     groups
 }
@@ -41,9 +44,15 @@ pub fn reduce(
             }
             statistic.evaluate(values, *parameter, &mut floats, annotations)
         };
-        ResultSeries { labels, values: parameters.iter().enumerate().map(value).collect() }
+        ResultSeries {
+            labels,
+            values: parameters.iter().enumerate().map(value).collect(),
+        }
     };
-    group_series(vector, grouping).into_iter().map(series).collect()
+    group_series(vector, grouping)
+        .into_iter()
+        .map(series)
+        .collect()
 }
 
 /// Evaluates PromQL's `topk` and `bottomk`, which keep the highest or lowest values of each group of series. `counts`
@@ -67,10 +76,14 @@ pub fn top_k(
     for mut vector in group_series(vector, grouping).into_values() {
         for (step, count) in counts.iter().enumerate() {
             let values = vector.iter_mut().map(|series| &mut series.values[step]);
-            let mut present: Vec<_> =
-                values.filter_map(|slot| Some((slot.as_ref()?.float()?, slot))).collect();
+            let mut present: Vec<_> = values
+                .filter_map(|slot| Some((slot.as_ref()?.float()?, slot)))
+                .collect();
             present.sort_by(|a, b| rank_order(a.0, b.0, is_top));
-            present.into_iter().skip(*count as usize).for_each(|(_, slot)| *slot = None);
+            present
+                .into_iter()
+                .skip(*count as usize)
+                .for_each(|(_, slot)| *slot = None);
         }
         sort(&mut vector, is_top);
         selected.append(&mut vector);
@@ -81,7 +94,10 @@ pub fn top_k(
 /// Removes the values that are histograms. Returns whether there were any.
 fn remove_histograms(vector: &mut [ResultSeries]) -> bool {
     let values = vector.iter_mut().flat_map(|series| &mut series.values);
-    values.filter_map(|slot| slot.take_if(|value| value.float().is_none())).count() > 0
+    values
+        .filter_map(|slot| slot.take_if(|value| value.float().is_none()))
+        .count()
+        > 0
 }
 
 /// Sorts series by their value at the first time step, and removes histograms. The order matters only for an instant
@@ -89,7 +105,10 @@ fn remove_histograms(vector: &mut [ResultSeries]) -> bool {
 pub fn sort(vector: &mut [ResultSeries], is_descending: bool) {
     remove_histograms(vector);
     let first = |series: &ResultSeries| {
-        series.values[0].as_ref().and_then(Value::float).unwrap_or(f64::NAN)
+        series.values[0]
+            .as_ref()
+            .and_then(Value::float)
+            .unwrap_or(f64::NAN)
     };
     vector.sort_by(|a, b| rank_order(first(a), first(b), is_descending));
 }
@@ -120,13 +139,20 @@ pub fn count_values(
                     check_length(new.key().len())?;
                     let labels = labels.with(label, new.key());
                     charge(&labels)?;
-                    new.insert(ResultSeries { labels, values: vec![None; series.values.len()] })
+                    new.insert(ResultSeries {
+                        labels,
+                        values: vec![None; series.values.len()],
+                    })
                 }
             };
             let count = &mut counts.values[step];
-            *count =
-                Some(Value::Float(count.as_ref().and_then(Value::float).unwrap_or_default() + 1.0));
+            *count = Some(Value::Float(
+                count.as_ref().and_then(Value::float).unwrap_or_default() + 1.0,
+            ));
         }
     }
-    Ok(groups.into_values().flat_map(BTreeMap::into_values).collect())
+    Ok(groups
+        .into_values()
+        .flat_map(BTreeMap::into_values)
+        .collect())
 }

@@ -117,7 +117,11 @@ impl Expr {
 
     /// Returns the value of a string argument. The parser has already checked that the argument is a string.
     pub fn text(&self) -> &str {
-        if let Self::Text(text) = self { text } else { "" }
+        if let Self::Text(text) = self {
+            text
+        } else {
+            ""
+        }
     }
 }
 

@@ -134,14 +134,22 @@ impl BinaryExpr {
                 vector: Vec::new(),
                 by_step: vec![StepMatch::NoMatch; series.values.len()],
             };
-            let match_group = groups.entry(self.matching.key(&series.labels)).or_insert_with(new);
+            let match_group = groups
+                .entry(self.matching.key(&series.labels))
+                .or_insert_with(new);
             let unique = StepMatch::One(match_group.vector.len() as u32);
             match_group.vector.push(series);
-            for (step_match, _) in
-                match_group.by_step.iter_mut().zip(&series.values).filter(|it| it.1.is_some())
+            for (step_match, _) in match_group
+                .by_step
+                .iter_mut()
+                .zip(&series.values)
+                .filter(|it| it.1.is_some())
             {
-                *step_match =
-                    if *step_match == StepMatch::NoMatch { unique } else { StepMatch::Several };
+                *step_match = if *step_match == StepMatch::NoMatch {
+                    unique
+                } else {
+                    StepMatch::Several
+                };
             }
         }
         groups
@@ -178,8 +186,12 @@ impl BinaryExpr {
         annotations: &mut Annotations,
     ) -> Result<Vec<ResultSeries>, Error> {
         let (one_side, mut joined) = (self.match_groups(one_side), Vec::new());
-        for (matching, group) in
-            self.group_modifier.is_none().then(|| self.match_groups(vector)).into_iter().flatten()
+        for (matching, group) in self
+            .group_modifier
+            .is_none()
+            .then(|| self.match_groups(vector))
+            .into_iter()
+            .flatten()
         {
             let mut steps = one_side
                 .get(&matching)
@@ -192,7 +204,9 @@ impl BinaryExpr {
         }
         for series in vector {
             let matching = self.matching.key(&series.labels);
-            let Some(match_group) = one_side.get(&matching) else { continue };
+            let Some(match_group) = one_side.get(&matching) else {
+                continue;
+            };
             let mut results = BTreeMap::new();
             for (step, (value, step_match)) in
                 series.values.iter().zip(&match_group.by_step).enumerate()
@@ -205,14 +219,23 @@ impl BinaryExpr {
                     }
                 };
                 let matched = match_group.vector[index];
-                let Some(other) = &matched.values[step] else { continue };
-                let (left, right) = if is_swapped { (other, value) } else { (value, other) };
+                let Some(other) = &matched.values[step] else {
+                    continue;
+                };
+                let (left, right) = if is_swapped {
+                    (other, value)
+                } else {
+                    (value, other)
+                };
                 let result = match results.entry(index) {
                     Entry::Occupied(entry) => entry.into_mut(),
                     Entry::Vacant(new) => {
                         let labels = self.result_labels(&series.labels, &matched.labels);
                         charge(&labels)?;
-                        new.insert(ResultSeries { labels, values: vec![None; series.values.len()] })
+                        new.insert(ResultSeries {
+                            labels,
+                            values: vec![None; series.values.len()],
+                        })
                     }
                 };
                 result.values[step] = self.apply([left, right, left], annotations);
@@ -238,8 +261,15 @@ impl BinaryExpr {
 
 /// Applies a multiplication or division by `factor` to a histogram. A negative factor makes it a gauge.
 pub fn scale(histogram: &Histogram, factor: f64, function: impl Fn(f64) -> f64) -> Histogram {
-    let reset_hint = if factor < 0.0 { ResetHint::Gauge } else { histogram.reset_hint };
-    Histogram { reset_hint, ..histogram.clone().map(function) }
+    let reset_hint = if factor < 0.0 {
+        ResetHint::Gauge
+    } else {
+        histogram.reset_hint
+    };
+    Histogram {
+        reset_hint,
+        ..histogram.clone().map(function)
+    }
 }
 
 fn duplicate_series_error(labels: &Labels, is_left: bool) -> Error {

@@ -82,7 +82,11 @@ impl BoundedRegex {
                 }
                 Ok(regex) => {
                     budget.charge(regex.captures_len() * size_bytes)?;
-                    return Ok(Self { regex, size_bytes, budget: budget.clone() });
+                    return Ok(Self {
+                        regex,
+                        size_bytes,
+                        budget: budget.clone(),
+                    });
                 }
                 Err(regex::Error::CompiledTooBig(_)) => {}
                 Err(error) => {
@@ -182,8 +186,12 @@ fn folded_classes(text: &str) -> usize {
     if !may_ignore_case(text) {
         return 0;
     }
-    let count =
-        |signs: [&str; 3]| signs.iter().map(|sign| text.matches(sign).count()).sum::<usize>();
+    let count = |signs: [&str; 3]| {
+        signs
+            .iter()
+            .map(|sign| text.matches(sign).count())
+            .sum::<usize>()
+    };
     count(["[", r"\p", r"\P"]) + 2 * count(["&&", "--", "~~"])
 }
 

@@ -55,18 +55,28 @@ impl ChunkBuffer {
             self.reset(chunks.start);
         } else if chunks.start > self.chunks.start {
             let first_ms = series.infos()[chunks.start].first_ms;
-            self.samples.drain(..self.samples.partition_point(|sample| sample.ms < first_ms));
+            self.samples
+                .drain(..self.samples.partition_point(|sample| sample.ms < first_ms));
             self.chunks.start = chunks.start;
         }
         while self.chunks.end < chunks.end {
             let start = self.samples.len();
             series.decode(self.chunks.end, &mut self.samples)?;
-            if !keeps_stale && self.samples[start..].iter().any(|sample| sample.value.is_stale()) {
-                self.samples.extract_if(start.., |sample| sample.value.is_stale()).for_each(drop);
+            if !keeps_stale
+                && self.samples[start..]
+                    .iter()
+                    .any(|sample| sample.value.is_stale())
+            {
+                self.samples
+                    .extract_if(start.., |sample| sample.value.is_stale())
+                    .for_each(drop);
             }
             self.chunks.end += 1;
-            let histogram_bytes =
-                self.samples.last().and_then(|it| it.value.histogram()).map(|it| it.memory_bytes());
+            let histogram_bytes = self
+                .samples
+                .last()
+                .and_then(|it| it.value.histogram())
+                .map(|it| it.memory_bytes());
             let bytes = self.samples.len()
                 * (2 * size_of::<Sample>() + histogram_bytes.unwrap_or_default());
             querier.charge(bytes.saturating_sub(self.charged))?;
@@ -100,7 +110,11 @@ impl<'a> SeriesCursor<'a> {
         querier: &'a dyn Querier,
         buffers: &'a mut CursorBuffers,
     ) -> Self {
-        buffers.edges.iter_mut().chain([&mut buffers.window]).for_each(|buffer| buffer.reset(0));
+        buffers
+            .edges
+            .iter_mut()
+            .chain([&mut buffers.window])
+            .for_each(|buffer| buffer.reset(0));
         Self {
             series,
             infos: series.infos(),
@@ -125,10 +139,15 @@ impl<'a> SeriesCursor<'a> {
         let start_ms = ms - self.series.lookback_ms();
         for index in self.chunks(start_ms, ms).rev() {
             if let Some(summary) = self.infos[index].summary.filter(|it| it.last_ms <= ms) {
-                return Ok(Some(Sample { ms: summary.last_ms, value: Value::Float(summary.last) }));
+                return Ok(Some(Sample {
+                    ms: summary.last_ms,
+                    value: Value::Float(summary.last),
+                }));
             }
             let samples =
-                self.buffers.window.load(self.series, index..index + 1, true, self.querier)?;
+                self.buffers
+                    .window
+                    .load(self.series, index..index + 1, true, self.querier)?;
             let end = &mut self.previous_samples.end;
             *end = seek(samples, *end, |sample| sample.ms <= ms);
             if let Some(last) = samples[..*end].last() {
@@ -145,7 +164,10 @@ impl<'a> SeriesCursor<'a> {
         if chunks.is_empty() {
             return Ok(&[]);
         }
-        let samples = self.buffers.window.load(self.series, chunks, false, self.querier)?;
+        let samples = self
+            .buffers
+            .window
+            .load(self.series, chunks, false, self.querier)?;
         let Range { start, end } = &mut self.previous_samples;
         *end = seek(samples, *end, |sample| sample.ms <= end_ms);
         *start = seek(&samples[..*end], *start, |sample| sample.ms <= start_ms);
@@ -176,7 +198,9 @@ impl<'a> SeriesCursor<'a> {
                         end_ms,
                     );
                     Summary::from_samples(
-                        samples.iter().map(|it| (it.ms, it.value.float().unwrap_or(f64::NAN))),
+                        samples
+                            .iter()
+                            .map(|it| (it.ms, it.value.float().unwrap_or(f64::NAN))),
                     )
                 }
             };

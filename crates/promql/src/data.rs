@@ -96,7 +96,11 @@ impl EvalSteps {
             &format!("there are over {steps_max} steps: use a longer step")
         } else {
             let count = (end_ms - start_ms) / step_ms + 1;
-            return Ok(Self { first_ms: start_ms, step_ms, count });
+            return Ok(Self {
+                first_ms: start_ms,
+                step_ms,
+                count,
+            });
         };
         Err(Error::Invalid(reason.to_owned()))
     }
@@ -128,12 +132,19 @@ impl EvalSteps {
     }
 
     pub(crate) const fn earlier_by(self, ms: i64) -> Self {
-        Self { first_ms: self.first_ms - ms, ..self }
+        Self {
+            first_ms: self.first_ms - ms,
+            ..self
+        }
     }
 
     /// Returns as many steps, all at the time `ms`.
     pub(crate) const fn pinned_to(self, ms: i64) -> Self {
-        Self { first_ms: ms, step_ms: 0, ..self }
+        Self {
+            first_ms: ms,
+            step_ms: 0,
+            ..self
+        }
     }
 }
 
@@ -183,7 +194,10 @@ impl DecodedChunk {
             last_ms: last.ms,
             summary: None,
         };
-        Self { info: samples.first().zip(samples.last()).map(info), samples }
+        Self {
+            info: samples.first().zip(samples.last()).map(info),
+            samples,
+        }
     }
 }
 

@@ -52,9 +52,14 @@ fn unlabelled(values: Vec<f64>) -> ResultSeries {
 /// Removes the series that have no value, and merges series with the same labels. Fails if two such series have a value
 /// at the same time step.
 fn merge_duplicates(results: Vec<ResultSeries>) -> Result<Vec<ResultSeries>, Error> {
-    let (mut merged, mut indexes) =
-        (Vec::<ResultSeries>::with_capacity(results.len()), HashMap::default());
-    for result in results.into_iter().filter(|it| it.values.iter().any(Option::is_some)) {
+    let (mut merged, mut indexes) = (
+        Vec::<ResultSeries>::with_capacity(results.len()),
+        HashMap::default(),
+    );
+    for result in results
+        .into_iter()
+        .filter(|it| it.values.iter().any(Option::is_some))
+    {
         let existing = match indexes.entry(result.labels.clone()) {
             Entry::Occupied(index) => &mut merged[*index.get()],
             Entry::Vacant(new) => {
@@ -88,13 +93,23 @@ fn without_reset_hint(value: Value) -> Value {
         .histogram()
         .filter(|it| matches!(it.reset_hint, ResetHint::Reset | ResetHint::NotReset))
     {
-        Some(histogram) => Histogram { reset_hint: ResetHint::Unknown, ..histogram.clone() }.into(),
+        Some(histogram) => Histogram {
+            reset_hint: ResetHint::Unknown,
+            ..histogram.clone()
+        }
+        .into(),
         None => value,
     }
 }
 
 fn histogram_bytes(series: &ResultSeries) -> usize {
-    series.values.iter().flatten().filter_map(Value::histogram).map(Histogram::memory_bytes).sum()
+    series
+        .values
+        .iter()
+        .flatten()
+        .filter_map(Value::histogram)
+        .map(Histogram::memory_bytes)
+        .sum()
 }
 
 impl Evaluator<'_> {
@@ -107,7 +122,9 @@ impl Evaluator<'_> {
             ValueType::Vector => {
                 let vector = self.vector(expr, steps)?.into_iter();
                 QueryResult::Vector(
-                    vector.filter_map(|mut it| Some((it.labels, it.values.pop()??))).collect(),
+                    vector
+                        .filter_map(|mut it| Some((it.labels, it.values.pop()??)))
+                        .collect(),
                 )
             }
             ValueType::Range => {
@@ -116,8 +133,9 @@ impl Evaluator<'_> {
                     // New buffers make each series count against the memory limit.
                     let mut buffers = CursorBuffers::default();
                     let mut cursor = SeriesCursor::new(chunks, querier, &mut buffers);
-                    let samples =
-                        cursor.window(ends.first_ms() - range_ms, ends.first_ms())?.to_vec();
+                    let samples = cursor
+                        .window(ends.first_ms() - range_ms, ends.first_ms())?
+                        .to_vec();
                     series.extend((!samples.is_empty()).then_some(Series { labels, samples }));
                     Ok(())
                 })?;
@@ -132,9 +150,9 @@ impl Evaluator<'_> {
         match expr.kind() {
             ValueType::Scalar => Ok(vec![unlabelled(self.scalar(expr, self.query_steps)?)]),
             ValueType::Vector => self.vector(expr, self.query_steps),
-            kind => {
-                Err(Error::Invalid(format!("{kind} has no values over time: use an instant query")))
-            }
+            kind => Err(Error::Invalid(format!(
+                "{kind} has no values over time: use an instant query"
+            ))),
         }
     }
 
@@ -142,19 +160,28 @@ impl Evaluator<'_> {
         charge(self.querier, &Labels::default(), steps)?;
         Ok(match expr {
             Expr::Number(number) => vec![*number; steps.count()],
-            Expr::Negation(inner) => self.scalar(inner, steps)?.into_iter().map(|it| -it).collect(),
+            Expr::Negation(inner) => self
+                .scalar(inner, steps)?
+                .into_iter()
+                .map(|it| -it)
+                .collect(),
             Expr::Call(Function::Pi, _) => vec![std::f64::consts::PI; steps.count()],
             Expr::Call(Function::Scalar, args) => {
                 let results = self.vector(&args[0], steps)?;
                 let single_value = |step| {
                     let mut values = values_at(&results, step).filter_map(Value::float);
-                    values.next().filter(|_| values.next().is_none()).unwrap_or(f64::NAN)
+                    values
+                        .next()
+                        .filter(|_| values.next().is_none())
+                        .unwrap_or(f64::NAN)
                 };
                 (0..steps.count()).map(single_value).collect()
             }
             Expr::Binary(it) => {
-                let pairs =
-                    self.scalar(&it.left, steps)?.into_iter().zip(self.scalar(&it.right, steps)?);
+                let pairs = self
+                    .scalar(&it.left, steps)?
+                    .into_iter()
+                    .zip(self.scalar(&it.right, steps)?);
                 let apply = |(left, right): (f64, f64)| {
                     let [left, right] = [left, right].map(Value::Float);
                     it.apply([&left, &right, &left], self.annotations)
@@ -247,7 +274,11 @@ impl Evaluator<'_> {
         );
         let (mut results, mut buffers) = (Vec::new(), CursorBuffers::default());
         querier.select(
-            &SelectRequest { matchers, range, is_last_only },
+            &SelectRequest {
+                matchers,
+                range,
+                is_last_only,
+            },
             &mut |labels, chunks| {
                 charge(querier, &labels, steps)?;
                 let (mut cursor, mut values) = (
@@ -258,7 +289,9 @@ impl Evaluator<'_> {
                     values.push(cursor.latest(ms)?.map(value));
                 }
                 let series = ResultSeries { labels, values };
-                querier.charge(histogram_bytes(&series)).map(|()| results.push(series))
+                querier
+                    .charge(histogram_bytes(&series))
+                    .map(|()| results.push(series))
             },
         )?;
         Ok(results)
@@ -267,9 +300,10 @@ impl Evaluator<'_> {
     /// Returns the end of a range vector's window at each step, and the length of the windows.
     fn windows(&self, expr: &Expr, steps: EvalSteps) -> Result<(EvalSteps, i64), Error> {
         match expr {
-            Expr::Range(_, range, modifiers) | Expr::Subquery(_, [range, _], modifiers) => {
-                Ok((self.modified_steps(modifiers, steps)?, self.duration_ms(range, 1)?))
-            }
+            Expr::Range(_, range, modifiers) | Expr::Subquery(_, [range, _], modifiers) => Ok((
+                self.modified_steps(modifiers, steps)?,
+                self.duration_ms(range, 1)?,
+            )),
             // The parser allows no other node where a range vector is needed.
             _ => Ok((steps, 1)),
         }
@@ -285,9 +319,14 @@ impl Evaluator<'_> {
     ) -> Result<(), Error> {
         let range = ends.first_ms() - range_ms + 1..=ends.last_ms();
         match expr {
-            Expr::Range(matchers, ..) => {
-                self.querier.select(&SelectRequest { matchers, range, is_last_only: false }, visit)
-            }
+            Expr::Range(matchers, ..) => self.querier.select(
+                &SelectRequest {
+                    matchers,
+                    range,
+                    is_last_only: false,
+                },
+                visit,
+            ),
             Expr::Subquery(inner, [_, step], _) => {
                 let step_ms = self.duration_ms(step, 1)?;
                 let first_ms = range.start() + (-range.start()).rem_euclid(step_ms);
@@ -298,7 +337,10 @@ impl Evaluator<'_> {
                 self.vector(inner, steps)?.into_iter().try_for_each(
                     |ResultSeries { labels, values }| {
                         let samples = steps.times().zip(values).filter_map(|(ms, value)| {
-                            Some(Sample { ms, value: without_reset_hint(value?) })
+                            Some(Sample {
+                                ms,
+                                value: without_reset_hint(value?),
+                            })
                         });
                         visit(labels, &DecodedChunk::new(samples.collect()))
                     },
@@ -357,14 +399,21 @@ impl Evaluator<'_> {
             let series = ResultSeries { labels: if keeps_name { labels } else { labels.with(NAME, "") }, values };
             querier.charge(histogram_bytes(&series)).map(|()| results.push(series))
         })?;
-        annotations.warnings.iter().for_each(|text| self.annotations.warn(text));
-        annotations.infos.iter().for_each(|text| self.annotations.info(text));
+        annotations
+            .warnings
+            .iter()
+            .for_each(|text| self.annotations.warn(text));
+        annotations
+            .infos
+            .iter()
+            .for_each(|text| self.annotations.info(text));
         Ok(results)
     }
 
     fn check_quantiles(&mut self, quantiles: &[f64]) {
         if let Some(phi) = quantiles.iter().find(|phi| out_of_range(**phi).is_some()) {
-            self.annotations.warn(&format!("a quantile must be from 0 to 1, but it is {phi}"));
+            self.annotations
+                .warn(&format!("a quantile must be from 0 to 1, but it is {phi}"));
         }
     }
 
@@ -374,7 +423,9 @@ impl Evaluator<'_> {
         args: &[Expr],
         steps: EvalSteps,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let (querier, times) = (self.querier, || steps.times().map(seconds).collect::<Vec<_>>());
+        let (querier, times) = (self.querier, || {
+            steps.times().map(seconds).collect::<Vec<_>>()
+        });
         let mut results = match (function, args) {
             (Function::OverTime(function), _) => return self.call_over_time(function, args, steps),
             (Function::Vector, [scalar]) => {
@@ -393,18 +444,19 @@ impl Evaluator<'_> {
             (_, []) => vec![unlabelled(times())],
         };
         let scalars = args.iter().filter(|arg| arg.kind() == ValueType::Scalar);
-        let scalars: Vec<_> =
-            scalars.map(|arg| self.scalar(arg, steps)).collect::<Result<_, _>>()?;
+        let scalars: Vec<_> = scalars
+            .map(|arg| self.scalar(arg, steps))
+            .collect::<Result<_, _>>()?;
         let scalar =
             |index: usize, step: usize| scalars.get(index).map_or(1.0, |values| values[step]);
         let string_args: Vec<_> = args.iter().skip(1).map(Expr::text).collect();
         Ok(match function {
-            Function::Math { apply, .. } => {
-                map_floats(results, |step, value| apply(value, &[scalar(0, step), scalar(1, step)]))
-            }
-            Function::Round => {
-                map_floats(results, |step, it| Some(functions::round(it, scalar(0, step))))
-            }
+            Function::Math { apply, .. } => map_floats(results, |step, value| {
+                apply(value, &[scalar(0, step), scalar(1, step)])
+            }),
+            Function::Round => map_floats(results, |step, it| {
+                Some(functions::round(it, scalar(0, step)))
+            }),
             Function::Date(part) => {
                 map_floats(results, |_, time| Some(functions::date(part, time)))
             }
@@ -418,8 +470,11 @@ impl Evaluator<'_> {
             Function::Absent | Function::AbsentOverTime => vec![absent(&args[0], &results, steps)],
             Function::HistogramQuantile => {
                 self.check_quantiles(&scalars[0]);
-                let estimates: Vec<_> =
-                    scalars[0].iter().copied().map(HistogramEstimate::Quantile).collect();
+                let estimates: Vec<_> = scalars[0]
+                    .iter()
+                    .copied()
+                    .map(HistogramEstimate::Quantile)
+                    .collect();
                 histogram_functions::estimate(&estimates, results, self.annotations)
             }
             Function::HistogramFraction => {
@@ -467,7 +522,13 @@ impl Evaluator<'_> {
         match aggregation {
             Aggregation::Reduce(statistic) => {
                 self.check_quantiles(&parameters);
-                Ok(aggregate::reduce(results, grouping, statistic, &parameters, self.annotations))
+                Ok(aggregate::reduce(
+                    results,
+                    grouping,
+                    statistic,
+                    &parameters,
+                    self.annotations,
+                ))
             }
             Aggregation::TopK { is_top } => {
                 aggregate::top_k(results, grouping, &parameters, is_top, self.annotations)
@@ -496,7 +557,11 @@ impl Evaluator<'_> {
             return Ok(binary.with_scalar(results, &scalar, false, self.annotations));
         }
         let operands = [results, self.vector(right, steps)?];
-        binary.with_vectors(operands, |labels| charge(querier, labels, steps), self.annotations)
+        binary.with_vectors(
+            operands,
+            |labels| charge(querier, labels, steps),
+            self.annotations,
+        )
     }
 }
 
@@ -506,12 +571,24 @@ fn absent(expr: &Expr, results: &[ResultSeries], steps: EvalSteps) -> ResultSeri
     let mut labels = Labels::default();
     if let Expr::Selector(matchers, _) | Expr::Range(matchers, ..) = expr {
         for matcher in matchers.iter().filter(|it| it.name != NAME) {
-            if matchers.iter().filter(|other| other.name == matcher.name).count() == 1 {
+            if matchers
+                .iter()
+                .filter(|other| other.name == matcher.name)
+                .count()
+                == 1
+            {
                 labels = labels.with(&matcher.name, matcher.written_value().unwrap_or_default());
             }
         }
     }
-    let values = (0..steps.count())
-        .map(|step| values_at(results, step).next().is_none().then_some(Value::Float(1.0)));
-    ResultSeries { labels, values: values.collect() }
+    let values = (0..steps.count()).map(|step| {
+        values_at(results, step)
+            .next()
+            .is_none()
+            .then_some(Value::Float(1.0))
+    });
+    ResultSeries {
+        labels,
+        values: values.collect(),
+    }
 }

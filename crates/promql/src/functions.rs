@@ -82,9 +82,13 @@ impl Function {
             "sgn" => math(0, |x, _| Some(if x == 0.0 { x } else { x.signum() })),
             "clamp_min" => math(1, |x, it| Some(clamp(x, it[0], f64::INFINITY))),
             "clamp_max" => math(1, |x, it| Some(clamp(x, f64::NEG_INFINITY, it[0]))),
-            "clamp" => {
-                math(2, |x, it| if it[1] < it[0] { None } else { Some(clamp(x, it[0], it[1])) })
-            }
+            "clamp" => math(2, |x, it| {
+                if it[1] < it[0] {
+                    None
+                } else {
+                    Some(clamp(x, it[0], it[1]))
+                }
+            }),
             "round" => Self::Round,
             "minute" => Self::Date(|it| it.minute().into()),
             "hour" => Self::Date(|it| it.hour().into()),
@@ -107,8 +111,12 @@ impl Function {
             "label_replace" => Self::LabelReplace,
             "pi" => Self::Pi,
             "scalar" => Self::Scalar,
-            "sort" => Self::Sort { is_descending: false },
-            "sort_desc" => Self::Sort { is_descending: true },
+            "sort" => Self::Sort {
+                is_descending: false,
+            },
+            "sort_desc" => Self::Sort {
+                is_descending: true,
+            },
             "time" => Self::Time,
             "timestamp" => Self::Timestamp,
             "vector" => Self::Vector,
@@ -161,8 +169,12 @@ pub fn round(value: f64, unit: f64) -> f64 {
 
 /// Converts a Unix time in seconds to a date in UTC, and returns the field that `part` selects, such as the hour.
 pub fn date(part: fn(DateTime) -> i16, seconds: f64) -> f64 {
-    let time = Timestamp::from_second(seconds as i64).ok().filter(|_| seconds.is_finite());
-    time.map_or(f64::NAN, |time| part(TimeZone::UTC.to_datetime(time)).into())
+    let time = Timestamp::from_second(seconds as i64)
+        .ok()
+        .filter(|_| seconds.is_finite());
+    time.map_or(f64::NAN, |time| {
+        part(TimeZone::UTC.to_datetime(time)).into()
+    })
 }
 
 /// Replaces each value by the result of `function`, which also gets the step index. Drops the metric name.
@@ -184,12 +196,16 @@ pub fn map_floats(
     vector: Vec<ResultSeries>,
     function: impl Fn(usize, f64) -> Option<f64>,
 ) -> Vec<ResultSeries> {
-    map(vector, |step, value| function(step, value.float()?).map(Value::Float))
+    map(vector, |step, value| {
+        function(step, value.float()?).map(Value::Float)
+    })
 }
 
 /// Returns the values that the series have at a step.
 pub fn values_at(vector: &[ResultSeries], step: usize) -> impl Iterator<Item = &Value> + Clone {
-    vector.iter().filter_map(move |series| series.values[step].as_ref())
+    vector
+        .iter()
+        .filter_map(move |series| series.values[step].as_ref())
 }
 
 /// Evaluates PromQL's `label_replace`, which sets a label if another label matches a regular expression. `args` holds
@@ -200,12 +216,16 @@ pub fn label_replace(
     budget: &Budget,
     charge: impl SeriesAccountingFn,
 ) -> Result<(), Error> {
-    let [target, replacement, source, regex] = args[..] else { return Ok(()) };
+    let [target, replacement, source, regex] = args[..] else {
+        return Ok(());
+    };
     let regex =
         BoundedRegex::anchored(regex, budget).map_err(|error| Error::Failed(error.to_string()))?;
     let groups = replacement.matches('$').count();
     relabel(vector, target, charge, |labels| {
-        let Some(captures) = regex.captures(labels.get(source))? else { return Ok(None) };
+        let Some(captures) = regex.captures(labels.get(source))? else {
+            return Ok(None);
+        };
         check_length(groups * captures[0].len())?;
         let mut value = String::new();
         captures.expand(replacement, &mut value);
@@ -220,7 +240,9 @@ pub fn label_join(
     args: &[&str],
     charge: impl SeriesAccountingFn,
 ) -> Result<(), Error> {
-    let [target, separator, sources @ ..] = args else { return Ok(()) };
+    let [target, separator, sources @ ..] = args else {
+        return Ok(());
+    };
     relabel(vector, target, charge, |labels| {
         let parts: Vec<_> = sources.iter().map(|name| labels.get(name)).collect();
         check_length(parts.iter().map(|part| part.len() + separator.len()).sum())?;
@@ -254,7 +276,9 @@ pub fn check_length(bytes: usize) -> Result<(), Error> {
 /// Checks the name of a label that a query creates. As in Prometheus 3, it may have any characters.
 pub fn check_label_name(name: &str) -> Result<(), Error> {
     if name.is_empty() {
-        Err(Error::Failed("the name of a label must not be empty".to_owned()))
+        Err(Error::Failed(
+            "the name of a label must not be empty".to_owned(),
+        ))
     } else {
         Ok(())
     }

@@ -54,13 +54,19 @@ pub fn estimate(
     for ResultSeries { labels, values } in &vector {
         let values_present = || values.iter().flatten();
         if values_present().any(|value| value.histogram().is_some()) {
-            histograms.entry(labels.clone()).or_default().1.clone_from(values);
+            histograms
+                .entry(labels.clone())
+                .or_default()
+                .1
+                .clone_from(values);
         }
         if values_present().any(|value| value.float().is_some()) {
             match labels.get("le").parse::<f64>() {
-                Ok(bound) => {
-                    histograms.entry(labels.with("le", "")).or_default().0.push((bound, values))
-                }
+                Ok(bound) => histograms
+                    .entry(labels.with("le", ""))
+                    .or_default()
+                    .0
+                    .push((bound, values)),
                 Err(_) => annotations.warn(
                     "series were left out, because their label le is missing or not a number",
                 ),
@@ -115,12 +121,16 @@ fn classic_quantile(phi: f64, mut buckets: Vec<(f64, f64)>, annotations: &mut An
             *count = previous;
         }
     }
-    let [.., (highest, _), (f64::INFINITY, total)] = buckets[..] else { return f64::NAN };
+    let [.., (highest, _), (f64::INFINITY, total)] = buckets[..] else {
+        return f64::NAN;
+    };
     if total == 0.0 {
         return f64::NAN;
     }
     let (rank, finite) = (phi * total, &buckets[..buckets.len() - 1]);
-    let Some(index) = finite.iter().position(|(_, count)| *count >= rank) else { return highest };
+    let Some(index) = finite.iter().position(|(_, count)| *count >= rank) else {
+        return highest;
+    };
     let (upper, count) = finite[index];
     let (lower, below) = match index.checked_sub(1) {
         Some(previous) => finite[previous],
@@ -131,11 +141,25 @@ fn classic_quantile(phi: f64, mut buckets: Vec<(f64, f64)>, annotations: &mut An
 }
 
 fn classic_fraction(lower: f64, upper: f64, cumulative: &[(f64, f64)]) -> f64 {
-    let [.., (f64::INFINITY, total)] = *cumulative else { return f64::NAN };
-    let mut previous = (if cumulative[0].0 > 0.0 { 0.0 } else { f64::NEG_INFINITY }, 0.0);
+    let [.., (f64::INFINITY, total)] = *cumulative else {
+        return f64::NAN;
+    };
+    let mut previous = (
+        if cumulative[0].0 > 0.0 {
+            0.0
+        } else {
+            f64::NEG_INFINITY
+        },
+        0.0,
+    );
     let buckets = cumulative.iter().map(|&(upper, count)| {
         let (lower, below) = std::mem::replace(&mut previous, (upper, count));
-        EstimatedBucket { lower, upper, count: count - below, is_linear: true }
+        EstimatedBucket {
+            lower,
+            upper,
+            count: count - below,
+            is_linear: true,
+        }
     });
     fraction(lower, upper, &buckets.collect::<Vec<_>>(), total, total)
 }
@@ -155,7 +179,11 @@ struct EstimatedBucket {
 fn estimated_buckets(histogram: &Histogram) -> Vec<EstimatedBucket> {
     let [has_negative, has_positive] =
         [&histogram.negative, &histogram.positive].map(|side| !side.is_empty());
-    let estimate = |Bucket { mut lower, mut upper, count }| {
+    let estimate = |Bucket {
+                        mut lower,
+                        mut upper,
+                        count,
+                    }| {
         let is_linear = histogram.is_custom() || lower <= 0.0 && upper >= 0.0;
         if histogram.is_custom() {
             lower = if lower == f64::NEG_INFINITY && upper > 0.0 && upper.is_finite() {
@@ -168,7 +196,12 @@ fn estimated_buckets(histogram: &Histogram) -> Vec<EstimatedBucket> {
         } else if is_linear && has_negative && !has_positive {
             upper = 0.0;
         }
-        EstimatedBucket { lower, upper, count, is_linear }
+        EstimatedBucket {
+            lower,
+            upper,
+            count,
+            is_linear,
+        }
     };
     histogram.buckets().into_iter().map(estimate).collect()
 }
@@ -196,15 +229,19 @@ impl EstimatedBucket {
             (f64::NEG_INFINITY, f64::INFINITY) => f64::INFINITY,
             (f64::NEG_INFINITY, bound) | (bound, f64::INFINITY) if self.is_linear => bound,
             (lower, upper) if self.is_linear => lower + (upper - lower) * share,
-            (lower, upper) => {
-                (log(lower) + (log(upper) - log(lower)) * share).exp2().copysign(upper)
-            }
+            (lower, upper) => (log(lower) + (log(upper) - log(lower)) * share)
+                .exp2()
+                .copysign(upper),
         }
     }
 
     /// Returns the value that stands for all observations in the bucket.
     fn midpoint(&self) -> f64 {
-        if self.lower.is_infinite() && self.upper.is_infinite() { 0.0 } else { self.value_at(0.5) }
+        if self.lower.is_infinite() && self.upper.is_infinite() {
+            0.0
+        } else {
+            self.value_at(0.5)
+        }
     }
 }
 
@@ -225,15 +262,25 @@ fn native_quantile(phi: f64, histogram: &Histogram, annotations: &mut Annotation
     if has_nan {
         annotations.info("a histogram has observations of NaN, which raise its quantiles");
     }
-    let (rank, mut count) = (if is_from_top { 1.0 - phi } else { phi } * histogram.count, 0.0);
+    let (rank, mut count) = (
+        if is_from_top { 1.0 - phi } else { phi } * histogram.count,
+        0.0,
+    );
     for bucket in &buckets {
         count += bucket.count;
         if count >= rank {
             let share_after = (count.min(histogram.count) - rank) / bucket.count;
-            return bucket.value_at(if is_from_top { share_after } else { 1.0 - share_after });
+            return bucket.value_at(if is_from_top {
+                share_after
+            } else {
+                1.0 - share_after
+            });
         }
     }
-    buckets.last().filter(|_| !has_nan).map_or(f64::NAN, |bucket| bucket.value_at(1.0))
+    buckets
+        .last()
+        .filter(|_| !has_nan)
+        .map_or(f64::NAN, |bucket| bucket.value_at(1.0))
 }
 
 fn native_fraction(
@@ -271,21 +318,33 @@ fn fraction(
         }
         _ => in_buckets,
     };
-    if lower >= upper { 0.0 } else { (rank(upper) - rank(lower)) / total }
+    if lower >= upper {
+        0.0
+    } else {
+        (rank(upper) - rank(lower)) / total
+    }
 }
 
 /// Estimates the variance of the observations.
 pub fn variance(histogram: &Histogram) -> f64 {
     let mean = histogram.sum / histogram.count;
-    let squares = histogram.buckets().into_iter().filter(|it| it.count != 0.0).map(
-        |Bucket { lower, upper, count }| {
-            let value = match histogram.is_custom() || lower <= 0.0 && upper >= 0.0 {
-                true => lower.midpoint(upper),
-                false => (lower * upper).sqrt().copysign(upper),
-            };
-            count * (value - mean).powi(2)
-        },
-    );
+    let squares = histogram
+        .buckets()
+        .into_iter()
+        .filter(|it| it.count != 0.0)
+        .map(
+            |Bucket {
+                 lower,
+                 upper,
+                 count,
+             }| {
+                let value = match histogram.is_custom() || lower <= 0.0 && upper >= 0.0 {
+                    true => lower.midpoint(upper),
+                    false => (lower * upper).sqrt().copysign(upper),
+                };
+                count * (value - mean).powi(2)
+            },
+        );
     sum(squares) / histogram.count
 }
 
@@ -315,25 +374,45 @@ pub fn trim(histogram: &Histogram, limit: f64, keeps_lower: bool) -> Histogram {
         } else {
             share
         };
-        EstimatedBucket { lower, upper, count: bucket.count * share, ..bucket }
+        EstimatedBucket {
+            lower,
+            upper,
+            count: bucket.count * share,
+            ..bucket
+        }
     };
     let (mut trimmed, buckets) = (histogram.clone(), estimated_buckets(histogram));
     let kept: Vec<_> = buckets.iter().copied().map(trim_bucket).collect();
-    if kept.iter().zip(&buckets).any(|(kept, bucket)| kept.count != bucket.count) {
-        trimmed.bucket_counts_mut().zip(&kept).for_each(|(count, bucket)| *count = bucket.count);
+    if kept
+        .iter()
+        .zip(&buckets)
+        .any(|(kept, bucket)| kept.count != bucket.count)
+    {
+        trimmed
+            .bucket_counts_mut()
+            .zip(&kept)
+            .for_each(|(count, bucket)| *count = bucket.count);
         trimmed.count = sum(kept.iter().map(|bucket| bucket.count));
-        trimmed.sum =
-            sum(kept.iter().filter(|it| it.count != 0.0).map(|it| it.count * it.midpoint()));
+        trimmed.sum = sum(kept
+            .iter()
+            .filter(|it| it.count != 0.0)
+            .map(|it| it.count * it.midpoint()));
     }
     trimmed
 }
 
 /// Returns a histogram as text, in the form that Prometheus uses for `count_values`.
 pub fn describe(histogram: &Histogram) -> String {
-    let mut text =
-        format!("{{count:{}, sum:{}", format_float(histogram.count), format_float(histogram.sum));
-    for Bucket { lower, upper, count } in
-        histogram.buckets().into_iter().filter(|it| it.count != 0.0)
+    let mut text = format!(
+        "{{count:{}, sum:{}",
+        format_float(histogram.count),
+        format_float(histogram.sum)
+    );
+    for Bucket {
+        lower,
+        upper,
+        count,
+    } in histogram.buckets().into_iter().filter(|it| it.count != 0.0)
     {
         let [open, close] = match histogram.includes_bounds(lower, upper) {
             [true, true] => ['[', ']'],

@@ -83,7 +83,9 @@ fn lex_number(rest: &str) -> Result<(Token<'static>, usize), String> {
     let integer = |digits, radix| u64::from_str_radix(digits, radix).ok().map(|it| it as f64);
     let number = match digits.strip_prefix('0') {
         Some(digits) if is_hex => integer(&digits[1..], 16),
-        octal => octal.and_then(|digits| integer(digits, 8)).or_else(|| digits.parse().ok()),
+        octal => octal
+            .and_then(|digits| integer(digits, 8))
+            .or_else(|| digits.parse().ok()),
     };
     let number = number.or_else(|| Some(duration_ms(text)? as f64 / 1000.0));
     let number =
@@ -123,8 +125,9 @@ fn lex_string(rest: &str, quote: char) -> Result<(Token<'static>, usize), String
 fn lex_escape(chars: &mut std::str::Chars<'_>, out: &mut Vec<u8>) -> Option<()> {
     let first = chars.next()?;
     let mut code = |start, digits, radix| {
-        (0..digits)
-            .try_fold(start, |code: u32, _| Some(code * radix + chars.next()?.to_digit(radix)?))
+        (0..digits).try_fold(start, |code: u32, _| {
+            Some(code * radix + chars.next()?.to_digit(radix)?)
+        })
     };
     match first {
         'x' => out.push(code(0, 2, 16)? as u8),

@@ -72,7 +72,13 @@ impl Query {
     #[must_use]
     pub fn into_matchers(self) -> Option<Vec<Matcher>> {
         match self.0 {
-            Expr::Selector(matchers, TimeModifiers { offset: None, at: None }) => Some(matchers),
+            Expr::Selector(
+                matchers,
+                TimeModifiers {
+                    offset: None,
+                    at: None,
+                },
+            ) => Some(matchers),
             _ => None,
         }
     }
@@ -115,7 +121,12 @@ impl Query {
         annotations: &mut Annotations,
     ) -> Result<QueryResult, Error> {
         let query_steps = EvalSteps::new(ms, ms, 1)?.pinned_to(ms);
-        let result = Evaluator { querier, query_steps, annotations }.instant(&self.0)?;
+        let result = Evaluator {
+            querier,
+            query_steps,
+            annotations,
+        }
+        .instant(&self.0)?;
         querier.budget().check()?;
         Ok(result)
     }
@@ -130,7 +141,12 @@ impl Query {
         querier: &dyn Querier,
         annotations: &mut Annotations,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let mut vector = Evaluator { querier, query_steps: steps, annotations }.range(&self.0)?;
+        let mut vector = Evaluator {
+            querier,
+            query_steps: steps,
+            annotations,
+        }
+        .range(&self.0)?;
         querier.budget().check()?;
         vector.sort_by(|one, other| one.labels.cmp(&other.labels));
         Ok(vector)

@@ -42,7 +42,12 @@ impl Matcher {
         } else {
             MatchKind::Equals(value.to_owned())
         };
-        Ok(Self { name: name.to_owned(), kind, is_negated, is_written_as_regex })
+        Ok(Self {
+            name: name.to_owned(),
+            kind,
+            is_negated,
+            is_written_as_regex,
+        })
     }
 
     /// Returns the value that the label must have, if only one is accepted.
@@ -94,7 +99,9 @@ impl MatchKind {
 
 /// Returns the texts that a regular expression matches, if it only lists them.
 fn literal_alternatives(text: &str) -> Option<BTreeSet<String>> {
-    let in_group = text.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
+    let in_group = text
+        .strip_prefix('(')
+        .and_then(|rest| rest.strip_suffix(')'));
     let mut characters = in_group.unwrap_or(text).chars();
 
     let mut values = BTreeSet::new();

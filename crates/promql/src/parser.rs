@@ -44,7 +44,14 @@ struct Parser<'a> {
 pub fn parse(text: &str, budget: &Budget) -> Result<Expr, Error> {
     budget.charge(text.len() * size_of::<(usize, Token<'_>)>())?;
     let tokens = tokenize(text).map_err(|(pos, reason)| parse_error(text, pos, &reason))?;
-    let mut parser = Parser { text, budget, tokens, next: 0, operands: 0, matchers: 0 };
+    let mut parser = Parser {
+        text,
+        budget,
+        tokens,
+        next: 0,
+        operands: 0,
+        matchers: 0,
+    };
     let expr = parser.parse_expr(0)?;
     match parser.peek() {
         Token::End => Ok(expr),
@@ -62,7 +69,9 @@ fn parse_error(text: &str, pos: usize, reason: &str) -> Error {
 /// Returns the operator that a token stands for, with its precedence.
 fn lookup_operator(token: &Token<'_>) -> Option<(Operator, u8)> {
     use Operator::{And, Arithmetic, Comparison, Or, Trim, Unless};
-    let (Token::Symbol(text) | Token::Identifier(text)) = token else { return None };
+    let (Token::Symbol(text) | Token::Identifier(text)) = token else {
+        return None;
+    };
     Some(match text.to_ascii_lowercase().as_str() {
         "or" => (Or, 1),
         "and" => (And, 2),
@@ -116,7 +125,11 @@ impl<'a> Parser<'a> {
     }
 
     fn expect(&mut self, symbol: &str) -> Result<(), Error> {
-        if self.eat(symbol) { Ok(()) } else { self.expected(&format!("\"{symbol}\"")) }
+        if self.eat(symbol) {
+            Ok(())
+        } else {
+            self.expected(&format!("\"{symbol}\""))
+        }
     }
 
     fn expected<T>(&self, what: &str) -> Result<T, Error> {
@@ -134,13 +147,18 @@ impl<'a> Parser<'a> {
             lookup_operator(self.peek()).filter(|(_, precedence)| *precedence >= min_precedence)
         {
             let pos = self.next;
-            let (Token::Symbol(symbol) | Token::Identifier(symbol)) = self.peek() else { break };
+            let (Token::Symbol(symbol) | Token::Identifier(symbol)) = self.peek() else {
+                break;
+            };
             let symbol = symbol.to_ascii_lowercase();
             self.next += 1;
             let is_bool = self.eat("bool");
             let matching = self.parse_grouping("on", "ignoring")?;
-            let group_modifier =
-                if matching.is_some() { self.parse_group_modifier()? } else { None };
+            let group_modifier = if matching.is_some() {
+                self.parse_group_modifier()?
+            } else {
+                None
+            };
             let right = self.parse_expr(if precedence == POWER_PRECEDENCE {
                 precedence
             } else {
@@ -148,8 +166,15 @@ impl<'a> Parser<'a> {
             })?;
             let has_matching = matching.is_some();
             let matching = matching.unwrap_or(Grouping::Without(Vec::new()));
-            let binary =
-                BinaryExpr { operator, symbol, left, right, is_bool, matching, group_modifier };
+            let binary = BinaryExpr {
+                operator,
+                symbol,
+                left,
+                right,
+                is_bool,
+                matching,
+                group_modifier,
+            };
             if let Some(reason) = type_error(&binary, has_matching) {
                 return self.fail(pos, reason);
             }
@@ -163,7 +188,11 @@ impl<'a> Parser<'a> {
         if !is_left && !self.eat("group_right") {
             return Ok(None);
         }
-        let include = if self.is_next("(") { self.parse_label_list()? } else { Vec::new() };
+        let include = if self.is_next("(") {
+            self.parse_label_list()?
+        } else {
+            Vec::new()
+        };
         Ok(Some(GroupModifier { is_left, include }))
     }
 
@@ -239,8 +268,10 @@ impl<'a> Parser<'a> {
     fn count_operand(&mut self) -> Result<(), Error> {
         self.operands += 1;
         if self.operands > OPERANDS_MAX {
-            return self
-                .fail(self.next, &format!("a query must have at most {OPERANDS_MAX} operands"));
+            return self.fail(
+                self.next,
+                &format!("a query must have at most {OPERANDS_MAX} operands"),
+            );
         }
         Ok(())
     }
@@ -250,7 +281,11 @@ impl<'a> Parser<'a> {
         if !matches!(right.kind(), ValueType::Scalar | ValueType::Vector) {
             return self.fail(pos, "a unary operator needs a scalar or an instant vector");
         }
-        Ok(if is_negative { Expr::Negation(Box::new(right)) } else { right })
+        Ok(if is_negative {
+            Expr::Negation(Box::new(right))
+        } else {
+            right
+        })
     }
 
     /// Parses an operand that begins with a word: a number, an aggregation, a call or a selector.
@@ -263,8 +298,11 @@ impl<'a> Parser<'a> {
             let before = self.parse_grouping("by", "without")?;
             let args = self.parse_list(["(", ")"], |parser| parser.parse_expr(0))?;
             self.check_arguments(pos, word, &args, types, types.len())?;
-            let grouping =
-                if before.is_some() { before } else { self.parse_grouping("by", "without")? };
+            let grouping = if before.is_some() {
+                before
+            } else {
+                self.parse_grouping("by", "without")?
+            };
             let grouping = grouping.unwrap_or(Grouping::Only(Vec::new()));
             return Ok(Expr::Aggregate(aggregation, grouping, args));
         }
@@ -291,12 +329,19 @@ impl<'a> Parser<'a> {
         types: &[ValueType],
         required: usize,
     ) -> Result<(), Error> {
-        let types_match = args.iter().zip(types).all(|(arg, kind)| arg.kind() == *kind);
+        let types_match = args
+            .iter()
+            .zip(types)
+            .all(|(arg, kind)| arg.kind() == *kind);
         if types_match && (required..=types.len()).contains(&args.len()) {
             return Ok(());
         }
         let types: Vec<_> = types.iter().map(ValueType::to_string).collect();
-        let types = if types.is_empty() { "no argument".to_owned() } else { types.join(", ") };
+        let types = if types.is_empty() {
+            "no argument".to_owned()
+        } else {
+            types.join(", ")
+        };
         self.fail(pos, &format!("{name} takes {types}"))
     }
 
@@ -311,7 +356,10 @@ impl<'a> Parser<'a> {
         }
         matchers.extend(name.and_then(|name| Matcher::new(NAME, "=", name, self.budget).ok()));
         if matchers.iter().all(|matcher| matcher.accepts("")) {
-            return self.fail(pos, "a selector needs a name, or a label that must not be empty");
+            return self.fail(
+                pos,
+                "a selector needs a name, or a label that must not be empty",
+            );
         }
         Ok(Expr::Selector(matchers, TimeModifiers::default()))
     }
@@ -330,11 +378,15 @@ impl<'a> Parser<'a> {
             return Matcher::new(NAME, "=", &name, self.budget)
                 .or_else(|error| self.fail(self.next, &error.to_string()));
         }
-        let Some(symbol) = ["=", "!=", "=~", "!~"].into_iter().find(|symbol| self.eat(symbol))
+        let Some(symbol) = ["=", "!=", "=~", "!~"]
+            .into_iter()
+            .find(|symbol| self.eat(symbol))
         else {
             return self.expected("=, !=, =~ or !~");
         };
-        let Token::Text(value) = self.peek() else { return self.expected("a value in quotes") };
+        let Token::Text(value) = self.peek() else {
+            return self.expected("a value in quotes");
+        };
         let matcher = Matcher::new(&name, symbol, value, self.budget)
             .or_else(|error| self.fail(self.next, &error.to_string()))?;
         self.next += 1;
@@ -360,7 +412,10 @@ impl<'a> Parser<'a> {
                 return self.fail(pos, "offset and @ must follow a selector or a range");
             };
             let is_repeated = match is_offset {
-                true => modifiers.offset.replace(self.parse_duration_operand(false)?).is_some(),
+                true => modifiers
+                    .offset
+                    .replace(self.parse_duration_operand(false)?)
+                    .is_some(),
                 false => modifiers.at.replace(self.parse_at()?).is_some(),
             };
             if is_repeated {
@@ -372,10 +427,17 @@ impl<'a> Parser<'a> {
     fn parse_at(&mut self) -> Result<AtTime, Error> {
         for (name, time) in [("start", AtTime::Start), ("end", AtTime::End)] {
             if self.eat(name) {
-                return self.expect("(").and_then(|()| self.expect(")")).map(|()| time);
+                return self
+                    .expect("(")
+                    .and_then(|()| self.expect(")"))
+                    .map(|()| time);
             }
         }
-        let sign = if !self.eat("+") && self.eat("-") { -1000.0 } else { 1000.0 };
+        let sign = if !self.eat("+") && self.eat("-") {
+            -1000.0
+        } else {
+            1000.0
+        };
         match *self.peek() {
             Token::Number(seconds) if seconds * 1000.0 <= MS_MAX as f64 => {
                 self.next += 1;
@@ -395,13 +457,24 @@ impl<'a> Parser<'a> {
         self.expect("]")?;
         match (expr, step) {
             (
-                Expr::Selector(matchers, modifiers @ TimeModifiers { offset: None, at: None }),
+                Expr::Selector(
+                    matchers,
+                    modifiers @ TimeModifiers {
+                        offset: None,
+                        at: None,
+                    },
+                ),
                 None,
             ) => Ok(Expr::Range(matchers, range, modifiers)),
-            (inner, Some(step)) if inner.kind() == ValueType::Vector => {
-                Ok(Expr::Subquery(Box::new(inner), [range, step], TimeModifiers::default()))
-            }
-            _ => self.fail(pos, "[5m] must follow a selector, and [5m:1m] an instant vector"),
+            (inner, Some(step)) if inner.kind() == ValueType::Vector => Ok(Expr::Subquery(
+                Box::new(inner),
+                [range, step],
+                TimeModifiers::default(),
+            )),
+            _ => self.fail(
+                pos,
+                "[5m] must follow a selector, and [5m:1m] an instant vector",
+            ),
         }
     }
 
@@ -436,7 +509,10 @@ impl<'a> Parser<'a> {
             return Ok(DurationExpr::Seconds(seconds));
         }
         self.count_operand()?;
-        if let Some((_, sign)) = [("+", 1.0), ("-", -1.0)].into_iter().find(|it| self.eat(it.0)) {
+        if let Some((_, sign)) = [("+", 1.0), ("-", -1.0)]
+            .into_iter()
+            .find(|it| self.eat(it.0))
+        {
             let operand = if is_in_expression {
                 self.parse_duration(POWER_PRECEDENCE)
             } else {
@@ -447,8 +523,12 @@ impl<'a> Parser<'a> {
                 Box::new([DurationExpr::Seconds(sign), operand?]),
             ));
         }
-        let (pos, name) =
-            (self.next, ["step", "range", "min_of", "max_of"].into_iter().find(|it| self.eat(it)));
+        let (pos, name) = (
+            self.next,
+            ["step", "range", "min_of", "max_of"]
+                .into_iter()
+                .find(|it| self.eat(it)),
+        );
         if !self.is_next("(") {
             return self.expected("a duration such as 5m");
         }
@@ -479,20 +559,30 @@ impl<'a> Parser<'a> {
 fn type_error(binary: &BinaryExpr, has_matching: bool) -> Option<&'static str> {
     let kinds = [binary.left.kind(), binary.right.kind()];
     let is_comparison = matches!(binary.operator, Operator::Comparison(_));
-    let is_set = matches!(binary.operator, Operator::And | Operator::Or | Operator::Unless);
-    Some(if kinds.iter().any(|kind| matches!(kind, ValueType::Range | ValueType::Text)) {
-        "an operator needs scalars or instant vectors: apply a function such as rate to a range"
-    } else if binary.is_bool && !is_comparison {
-        "bool must follow a comparison"
-    } else if is_comparison && !binary.is_bool && kinds == [ValueType::Scalar; 2] {
-        "a comparison of two scalars needs bool, as in 1 > bool 2"
-    } else if (is_set || has_matching) && kinds != [ValueType::Vector; 2] {
-        "and, or, unless, on and ignoring need instant vectors on both sides"
-    } else if matches!(binary.operator, Operator::Trim { .. }) && kinds == [ValueType::Scalar; 2] {
-        "</ and >/ need a histogram on the left side"
-    } else if is_set && binary.group_modifier.is_some() {
-        "and, or and unless take no group_left or group_right"
-    } else {
-        return None;
-    })
+    let is_set = matches!(
+        binary.operator,
+        Operator::And | Operator::Or | Operator::Unless
+    );
+    Some(
+        if kinds
+            .iter()
+            .any(|kind| matches!(kind, ValueType::Range | ValueType::Text))
+        {
+            "an operator needs scalars or instant vectors: apply a function such as rate to a range"
+        } else if binary.is_bool && !is_comparison {
+            "bool must follow a comparison"
+        } else if is_comparison && !binary.is_bool && kinds == [ValueType::Scalar; 2] {
+            "a comparison of two scalars needs bool, as in 1 > bool 2"
+        } else if (is_set || has_matching) && kinds != [ValueType::Vector; 2] {
+            "and, or, unless, on and ignoring need instant vectors on both sides"
+        } else if matches!(binary.operator, Operator::Trim { .. })
+            && kinds == [ValueType::Scalar; 2]
+        {
+            "</ and >/ need a histogram on the left side"
+        } else if is_set && binary.group_modifier.is_some() {
+            "and, or and unless take no group_left or group_right"
+        } else {
+            return None;
+        },
+    )
 }

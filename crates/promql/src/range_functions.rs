@@ -60,9 +60,18 @@ fn is_change(previous: &Value, current: &Value) -> bool {
 impl RangeFunction {
     pub fn from_name(name: &str) -> Option<Self> {
         Some(match name {
-            "rate" => Self::Delta { is_counter: true, is_per_second: true },
-            "increase" => Self::Delta { is_counter: true, is_per_second: false },
-            "delta" => Self::Delta { is_counter: false, is_per_second: false },
+            "rate" => Self::Delta {
+                is_counter: true,
+                is_per_second: true,
+            },
+            "increase" => Self::Delta {
+                is_counter: true,
+                is_per_second: false,
+            },
+            "delta" => Self::Delta {
+                is_counter: false,
+                is_per_second: false,
+            },
             "irate" => Self::InstantDelta { is_counter: true },
             "idelta" => Self::InstantDelta { is_counter: false },
             "resets" => Self::CountPairs(is_reset),
@@ -88,7 +97,10 @@ impl RangeFunction {
     pub fn of_summary(self, summary: &Summary, window: RangeWindow) -> Option<f64> {
         match self {
             Self::Statistic(statistic) => statistic.of_summary().map(|function| function(summary)),
-            Self::Delta { is_counter, is_per_second } => {
+            Self::Delta {
+                is_counter,
+                is_per_second,
+            } => {
                 let delta =
                     summary.last - summary.first + if is_counter { summary.reset_sum } else { 0.0 };
                 let origin = is_counter.then_some((summary.first, delta));
@@ -128,7 +140,10 @@ impl RangeFunction {
                 floats,
                 annotations,
             ),
-            Self::Delta { is_counter, is_per_second } => {
+            Self::Delta {
+                is_counter,
+                is_per_second,
+            } => {
                 let (delta, origin) = delta(samples, is_counter, annotations)?;
                 let factor =
                     window.extrapolation([first.ms, last.ms], samples.len() as u64, origin)?;
@@ -153,8 +168,10 @@ impl RangeFunction {
                 })
             }
             Self::CountPairs(predicate) => Some(Value::Float(
-                samples.array_windows().filter(|[a, b]| predicate(&a.value, &b.value)).count()
-                    as f64,
+                samples
+                    .array_windows()
+                    .filter(|[a, b]| predicate(&a.value, &b.value))
+                    .count() as f64,
             )),
             Self::Derivative => Some(linear_regression(samples, first.ms)?.0.into()),
             Self::PredictLinear => linear_regression(samples, window.now_ms)
@@ -166,7 +183,9 @@ impl RangeFunction {
 }
 
 fn is_mixed(samples: &[Sample]) -> bool {
-    samples.iter().any(|it| it.value.float().is_some() != samples[0].value.float().is_some())
+    samples
+        .iter()
+        .any(|it| it.value.float().is_some() != samples[0].value.float().is_some())
 }
 
 fn multiply(value: Value, factor: f64) -> Value {
@@ -183,20 +202,29 @@ fn delta(
     is_counter: bool,
     annotations: &mut Annotations,
 ) -> Option<(Value, Option<(f64, f64)>)> {
-    let [first, .., last] = samples else { return None };
+    let [first, .., last] = samples else {
+        return None;
+    };
     if is_mixed(samples) {
         annotations.warn(MIXED_TYPES);
         return None;
     }
     if let (Value::Float(first), Value::Float(last)) = (&first.value, &last.value) {
         let (mut delta, mut previous) = (last - first, *first);
-        for value in samples.iter().filter(|_| is_counter).filter_map(|it| it.value.float()) {
+        for value in samples
+            .iter()
+            .filter(|_| is_counter)
+            .filter_map(|it| it.value.float())
+        {
             delta += if value < previous { previous } else { 0.0 };
             previous = value;
         }
         return Some((delta.into(), is_counter.then_some((*first, delta))));
     }
-    let histograms: Vec<_> = samples.iter().filter_map(|it| it.value.histogram()).collect();
+    let histograms: Vec<_> = samples
+        .iter()
+        .filter_map(|it| it.value.histogram())
+        .collect();
     let delta = histogram_delta(&histograms, is_counter, annotations)?;
     let origin = is_counter.then_some((histograms[0].count, delta.count));
     Some((delta.into(), origin))
@@ -216,9 +244,14 @@ fn histogram_delta(
     }
     // A first sample that precedes a reset contributes nothing, so its buckets must not coarsen the result.
     let skips_first = is_counter && histograms[1].is_reset(first);
-    let mut delta = if skips_first { last.clone() } else { add(last, first, -1.0, annotations)? };
-    for [previous, current] in
-        histograms[usize::from(skips_first)..].array_windows().filter(|_| is_counter)
+    let mut delta = if skips_first {
+        last.clone()
+    } else {
+        add(last, first, -1.0, annotations)?
+    };
+    for [previous, current] in histograms[usize::from(skips_first)..]
+        .array_windows()
+        .filter(|_| is_counter)
     {
         if previous.is_custom() != last.is_custom() {
             annotations.warn(MIXED_SCHEMAS);
@@ -229,7 +262,10 @@ fn histogram_delta(
             delta = add(&delta, previous, 1.0, annotations)?;
         }
     }
-    Some(Histogram { reset_hint: ResetHint::Gauge, ..delta })
+    Some(Histogram {
+        reset_hint: ResetHint::Gauge,
+        ..delta
+    })
 }
 
 impl RangeWindow {
@@ -247,7 +283,9 @@ impl RangeWindow {
         let sampled = seconds(last_ms - first_ms);
         let interval = sampled / count.checked_sub(1).filter(|gaps| *gaps > 0)? as f64;
         let extend = |gap_ms| {
-            Some(seconds(gap_ms)).filter(|gap| *gap < interval * 1.1).unwrap_or(interval / 2.0)
+            Some(seconds(gap_ms))
+                .filter(|gap| *gap < interval * 1.1)
+                .unwrap_or(interval / 2.0)
         };
         let mut start_gap = extend(first_ms - self.start_ms);
         if let Some((first, delta)) = origin.filter(|(first, delta)| *delta > 0.0 && *first >= 0.0)
@@ -258,17 +296,25 @@ impl RangeWindow {
     }
 
     fn per_unit(self, factor: f64, is_per_second: bool) -> f64 {
-        if is_per_second { factor / seconds(self.end_ms - self.start_ms) } else { factor }
+        if is_per_second {
+            factor / seconds(self.end_ms - self.start_ms)
+        } else {
+            factor
+        }
     }
 }
 
 /// Fits a straight line to the numbers by least squares. Returns its slope per second, and its value at `ms`.
 fn linear_regression(samples: &[Sample], ms: i64) -> Option<(f64, f64)> {
-    let floats = samples.iter().filter_map(|it| Some((seconds(it.ms - ms), it.value.float()?)));
+    let floats = samples
+        .iter()
+        .filter_map(|it| Some((seconds(it.ms - ms), it.value.float()?)));
     let (count, (_, first)) = (floats.clone().count() as f64, floats.clone().next()?);
     let points = floats.map(|(x, y)| (x, y - first));
-    let (x, y) =
-        (sum(points.clone().map(|it| it.0)) / count, sum(points.clone().map(|it| it.1)) / count);
+    let (x, y) = (
+        sum(points.clone().map(|it| it.0)) / count,
+        sum(points.clone().map(|it| it.1)) / count,
+    );
     let slope = sum(points.clone().map(|it| (it.0 - x) * (it.1 - y)))
         / sum(points.map(|it| (it.0 - x).powi(2)));
     (count > 1.0).then_some((slope, first + y - slope * x))

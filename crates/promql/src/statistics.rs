@@ -54,7 +54,10 @@ impl Statistic {
         annotations: &mut Annotations,
     ) -> Option<Value> {
         floats.clear();
-        let count = values.clone().inspect(|value| floats.extend(value.float())).count();
+        let count = values
+            .clone()
+            .inspect(|value| floats.extend(value.float()))
+            .count();
         Some(Value::Float(match self {
             Self::Count if count > 0 => count as f64,
             Self::Present if count > 0 => 1.0,
@@ -63,7 +66,11 @@ impl Statistic {
                     annotations.warn(MIXED_TYPES);
                     return None;
                 }
-                let divisor = if self == Self::Mean { count as f64 } else { 1.0 };
+                let divisor = if self == Self::Mean {
+                    count as f64
+                } else {
+                    1.0
+                };
                 return sum_histograms(values.filter_map(Value::histogram), divisor, annotations)
                     .map(Value::from);
             }
@@ -100,7 +107,11 @@ pub fn sum(values: impl Iterator<Item = f64>) -> f64 {
 fn mean(values: &[f64]) -> f64 {
     let (total, count) = (sum(values.iter().copied()), values.len() as f64);
     // The sum of large values may overflow although their mean does not.
-    if total.is_finite() { total / count } else { sum(values.iter().map(|value| value / count)) }
+    if total.is_finite() {
+        total / count
+    } else {
+        sum(values.iter().map(|value| value / count))
+    }
 }
 
 fn variance(values: &[f64]) -> f64 {
@@ -123,8 +134,10 @@ fn sum_histograms<'a>(
         annotations.warn("histograms were added although only some of them are counter resets");
     }
     let first = histograms.clone().next()?.clone();
-    let layout =
-        histograms.clone().skip(1).try_fold(first, |sum, it| add(&sum, it, 1.0, annotations))?;
+    let layout = histograms
+        .clone()
+        .skip(1)
+        .try_fold(first, |sum, it| add(&sum, it, 1.0, annotations))?;
     // Each count is added again with compensation, now that the buckets of the result are known.
     let mut result = layout.map(|_| 0.0);
     let mut columns = vec![Vec::new(); result.amounts_mut().count()];
@@ -136,19 +149,28 @@ fn sum_histograms<'a>(
             .for_each(|(column, amount)| column.push(*amount));
     }
     for (amount, column) in result.amounts_mut().zip(&columns) {
-        *amount = if divisor == 1.0 { sum(column.iter().copied()) } else { mean(column) };
+        *amount = if divisor == 1.0 {
+            sum(column.iter().copied())
+        } else {
+            mean(column)
+        };
     }
     Some(result)
 }
 
 /// Orders numbers from low to high, with NaN first.
 pub fn ascending(a: f64, b: f64) -> Ordering {
-    a.partial_cmp(&b).unwrap_or_else(|| b.is_nan().cmp(&a.is_nan()))
+    a.partial_cmp(&b)
+        .unwrap_or_else(|| b.is_nan().cmp(&a.is_nan()))
 }
 
 /// Orders numbers for a ranking, in which NaN comes last.
 pub fn rank_order(a: f64, b: f64, is_descending: bool) -> Ordering {
-    if is_descending { ascending(b, a) } else { ascending(-b, -a) }
+    if is_descending {
+        ascending(b, a)
+    } else {
+        ascending(-b, -a)
+    }
 }
 
 /// Returns PromQL's result for an invalid quantile `phi`: -Inf below 0, +Inf above 1, and NaN for NaN. Returns `None`

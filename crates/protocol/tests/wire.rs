@@ -69,24 +69,36 @@ fn number() -> impl Strategy<Value = u64> {
 
 /// Random bytes, of which many need an escape.
 fn field() -> impl Strategy<Value = Vec<u8>> {
-    vec(prop_oneof![any::<u8>(), prop::sample::select(b"\\\n\r|pnr".to_vec())], 0..40)
+    vec(
+        prop_oneof![any::<u8>(), prop::sample::select(b"\\\n\r|pnr".to_vec())],
+        0..40,
+    )
 }
 
 /// A random field that is sent without escaping, and therefore contains no pipe, newline or
 /// carriage return.
 fn token() -> impl Strategy<Value = Vec<u8>> {
-    vec(any::<u8>().prop_filter("no delimiter", |b| !b"|\n\r".contains(b)), 0..20)
+    vec(
+        any::<u8>().prop_filter("no delimiter", |b| !b"|\n\r".contains(b)),
+        0..20,
+    )
 }
 
 /// Random headers, and random flags for whether the key or the payload is null. The names and
 /// values of the headers contain bytes that must be escaped.
 fn attributes() -> impl Strategy<Value = RecordAttributesBuf> {
-    (vec(("[a-zé&=|% +]{1,9}", field()), 0..4), any::<[bool; 2]>()).prop_map(|(headers, nulls)| {
-        let mut attributes = RecordAttributesBuf::default();
-        headers.iter().for_each(|(name, value)| attributes.push(name, value));
-        attributes.set_nulls(nulls[0], nulls[1]);
-        attributes
-    })
+    (
+        vec(("[a-zé&=|% +]{1,9}", field()), 0..4),
+        any::<[bool; 2]>(),
+    )
+        .prop_map(|(headers, nulls)| {
+            let mut attributes = RecordAttributesBuf::default();
+            headers
+                .iter()
+                .for_each(|(name, value)| attributes.push(name, value));
+            attributes.set_nulls(nulls[0], nulls[1]);
+            attributes
+        })
 }
 
 fn values(variants: usize) -> impl Strategy<Value = ProtocolValues> {
@@ -124,12 +136,19 @@ fn content(values: &ProtocolValues) -> (&[u8], &[u8]) {
     let attributes = values.attributes.get();
     let len_of = |bytes: &'_ Vec<u8>, is_null| if is_null { 0 } else { bytes.len() };
     let key = &values.key[..len_of(&values.key, attributes.has_null_key())];
-    (key, &values.payload[..len_of(&values.payload, attributes.has_null_payload())])
+    (
+        key,
+        &values.payload[..len_of(&values.payload, attributes.has_null_payload())],
+    )
 }
 
 /// Returns a valid receipt for `count` messages.
 fn receipt(id: u64, count: u32, attempt: u32) -> Receipt {
-    Receipt { id: id / 2, count: count.max(1), attempt: attempt.max(1) }
+    Receipt {
+        id: id / 2,
+        count: count.max(1),
+        attempt: attempt.max(1),
+    }
 }
 
 fn command(values: &ProtocolValues) -> Command<'_> {
@@ -137,23 +156,56 @@ fn command(values: &ProtocolValues) -> Command<'_> {
     let main_receipt = receipt(values.a, values.b as u32, any_u32);
     let (topic, pattern, id) = (&*values.topic, &*values.pattern, &*values.id);
     let (offset, partition) = (Offset(values.a), PartitionId(values.partition));
-    let (key, payload, token) = ((&*values.key).into(), (&*values.payload).into(), &*values.token);
+    let (key, payload, token) = (
+        (&*values.key).into(),
+        (&*values.payload).into(),
+        &*values.token,
+    );
     match values.variant {
-        0 => Command::Auth { token, restriction: None },
+        0 => Command::Auth {
+            token,
+            restriction: None,
+        },
         1 => {
-            let mode = if values.flag { ProducerMode::Cumulative } else { ProducerMode::PerRecord };
+            let mode = if values.flag {
+                ProducerMode::Cumulative
+            } else {
+                ProducerMode::PerRecord
+            };
             Command::RegisterProducer { id, mode }
         }
-        2 => Command::RegisterConsumer { id, persistent: values.flag },
-        3 => Command::Produce { topic, key, payload },
-        4 => Command::ProduceOnce { sequence: values.a.max(1), topic, key, payload },
+        2 => Command::RegisterConsumer {
+            id,
+            persistent: values.flag,
+        },
+        3 => Command::Produce {
+            topic,
+            key,
+            payload,
+        },
+        4 => Command::ProduceOnce {
+            sequence: values.a.max(1),
+            topic,
+            key,
+            payload,
+        },
         5 => Command::Subscribe { pattern },
         6 => Command::Unsubscribe { pattern },
         7 => {
             let partition = values.flag.then_some(partition);
-            Command::Fetch { pattern, offset, partition, max: values.b, wait_ms: values.a }
+            Command::Fetch {
+                pattern,
+                offset,
+                partition,
+                max: values.b,
+                wait_ms: values.a,
+            }
         }
-        8 => Command::Ack { topic, offset, partition },
+        8 => Command::Ack {
+            topic,
+            offset,
+            partition,
+        },
         9 => Command::Last { pattern },
         10 => Command::Topics { pattern },
         11 => Command::Cluster,
@@ -165,18 +217,36 @@ fn command(values: &ProtocolValues) -> Command<'_> {
         16 => {
             let sequence = values.flag.then_some(values.a.max(1));
             let (key, payload) = content(values);
-            let options =
-                Box::new(ProduceOptions { sequence, attributes: values.attributes.clone() });
-            Command::ProduceWith { options, topic, key: key.into(), payload: payload.into() }
+            let options = Box::new(ProduceOptions {
+                sequence,
+                attributes: values.attributes.clone(),
+            });
+            Command::ProduceWith {
+                options,
+                topic,
+                key: key.into(),
+                payload: payload.into(),
+            }
         }
         17 => {
             let visibility_timeout_ms = values.flag.then_some(any_u32 % VISIBILITY_TIMEOUT_MS_MAX);
             let (max, wait_ms) = (1 + any_u32 % RECEIVE_MAX, any_u32 % WAIT_MS_MAX);
-            Command::Receive { queue, max, wait_ms, visibility_timeout_ms }
+            Command::Receive {
+                queue,
+                max,
+                wait_ms,
+                visibility_timeout_ms,
+            }
         }
         18 => {
-            let others = values.positions.iter().map(|(attempt, id)| receipt(*id, 1, *attempt));
-            Command::Done { queue, receipts: others.chain([main_receipt]).collect() }
+            let others = values
+                .positions
+                .iter()
+                .map(|(attempt, id)| receipt(*id, 1, *attempt));
+            Command::Done {
+                queue,
+                receipts: others.chain([main_receipt]).collect(),
+            }
         }
         19 => Command::Return {
             queue,
@@ -196,9 +266,16 @@ fn command(values: &ProtocolValues) -> Command<'_> {
             promql: key,
         },
         23 => {
-            let ends =
-                values.positions.iter().map(|(p, o)| (PartitionId(*p), Offset(*o))).collect();
-            let scope = if values.flag { HistoryScope::Last } else { HistoryScope::Before(ends) };
+            let ends = values
+                .positions
+                .iter()
+                .map(|(p, o)| (PartitionId(*p), Offset(*o)))
+                .collect();
+            let scope = if values.flag {
+                HistoryScope::Last
+            } else {
+                HistoryScope::Before(ends)
+            };
             Command::History {
                 pattern,
                 times: 0..=values.a,
@@ -207,7 +284,9 @@ fn command(values: &ProtocolValues) -> Command<'_> {
             }
         }
         24 => Command::Days,
-        25 => Command::Digest { times: 0..=values.a },
+        25 => Command::Digest {
+            times: 0..=values.a,
+        },
         _ => Command::Quit,
     }
 }
@@ -215,12 +294,19 @@ fn command(values: &ProtocolValues) -> Command<'_> {
 fn reply(values: &ProtocolValues) -> Reply<'_> {
     let topic = &*values.topic;
     let (offset, partition) = (Offset(values.a), PartitionId(values.partition));
-    let positions: Vec<_> =
-        values.positions.iter().map(|(p, o)| (PartitionId(*p), Offset(*o))).collect();
+    let positions: Vec<_> = values
+        .positions
+        .iter()
+        .map(|(p, o)| (PartitionId(*p), Offset(*o)))
+        .collect();
     match values.variant {
         0 => Reply::Ok,
         1 => Reply::OkPositions(positions),
-        2 => Reply::Ack { topic, offset, partition },
+        2 => Reply::Ack {
+            topic,
+            offset,
+            partition,
+        },
         3 => Reply::Acks(values.a),
         4 => {
             let (key, payload) = content(values);
@@ -234,12 +320,27 @@ fn reply(values: &ProtocolValues) -> Reply<'_> {
                 attributes: values.attributes.clone(),
             }
         }
-        5 => Reply::End { count: values.a, next: values.flag.then_some(positions) },
-        6 => Reply::Topic { name: topic, records: values.a },
-        7 => Reply::Broker { id: BrokerId(values.a), address: &values.id, state: "alive" },
+        5 => Reply::End {
+            count: values.a,
+            next: values.flag.then_some(positions),
+        },
+        6 => Reply::Topic {
+            name: topic,
+            records: values.a,
+        },
+        7 => Reply::Broker {
+            id: BrokerId(values.a),
+            address: &values.id,
+            state: "alive",
+        },
         8 => {
             let leader = values.flag.then_some(BrokerId(values.b));
-            Reply::Partition { id: partition, leader, start: offset, end: Offset(values.b) }
+            Reply::Partition {
+                id: partition,
+                leader,
+                start: offset,
+                end: Offset(values.b),
+            }
         }
         9 => Reply::Pong(&values.token),
         10 => Reply::Bye,

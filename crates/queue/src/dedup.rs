@@ -26,7 +26,10 @@ pub(crate) struct DedupWindow {
 
 impl DedupWindow {
     pub fn new(entries: VecDeque<DedupEntry>) -> Self {
-        Self { ids: entries.iter().map(|(key, _, id)| (*key, *id)).collect(), entries }
+        Self {
+            ids: entries.iter().map(|(key, _, id)| (*key, *id)).collect(),
+            entries,
+        }
     }
 
     /// Records that the message `id` uses the deduplication id `dedup`. Returns false if the message is a duplicate.
@@ -46,11 +49,17 @@ impl DedupWindow {
 
     /// Returns the number of ids that have not expired at `time_ms`.
     pub fn unexpired_count(&self, time_ms: u64) -> usize {
-        self.entries.len() - self.entries.partition_point(|entry| is_expired(entry, time_ms))
+        self.entries.len()
+            - self
+                .entries
+                .partition_point(|entry| is_expired(entry, time_ms))
     }
 
     pub fn evict_expired(&mut self, time_ms: u64) {
-        while let Some((key, ..)) = self.entries.pop_front_if(|entry| is_expired(entry, time_ms)) {
+        while let Some((key, ..)) = self
+            .entries
+            .pop_front_if(|entry| is_expired(entry, time_ms))
+        {
             self.ids.remove(&key);
         }
     }

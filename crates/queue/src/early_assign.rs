@@ -58,7 +58,9 @@ impl EarlyAssigner {
     pub fn pick(&mut self, max: u32) -> Vec<IdRange> {
         let (mut picked, mut bytes) = (Vec::new(), 0);
         for _ in 0..max {
-            let Some((position, size)) = self.0.pop_front() else { break };
+            let Some((position, size)) = self.0.pop_front() else {
+                break;
+            };
             IdRange(position, 1).add_to(&mut picked);
             bytes += u64::from(size);
             if bytes >= RESPONSE_BYTES_MAX {

@@ -59,7 +59,9 @@ impl<'a> SendOptions<'a> {
     /// When a value is not valid, or a header is reserved for the broker.
     pub fn check(record_attributes: RecordAttributes<'a>) -> Result<(), QueueError> {
         let mut options = Self::default();
-        record_attributes.headers().try_for_each(|(name, value)| options.set(name, value))
+        record_attributes
+            .headers()
+            .try_for_each(|(name, value)| options.set(name, value))
     }
 
     /// Reads the headers of a stored message.
@@ -104,7 +106,10 @@ impl<'a> SendOptions<'a> {
 /// Returns the size of a message in bytes, as it is counted against the limits of its queue.
 #[must_use]
 pub fn size(record: &Record<'_>) -> u32 {
-    let headers = record.attributes.headers().map(|(name, value)| name.len() + value.len());
+    let headers = record
+        .attributes
+        .headers()
+        .map(|(name, value)| name.len() + value.len());
     let bytes = OVERHEAD_BYTES + record.key.len() + record.payload.len() + headers.sum::<usize>();
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
@@ -116,12 +121,19 @@ pub fn moved_headers(
     record_attributes: RecordAttributes<'_>,
     added: &[(&str, String)],
 ) -> RecordAttributesBuf {
-    let attributes = record_attributes.headers().filter(|(name, _)| !name.starts_with('$'));
+    let attributes = record_attributes
+        .headers()
+        .filter(|(name, _)| !name.starts_with('$'));
     let added = added.iter().map(|(name, value)| (*name, value.as_bytes()));
 
     let mut moved = RecordAttributesBuf::default();
-    moved.set_nulls(record_attributes.has_null_key(), record_attributes.has_null_payload());
-    attributes.chain(added).for_each(|(name, value)| moved.push(name, value));
+    moved.set_nulls(
+        record_attributes.has_null_key(),
+        record_attributes.has_null_payload(),
+    );
+    attributes
+        .chain(added)
+        .for_each(|(name, value)| moved.push(name, value));
     moved
 }
 
@@ -134,7 +146,9 @@ fn parse_number(text: &[u8]) -> Option<u64> {
 pub(crate) fn hash(bytes: &[u8]) -> u128 {
     const BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = (1 << 88) + 0x13b;
-    bytes.iter().fold(BASIS, |hash, byte| (hash ^ u128::from(*byte)).wrapping_mul(PRIME))
+    bytes.iter().fold(BASIS, |hash, byte| {
+        (hash ^ u128::from(*byte)).wrapping_mul(PRIME)
+    })
 }
 
 /// Hashes a key to its message group id, or returns 0 for no group. A collision is harmless: the two groups are then

@@ -96,7 +96,12 @@ impl Queue {
 
     pub(crate) fn save(&self) -> QueueCheckpoint<&MessageRange> {
         let settings = serde_json::to_vec(&self.settings).unwrap_or_default();
-        let ranges = self.ranges.by_id.iter().map(|(id, range)| (*id, range)).collect();
+        let ranges = self
+            .ranges
+            .by_id
+            .iter()
+            .map(|(id, range)| (*id, range))
+            .collect();
         let (name, meta) = (self.name.clone(), self.meta.clone());
         QueueCheckpoint(name, settings, meta, self.failures.clone(), ranges)
     }
@@ -116,15 +121,22 @@ impl Queue {
             purged: 0,
             grace_until_ms: None,
         };
-        ranges.iter_mut().for_each(|(_, range)| range.meta.start_timer(now));
+        ranges
+            .iter_mut()
+            .for_each(|(_, range)| range.meta.start_timer(now));
         queue.ranges = RangeIndex::new(queue.limits(), ranges);
         Ok(queue)
     }
 
     fn limits(&self) -> QueueLimits {
-        let attempts =
-            self.settings.dead_letter_queue_for(&self.name).and(self.settings.max_attempts);
-        QueueLimits { attempts, ttl_ms: self.settings.ttl_ms }
+        let attempts = self
+            .settings
+            .dead_letter_queue_for(&self.name)
+            .and(self.settings.max_attempts);
+        QueueLimits {
+            attempts,
+            ttl_ms: self.settings.ttl_ms,
+        }
     }
 
     /// Returns the name.
@@ -166,8 +178,19 @@ impl Queue {
     /// Returns a summary of the queue for display to users.
     #[must_use]
     pub fn view(&self, partition: PartitionId) -> QueueView {
-        let QueueCounts { ready, delayed, in_flight, moving, .. } = self.ranges.counts;
-        let QueueMeta { sent, created_ms, changed_ms, .. } = self.meta;
+        let QueueCounts {
+            ready,
+            delayed,
+            in_flight,
+            moving,
+            ..
+        } = self.ranges.counts;
+        let QueueMeta {
+            sent,
+            created_ms,
+            changed_ms,
+            ..
+        } = self.meta;
         let done = sent - (ready + delayed + in_flight + moving);
         QueueView {
             name: self.name.clone(),
@@ -185,7 +208,12 @@ impl Queue {
                 dead_lettered: self.meta.dead_lettered,
             },
             bytes: self.ranges.bytes,
-            oldest_ms: self.ranges.by_id.values().next().map(|range| range.meta.sent_s * 1000),
+            oldest_ms: self
+                .ranges
+                .by_id
+                .values()
+                .next()
+                .map(|range| range.meta.sent_s * 1000),
         }
     }
 
@@ -201,13 +229,22 @@ impl Queue {
             size_class: size_class(bytes),
             sent_s: time_ms / 1000,
             group: group_of(record.key),
-            expires_ms: options.ttl_ms.map_or(0, |ttl_ms| time_ms.saturating_add(ttl_ms)),
+            expires_ms: options
+                .ttl_ms
+                .map_or(0, |ttl_ms| time_ms.saturating_add(ttl_ms)),
             ..MessageMeta::default()
         };
         meta.set_delay(time_ms, options.delay_ms.unwrap_or(self.settings.delay_ms));
         meta.start_timer(now);
         self.meta.sent += 1;
-        self.ranges.insert(id, MessageRange { count: 1, bytes, meta });
+        self.ranges.insert(
+            id,
+            MessageRange {
+                count: 1,
+                bytes,
+                meta,
+            },
+        );
     }
 
     pub(crate) fn configure(&mut self, settings: QueueSettings, offset: u64, time_ms: u64) {
@@ -227,25 +264,46 @@ impl Queue {
         now: ClockReading,
     ) {
         match event {
-            QueueEvent::Assign { messages, visibility_timeout_ms, .. } => {
+            QueueEvent::Assign {
+                messages,
+                visibility_timeout_ms,
+                ..
+            } => {
                 for receipt in messages {
                     self.assign(receipt, visibility_timeout_ms, time_ms, now);
                 }
             }
-            QueueEvent::AssignNew { before, visibility_timeout_ms, .. } => {
+            QueueEvent::AssignNew {
+                before,
+                visibility_timeout_ms,
+                ..
+            } => {
                 for IdRange(distance, count) in before {
-                    let receipt =
-                        Receipt { id: offset.saturating_sub(distance), count, attempt: 1 };
+                    let receipt = Receipt {
+                        id: offset.saturating_sub(distance),
+                        count,
+                        attempt: 1,
+                    };
                     self.assign(receipt, visibility_timeout_ms, time_ms, now);
                 }
             }
             QueueEvent::Ack(messages) => {
                 for receipt in messages {
-                    self.remove(receipt.ids(), |e| e.attempts >= receipt.attempt && !e.is_moving());
+                    self.remove(receipt.ids(), |e| {
+                        e.attempts >= receipt.attempt && !e.is_moving()
+                    });
                 }
             }
-            QueueEvent::Nack { messages, delay_ms, reason } => {
-                let reason = if reason.is_empty() { "returned" } else { &reason };
+            QueueEvent::Nack {
+                messages,
+                delay_ms,
+                reason,
+            } => {
+                let reason = if reason.is_empty() {
+                    "returned"
+                } else {
+                    &reason
+                };
                 for receipt in messages {
                     let predicate = is_in_flight_for(receipt);
                     self.update(receipt.ids(), predicate, now, |this, ids, meta| {
@@ -255,25 +313,42 @@ impl Queue {
                     });
                 }
             }
-            QueueEvent::ChangeVisibility { messages, visibility_timeout_ms, any_attempt } => {
+            QueueEvent::ChangeVisibility {
+                messages,
+                visibility_timeout_ms,
+                any_attempt,
+            } => {
                 for receipt in messages {
                     let predicate =
                         can_change_visibility(receipt, visibility_timeout_ms, any_attempt);
                     self.update(receipt.ids(), predicate, now, |_, _, meta| {
-                        meta.state = MessageState::InFlight { visibility_timeout_ms };
+                        meta.state = MessageState::InFlight {
+                            visibility_timeout_ms,
+                        };
                     });
                 }
             }
-            QueueEvent::Move { messages, to, is_dead_letter } => {
+            QueueEvent::Move {
+                messages,
+                to,
+                is_dead_letter,
+            } => {
                 for ids in messages {
                     self.start_move(ids, to.as_ref(), is_dead_letter, time_ms, now);
                 }
             }
             QueueEvent::Remove { messages, .. } => {
-                messages.into_iter().for_each(|ids| self.remove(ids.range(), |_| true));
+                messages
+                    .into_iter()
+                    .for_each(|ids| self.remove(ids.range(), |_| true));
             }
             QueueEvent::Purge {} => {
-                self.purged = self.ranges.by_id.values().map(|range| u64::from(range.count)).sum();
+                self.purged = self
+                    .ranges
+                    .by_id
+                    .values()
+                    .map(|range| u64::from(range.count))
+                    .sum();
                 (self.ranges, self.failures) =
                     (RangeIndex::new(self.limits(), []), FailureLog::default());
             }
@@ -297,13 +372,18 @@ impl Queue {
         };
         self.update(receipt.ids(), predicate, now, |this, ids, meta| {
             if meta.is_in_flight() && meta.attempts < receipt.attempt {
-                this.failures.add(ids, meta.attempts, time_ms, TIMEOUT_REASON);
+                this.failures
+                    .add(ids, meta.attempts, time_ms, TIMEOUT_REASON);
             }
             if meta.attempts == 0 {
                 meta.first_delivered_ms = time_ms;
             }
-            (meta.state, meta.attempts) =
-                (MessageState::InFlight { visibility_timeout_ms }, receipt.attempt);
+            (meta.state, meta.attempts) = (
+                MessageState::InFlight {
+                    visibility_timeout_ms,
+                },
+                receipt.attempt,
+            );
             meta.set_delay(time_ms, 0);
         });
     }
@@ -323,7 +403,12 @@ impl Queue {
             if meta.is_in_flight() {
                 this.failures.add(ids, meta.attempts, ms, TIMEOUT_REASON);
             }
-            let moving = MessageMove { first_id, first_sequence, to: to.cloned(), is_dead_letter };
+            let moving = MessageMove {
+                first_id,
+                first_sequence,
+                to: to.cloned(),
+                is_dead_letter,
+            };
             meta.state = MessageState::Moving(Arc::new(moving));
         });
     }
@@ -355,22 +440,36 @@ impl Queue {
     /// of the receipt are in the state that the event requested.
     pub(crate) fn confirms(&self, event: &QueueEvent) -> Vec<bool> {
         let count = |receipt: &Receipt, predicate: &dyn Fn(&MessageMeta) -> bool| {
-            self.slices(receipt.ids(), predicate).map(|slice| slice.receipt.count).sum::<u32>()
+            self.slices(receipt.ids(), predicate)
+                .map(|slice| slice.receipt.count)
+                .sum::<u32>()
         };
         match event {
             QueueEvent::Ack(messages) => {
                 messages.iter().map(|r| count(r, &|_| true) == 0).collect()
             }
-            QueueEvent::Nack { messages, .. } => {
-                messages.iter().map(|r| count(r, &|e| e.attempts == r.attempt) == r.count).collect()
-            }
-            QueueEvent::ChangeVisibility { messages, visibility_timeout_ms, any_attempt } => {
+            QueueEvent::Nack { messages, .. } => messages
+                .iter()
+                .map(|r| count(r, &|e| e.attempts == r.attempt) == r.count)
+                .collect(),
+            QueueEvent::ChangeVisibility {
+                messages,
+                visibility_timeout_ms,
+                any_attempt,
+            } => {
                 let predicate =
                     |receipt| can_change_visibility(receipt, *visibility_timeout_ms, *any_attempt);
-                messages.iter().map(|r| count(r, &predicate(*r)) == r.count).collect()
+                messages
+                    .iter()
+                    .map(|r| count(r, &predicate(*r)) == r.count)
+                    .collect()
             }
             QueueEvent::Move { messages, .. } => {
-                let receipt = |&IdRange(id, count)| Receipt { id, count, attempt: 0 };
+                let receipt = |&IdRange(id, count)| Receipt {
+                    id,
+                    count,
+                    attempt: 0,
+                };
                 messages
                     .iter()
                     .map(receipt)
@@ -387,12 +486,21 @@ impl Queue {
         ids: Range<u64>,
         predicate: impl Fn(&MessageMeta) -> bool,
     ) -> impl Iterator<Item = MessageSlice> {
-        let found =
-            self.ranges.overlapping(ids.clone()).filter(move |(_, range)| predicate(&range.meta));
+        let found = self
+            .ranges
+            .overlapping(ids.clone())
+            .filter(move |(_, range)| predicate(&range.meta));
         found.map(move |(first, range)| {
-            let (id, end) = (first.max(ids.start), (first + u64::from(range.count)).min(ids.end));
+            let (id, end) = (
+                first.max(ids.start),
+                (first + u64::from(range.count)).min(ids.end),
+            );
             MessageSlice {
-                receipt: Receipt { id, count: (end - id) as u32, attempt: range.meta.attempts },
+                receipt: Receipt {
+                    id,
+                    count: (end - id) as u32,
+                    attempt: range.meta.attempts,
+                },
                 first_delivered_ms: range.meta.first_delivered_ms,
                 moving: match &range.meta.state {
                     MessageState::Moving(moving) => Some(moving.clone()),
@@ -405,7 +513,10 @@ impl Queue {
     /// Returns the messages of `receipts` that are still in flight, with the same attempt number as in the receipt.
     #[must_use]
     pub fn in_flight(&self, receipts: &[Receipt]) -> Vec<MessageSlice> {
-        receipts.iter().flat_map(|r| self.slices(r.ids(), is_in_flight_for(*r))).collect()
+        receipts
+            .iter()
+            .flat_map(|r| self.slices(r.ids(), is_in_flight_for(*r)))
+            .collect()
     }
 
     /// Returns the first `count` unacknowledged messages whose id is at least `from`, each with whether it is in flight.
@@ -430,12 +541,17 @@ impl Queue {
     /// Whether the queue has an unacknowledged message with this id.
     #[must_use]
     pub fn contains(&self, id: u64) -> bool {
-        self.slices(IdRange(id, 1).range(), |_| true).next().is_some()
+        self.slices(IdRange(id, 1).range(), |_| true)
+            .next()
+            .is_some()
     }
 
     /// Returns the offsets of the records of unacknowledged messages, as the ranges that begin before `below`.
     pub fn offsets_before(&self, below: u64) -> impl Iterator<Item = Range<u64>> {
-        self.ranges.by_id.range(..below).map(|(id, range)| *id..id + u64::from(range.count))
+        self.ranges
+            .by_id
+            .range(..below)
+            .map(|(id, range)| *id..id + u64::from(range.count))
     }
 
     /// Returns messages that are moving to another queue, ordered by sequence number, up to about `bytes_max` bytes.
@@ -474,8 +590,14 @@ impl Queue {
 
         self.ranges.advance(now);
 
-        let first_ms = self.ranges.expiries.first().map_or(u64::MAX, |(expiry_ms, _)| *expiry_ms);
-        let overdue_ms = now.log_ms.saturating_sub(first_ms.max(self.meta.changed_ms));
+        let first_ms = self
+            .ranges
+            .expiries
+            .first()
+            .map_or(u64::MAX, |(expiry_ms, _)| *expiry_ms);
+        let overdue_ms = now
+            .log_ms
+            .saturating_sub(first_ms.max(self.meta.changed_ms));
         if overdue_ms < OVERDUE_MS_MIN {
             self.grace_until_ms = None;
         } else {
@@ -485,7 +607,9 @@ impl Queue {
     }
 
     fn grace_left_ms(&self, now: ClockReading) -> u64 {
-        self.grace_until_ms.unwrap_or_default().saturating_sub(now.monotonic_ms)
+        self.grace_until_ms
+            .unwrap_or_default()
+            .saturating_sub(now.monotonic_ms)
     }
 
     /// Returns the events that the leader must write without a client's request. They remove expired messages, and move
@@ -494,17 +618,27 @@ impl Queue {
         &self,
         now: ClockReading,
     ) -> impl Iterator<Item = QueueEvent> + use<> {
-        let expired = self.ranges.expiries.range(..=(now.log_ms, u64::MAX)).map(|(_, id)| *id);
-        let expired = if self.grace_left_ms(now) > 0 { None } else { self.id_ranges(expired) };
-        let remove =
-            expired.map(|messages| QueueEvent::Remove { messages, reason: RemovalReason::Expired });
-        let exhausted = self.id_ranges(self.ranges.exhausted.iter().copied()).map(|messages| {
-            QueueEvent::Move {
+        let expired = self
+            .ranges
+            .expiries
+            .range(..=(now.log_ms, u64::MAX))
+            .map(|(_, id)| *id);
+        let expired = if self.grace_left_ms(now) > 0 {
+            None
+        } else {
+            self.id_ranges(expired)
+        };
+        let remove = expired.map(|messages| QueueEvent::Remove {
+            messages,
+            reason: RemovalReason::Expired,
+        });
+        let exhausted = self
+            .id_ranges(self.ranges.exhausted.iter().copied())
+            .map(|messages| QueueEvent::Move {
                 messages,
                 to: self.settings.dead_letter_queue_for(&self.name),
                 is_dead_letter: true,
-            }
-        });
+            });
         remove.into_iter().chain(exhausted)
     }
 
@@ -512,7 +646,11 @@ impl Queue {
     /// delayed messages with an id below `below`.
     #[must_use]
     pub fn redrivable(&self, below: u64) -> Option<Vec<IdRange>> {
-        let waiting = self.ranges.by_id.range(..below).filter(|(_, range)| range.meta.is_waiting());
+        let waiting = self
+            .ranges
+            .by_id
+            .range(..below)
+            .filter(|(_, range)| range.meta.is_waiting());
         self.id_ranges(waiting.map(|(id, _)| *id))
     }
 
@@ -527,11 +665,17 @@ impl Queue {
     /// Returns the milliseconds until the next delay, timeout or time to live ends.
     #[must_use]
     pub fn next_deadline_ms(&self, now: ClockReading) -> Option<u64> {
-        let RangeIndex { timers, expiries, .. } = &self.ranges;
-        let timer = timers.first().map(|(deadline, _)| deadline.saturating_sub(now.monotonic_ms));
-        let expiry = expiries
+        let RangeIndex {
+            timers, expiries, ..
+        } = &self.ranges;
+        let timer = timers
             .first()
-            .map(|(deadline, _)| deadline.saturating_sub(now.log_ms).max(self.grace_left_ms(now)));
+            .map(|(deadline, _)| deadline.saturating_sub(now.monotonic_ms));
+        let expiry = expiries.first().map(|(deadline, _)| {
+            deadline
+                .saturating_sub(now.log_ms)
+                .max(self.grace_left_ms(now))
+        });
         timer.into_iter().chain(expiry).min()
     }
 }

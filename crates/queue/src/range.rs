@@ -114,8 +114,11 @@ impl MessageRange {
     /// Keeps the first `count` messages, and returns the others.
     pub fn split(&mut self, count: u32) -> Self {
         let bytes = self.bytes_of(count);
-        let rest =
-            Self { count: self.count - count, bytes: self.bytes - bytes, meta: self.meta.clone() };
+        let rest = Self {
+            count: self.count - count,
+            bytes: self.bytes - bytes,
+            meta: self.meta.clone(),
+        };
         (self.count, self.bytes) = (count, bytes);
         rest
     }
@@ -134,7 +137,11 @@ impl MessageRange {
 impl MessageMeta {
     /// Sets a delay that begins at the log time `time_ms`. A delay of 0 removes it.
     pub fn set_delay(&mut self, time_ms: u64, delay_ms: u32) {
-        self.due_ms = if delay_ms == 0 { 0 } else { time_ms + u64::from(delay_ms) };
+        self.due_ms = if delay_ms == 0 {
+            0
+        } else {
+            time_ms + u64::from(delay_ms)
+        };
         self.delay_ms = delay_ms;
     }
 
@@ -142,9 +149,9 @@ impl MessageMeta {
     pub fn start_timer(&mut self, now: ClockReading) {
         self.visibility = match self.state {
             MessageState::Moving(_) => Visibility::Moving,
-            MessageState::InFlight { visibility_timeout_ms } => {
-                Visibility::InFlightUntil(now.deadline_after(visibility_timeout_ms.into()))
-            }
+            MessageState::InFlight {
+                visibility_timeout_ms,
+            } => Visibility::InFlightUntil(now.deadline_after(visibility_timeout_ms.into())),
             // The wait is limited to `delay_ms`, because `due_ms` may come from a clock that is ahead of this one.
             MessageState::Waiting => match self.due_ms.saturating_sub(now.log_ms) {
                 0 => Visibility::Ready,
@@ -155,7 +162,10 @@ impl MessageMeta {
 
     /// Whether the messages are ready or delayed, according to this broker's timers.
     pub const fn is_waiting(&self) -> bool {
-        matches!(self.visibility, Visibility::Ready | Visibility::DelayedUntil(_))
+        matches!(
+            self.visibility,
+            Visibility::Ready | Visibility::DelayedUntil(_)
+        )
     }
 
     pub const fn is_in_flight(&self) -> bool {

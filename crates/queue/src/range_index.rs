@@ -35,8 +35,9 @@ impl QueueLimits {
     /// Returns the log time at which the messages expire, or `None` if they have no time to live.
     pub fn expiry(self, meta: &MessageMeta) -> Option<u64> {
         let message_expiry = (meta.expires_ms > 0).then_some(meta.expires_ms);
-        let queue_expiry =
-            self.ttl_ms.map(|ttl_ms| ttl_ms.saturating_add((meta.sent_s + 1) * 1000));
+        let queue_expiry = self
+            .ttl_ms
+            .map(|ttl_ms| ttl_ms.saturating_add((meta.sent_s + 1) * 1000));
         message_expiry.into_iter().chain(queue_expiry).min()
     }
 }
@@ -65,8 +66,13 @@ pub(crate) struct RangeIndex {
 impl RangeIndex {
     /// Builds the indexes for ranges that are in the order of their ids.
     pub fn new(limits: QueueLimits, ranges: impl IntoIterator<Item = (u64, MessageRange)>) -> Self {
-        let mut this = Self { limits, ..Self::default() };
-        ranges.into_iter().for_each(|(id, range)| this.insert(id, range));
+        let mut this = Self {
+            limits,
+            ..Self::default()
+        };
+        ranges
+            .into_iter()
+            .for_each(|(id, range)| this.insert(id, range));
         this
     }
 
@@ -74,12 +80,17 @@ impl RangeIndex {
     pub fn overlapping(&self, ids: Range<u64>) -> impl Iterator<Item = (u64, &MessageRange)> {
         let previous = self.by_id.range(..ids.start).next_back();
         let previous = previous.filter(|(id, range)| **id + u64::from(range.count) > ids.start);
-        previous.into_iter().chain(self.by_id.range(ids)).map(|(id, range)| (*id, range))
+        previous
+            .into_iter()
+            .chain(self.by_id.range(ids))
+            .map(|(id, range)| (*id, range))
     }
 
     /// Returns the ranges of a message group, oldest first.
     pub fn group_ranges(&self, group: u64) -> impl Iterator<Item = (u64, &MessageRange)> {
-        self.groups.range((group, 0)..=(group, u64::MAX)).map(|(_, id)| (*id, &self.by_id[id]))
+        self.groups
+            .range((group, 0)..=(group, u64::MAX))
+            .map(|(_, id)| (*id, &self.by_id[id]))
     }
 
     /// Removes and returns the messages that have one of these ids and match `predicate`.
@@ -88,11 +99,15 @@ impl RangeIndex {
         ids: Range<u64>,
         predicate: impl Fn(&MessageMeta) -> bool,
     ) -> Vec<(u64, MessageRange)> {
-        let found = self.overlapping(ids.clone()).filter(|(_, range)| predicate(&range.meta));
+        let found = self
+            .overlapping(ids.clone())
+            .filter(|(_, range)| predicate(&range.meta));
         let found: Vec<_> = found.map(|(id, _)| id).collect();
         let mut extracted = Vec::with_capacity(found.len());
         for mut id in found {
-            let Some(mut range) = self.remove(id) else { continue };
+            let Some(mut range) = self.remove(id) else {
+                continue;
+            };
             if id < ids.start {
                 let rest = range.split((ids.start - id) as u32);
                 self.insert(id, std::mem::replace(&mut range, rest));
@@ -155,7 +170,11 @@ impl RangeIndex {
     /// The caller updates `ready` and `groups`.
     fn update_indexes(&mut self, id: u64, meta: &MessageMeta, is_added: bool) {
         fn set<T: Ord>(index: &mut BTreeSet<T>, key: T, is_added: bool) {
-            let _ = if is_added { index.insert(key) } else { index.remove(&key) };
+            let _ = if is_added {
+                index.insert(key)
+            } else {
+                index.remove(&key)
+            };
         }
         if let Visibility::DelayedUntil(until) | Visibility::InFlightUntil(until) = meta.visibility
         {

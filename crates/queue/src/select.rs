@@ -62,7 +62,13 @@ impl<'a> MessageSelector<'a> {
     pub fn new(queue: &'a Queue, now: ClockReading) -> Self {
         let ranges = &queue.ranges;
         let capacity = IN_FLIGHT_MAX.saturating_sub(ranges.counts.in_flight);
-        Self { ranges, now, ready: ranges.ready.iter(), next: None, capacity }
+        Self {
+            ranges,
+            now,
+            ready: ranges.ready.iter(),
+            next: None,
+            capacity,
+        }
     }
 
     /// Returns up to `max` messages for one worker, in the order of their ids. With `whole_groups` the worker may get
@@ -91,8 +97,11 @@ impl<'a> MessageSelector<'a> {
                 break;
             }
         }
-        self.capacity -=
-            selection.receipts.iter().map(|receipt| u64::from(receipt.count)).sum::<u64>();
+        self.capacity -= selection
+            .receipts
+            .iter()
+            .map(|receipt| u64::from(receipt.count))
+            .sum::<u64>();
         selection.receipts.sort_unstable();
         selection.receipts
     }
@@ -120,14 +129,18 @@ impl<'a> MessageSelector<'a> {
     fn is_deliverable(&self, meta: &MessageMeta) -> bool {
         let limits = self.ranges.limits;
         limits.is_ready(meta)
-            && limits.expiry(meta).is_none_or(|expiry_ms| expiry_ms > self.now.log_ms)
+            && limits
+                .expiry(meta)
+                .is_none_or(|expiry_ms| expiry_ms > self.now.log_ms)
     }
 
     /// Whether any message of the group is in flight. Checking the first message is not enough, because a worker may
     /// have received several messages and returned only the first.
     fn has_in_flight(&self, group: u64) -> bool {
-        let mut delivered =
-            self.ranges.group_ranges(group).take_while(|(_, range)| range.meta.attempts > 0);
+        let mut delivered = self
+            .ranges
+            .group_ranges(group)
+            .take_while(|(_, range)| range.meta.attempts > 0);
         delivered.any(|(_, range)| matches!(range.meta.visibility, Visibility::InFlightUntil(_)))
     }
 }

@@ -59,13 +59,28 @@ impl QueueTable {
                 }
             }
             QueueTopic::State => {
-                match (serde_json::from_slice(record.payload), self.queues.get_mut(name)) {
-                    (Ok(QueueEvent::Settings { settings, expected_offset: None }), None) => {
+                match (
+                    serde_json::from_slice(record.payload),
+                    self.queues.get_mut(name),
+                ) {
+                    (
+                        Ok(QueueEvent::Settings {
+                            settings,
+                            expected_offset: None,
+                        }),
+                        None,
+                    ) => {
                         if let Some(queue) = create_queue(&mut self.queues, name, offset, time_ms) {
                             queue.configure(settings, offset, time_ms);
                         }
                     }
-                    (Ok(QueueEvent::Settings { settings, expected_offset }), Some(queue)) => {
+                    (
+                        Ok(QueueEvent::Settings {
+                            settings,
+                            expected_offset,
+                        }),
+                        Some(queue),
+                    ) => {
                         if expected_offset == Some(queue.changed()) {
                             queue.configure(settings, offset, time_ms);
                         }
@@ -104,18 +119,23 @@ impl QueueTable {
     /// Returns the id of the message that used a deduplication id first.
     #[must_use]
     pub fn dedup_original_id(&self, name: &QueueName, dedup: &[u8]) -> Option<u64> {
-        self.dedup.original_id(self.queues.get(name)?.created(), dedup)
+        self.dedup
+            .original_id(self.queues.get(name)?.created(), dedup)
     }
 
     /// Marks messages as ready if their delay or visibility timeout has passed.
     pub fn advance(&mut self, now: ClockReading) {
-        self.queues.values_mut().for_each(|queue| queue.advance(now));
+        self.queues
+            .values_mut()
+            .for_each(|queue| queue.advance(now));
     }
 
     /// Restarts the visibility timeout of every in-flight message. A new leader does this, because it does not know
     /// when the previous leader delivered the messages.
     pub fn restart_timeouts(&mut self, now: ClockReading) {
-        self.queues.values_mut().for_each(|queue| queue.ranges.restart_timeouts(now));
+        self.queues
+            .values_mut()
+            .for_each(|queue| queue.ranges.restart_timeouts(now));
     }
 
     /// Returns the size of all unacknowledged messages.
@@ -201,7 +221,11 @@ impl QueueTable {
                 .map_err(invalid_data_error)
         });
         let queues = queues.collect::<io::Result<_>>()?;
-        Ok(Self { queues, dedup: DedupWindow::new(dedup_entries), end })
+        Ok(Self {
+            queues,
+            dedup: DedupWindow::new(dedup_entries),
+            end,
+        })
     }
 }
 
@@ -212,9 +236,16 @@ fn create_queue<'a>(
     time_ms: u64,
 ) -> Option<&'a mut Queue> {
     let name: QueueName = name.parse().ok()?;
-    Some(queues.entry(name.clone()).or_insert_with(|| Queue::new(name, offset, time_ms)))
+    Some(
+        queues
+            .entry(name.clone())
+            .or_insert_with(|| Queue::new(name, offset, time_ms)),
+    )
 }
 
 fn invalid_data_error(error: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the state of the queues: {error}"))
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("the state of the queues: {error}"),
+    )
 }

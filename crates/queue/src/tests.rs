@@ -25,25 +25,36 @@ fn jobs() -> QueueName {
 }
 
 fn receipts(text: &str) -> Vec<Receipt> {
-    text.split_terminator(' ').map(|one| one.parse().expect("a receipt")).collect()
+    text.split_terminator(' ')
+        .map(|one| one.parse().expect("a receipt"))
+        .collect()
 }
 
 fn headers(pairs: &[(&str, &str)]) -> RecordAttributesBuf {
     let mut attributes = RecordAttributesBuf::default();
-    pairs.iter().for_each(|(name, value)| attributes.push(name, value.as_bytes()));
+    pairs
+        .iter()
+        .for_each(|(name, value)| attributes.push(name, value.as_bytes()));
     attributes
 }
 
 impl TestPartition {
     fn now(&self) -> ClockReading {
-        ClockReading { log_ms: 1_000_000 + self.ms, monotonic_ms: self.ms }
+        ClockReading {
+            log_ms: 1_000_000 + self.ms,
+            monotonic_ms: self.ms,
+        }
     }
 
     fn replay(&self, table: &mut QueueTable, offsets: std::ops::Range<usize>) {
         for offset in offsets {
             let (topic, key, payload, attributes, time_us) = &self.log[offset];
             let record = Record::new(topic, key, payload);
-            let record = Record { time_us: *time_us, attributes: attributes.get(), ..record };
+            let record = Record {
+                time_us: *time_us,
+                attributes: attributes.get(),
+                ..record
+            };
             table.apply(offset as u64, &record, self.now());
         }
     }
@@ -56,7 +67,13 @@ impl TestPartition {
         attributes: RecordAttributesBuf,
     ) {
         let time_us = self.now().log_ms * 1000;
-        self.log.push((topic.name_for(&jobs()), key.into(), payload, attributes, time_us));
+        self.log.push((
+            topic.name_for(&jobs()),
+            key.into(),
+            payload,
+            attributes,
+            time_us,
+        ));
         let mut table = std::mem::take(&mut self.table);
         self.replay(&mut table, self.log.len() - 1..self.log.len());
         self.table = table;
@@ -67,7 +84,12 @@ impl TestPartition {
     }
 
     fn write(&mut self, event: &QueueEvent) -> Vec<bool> {
-        self.append(QueueTopic::State, "", event.encode(), RecordAttributesBuf::default());
+        self.append(
+            QueueTopic::State,
+            "",
+            event.encode(),
+            RecordAttributesBuf::default(),
+        );
         self.table.confirms(&jobs(), event)
     }
 
@@ -79,13 +101,18 @@ impl TestPartition {
     fn advance(&mut self, ms: u64) {
         self.ms += ms;
         self.table.advance(self.now());
-        let events: Vec<_> =
-            self.table.iter().flat_map(|queue| queue.maintenance_events(self.now())).collect();
+        let events: Vec<_> = self
+            .table
+            .iter()
+            .flat_map(|queue| queue.maintenance_events(self.now()))
+            .collect();
         events.iter().for_each(|event| drop(self.write(event)));
     }
 
     fn pick(&mut self, max: u32, whole_groups: bool) -> Vec<Receipt> {
-        let Some(queue) = self.table.get("jobs") else { return Vec::new() };
+        let Some(queue) = self.table.get("jobs") else {
+            return Vec::new();
+        };
         let messages = MessageSelector::new(queue, self.now()).pick(max, whole_groups);
         self.write(&QueueEvent::Assign {
             messages: messages.clone(),
@@ -96,7 +123,11 @@ impl TestPartition {
     }
 
     fn receive(&mut self, max: u32) -> String {
-        self.pick(max, false).iter().map(Receipt::to_string).collect::<Vec<_>>().join(" ")
+        self.pick(max, false)
+            .iter()
+            .map(Receipt::to_string)
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     fn ack(&mut self, text: &str) -> Vec<bool> {
@@ -104,7 +135,11 @@ impl TestPartition {
     }
 
     fn nack(&mut self, text: &str, delay_ms: u32, reason: &str) -> Vec<bool> {
-        self.write(&QueueEvent::Nack { messages: receipts(text), delay_ms, reason: reason.into() })
+        self.write(&QueueEvent::Nack {
+            messages: receipts(text),
+            delay_ms,
+            reason: reason.into(),
+        })
     }
 
     fn change_visibility(&mut self, text: &str, visibility_timeout_ms: u32) -> Vec<bool> {
@@ -116,8 +151,14 @@ impl TestPartition {
     }
 
     fn counts(&self) -> [u64; 5] {
-        let QueueCounts { ready, delayed, in_flight, moving, done, .. } =
-            self.queue().view(PartitionId(0)).counts;
+        let QueueCounts {
+            ready,
+            delayed,
+            in_flight,
+            moving,
+            done,
+            ..
+        } = self.queue().view(PartitionId(0)).counts;
         [ready, delayed, in_flight, moving, done]
     }
 }
@@ -130,7 +171,10 @@ fn with_messages(groups: &[&str]) -> TestPartition {
 
 #[test]
 fn a_clock_set_back_does_not_extend_a_delay() {
-    let mut partition = TestPartition { ms: 3_600_000, ..TestPartition::default() };
+    let mut partition = TestPartition {
+        ms: 3_600_000,
+        ..TestPartition::default()
+    };
     partition.send("", &[("$delay", "50")]);
     let saved = partition.table.save().expect("saved");
     partition.ms = 0;
@@ -202,7 +246,11 @@ fn a_group_is_delivered_in_order_and_blocks_no_other_group() {
     partition.ack("0.2");
     assert_eq!(partition.pick(9, true), receipts("1.1 3.1"));
     partition.nack("1.1", 0, "");
-    assert_eq!(partition.receive(9), "", "a later message of the group is still in flight");
+    assert_eq!(
+        partition.receive(9),
+        "",
+        "a later message of the group is still in flight"
+    );
 }
 
 #[test]
@@ -217,20 +265,40 @@ fn a_failing_message_is_isolated_and_then_dead_lettered() {
         partition.nack(attempt, 0, "exit\n1");
     }
     partition.advance(0);
-    assert_eq!((partition.receive(9).as_str(), partition.ack("0.5")), ("1.3", vec![false]));
-    let [MessageSlice { moving: Some(moving), .. }] = &partition.queue().moving(1)[..] else {
+    assert_eq!(
+        (partition.receive(9).as_str(), partition.ack("0.5")),
+        ("1.3", vec![false])
+    );
+    let [
+        MessageSlice {
+            moving: Some(moving),
+            ..
+        },
+    ] = &partition.queue().moving(1)[..]
+    else {
         panic!()
     };
-    assert_eq!((moving.sequence(0), moving.to.clone()), (1, jobs().dead_letter_queue()));
+    assert_eq!(
+        (moving.sequence(0), moving.to.clone()),
+        (1, jobs().dead_letter_queue())
+    );
     let (lines, reason) = partition.queue().history(0).expect("a history");
-    assert!(lines.starts_with("1 1000101 the visibility timeout passed\n2 "), "{lines}");
+    assert!(
+        lines.starts_with("1 1000101 the visibility timeout passed\n2 "),
+        "{lines}"
+    );
     assert_eq!((lines.lines().count(), reason), (5, "exit 1"));
 }
 
 #[test]
 fn delay_expiry_and_deduplication_follow_the_headers() {
     let mut partition = TestPartition::default();
-    for pair in [("$delay", "50"), ("$ttl", "20"), ("$dedup", "k"), ("$dedup", "k")] {
+    for pair in [
+        ("$delay", "50"),
+        ("$ttl", "20"),
+        ("$dedup", "k"),
+        ("$dedup", "k"),
+    ] {
         partition.send("", &[pair]);
     }
     assert_eq!(partition.counts(), [2, 1, 0, 0, 0]);
@@ -240,8 +308,16 @@ fn delay_expiry_and_deduplication_follow_the_headers() {
     partition.advance(300_000);
     partition.send("", &[("$dedup", "k")]);
     assert_eq!(partition.receive(9), "0.1 2.1 5.1");
-    for invalid in [("$delay", "-1"), ("$ttl", "0"), ("$dedup", ""), ("$from", "other")] {
-        assert!(SendOptions::check(headers(&[invalid]).get()).is_err(), "{invalid:?}");
+    for invalid in [
+        ("$delay", "-1"),
+        ("$ttl", "0"),
+        ("$dedup", ""),
+        ("$from", "other"),
+    ] {
+        assert!(
+            SendOptions::check(headers(&[invalid]).get()).is_err(),
+            "{invalid:?}"
+        );
     }
 }
 
@@ -250,7 +326,10 @@ fn a_clock_that_is_far_ahead_removes_messages_only_after_a_grace_period() {
     let mut partition = TestPartition::default();
     partition.send("", &[("$ttl", "86400000")]);
     let mut removes = |log_ms, monotonic_ms| {
-        let now = ClockReading { log_ms, monotonic_ms };
+        let now = ClockReading {
+            log_ms,
+            monotonic_ms,
+        };
         partition.table.advance(now);
         partition.queue().maintenance_events(now).count() > 0
     };
@@ -266,8 +345,11 @@ fn in_flight_messages_are_limited() {
     let mut partition = with_messages(&vec![""; IN_FLIGHT_MAX as usize + 1]);
     while !partition.receive(10_000).is_empty() {}
     assert_eq!(partition.counts(), [1, 0, IN_FLIGHT_MAX, 0, 0]);
-    let capacity =
-        |name, bytes| partition.table.remaining_capacity(name, 0, bytes, partition.now());
+    let capacity = |name, bytes| {
+        partition
+            .table
+            .remaining_capacity(name, 0, bytes, partition.now())
+    };
     assert_eq!(capacity("jobs", 40_000_000), Ok(10_000_000 - 100_001 * 65));
     assert!(capacity("jobs", 26_000_000).is_err());
     assert!(capacity("other", 13_000_000).is_err());
@@ -276,7 +358,12 @@ fn in_flight_messages_are_limited() {
 #[test]
 fn a_large_message_keeps_its_size_when_adjacent_small_ones_are_acked() {
     let mut partition = with_messages(&[""; 100]);
-    partition.append(QueueTopic::Messages, "", vec![0; 1 << 20], RecordAttributesBuf::default());
+    partition.append(
+        QueueTopic::Messages,
+        "",
+        vec![0; 1 << 20],
+        RecordAttributesBuf::default(),
+    );
     assert_eq!(partition.receive(100), "0-99.1");
     partition.ack("0-99.1");
     assert_eq!(partition.table.bytes(), (1 << 20) + 64);
@@ -287,23 +374,43 @@ fn settings_change_only_at_the_expected_offset() {
     let mut partition = TestPartition::default();
     let mut set = |visibility_timeout_ms, expected_offset| {
         partition.write(&QueueEvent::Settings {
-            settings: QueueSettings { visibility_timeout_ms, ..QueueSettings::default() },
+            settings: QueueSettings {
+                visibility_timeout_ms,
+                ..QueueSettings::default()
+            },
             expected_offset,
         })
     };
-    let results = [set(1, Some(0)), set(2, None), set(3, None), set(4, Some(1)), set(5, Some(1))];
+    let results = [
+        set(1, Some(0)),
+        set(2, None),
+        set(3, None),
+        set(4, Some(1)),
+        set(5, Some(1)),
+    ];
     assert_eq!(results.concat(), [false, true, false, true, false]);
 }
 
 #[test]
 fn new_messages_are_assigned_in_their_batch_unless_older_ones_are_ready() {
     let mut partition = with_messages(&["busy"]);
-    let (mut batch, topic, delayed) =
-        (RecordBatchBuilder::new(), jobs().topic(), headers(&[("$delay", "9")]));
-    for (topic, key) in [("other", ""), (&topic, "busy"), (&topic, "a"), (&topic, "a")] {
+    let (mut batch, topic, delayed) = (
+        RecordBatchBuilder::new(),
+        jobs().topic(),
+        headers(&[("$delay", "9")]),
+    );
+    for (topic, key) in [
+        ("other", ""),
+        (&topic, "busy"),
+        (&topic, "a"),
+        (&topic, "a"),
+    ] {
         batch.push(&Record::new(topic, key.as_bytes(), b""));
     }
-    batch.push(&Record { attributes: delayed.get(), ..Record::new(&topic, b"", b"") });
+    batch.push(&Record {
+        attributes: delayed.get(),
+        ..Record::new(&topic, b"", b"")
+    });
     batch.push(&Record::new(&topic, b"", b""));
     let batch = batch.finish();
     assert!(EarlyAssigner::new(&partition.table, &jobs(), &batch, 9).is_empty());
@@ -326,8 +433,10 @@ fn run_steps(steps: &[(u8, u8)], apply_twice: bool) -> TestPartition {
             0..=2 => {
                 (0..=n % 4).for_each(|_| partition.send(["", "a", "b"][usize::from(action)], &[]))
             }
-            3 => partition
-                .send("", &[[("$delay", "70"), ("$ttl", "70"), ("$dedup", "k")][n as usize % 3]]),
+            3 => partition.send(
+                "",
+                &[[("$delay", "70"), ("$ttl", "70"), ("$dedup", "k")][n as usize % 3]],
+            ),
             4..=6 => receipts_issued.extend(partition.pick(u32::from(n % 5) + 1, action == 6)),
             7 => drop(partition.write(&QueueEvent::Ack(messages))),
             8 => drop(partition.nack(&receipt.to_string(), u32::from(n % 2) * 70, "why")),
@@ -350,15 +459,26 @@ fn run_steps(steps: &[(u8, u8)], apply_twice: bool) -> TestPartition {
                     ..QueueSettings::default()
                 };
                 let expected_offset = partition.table.get("jobs").map(Queue::changed);
-                partition.write(&QueueEvent::Settings { settings, expected_offset });
+                partition.write(&QueueEvent::Settings {
+                    settings,
+                    expected_offset,
+                });
             }
         }
-        let written = if apply_twice { partition.log[before..].to_vec() } else { Vec::new() };
+        let written = if apply_twice {
+            partition.log[before..].to_vec()
+        } else {
+            Vec::new()
+        };
         for (_, _, payload, ..) in written {
             if let Ok(event) = serde_json::from_slice(&payload) {
                 let state = describe(&partition.table);
                 partition.write(&event);
-                assert_eq!(describe(&partition.table), state, "{event:?} is applied twice");
+                assert_eq!(
+                    describe(&partition.table),
+                    state,
+                    "{event:?} is applied twice"
+                );
             }
         }
     }
@@ -370,7 +490,10 @@ fn describe(table: &QueueTable) -> Vec<String> {
     let mut lines = Vec::new();
     for queue in table.iter() {
         let view = queue.view(PartitionId(0));
-        lines.push(format!("{:?} {} {:?}", view.settings, view.counts.sent, queue.failures));
+        lines.push(format!(
+            "{:?} {} {:?}",
+            view.settings, view.counts.sent, queue.failures
+        ));
         for (first, range) in &queue.ranges.by_id {
             for id in IdRange(*first, range.count).range() {
                 let mut meta = range::MessageMeta {

@@ -26,7 +26,11 @@ pub struct AccountPermit {
 impl AccountSemaphore {
     /// Creates a semaphore with `total` permits, of which one account may hold `per_account`.
     pub fn new(total: usize, per_account: usize) -> Self {
-        Self { total: Arc::new(Semaphore::new(total)), per_account, accounts: Mutex::default() }
+        Self {
+            total: Arc::new(Semaphore::new(total)),
+            per_account,
+            accounts: Mutex::default(),
+        }
     }
 
     /// Waits for a permit.
@@ -34,16 +38,24 @@ impl AccountSemaphore {
     pub async fn acquire(&self, account: &str) -> AccountPermit {
         // Acquiring fails only if a semaphore is closed, and these never are.
         let account_permit = self.account_semaphore(account).acquire_owned().await.ok();
-        AccountPermit { _permits: [account_permit, self.total.clone().acquire_owned().await.ok()] }
+        AccountPermit {
+            _permits: [
+                account_permit,
+                self.total.clone().acquire_owned().await.ok(),
+            ],
+        }
     }
 
     fn account_semaphore(&self, account: &str) -> Arc<Semaphore> {
         let mut accounts = self.accounts.lock();
-        accounts.get(account).and_then(Weak::upgrade).unwrap_or_else(|| {
-            accounts.retain(|_, semaphore| semaphore.strong_count() > 0);
-            let semaphore = Arc::new(Semaphore::new(self.per_account));
-            accounts.insert(account.to_owned(), Arc::downgrade(&semaphore));
-            semaphore
-        })
+        accounts
+            .get(account)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| {
+                accounts.retain(|_, semaphore| semaphore.strong_count() > 0);
+                let semaphore = Arc::new(Semaphore::new(self.per_account));
+                accounts.insert(account.to_owned(), Arc::downgrade(&semaphore));
+                semaphore
+            })
     }
 }

@@ -69,7 +69,10 @@ pub async fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let work: BoxedWork = Box::new(|| Box::new(work()));
-    tokio::task::spawn_blocking(work).await.map(unbox).map_err(io::Error::other)
+    tokio::task::spawn_blocking(work)
+        .await
+        .map(unbox)
+        .map_err(io::Error::other)
 }
 
 /// Runs blocking work on another thread, where it may call [`block_on`]. Its token is cancelled if the returned future is
@@ -79,14 +82,18 @@ pub(crate) async fn run_cancellable<T: Send + 'static>(
 ) -> Result<T, StoreError> {
     let cancelled = CancellationToken::new();
     let _cancel_on_drop = cancelled.clone().drop_guard();
-    run_on_thread(Box::new(|| Box::new(work(cancelled)))).await.map(unbox)
+    run_on_thread(Box::new(|| Box::new(work(cancelled))))
+        .await
+        .map(unbox)
 }
 
 #[boxed]
 async fn run_on_thread(work: BoxedWork) -> Result<BoxedOutput, StoreError> {
     let result = match Handle::current().runtime_flavor() {
         RuntimeFlavor::CurrentThread => coroutine::run(work).await,
-        _ => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),
+        _ => tokio::task::spawn_blocking(work)
+            .await
+            .map_err(io::Error::other),
     };
     result.map_err(|error| StoreError::Internal(format!("the request has failed: {error}")))
 }

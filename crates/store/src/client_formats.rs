@@ -37,7 +37,12 @@ pub fn kafka_members_renewal_ms(session_ms: u64) -> u64 {
 
 /// Parses the value of a state. An MQTT session has an empty value until it is first saved.
 pub(crate) fn parse<T: DeserializeOwned>(state: &ClientState) -> Result<T, StoreError> {
-    serde_json::from_str(if state.value.is_empty() { "{}" } else { &state.value }).map_err(invalid)
+    serde_json::from_str(if state.value.is_empty() {
+        "{}"
+    } else {
+        &state.value
+    })
+    .map_err(invalid)
 }
 
 /// Returns `state` with another value.
@@ -45,11 +50,16 @@ pub(crate) fn with_value(
     state: &ClientState,
     value: &impl Serialize,
 ) -> Result<ClientState, StoreError> {
-    Ok(ClientState { value: serde_json::to_string(value).map_err(invalid)?, ..state.clone() })
+    Ok(ClientState {
+        value: serde_json::to_string(value).map_err(invalid)?,
+        ..state.clone()
+    })
 }
 
 fn invalid(error: serde_json::Error) -> StoreError {
-    StoreError::Internal(format!("the saved state of a consumer is not valid: {error}"))
+    StoreError::Internal(format!(
+        "the saved state of a consumer is not valid: {error}"
+    ))
 }
 
 /// Maps a topic or pattern, and then a partition id, to the committed offset and its metadata.
@@ -58,7 +68,9 @@ pub(crate) type KafkaOffsets = BTreeMap<Pattern, BTreeMap<u32, (i64, String)>>;
 /// Returns the committed offsets of one topic or pattern. A negative offset stands for none.
 pub(crate) fn kafka_positions(offsets: &BTreeMap<u32, (i64, String)>) -> PartitionOffsets {
     let valid = offsets.iter().filter(|(_, (offset, _))| *offset >= 0);
-    valid.map(|(id, (offset, _))| (PartitionId(*id), Offset(offset.cast_unsigned()))).collect()
+    valid
+        .map(|(id, (offset, _))| (PartitionId(*id), Offset(offset.cast_unsigned())))
+        .collect()
 }
 
 /// Whether the saved members of a Kafka group may still be alive.
@@ -71,7 +83,11 @@ pub(crate) fn has_kafka_members(state: &ClientState, now_ms: u64) -> Result<bool
     struct KafkaMember {
         session_ms: u64,
     }
-    let session_ms = parse::<KafkaGroup>(state)?.members.iter().map(|it| it.session_ms).max();
+    let session_ms = parse::<KafkaGroup>(state)?
+        .members
+        .iter()
+        .map(|it| it.session_ms)
+        .max();
     let age_ms = now_ms.saturating_sub(state.since_ms);
     Ok(session_ms.is_some_and(|session_ms| age_ms / 2 < kafka_members_renewal_ms(session_ms)))
 }
@@ -103,9 +119,15 @@ impl MqttSession {
     /// Returns the number of messages that the client gets again when it reconnects. Those of a shared subscription
     /// return to their group instead.
     pub fn in_flight(&self) -> u64 {
-        let sent = self.other.get("sent").and_then(Value::as_array).into_iter().flatten();
+        let sent = self
+            .other
+            .get("sent")
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten();
         // The source is an object for a shared subscription, and is missing once the client has the message.
-        sent.filter(|message| message["delivery"]["source"].is_string()).count() as u64
+        sent.filter(|message| message["delivery"]["source"].is_string())
+            .count() as u64
     }
 }
 

@@ -88,12 +88,17 @@ pub fn has_peers(disk: &dyn Disk, dir: &Path) -> bool {
 /// When the file cannot be written.
 pub fn set_restored(disk: &dyn Disk, dir: &Path, is_restored: bool) -> io::Result<()> {
     let bytes = read(disk, &dir.join(IDENTITY_FILE)).unwrap_or_default();
-    let Ok(identity) = serde_json::from_slice(&bytes) else { return Ok(()) };
+    let Ok(identity) = serde_json::from_slice(&bytes) else {
+        return Ok(());
+    };
     replace_file(
         disk,
         dir,
         IDENTITY_FILE,
-        &[&serde_json::to_vec(&BrokerIdentity { is_restored, ..identity })?],
+        &[&serde_json::to_vec(&BrokerIdentity {
+            is_restored,
+            ..identity
+        })?],
     )
 }
 
@@ -105,7 +110,9 @@ pub fn set_restored(disk: &dyn Disk, dir: &Path, is_restored: bool) -> io::Resul
 pub fn check_format(disk: &dyn Disk, dir: &Path) -> Result<(), DataDirError> {
     let identity = read(disk, &dir.join(IDENTITY_FILE)).unwrap_or_default();
     let checked = if let Ok(StoredFormat { format_version }) = serde_json::from_slice(&identity) {
-        format_version.ok_or(FormatError::Older).and_then(check_format_version)
+        format_version
+            .ok_or(FormatError::Older)
+            .and_then(check_format_version)
     } else if let Ok(Some((_, checkpoint))) = read_checkpoint(disk, &dir.join(METADATA_DIR))
         && let Ok(state) = state_of_checkpoint(&checkpoint)
     {
@@ -114,7 +121,10 @@ pub fn check_format(disk: &dyn Disk, dir: &Path) -> Result<(), DataDirError> {
         Ok(())
     };
 
-    checked.map_err(|cause| DataDirError::Format { dir: dir.to_owned(), cause })
+    checked.map_err(|cause| DataDirError::Format {
+        dir: dir.to_owned(),
+        cause,
+    })
 }
 
 /// The part of `broker.json` that can be decoded in every format.
@@ -264,8 +274,15 @@ impl DataDir {
     ) -> Result<Self, DataDirError> {
         check_format(&*disk, dir)?;
 
-        let failed = |what| move |cause| DataDirError::Io { dir: dir.to_owned(), what, cause };
-        disk.create_dir_all(dir).map_err(failed("it cannot be created"))?;
+        let failed = |what| {
+            move |cause| DataDirError::Io {
+                dir: dir.to_owned(),
+                what,
+                cause,
+            }
+        };
+        disk.create_dir_all(dir)
+            .map_err(failed("it cannot be created"))?;
         let lock = lock(&*disk, dir)?;
         let path = dir.join(IDENTITY_FILE);
         let new = BrokerIdentity {
@@ -281,15 +298,28 @@ impl DataDir {
         };
         let (identity, is_new) = match read(&*disk, &path) {
             Ok(bytes) => {
-                let mut stored: BrokerIdentity = serde_json::from_slice(&bytes)
-                    .map_err(|cause| DataDirError::InvalidIdentity { file: path.clone(), cause })?;
+                let mut stored: BrokerIdentity =
+                    serde_json::from_slice(&bytes).map_err(|cause| {
+                        DataDirError::InvalidIdentity {
+                            file: path.clone(),
+                            cause,
+                        }
+                    })?;
                 if stored.broker != broker.0 {
                     let (dir, stored) = (dir.to_owned(), stored.broker);
-                    return Err(DataDirError::BrokerIdMismatch { dir, stored, given: broker });
+                    return Err(DataDirError::BrokerIdMismatch {
+                        dir,
+                        stored,
+                        given: broker,
+                    });
                 }
                 if stored.is_removed {
                     let cluster = stored.cluster;
-                    return Err(DataDirError::Removed { file: path, broker, cluster });
+                    return Err(DataDirError::Removed {
+                        file: path,
+                        broker,
+                        cluster,
+                    });
                 }
                 // A file that a user has written to replace a corrupt one has no incarnation.
                 let is_new = stored.incarnation.is_empty();
@@ -301,8 +331,16 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => (new, true),
             Err(error) => return Err(failed("broker.json cannot be read")(error)),
         };
-        let state = Mutex::new(IdentityFileState { identity, is_persisted: !is_new });
-        Ok(Self { disk, dir: dir.to_owned(), state, _lock: lock })
+        let state = Mutex::new(IdentityFileState {
+            identity,
+            is_persisted: !is_new,
+        });
+        Ok(Self {
+            disk,
+            dir: dir.to_owned(),
+            state,
+            _lock: lock,
+        })
     }
 
     pub fn identity(&self) -> BrokerIdentity {
@@ -361,8 +399,13 @@ impl DataDir {
     /// the page cache outlives the process.
     pub(crate) fn set_disk_error(&self, error: Option<&str>) -> io::Result<()> {
         let path = self.dir.join(DISK_ERROR_FILE);
-        let Some(error) = error else { return self.disk.remove(&path) };
-        self.disk.create(&path)?.write_at(&[IoSlice::new(error.as_bytes())], 0).map(drop)
+        let Some(error) = error else {
+            return self.disk.remove(&path);
+        };
+        self.disk
+            .create(&path)?
+            .write_at(&[IoSlice::new(error.as_bytes())], 0)
+            .map(drop)
     }
 
     /// Applies `change` to the content of `broker.json`. Writes the file unless it has the new content already.
@@ -384,7 +427,10 @@ impl DataDir {
             what: "broker.json cannot be written",
             cause,
         })?;
-        *state = IdentityFileState { identity, is_persisted: true };
+        *state = IdentityFileState {
+            identity,
+            is_persisted: true,
+        };
         Ok(())
     }
 
@@ -394,7 +440,12 @@ impl DataDir {
 
     /// Returns the partitions that have a directory.
     pub fn partition_dirs(&self) -> io::Result<Vec<PartitionId>> {
-        Ok(self.disk.list(&self.dir)?.iter().filter_map(|name| partition_of_dir(name)).collect())
+        Ok(self
+            .disk
+            .list(&self.dir)?
+            .iter()
+            .filter_map(|name| partition_of_dir(name))
+            .collect())
     }
 
     /// Returns the table that [`Self::save_streams`] has saved, if there is one. The metadata has it too.
@@ -404,7 +455,12 @@ impl DataDir {
 
     /// Records that the logs of all partitions of these streams have been created in this directory.
     pub fn save_streams(&self, streams: &StreamTable) -> io::Result<()> {
-        replace_file(&*self.disk, &self.dir, STREAMS_FILE, &[&serde_json::to_vec(streams)?])
+        replace_file(
+            &*self.disk,
+            &self.dir,
+            STREAMS_FILE,
+            &[&serde_json::to_vec(streams)?],
+        )
     }
 
     /// Returns the number of consecutive partitions from 0 on that have a log in this directory.
@@ -428,7 +484,10 @@ impl DataDir {
     pub fn check_log_exists(&self, dir: &Path, has_peers: bool) -> Result<(), DataDirError> {
         let identity = self.identity();
         if has_peers && identity.is_complete && !self.is_populated(dir) {
-            return Err(DataDirError::LogMissing { dir: dir.to_owned(), broker: identity.broker });
+            return Err(DataDirError::LogMissing {
+                dir: dir.to_owned(),
+                broker: identity.broker,
+            });
         }
         Ok(())
     }
@@ -483,7 +542,11 @@ pub(crate) fn partition_dir_name(id: PartitionId) -> String {
 
 /// Returns the partition whose log has this directory name.
 pub(crate) fn partition_of_dir(name: &str) -> Option<PartitionId> {
-    name.strip_prefix("partition_")?.strip_suffix(".log")?.parse().ok().map(PartitionId)
+    name.strip_prefix("partition_")?
+        .strip_suffix(".log")?
+        .parse()
+        .ok()
+        .map(PartitionId)
 }
 
 pub(crate) fn read_saved_streams(disk: &dyn Disk, dir: &Path) -> Option<Arc<StreamTable>> {
@@ -495,8 +558,11 @@ pub(crate) fn read_saved_streams(disk: &dyn Disk, dir: &Path) -> Option<Arc<Stre
 }
 
 fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, DataDirError> {
-    let failed =
-        |cause| DataDirError::Io { dir: dir.to_owned(), what: "it cannot be locked", cause };
+    let failed = |cause| DataDirError::Io {
+        dir: dir.to_owned(),
+        what: "it cannot be locked",
+        cause,
+    };
     let path = dir.join("lock");
     match disk.lock(&path) {
         Ok(lock) => {
@@ -515,8 +581,15 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, DataDirError> 
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             let bytes = read(disk, &path).unwrap_or_default();
             let holder = String::from_utf8_lossy(&bytes).trim().to_owned();
-            let holder = if holder.is_empty() { holder } else { format!(" (process {holder})") };
-            Err(DataDirError::InUse { dir: dir.to_owned(), holder })
+            let holder = if holder.is_empty() {
+                holder
+            } else {
+                format!(" (process {holder})")
+            };
+            Err(DataDirError::InUse {
+                dir: dir.to_owned(),
+                holder,
+            })
         }
         Err(error) => Err(failed(error)),
     }

@@ -58,7 +58,10 @@ impl EventLog {
     /// Creates an empty ring buffer.
     #[must_use]
     pub fn new(clock: SharedClock) -> Self {
-        Self { clock, buffer: Mutex::new(VecDeque::with_capacity(EVENT_CAPACITY)) }
+        Self {
+            clock,
+            buffer: Mutex::new(VecDeque::with_capacity(EVENT_CAPACITY)),
+        }
     }
 
     /// Records an event for information.
@@ -89,7 +92,12 @@ impl EventLog {
     }
 
     fn push(&self, level: EventLevel, kind: &'static str, text: String) {
-        let event = BrokerEvent { at_ms: self.clock.wall_ms(), level, kind, text };
+        let event = BrokerEvent {
+            at_ms: self.clock.wall_ms(),
+            level,
+            kind,
+            text,
+        };
         let mut buffer = self.buffer.lock();
         // A repeated problem must not evict the events that led to it.
         buffer.pop_back_if(|last| level != EventLevel::Info && last.text == event.text);

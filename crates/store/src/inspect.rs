@@ -41,7 +41,11 @@ impl LogInventory {
             .ok()
             .and_then(|it| serde_json::from_slice::<BrokerIdentity>(&it).ok());
         let broker = BrokerId(identity.map_or(0, |it| it.broker));
-        Self { saved, current: read_streams(disk, &dir.join(METADATA_DIR), clock).ok(), broker }
+        Self {
+            saved,
+            current: read_streams(disk, &dir.join(METADATA_DIR), clock).ok(),
+            broker,
+        }
     }
 
     /// Whether the broker is known to have created a log. Otherwise the log may be missing or incomplete.
@@ -56,7 +60,9 @@ impl LogInventory {
                 table.is_deleted(id) || table.held_since(id, self.broker).is_some()
             })
         };
-        partition_of_dir(log).zip(end).is_none_or(|(id, end)| id < end && is_held(id))
+        partition_of_dir(log)
+            .zip(end)
+            .is_none_or(|(id, end)| id < end && is_held(id))
     }
 
     /// Returns the logs that the broker has created, and still needs.
@@ -73,7 +79,11 @@ impl LogInventory {
     /// Whether the stream of a log was deleted, or its partition has moved away. Some or all of the log's files may still exist.
     #[must_use]
     pub fn is_deleted(&self, log: &str) -> bool {
-        let newest = self.saved.iter().chain(&self.current).max_by_key(|table| table.version());
+        let newest = self
+            .saved
+            .iter()
+            .chain(&self.current)
+            .max_by_key(|table| table.version());
         partition_of_dir(log)
             .zip(newest)
             .is_some_and(|(id, table)| table.is_revoked(id, self.broker))
@@ -100,7 +110,11 @@ pub struct FileReport {
 /// When the checkpoint is intact, but is not that of a partition. Trying again does not help.
 pub fn verify_files(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<FileReport> {
     let mut report = FileReport::default();
-    if dir.file_name().and_then(|name| partition_of_dir(name.to_str()?)).is_none() {
+    if dir
+        .file_name()
+        .and_then(|name| partition_of_dir(name.to_str()?))
+        .is_none()
+    {
         return Ok(report);
     }
     let read_manifests = || match read_checkpoint(&**disk, dir) {
@@ -125,11 +139,14 @@ pub fn verify_files(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<FileReport> 
                     (report.records + file.records(), report.bytes + bytes)
             }
             Err(problem) if read_manifests()?.0.files.contains(&stored) => {
-                let range =
-                    format!("from offset {} up to offset {} (exclusive)", stored.first, stored.end);
-                report
-                    .problems
-                    .push((dir.join(named.name), format!("{problem}: it holds records {range}")));
+                let range = format!(
+                    "from offset {} up to offset {} (exclusive)",
+                    stored.first, stored.end
+                );
+                report.problems.push((
+                    dir.join(named.name),
+                    format!("{problem}: it holds records {range}"),
+                ));
             }
             Err(_) => {}
         }
@@ -141,8 +158,11 @@ pub fn verify_files(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<FileReport> 
                     (report.samples + block.samples, report.bytes + bytes)
             }
             Err(problem) if read_manifests()?.1.contains(block) => {
-                let text =
-                    format!("{problem}: it holds {} samples of {}", block.samples, block.date());
+                let text = format!(
+                    "{problem}: it holds {} samples of {}",
+                    block.samples,
+                    block.date()
+                );
                 report.problems.push((dir.join(block.file_name()), text));
             }
             Err(_) => {}

@@ -250,10 +250,18 @@ impl Node {
         telemetry: Telemetry,
     ) -> Result<Self, NodeError> {
         let Telemetry { events, stats } = telemetry;
-        let NodeEnvironment { clock, disk, transport, .. } = environment.clone();
+        let NodeEnvironment {
+            clock,
+            disk,
+            transport,
+            ..
+        } = environment.clone();
         let data_dir = DataDir::open(disk, &config.data_dir, config.broker, cluster::random_id())?;
         let data_dir = Arc::new(data_dir);
-        let transport = FaultyTransport { inner: transport, faults: rpc_handler.faults().clone() };
+        let transport = FaultyTransport {
+            inner: transport,
+            faults: rpc_handler.faults().clone(),
+        };
         let peers = Peers::new(config.broker, Arc::new(transport));
         let peers = Arc::new(peers.with_election_timeout(config.election_timeout));
         peers.set_transfer_rate(config.placement.transfer_bytes_per_second);
@@ -280,10 +288,18 @@ impl Node {
             actors: TaskTracker::new(),
             stop_actors: CancellationToken::new(),
         });
-        let StartedGroups { metadata, partitions, own_info, is_new_cluster } =
-            context.start_groups(&addresses).await?;
-        let store =
-            context.build_store(metadata.clone(), partitions, addresses.client, stats.clone());
+        let StartedGroups {
+            metadata,
+            partitions,
+            own_info,
+            is_new_cluster,
+        } = context.start_groups(&addresses).await?;
+        let store = context.build_store(
+            metadata.clone(),
+            partitions,
+            addresses.client,
+            stats.clone(),
+        );
         context.start_serving_peers(&store);
         let reconciler = control::run_reconciler(store.clone(), data_dir.clone(), own_info);
         store.spawn_until_stopped(reconciler);
@@ -335,7 +351,10 @@ impl Node {
     /// on `disk` valid, if a directory is given.
     pub fn start_maintenance(&self, disk: Arc<dyn Disk>, client_keys_dir: Option<PathBuf>) {
         let store = &self.store;
-        store.spawn_until_stopped(control::report_disk_error(store.clone(), self.data_dir.clone()));
+        store.spawn_until_stopped(control::report_disk_error(
+            store.clone(),
+            self.data_dir.clone(),
+        ));
         if let Some(dir) = client_keys_dir {
             store.spawn_until_stopped(control::maintain_built_in_keys(store.clone(), disk, dir));
         }
@@ -360,7 +379,10 @@ impl Node {
         if timeout(DRAIN_TIMEOUT, self.actors.wait()).await.is_err() {
             tracing::warn!("stopping with unacknowledged records: the log does not accept them");
         }
-        if timeout(DRAIN_TIMEOUT, join_all(self.file_tasks)).await.is_err() {
+        if timeout(DRAIN_TIMEOUT, join_all(self.file_tasks))
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 "stopping while a log is compressed, compacted or created: the next start continues"
             );
@@ -380,27 +402,57 @@ impl NodeContext {
         &self,
         addresses: &AdvertisedAddresses,
     ) -> Result<StartedGroups, NodeError> {
-        let Self { config, data_dir, peers, rpc_handler, events, .. } = self;
+        let Self {
+            config,
+            data_dir,
+            peers,
+            rpc_handler,
+            events,
+            ..
+        } = self;
         rpc_handler.set_peers(peers.clone());
-        let BrokerIdentity { peers: peer_addresses, initial_members, .. } = data_dir.identity();
-        peer_addresses.iter().for_each(|(id, address)| peers.set_address(BrokerId(*id), address));
+        let BrokerIdentity {
+            peers: peer_addresses,
+            initial_members,
+            ..
+        } = data_dir.identity();
+        peer_addresses
+            .iter()
+            .for_each(|(id, address)| peers.set_address(BrokerId(*id), address));
         let has_peers = config.peers.len() > 1 || !peers.others().is_empty();
         data_dir.check_log_exists(&data_dir.metadata(), has_peers)?;
         let logs = self.open_logs(has_peers).await?;
         let existing_partitions = logs.existing_partitions();
-        let OpenedLogs { metadata: (metadata_log, report), partitions: opened_logs } = logs;
-        let known_ids: BTreeSet<_> =
-            initial_members.into_iter().chain(peer_addresses).map(|(id, _)| BrokerId(id)).collect();
+        let OpenedLogs {
+            metadata: (metadata_log, report),
+            partitions: opened_logs,
+        } = logs;
+        let known_ids: BTreeSet<_> = initial_members
+            .into_iter()
+            .chain(peer_addresses)
+            .map(|(id, _)| BrokerId(id))
+            .collect();
         require_peers(config, known_ids)?;
         let has_entries = metadata_log.bounds().last.is_some();
-        let bootstrap =
-            cluster::join(rpc_handler, data_dir, peers, &config.peers, has_entries, events).await?;
-        let metadata = self.start_metadata((metadata_log, report), &bootstrap).await?;
+        let bootstrap = cluster::join(
+            rpc_handler,
+            data_dir,
+            peers,
+            &config.peers,
+            has_entries,
+            events,
+        )
+        .await?;
+        let metadata = self
+            .start_metadata((metadata_log, report), &bootstrap)
+            .await?;
         require_peers(config, metadata.group().voters())?;
         let own_peer = config.peers.iter().find(|peer| peer.id == config.broker);
         let own_info = BrokerInfo {
             incarnation: data_dir.identity().incarnation,
-            peer: own_peer.map(|peer| peer.address.clone()).unwrap_or_default(),
+            peer: own_peer
+                .map(|peer| peer.address.clone())
+                .unwrap_or_default(),
             client: addresses.client.clone(),
             http: addresses.http.clone(),
             kafka: addresses.kafka.clone(),
@@ -414,7 +466,9 @@ impl NodeContext {
         }
         let mut changes = metadata.state().watch_streams();
         // A new cluster's table is published just after its number of partitions.
-        let _ = changes.wait_for(|streams| streams.next_partition().0 >= count).await;
+        let _ = changes
+            .wait_for(|streams| streams.next_partition().0 >= count)
+            .await;
         let (streams, mut opened_logs) = (changes.borrow().clone(), opened_logs.into_iter());
         // The logs that may not exist yet are created later, because that can fail on a full disk.
         let is_saved = |id| {
@@ -442,11 +496,21 @@ impl NodeContext {
             starting.push(self.start_partition(id, opened, bootstrap, changes.clone()));
         }
         opened_logs.for_each(|(log, _)| log.close());
-        let partitions =
-            futures_util::future::try_join_all(starting).await?.into_iter().flatten().collect();
+        let partitions = futures_util::future::try_join_all(starting)
+            .await?
+            .into_iter()
+            .flatten()
+            .collect();
         logs::mark_complete(data_dir, !peers.others().is_empty())?;
-        let StoreConfig { retention, disk_bytes, .. } = *config;
-        let local_bytes = self.remote_storage.is_some().then_some(config.tiering.local_bytes);
+        let StoreConfig {
+            retention,
+            disk_bytes,
+            ..
+        } = *config;
+        let local_bytes = self
+            .remote_storage
+            .is_some()
+            .then_some(config.tiering.local_bytes);
         let defaults = StreamDefaults {
             retention,
             segment_bytes: config.log.segment_bytes,
@@ -470,7 +534,12 @@ impl NodeContext {
         // A first start may have been interrupted.
         let is_incomplete = !has_entries || streams.by_id(SERIES_STREAM_ID).is_none();
         let is_new_cluster = is_incomplete && matches!(bootstrap, BootstrapMode::Members(_));
-        Ok(StartedGroups { metadata, partitions: Arc::new(partitions), own_info, is_new_cluster })
+        Ok(StartedGroups {
+            metadata,
+            partitions: Arc::new(partitions),
+            own_info,
+            is_new_cluster,
+        })
     }
 
     /// Starts a Raft group on `log`. Returns `None` if the start finds corruption that the opening of the log has
@@ -518,7 +587,10 @@ impl NodeContext {
 
     /// Whether no other broker has a replica of a group with this assignment.
     fn is_only_replica(&self, assignment: Option<&Assignment>) -> bool {
-        assignment.map_or_else(|| self.peers.others().is_empty(), |it| it.holders.len() == 1)
+        assignment.map_or_else(
+            || self.peers.others().is_empty(),
+            |it| it.holders.len() == 1,
+        )
     }
 
     /// Repairs any corruption in the metadata's log with entries fetched from other brokers, and returns the log. If
@@ -528,9 +600,19 @@ impl NodeContext {
             let dir = self.data_dir.metadata();
             return self.repair_log(GroupId::Metadata, &dir, log, report).await;
         }
-        let checkpoint = log.read_checkpoint().ok().flatten().map(|(index, _)| index.next());
-        match report.corruptions.iter().find(|d| Some(d.resume_index) > checkpoint) {
-            Some(lost) => Err(NodeError::MetadataCorrupt(lost.segment.display().to_string())),
+        let checkpoint = log
+            .read_checkpoint()
+            .ok()
+            .flatten()
+            .map(|(index, _)| index.next());
+        match report
+            .corruptions
+            .iter()
+            .find(|d| Some(d.resume_index) > checkpoint)
+        {
+            Some(lost) => Err(NodeError::MetadataCorrupt(
+                lost.segment.display().to_string(),
+            )),
             None => Ok(log),
         }
     }
@@ -550,7 +632,8 @@ impl NodeContext {
         // Registering the inactive replica lets the other brokers read the intact, committed entries of this log. They
         // may need these entries to repair their own logs.
         let committed = committed_hint(&log);
-        self.rpc_handler.register_inactive(id, log.clone(), committed);
+        self.rpc_handler
+            .register_inactive(id, log.clone(), committed);
         let repairer = ReplicaRepair {
             log: &log,
             peers: &self.peers,
@@ -573,9 +656,9 @@ impl NodeContext {
                 return Ok(true);
             };
             let files = base_manifest(state_of_checkpoint(&checkpoint)?)?.files;
-            files
-                .into_iter()
-                .try_fold(true, |all, file| Ok(all && BaseFile::is_intact(&checked_dir, file)?))
+            files.into_iter().try_fold(true, |all, file| {
+                Ok(all && BaseFile::is_intact(&checked_dir, file)?)
+            })
         });
         // An unreadable checkpoint is reported when the group starts.
         if is_intact.await.unwrap_or(true) {
@@ -584,8 +667,14 @@ impl NodeContext {
         drop(permit);
         log.close();
         let committed = RaftIndex(committed_hint(log));
-        let repairer = ReplicaRepair { log, peers: &self.peers, events: &self.events, committed };
-        self.unless_removed(async { Ok(repairer.replace_base(id).await?) }).await?;
+        let repairer = ReplicaRepair {
+            log,
+            peers: &self.peers,
+            events: &self.events,
+            committed,
+        };
+        self.unless_removed(async { Ok(repairer.replace_base(id).await?) })
+            .await?;
         Ok(true)
     }
 
@@ -628,16 +717,28 @@ impl NodeContext {
             let log = self.repair_metadata_log(opened.0, opened.1).await?;
             let state_machine = Arc::new(MetadataStateMachine::default());
             if let Some(group) = self
-                .start_group(GroupId::Metadata, log, state_machine.clone(), &bootstrap, None)
+                .start_group(
+                    GroupId::Metadata,
+                    log,
+                    state_machine.clone(),
+                    &bootstrap,
+                    None,
+                )
                 .await?
             {
                 break (state_machine, group);
             }
-            opened = self.open(GroupId::Metadata, &self.data_dir.metadata()).await?;
+            opened = self
+                .open(GroupId::Metadata, &self.data_dir.metadata())
+                .await?;
         };
         let expiry = ConsumerExpiry(self.config.consumer_expiry);
-        let metadata =
-            Arc::new(MetadataStore::new(group, state_machine, self.timestamps.clone(), expiry));
+        let metadata = Arc::new(MetadataStore::new(
+            group,
+            state_machine,
+            self.timestamps.clone(),
+            expiry,
+        ));
         self.rpc_handler.set_metadata(metadata.clone());
         Ok(metadata)
     }
@@ -662,12 +763,14 @@ impl NodeContext {
 
             if metadata.group().role().leader(self.config.broker) == Some(self.config.broker) {
                 if partitions.is_none() {
-                    self.create_cluster(metadata, own_info, existing_partitions).await?;
+                    self.create_cluster(metadata, own_info, existing_partitions)
+                        .await?;
                     continue;
                 }
                 let name = format!("{}-{:016x}", self.peers.cluster(), rand::random::<u64>());
-                if let Err(error) =
-                    metadata.write(&MetadataCommand::NameObjectDirectory(name)).await
+                if let Err(error) = metadata
+                    .write(&MetadataCommand::NameObjectDirectory(name))
+                    .await
                 {
                     tracing::warn!(%error, "cannot write the metadata yet: trying again");
                 }
@@ -690,7 +793,9 @@ impl NodeContext {
     }
 
     fn object_directory(&self) -> &str {
-        self.object_directory.get().expect("the metadata has started")
+        self.object_directory
+            .get()
+            .expect("the metadata has started")
     }
 
     async fn create_cluster(
@@ -699,7 +804,10 @@ impl NodeContext {
         own_info: &BrokerInfo,
         existing_partitions: u32,
     ) -> Result<(), NodeError> {
-        let saved = self.saved_streams.as_ref().map(|it| it.default_stream().partition_count());
+        let saved = self
+            .saved_streams
+            .as_ref()
+            .map(|it| it.default_stream().partition_count());
         let partitions = match (saved.unwrap_or(existing_partitions), self.config.partitions) {
             (0, configured) => configured.unwrap_or(PARTITIONS_DEFAULT),
             (stored, Some(given)) if stored != given => {
@@ -714,7 +822,10 @@ impl NodeContext {
             // If another broker has become the leader, it creates the cluster instead, and this broker
             // receives the metadata from it.
             Some(brokers) => {
-                match metadata.create(partitions, brokers, self.saved_streams.clone()).await {
+                match metadata
+                    .create(partitions, brokers, self.saved_streams.clone())
+                    .await
+                {
                     Err(error) if members.len() > 1 => {
                         tracing::warn!(%error, "cannot create the metadata yet: trying again");
                     }
@@ -737,7 +848,11 @@ impl NodeContext {
         let group_id = GroupId::Partition(id);
         let dir = self.data_dir.partition(id);
         let remote = RemoteDir::new(self.remote_storage.clone(), self.object_directory(), id);
-        let base_dir = BaseDir { disk: self.environment.disk.clone(), path: dir.clone(), remote };
+        let base_dir = BaseDir {
+            disk: self.environment.disk.clone(),
+            path: dir.clone(),
+            remote,
+        };
         let (state_machine, group) = loop {
             let (log, report) = match opened.take() {
                 Some(opened) => opened,
@@ -749,7 +864,8 @@ impl NodeContext {
                     return Ok(Some(log));
                 }
                 let log = self.repair_log(group_id, &dir, log, report).await?;
-                self.rpc_handler.register_inactive(group_id, log.clone(), committed_hint(&log));
+                self.rpc_handler
+                    .register_inactive(group_id, log.clone(), committed_hint(&log));
                 Ok::<_, NodeError>(
                     (!self.repair_base(group_id, &base_dir, &log).await?).then_some(log),
                 )
@@ -781,7 +897,13 @@ impl NodeContext {
                 series: self.series.clone(),
             }));
             if let Some(group) = self
-                .start_group(group_id, log, state_machine.clone(), &bootstrap, table.assignment(id))
+                .start_group(
+                    group_id,
+                    log,
+                    state_machine.clone(),
+                    &bootstrap,
+                    table.assignment(id),
+                )
                 .await?
             {
                 // This broker votes in the group, but must not lead it yet, because records are accepted only when all
@@ -865,17 +987,24 @@ impl NodeContext {
         let monitor = QuiescenceMonitor::new(peers, partitions, store.stats.clone());
         self.rpc_handler.set_quiescence_monitor(monitor.clone());
         store.spawn_until_stopped(monitor.run());
-        self.rpc_handler.set_failure_detector(store.failure_detector.clone());
+        self.rpc_handler
+            .set_failure_detector(store.failure_detector.clone());
         store.spawn_until_stopped(store.failure_detector.clone().run());
     }
 
     /// Starts the tasks that compress, scrub and delete segments and that follow the table of streams, until the broker
     /// stops. Returns the tasks that must finish before the logs are closed.
     fn spawn_log_maintenance(self: &Arc<Self>, store: &Store, stats: Stats) -> Vec<JoinHandle<()>> {
-        let Store { partitions, stopping, .. } = store;
+        let Store {
+            partitions,
+            stopping,
+            ..
+        } = store;
         let (clock, events) = (self.environment.clock.clone(), self.events.clone());
-        let mut tasks =
-            vec![tokio::spawn(self.clone().follow_streams(partitions.clone(), stopping.clone()))];
+        let mut tasks = vec![tokio::spawn(
+            self.clone()
+                .follow_streams(partitions.clone(), stopping.clone()),
+        )];
         let compression_enabled = self.config.compression_enabled;
         if compression_enabled {
             tasks.push(tokio::spawn(compression::run(
@@ -940,7 +1069,10 @@ fn partition_bootstrap_mode(
     match metadata_mode {
         BootstrapMode::Members(members)
             if members.len() > 1
-                || members.iter().map(|peer| peer.id).eq(voters.iter().copied()) =>
+                || members
+                    .iter()
+                    .map(|peer| peer.id)
+                    .eq(voters.iter().copied()) =>
         {
             let mut members = members.clone();
             let rotation = id.0 as usize % members.len().max(1);
@@ -961,5 +1093,8 @@ fn require_peers(
     if others.is_empty() || !config.peers.is_empty() {
         return Ok(());
     }
-    Err(NodeError::NoPeers { broker: config.broker.0, others: others.join(", ") })
+    Err(NodeError::NoPeers {
+        broker: config.broker.0,
+        others: others.join(", "),
+    })
 }

@@ -114,8 +114,14 @@ impl WriteQuotas {
         let own = topics.entry(principal.name().to_owned()).or_default();
         // Retention deletes topics without regard to accounts, but none can hold more than all do.
         *own = used.min(*own);
-        let usage = QuotaUsage { own: *own, used, limit: TOPICS_MAX as u64 };
-        principal.check_quota(SharedResource::Topics, usage, 1).map_err(StoreError::Refused)?;
+        let usage = QuotaUsage {
+            own: *own,
+            used,
+            limit: TOPICS_MAX as u64,
+        };
+        principal
+            .check_quota(SharedResource::Topics, usage, 1)
+            .map_err(StoreError::Refused)?;
         *own += 1;
         Ok(())
     }
@@ -130,12 +136,18 @@ impl WriteQuotas {
         now_ms: u64,
         stored_bytes: impl Fn(&str) -> u64,
     ) -> Result<(), StoreError> {
-        let Some(account) = principal.quota_account() else { return Ok(()) };
+        let Some(account) = principal.quota_account() else {
+            return Ok(());
+        };
         let bytes = retained_bytes(record);
         let added = bytes.saturating_sub(stored_bytes(record.topic));
         let mut accounts = self.retained.lock();
         let own = accounts.entry(account.to_owned()).or_default();
-        let usage = |own: &RetainedUsage| QuotaUsage { own: own.bytes, used, limit };
+        let usage = |own: &RetainedUsage| QuotaUsage {
+            own: own.bytes,
+            used,
+            limit,
+        };
         if added > usage(own).remaining() {
             own.recount(now_ms, stored_bytes);
         }
@@ -171,8 +183,14 @@ impl WriteQuotas {
         if bytes.amounts.len() == 1 {
             return Ok(());
         }
-        let usage = QuotaUsage { own, used: own, limit: partition.queues.retention_bytes() };
-        principal.check_quota(SharedResource::StoredBytes, usage, 1).map_err(StoreError::Busy)
+        let usage = QuotaUsage {
+            own,
+            used: own,
+            limit: partition.queues.retention_bytes(),
+        };
+        principal
+            .check_quota(SharedResource::StoredBytes, usage, 1)
+            .map_err(StoreError::Busy)
     }
 
     /// Returns how many more bytes the account may send to a queue, which need not exist. `pending_bytes` were sent
@@ -187,30 +205,46 @@ impl WriteQuotas {
         name: &str,
         pending_bytes: u64,
     ) -> Result<u64, StoreError> {
-        let Some(account) = principal.quota_account() else { return Ok(u64::MAX) };
+        let Some(account) = principal.quota_account() else {
+            return Ok(u64::MAX);
+        };
         let (table, now) = (partition.queues.table(), partition.queues.now());
         let mut partitions = self.partitions.lock();
-        let PartitionUsage { queue_senders, dedup_ids, .. } =
-            partitions.entry(partition.id).or_default();
+        let PartitionUsage {
+            queue_senders,
+            dedup_ids,
+            ..
+        } = partitions.entry(partition.id).or_default();
         if queue_senders.len() >= 2 * QUEUES_MAX {
             queue_senders.retain(|name, _| table.get(name).is_some());
         }
-        if queue_senders.get(name).is_none_or(|sender| sender != account) {
+        if queue_senders
+            .get(name)
+            .is_none_or(|sender| sender != account)
+        {
             queue_senders.insert(name.to_owned(), account.to_owned());
         }
         let is_own = |queue: &Queue| {
-            queue_senders.get(queue.name().as_str()).is_some_and(|it| it == account)
+            queue_senders
+                .get(queue.name().as_str())
+                .is_some_and(|it| it == account)
         };
         let [mut queues, mut bytes, mut entries] = [
             QUEUES_MAX as u64,
             partition.queues.retention_bytes() / 2,
             CHECKPOINT_BYTES_MAX as u64,
         ]
-        .map(|limit| QuotaUsage { own: 0, used: 0, limit });
+        .map(|limit| QuotaUsage {
+            own: 0,
+            used: 0,
+            limit,
+        });
         for queue in table.iter() {
             let is_own = is_own(queue);
             let amounts = [1, queue.bytes(), queue.checkpoint_bytes() as u64];
-            for (usage, amount) in [&mut queues, &mut bytes, &mut entries].into_iter().zip(amounts)
+            for (usage, amount) in [&mut queues, &mut bytes, &mut entries]
+                .into_iter()
+                .zip(amounts)
             {
                 usage.used += amount;
                 usage.own += if is_own { amount } else { 0 };
@@ -223,9 +257,15 @@ impl WriteQuotas {
         entries.used += all_ids * DEDUP_BYTES as u64;
         entries.own += own_ids * DEDUP_BYTES as u64;
         let check = |resource, usage, added| {
-            principal.check_quota(resource, usage, added).map_err(StoreError::Busy)
+            principal
+                .check_quota(resource, usage, added)
+                .map_err(StoreError::Busy)
         };
-        check(SharedResource::Queues, queues, table.get(name).is_none().into())?;
+        check(
+            SharedResource::Queues,
+            queues,
+            table.get(name).is_none().into(),
+        )?;
         check(SharedResource::QueueEntries, entries, 1)?;
         check(SharedResource::QueueBytes, bytes, 1).map(|()| bytes.remaining())
     }

@@ -101,9 +101,13 @@ impl IrregularSamples {
             Irregularity::ReplacedTime => "replaced_time",
         };
         // One wrong clock affects all topics of a host.
-        let host = topic.strip_prefix("metrics/docker/").and_then(|rest| rest.split('/').next());
-        let mut source =
-            host.map_or_else(|| topic.to_owned(), |host| format!("metrics/docker/{host}/#"));
+        let host = topic
+            .strip_prefix("metrics/docker/")
+            .and_then(|rest| rest.split('/').next());
+        let mut source = host.map_or_else(
+            || topic.to_owned(),
+            |host| format!("metrics/docker/{host}/#"),
+        );
 
         let mut topics = self.topics.lock();
         if topics.len() < Self::TOPICS_MAX {
@@ -120,14 +124,22 @@ impl IrregularSamples {
 impl SeriesStats {
     fn register(&self, registry: &mut Registry) {
         for (name, help, gauge) in [
-            ("active", "Series that have had a sample within an hour", &self.active),
+            (
+                "active",
+                "Series that have had a sample within an hour",
+                &self.active,
+            ),
             ("block_bytes", "Bytes of all blocks", &self.block_bytes),
             (
                 "block_limit_bytes",
                 "Bytes that blocks may take before the oldest day is deleted; 0 without a limit",
                 &self.block_bytes_max,
             ),
-            ("block_samples", "Samples in all blocks", &self.block_samples),
+            (
+                "block_samples",
+                "Samples in all blocks",
+                &self.block_samples,
+            ),
             (
                 "history_seconds",
                 "Total length of the days that have a block",
@@ -160,10 +172,26 @@ impl Stats {
         let mut counter = |name: &str, help: &str, counter: &Counter| {
             registry.register(name, help, counter.clone());
         };
-        counter("records_stored", "Records acknowledged to producers", &self.records_stored);
-        counter("received_bytes", "Bytes of lines read from clients", &self.bytes_received);
-        counter("records_pushed", "Records pushed to subscribers", &self.records_pushed);
-        counter("commands_refused", "Commands rejected with ERR", &self.commands_refused);
+        counter(
+            "records_stored",
+            "Records acknowledged to producers",
+            &self.records_stored,
+        );
+        counter(
+            "received_bytes",
+            "Bytes of lines read from clients",
+            &self.bytes_received,
+        );
+        counter(
+            "records_pushed",
+            "Records pushed to subscribers",
+            &self.records_pushed,
+        );
+        counter(
+            "commands_refused",
+            "Commands rejected with ERR",
+            &self.commands_refused,
+        );
         counter(
             "connections_refused",
             "Connections refused because the limit was reached",
@@ -214,8 +242,13 @@ impl Stats {
             "Free space on the disk of the data directory",
             self.disk_free_bytes.clone(),
         );
-        registry.register("connections", "Connections open now", self.connections.clone());
-        self.series.register(registry.sub_registry_with_prefix("series"));
+        registry.register(
+            "connections",
+            "Connections open now",
+            self.connections.clone(),
+        );
+        self.series
+            .register(registry.sub_registry_with_prefix("series"));
     }
 }
 

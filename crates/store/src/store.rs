@@ -110,7 +110,11 @@ impl Store {
     /// Returns how often the partitions took each write path of a single replica since the broker started.
     #[must_use]
     pub fn write_paths(&self) -> WritePathCounts {
-        self.partitions.all().iter().map(|partition| partition.write_paths()).sum()
+        self.partitions
+            .all()
+            .iter()
+            .map(|partition| partition.write_paths())
+            .sum()
     }
 
     /// Returns the executor for expensive work, which would block the async runtime's threads for too long.
@@ -153,7 +157,10 @@ impl Store {
     #[must_use]
     pub fn addresses(&self) -> Vec<String> {
         let brokers = self.metadata.state().brokers().into_values();
-        brokers.map(|broker| broker.http).chain([self.address.clone()]).collect()
+        brokers
+            .map(|broker| broker.http)
+            .chain([self.address.clone()])
+            .collect()
     }
 
     /// Whether a broker was removed from the cluster, as far as this broker knows.
@@ -165,7 +172,12 @@ impl Store {
     /// Returns the Raft term of the metadata's last entry. It rises whenever the metadata gets a new leader.
     #[must_use]
     pub fn metadata_term(&self) -> u64 {
-        self.metadata.group().log().bounds().last.map_or(0, |(term, _)| term.0)
+        self.metadata
+            .group()
+            .log()
+            .bounds()
+            .last
+            .map_or(0, |(term, _)| term.0)
     }
 
     /// Returns the number of partitions of the stream `default`.
@@ -192,7 +204,11 @@ impl Store {
     /// Runs a background task, and cancels it when the broker shuts down.
     pub(crate) fn spawn_until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
         // With a boxed future, tokio's code for a task is compiled once.
-        tokio::spawn(self.stopping.clone().run_until_cancelled_owned(task.boxed()));
+        tokio::spawn(
+            self.stopping
+                .clone()
+                .run_until_cancelled_owned(task.boxed()),
+        );
     }
 }
 

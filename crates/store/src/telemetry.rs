@@ -21,6 +21,9 @@ impl Telemetry {
     /// Creates an instance without events.
     #[must_use]
     pub fn new(clock: SharedClock) -> Self {
-        Self { events: Arc::new(EventLog::new(clock)), stats: Stats::default() }
+        Self {
+            events: Arc::new(EventLog::new(clock)),
+            stats: Stats::default(),
+        }
     }
 }

@@ -52,8 +52,10 @@ pub struct TimestampGenerator {
 
 impl TimestampGenerator {
     pub fn new(clock: SharedClock) -> Self {
-        let steady_since =
-            Mutex::new(ClockPair { time_us: clock.wall_us(), monotonic_us: clock.monotonic_us() });
+        let steady_since = Mutex::new(ClockPair {
+            time_us: clock.wall_us(),
+            monotonic_us: clock.monotonic_us(),
+        });
         Self {
             clock,
             steady_since,
@@ -80,14 +82,19 @@ impl TimestampGenerator {
         let cluster_offset_us = self.cluster_offset_us.load(Ordering::Relaxed);
         let now_us = match cluster_offset_us {
             NO_CORRECTION => self.clock.wall_us(),
-            _ => self.clock.monotonic_us().saturating_add_signed(cluster_offset_us),
+            _ => self
+                .clock
+                .monotonic_us()
+                .saturating_add_signed(cluster_offset_us),
         };
         let last_us = self.last_us.load(Ordering::Relaxed);
         if last_us > now_us.saturating_add(CLOCK_SKEW_US_MAX) {
             // The exchange fails if another thread has changed `last_us` in the meantime. That thread's value is newer,
             // so it is kept.
             let (success, failure) = (Ordering::Relaxed, Ordering::Relaxed);
-            let _ = self.last_us.compare_exchange(last_us, now_us, success, failure);
+            let _ = self
+                .last_us
+                .compare_exchange(last_us, now_us, success, failure);
         }
         now_us
     }
@@ -95,7 +102,10 @@ impl TimestampGenerator {
     /// Whether the time has not jumped for an hour. Until then, it is no reason to delete what seems to have expired.
     pub fn is_steady(&self) -> bool {
         let mut since = self.steady_since.lock();
-        let now = ClockPair { time_us: self.now_us(), monotonic_us: self.clock.monotonic_us() };
+        let now = ClockPair {
+            time_us: self.now_us(),
+            monotonic_us: self.clock.monotonic_us(),
+        };
         let elapsed_us = now.monotonic_us - since.monotonic_us;
         if now.time_us.abs_diff(since.time_us + elapsed_us) > CLOCK_SKEW_US_MAX {
             *since = now;
@@ -109,7 +119,9 @@ impl TimestampGenerator {
         let next = |last: u64| now_us.max(last.saturating_add(1));
         let last = self
             .last_us
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| {
+                Some(next(last))
+            });
         last.map_or(now_us, next)
     }
 
@@ -155,8 +167,14 @@ impl TimestampGenerator {
         // times, the one closest to this broker's clock is used. So in a cluster of two brokers, each broker keeps its
         // own time.
         let median = local.clamp(offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
-        self.cluster_offset_us
-            .store(if peers.is_empty() { NO_CORRECTION } else { median }, Ordering::Relaxed);
+        self.cluster_offset_us.store(
+            if peers.is_empty() {
+                NO_CORRECTION
+            } else {
+                median
+            },
+            Ordering::Relaxed,
+        );
         local - median
     }
 }
@@ -172,10 +190,16 @@ mod tests {
     #[test]
     fn timestamps_increase_when_the_clock_stalls_or_is_behind() {
         let timestamps = TimestampGenerator::new(ManualClock::at(500));
-        assert_eq!((timestamps.next_us(500), timestamps.next_us(500)), (500, 501));
+        assert_eq!(
+            (timestamps.next_us(500), timestamps.next_us(500)),
+            (500, 501)
+        );
         timestamps.observe(900);
         timestamps.observe(700);
-        assert_eq!((timestamps.next_us(500), timestamps.next_us(903)), (901, 903));
+        assert_eq!(
+            (timestamps.next_us(500), timestamps.next_us(903)),
+            (901, 903)
+        );
     }
 
     #[test]
@@ -203,7 +227,10 @@ mod tests {
         assert_eq!(timestamps.next_batch_us(now - DAY_US, now + DAY_US), now);
         // The second argument is the time of the partition's newest record. If it is only a minute ahead of the clock,
         // the next timestamp comes right after it. If it is days behind, the next timestamp is `now`.
-        assert_eq!(timestamps.next_batch_us(now, now + 60_000_000), now + 60_000_001);
+        assert_eq!(
+            timestamps.next_batch_us(now, now + 60_000_000),
+            now + 60_000_001
+        );
         assert_eq!(timestamps.next_batch_us(now, now - 3 * DAY_US), now);
     }
 
@@ -224,7 +251,14 @@ mod tests {
             assert!(timestamps.now_us().abs_diff(9 * DAY_US) <= 5);
         }
         let timestamps = TimestampGenerator::new(ManualClock::at(DAY_US));
-        assert_eq!(timestamps.sync_with_peers(&[(5 * DAY_US, DAY_US)]), 0, "each keeps its time");
-        assert_eq!((timestamps.now_us(), timestamps.sync_with_peers(&[])), (DAY_US, 0));
+        assert_eq!(
+            timestamps.sync_with_peers(&[(5 * DAY_US, DAY_US)]),
+            0,
+            "each keeps its time"
+        );
+        assert_eq!(
+            (timestamps.now_us(), timestamps.sync_with_peers(&[])),
+            (DAY_US, 0)
+        );
     }
 }

@@ -60,7 +60,11 @@ impl AppendHandle {
         order.inspect(|order| order.set(&error));
         let (sender, receiver) = oneshot::channel();
         let _ = sender.send(Err(error));
-        Self { partition, receiver, deadline: Instant::now() + APPEND_TIMEOUT }
+        Self {
+            partition,
+            receiver,
+            deadline: Instant::now() + APPEND_TIMEOUT,
+        }
     }
 
     /// Returns where the records are stored, in the order in which they were added, or `None` while that is not known.
@@ -146,7 +150,10 @@ impl BatchWriter {
         Self {
             router: RecordRouter::new(&store),
             store,
-            has_account: principal.as_ref().and_then(Principal::account_name).is_some(),
+            has_account: principal
+                .as_ref()
+                .and_then(Principal::account_name)
+                .is_some(),
             principal,
             is_series_checked: false,
             acl: Acl::UNLIMITED,
@@ -246,8 +253,10 @@ impl BatchWriter {
             let stream = stream.clone();
             self.authorize(record)?;
             // Whoever writes only some topics of a stream must leave the others a hash that they can use.
-            implied.is_final |=
-                !stream.topics.iter().all(|claim| self.acl.has(Permission::Write, claim));
+            implied.is_final |= !stream
+                .topics
+                .iter()
+                .all(|claim| self.acl.has(Permission::Write, claim));
             self.router.add_routing(&stream, &implied)?;
         }
         Ok(())
@@ -273,12 +282,15 @@ impl BatchWriter {
     #[boxed]
     pub async fn wait_for_move(&mut self, topic: &str) {
         let mut commits = self.store.partitions.commits.subscribe();
-        let deadline = *self.move_deadline.get_or_insert_with(|| Instant::now() + PRODUCE_TIMEOUT);
+        let deadline = *self
+            .move_deadline
+            .get_or_insert_with(|| Instant::now() + PRODUCE_TIMEOUT);
         while self.is_moving(topic) {
             if timeout_at(deadline, commits.changed()).await.is_err() || Instant::now() >= deadline
             {
                 // The client's retries wait again after a while.
-                self.move_deadline.take_if(|deadline| deadline.elapsed() > PRODUCE_TIMEOUT);
+                self.move_deadline
+                    .take_if(|deadline| deadline.elapsed() > PRODUCE_TIMEOUT);
                 return;
             }
         }
@@ -296,16 +308,25 @@ impl BatchWriter {
     /// Returns the index of a partition's batch.
     #[inline]
     fn batch_index(&mut self, partition: PartitionId) -> usize {
-        if self.batches.get(partition.0 as usize).is_some_and(|batch| batch.partition == partition)
+        if self
+            .batches
+            .get(partition.0 as usize)
+            .is_some_and(|batch| batch.partition == partition)
         {
             return partition.0 as usize;
         }
-        self.batches.binary_search_by_key(&partition, |batch| batch.partition).unwrap_or_else(
-            |index| {
-                self.batches.insert(index, OpenBatch { partition, ..OpenBatch::default() });
+        self.batches
+            .binary_search_by_key(&partition, |batch| batch.partition)
+            .unwrap_or_else(|index| {
+                self.batches.insert(
+                    index,
+                    OpenBatch {
+                        partition,
+                        ..OpenBatch::default()
+                    },
+                );
                 index
-            },
-        )
+            })
     }
 
     /// Adds a record to the partition that the client has chosen, and returns that partition. A message for a queue
@@ -330,7 +351,9 @@ impl BatchWriter {
     /// Returns the number of records that were added to a partition since the last [`Self::submit`].
     #[must_use]
     pub fn record_count(&self, partition: PartitionId) -> u32 {
-        let index = self.batches.binary_search_by_key(&partition, |batch| batch.partition);
+        let index = self
+            .batches
+            .binary_search_by_key(&partition, |batch| batch.partition);
         index.map_or(0, |index| self.batches[index].body.records())
     }
 
@@ -366,7 +389,10 @@ impl BatchWriter {
     #[inline(never)]
     fn add_message(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
         self.refresh_router();
-        let cached = self.queue.as_ref().filter(|queue| queue.topic == record.topic);
+        let cached = self
+            .queue
+            .as_ref()
+            .filter(|queue| queue.topic == record.topic);
         if cached.is_none_or(|queue| queue.pending_bytes >= queue.pending_bytes_max) {
             let pending_bytes = cached.map_or(0, |queue| queue.pending_bytes);
             self.authorize(record)?;
@@ -378,14 +404,18 @@ impl BatchWriter {
         {
             Err(StoreError::Invalid(error.0))
         } else {
-            self.add_to_batch(queue.partition, record).map(|()| queue.partition)
+            self.add_to_batch(queue.partition, record)
+                .map(|()| queue.partition)
         };
         if let Ok(partition) = added {
             queue.pending_bytes += u64::from(size(record));
             let index = self.batch_index(partition);
             self.batches[index].has_messages = true;
-            self.batches[index].dedup_ids +=
-                u64::from(SendOptions::from_attributes(record.attributes).dedup.is_some());
+            self.batches[index].dedup_ids += u64::from(
+                SendOptions::from_attributes(record.attributes)
+                    .dedup
+                    .is_some(),
+            );
         }
         self.queue = Some(queue);
         added
@@ -412,10 +442,11 @@ impl BatchWriter {
             StoreError::Invalid(format!("send a message to {TOPIC_PREFIX}NAME: {error}"))
         })?;
         let partition = self.store.partitions.for_queue(name);
-        let quota = self
-            .principal
-            .as_ref()
-            .map(|it| self.store.write_quotas.queue_bytes_left(it, partition, name, pending_bytes));
+        let quota = self.principal.as_ref().map(|it| {
+            self.store
+                .write_quotas
+                .queue_bytes_left(it, partition, name, pending_bytes)
+        });
         let bytes_left = quota
             .unwrap_or(Ok(u64::MAX))?
             .min(partition.queues.remaining_bytes(name, pending_bytes)?);
@@ -437,7 +468,9 @@ impl BatchWriter {
             return self.append_audited(partition, record);
         }
         if self.has_account && record.topic.starts_with("jobs/") {
-            self.principal.iter().try_for_each(|principal| job_owner::check(principal, record))?;
+            self.principal
+                .iter()
+                .try_for_each(|principal| job_owner::check(principal, record))?;
         }
         self.append(partition, record)
     }
@@ -451,8 +484,16 @@ impl BatchWriter {
         self.authorize(record)?;
         let account = self.principal.as_ref().map_or("", Principal::name);
         let audited = audit::audited_write(account, record)?;
-        let payload = audited.as_ref().and_then(|audited| audited.payload.as_deref());
-        self.append(partition, &Record { payload: payload.unwrap_or(record.payload), ..*record })?;
+        let payload = audited
+            .as_ref()
+            .and_then(|audited| audited.payload.as_deref());
+        self.append(
+            partition,
+            &Record {
+                payload: payload.unwrap_or(record.payload),
+                ..*record
+            },
+        )?;
         if let Some((principal, audited)) = self.principal.as_ref().zip(audited) {
             principal.audit(&audited.action);
         }
@@ -494,7 +535,10 @@ impl BatchWriter {
         }
         let time_us = match self.last_us {
             Some(last_us) => last_us + 1,
-            None => self.store.timestamps.next_us(self.store.timestamps.now_us()),
+            None => self
+                .store
+                .timestamps
+                .next_us(self.store.timestamps.now_us()),
         };
         self.last_us = Some(time_us);
         batch.body.push(&Record { time_us, ..*record });
@@ -503,17 +547,28 @@ impl BatchWriter {
 
     fn begin_batch(&mut self, index: usize) -> Result<(), StoreError> {
         let (batch, partitions) = (&mut self.batches[index], &self.store.partitions);
-        let (is_default, partition) =
-            (partitions.is_default(batch.partition), partitions.local(batch.partition));
-        let principal = self.principal.as_ref().filter(|it| it.quota_account().is_some());
+        let (is_default, partition) = (
+            partitions.is_default(batch.partition),
+            partitions.local(batch.partition),
+        );
+        let principal = self
+            .principal
+            .as_ref()
+            .filter(|it| it.quota_account().is_some());
         if let Some((principal, partition)) =
             principal.zip(partition.as_ref()).filter(|_| is_default)
         {
-            self.store.write_quotas.check_stored_bytes(principal, partition)?;
+            self.store
+                .write_quotas
+                .check_stored_bytes(principal, partition)?;
         }
         // A client that sent many records to a partition usually continues to do so. The size of the new batch is
         // therefore estimated from the size of the partition's previous batch.
-        let share = if is_default { self.expected_bytes / partitions.default.len() } else { 0 };
+        let share = if is_default {
+            self.expected_bytes / partitions.default.len()
+        } else {
+            0
+        };
         let size_hint = batch.size_hint.min(self.expected_bytes).max(share);
         batch.body.reserve(size_hint + size_hint / 8);
         let has_many_topics = partition.is_some_and(|it| {
@@ -527,8 +582,11 @@ impl BatchWriter {
     /// Refuses a new topic if the partition has reached its limit, or the account its quota.
     #[cold]
     fn check_new_topic(&mut self, index: usize, topic: &str) -> Result<(), StoreError> {
-        let OpenBatch { partition: id, new_topics: Some(new_topics), .. } =
-            &mut self.batches[index]
+        let OpenBatch {
+            partition: id,
+            new_topics: Some(new_topics),
+            ..
+        } = &mut self.batches[index]
         else {
             return Ok(());
         };
@@ -545,7 +603,9 @@ impl BatchWriter {
             )));
         }
         if let Some(principal) = &self.principal {
-            self.store.write_quotas.add_topic(principal, &partition, new_topics.len())?;
+            self.store
+                .write_quotas
+                .add_topic(principal, &partition, new_topics.len())?;
         }
         new_topics.insert(topic.to_owned());
         Ok(())
@@ -554,14 +614,25 @@ impl BatchWriter {
     /// Reserves the new series of a record, and refuses samples that the history cannot take. An alert is never refused.
     #[inline(never)]
     fn check_series(&self, partition: PartitionId, record: &Record<'_>) -> Result<(), StoreError> {
-        let Self { store, principal: Some(principal), is_series_checked: false, .. } = self else {
+        let Self {
+            store,
+            principal: Some(principal),
+            is_series_checked: false,
+            ..
+        } = self
+        else {
             return Ok(());
         };
         if record.topic.starts_with("alerts/") {
             return Ok(());
         }
-        let record = Record { time_us: store.timestamps.now_us(), ..*record };
-        store.series_limiter.admit_record(principal, &record, &store.partitions, partition)
+        let record = Record {
+            time_us: store.timestamps.now_us(),
+            ..*record
+        };
+        store
+            .series_limiter
+            .admit_record(principal, &record, &store.partitions, partition)
     }
 
     /// Skips the check of the series limits, because the caller has reserved the new series.
@@ -595,12 +666,18 @@ impl BatchWriter {
             newest_retained(&related, topic).map_or(0, |(_, entry)| entry.bytes)
         };
         let added = retained_bytes(record).saturating_sub(stored_bytes(record.topic));
-        let left = self.retained_bytes_left.get_or_insert_with(|| partitions.retained_quota().1);
+        let left = self
+            .retained_bytes_left
+            .get_or_insert_with(|| partitions.retained_quota().1);
         if let Some(principal) = self.principal.as_ref().filter(|_| self.has_account) {
-            let (limit, now_ms) =
-                (partitions.retained_quota().0, self.store.timestamps.monotonic_ms());
+            let (limit, now_ms) = (
+                partitions.retained_quota().0,
+                self.store.timestamps.monotonic_ms(),
+            );
             let usage = (limit.saturating_sub(*left), limit);
-            self.store.write_quotas.add_retained(principal, record, usage, now_ms, stored_bytes)?;
+            self.store
+                .write_quotas
+                .add_retained(principal, record, usage, now_ms, stored_bytes)?;
         }
         *left = left.checked_sub(added).ok_or_else(|| {
             StoreError::Refused(format!(
@@ -613,7 +690,9 @@ impl BatchWriter {
 
     #[inline(never)]
     fn authorize(&mut self, record: &Record<'_>) -> Result<(), StoreError> {
-        let Some(principal) = &self.principal else { return Ok(()) };
+        let Some(principal) = &self.principal else {
+            return Ok(());
+        };
         if self.last_us.is_none() {
             self.acl = principal.acl()?;
         }
@@ -662,7 +741,11 @@ impl BatchWriter {
             Vec::new()
         };
         let mut appends = Vec::new();
-        for batch in self.batches.iter_mut().filter(|batch| !batch.body.is_empty()) {
+        for batch in self
+            .batches
+            .iter_mut()
+            .filter(|batch| !batch.body.is_empty())
+        {
             let next = OpenBatch {
                 partition: batch.partition,
                 size_hint: batch.body.len(),
@@ -695,12 +778,19 @@ impl BatchWriter {
                 ));
                 continue;
             }
-            let is_fenced = self.router.streams.range_of(id).is_some_and(|range| range.is_fenced());
+            let is_fenced = self
+                .router
+                .streams
+                .range_of(id)
+                .is_some_and(|range| range.is_fenced());
             let partition = match store.partitions.get(id).filter(|_| is_fenced) {
-                None => Box::pin(timeout_at(deadline, store.partitions.wait_until_writable(id)))
-                    .await
-                    .ok()
-                    .flatten(),
+                None => Box::pin(timeout_at(
+                    deadline,
+                    store.partitions.wait_until_writable(id),
+                ))
+                .await
+                .ok()
+                .flatten(),
                 open => open,
             };
             let Some(partition) = partition else {
@@ -724,7 +814,9 @@ impl BatchWriter {
             if has_samples
                 && let Some(local) = partition.local()
                 && local.series().is_lagging()
-                && Box::pin(timeout_at(deadline, local.series().wait_for_capacity())).await.is_err()
+                && Box::pin(timeout_at(deadline, local.series().wait_for_capacity()))
+                    .await
+                    .is_err()
             {
                 appends.push(AppendHandle::refused(
                     id,
@@ -779,7 +871,9 @@ fn authorize_record(principal: &Principal, record: &Record<'_>) -> Result<(), St
         "the permission work allows only reports of up to {WORKER_REPORT_BYTES_MAX} bytes: a larger record needs 'write {}'",
         record.topic
     ));
-    Err(principal.deny(&format!("write {}", record.topic), error).into())
+    Err(principal
+        .deny(&format!("write {}", record.topic), error)
+        .into())
 }
 
 /// Like `may_write`, but also limits the size of a worker's report.
@@ -804,14 +898,19 @@ pub fn authorize_topic(principal: &Principal, topic: &str) -> Result<(), StoreEr
 fn may_write(acl: &Acl, topic: &str) -> bool {
     // A worker reports its state in a topic that contains its queue's name. The permission to work on that queue
     // suffices.
-    let queue = topic.strip_prefix(WORKERS_PREFIX).and_then(|rest| rest.split_once('/'));
+    let queue = topic
+        .strip_prefix(WORKERS_PREFIX)
+        .and_then(|rest| rest.split_once('/'));
     acl.can_write(topic.as_bytes()) || queue.is_some_and(|(queue, _)| acl.can_consume_queue(queue))
 }
 
 /// Checks that a principal may send records with sequence numbers under the producer id `id`.
 #[cold]
 pub fn authorize_producer(principal: &Principal, id: &str) -> Result<(), StoreError> {
-    let (action, required) = (format!("use the producer id {id}"), format!("producer {id}"));
+    let (action, required) = (
+        format!("use the producer id {id}"),
+        format!("producer {id}"),
+    );
     if id.starts_with(MOVE_PRODUCER_PREFIX) {
         let text = format!("ids that begin with {MOVE_PRODUCER_PREFIX} are reserved for brokers");
         return Err(principal.deny(&action, AuthError::Forbidden(text)).into());
@@ -849,7 +948,11 @@ async fn acquire_memory(store: &Store, bytes: usize) -> OwnedSemaphorePermit {
     // A request for more than the whole memory budget would wait forever, so it is capped. A batch can be that large
     // only if the budget is small.
     let total_permits = permits(store.inflight_bytes_max);
-    let permit = store.inflight.clone().acquire_many_owned(permits(bytes).min(total_permits)).await;
+    let permit = store
+        .inflight
+        .clone()
+        .acquire_many_owned(permits(bytes).min(total_permits))
+        .await;
     permit.expect("the budget is never closed")
 }
 
@@ -861,8 +964,15 @@ mod tests {
     fn a_name_too_long_for_a_batch_is_rejected() {
         let fits = |topic_bytes: usize, producer_bytes: usize| {
             let (topic, producer) = ("t".repeat(topic_bytes), "p".repeat(producer_bytes));
-            let sequence = Some(ProducerSequence { producer: &producer, sequence: 1 });
-            check_names(&Record { sequence, ..Record::new(&topic, b"", b"") }).is_ok()
+            let sequence = Some(ProducerSequence {
+                producer: &producer,
+                sequence: 1,
+            });
+            check_names(&Record {
+                sequence,
+                ..Record::new(&topic, b"", b"")
+            })
+            .is_ok()
         };
         assert!(fits(255, 128));
         assert!(!fits(256, 1) && !fits(1, 129));

@@ -26,17 +26,23 @@ fn compress<T: Number>(values: &[T], out: &mut Vec<u8>) {
         .with_compression_level(COMPRESSION_LEVEL)
         .with_paging_spec(PagingSpec::Exact(vec![values.len()]));
     let file = FileCompressor::default();
-    let written = file.chunk_compressor(values, &config).and_then(|mut chunk| {
-        let out = chunk.write_meta(file.write_header(out)?)?;
-        chunk.write_page(0, out)
-    });
+    let written = file
+        .chunk_compressor(values, &config)
+        .and_then(|mut chunk| {
+            let out = chunk.write_meta(file.write_header(out)?)?;
+            chunk.write_page(0, out)
+        });
     written.expect("the configuration is valid, and memory can be written");
 }
 
 fn decompress<T: Number>(bytes: &[u8], out: &mut [T]) -> Option<()> {
     let (file, bytes) = FileDecompressor::new(bytes).ok()?;
     let (mut chunk, bytes) = file.chunk_decompressor::<T, _>(bytes).ok()?;
-    let progress = chunk.page_decompressor(bytes, out.len()).ok()?.read(out).ok()?;
+    let progress = chunk
+        .page_decompressor(bytes, out.len())
+        .ok()?
+        .read(out)
+        .ok()?;
     (progress.n_processed == out.len()).then_some(())
 }
 
@@ -76,7 +82,9 @@ fn to_decimals(values: &[f64]) -> Option<(u8, Vec<i64>)> {
             exponent += 1;
         }
     }
-    let integers = values.iter().map(|value| scale_to_integer(*value, POWERS_OF_TEN[exponent]));
+    let integers = values
+        .iter()
+        .map(|value| scale_to_integer(*value, POWERS_OF_TEN[exponent]));
     Some((exponent as u8, integers.collect::<Option<_>>()?))
 }
 
@@ -104,8 +112,10 @@ pub fn get_numbers(bytes: &[u8], out: &mut [f64]) -> Option<()> {
             Some(())
         }
         (exponent, bytes) => {
-            let (scale, mut integers) =
-                (POWERS_OF_TEN.get(usize::from(*exponent))?, vec![0; out.len()]);
+            let (scale, mut integers) = (
+                POWERS_OF_TEN.get(usize::from(*exponent))?,
+                vec![0; out.len()],
+            );
             get_integers(bytes, &mut integers)?;
             out.iter_mut()
                 .zip(integers)

@@ -59,15 +59,24 @@ pub fn due_blocks(day: &[Arc<Block>], now_ms: i64) -> Option<&[Arc<Block>]> {
             .find(|index| day[*index].meta.bytes <= bytes(&day[index + 1..]))
             .unwrap_or(day.len() - 2)
     };
-    let blocks =
-        if is_complete { day } else { (day.len() >= BLOCKS_MAX).then(|| &day[start()..])? };
-    blocks.iter().all(|block| !block.is_corrupt.load(Ordering::Relaxed)).then_some(blocks)
+    let blocks = if is_complete {
+        day
+    } else {
+        (day.len() >= BLOCKS_MAX).then(|| &day[start()..])?
+    };
+    blocks
+        .iter()
+        .all(|block| !block.is_corrupt.load(Ordering::Relaxed))
+        .then_some(blocks)
 }
 
 /// Fails if `is_cancelled` returns true.
 pub fn check_cancelled(is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
     if is_cancelled() {
-        Err(io::Error::new(io::ErrorKind::Interrupted, "the work was cancelled"))
+        Err(io::Error::new(
+            io::ErrorKind::Interrupted,
+            "the work was cancelled",
+        ))
     } else {
         Ok(())
     }
@@ -99,31 +108,52 @@ impl Compaction {
     /// # Errors
     /// When an input cannot be read, the disk fails or is full, or `is_cancelled` returns true.
     pub fn run(self, is_cancelled: &dyn Fn() -> bool) -> Result<CompactedBlock, TsdbError> {
-        let flushed_ms =
-            self.inputs.iter().map(|block| block.meta.flushed_ms).max().unwrap_or_default();
+        let flushed_ms = self
+            .inputs
+            .iter()
+            .map(|block| block.meta.flushed_ms)
+            .max()
+            .unwrap_or_default();
         let (mut writer, start_ms) = (
-            BlockWriter::create(&self.dir, TEMPORARY_NAME, self.inputs[0].meta.day(), flushed_ms)?,
+            BlockWriter::create(
+                &self.dir,
+                TEMPORARY_NAME,
+                self.inputs[0].meta.day(),
+                flushed_ms,
+            )?,
             self.inputs[0].meta.day() * DAY_MS,
         );
         let day = start_ms..=start_ms + DAY_MS - 1;
-        let mut cursors =
-            self.inputs.iter().map(|block| block.cursor()).collect::<Result<Vec<_>, _>>()?;
+        let mut cursors = self
+            .inputs
+            .iter()
+            .map(|block| block.cursor())
+            .collect::<Result<Vec<_>, _>>()?;
         let mut read = |input: usize, id: u32| {
             let labels = (id < self.inputs[input].meta.series)
                 .then(|| cursors[input].get(id))
                 .transpose()?;
             Ok::<_, TsdbError>(labels.map(|(labels, _)| (Labels::from_encoded(labels), id)))
         };
-        let mut next =
-            (0..self.inputs.len()).map(|input| read(input, 0)).collect::<Result<Vec<_>, _>>()?;
-        while let Some((labels, _)) =
-            next.iter().flatten().min_by_key(|(labels, _)| labels.encoded()).cloned()
+        let mut next = (0..self.inputs.len())
+            .map(|input| read(input, 0))
+            .collect::<Result<Vec<_>, _>>()?;
+        while let Some((labels, _)) = next
+            .iter()
+            .flatten()
+            .min_by_key(|(labels, _)| labels.encoded())
+            .cloned()
         {
             check_cancelled(is_cancelled)?;
-            let mut series = SelectedSeries { labels, parts: Vec::new() };
+            let mut series = SelectedSeries {
+                labels,
+                parts: Vec::new(),
+            };
             for (input, next) in next.iter_mut().enumerate() {
                 if let Some((_, id)) = next.take_if(|(labels, _)| *labels == series.labels) {
-                    series.parts.push(SeriesPart::Block(self.inputs[input].clone(), id));
+                    series
+                        .parts
+                        .push(SeriesPart::Block(self.inputs[input].clone(), id));
                     *next = read(input, id + 1)?;
                 }
             }
@@ -137,13 +167,17 @@ impl Compaction {
                 let samples =
                     series.samples_within(&(*rest.start()..=end_ms), &Budget::unlimited())?;
                 rest = end_ms + 1..=*day.end();
-                self.conflicts.add(series.labels.encoded(), samples.conflicts.len());
+                self.conflicts
+                    .add(series.labels.encoded(), samples.conflicts.len());
                 writer.add_samples(&samples, 0..samples.times.len())?;
             }
             writer.finish_series(series.labels.encoded())?;
         }
         writer.finish()?;
         drop(cursors);
-        Ok(CompactedBlock { inputs: self.inputs, writer })
+        Ok(CompactedBlock {
+            inputs: self.inputs,
+            writer,
+        })
     }
 }

@@ -35,10 +35,14 @@ fn invalid() -> TsdbError {
 impl ImportedChunks {
     pub fn decode(&self, chunk: &ChunkMeta, out: &mut Samples) -> Result<(), TsdbError> {
         let content = |frame: FrameRef| {
-            self.frames.get(frame.position.try_into().ok()?..)?.get(..frame.length as usize)
+            self.frames
+                .get(frame.position.try_into().ok()?..)?
+                .get(..frame.length as usize)
         };
-        decode_chunk(chunk, out, |frame, decode| Ok(content(frame).and_then(decode)))?
-            .ok_or_else(invalid)
+        decode_chunk(chunk, out, |frame, decode| {
+            Ok(content(frame).and_then(decode))
+        })?
+        .ok_or_else(invalid)
     }
 }
 
@@ -80,7 +84,10 @@ impl SeriesExporter {
                                     (block.frame_content(*frame)?, self.frames.len() as u64);
                                 self.copied.insert(
                                     key,
-                                    FrameRef { position, length: content.len() as u32 },
+                                    FrameRef {
+                                        position,
+                                        length: content.len() as u32,
+                                    },
                                 );
                                 self.frames.extend(content);
                             }
@@ -107,7 +114,10 @@ impl SeriesExporter {
         put_varint(out, samples.times.len() as u64);
         let mut previous_ms = 0;
         for (ms, value) in samples.iter() {
-            put_signed(out, ms.wrapping_sub(std::mem::replace(&mut previous_ms, ms)));
+            put_signed(
+                out,
+                ms.wrapping_sub(std::mem::replace(&mut previous_ms, ms)),
+            );
             out.push((!samples.objects.is_empty()).into());
             match samples.objects.is_empty() {
                 true => out.extend(value.to_le_bytes()),
@@ -137,7 +147,10 @@ fn read_series<'a>(reader: &mut VarintReader<'a>) -> Option<(&'a str, Vec<ChunkM
     for _ in 0..reader.unsigned()? {
         ms = ms.wrapping_add(reader.signed()?);
         match reader.unsigned()? {
-            0 => head.push(ms, f64::from_le_bytes(reader.take(size_of::<f64>())?.try_into().ok()?)),
+            0 => head.push(
+                ms,
+                f64::from_le_bytes(reader.take(size_of::<f64>())?.try_into().ok()?),
+            ),
             _ => drop(head.push_object(ms, reader.bytes()?)),
         }
     }

@@ -56,7 +56,10 @@ impl SeriesSize {
         const LABEL_OVERHEAD_BYTES: usize = 64;
         let bytes = 2 * encoded_labels.len()
             + LABEL_OVERHEAD_BYTES * labels::decode(encoded_labels).count();
-        Self { count: 1, bytes: bytes.max(Self::BYTES_MIN) }
+        Self {
+            count: 1,
+            bytes: bytes.max(Self::BYTES_MIN),
+        }
     }
 }
 
@@ -91,7 +94,10 @@ pub struct IndexKey {
 
 impl IndexKey {
     pub fn new(name: &str, value: &str) -> Self {
-        Self { name: name.into(), value: value.into() }
+        Self {
+            name: name.into(),
+            value: value.into(),
+        }
     }
 }
 
@@ -164,17 +170,25 @@ impl HeadSeries {
         let closed = self.closed.iter().filter(move |chunk| is_needed(chunk));
         let open = Some(&self.open).filter(|chunk| is_needed(chunk));
         let open = open.map(|chunk| newest(chunk).unwrap_or_else(|| Arc::new(chunk.clone())));
-        closed.map(move |chunk| newest(chunk).unwrap_or_else(|| chunk.clone())).chain(open)
+        closed
+            .map(move |chunk| newest(chunk).unwrap_or_else(|| chunk.clone()))
+            .chain(open)
     }
 
     fn all_chunks(&self) -> impl Iterator<Item = &HeadChunk> {
-        self.closed.iter().map(Arc::as_ref).chain([&self.open]).filter(|chunk| chunk.count > 0)
+        self.closed
+            .iter()
+            .map(Arc::as_ref)
+            .chain([&self.open])
+            .filter(|chunk| chunk.count > 0)
     }
 
     /// Whether the series is found to have another value at this time. See [`SEARCHED_CHUNKS_MAX`].
     #[cold]
     pub fn has_conflict(&self, ms: i64, value: SampleValue<'_>) -> bool {
-        let chunks = self.all_chunks().filter(|chunk| (chunk.min_ms..=chunk.max_ms).contains(&ms));
+        let chunks = self
+            .all_chunks()
+            .filter(|chunk| (chunk.min_ms..=chunk.max_ms).contains(&ms));
         let differs = chunks.take(SEARCHED_CHUNKS_MAX).find_map(|chunk| {
             if chunk.max_ms == ms {
                 return Some(chunk.newest() != value);
@@ -201,7 +215,11 @@ impl HeadSeries {
 impl Head {
     #[inline]
     fn id(&self, hash: u64, encoded: &str) -> Option<u32> {
-        self.ids.find(hash, |id| self.series[*id as usize].labels.encoded() == encoded).copied()
+        self.ids
+            .find(hash, |id| {
+                self.series[*id as usize].labels.encoded() == encoded
+            })
+            .copied()
     }
 
     pub fn get(&self, encoded: &str) -> Option<&HeadSeries> {
@@ -214,7 +232,13 @@ impl Head {
 
     #[cold]
     fn insert(&mut self, hash: u64, encoded: &str) -> u32 {
-        let Self { series, ids, hasher, postings, .. } = self;
+        let Self {
+            series,
+            ids,
+            hasher,
+            postings,
+            ..
+        } = self;
         let (id, labels) = (series.len() as u32, Labels::from_encoded(encoded));
         let (open, closed) = Default::default();
         series.push(HeadSeries {
@@ -227,9 +251,14 @@ impl Head {
             appended_min_ms: i64::MAX,
             appended_max_ms: i64::MIN,
         });
-        ids.insert_unique(hash, id, |id| hasher.hash_one(series[*id as usize].labels.encoded()));
+        ids.insert_unique(hash, id, |id| {
+            hasher.hash_one(series[*id as usize].labels.encoded())
+        });
         for (name, value) in labels::decode(encoded) {
-            postings.entry(IndexKey::new(name, value)).or_default().push(id);
+            postings
+                .entry(IndexKey::new(name, value))
+                .or_default()
+                .push(id);
         }
         self.new.memory_bytes += SERIES_OVERHEAD_BYTES + encoded.len();
         id
@@ -239,12 +268,17 @@ impl Head {
     #[inline]
     pub fn append(&mut self, encoded: &str, ms: i64, now_ms: i64, value: SampleValue<'_>) -> bool {
         let hash = self.hasher.hash_one(encoded);
-        let id = self.id(hash, encoded).unwrap_or_else(|| self.insert(hash, encoded));
+        let id = self
+            .id(hash, encoded)
+            .unwrap_or_else(|| self.insert(hash, encoded));
         let series = &mut self.series[id as usize];
         if std::mem::replace(&mut series.seen_minute, minute(now_ms)) == 0 {
             let size = SeriesSize::of(encoded);
             self.active += size;
-            *self.active_by_topic.entry(labels::value(encoded, TOPIC).into()).or_default() += size;
+            *self
+                .active_by_topic
+                .entry(labels::value(encoded, TOPIC).into())
+                .or_default() += size;
         }
         // Searching for older samples would slow down every backfill. The flush finds those conflicts.
         if series.open.count > 0 && ms == series.open.max_ms && series.open.newest() != value {
@@ -288,8 +322,10 @@ impl Head {
             let min_ms = std::mem::replace(&mut series.appended_min_ms, i64::MAX);
             let max_ms = std::mem::replace(&mut series.appended_max_ms, i64::MIN);
             if min_ms <= max_ms {
-                appended
-                    .push(AppendedSeries { labels: series.labels.clone(), times: min_ms..=max_ms });
+                appended.push(AppendedSeries {
+                    labels: series.labels.clone(),
+                    times: min_ms..=max_ms,
+                });
             }
         }
         appended
@@ -297,8 +333,10 @@ impl Head {
 
     /// Records that blocks have samples which were not appended to this head.
     pub fn add_untracked(&mut self, blocks: &[BlockMeta]) {
-        self.untracked_until_ms =
-            blocks.iter().map(|block| block.max_ms).fold(self.untracked_until_ms, i64::max);
+        self.untracked_until_ms = blocks
+            .iter()
+            .map(|block| block.max_ms)
+            .fold(self.untracked_until_ms, i64::max);
     }
 
     /// Stops counting the series that have had no sample for an hour.
@@ -339,7 +377,9 @@ impl Head {
         self.frozen = UnflushedSize::default();
         let (mut new_ids, mut count) = (Vec::with_capacity(self.series.len()), 0);
         self.series.retain_mut(|series| {
-            series.closed = series.closed.split_off(std::mem::take(&mut series.frozen) as usize);
+            series.closed = series
+                .closed
+                .split_off(std::mem::take(&mut series.frozen) as usize);
             let is_needed =
                 series.is_active() || series.open.count > 0 || !series.closed.is_empty();
             new_ids.push(is_needed.then_some(count));
@@ -366,17 +406,25 @@ impl Head {
 
     /// Whether one of these series has a chunk in a range.
     pub fn has_samples(&self, ids: &[u32], range: &SelectRange) -> bool {
-        let mut chunks = ids.iter().flat_map(|id| self.series[*id as usize].all_chunks());
+        let mut chunks = ids
+            .iter()
+            .flat_map(|id| self.series[*id as usize].all_chunks());
         chunks.any(|chunk| range.overlaps(chunk.min_ms, chunk.max_ms))
     }
 
     /// Returns the first and the last day of each chunk.
     pub fn day_ranges(&self) -> foldhash::HashSet<(i64, i64)> {
-        let chunks =
-            self.series.iter().flat_map(|it| it.closed.iter().map(Arc::as_ref).chain([&it.open]));
+        let chunks = self
+            .series
+            .iter()
+            .flat_map(|it| it.closed.iter().map(Arc::as_ref).chain([&it.open]));
         chunks
             .filter(|chunk| chunk.count > 0)
-            .map(|chunk| [chunk.min_ms, chunk.max_ms].map(|ms| ms.div_euclid(DAY_MS)).into())
+            .map(|chunk| {
+                [chunk.min_ms, chunk.max_ms]
+                    .map(|ms| ms.div_euclid(DAY_MS))
+                    .into()
+            })
             .collect()
     }
 }

@@ -48,14 +48,18 @@ impl HeadChunk {
     pub fn push(&mut self, ms: i64, value: f64) {
         if self.bytes.capacity() - self.bytes.len() < SAMPLE_BYTES_MAX {
             // Doubling would waste a quarter of the head's memory on average.
-            self.bytes.reserve_exact(2 * SAMPLE_BYTES_MAX + self.bytes.len() / 4);
+            self.bytes
+                .reserve_exact(2 * SAMPLE_BYTES_MAX + self.bytes.len() / 4);
         }
-        let (interval_ms, xor) =
-            (ms.wrapping_sub(self.previous_ms), value.to_bits() ^ self.previous_bits);
+        let (interval_ms, xor) = (
+            ms.wrapping_sub(self.previous_ms),
+            value.to_bits() ^ self.previous_bits,
+        );
         let trailing = (xor.trailing_zeros() / 8 % 8) as u8;
         let length = 8 - (xor.leading_zeros() / 8) as u8 - trailing;
         let has_changed = interval_ms != self.interval_ms;
-        self.bytes.push(if has_changed { INTERVAL_CHANGED } else { 0 } | trailing << 4 | length);
+        self.bytes
+            .push(if has_changed { INTERVAL_CHANGED } else { 0 } | trailing << 4 | length);
         if has_changed {
             put_signed(&mut self.bytes, interval_ms.wrapping_sub(self.interval_ms));
         }
@@ -65,7 +69,11 @@ impl HeadChunk {
         if self.count == 0 || ms > self.max_ms {
             (self.max_ms, self.newest) = (ms, value);
         }
-        self.min_ms = if self.count == 0 { ms } else { self.min_ms.min(ms) };
+        self.min_ms = if self.count == 0 {
+            ms
+        } else {
+            self.min_ms.min(ms)
+        };
         self.interval_ms = if self.count == 0 { 0 } else { interval_ms };
         (self.previous_ms, self.previous_bits, self.count) = (ms, value.to_bits(), self.count + 1);
     }
@@ -79,8 +87,10 @@ impl HeadChunk {
             .rev()
             .take(OBJECTS_COMPARED)
             .find(|(_, it)| ***it == *object);
-        let (index, bytes) =
-            known.map_or((objects.len(), OBJECT_OVERHEAD_BYTES + object.len()), |it| (it.0, 0));
+        let (index, bytes) = known.map_or(
+            (objects.len(), OBJECT_OVERHEAD_BYTES + object.len()),
+            |it| (it.0, 0),
+        );
         if index == objects.len() {
             objects.push(object.into());
         }
@@ -95,7 +105,11 @@ impl HeadChunk {
 
     /// Returns the memory that a clone allocates, in bytes. It shares the objects.
     pub fn copy_bytes(&self) -> usize {
-        self.len() + self.objects.as_ref().map_or(0, |objects| size_of_val(&objects[..]))
+        self.len()
+            + self
+                .objects
+                .as_ref()
+                .map_or(0, |objects| size_of_val(&objects[..]))
     }
 
     /// Returns the value at `max_ms`.
@@ -130,10 +144,17 @@ impl HeadChunk {
                 interval_ms = interval_ms.wrapping_add(reader.signed().unwrap_or_default());
             }
             let xor = reader.take(usize::from(header & 15)).unwrap_or_default();
-            bits ^= xor.iter().rev().fold(0, |xor, byte| xor << 8 | u64::from(*byte))
+            bits ^= xor
+                .iter()
+                .rev()
+                .fold(0, |xor, byte| xor << 8 | u64::from(*byte))
                 << (8 * (header >> 4 & 7));
             ms = ms.wrapping_add(interval_ms);
-            interval_ms = if out.times.len() == start { 0 } else { interval_ms };
+            interval_ms = if out.times.len() == start {
+                0
+            } else {
+                interval_ms
+            };
             out.times.push(ms);
             out.values.push(f64::from_bits(bits));
         }

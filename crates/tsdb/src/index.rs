@@ -27,7 +27,12 @@ impl<'a> LabelMatcher<'a> {
     /// Returns a matcher for one value.
     #[must_use]
     pub const fn equals(name: &'a str, value: &'a str) -> Self {
-        Self { name, prefix: value, predicate: None, is_permission: false }
+        Self {
+            name,
+            prefix: value,
+            predicate: None,
+            is_permission: false,
+        }
     }
 
     /// Returns a matcher for the values that begin with `prefix` and satisfy `predicate`.
@@ -37,7 +42,12 @@ impl<'a> LabelMatcher<'a> {
         prefix: &'a str,
         predicate: &'a dyn Fn(&str) -> bool,
     ) -> Self {
-        Self { name, prefix, predicate: Some(predicate), is_permission: false }
+        Self {
+            name,
+            prefix,
+            predicate: Some(predicate),
+            is_permission: false,
+        }
     }
 
     /// Whether a label with this value matches.
@@ -59,7 +69,11 @@ pub type PostingsVisitor<'a> = &'a mut dyn FnMut(&str, &[u32]) -> bool;
 
 /// Returns the ids that two ordered lists share.
 fn intersection<'a>(one: &'a [u32], other: &'a [u32]) -> impl Iterator<Item = &'a u32> {
-    let [shorter, longer] = if one.len() < other.len() { [one, other] } else { [other, one] };
+    let [shorter, longer] = if one.len() < other.len() {
+        [one, other]
+    } else {
+        [other, one]
+    };
     shorter.iter().filter(|id| longer.binary_search(id).is_ok())
 }
 
@@ -79,13 +93,21 @@ impl<'a> CandidateSeries<'a> {
     ) -> Result<Self, TsdbError> {
         let mut matchers = matchers.to_vec();
         matchers.sort_by_key(|matcher| {
-            (!matcher.is_permission, matcher.predicate.is_some(), matcher.name != labels::NAME)
+            (
+                !matcher.is_permission,
+                matcher.predicate.is_some(),
+                matcher.name != labels::NAME,
+            )
         });
 
         let mut ids = None::<Vec<u32>>;
         let mut untested = Vec::new();
         for matcher in matchers {
-            let limit = if matcher.predicate.is_some() { FEW_CANDIDATES } else { 1 };
+            let limit = if matcher.predicate.is_some() {
+                FEW_CANDIDATES
+            } else {
+                1
+            };
             let accepts_missing = !matcher.is_permission && matcher.accepts("");
             if accepts_missing || ids.as_ref().is_some_and(|ids| ids.len() <= limit) {
                 untested.push(matcher);
@@ -108,11 +130,16 @@ impl<'a> CandidateSeries<'a> {
             found.sort_unstable();
             ids = Some(found);
         }
-        Ok(Self { ids: ids.unwrap_or_else(|| (0..count).collect()), untested })
+        Ok(Self {
+            ids: ids.unwrap_or_else(|| (0..count).collect()),
+            untested,
+        })
     }
 
     /// Whether a candidate with these encoded labels matches.
     pub fn matches(&self, encoded: &str) -> bool {
-        self.untested.iter().all(|matcher| matcher.accepts(labels::value(encoded, matcher.name)))
+        self.untested
+            .iter()
+            .all(|matcher| matcher.accepts(labels::value(encoded, matcher.name)))
     }
 }

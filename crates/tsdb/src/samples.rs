@@ -60,12 +60,17 @@ impl Samples {
     /// Returns the value of the first sample that has a time.
     #[must_use]
     pub fn value_at(&self, ms: i64) -> Option<SampleValue<'_>> {
-        self.iter().find(|(time, _)| *time == ms).map(|(_, value)| self.resolve(value))
+        self.iter()
+            .find(|(time, _)| *time == ms)
+            .map(|(_, value)| self.resolve(value))
     }
 
     pub(crate) fn hashed(&self, index: usize) -> HashedSample {
         let value_hash = self.resolve(self.values[index]).stable_hash();
-        HashedSample { ms: self.times[index], value_hash }
+        HashedSample {
+            ms: self.times[index],
+            value_hash,
+        }
     }
 
     /// Returns the time and the value of each sample.
@@ -76,7 +81,9 @@ impl Samples {
     /// Returns the object for which a value stands. It is empty if the series holds numbers.
     #[must_use]
     pub fn object(&self, value: f64) -> &[u8] {
-        self.objects.get(value as usize).map_or(&[], |object| object)
+        self.objects
+            .get(value as usize)
+            .map_or(&[], |object| object)
     }
 
     /// Removes all samples, and keeps the memory.
@@ -91,7 +98,9 @@ impl Samples {
     pub(crate) fn add_objects(&mut self, start: usize, objects: &[Arc<[u8]>]) {
         if !objects.is_empty() {
             let shift = self.objects.len() as f64;
-            self.values[start..].iter_mut().for_each(|value| *value += shift);
+            self.values[start..]
+                .iter_mut()
+                .for_each(|value| *value += shift);
             self.objects.extend_from_slice(objects);
         }
     }
@@ -118,7 +127,8 @@ impl Samples {
             return;
         }
         let mut times = self.times.iter();
-        self.values.retain(|_| times.next().is_some_and(|ms| range.contains(ms)));
+        self.values
+            .retain(|_| times.next().is_some_and(|ms| range.contains(ms)));
         self.times.retain(|ms| range.contains(ms));
     }
 

@@ -37,7 +37,10 @@ impl SelectRange {
 
 impl From<RangeInclusive<i64>> for SelectRange {
     fn from(times: RangeInclusive<i64>) -> Self {
-        Self { times, is_last_only: false }
+        Self {
+            times,
+            is_last_only: false,
+        }
     }
 }
 
@@ -70,7 +73,12 @@ impl SeriesSet {
     /// Creates an empty set, whose memory and whose selections use a budget.
     #[must_use]
     pub fn new(range: SelectRange, budget: Budget) -> Self {
-        Self { range, series: Vec::new(), indexes: HashMap::default(), budget }
+        Self {
+            range,
+            series: Vec::new(),
+            indexes: HashMap::default(),
+            budget,
+        }
     }
 
     pub(crate) fn add(&mut self, labels: &str, part: SeriesPart) -> Result<(), TsdbError> {
@@ -97,7 +105,10 @@ impl SeriesSet {
                 let labels = Labels::from_encoded(labels);
                 bytes += 2 * size_of::<SelectedSeries>() + labels.encoded().len();
                 self.indexes.insert(labels.clone(), self.series.len());
-                self.series.push(SelectedSeries { labels, parts: vec![part] });
+                self.series.push(SelectedSeries {
+                    labels,
+                    parts: vec![part],
+                });
             }
         }
         Ok(self.budget.charge(bytes)?)
@@ -147,8 +158,11 @@ impl SelectedSeries {
     /// # Errors
     /// When a block cannot be read.
     pub fn chunks(&self, range: &RangeInclusive<i64>) -> Result<SeriesChunks<'_>, TsdbError> {
-        let (range, mut sources, mut head) =
-            (SelectRange::from(range.clone()), Vec::new(), Samples::default());
+        let (range, mut sources, mut head) = (
+            SelectRange::from(range.clone()),
+            Vec::new(),
+            Samples::default(),
+        );
         for part in &self.parts {
             match part {
                 SeriesPart::Head(chunk) if range.overlaps(chunk.min_ms, chunk.max_ms) => {
@@ -198,7 +212,10 @@ impl SelectedSeries {
         sources.sort_by_key(|(_, info, _)| info.first_ms);
         let (mut infos, mut ends) = (Vec::<ChunkInfo>::new(), Vec::new());
         for (index, (_, info, _)) in sources.iter().enumerate() {
-            match infos.last_mut().filter(|last| last.last_ms >= info.first_ms) {
+            match infos
+                .last_mut()
+                .filter(|last| last.last_ms >= info.first_ms)
+            {
                 // The summaries of overlapping chunks would count equal times twice.
                 Some(last) => {
                     *last = ChunkInfo {
@@ -212,7 +229,12 @@ impl SelectedSeries {
             ends.truncate(infos.len() - 1);
             ends.push(index + 1);
         }
-        Ok(SeriesChunks { infos, sources, ends, head })
+        Ok(SeriesChunks {
+            infos,
+            sources,
+            ends,
+            head,
+        })
     }
 
     /// Returns a time in a range before which the series has no sample there, or `None` if it has none at all there.
@@ -227,7 +249,10 @@ impl SelectedSeries {
                     .iter()
                     .map(|chunk| chunk.info)
                     .filter(|it| it.last_ms >= *range.start());
-                infos.map(|it| (it.first_ms, it.last_ms)).min().unwrap_or((i64::MAX, i64::MIN))
+                infos
+                    .map(|it| (it.first_ms, it.last_ms))
+                    .min()
+                    .unwrap_or((i64::MAX, i64::MIN))
             }
         });
         bounds
@@ -328,8 +353,9 @@ impl SeriesChunks<'_> {
     /// # Errors
     /// When a block cannot be read, or the samples exceed [`DECODED_BYTES_MAX`].
     pub fn decode(&self, index: usize, out: &mut Samples) -> Result<(), TsdbError> {
-        let sources =
-            index.checked_sub(1).map_or(0, |previous| self.ends[previous])..self.ends[index];
+        let sources = index
+            .checked_sub(1)
+            .map_or(0, |previous| self.ends[previous])..self.ends[index];
         if self.decoded_bytes(sources.clone()) > DECODED_BYTES_MAX {
             return Err(BudgetError::Memory(DECODED_BYTES_MAX).into());
         }
@@ -351,7 +377,10 @@ impl SeriesChunks<'_> {
     }
 
     fn decoded_bytes(&self, sources: Range<usize>) -> usize {
-        self.sources[sources].iter().map(|(.., source)| source.decoded_bytes()).sum()
+        self.sources[sources]
+            .iter()
+            .map(|(.., source)| source.decoded_bytes())
+            .sum()
     }
 
     fn append(&self, sources: Range<usize>, out: &mut Samples) -> Result<(), TsdbError> {
@@ -362,8 +391,10 @@ impl SeriesChunks<'_> {
                 ChunkSource::Block(block, chunk) => block.decode(chunk, out)?,
                 ChunkSource::Imported(imported, chunk) => imported.decode(chunk, out)?,
                 ChunkSource::Head(indexes) => {
-                    out.times.extend_from_slice(&self.head.times[indexes.clone()]);
-                    out.values.extend_from_slice(&self.head.values[indexes.clone()]);
+                    out.times
+                        .extend_from_slice(&self.head.times[indexes.clone()]);
+                    out.values
+                        .extend_from_slice(&self.head.values[indexes.clone()]);
                     out.add_objects(out.times.len() - indexes.len(), &self.head.objects);
                 }
             }

@@ -146,7 +146,10 @@ impl SeriesLookup {
             parts.extend(block.find(encoded)?.map(|id| SeriesPart::Block(block, id)));
         }
         parts.extend(self.chunks.into_iter().map(SeriesPart::Head));
-        Ok(SelectedSeries { labels: Labels::default(), parts })
+        Ok(SelectedSeries {
+            labels: Labels::default(),
+            parts,
+        })
     }
 }
 
@@ -158,7 +161,10 @@ impl TsdbState {
             chunks.extend(series.chunks(range).rev().take(chunks_max));
             chunks.reverse();
         }
-        SeriesLookup { blocks: self.blocks_in(range).cloned().collect(), chunks }
+        SeriesLookup {
+            blocks: self.blocks_in(range).cloned().collect(),
+            chunks,
+        }
     }
 
     fn blocks_in(&self, range: &SelectRange) -> impl Iterator<Item = &Arc<Block>> {
@@ -177,7 +183,8 @@ impl TsdbState {
         blocks.retain(|block| names.insert((block.meta.day(), block.meta.bytes, block.meta.crc)));
         for old in std::mem::replace(&mut self.blocks, blocks) {
             if !self.blocks.iter().any(|block| Arc::ptr_eq(block, &old)) {
-                self.removed.push((old.meta.file_name(), Arc::downgrade(&old)));
+                self.removed
+                    .push((old.meta.file_name(), Arc::downgrade(&old)));
                 self.may_have_unused_files = true;
             }
         }
@@ -237,7 +244,9 @@ impl Appender<'_> {
         labels: &str,
         times: RangeInclusive<i64>,
     ) -> Result<Samples, TsdbError> {
-        self.search(labels, &times.clone().into(), |series| series.samples(&times))
+        self.search(labels, &times.clone().into(), |series| {
+            series.samples(&times)
+        })
     }
 
     /// Returns the last of [`Self::samples`].
@@ -293,7 +302,12 @@ impl Tsdb {
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>, path: PathBuf, cache: Arc<BlockCache>) -> Self {
         Self {
-            dir: Arc::new(BlockDir { disk, path, cache, open_remote: None }),
+            dir: Arc::new(BlockDir {
+                disk,
+                path,
+                cache,
+                open_remote: None,
+            }),
             append_lock: RwLock::default(),
             state: RwLock::default(),
             conflicts: Arc::default(),
@@ -306,10 +320,18 @@ impl Tsdb {
         self,
         open: impl Fn(&BlockMeta) -> Arc<dyn DiskFile> + Send + Sync + 'static,
     ) -> Self {
-        let (disk, path, cache) =
-            (self.dir.disk.clone(), self.dir.path.clone(), self.dir.cache.clone());
+        let (disk, path, cache) = (
+            self.dir.disk.clone(),
+            self.dir.path.clone(),
+            self.dir.cache.clone(),
+        );
         Self {
-            dir: Arc::new(BlockDir { disk, path, cache, open_remote: Some(Arc::new(open)) }),
+            dir: Arc::new(BlockDir {
+                disk,
+                path,
+                cache,
+                open_remote: Some(Arc::new(open)),
+            }),
             ..self
         }
     }
@@ -319,7 +341,13 @@ impl Tsdb {
         let mut state = self.state.write();
         let mut blocks = state.blocks.clone();
         for block in blocks.iter_mut().filter(|block| block.meta == *uploaded) {
-            *block = Block::new(&self.dir, BlockMeta { is_remote: true, ..*uploaded });
+            *block = Block::new(
+                &self.dir,
+                BlockMeta {
+                    is_remote: true,
+                    ..*uploaded
+                },
+            );
         }
         state.set_blocks(blocks);
     }
@@ -328,7 +356,13 @@ impl Tsdb {
     pub fn restore(&self, manifest: &Manifest) {
         let _append_guard = self.append_lock.write();
         let mut state = self.state.write();
-        state.set_blocks(manifest.blocks.iter().map(|meta| Block::new(&self.dir, *meta)).collect());
+        state.set_blocks(
+            manifest
+                .blocks
+                .iter()
+                .map(|meta| Block::new(&self.dir, *meta))
+                .collect(),
+        );
         let generation = state.head.generation + 1;
         (state.head, state.first_unflushed, state.first_unfrozen) = Default::default();
         state.head.generation = generation;
@@ -340,8 +374,13 @@ impl Tsdb {
     /// Returns the manifest. The files that it names are synced.
     pub fn manifest(&self) -> Manifest {
         let state = self.read_briefly();
-        let next_offset = state.first_unflushed.map_or(state.next_offset, |record| record.offset);
-        Manifest { next_offset, blocks: state.blocks.iter().map(|block| block.meta).collect() }
+        let next_offset = state
+            .first_unflushed
+            .map_or(state.next_offset, |record| record.offset);
+        Manifest {
+            next_offset,
+            blocks: state.blocks.iter().map(|block| block.meta).collect(),
+        }
     }
 
     /// Returns the size of the store.
@@ -381,20 +420,32 @@ impl Tsdb {
             next_offset: state.next_offset,
             state,
             _append_guard: append_guard,
-            record: UnflushedRecord { offset: 0, time_ms: 0 },
+            record: UnflushedRecord {
+                offset: 0,
+                time_ms: 0,
+            },
             conflicts: &self.conflicts,
         }
     }
 
     /// Returns the active series of a topic.
     pub fn active_series(&self, topic: &str) -> SeriesSize {
-        self.read_briefly().head.active_by_topic.get(topic).copied().unwrap_or_default()
+        self.read_briefly()
+            .head
+            .active_by_topic
+            .get(topic)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Returns the active series of all topics that begin with a prefix. It visits every topic.
     pub fn active_series_with_prefix(&self, prefix: &str) -> SeriesSize {
         let by_topic = &self.read_briefly().head.active_by_topic;
-        by_topic.iter().filter(|(topic, _)| topic.starts_with(prefix)).map(|(_, size)| *size).sum()
+        by_topic
+            .iter()
+            .filter(|(topic, _)| topic.starts_with(prefix))
+            .map(|(_, size)| *size)
+            .sum()
     }
 
     /// Returns the highest time of a series in the head, if the series is active.
@@ -458,8 +509,9 @@ impl Tsdb {
             }
             budget.check()?;
             chunks.decode(index, &mut decoded)?;
-            let indexes =
-                times[start..end].iter().filter_map(|ms| decoded.times.binary_search(ms).ok());
+            let indexes = times[start..end]
+                .iter()
+                .filter_map(|ms| decoded.times.binary_search(ms).ok());
             found.extend(indexes.map(|index| decoded.hashed(index)));
         }
         Ok(found)
@@ -495,14 +547,20 @@ impl Tsdb {
     }
 
     fn find(&self, labels: &str, times: &RangeInclusive<i64>) -> Result<SelectedSeries, TsdbError> {
-        let lookup = self.state.read().lookup(labels, &times.clone().into(), usize::MAX);
+        let lookup = self
+            .state
+            .read()
+            .lookup(labels, &times.clone().into(), usize::MAX);
         lookup.find(labels)
     }
 
     /// Whether the head is found to have another value for a series at a time. The search is short, and may miss one among
     /// thousands of unordered samples.
     pub fn head_has_conflict(&self, labels: &str, ms: i64, value: SampleValue<'_>) -> bool {
-        self.read_briefly().head.get(labels).is_some_and(|series| series.has_conflict(ms, value))
+        self.read_briefly()
+            .head
+            .get(labels)
+            .is_some_and(|series| series.has_conflict(ms, value))
     }
 
     /// If blocks on the local disk cover a time, returns a function that reads their sample of a series.
@@ -520,7 +578,10 @@ impl Tsdb {
         if blocks.is_empty() {
             return None;
         }
-        let lookup = SeriesLookup { blocks, chunks: Vec::new() };
+        let lookup = SeriesLookup {
+            blocks,
+            chunks: Vec::new(),
+        };
         Some(move |labels: &str| lookup.find(labels)?.samples(&range.times))
     }
 
@@ -579,12 +640,15 @@ impl Tsdb {
             set.add(labels.encoded(), SeriesPart::Head(chunk))?;
         }
         for block in blocks {
-            let is_within =
-                [block.meta.min_ms, block.meta.max_ms].iter().all(|ms| range.times.contains(ms));
+            let is_within = [block.meta.min_ms, block.meta.max_ms]
+                .iter()
+                .all(|ms| range.times.contains(ms));
             block.select(matchers, &budget, |id, labels, chunks| {
                 // An error is reported when the series is read.
                 let overlaps = |chunk: Result<ChunkMeta, _>| {
-                    chunk.ok().is_none_or(|it| range.overlaps(it.info.first_ms, it.info.last_ms))
+                    chunk
+                        .ok()
+                        .is_none_or(|it| range.overlaps(it.info.first_ms, it.info.last_ms))
                 };
                 match is_within || block.chunks(chunks).any(overlaps) {
                     true => set.add(labels, SeriesPart::Block(block.clone(), id)),
@@ -617,7 +681,9 @@ impl Tsdb {
         let mut matching = Vec::new();
         for ids in candidates.ids.chunks(PAGE_ENTRIES) {
             let state = self.state.read();
-            let series = ids.iter().map_while(|id| state.head.series.get(*id as usize));
+            let series = ids
+                .iter()
+                .map_while(|id| state.head.series.get(*id as usize));
             let page: Vec<_> = series.map(|series| series.labels.clone()).collect();
             drop(state);
 
@@ -642,7 +708,9 @@ impl Tsdb {
         let mut from = Bound::Included(from);
         let pages = std::iter::from_fn(move || {
             let head = &self.state.read().head;
-            let entries = head.postings(from.as_ref()).take_while(|(key, _)| is_needed(key));
+            let entries = head
+                .postings(from.as_ref())
+                .take_while(|(key, _)| is_needed(key));
             let page: Vec<_> = entries
                 .take(PAGE_ENTRIES)
                 .map(|(key, ids)| (key.clone(), read(head, ids)))
@@ -706,7 +774,11 @@ impl Tsdb {
 
     /// Whether the head is large or old enough to be flushed at the time `now_ms`.
     pub fn needs_flush(&self, now_ms: i64) -> bool {
-        let TsdbState { head, first_unflushed, .. } = &*self.read_briefly();
+        let TsdbState {
+            head,
+            first_unflushed,
+            ..
+        } = &*self.read_briefly();
         first_unflushed
             .is_some_and(|first| now_ms.abs_diff(first.time_ms) >= FLUSH_INTERVAL_MS as u64)
             || head.new_samples >= FLUSH_SAMPLES.max(FLUSH_SERIES_SAMPLES * head.active.count)
@@ -728,7 +800,11 @@ impl Tsdb {
             state.head.freeze()
         };
         series.sort_unstable_by(|one, other| one.0.encoded().cmp(other.0.encoded()));
-        let first_ms = series.iter().flat_map(|it| &it.1).map(|chunk| chunk.min_ms).min();
+        let first_ms = series
+            .iter()
+            .flat_map(|it| &it.1)
+            .map(|chunk| chunk.min_ms)
+            .min();
         let (mut next_day, mut blocks) = (first_ms.map(|ms| ms.div_euclid(DAY_MS)), Vec::new());
         while let Some(first_day) = next_day {
             next_day = self.write_days(&series, first_day, now_ms, &mut blocks, is_cancelled)?;
@@ -762,11 +838,14 @@ impl Tsdb {
                 .clone()
                 .filter(|chunk| chunk.min_ms < end_ms)
                 .for_each(|chunk| chunk.decode(&mut samples));
-            let later = chunks.map(|chunk| chunk.min_ms).chain(samples.times.iter().copied());
+            let later = chunks
+                .map(|chunk| chunk.min_ms)
+                .chain(samples.times.iter().copied());
             next_ms = later.filter(|ms| *ms >= end_ms).chain(next_ms).min();
             samples.normalize();
             samples.retain(&(start_ms..=end_ms - 1));
-            self.conflicts.add(labels.encoded(), samples.conflicts.len());
+            self.conflicts
+                .add(labels.encoded(), samples.conflicts.len());
             for indexes in days(&samples.times) {
                 let day = samples.times[indexes.start].div_euclid(DAY_MS);
                 let writer = match writers.entry(day) {
@@ -792,14 +871,20 @@ impl Tsdb {
     /// Returns the compactions that are due at the time `now_ms`. With `i64::MAX`, each day becomes one block.
     pub fn compactions(&self, now_ms: i64) -> Vec<Compaction> {
         let state = self.read_briefly();
-        let days = state.blocks.chunk_by(|one, next| one.meta.day() == next.meta.day());
+        let days = state
+            .blocks
+            .chunk_by(|one, next| one.meta.day() == next.meta.day());
         let due = days.filter_map(|day| due_blocks(day, now_ms));
         due.map(|inputs| self.compaction(inputs)).collect()
     }
 
     /// Returns a compaction of each single block, with which series can be removed from it.
     pub fn rewrites(&self) -> Vec<Compaction> {
-        self.read_briefly().blocks.chunks(1).map(|inputs| self.compaction(inputs)).collect()
+        self.read_briefly()
+            .blocks
+            .chunks(1)
+            .map(|inputs| self.compaction(inputs))
+            .collect()
     }
 
     fn compaction(&self, inputs: &[Arc<Block>]) -> Compaction {
@@ -819,7 +904,9 @@ impl Tsdb {
         let mut blocks = self.state.read().blocks.clone();
         let is_inputs =
             |window: &[Arc<Block>]| window.iter().zip(&inputs).all(|(a, b)| Arc::ptr_eq(a, b));
-        let Some(start) = blocks.windows(inputs.len()).position(is_inputs) else { return Ok(()) };
+        let Some(start) = blocks.windows(inputs.len()).position(is_inputs) else {
+            return Ok(());
+        };
         self.state.write().may_have_unused_files = true;
         let merged = Block::new(&self.dir, writer.rename()?);
         self.dir.disk.sync_dir(&self.dir.path)?;
@@ -832,8 +919,16 @@ impl Tsdb {
     /// precedence over the others of their day.
     pub fn replace(&self, is_removed: impl Fn(&BlockMeta) -> bool, added: &[BlockMeta]) {
         let mut state = self.state.write();
-        let kept = state.blocks.iter().filter(|block| !is_removed(&block.meta)).cloned();
-        let blocks = added.iter().map(|meta| Block::new(&self.dir, *meta)).chain(kept).collect();
+        let kept = state
+            .blocks
+            .iter()
+            .filter(|block| !is_removed(&block.meta))
+            .cloned();
+        let blocks = added
+            .iter()
+            .map(|meta| Block::new(&self.dir, *meta))
+            .chain(kept)
+            .collect();
         state.set_blocks(blocks);
         state.head.add_untracked(added);
     }
@@ -851,8 +946,13 @@ impl Tsdb {
     /// Records that the file with this name is missing or corrupt. Returns whether it is a block of the store.
     pub fn mark_corrupt(&self, file_name: &str) -> bool {
         let state = self.state.read();
-        let block = state.blocks.iter().find(|block| block.meta.file_name() == file_name);
-        block.inspect(|block| block.is_corrupt.store(true, Ordering::Relaxed)).is_some()
+        let block = state
+            .blocks
+            .iter()
+            .find(|block| block.meta.file_name() == file_name);
+        block
+            .inspect(|block| block.is_corrupt.store(true, Ordering::Relaxed))
+            .is_some()
     }
 
     /// Whether [`Self::remove_unused`] may find a file.
@@ -867,10 +967,16 @@ impl Tsdb {
     pub fn remove_unused(&self) -> io::Result<()> {
         let mut state = self.state.write();
         state.removed.retain(|(_, block)| block.strong_count() > 0);
-        let (pinned, blocks) =
-            (state.removed.iter().map(|(name, _)| name.clone()), state.blocks.iter());
+        let (pinned, blocks) = (
+            state.removed.iter().map(|(name, _)| name.clone()),
+            state.blocks.iter(),
+        );
         let used: foldhash::HashSet<_> = pinned
-            .chain(blocks.filter(|block| !block.meta.is_remote).map(|block| block.meta.file_name()))
+            .chain(
+                blocks
+                    .filter(|block| !block.meta.is_remote)
+                    .map(|block| block.meta.file_name()),
+            )
             .collect();
         let has_pinned = !state.removed.is_empty();
         drop(state);

@@ -40,12 +40,18 @@ impl Alert {
         let topic = match payload.text("topic") {
             explicit if explicit.is_empty() => {
                 // The record's topic is `alerts/{rule}/{topic}`.
-                record_topic.splitn(3, '/').nth(2).unwrap_or_default().to_owned()
+                record_topic
+                    .splitn(3, '/')
+                    .nth(2)
+                    .unwrap_or_default()
+                    .to_owned()
             }
             explicit => explicit,
         };
         let limit = payload.text("limit");
-        let value = payload.number("value").map(|value| in_unit(value, &payload.text("unit")));
+        let value = payload
+            .number("value")
+            .map(|value| in_unit(value, &payload.text("unit")));
         let value = match (value.unwrap_or_default(), limit.is_empty()) {
             (value, true) => value,
             (value, false) => format!("{value} / {limit}"),
@@ -108,7 +114,10 @@ impl Alert {
     /// Returns the text of the alert without the subject at its beginning. The subject, such as the container's name,
     /// is shown separately.
     pub fn description(&self) -> &str {
-        let text = self.text.strip_prefix(&describe_subject(&self.topic)).unwrap_or(&self.text);
+        let text = self
+            .text
+            .strip_prefix(&describe_subject(&self.topic))
+            .unwrap_or(&self.text);
         text.trim_start_matches(':').trim_start()
     }
 }

@@ -133,7 +133,14 @@ impl App {
     /// Creates the state before any record has been read.
     pub fn new(filter: RowFilter, user: String, now_ms: u64) -> Self {
         let pending_request = Some(BrokerRequest::LatestRecords);
-        Self { filter, user, now_ms, time_requested_ms: now_ms, pending_request, ..Self::default() }
+        Self {
+            filter,
+            user,
+            now_ms,
+            time_requested_ms: now_ms,
+            pending_request,
+            ..Self::default()
+        }
     }
 
     /// Returns the containers in the order in which the screen lists them.
@@ -232,8 +239,9 @@ impl App {
     /// local clock. All timestamps are compared with the app's current time.
     pub fn sync_clock(&mut self, broker_ms: u64) {
         let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
-        self.clock_offset_ms =
-            self.clock_offset_ms.saturating_add(signed(broker_ms) - signed(self.now_ms));
+        self.clock_offset_ms = self
+            .clock_offset_ms
+            .saturating_add(signed(broker_ms) - signed(self.now_ms));
         self.now_ms = broker_ms;
     }
 
@@ -259,9 +267,13 @@ impl App {
     pub fn tick(&mut self, local_ms: u64) -> Option<BrokerRequest> {
         self.set_clock(local_ms);
         let now_ms = self.now_ms;
-        self.status_message.take_if(|status_message| status_message.until_ms <= now_ms);
-        let refresh_ms =
-            if self.page == Page::Containers { detail::REFRESH_MS } else { PAGE_REFRESH_MS };
+        self.status_message
+            .take_if(|status_message| status_message.until_ms <= now_ms);
+        let refresh_ms = if self.page == Page::Containers {
+            detail::REFRESH_MS
+        } else {
+            PAGE_REFRESH_MS
+        };
         let is_refresh_time = now_ms.saturating_sub(self.page_requested_ms) >= refresh_ms;
         if let Some(request) = self.page_request().filter(|_| is_refresh_time) {
             self.page_requested_ms = now_ms;
@@ -278,8 +290,11 @@ impl App {
 
     /// Shows a message for a while.
     pub fn show_message(&mut self, text: String, is_error: bool) {
-        self.status_message =
-            Some(StatusMessage { text, is_error, until_ms: self.now_ms + STATUS_MESSAGE_MS });
+        self.status_message = Some(StatusMessage {
+            text,
+            is_error,
+            until_ms: self.now_ms + STATUS_MESSAGE_MS,
+        });
     }
 
     pub fn press(&mut self, key: KeyEvent) -> Option<KeyEffect> {
@@ -350,7 +365,9 @@ impl App {
             MetricsEffect::AddRule(label, mut record) => {
                 (record["ts"], record["by"]) = (self.now_ms.into(), self.user.as_str().into());
                 let (action, record) = (AlertAction::AddRule, record.to_string());
-                return Some(KeyEffect::Request(BrokerRequest::AlertAction(action, label, record)));
+                return Some(KeyEffect::Request(BrokerRequest::AlertAction(
+                    action, label, record,
+                )));
             }
         }
         None
@@ -396,7 +413,10 @@ impl App {
     }
 
     fn cycle_page(&mut self, by: usize) -> Option<KeyEffect> {
-        let index = PAGES.iter().position(|(page, _)| *page == self.page).unwrap_or(0);
+        let index = PAGES
+            .iter()
+            .position(|(page, _)| *page == self.page)
+            .unwrap_or(0);
         self.switch_page(PAGES[(index + by) % PAGES.len()].0)
     }
 
@@ -414,8 +434,14 @@ impl App {
     fn page_request(&self) -> Option<BrokerRequest> {
         match self.page {
             Page::Containers => {
-                let detail = self.detail.as_ref().filter(|detail| !detail.range.is_live())?;
-                Some(BrokerRequest::ContainerCharts(detail.key.clone(), detail.range))
+                let detail = self
+                    .detail
+                    .as_ref()
+                    .filter(|detail| !detail.range.is_live())?;
+                Some(BrokerRequest::ContainerCharts(
+                    detail.key.clone(),
+                    detail.range,
+                ))
             }
             Page::Alerts => None,
             Page::Cluster => Some(BrokerRequest::Cluster),
@@ -429,7 +455,9 @@ impl App {
     /// list.
     fn selected_row(&self) -> Option<ContainerKey> {
         let rows = self.rows();
-        let selected = rows.iter().find(|row| Some(row.key) == self.selected.as_ref());
+        let selected = rows
+            .iter()
+            .find(|row| Some(row.key) == self.selected.as_ref());
         selected.or(rows.first()).map(|row| row.key.clone())
     }
 
@@ -443,14 +471,18 @@ impl App {
             }
             (Page::Containers, None) => {
                 let rows = self.rows();
-                let index = rows.iter().position(|row| Some(row.key) == self.selected.as_ref());
+                let index = rows
+                    .iter()
+                    .position(|row| Some(row.key) == self.selected.as_ref());
                 self.selected =
                     move_index(index, rows.len(), steps).map(|index| rows[index].key.clone());
             }
             (Page::Alerts, _) => {
                 let alerts = self.alerts();
                 let selected = self.selected_alert.as_ref();
-                let index = alerts.iter().position(|(topic, _)| Some(*topic) == selected);
+                let index = alerts
+                    .iter()
+                    .position(|(topic, _)| Some(*topic) == selected);
                 let to =
                     move_index(index, alerts.len(), steps).map(|index| alerts[index].0.clone());
                 self.selected_alert = to;
@@ -470,7 +502,10 @@ impl App {
     fn act_on_alert(&mut self, action: AlertAction) -> Option<KeyEffect> {
         let alerts = self.alerts();
         let selected = self.selected_alert.as_ref();
-        let found = alerts.iter().find(|(topic, _)| Some(*topic) == selected).or(alerts.first());
+        let found = alerts
+            .iter()
+            .find(|(topic, _)| Some(*topic) == selected)
+            .or(alerts.first());
         let Some((topic, alert)) = found else {
             self.show_message("there is no alert in the list".to_owned(), true);
             return None;
@@ -478,7 +513,9 @@ impl App {
         let label = format!("{} of {}", alert.rule, alert.subject_label());
         let record = action.to_record(alert, &self.user, self.now_ms);
         self.selected_alert = Some((*topic).clone());
-        Some(KeyEffect::Request(BrokerRequest::AlertAction(action, label, record)))
+        Some(KeyEffect::Request(BrokerRequest::AlertAction(
+            action, label, record,
+        )))
     }
 
     /// Ignores a late response for another container or range.
@@ -488,7 +525,10 @@ impl App {
         range: TimeRange,
         charts: Result<ContainerCharts, String>,
     ) {
-        if let Some(detail) = self.detail.as_mut().filter(|it| it.key == *key && it.range == range)
+        if let Some(detail) = self
+            .detail
+            .as_mut()
+            .filter(|it| it.key == *key && it.range == range)
         {
             detail.charts = Some(charts);
         }

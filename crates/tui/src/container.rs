@@ -43,7 +43,10 @@ pub struct LatestValue<T> {
 
 impl<T> Default for LatestValue<T> {
     fn default() -> Self {
-        Self { ts_ms: 0, value: None }
+        Self {
+            ts_ms: 0,
+            value: None,
+        }
     }
 }
 
@@ -51,7 +54,10 @@ impl<T> LatestValue<T> {
     /// Sets the value, unless the new one is older.
     fn set(&mut self, ts_ms: u64, value: T) {
         if self.value.is_none() || ts_ms >= self.ts_ms {
-            *self = Self { ts_ms, value: Some(value) };
+            *self = Self {
+                ts_ms,
+                value: Some(value),
+            };
         }
     }
 
@@ -79,7 +85,11 @@ impl CpuSample {
 
     /// Returns the number of CPUs that may be used: the limit, or all CPUs if there is none.
     pub fn available(&self) -> f64 {
-        if self.limit_cpus > 0.0 { self.limit_cpus } else { self.cpus.max(1.0) }
+        if self.limit_cpus > 0.0 {
+            self.limit_cpus
+        } else {
+            self.cpus.max(1.0)
+        }
     }
 }
 
@@ -140,13 +150,27 @@ impl ResourceUsage {
             "cpu" => {
                 let percent = payload.amount("value");
                 let (cpus, limit_cpus) = (payload.amount("cpus"), payload.amount("limit_cpus"));
-                self.cpu.set(ts, CpuSample { percent, cpus, limit_cpus });
+                self.cpu.set(
+                    ts,
+                    CpuSample {
+                        percent,
+                        cpus,
+                        limit_cpus,
+                    },
+                );
                 self.cpu_series.insert(ts, percent);
             }
             "memory" => {
                 let percent = payload.amount("value");
                 let (bytes, limit_bytes) = (payload.amount("bytes"), payload.amount("limit_bytes"));
-                self.memory.set(ts, MemorySample { percent, bytes, limit_bytes });
+                self.memory.set(
+                    ts,
+                    MemorySample {
+                        percent,
+                        bytes,
+                        limit_bytes,
+                    },
+                );
                 self.memory_series.insert(ts, percent);
             }
             "network" => {
@@ -190,8 +214,9 @@ impl ResourceUsage {
         let ts = payload.ts();
         let is_old =
             ts.saturating_add(interval_ms.saturating_mul(MISSED_INTERVALS_MAX)) < self.reference_ts;
-        let reference_expiry =
-            self.reference_ts.saturating_add(self.interval_ms.saturating_mul(MISSED_INTERVALS_MAX));
+        let reference_expiry = self
+            .reference_ts
+            .saturating_add(self.interval_ms.saturating_mul(MISSED_INTERVALS_MAX));
         let is_slower = interval_ms >= self.interval_ms && ts <= reference_expiry;
         if self.reference_metric == metric || !(is_old || is_slower) {
             metric.clone_into(&mut self.reference_metric);
@@ -201,7 +226,10 @@ impl ResourceUsage {
 }
 
 fn throughput(payload: &JsonPayload, inbound: &str, outbound: &str) -> Throughput {
-    Throughput { inbound: payload.amount(inbound), outbound: payload.amount(outbound) }
+    Throughput {
+        inbound: payload.amount(inbound),
+        outbound: payload.amount(outbound),
+    }
 }
 
 /// The maximum number of file systems that are kept for a host. Producers have the same limit.
@@ -225,20 +253,27 @@ impl MonitoredHost {
     pub fn apply(&mut self, metric: &str, payload: &JsonPayload, arrival_ms: u64) {
         self.usage.record_arrival(metric, payload, arrival_ms);
         if metric == "cost" {
-            self.agent_usage.set(payload.ts(), (payload.amount("value"), payload.amount("bytes")));
+            self.agent_usage.set(
+                payload.ts(),
+                (payload.amount("value"), payload.amount("bytes")),
+            );
             return;
         }
         self.usage.apply(metric, payload);
         let mount = match metric {
             "disk" => "/".to_owned(),
-            _ => metric.strip_prefix("disk/fs/").map(unescape).unwrap_or_default(),
+            _ => metric
+                .strip_prefix("disk/fs/")
+                .map(unescape)
+                .unwrap_or_default(),
         };
         let ts = payload.ts();
         if let Some(percent) = payload.number("fs_used_percent")
             && !mount.is_empty()
         {
             // Drops file systems without recent samples, because they are no longer mounted.
-            self.disks.retain(|_, (measured, _)| *measured + DISK_EXPIRY_MS > ts);
+            self.disks
+                .retain(|_, (measured, _)| *measured + DISK_EXPIRY_MS > ts);
             if self.disks.len() < DISKS_MAX || self.disks.contains_key(&mount) {
                 self.disks.insert(mount, (ts, percent));
             }
@@ -247,7 +282,10 @@ impl MonitoredHost {
 
     /// Returns the mount point and the used percentage of the fullest file system.
     pub fn fullest_disk(&self) -> Option<(&str, f64)> {
-        let disks = self.disks.iter().map(|(mount, (_, percent))| (mount.as_str(), *percent));
+        let disks = self
+            .disks
+            .iter()
+            .map(|(mount, (_, percent))| (mount.as_str(), *percent));
         disks.max_by(|(_, one), (_, other)| one.total_cmp(other))
     }
 }
@@ -403,20 +441,28 @@ impl Container {
     /// limit is 0 if the metric has no limit.
     pub fn numbers(&self) -> impl Iterator<Item = (MetricDescriptor, f64, f64)> {
         let describe = |(metric, newest): (&Metric, &LatestValue<(f64, f64)>)| {
-            newest.get().map(|(value, limit)| (metric.descriptor(), *value, *limit))
+            newest
+                .get()
+                .map(|(value, limit)| (metric.descriptor(), *value, *limit))
         };
         self.numbers.iter().filter_map(describe)
     }
 
     /// Sets the description of the container, or records that it was removed.
     pub fn apply_info(&mut self, payload: &JsonPayload) {
-        self.info
-            .set(payload.ts(), payload.flag("value").then(|| ContainerInfo::from_payload(payload)));
+        self.info.set(
+            payload.ts(),
+            payload
+                .flag("value")
+                .then(|| ContainerInfo::from_payload(payload)),
+        );
     }
 
     pub fn apply_event(&mut self, payload: &JsonPayload) {
         let event = ContainerEvent::from_payload(payload);
-        let index = self.events.partition_point(|existing| existing.ts_ms <= event.ts_ms);
+        let index = self
+            .events
+            .partition_point(|existing| existing.ts_ms <= event.ts_ms);
         if index > 0 && self.events[index - 1] == event {
             return;
         }

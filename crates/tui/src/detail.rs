@@ -30,13 +30,34 @@ pub struct TimeRange {
 
 /// The ranges, shortest first.
 pub const TIME_RANGES: [TimeRange; 7] = [
-    TimeRange { name: "5m", ms: 300_000 },
-    TimeRange { name: "1h", ms: HOUR_MS },
-    TimeRange { name: "6h", ms: 6 * HOUR_MS },
-    TimeRange { name: "24h", ms: DAY_MS },
-    TimeRange { name: "7d", ms: 7 * DAY_MS },
-    TimeRange { name: "30d", ms: 30 * DAY_MS },
-    TimeRange { name: "1y", ms: 365 * DAY_MS },
+    TimeRange {
+        name: "5m",
+        ms: 300_000,
+    },
+    TimeRange {
+        name: "1h",
+        ms: HOUR_MS,
+    },
+    TimeRange {
+        name: "6h",
+        ms: 6 * HOUR_MS,
+    },
+    TimeRange {
+        name: "24h",
+        ms: DAY_MS,
+    },
+    TimeRange {
+        name: "7d",
+        ms: 7 * DAY_MS,
+    },
+    TimeRange {
+        name: "30d",
+        ms: 30 * DAY_MS,
+    },
+    TimeRange {
+        name: "1y",
+        ms: 365 * DAY_MS,
+    },
 ];
 
 impl Default for TimeRange {
@@ -94,8 +115,16 @@ impl ContainerCharts {
                 peaks,
             ))
         };
-        let lines = response["series"].as_array().into_iter().flatten().filter_map(line).collect();
-        Self { step_ms: response["step"].as_u64().unwrap_or_default(), lines }
+        let lines = response["series"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(line)
+            .collect();
+        Self {
+            step_ms: response["step"].as_u64().unwrap_or_default(),
+            lines,
+        }
     }
 }
 
@@ -115,21 +144,31 @@ pub struct ContainerDetail {
 impl ContainerDetail {
     /// Creates the detail view of the container `key`. It holds no records yet.
     pub fn new(key: ContainerKey) -> Self {
-        Self { key, ..Self::default() }
+        Self {
+            key,
+            ..Self::default()
+        }
     }
 
     /// Returns the position of the selected event. If the user has selected no event, the default is the newest event
     /// that comes with CPU samples from the minute before it.
     pub fn selected_event(&self, events: &[ContainerEvent]) -> usize {
-        let latest_with_samples =
-            || events.iter().rev().position(|event| !event.last_cpu.is_empty());
+        let latest_with_samples = || {
+            events
+                .iter()
+                .rev()
+                .position(|event| !event.last_cpu.is_empty())
+        };
         let selected_index = self.event.or_else(latest_with_samples).unwrap_or(0);
         selected_index.min(events.len().saturating_sub(1))
     }
 
     /// Handles the keys that change the time range of the charts. Returns false for other keys.
     pub fn press(&mut self, code: KeyCode) -> bool {
-        let index = TIME_RANGES.iter().position(|range| *range == self.range).unwrap_or(0);
+        let index = TIME_RANGES
+            .iter()
+            .position(|range| *range == self.range)
+            .unwrap_or(0);
         let next = match code {
             KeyCode::Char('t' | '+') => index + 1,
             KeyCode::Char('T' | '-') => index + TIME_RANGES.len() - 1,

@@ -24,8 +24,13 @@ use super::requests::{BrokerRequest, BrokerResponse, RequestSender};
 use super::screen::{Screen, SuspendSignal};
 
 /// The topics whose new records `aklight top` receives.
-const PATTERNS: [&str; 5] =
-    ["metrics/docker/#", "info/docker/#", "events/docker/#", "alerts/#", "consumers/+"];
+const PATTERNS: [&str; 5] = [
+    "metrics/docker/#",
+    "info/docker/#",
+    "events/docker/#",
+    "alerts/#",
+    "consumers/+",
+];
 
 /// The minimum time between two frames. A higher frame rate would not be noticeable, and would
 /// overload a slow connection to the terminal.
@@ -50,9 +55,15 @@ pub async fn run(
     refresh_interval: Duration,
 ) -> anyhow::Result<u8> {
     let clock = SystemClock::new();
-    let patterns = PATTERNS.iter().map(|text| Pattern::new(text)).collect::<Result<_, _>>()?;
+    let patterns = PATTERNS
+        .iter()
+        .map(|text| Pattern::new(text))
+        .collect::<Result<_, _>>()?;
     let mut live = Consumer::open(requester.config.clone(), false, patterns);
-    let mut requests = PendingRequests { requester, in_flight: JoinSet::new() };
+    let mut requests = PendingRequests {
+        requester,
+        in_flight: JoinSet::new(),
+    };
     let suspend_signal = SuspendSignal::new()?;
     let mut signals = Signals::new()?;
     let mut screen = Screen::enter().context("the terminal cannot be switched to full screen")?;
@@ -140,16 +151,24 @@ impl FrameScheduler {
     /// `after_ms` after the previous frame.
     fn schedule(&mut self, after_ms: u64) {
         let earliest_ms = self.drawn_ms + after_ms.max(FRAME_INTERVAL_MS);
-        self.next_frame_ms = Some(self.next_frame_ms.map_or(earliest_ms, |ms| ms.min(earliest_ms)));
+        self.next_frame_ms = Some(
+            self.next_frame_ms
+                .map_or(earliest_ms, |ms| ms.min(earliest_ms)),
+        );
     }
 
     /// Returns how long to wait for the next frame, or `None` if no redraw is scheduled.
     fn wait(&self, now_ms: u64) -> Option<Duration> {
-        self.next_frame_ms.map(|ms| Duration::from_millis(ms.saturating_sub(now_ms)))
+        self.next_frame_ms
+            .map(|ms| Duration::from_millis(ms.saturating_sub(now_ms)))
     }
 
     fn record_frame(&mut self, now_ms: u64) {
-        *self = Self { drawn_ms: now_ms, next_frame_ms: None, ..*self };
+        *self = Self {
+            drawn_ms: now_ms,
+            next_frame_ms: None,
+            ..*self
+        };
     }
 }
 
@@ -166,7 +185,8 @@ impl PendingRequests {
             return app.show_message(text.to_owned(), true);
         }
         let now_ms = app.time_for(&request);
-        self.in_flight.spawn(self.requester.clone().send(request, now_ms));
+        self.in_flight
+            .spawn(self.requester.clone().send(request, now_ms));
     }
 }
 
@@ -209,12 +229,14 @@ impl Signals {
 /// needed because reading blocks. The thread ends with the process.
 fn spawn_input_thread() -> io::Result<mpsc::Receiver<Event>> {
     let (sender, keys) = mpsc::channel(KEY_QUEUE_CAPACITY);
-    thread::Builder::new().name("keys".to_owned()).spawn(move || {
-        while let Ok(event) = event::read() {
-            if sender.blocking_send(event).is_err() {
-                return;
+    thread::Builder::new()
+        .name("keys".to_owned())
+        .spawn(move || {
+            while let Ok(event) = event::read() {
+                if sender.blocking_send(event).is_err() {
+                    return;
+                }
             }
-        }
-    })?;
+        })?;
     Ok(keys)
 }

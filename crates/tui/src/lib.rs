@@ -99,7 +99,11 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 
 /// Shows the containers until the user ends the program, or prints them once.
 pub fn run(args: &TopArgs) -> anyhow::Result<ExitCode> {
-    let mut app = App::new(args.filter.clone(), current_user(), SystemClock::new().wall_ms());
+    let mut app = App::new(
+        args.filter.clone(),
+        current_user(),
+        SystemClock::new().wall_ms(),
+    );
     if args.once {
         block_on(once::print(app, &args.http.brokers, &args.output))?;
         return Ok(ExitCode::from(EXIT_SUCCESS));
@@ -119,7 +123,10 @@ pub fn run(args: &TopArgs) -> anyhow::Result<ExitCode> {
         let mut client = Client::connect(config.clone()).await?;
         sync_clock(&mut client, &mut app).await;
         client.quit().await?;
-        let requester = RequestSender { config, http: args.http.clone() };
+        let requester = RequestSender {
+            config,
+            http: args.http.clone(),
+        };
         event_loop::run(app, Theme::new(!no_color()), requester, args.interval).await
     })?;
     Ok(ExitCode::from(exit_code))

@@ -122,9 +122,17 @@ impl MetricList {
             let label = |(name, value): (&String, &Value)| {
                 format!("{name}={}", value.as_str().unwrap_or_default())
             };
-            let labels: Vec<_> =
-                payload["labels"].as_object().into_iter().flatten().map(label).collect();
-            let name = if metric.is_empty() { topic.strip_prefix("metrics/")? } else { metric };
+            let labels: Vec<_> = payload["labels"]
+                .as_object()
+                .into_iter()
+                .flatten()
+                .map(label)
+                .collect();
+            let name = if metric.is_empty() {
+                topic.strip_prefix("metrics/")?
+            } else {
+                metric
+            };
             Some(MetricRow {
                 name: name.to_owned(),
                 topic: topic.to_owned(),
@@ -134,31 +142,51 @@ impl MetricList {
                 interval_ms: payload["interval_ms"].as_u64().unwrap_or(CHART_RANGE_MS),
             })
         };
-        let rows = response["records"].as_array().into_iter().flatten().filter_map(row).collect();
+        let rows = response["records"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(row)
+            .collect();
         let omitted = response["omitted"].as_u64();
-        Self { rows, omitted: omitted.unwrap_or_default(), chart: None }
+        Self {
+            rows,
+            omitted: omitted.unwrap_or_default(),
+            chart: None,
+        }
     }
 
     /// Sets the chart from the broker's response to the request that [`MetricRow::chart_path`] describes.
     pub fn set_chart(&mut self, topic: String, response: &Value) {
         let mut values = Series::default();
-        let points = response["series"][0]["points"].as_array().into_iter().flatten();
+        let points = response["series"][0]["points"]
+            .as_array()
+            .into_iter()
+            .flatten();
         let points = points.filter_map(|point| point[0].as_u64().zip(point[3].as_f64()));
         points.for_each(|(ts_ms, peak)| values.insert(ts_ms, peak));
         self.chart = Some((topic, values));
     }
 
     pub fn selected_index(&self, query: &MetricsQuery) -> usize {
-        self.rows.iter().position(|row| Some(&row.topic) == query.selected.as_ref()).unwrap_or(0)
+        self.rows
+            .iter()
+            .position(|row| Some(&row.topic) == query.selected.as_ref())
+            .unwrap_or(0)
     }
 }
 
 impl MetricsPage {
     pub fn move_selection(&mut self, steps: isize) {
         if let Some(Ok(listing)) = &self.listing {
-            let index = listing.selected_index(&self.query).saturating_add_signed(steps);
-            self.query.selected =
-                listing.rows.get(index).or(listing.rows.last()).map(|row| row.topic.clone());
+            let index = listing
+                .selected_index(&self.query)
+                .saturating_add_signed(steps);
+            self.query.selected = listing
+                .rows
+                .get(index)
+                .or(listing.rows.last())
+                .map(|row| row.topic.clone());
         }
     }
 
@@ -197,21 +225,28 @@ impl MetricsPage {
     }
 
     fn add_rule(&mut self) -> MetricsEffect {
-        let listing = self.listing.as_ref().and_then(|listing| listing.as_ref().ok());
+        let listing = self
+            .listing
+            .as_ref()
+            .and_then(|listing| listing.as_ref().ok());
         let mut rows = listing.iter().flat_map(|listing| &listing.rows);
         let row = rows.find(|row| Some(&row.topic) == self.query.selected.as_ref());
         let (Some(InputMode::Limit(text)), Some(row)) = (self.typing.take(), row) else {
             return MetricsEffect::ShowError("no metric is selected");
         };
-        let limit = [(">", "above"), ("<", "below")].into_iter().find_map(|(sign, direction)| {
-            let number: f64 = text.trim().strip_prefix(sign)?.trim().parse().ok()?;
-            number.is_finite().then_some((sign, direction, number))
-        });
+        let limit = [(">", "above"), ("<", "below")]
+            .into_iter()
+            .find_map(|(sign, direction)| {
+                let number: f64 = text.trim().strip_prefix(sign)?.trim().parse().ok()?;
+                number.is_finite().then_some((sign, direction, number))
+            });
         let Some((sign, direction, number)) = limit else {
             return MetricsEffect::ShowError("write a limit as in > 90 or < 0.5");
         };
-        let (rule, fire) =
-            (format!("{}-{direction}", row.rule_prefix()), format!("{sign} {number}"));
+        let (rule, fire) = (
+            format!("{}-{direction}", row.rule_prefix()),
+            format!("{sign} {number}"),
+        );
         let record =
             json!({ "action": "add_rule", "rule": rule, "match": row.topic, "fire": fire });
         MetricsEffect::AddRule(format!("{rule}: {fire}"), record)

@@ -103,22 +103,34 @@ impl MonitoredState {
     pub fn apply(&mut self, message: &Message, source: RecordSource, now_ms: u64) -> bool {
         if let Some(consumer) = ConsumerStatus::from_message(message, now_ms) {
             let written_ms = consumer.record["ts"].as_u64().unwrap_or_default();
-            let last_seen_ms =
-                if source == RecordSource::Live { now_ms } else { written_ms.min(now_ms) };
+            let last_seen_ms = if source == RecordSource::Live {
+                now_ms
+            } else {
+                written_ms.min(now_ms)
+            };
             if self.consumers.len() < HOSTS_MAX || self.consumers.contains_key(&consumer.id) {
-                self.consumers.insert(consumer.id.clone(), (last_seen_ms, consumer));
+                self.consumers
+                    .insert(consumer.id.clone(), (last_seen_ms, consumer));
             }
             return true;
         }
-        let Some(subject) = TopicSubject::from_topic(message.topic.as_str()) else { return false };
-        let Some(mut payload) = JsonPayload::from_message(message) else { return false };
+        let Some(subject) = TopicSubject::from_topic(message.topic.as_str()) else {
+            return false;
+        };
+        let Some(mut payload) = JsonPayload::from_message(message) else {
+            return false;
+        };
         if let Some(producer) = subject.producer() {
-            let is_sample =
-                matches!(subject, TopicSubject::Host { .. } | TopicSubject::Container { .. });
+            let is_sample = matches!(
+                subject,
+                TopicSubject::Host { .. } | TopicSubject::Container { .. }
+            );
             if source == RecordSource::Live && is_sample && !payload.flag("late") {
                 self.update_clock_skew(producer, payload.ts(), now_ms);
             }
-            let ts_ms = payload.ts().saturating_add_signed(self.clock_lag_ms(producer));
+            let ts_ms = payload
+                .ts()
+                .saturating_add_signed(self.clock_lag_ms(producer));
             let is_ahead = ts_ms > now_ms.saturating_add(CLOCK_TOLERANCE_MS);
             payload.set_ts(if is_ahead { now_ms } else { ts_ms });
         }
@@ -140,10 +152,12 @@ impl MonitoredState {
             TopicSubject::HostInfo(producer) if !payload.flag("value") => self.forget(producer),
             TopicSubject::HostInfo(_) => return false,
             TopicSubject::Host { producer, metric } => {
-                self.host_entry(producer).apply(metric, &payload, arrival_ms);
+                self.host_entry(producer)
+                    .apply(metric, &payload, arrival_ms);
             }
             TopicSubject::Container { key, metric } => {
-                self.container_entry(key, now_ms).apply(metric, &payload, arrival_ms);
+                self.container_entry(key, now_ms)
+                    .apply(metric, &payload, arrival_ms);
             }
             TopicSubject::Info(key) => self.container_entry(key, now_ms).apply_info(&payload),
             TopicSubject::Event(key) => self.container_entry(key, now_ms).apply_event(&payload),
@@ -154,7 +168,10 @@ impl MonitoredState {
 
     /// Returns the consumers, and whether each one is active. Consumers that a user has removed are left out.
     pub fn consumer_statuses(&self, now_ms: u64) -> impl Iterator<Item = ConsumerStatus> {
-        let statuses = self.consumers.values().filter(|(_, consumer)| !consumer.forgotten);
+        let statuses = self
+            .consumers
+            .values()
+            .filter(|(_, consumer)| !consumer.forgotten);
         statuses.map(move |(last_seen_ms, consumer)| {
             let has_heartbeat = now_ms.saturating_sub(*last_seen_ms) <= STALE_AFTER_MS;
             consumer.clone().with_liveness(has_heartbeat)
@@ -172,7 +189,8 @@ impl MonitoredState {
             self.clock_skews.remove(producer);
         } else if self.clock_skews.contains_key(producer) || self.clock_skews.len() < HOSTS_MAX {
             let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
-            self.clock_skews.insert(producer.to_owned(), signed(now_ms) - signed(ts_ms));
+            self.clock_skews
+                .insert(producer.to_owned(), signed(now_ms) - signed(ts_ms));
         }
     }
 
@@ -180,7 +198,8 @@ impl MonitoredState {
         self.forgotten.insert(producer.to_owned());
         self.hosts.remove(producer);
         self.containers.retain(|key, _| key.producer != producer);
-        self.alerts.retain(|topic, _| host_of(topic) != Some(producer));
+        self.alerts
+            .retain(|topic, _| host_of(topic) != Some(producer));
     }
 
     /// Returns the containers that are shown.
@@ -188,7 +207,9 @@ impl MonitoredState {
         &self,
         now_ms: u64,
     ) -> impl Iterator<Item = (&ContainerKey, &Container)> {
-        self.containers.iter().filter(move |(_, container)| container.is_shown(now_ms))
+        self.containers
+            .iter()
+            .filter(move |(_, container)| container.is_shown(now_ms))
     }
 
     /// Returns the number of firing alerts of each container that has any.
@@ -215,7 +236,11 @@ impl MonitoredState {
     fn container_entry(&mut self, key: ContainerKey, now_ms: u64) -> &mut Container {
         if !self.containers.contains_key(&key) {
             let rank = |container: &Container| {
-                (container.is_shown(now_ms), container.is_running(), container.usage.arrival_ms)
+                (
+                    container.is_shown(now_ms),
+                    container.is_running(),
+                    container.usage.arrival_ms,
+                )
             };
             self.omitted += evict(&mut self.containers, CONTAINERS_MAX, rank);
         }
@@ -224,13 +249,20 @@ impl MonitoredState {
 
     fn apply_alert(&mut self, topic: &str, payload: &JsonPayload) {
         let alert = Alert::from_record(topic, payload);
-        if self.alerts.get(topic).is_some_and(|existing| existing.ts_ms > alert.ts_ms) {
+        if self
+            .alerts
+            .get(topic)
+            .is_some_and(|existing| existing.ts_ms > alert.ts_ms)
+        {
             return;
         }
         self.alerts.insert(topic.to_owned(), alert);
         if self.alerts.len() > ALERTS_MAX {
             // Drop the oldest alert that has ended. If none has ended, drop the oldest alert.
-            let oldest = self.alerts.iter().min_by_key(|(_, a)| (!a.is_resolved(), a.ts_ms));
+            let oldest = self
+                .alerts
+                .iter()
+                .min_by_key(|(_, a)| (!a.is_resolved(), a.ts_ms));
             if let Some(topic) = oldest.map(|(topic, _)| topic.clone()) {
                 self.alerts.remove(&topic);
             }
@@ -249,10 +281,17 @@ fn evict<K: Clone + Ord, V>(
     if entries.len() < 2 * capacity {
         return 0;
     }
-    let mut ranked: Vec<_> =
-        entries.iter().map(|(key, entry)| (rank(entry), key.clone())).collect();
+    let mut ranked: Vec<_> = entries
+        .iter()
+        .map(|(key, entry)| (rank(entry), key.clone()))
+        .collect();
     ranked.sort_unstable_by(|a, b| b.cmp(a));
     let evicted = ranked.split_off(capacity);
-    evicted.iter().for_each(|(_, key)| drop(entries.remove(key)));
-    evicted.iter().filter(|((is_shown, ..), _)| *is_shown).count()
+    evicted
+        .iter()
+        .for_each(|(_, key)| drop(entries.remove(key)));
+    evicted
+        .iter()
+        .filter(|((is_shown, ..), _)| *is_shown)
+        .count()
 }

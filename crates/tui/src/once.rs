@@ -61,12 +61,21 @@ pub async fn print(
         // `listen` never ends by itself, so the timeout always ends it.
         let _ = timeout(LISTEN_DURATION, listen).await;
     }
-    app.sort = SortOrder { column: SortColumn::Name, reversed: false };
+    app.sort = SortOrder {
+        column: SortColumn::Name,
+        reversed: false,
+    };
     let rows = app.rows();
     let clock_lag = |row: &ContainerRow<'_>| app.model.clock_lag_ms(&row.key.producer);
     let mut output = Output::new(output);
-    let cells: Vec<Vec<String>> = rows.iter().map(|row| row_cells(row, clock_lag(row))).collect();
-    let values: Vec<Value> = rows.iter().map(|row| row_json(row, clock_lag(row))).collect();
+    let cells: Vec<Vec<String>> = rows
+        .iter()
+        .map(|row| row_cells(row, clock_lag(row)))
+        .collect();
+    let values: Vec<Value> = rows
+        .iter()
+        .map(|row| row_json(row, clock_lag(row)))
+        .collect();
     output.table(&HEADER, &cells, &values.into())?;
     if rows.is_empty() && output.format() == Format::Table {
         anstream::eprintln!(
@@ -78,23 +87,44 @@ pub async fn print(
 
 fn row_cells(row: &ContainerRow<'_>, clock_lag_ms: i64) -> Vec<String> {
     let usage = &row.container.usage;
-    let running =
-        |text: Option<String>| text.filter(|_| row.is_running()).unwrap_or_else(|| "-".to_owned());
+    let running = |text: Option<String>| {
+        text.filter(|_| row.is_running())
+            .unwrap_or_else(|| "-".to_owned())
+    };
     let pair = |throughput: &Throughput| {
-        format!("{} / {}", bytes(throughput.inbound), bytes(throughput.outbound))
+        format!(
+            "{} / {}",
+            bytes(throughput.inbound),
+            bytes(throughput.outbound)
+        )
     };
     let memory = usage.memory.get();
     vec![
         row.name.clone(),
         row.key.producer.clone(),
-        [row.status.clone(), clock_skew(clock_lag_ms)].join(" ").trim_end().to_owned(),
-        running(usage.cpu.get().map(|cpu| format!("{}%", percent(cpu.percent)))),
+        [row.status.clone(), clock_skew(clock_lag_ms)]
+            .join(" ")
+            .trim_end()
+            .to_owned(),
+        running(
+            usage
+                .cpu
+                .get()
+                .map(|cpu| format!("{}%", percent(cpu.percent))),
+        ),
         running(memory.map(|m| format!("{} / {}", bytes(m.bytes), bytes(m.limit_bytes)))),
         running(memory.map(|memory| format!("{}%", percent(memory.percent)))),
         running(usage.network.get().map(pair)),
         running(usage.disk.get().map(pair)),
-        running(row.container.number(Metric::Pids).map(|count| count.to_string())),
-        row.container.restarts.get().map_or_else(|| "-".to_owned(), u64::to_string),
+        running(
+            row.container
+                .number(Metric::Pids)
+                .map(|count| count.to_string()),
+        ),
+        row.container
+            .restarts
+            .get()
+            .map_or_else(|| "-".to_owned(), u64::to_string),
         running(row.uptime_ms.map(duration)),
     ]
 }
@@ -132,8 +162,9 @@ fn row_json(row: &ContainerRow<'_>, clock_lag_ms: i64) -> Value {
         "restarts": container.restarts.get(),
         "uptime_seconds": row.uptime_ms.map(|ms| ms / 1000),
     });
-    for metric in
-        Metric::CONTAINER_METRICS.into_iter().filter(|metric| metric.descriptor().is_low_frequency)
+    for metric in Metric::CONTAINER_METRICS
+        .into_iter()
+        .filter(|metric| metric.descriptor().is_low_frequency)
     {
         let number = container.number(metric).filter(|_| row.is_running());
         value[metric.name()] = match number {

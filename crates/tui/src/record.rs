@@ -20,7 +20,10 @@ pub struct ContainerKey {
 impl ContainerKey {
     /// Returns the topic of one of the container's metrics.
     pub fn topic(&self, metric: &str) -> String {
-        format!("metrics/docker/{}/{}/{metric}", self.producer, self.container)
+        format!(
+            "metrics/docker/{}/{}/{metric}",
+            self.producer, self.container
+        )
     }
 
     /// Returns the container's name without escapes.
@@ -68,12 +71,14 @@ impl<'a> TopicSubject<'a> {
         let levels: Vec<&str> = topic.split('/').collect();
         match levels[..] {
             ["metrics", "docker", producer, metric] => Some(Self::Host { producer, metric }),
-            ["metrics", "docker", producer, "disk", "fs", _] => {
-                Some(Self::Host { producer, metric: topic.splitn(4, '/').nth(3)? })
-            }
-            ["metrics", "docker", producer, container, metric] => {
-                Some(Self::Container { key: key(producer, container), metric })
-            }
+            ["metrics", "docker", producer, "disk", "fs", _] => Some(Self::Host {
+                producer,
+                metric: topic.splitn(4, '/').nth(3)?,
+            }),
+            ["metrics", "docker", producer, container, metric] => Some(Self::Container {
+                key: key(producer, container),
+                metric,
+            }),
             ["info", "docker", producer] => Some(Self::HostInfo(producer)),
             ["info", "docker", producer, container] => Some(Self::Info(key(producer, container))),
             ["events", "docker", producer, container] => {
@@ -114,7 +119,9 @@ impl JsonPayload {
     pub fn timestamp(&self, field: &str) -> u64 {
         match self.count(field) {
             0 => 0,
-            ms => ms.saturating_add(self.ts_ms).saturating_sub(self.count("ts")),
+            ms => ms
+                .saturating_add(self.ts_ms)
+                .saturating_sub(self.count("ts")),
         }
     }
 
@@ -134,7 +141,9 @@ impl JsonPayload {
     /// Returns a field as an unsigned integer; 0 if there is none.
     pub fn count(&self, field: &str) -> u64 {
         let value = self.fields.get(field);
-        value.and_then(Value::as_u64).unwrap_or_else(|| self.amount(field) as u64)
+        value
+            .and_then(Value::as_u64)
+            .unwrap_or_else(|| self.amount(field) as u64)
     }
 
     /// Returns a field as text that is safe to print in a terminal; empty if there is none.
@@ -155,7 +164,11 @@ impl JsonPayload {
     /// are skipped.
     pub fn numbers(&self, field: &str, max: usize) -> Vec<f64> {
         let list = self.fields.get(field).and_then(Value::as_array);
-        list.into_iter().flatten().take(max).filter_map(Value::as_f64).collect()
+        list.into_iter()
+            .flatten()
+            .take(max)
+            .filter_map(Value::as_f64)
+            .collect()
     }
 }
 
@@ -170,20 +183,41 @@ mod tests {
 
     #[test]
     fn topics_are_parsed_into_subjects() {
-        let key = ContainerKey { producer: "web".into(), container: "db".into() };
+        let key = ContainerKey {
+            producer: "web".into(),
+            container: "db".into(),
+        };
         let expect = [
-            ("metrics/docker/web/cpu", Some(TopicSubject::Host { producer: "web", metric: "cpu" })),
+            (
+                "metrics/docker/web/cpu",
+                Some(TopicSubject::Host {
+                    producer: "web",
+                    metric: "cpu",
+                }),
+            ),
             (
                 "metrics/docker/web/db/cpu",
-                Some(TopicSubject::Container { key: key.clone(), metric: "cpu" }),
+                Some(TopicSubject::Container {
+                    key: key.clone(),
+                    metric: "cpu",
+                }),
             ),
             (
                 "metrics/docker/web/disk/fs/%2Fdata",
-                Some(TopicSubject::Host { producer: "web", metric: "disk/fs/%2Fdata" }),
+                Some(TopicSubject::Host {
+                    producer: "web",
+                    metric: "disk/fs/%2Fdata",
+                }),
             ),
             ("info/docker/web/db", Some(TopicSubject::Info(key.clone()))),
-            ("events/docker/web/db", Some(TopicSubject::Event(key.clone()))),
-            ("alerts/cpu-high/metrics/docker/web/db/cpu", Some(TopicSubject::Alert)),
+            (
+                "events/docker/web/db",
+                Some(TopicSubject::Event(key.clone())),
+            ),
+            (
+                "alerts/cpu-high/metrics/docker/web/db/cpu",
+                Some(TopicSubject::Alert),
+            ),
             ("metrics/docker/web", None),
             ("other/docker/web/db", None),
         ];

@@ -113,7 +113,11 @@ impl RequestSender {
                 fetch_container_history(&mut client, key, now_ms).await?
             }
             BrokerRequest::ContainerCharts(key, range) => {
-                let response = self.http.polling().get(&range.history_path(key, now_ms)).await?;
+                let response = self
+                    .http
+                    .polling()
+                    .get(&range.history_path(key, now_ms))
+                    .await?;
                 BrokerResponse::ContainerCharts(
                     key.clone(),
                     *range,
@@ -123,7 +127,11 @@ impl RequestSender {
             BrokerRequest::Cluster => {
                 let info = client.cluster().await?;
                 let view = self.fetch_cluster_view(&info).await;
-                BrokerResponse::Cluster(Box::new(ClusterSnapshot { info, view, at_ms: now_ms }))
+                BrokerResponse::Cluster(Box::new(ClusterSnapshot {
+                    info,
+                    view,
+                    at_ms: now_ms,
+                }))
             }
             BrokerRequest::Queues => BrokerResponse::Queues(self.fetch_queues(now_ms).await?),
             BrokerRequest::Jobs => BrokerResponse::Jobs(fetch_jobs(&mut client).await?),
@@ -133,7 +141,9 @@ impl RequestSender {
             ),
             BrokerRequest::Time => BrokerResponse::Time(client.time_ms().await?),
             BrokerRequest::AlertAction(action, label, record) => {
-                client.produce("actions/alerts", b"alerts", record.as_bytes()).await?;
+                client
+                    .produce("actions/alerts", b"alerts", record.as_bytes())
+                    .await?;
                 BrokerResponse::ActionStored(*action, label.clone())
             }
         };
@@ -146,11 +156,15 @@ impl RequestSender {
     async fn fetch_queues(&self, now_ms: u64) -> anyhow::Result<QueuesSnapshot> {
         let mut http = self.http.polling();
         let queues = http.get("/messages/queues").await?;
-        let (pattern, from) =
-            (REPORTS_PATTERN.replace('+', "%2B"), now_ms.saturating_sub(REPORT_TTL_MS));
+        let (pattern, from) = (
+            REPORTS_PATTERN.replace('+', "%2B"),
+            now_ms.saturating_sub(REPORT_TTL_MS),
+        );
         // A failure of this request is tolerated, because an account may see queues without permission to read the
         // reports.
-        let reports = http.get(&format!("/api/last?match={pattern}&from={from}")).await;
+        let reports = http
+            .get(&format!("/api/last?match={pattern}&from={from}"))
+            .await;
         Ok(QueuesSnapshot::new(&queues, reports.as_ref().ok())?)
     }
 
@@ -169,7 +183,9 @@ impl RequestSender {
         let view: ClusterView =
             serde_json::from_value(self.http.polling().get("/cluster").await.ok()?).ok()?;
         let is_member = |BrokerView { id, address, .. }: &BrokerView| {
-            info.brokers.iter().any(|broker| broker.id.get() == *id && broker.address == *address)
+            info.brokers
+                .iter()
+                .any(|broker| broker.id.get() == *id && broker.address == *address)
         };
         let is_same_cluster = view.brokers.iter().all(is_member);
         is_same_cluster.then_some(view)
@@ -180,7 +196,12 @@ impl RequestSender {
 /// with `aklight forget`, its records are left out, except for its tombstone.
 pub async fn latest_records(client: &mut Client) -> Result<Vec<Message>, ClientError> {
     let mut records = Vec::new();
-    for pattern in ["info/docker/#", "metrics/docker/#", "alerts/#", "consumers/+"] {
+    for pattern in [
+        "info/docker/#",
+        "metrics/docker/#",
+        "alerts/#",
+        "consumers/+",
+    ] {
         if let Ok(pattern) = Pattern::new(pattern) {
             records.extend(client.last(&pattern).await?);
         }
@@ -188,8 +209,10 @@ pub async fn latest_records(client: &mut Client) -> Result<Vec<Message>, ClientE
     let forgotten = RemovedHosts::from_records(records.iter());
     records.retain(|message| {
         let topic = message.topic.as_str();
-        let is_tombstone =
-            matches!(TopicSubject::from_topic(topic), Some(TopicSubject::HostInfo(_)));
+        let is_tombstone = matches!(
+            TopicSubject::from_topic(topic),
+            Some(TopicSubject::HostInfo(_))
+        );
         is_tombstone == forgotten.covers(topic)
     });
     Ok(records)
@@ -211,7 +234,10 @@ async fn fetch_container_history(
     key: &ContainerKey,
     now_ms: u64,
 ) -> Result<BrokerResponse, ClientError> {
-    let ContainerKey { producer, container } = key;
+    let ContainerKey {
+        producer,
+        container,
+    } = key;
     let samples_from_ms = now_ms.saturating_sub(SAMPLE_RANGE_MS);
     let day_ago_ms = now_ms.saturating_sub(EVENT_RANGE_MS);
     let samples = format!("metrics/docker/{producer}/{container}/#");
@@ -229,14 +255,19 @@ async fn fetch_since(
     from_ms: u64,
 ) -> Result<Vec<Message>, ClientError> {
     let mut records = Vec::new();
-    let Ok(pattern) = Pattern::new(pattern) else { return Ok(records) };
+    let Ok(pattern) = Pattern::new(pattern) else {
+        return Ok(records);
+    };
     for partition in client.partitions_for(&pattern).await? {
         let ts = |message: &Message| JsonPayload::from_message(message).map(|payload| payload.ts());
-        let mut offset = client.offset_for_time(&pattern, &partition, from_ms, ts).await?;
+        let mut offset = client
+            .offset_for_time(&pattern, &partition, from_ms, ts)
+            .await?;
         let len_max = records.len() + RECORDS_MAX;
         while offset < partition.end && records.len() < len_max {
-            let (page, next) =
-                client.fetch_page(&pattern, partition.id, offset, FETCH_RECORDS_DEFAULT).await?;
+            let (page, next) = client
+                .fetch_page(&pattern, partition.id, offset, FETCH_RECORDS_DEFAULT)
+                .await?;
             records.extend(page);
             if next <= offset {
                 break;

@@ -65,7 +65,11 @@ impl<'a> ContainerRow<'a> {
     /// Returns the symbol that is drawn before the status. It is a filled circle while the container is
     /// being measured.
     pub fn glyph(&self) -> &'static str {
-        if self.is_running() && !self.stale { "● " } else { "○ " }
+        if self.is_running() && !self.stale {
+            "● "
+        } else {
+            "○ "
+        }
     }
 
     pub fn image(&self) -> &str {
@@ -76,9 +80,14 @@ impl<'a> ContainerRow<'a> {
 /// Returns the status of a container in one or two words, and its level.
 pub fn status(container: &Container, now_ms: u64) -> (String, StatusLevel) {
     if let Some(ms) = container.usage.stale_ms(now_ms) {
-        return (format!("stale {}", compact::duration(ms)), StatusLevel::Neutral);
+        return (
+            format!("stale {}", compact::duration(ms)),
+            StatusLevel::Neutral,
+        );
     }
-    let Some(state) = container.state.get() else { return ("?".to_owned(), StatusLevel::Neutral) };
+    let Some(state) = container.state.get() else {
+        return ("?".to_owned(), StatusLevel::Neutral);
+    };
     let (label, level) = match (state.name.as_str(), state.health.as_str()) {
         ("running", "unhealthy") => ("unhealthy", StatusLevel::Bad),
         ("running", "healthy") => ("healthy", StatusLevel::Good),
@@ -89,7 +98,11 @@ pub fn status(container: &Container, now_ms: u64) -> (String, StatusLevel) {
         ("dead", _) => ("dead", StatusLevel::Bad),
         (_, _) if state.oom_killed => ("oom-killed", StatusLevel::Bad),
         ("exited", _) => {
-            let level = if state.failed { StatusLevel::Bad } else { StatusLevel::Neutral };
+            let level = if state.failed {
+                StatusLevel::Bad
+            } else {
+                StatusLevel::Neutral
+            };
             return (format!("exited {}", state.exit_code), level);
         }
         (other, _) => (other, StatusLevel::Neutral),
@@ -142,14 +155,23 @@ pub struct SortOrder {
 impl SortOrder {
     /// Sorts by the next column, or by the previous one.
     pub fn step(self, back: bool) -> Self {
-        let index = COLUMNS.iter().position(|column| *column == self.column).unwrap_or(0);
+        let index = COLUMNS
+            .iter()
+            .position(|column| *column == self.column)
+            .unwrap_or(0);
         let step = if back { COLUMNS.len() - 1 } else { 1 };
-        Self { column: COLUMNS[(index + step) % COLUMNS.len()], reversed: false }
+        Self {
+            column: COLUMNS[(index + step) % COLUMNS.len()],
+            reversed: false,
+        }
     }
 
     /// Sorts by a column. If the list is already sorted by it, the order is reversed.
     pub fn by_column(self, column: SortColumn) -> Self {
-        Self { column, reversed: self.column == column && !self.reversed }
+        Self {
+            column,
+            reversed: self.column == column && !self.reversed,
+        }
     }
 
     /// Whether the smallest value comes first.
@@ -188,7 +210,11 @@ impl SortOrder {
 /// Returns the measurement that `value` selects from the row's container. If the container is not running or the
 /// measurement is unknown, returns -1, which is lower than any real value.
 fn current(row: &ContainerRow<'_>, value: fn(&Container) -> Option<f64>) -> f64 {
-    if row.is_running() { value(row.container).unwrap_or(-1.0) } else { -1.0 }
+    if row.is_running() {
+        value(row.container).unwrap_or(-1.0)
+    } else {
+        -1.0
+    }
 }
 
 /// Which containers are listed.
@@ -221,7 +247,10 @@ impl RowFilter {
             },
             _ => FilterKind::Text(trimmed.to_lowercase()),
         };
-        Self { text: text.to_owned(), kind }
+        Self {
+            text: text.to_owned(),
+            kind,
+        }
     }
 
     /// Returns the filter as the user typed it.

@@ -31,7 +31,9 @@ impl Screen {
     /// Takes over the terminal.
     pub fn enter() -> io::Result<Self> {
         let terminal = ratatui::try_init().inspect_err(|_| restore_terminal())?;
-        Ok(Self { terminal: Some(terminal) })
+        Ok(Self {
+            terminal: Some(terminal),
+        })
     }
 
     /// Draws a frame. Only the differences from the previous frame are written.
@@ -100,7 +102,9 @@ pub struct SuspendSignal {
 /// Blocks SIGTSTP in the calling thread. Only threads that are started later inherit the signal mask, so this function
 /// must be called before any other thread is started.
 pub fn block_sigtstp() -> io::Result<()> {
-    SigSet::from(Signal::SIGTSTP).thread_block().map_err(io::Error::from)
+    SigSet::from(Signal::SIGTSTP)
+        .thread_block()
+        .map_err(io::Error::from)
 }
 
 impl SuspendSignal {
@@ -110,11 +114,13 @@ impl SuspendSignal {
         let signal_fd = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC)?;
         let received = Arc::new(Notify::new());
         let notifier = Arc::clone(&received);
-        thread::Builder::new().name("stops".to_owned()).spawn(move || {
-            while signal_fd.read_signal().is_ok() {
-                notifier.notify_one();
-            }
-        })?;
+        thread::Builder::new()
+            .name("stops".to_owned())
+            .spawn(move || {
+                while signal_fd.read_signal().is_ok() {
+                    notifier.notify_one();
+                }
+            })?;
         Ok(Self { signals, received })
     }
 
@@ -146,7 +152,9 @@ mod tests {
         const IS_CHILD: &str = "TEST_IS_CHILD";
         if std::env::var_os(IS_CHILD).is_some() {
             let mut screen = Screen::enter().expect("a terminal");
-            screen.draw(|frame| frame.render_widget("drawn", frame.area())).expect("drawn");
+            screen
+                .draw(|frame| frame.render_widget("drawn", frame.area()))
+                .expect("drawn");
             panic!("on purpose");
         }
 
@@ -163,17 +171,25 @@ mod tests {
             .output()
             .expect("script is part of util-linux");
         let text = String::from_utf8_lossy(&output.stdout);
-        let position =
-            |part: &str| text.find(part).unwrap_or_else(|| panic!("no {part:?} in {text:?}"));
+        let position = |part: &str| {
+            text.find(part)
+                .unwrap_or_else(|| panic!("no {part:?} in {text:?}"))
+        };
         assert!(
             position("\x1b[?1049h") < position("drawn")
                 && position("drawn") < position("\x1b[?1049l"),
             "{text}"
         );
         assert!(position("\x1b[?1049l") < position("on purpose"), "{text}");
-        assert!(position("\x1b[?1049l") < text.rfind("\x1b[?25h").expect("shown"), "{text}");
+        assert!(
+            position("\x1b[?1049l") < text.rfind("\x1b[?25h").expect("shown"),
+            "{text}"
+        );
         assert_eq!(text.matches("\x1b[?1049l").count(), 1, "{text}");
-        let modes: Vec<&str> = text.lines().filter(|line| line.matches(':').count() > 20).collect();
+        let modes: Vec<&str> = text
+            .lines()
+            .filter(|line| line.matches(':').count() > 20)
+            .collect();
         assert!(modes.len() == 2 && modes[0] == modes[1], "{modes:?}");
     }
 }

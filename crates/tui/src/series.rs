@@ -25,7 +25,9 @@ impl Series {
                 return;
             }
             None if self.samples.len() == SAMPLES_MAX => return,
-            _ => self.samples.insert(index.map_or(0, |index| index + 1), (ts_ms, value)),
+            _ => self
+                .samples
+                .insert(index.map_or(0, |index| index + 1), (ts_ms, value)),
         }
         if self.samples.len() > SAMPLES_MAX {
             self.samples.pop_front();
@@ -44,7 +46,9 @@ impl Series {
         let mut peaks = vec![None; count];
         let last = until_ms / span_ms;
         for (ts, value) in self.samples.iter().rev() {
-            let Some(steps_back) = last.checked_sub(ts / span_ms) else { continue };
+            let Some(steps_back) = last.checked_sub(ts / span_ms) else {
+                continue;
+            };
             let steps_back = usize::try_from(steps_back).unwrap_or(usize::MAX);
             if steps_back >= count {
                 break;
@@ -67,7 +71,10 @@ mod tests {
         for (ts, value) in [(3, 3.0), (1, 1.0), (2, 2.0), (2, 2.5), (4, 4.0), (1, 9.0)] {
             series.insert(ts, value);
         }
-        assert_eq!(series.iter().take(3).collect::<Vec<_>>(), [(2, 2.5), (3, 3.0), (4, 4.0)]);
+        assert_eq!(
+            series.iter().take(3).collect::<Vec<_>>(),
+            [(2, 2.5), (3, 3.0), (4, 4.0)]
+        );
     }
 
     #[test]
@@ -76,6 +83,9 @@ mod tests {
         for (ts, value) in [(1_000, 5.0), (1_900, 7.0), (4_100, 1.0), (9_000, 99.0)] {
             series.insert(ts, value);
         }
-        assert_eq!(series.peaks(4_500, 1_000, 4), [Some(7.0), None, None, Some(1.0)]);
+        assert_eq!(
+            series.peaks(4_500, 1_000, 4),
+            [Some(7.0), None, None, Some(1.0)]
+        );
     }
 }

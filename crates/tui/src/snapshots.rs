@@ -45,13 +45,21 @@ impl QueuesSnapshot {
     pub fn new(queues: &Value, reports: Option<&Value>) -> serde_json::Result<Self> {
         let worker = |record: &Value| {
             let (queue, name) = parse_topic(record["topic"].as_str()?)?;
-            let report =
-                WorkerReport::deserialize(&record["payload"]).ok().filter(|it| !it.ended)?;
-            Some(QueueWorker { queue: queue.to_owned(), name: name.to_owned(), report })
+            let report = WorkerReport::deserialize(&record["payload"])
+                .ok()
+                .filter(|it| !it.ended)?;
+            Some(QueueWorker {
+                queue: queue.to_owned(),
+                name: name.to_owned(),
+                report,
+            })
         };
         let records = reports.and_then(|reports| reports["records"].as_array());
         let workers = records.map(|records| records.iter().filter_map(worker).collect());
-        Ok(Self { queues: Vec::deserialize(&queues["queues"])?, workers })
+        Ok(Self {
+            queues: Vec::deserialize(&queues["queues"])?,
+            workers,
+        })
     }
 }
 
@@ -83,7 +91,10 @@ impl JobsSnapshot {
     pub fn new(statuses: &[Message], leases: Option<&[Message]>, now_ms: u64) -> Self {
         let job = |message: &Message| {
             let (_, name) = message.topic.as_str().rsplit_once('/')?;
-            Some((name.to_owned(), serde_json::from_slice(&message.payload).ok()?))
+            Some((
+                name.to_owned(),
+                serde_json::from_slice(&message.payload).ok()?,
+            ))
         };
         let server = leases.map_or(ServerState::Hidden, |leases| {
             let lease = leases
@@ -93,6 +104,9 @@ impl JobsSnapshot {
                 .filter(|lease| lease.is_live(now_ms))
                 .map_or(ServerState::Absent, ServerState::Present)
         });
-        Self { jobs: statuses.iter().filter_map(job).collect(), server }
+        Self {
+            jobs: statuses.iter().filter_map(job).collect(),
+            server,
+        }
     }
 }

@@ -48,7 +48,10 @@ fn with_fields(mut object: Value, fields: &Value) -> Value {
 
 fn app() -> App {
     let mut app = App::new(RowFilter::default(), "ada@laptop".to_owned(), NOW_MS);
-    app.on_event(ConsumerEvent::Connected { broker: "b1:7000".to_owned(), positions: Vec::new() });
+    app.on_event(ConsumerEvent::Connected {
+        broker: "b1:7000".to_owned(),
+        positions: Vec::new(),
+    });
     app
 }
 
@@ -66,18 +69,38 @@ fn running(name: &str, cpu: f64, bytes: u64) -> Vec<Message> {
             &json!({ "id": "0123456789ab", "image": format!("{name}:1"), "source": "cgroup v2",
                      "started": NOW_MS - 11_100_000, "limit_cpus": 0.5, "limit_bytes": 268_435_456 }),
         ),
-        record(&topic("cpu"), 2, &json!({ "value": cpu / 2.0, "cpus": 4, "limit_cpus": 0.5 })),
-        record(&topic("cpu"), 1, &json!({ "value": cpu, "cpus": 4, "limit_cpus": 0.5 })),
+        record(
+            &topic("cpu"),
+            2,
+            &json!({ "value": cpu / 2.0, "cpus": 4, "limit_cpus": 0.5 }),
+        ),
+        record(
+            &topic("cpu"),
+            1,
+            &json!({ "value": cpu, "cpus": 4, "limit_cpus": 0.5 }),
+        ),
         record(
             &topic("memory"),
             1,
             &json!({ "value": bytes as f64 / 2_684_354.56, "bytes": bytes, "limit_bytes": 268_435_456 }),
         ),
-        record(&topic("network"), 1, &json!({ "rx_bytes_s": 2048, "tx_bytes_s": 1e6 })),
-        record(&topic("disk"), 1, &json!({ "read_bytes_s": 0, "written_bytes_s": 512 })),
+        record(
+            &topic("network"),
+            1,
+            &json!({ "rx_bytes_s": 2048, "tx_bytes_s": 1e6 }),
+        ),
+        record(
+            &topic("disk"),
+            1,
+            &json!({ "read_bytes_s": 0, "written_bytes_s": 512 }),
+        ),
         record(&topic("pids"), 1, &json!({ "value": 7, "limit": 100 })),
         record(&topic("restarts"), 1, &json!({ "value": 0 })),
-        record(&topic("state"), 1, &json!({ "state": "running", "health": "healthy" })),
+        record(
+            &topic("state"),
+            1,
+            &json!({ "state": "running", "health": "healthy" }),
+        ),
     ]
 }
 
@@ -86,7 +109,10 @@ fn exited(name: &str, exit_code: i64, oom_killed: bool) -> Vec<Message> {
     let topic = |metric: &str| format!("metrics/docker/web/{name}/{metric}");
     let state = json!({ "value": 0, "state": "exited", "health": "none", "exit_code": exit_code,
                         "oom_killed": oom_killed, "failed": i32::from(exit_code != 0) });
-    vec![record(&topic("state"), 1, &state), record(&topic("restarts"), 1, &json!({ "value": 3 }))]
+    vec![
+        record(&topic("state"), 1, &state),
+        record(&topic("restarts"), 1, &json!({ "value": 3 })),
+    ]
 }
 
 fn host() -> Vec<Message> {
@@ -98,9 +124,17 @@ fn host() -> Vec<Message> {
             1,
             &json!({ "value": 25, "bytes": 4_294_967_296_u64, "limit_bytes": 17_179_869_184_u64 }),
         ),
-        record(&topic("network"), 1, &json!({ "rx_bytes_s": 5e6, "tx_bytes_s": 1e3 })),
+        record(
+            &topic("network"),
+            1,
+            &json!({ "rx_bytes_s": 5e6, "tx_bytes_s": 1e3 }),
+        ),
         record(&topic("disk"), 1, &json!({ "fs_used_percent": 61.5 })),
-        record(&topic("cost"), 1, &json!({ "value": 0.4, "bytes": 14_680_064 })),
+        record(
+            &topic("cost"),
+            1,
+            &json!({ "value": 0.4, "bytes": 14_680_064 }),
+        ),
     ]
 }
 
@@ -110,7 +144,11 @@ fn alert(state: &str, fields: &Value) -> Message {
         "severity": "critical", "value": 97.3, "unit": "percent", "limit": "> 90",
         "since": NOW_MS - 240_000, "consumer": "c", "text": "db on web: memory use is 97.3 %, limit > 90, for 30s",
     });
-    record("alerts/memory-high/metrics/docker/web/db/memory", 3, &with_fields(defaults, fields))
+    record(
+        "alerts/memory-high/metrics/docker/web/db/memory",
+        3,
+        &with_fields(defaults, fields),
+    )
 }
 
 /// Returns an app that shows a host with three containers.
@@ -157,7 +195,9 @@ fn control(app: &mut App, key: char) -> Option<KeyEffect> {
 /// Returns the lines of a screen of this size, without blanks at their ends.
 fn screen(app: &mut App, columns: u16, lines: u16) -> Vec<String> {
     let mut terminal = Terminal::new(TestBackend::new(columns, lines)).expect("a terminal");
-    terminal.draw(|frame| draw(app, Theme::new(false), frame)).expect("drawn");
+    terminal
+        .draw(|frame| draw(app, Theme::new(false), frame))
+        .expect("drawn");
     let buffer = terminal.backend().buffer();
     (0..lines)
         .map(|y| {
@@ -177,14 +217,21 @@ fn screen(app: &mut App, columns: u16, lines: u16) -> Vec<String> {
 #[track_caller]
 fn assert_shows(app: &mut App, columns: u16, parts: &[&str]) {
     let shown = screen(app, columns, 24).join("\n");
-    assert!(parts.iter().all(|part| shown.contains(part)), "{parts:?}:\n{shown}");
+    assert!(
+        parts.iter().all(|part| shown.contains(part)),
+        "{parts:?}:\n{shown}"
+    );
 }
 
 fn assert_screen(app: &mut App, expected: &str) {
     let lines = screen(app, 80, 24);
     let shown = lines.join("\n");
     let expected = expected.trim_start_matches('\n').trim_end();
-    assert_eq!(shown.trim_end(), expected, "\n--- shown:\n{shown}\n--- expected:\n{expected}");
+    assert_eq!(
+        shown.trim_end(),
+        expected,
+        "\n--- shown:\n{shown}\n--- expected:\n{expected}"
+    );
 }
 
 fn names(app: &App) -> Vec<String> {
@@ -199,25 +246,38 @@ fn the_list_shows_the_state_of_each_container() {
 #[test]
 fn a_host_with_clock_skew_is_not_stale() {
     let mut app = app();
-    for (host, ts_ms) in
-        [("slow", NOW_MS - 180_400), ("fast", NOW_MS + 7_199_600), ("odd", u64::MAX)]
-    {
+    for (host, ts_ms) in [
+        ("slow", NOW_MS - 180_400),
+        ("fast", NOW_MS + 7_199_600),
+        ("odd", u64::MAX),
+    ] {
         let cpu = json!({ "ts": ts_ms, "value": 42, "cpus": 4 });
         // The app detects a wrong clock by comparing a sample's timestamp with its time of arrival. That time is
         // unknown for a stored record, so the test also sends live records.
-        store(&mut app, vec![message(&format!("metrics/docker/{host}/cpu"), &cpu)]);
-        for topic in [format!("metrics/docker/{host}/cpu"), format!("metrics/docker/{host}/db/cpu")]
-        {
+        store(
+            &mut app,
+            vec![message(&format!("metrics/docker/{host}/cpu"), &cpu)],
+        );
+        for topic in [
+            format!("metrics/docker/{host}/cpu"),
+            format!("metrics/docker/{host}/db/cpu"),
+        ] {
             app.on_event(ConsumerEvent::Message(message(&topic, &cpu)));
         }
     }
     let shown = screen(&mut app, 140, 24).join("\n");
-    assert!(shown.contains("clock 3m slow") && shown.contains("clock 2h00m fast"), "{shown}");
+    assert!(
+        shown.contains("clock 3m slow") && shown.contains("clock 2h00m fast"),
+        "{shown}"
+    );
     assert!(!shown.contains("stale"), "{shown}");
     // A sample that is marked as `late` has an old timestamp. The app must not conclude that the producer's
     // clock is wrong.
     let late = json!({ "ts": NOW_MS - 600_000, "value": 42, "cpus": 4, "late": true });
-    app.on_event(ConsumerEvent::Message(message("metrics/docker/web/cpu", &late)));
+    app.on_event(ConsumerEvent::Message(message(
+        "metrics/docker/web/cpu",
+        &late,
+    )));
     assert_eq!(app.model.clock_lag_ms("web"), 0);
 }
 
@@ -240,7 +300,10 @@ fn a_host_shows_the_fullest_of_its_disks() {
     let mut app = sample_app();
     assert!(screen(&mut app, 140, 24).join("\n").contains("DISK 62%"));
     let full = json!({ "value": 99, "fs_used_percent": 99, "mount": "/data" });
-    store(&mut app, vec![record("metrics/docker/web/disk/fs/%2Fdata", 1, &full)]);
+    store(
+        &mut app,
+        vec![record("metrics/docker/web/disk/fs/%2Fdata", 1, &full)],
+    );
     assert!(screen(&mut app, 140, 24).join("\n").contains("/data 99%"));
     assert_shows(&mut app, 160, &["agent usage 0.4%"]);
 }
@@ -249,18 +312,29 @@ fn a_host_shows_the_fullest_of_its_disks() {
 fn a_container_is_shown_with_its_charts_and_its_last_minute() {
     let mut app = sample_app();
     let effect = press(&mut app, "n↓↓⏎");
-    assert!(matches!(effect, Some(KeyEffect::Request(BrokerRequest::ContainerHistory(_)))));
+    assert!(matches!(
+        effect,
+        Some(KeyEffect::Request(BrokerRequest::ContainerHistory(_)))
+    ));
     let key = app.detail.as_ref().expect("open").key.clone();
     let samples = (1..=60_u64).map(|second| {
         let percent = if second > 30 { 40 } else { 10 };
-        record("metrics/docker/web/db/cpu", second * 4, &json!({ "value": percent, "cpus": 4 }))
+        record(
+            "metrics/docker/web/db/cpu",
+            second * 4,
+            &json!({ "value": percent, "cpus": 4 }),
+        )
     });
     let ramp: Vec<u64> = (0..60).map(|n| n * 100 / 60).collect();
     let die_event = json!({ "event": "die", "exit_code": 137, "oom_killed": true, "failed": 1,
                        "last_cpu": vec![10; 60], "last_memory": ramp });
     let mut stored: Vec<Message> = samples.collect();
     stored.push(record("events/docker/web/db", 200, &die_event));
-    stored.push(record("events/docker/web/db", 190, &json!({ "event": "start" })));
+    stored.push(record(
+        "events/docker/web/db",
+        190,
+        &json!({ "event": "start" }),
+    ));
     app.on_response(BrokerResponse::ContainerHistory(key, stored));
     assert_screen(&mut app, include_str!("tests/container.txt"));
 }
@@ -273,8 +347,9 @@ fn longer_charts_show_the_peak_of_each_step() {
     else {
         panic!("no request")
     };
-    let points: Vec<_> =
-        (1..60_u64).map(|minute| json!([NOW_MS - minute * 60_000, 1, 0, minute])).collect();
+    let points: Vec<_> = (1..60_u64)
+        .map(|minute| json!([NOW_MS - minute * 60_000, 1, 0, minute]))
+        .collect();
     let response = json!({ "step": 60_000, "series": [{ "topic": "metrics/docker/web/db/cpu", "field": "value", "points": points }] });
     app.on_response(BrokerResponse::ContainerCharts(
         key,
@@ -291,12 +366,28 @@ fn longer_charts_show_the_peak_of_each_step() {
 fn alerts_show_acknowledgements_and_mutes() {
     let mut app = sample_app();
     let resolved = json!({ "state": "ok", "rule": "stopped", "severity": "warning", "text": "it is running again" });
-    store(&mut app, vec![record("alerts/stopped/metrics/docker/web/batch/state", 600, &resolved)]);
+    store(
+        &mut app,
+        vec![record(
+            "alerts/stopped/metrics/docker/web/batch/state",
+            600,
+            &resolved,
+        )],
+    );
     press(&mut app, "2");
     assert_screen(&mut app, include_str!("tests/alerts.txt"));
-    store(&mut app, vec![alert("firing", &json!({ "acknowledged_by": "bob@laptop" }))]);
+    store(
+        &mut app,
+        vec![alert("firing", &json!({ "acknowledged_by": "bob@laptop" }))],
+    );
     assert_shows(&mut app, 80, &["● acked", "acknowledged by bob@laptop"]);
-    store(&mut app, vec![alert("firing", &json!({ "muted_until": NOW_MS + 1_800_000 }))]);
+    store(
+        &mut app,
+        vec![alert(
+            "firing",
+            &json!({ "muted_until": NOW_MS + 1_800_000 }),
+        )],
+    );
     assert_shows(&mut app, 80, &["● muted", "muted for 30m"]);
 }
 
@@ -308,15 +399,25 @@ fn inactive_alerting_and_mutes_are_shown() {
     app.on_event(ConsumerEvent::Message(consumer("working", &[mute])));
     press(&mut app, "2");
     let shown = screen(&mut app, 140, 24).join("\n");
-    assert!(shown.contains("Alerting active: c, 3 containers on 1 host, 12 rules"), "{shown}");
-    assert!(shown.contains("by ada: every rule for metrics/# (deploy)"), "{shown}");
+    assert!(
+        shown.contains("Alerting active: c, 3 containers on 1 host, 12 rules"),
+        "{shown}"
+    );
+    assert!(
+        shown.contains("by ada: every rule for metrics/# (deploy)"),
+        "{shown}"
+    );
     app.on_event(ConsumerEvent::Message(consumer("ended", &[])));
     assert_shows(&mut app, 140, &["No consumer is running", "c has not run"]);
     press(&mut app, "1");
     assert!(screen(&mut app, 140, 24)[0].contains("alerting is down"));
     assert!(screen(&mut app, 80, 24)[0].contains("alerting is down"));
     app.on_event(ConsumerEvent::Message(consumer("forgotten", &[])));
-    assert!(!screen(&mut app, 140, 24).join("\n").contains("c has not run"));
+    assert!(
+        !screen(&mut app, 140, 24)
+            .join("\n")
+            .contains("c has not run")
+    );
 }
 
 #[test]
@@ -326,7 +427,10 @@ fn an_alert_action_produces_a_record() {
                          "match": "metrics/docker/web/db/memory" });
     for (keys, fields) in [
         ("2a", json!({ "action": "acknowledge" })),
-        ("m", json!({ "action": "mute", "until": NOW_MS + 3_600_000 })),
+        (
+            "m",
+            json!({ "action": "mute", "until": NOW_MS + 3_600_000 }),
+        ),
         ("u", json!({ "action": "unmute" })),
     ] {
         let expected = with_fields(common.clone(), &fields);
@@ -335,10 +439,16 @@ fn an_alert_action_produces_a_record() {
         else {
             panic!("{keys} does nothing");
         };
-        assert_eq!(serde_json::from_str::<Value>(&record).expect("json"), expected);
+        assert_eq!(
+            serde_json::from_str::<Value>(&record).expect("json"),
+            expected
+        );
         app.on_response(BrokerResponse::ActionStored(action, label));
         let shown = screen(&mut app, 80, 24);
-        assert!(shown[23].contains("memory-high of web/db memory"), "{shown:?}");
+        assert!(
+            shown[23].contains("memory-high of web/db memory"),
+            "{shown:?}"
+        );
     }
 }
 
@@ -356,11 +466,21 @@ fn the_cluster_page_works_without_http() {
             start: Offset(100),
             end: Offset(end),
         };
-        let info = ClusterInfo { brokers: brokers.to_vec(), partitions: vec![partition] };
-        BrokerResponse::Cluster(Box::new(ClusterSnapshot { info, view: None, at_ms }))
+        let info = ClusterInfo {
+            brokers: brokers.to_vec(),
+            partitions: vec![partition],
+        };
+        BrokerResponse::Cluster(Box::new(ClusterSnapshot {
+            info,
+            view: None,
+            at_ms,
+        }))
     };
     let mut app = sample_app();
-    assert!(matches!(press(&mut app, "3"), Some(KeyEffect::Request(BrokerRequest::Cluster))));
+    assert!(matches!(
+        press(&mut app, "3"),
+        Some(KeyEffect::Request(BrokerRequest::Cluster))
+    ));
     app.on_response(members(1_000, NOW_MS));
     app.on_response(members(1_900, NOW_MS + 2_000));
     assert_screen(&mut app, include_str!("tests/cluster.txt"));
@@ -375,8 +495,10 @@ fn queue(name: &str, [waiting, delayed, in_flight, done]: [u64; 4]) -> Value {
 }
 
 fn show_queues(app: &mut App, queues: &[Value], reports: &[Value]) {
-    let queues =
-        QueuesSnapshot::new(&json!({ "queues": queues }), Some(&json!({ "records": reports })));
+    let queues = QueuesSnapshot::new(
+        &json!({ "queues": queues }),
+        Some(&json!({ "records": reports })),
+    );
     app.on_response(BrokerResponse::Queues(queues.expect("queues")));
 }
 
@@ -388,9 +510,16 @@ fn queues_are_shown_with_their_workers() {
         json!({ "topic": format!("workers/{names}"), "payload": payload })
     };
     let mut app = sample_app();
-    assert!(matches!(press(&mut app, "4"), Some(KeyEffect::Request(BrokerRequest::Queues))));
+    assert!(matches!(
+        press(&mut app, "4"),
+        Some(KeyEffect::Request(BrokerRequest::Queues))
+    ));
     show_queues(&mut app, &[], &[]);
-    assert!(screen(&mut app, 80, 24).join("\n").contains("aklight queue send"));
+    assert!(
+        screen(&mut app, 80, 24)
+            .join("\n")
+            .contains("aklight queue send")
+    );
     let queues = [
         queue("jobs", [1200, 3, 4, 1834]),
         queue("jobs.dead", [2, 0, 0, 0]),
@@ -404,7 +533,10 @@ fn queues_are_shown_with_their_workers() {
     ];
     show_queues(&mut app, &queues, &reports);
     assert_screen(&mut app, include_str!("tests/queues.txt"));
-    assert!(matches!(app.tick(NOW_MS + 2_000), Some(BrokerRequest::Queues)));
+    assert!(matches!(
+        app.tick(NOW_MS + 2_000),
+        Some(BrokerRequest::Queues)
+    ));
 }
 
 #[test]
@@ -421,9 +553,15 @@ fn a_metric_is_searched_and_gets_a_rule() {
     let listing = MetricList::new(&json!({ "records": records, "omitted": 3 }));
     app.on_response(BrokerResponse::Metrics(query.search, listing));
     let late = MetricList::new(&json!({}));
-    app.on_response(BrokerResponse::Metrics("an earlier search".to_owned(), late));
-    let parts =
-        ["Metrics 2 of 5 town q", "shop/orders    12.3k", "wait_seconds  0.0123  town=Ipoh"];
+    app.on_response(BrokerResponse::Metrics(
+        "an earlier search".to_owned(),
+        late,
+    ));
+    let parts = [
+        "Metrics 2 of 5 town q",
+        "shop/orders    12.3k",
+        "wait_seconds  0.0123  town=Ipoh",
+    ];
     assert_shows(&mut app, 80, &parts);
     assert!(press(&mut app, "↓ax⏎").is_none() && app.status_message.is_some());
     let Some(KeyEffect::Request(BrokerRequest::AlertAction(_, _, record))) =
@@ -432,10 +570,20 @@ fn a_metric_is_searched_and_gets_a_rule() {
         panic!("no rule")
     };
     let record: Value = serde_json::from_str(&record).expect("JSON");
-    let rule = json!([record["action"], record["rule"], record["match"], record["fire"]]);
+    let rule = json!([
+        record["action"],
+        record["rule"],
+        record["match"],
+        record["fire"]
+    ]);
     assert_eq!(
         rule,
-        json!(["add_rule", "wait_seconds-012345-above", records[1]["topic"], "> 0.5"])
+        json!([
+            "add_rule",
+            "wait_seconds-012345-above",
+            records[1]["topic"],
+            "> 0.5"
+        ])
     );
 }
 
@@ -447,14 +595,20 @@ fn jobs_are_shown_with_their_server_or_without_one() {
                          "rows": 1200, "result_ts": NOW_MS - 5_000, "output": [], "dead": 2, "retries": 3,
                          "stages": [{ "tasks": 4, "done": 4 }, { "tasks": 2, "done": 1 }],
                          "error": "no disk\u{1b}[2J" });
-    let statuses = [message("jobs/status/words", &status), message("jobs/status/odd", &json!(1))];
+    let statuses = [
+        message("jobs/status/words", &status),
+        message("jobs/status/odd", &json!(1)),
+    ];
     let worker =
         json!({ "name": "w1", "slots": 4, "busy": 1, "done": 90, "failed": 5, "score": 87 });
     let lease = json!({ "ts": NOW_MS, "valid_ms": 10_000, "server": "s1", "instance": "", "queries": 1,
                         "workers": [worker] });
     let leases = [message("jobs/server", &lease)];
     let mut app = sample_app();
-    assert!(matches!(press(&mut app, "5"), Some(KeyEffect::Request(BrokerRequest::Jobs))));
+    assert!(matches!(
+        press(&mut app, "5"),
+        Some(KeyEffect::Request(BrokerRequest::Jobs))
+    ));
     let mut shows = |jobs, texts: &[&str]| {
         app.on_response(BrokerResponse::Jobs(jobs));
         let shown = screen(&mut app, 80, 24).join(" ");
@@ -462,16 +616,27 @@ fn jobs_are_shown_with_their_server_or_without_one() {
         assert!(texts.iter().all(|text| shown.contains(text)), "{shown}");
         assert!(!shown.contains('\u{1b}'), "{shown}");
     };
-    shows(JobsSnapshot::new(&[], Some(&[]), NOW_MS), &["aklight job run"]);
+    shows(
+        JobsSnapshot::new(&[], Some(&[]), NOW_MS),
+        &["aklight job run"],
+    );
     let row = "words ● running 5/6 7 1200 3 2 5s ago";
-    let parts =
-        ["Jobs 1", row, "words: no disk", "aklight job dead-letters words", "w1 87 1/4 90 5"];
+    let parts = [
+        "Jobs 1",
+        row,
+        "words: no disk",
+        "aklight job dead-letters words",
+        "w1 87 1/4 90 5",
+    ];
     shows(JobsSnapshot::new(&statuses, Some(&leases), NOW_MS), &parts);
     shows(
         JobsSnapshot::new(&statuses, Some(&leases), NOW_MS + 15_000),
         &["● no server", "No server running"],
     );
-    shows(JobsSnapshot::new(&statuses, None, NOW_MS), &[row, "read jobs/server"]);
+    shows(
+        JobsSnapshot::new(&statuses, None, NOW_MS),
+        &[row, "read jobs/server"],
+    );
 }
 
 #[test]
@@ -482,7 +647,9 @@ fn many_queues_can_be_scrolled() {
     show_queues(&mut app, &queues, &[]);
     let mut shows = |keys, name| {
         press(&mut app, keys);
-        screen(&mut app, 80, 24).iter().any(|line| line.starts_with(name))
+        screen(&mut app, 80, 24)
+            .iter()
+            .any(|line| line.starts_with(name))
     };
     assert!(!shows("", "q49 ") && shows("G", "q49 ") && shows("g", "q0 "));
 }
@@ -502,7 +669,12 @@ fn the_list_is_sorted_by_any_column_both_ways() {
     ];
     for (keys, expected_names) in expected {
         press(&mut app, keys);
-        assert_eq!(names(&app).join(" "), expected_names, "{keys}: {:?}", app.sort);
+        assert_eq!(
+            names(&app).join(" "),
+            expected_names,
+            "{keys}: {:?}",
+            app.sort
+        );
     }
 }
 
@@ -534,20 +706,38 @@ fn the_list_is_filtered_by_a_part_of_a_name_or_by_a_pattern() {
 fn the_selection_survives_resorting() {
     let mut app = sample_app();
     press(&mut app, "↓");
-    assert_eq!(app.selected.as_ref().map(|key| key.container.as_str()), Some("db"));
+    assert_eq!(
+        app.selected.as_ref().map(|key| key.container.as_str()),
+        Some("db")
+    );
     press(&mut app, "r⏎");
-    assert_eq!(app.detail.as_ref().map(|detail| detail.key.container.as_str()), Some("db"));
+    assert_eq!(
+        app.detail
+            .as_ref()
+            .map(|detail| detail.key.container.as_str()),
+        Some("db")
+    );
 }
 
 #[test]
 fn a_late_sample_does_not_change_the_current_value() {
     let mut app = sample_app();
     let late = json!({ "value": 400, "cpus": 4, "late": true });
-    app.on_event(ConsumerEvent::Message(record("metrics/docker/web/db/cpu", 90, &late)));
+    app.on_event(ConsumerEvent::Message(record(
+        "metrics/docker/web/db/cpu",
+        90,
+        &late,
+    )));
     let rows = app.rows();
     let db = rows.iter().find(|row| row.name == "db").expect("there");
-    assert_eq!(db.container.usage.cpu.get().map(|cpu| cpu.percent), Some(12.5));
-    assert_eq!(db.container.usage.cpu_series.iter().next(), Some((NOW_MS - 90_000, 400.0)));
+    assert_eq!(
+        db.container.usage.cpu.get().map(|cpu| cpu.percent),
+        Some(12.5)
+    );
+    assert_eq!(
+        db.container.usage.cpu_series.iter().next(),
+        Some((NOW_MS - 90_000, 400.0))
+    );
 }
 
 #[test]
@@ -561,7 +751,10 @@ fn late_samples_do_not_resurrect_a_removed_container() {
     assert_eq!(names(&app), ["api", "batch"]);
     app.now_ms += 5_000;
     let again = json!({ "ts": NOW_MS + 5_000, "value": 1, "image": "db:2" });
-    app.on_event(ConsumerEvent::Message(message("info/docker/web/db", &again)));
+    app.on_event(ConsumerEvent::Message(message(
+        "info/docker/web/db",
+        &again,
+    )));
     assert_eq!(names(&app), ["api", "db", "batch"]);
 }
 
@@ -573,7 +766,10 @@ fn stale_containers_turn_grey_and_are_later_hidden() {
     let sample = json!({ "ts": NOW_MS - 7_200_000, "value": 1, "state": "running" });
     // This sample's timestamp is two hours old, because the clock of its host is behind. The app must
     // still treat the sample as current, because it arrives now.
-    app.on_event(ConsumerEvent::Message(message("metrics/docker/web/db/state", &sample)));
+    app.on_event(ConsumerEvent::Message(message(
+        "metrics/docker/web/db/state",
+        &sample,
+    )));
     assert_shows(&mut app, 80, &["● running"]);
     app.tick(NOW_MS + 3_610_000);
     assert_eq!(names(&app), ["db"]);
@@ -582,15 +778,24 @@ fn stale_containers_turn_grey_and_are_later_hidden() {
 #[test]
 fn names_cannot_break_the_layout_or_inject_escapes() {
     let mut app = app();
-    let names =
-        ["a".repeat(120), "数据库数据库数据库数据库数据库".to_owned(), "x%1B[2J%2Fy".to_owned()];
-    let messages = names.iter().flat_map(|name| running(name, 10.0, 1 << 20)).collect();
+    let names = [
+        "a".repeat(120),
+        "数据库数据库数据库数据库数据库".to_owned(),
+        "x%1B[2J%2Fy".to_owned(),
+    ];
+    let messages = names
+        .iter()
+        .flat_map(|name| running(name, 10.0, 1 << 20))
+        .collect();
     store(&mut app, messages);
     let shown = screen(&mut app, 80, 24);
     for (line, name) in shown[3..].iter().zip(["aaaaa", "x\\u{1b}[2J/y", "数据库"]) {
         let width = ratatui::text::Span::raw(line.as_str()).width();
         assert!(line.contains(name) && width <= 80, "{line}");
-        assert!(line.contains("● healthy") && line.contains("10.0"), "{line}");
+        assert!(
+            line.contains("● healthy") && line.contains("10.0"),
+            "{line}"
+        );
     }
 }
 
@@ -610,7 +815,10 @@ fn an_empty_list_shows_how_to_get_started() {
 fn a_failed_request_is_retried() {
     let mut app = app();
     for _ in 0..2 {
-        assert!(matches!(app.tick(NOW_MS), Some(BrokerRequest::LatestRecords)));
+        assert!(matches!(
+            app.tick(NOW_MS),
+            Some(BrokerRequest::LatestRecords)
+        ));
         assert!(app.tick(NOW_MS).is_none(), "requested only once");
         let error = "no broker responds".to_owned();
         app.on_response(BrokerResponse::Failed(BrokerRequest::LatestRecords, error));
@@ -627,9 +835,15 @@ fn disconnects_and_reconnects_are_shown() {
         retry_in: Duration::from_millis(2_300),
     });
     let shown = screen(&mut app, 100, 24);
-    assert!(shown[0].contains("○ lost, trying again in 3s: connection refused"), "{}", shown[0]);
-    let connected =
-        ConsumerEvent::Connected { broker: "b2:7000".to_owned(), positions: Vec::new() };
+    assert!(
+        shown[0].contains("○ lost, trying again in 3s: connection refused"),
+        "{}",
+        shown[0]
+    );
+    let connected = ConsumerEvent::Connected {
+        broker: "b2:7000".to_owned(),
+        positions: Vec::new(),
+    };
     app.on_event(connected);
     let shown = screen(&mut app, 100, 24);
     assert!(shown[0].contains("● b2:7000") && shown[23].contains("connected to b2:7000 again"));
@@ -649,7 +863,18 @@ fn a_small_terminal_shows_what_fits() {
 #[test]
 fn pages_do_not_panic_at_various_sizes() {
     let mut app = sample_app();
-    for keys in ["", "?", "x⏎", "t", "⎋2", "3", "4", "5", "6", "1/long filter⏎"] {
+    for keys in [
+        "",
+        "?",
+        "x⏎",
+        "t",
+        "⎋2",
+        "3",
+        "4",
+        "5",
+        "6",
+        "1/long filter⏎",
+    ] {
         press(&mut app, keys);
         for columns in [0, 1, 2, 5, 11, 20, 40, 79, 80, 119, 400] {
             for lines in [0, 1, 2, 3, 4, 7, 12, 23, 24, 60] {
@@ -680,15 +905,26 @@ fn the_model_size_is_bounded() {
     }
     for n in 0..1_100 {
         let topic = format!("alerts/r{n}/metrics/docker/web/db/cpu");
-        app.on_event(ConsumerEvent::Message(record(&topic, 1, &json!({ "state": "firing" }))));
+        app.on_event(ConsumerEvent::Message(record(
+            &topic,
+            1,
+            &json!({ "state": "firing" }),
+        )));
     }
     for n in 0..600 {
         let sample = record(&format!("metrics/docker/h{n}/cpu"), 1, &json!({}));
         app.on_event(ConsumerEvent::Message(sample));
     }
     let model = &app.model;
-    let retained = [model.containers.len(), model.alerts.len(), model.hosts.len()];
-    assert!(retained[0] <= 4000 && retained[1] <= 1000 && retained[2] <= 512, "{retained:?}");
+    let retained = [
+        model.containers.len(),
+        model.alerts.len(),
+        model.hosts.len(),
+    ];
+    assert!(
+        retained[0] <= 4000 && retained[1] <= 1000 && retained[2] <= 512,
+        "{retained:?}"
+    );
     assert_shows(&mut app, 120, &["some are omitted"]);
 }
 
@@ -696,10 +932,19 @@ fn the_model_size_is_bounded() {
 fn running_containers_are_listed_despite_churn() {
     let mut app = app();
     let state = |name: &str, seconds_ago| {
-        record(&format!("metrics/docker/web/{name}/cpu"), seconds_ago, &json!({ "cpus": 4 }))
+        record(
+            &format!("metrics/docker/web/{name}/cpu"),
+            seconds_ago,
+            &json!({ "cpus": 4 }),
+        )
     };
-    let removed =
-        |name: &str| record(&format!("info/docker/web/{name}"), 90, &json!({ "value": 0 }));
+    let removed = |name: &str| {
+        record(
+            &format!("info/docker/web/{name}"),
+            90,
+            &json!({ "value": 0 }),
+        )
+    };
     // The test stores the records in the order in which `requests::latest_records` returns them: first the `info`
     // records, sorted by name, and then the samples, sorted by name.
     let jobs: Vec<String> = (0..9000).map(|n| format!("job-{n}")).collect();
@@ -710,10 +955,19 @@ fn running_containers_are_listed_despite_churn() {
     stored.extend((0..9000).map(|n| state(&format!("lost-{n}"), 600)));
     stored.extend(running("web", 1.0, 1));
     store(&mut app, stored);
-    assert!(names(&app).contains(&"web".to_owned()), "{} others", names(&app).len());
+    assert!(
+        names(&app).contains(&"web".to_owned()),
+        "{} others",
+        names(&app).len()
+    );
     assert!(!names(&app).iter().any(|name| name.starts_with("job-")));
     assert!(app.model.omitted > 0, "omitted containers are counted");
-    assert!(app.model.containers.values().any(|container| container.info().is_some()));
+    assert!(
+        app.model
+            .containers
+            .values()
+            .any(|container| container.info().is_some())
+    );
 }
 
 #[test]
@@ -724,22 +978,38 @@ fn exited_containers_do_not_evict_running_ones() {
     let records =
         (0..9000).map(|n| record(&format!("metrics/docker/web/job-{n}/state"), 1, &exited));
     store(&mut app, records.collect());
-    assert!(names(&app).contains(&"web".to_owned()), "{} others", names(&app).len());
+    assert!(
+        names(&app).contains(&"web".to_owned()),
+        "{} others",
+        names(&app).len()
+    );
 }
 
 #[test]
 fn long_names_stay_distinguishable_at_any_width() {
     let mut app = app();
     let name = |n| format!("a-project-with-a-long-name-and-a-service-with-a-longer-one-{n}");
-    store(&mut app, [running(&name(1), 1.0, 1), running(&name(2), 2.0, 1)].concat());
+    store(
+        &mut app,
+        [running(&name(1), 1.0, 1), running(&name(2), 2.0, 1)].concat(),
+    );
     let host = |n| format!("metrics/docker/a-machine-in-a-rack-of-a-data-center-{n}/cpu");
-    store(&mut app, [1, 2].map(|n| record(&host(n), 1, &json!({ "cpus": 4 }))).to_vec());
+    store(
+        &mut app,
+        [1, 2]
+            .map(|n| record(&host(n), 1, &json!({ "cpus": 4 })))
+            .to_vec(),
+    );
     for columns in [80, 100, 120, 200] {
         let lines = screen(&mut app, columns, 24);
         let ends = |end| lines.iter().any(|line| line.contains(end));
         assert!(ends("-1 ") && ends("-2 "), "{}", lines.join("\n"));
         // Only the line of a host contains "% of 4", where 4 is the host's number of processors.
-        let of_host = |end| lines.iter().any(|line| line.contains(end) && line.contains("% of 4"));
+        let of_host = |end| {
+            lines
+                .iter()
+                .any(|line| line.contains(end) && line.contains("% of 4"))
+        };
         assert!(of_host("-1 ") && of_host("-2 "), "{}", lines.join("\n"));
     }
 }

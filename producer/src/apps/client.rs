@@ -86,8 +86,10 @@ impl ScrapeClient {
         let (follows, is_container) = (settings.follow_redirects, target.is_container);
         let redirects = Policy::custom(move |attempt| {
             // A container must not make the producer fetch any other address.
-            let is_same_origin =
-                attempt.previous().iter().all(|it| it.origin() == attempt.url().origin());
+            let is_same_origin = attempt
+                .previous()
+                .iter()
+                .all(|it| it.origin() == attempt.url().origin());
             match follows
                 && attempt.previous().len() <= REDIRECTS_MAX
                 && (is_same_origin || !is_container)
@@ -109,7 +111,10 @@ impl ScrapeClient {
             anyhow::ensure!(url.domain().is_some(), "server_name must be a DNS name");
             builder = builder.dns_resolver(ServerNameResolver { server_name, host });
         }
-        Ok(Self { client: builder.build()?, url })
+        Ok(Self {
+            client: builder.build()?,
+            url,
+        })
     }
 
     /// Returns the body of the target's response. An error does not contain the URL, which may have a password.
@@ -123,7 +128,10 @@ impl ScrapeClient {
         let mut request = (self.client.get(self.url.clone()))
             .header(ACCEPT, "text/plain;version=0.0.4,*/*;q=0.1")
             // Exporters that probe other hosts limit their own work by it.
-            .header("X-Prometheus-Scrape-Timeout-Seconds", timeout.as_secs_f64().to_string());
+            .header(
+                "X-Prometheus-Scrape-Timeout-Seconds",
+                timeout.as_secs_f64().to_string(),
+            );
         if self.url != target.url {
             request = request.header(HOST, target.url.authority());
         }
@@ -140,7 +148,10 @@ impl ScrapeClient {
         if !response.status().is_success() {
             return Err(format!("server returned HTTP status {}", response.status()));
         }
-        let is_gzip = response.headers().get(CONTENT_ENCODING).is_some_and(|it| it == "gzip");
+        let is_gzip = response
+            .headers()
+            .get(CONTENT_ENCODING)
+            .is_some_and(|it| it == "gzip");
         let ends_at_close = response.version() < Version::HTTP_2
             && response.content_length().is_none()
             && !response.headers().contains_key(TRANSFER_ENCODING);
@@ -163,7 +174,9 @@ impl ScrapeClient {
                 .map_err(|error| format!("the response is not valid gzip: {error}"))?;
         }
         if body.len() > RESPONSE_BYTES_MAX {
-            return Err(format!("the response is longer than {RESPONSE_BYTES_MAX} bytes"));
+            return Err(format!(
+                "the response is longer than {RESPONSE_BYTES_MAX} bytes"
+            ));
         }
         Ok(body)
     }

@@ -134,31 +134,53 @@ impl ScrapeConfig {
         dir: &Path,
     ) -> anyhow::Result<ScrapeSettings> {
         ensure!(!self.job_name.is_empty(), "job_name is missing");
-        let mut rules = self.relabel_configs.iter().chain(&self.metric_relabel_configs);
-        ensure!(rules.all(RelabelRule::is_complete), "a relabeling rule needs a target_label");
+        let mut rules = self
+            .relabel_configs
+            .iter()
+            .chain(&self.metric_relabel_configs);
+        ensure!(
+            rules.all(RelabelRule::is_complete),
+            "a relabeling rule needs a target_label"
+        );
         let parse = |text: Option<&String>| {
             let parse = |it: &String| {
                 crate::args::parse_interval(it).map_err(|error| anyhow!("'{it}': {error}"))
             };
             text.map(parse).transpose()
         };
-        let interval = parse(self.scrape_interval.as_ref().or(global.scrape_interval.as_ref()))?;
+        let interval = parse(
+            self.scrape_interval
+                .as_ref()
+                .or(global.scrape_interval.as_ref()),
+        )?;
         let mut settings = ScrapeSettings::new(interval.unwrap_or(default_interval));
         if let Some(timeout) = parse(self.scrape_timeout.as_ref())? {
-            ensure!(timeout <= settings.interval, "scrape_timeout is longer than scrape_interval");
+            ensure!(
+                timeout <= settings.interval,
+                "scrape_timeout is longer than scrape_interval"
+            );
             settings.timeout = timeout;
         } else if let Some(timeout) = parse(global.scrape_timeout.as_ref())? {
             settings.timeout = timeout.min(settings.interval);
         }
         let mut tls = std::mem::take(&mut self.tls_config);
-        for path in [&mut tls.ca_file, &mut tls.cert_file, &mut tls.key_file].into_iter().flatten()
+        for path in [&mut tls.ca_file, &mut tls.cert_file, &mut tls.key_file]
+            .into_iter()
+            .flatten()
         {
             *path = dir.join(&path);
         }
-        let proxy = self.proxy_url.as_deref().map(reqwest::Proxy::all).transpose();
+        let proxy = self
+            .proxy_url
+            .as_deref()
+            .map(reqwest::Proxy::all)
+            .transpose();
         let proxy = proxy.map_err(|_| anyhow!("proxy_url is not a URL"))?;
         let has_proxy = proxy.is_some() || self.proxy_from_environment;
-        ensure!(!has_proxy || tls.server_name.is_none(), "server_name cannot be used with a proxy");
+        ensure!(
+            !has_proxy || tls.server_name.is_none(),
+            "server_name cannot be used with a proxy"
+        );
         Ok(ScrapeSettings {
             authorization: self.take_authorization(dir)?,
             tls,
@@ -179,9 +201,16 @@ impl ScrapeConfig {
             (text, None) => Ok(SecretSource::Text(text.unwrap_or_default())),
         };
         let mut given = Vec::new();
-        if let Some(BasicAuthConfig { username, password, password_file }) = self.basic_auth.take()
+        if let Some(BasicAuthConfig {
+            username,
+            password,
+            password_file,
+        }) = self.basic_auth.take()
         {
-            given.push(ScrapeCredentials::Basic(username, secret(password, password_file)?));
+            given.push(ScrapeCredentials::Basic(
+                username,
+                secret(password, password_file)?,
+            ));
         }
         if let Some(it) = self.authorization.take() {
             let scheme = it.r#type.unwrap_or_else(|| "Bearer".to_owned());
@@ -194,7 +223,10 @@ impl ScrapeConfig {
             let token = secret(self.bearer_token.take(), self.bearer_token_file.take())?;
             given.push(ScrapeCredentials::Token("Bearer".to_owned(), token));
         }
-        ensure!(given.len() <= 1, "give only one of basic_auth, authorization and bearer_token");
+        ensure!(
+            given.len() <= 1,
+            "give only one of basic_auth, authorization and bearer_token"
+        );
         Ok(given.pop())
     }
 
@@ -204,21 +236,35 @@ impl ScrapeConfig {
         producer: &str,
     ) -> anyhow::Result<Vec<ScrapeTarget>> {
         let mut targets = Vec::new();
-        for StaticConfig { targets: addresses, labels } in &self.static_configs {
+        for StaticConfig {
+            targets: addresses,
+            labels,
+        } in &self.static_configs
+        {
             for address in addresses {
                 let defaults = [
                     ("job", &*self.job_name),
                     ("__address__", address),
                     ("__scheme__", self.scheme.as_deref().unwrap_or("http")),
-                    ("__metrics_path__", self.metrics_path.as_deref().unwrap_or("/metrics")),
+                    (
+                        "__metrics_path__",
+                        self.metrics_path.as_deref().unwrap_or("/metrics"),
+                    ),
                 ];
                 let mut all =
                     LabelMap::from(defaults.map(|(name, value)| (name.into(), value.into())));
-                for (name, value) in self.params.iter().filter_map(|it| Some((it.0, it.1.first()?)))
+                for (name, value) in self
+                    .params
+                    .iter()
+                    .filter_map(|it| Some((it.0, it.1.first()?)))
                 {
                     all.insert(format!("__param_{name}").into(), value.into());
                 }
-                all.extend(labels.iter().map(|(name, value)| (name.into(), value.into())));
+                all.extend(
+                    labels
+                        .iter()
+                        .map(|(name, value)| (name.into(), value.into())),
+                );
                 if self.relabel_configs.iter().all(|rule| rule.apply(&mut all)) {
                     let target = self.target(&all, settings, producer)?;
                     ScrapeClient::new(&target)?;
@@ -238,32 +284,49 @@ impl ScrapeConfig {
     ) -> anyhow::Result<ScrapeTarget> {
         let get = |name| labels.get(name).map_or("", |value| value);
         for name in ["__scrape_interval__", "__scrape_timeout__"] {
-            ensure!(get(name).is_empty(), "the label {name} is not supported: use another job");
+            ensure!(
+                get(name).is_empty(),
+                "the label {name} is not supported: use another job"
+            );
         }
         let (scheme, address) = (get("__scheme__"), get("__address__"));
-        ensure!(matches!(scheme, "http" | "https"), "scheme must be http or https");
+        ensure!(
+            matches!(scheme, "http" | "https"),
+            "scheme must be http or https"
+        );
         let url = Url::parse(&format!("{scheme}://{address}"))
             .ok()
             .filter(|_| !address.contains(['/', '@']));
         let mut url =
             url.context("a target is HOST:PORT, without a scheme, a password or a path")?;
         url.set_path(get("__metrics_path__"));
-        for (name, value) in
-            labels.iter().filter_map(|it| Some((it.0.strip_prefix("__param_")?, it.1)))
+        for (name, value) in labels
+            .iter()
+            .filter_map(|it| Some((it.0.strip_prefix("__param_")?, it.1)))
         {
-            let further = self.params.get(name).into_iter().flatten().skip(1).map(String::as_str);
+            let further = self
+                .params
+                .get(name)
+                .into_iter()
+                .flatten()
+                .skip(1)
+                .map(String::as_str);
             url.query_pairs_mut()
                 .extend_pairs([&**value].into_iter().chain(further).map(|it| (name, it)));
         }
         let is_own = |name: &str| name.starts_with("__") || matches!(name, "job" | "instance");
-        let own = labels.iter().filter(|(name, value)| !is_own(name) && !value.is_empty());
+        let own = labels
+            .iter()
+            .filter(|(name, value)| !is_own(name) && !value.is_empty());
         Ok(ScrapeTarget {
             job: get("job").to_owned(),
             instance: match get("instance") {
                 "" => instance_label(&url, producer),
                 instance => instance.to_owned(),
             },
-            labels: own.map(|(name, value)| (name.to_string(), value.to_string())).collect(),
+            labels: own
+                .map(|(name, value)| (name.to_string(), value.to_string()))
+                .collect(),
             url,
             is_container: false,
             settings: settings.clone(),
@@ -295,7 +358,9 @@ mod tests {
                {source_labels: [__param_target], target_label: instance},
                {target_label: __address__, replacement: '127.0.0.1:9116'}]",
         );
-        let [target] = &targets.expect("valid")[..] else { panic!("one target") };
+        let [target] = &targets.expect("valid")[..] else {
+            panic!("one target")
+        };
         assert_eq!(
             target.url.as_str(),
             "http://127.0.0.1:9116/snmp?module=a&module=b&target=switch"
@@ -305,7 +370,10 @@ mod tests {
             ("switch", &[("rack".into(), "4".into())][..])
         );
         assert_eq!(
-            (target.settings.interval.as_secs(), target.settings.timeout.as_secs()),
+            (
+                target.settings.interval.as_secs(),
+                target.settings.timeout.as_secs()
+            ),
             (60, 20)
         );
     }
@@ -313,17 +381,32 @@ mod tests {
     #[test]
     fn a_setting_that_cannot_be_applied_is_an_error_without_secrets() {
         for (settings, expected) in [
-            ("bearer_token: s3cret, consul_sd_configs: []", "consul_sd_configs"),
+            (
+                "bearer_token: s3cret, consul_sd_configs: []",
+                "consul_sd_configs",
+            ),
             ("scrape_timeout: 1m", "longer than scrape_interval"),
             ("scrape_interval: soon", "'soon'"),
-            ("bearer_token: s3cret, basic_auth: {username: a}", "only one of"),
-            ("static_configs: [{targets: ['http://a:s3cret@b']}]", "HOST:PORT"),
-            ("static_configs: [{targets: [a]}], tls_config: {ca_file: /no.pem}", "/no.pem"),
+            (
+                "bearer_token: s3cret, basic_auth: {username: a}",
+                "only one of",
+            ),
+            (
+                "static_configs: [{targets: ['http://a:s3cret@b']}]",
+                "HOST:PORT",
+            ),
+            (
+                "static_configs: [{targets: [a]}], tls_config: {ca_file: /no.pem}",
+                "/no.pem",
+            ),
             ("relabel_configs: [{action: hashmod}]", "hashmod"),
             ("relabel_configs: [{source_labels: [a]}]", "target_label"),
         ] {
             let error = load_job(settings).expect_err(settings);
-            assert!(error.contains(expected) && !error.contains("s3cret"), "{error}");
+            assert!(
+                error.contains(expected) && !error.contains("s3cret"),
+                "{error}"
+            );
         }
     }
 }

@@ -38,31 +38,49 @@ impl FamilyComments<'_> {
             "summary" => MetricType::Summary,
             _ => MetricType::Unknown,
         };
-        let parts: Vec<_> = self.help.split(r"\\").map(|it| it.replace(r"\n", "\n")).collect();
-        MetricMetadata { r#type, unit: self.unit.to_owned(), help: parts.join(r"\") }
+        let parts: Vec<_> = self
+            .help
+            .split(r"\\")
+            .map(|it| it.replace(r"\n", "\n"))
+            .collect();
+        MetricMetadata {
+            r#type,
+            unit: self.unit.to_owned(),
+            help: parts.join(r"\"),
+        }
     }
 }
 
 /// Returns the lines that hold samples. For an invalid line, the item is `Err` with the line's number, counted from 1.
 pub fn parse(response: &[u8]) -> impl Iterator<Item = Result<SampleLine<'_>, usize>> {
     let mut families = HashMap::<_, FamilyComments<'_>>::new();
-    let lines = response.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-    (1..).zip(lines).filter(|(_, line)| !line.is_empty()).filter_map(move |(number, line)| {
-        let text = str::from_utf8(line).ok().filter(|text| text.len() <= LINE_BYTES_MAX);
-        if !line.starts_with(b"#") {
-            return Some(text.and_then(|text| parse_sample(text, &families)).ok_or(number));
-        }
-        let (keyword, rest) = text?[1..].trim_start().split_once([' ', '\t'])?;
-        let (name, text) = rest.trim_start().split_once([' ', '\t'])?;
-        let (name, text) = (name.trim_matches('"'), text.trim_start());
-        match keyword {
-            "TYPE" => families.entry(name).or_default().r#type = text,
-            "UNIT" => families.entry(name).or_default().unit = text,
-            "HELP" => families.entry(name).or_default().help = text,
-            _ => {}
-        }
-        None
-    })
+    let lines = response
+        .split(|byte| *byte == b'\n')
+        .map(<[u8]>::trim_ascii);
+    (1..)
+        .zip(lines)
+        .filter(|(_, line)| !line.is_empty())
+        .filter_map(move |(number, line)| {
+            let text = str::from_utf8(line)
+                .ok()
+                .filter(|text| text.len() <= LINE_BYTES_MAX);
+            if !line.starts_with(b"#") {
+                return Some(
+                    text.and_then(|text| parse_sample(text, &families))
+                        .ok_or(number),
+                );
+            }
+            let (keyword, rest) = text?[1..].trim_start().split_once([' ', '\t'])?;
+            let (name, text) = rest.trim_start().split_once([' ', '\t'])?;
+            let (name, text) = (name.trim_matches('"'), text.trim_start());
+            match keyword {
+                "TYPE" => families.entry(name).or_default().r#type = text,
+                "UNIT" => families.entry(name).or_default().unit = text,
+                "HELP" => families.entry(name).or_default().help = text,
+                _ => {}
+            }
+            None
+        })
 }
 
 fn parse_sample<'a>(
@@ -70,11 +88,19 @@ fn parse_sample<'a>(
     families: &HashMap<&'a str, FamilyComments<'a>>,
 ) -> Option<SampleLine<'a>> {
     let mut labels = Vec::new();
-    let value = parse_text(line, &mut labels)?.split_whitespace().next()?.parse().ok()?;
+    let value = parse_text(line, &mut labels)?
+        .split_whitespace()
+        .next()?
+        .parse()
+        .ok()?;
     let (_, name) = labels.iter().find(|label| label.0 == NAME)?;
     let family = family_names(name).find_map(|name| families.get_key_value(name));
     let family = family.map(|(name, comments)| (*name, *comments));
-    Some(SampleLine { labels, value, family })
+    Some(SampleLine {
+        labels,
+        value,
+        family,
+    })
 }
 
 #[cfg(test)]
@@ -88,7 +114,10 @@ mod tests {
                      g{h=\"\xff\"} 1\n# HELP i \xff\n";
         let format_line = |it: SampleLine<'_>| {
             let metadata = it.family.map(|it| it.1.metadata()).unwrap_or_default();
-            format!("{:?} {:?} {:?} {}", it.labels, metadata.r#type, metadata.help, it.value)
+            format!(
+                "{:?} {:?} {:?} {}",
+                it.labels, metadata.r#type, metadata.help, it.value
+            )
         };
         let lines: Vec<_> = parse(text)
             .map(|line| line.map_or_else(|number| number.to_string(), format_line))

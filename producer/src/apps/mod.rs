@@ -87,7 +87,13 @@ impl SampleSink {
             let pause = Duration::from_secs_f64(payload.len() as f64 / BYTES_PER_SECOND);
             let _guard = self.rate_lock.lock().await;
             // The receiver is closed only when this process ends.
-            let _ = self.sender.send(Record { topic: topic.clone(), payload }).await;
+            let _ = self
+                .sender
+                .send(Record {
+                    topic: topic.clone(),
+                    payload,
+                })
+                .await;
             sleep(pause).await;
         }
     }
@@ -97,8 +103,16 @@ impl AppCollector {
     /// Creates an instance without targets.
     pub(crate) fn new(clock: &SharedClock) -> Self {
         let (sender, records) = mpsc::channel(1);
-        let sink = SampleSink { sender, rate_lock: Default::default(), clock: clock.clone() };
-        Self { sink, records, scrapes: HashMap::new() }
+        let sink = SampleSink {
+            sender,
+            rate_lock: Default::default(),
+            clock: clock.clone(),
+        };
+        Self {
+            sink,
+            records,
+            scrapes: HashMap::new(),
+        }
     }
 
     /// Replaces the set of scraped targets with `targets`. The series of a removed target get staleness markers.
@@ -117,7 +131,11 @@ impl AppCollector {
 
     /// Waits for samples, and adds them to `lines`. This method is cancel safe.
     pub(crate) async fn collect(&mut self, lines: &mut PipeBuffer) {
-        self.records.recv().await.iter().for_each(|record| lines.push_record(record));
+        self.records
+            .recv()
+            .await
+            .iter()
+            .for_each(|record| lines.push_record(record));
     }
 }
 

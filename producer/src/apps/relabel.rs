@@ -74,13 +74,21 @@ impl RelabelRule {
     pub fn is_complete(&self) -> bool {
         use RelabelAction::{DropEqual, KeepEqual, Lowercase, Replace, Uppercase};
         !self.target_label.is_empty()
-            || !matches!(self.action, Replace | Lowercase | Uppercase | KeepEqual | DropEqual)
+            || !matches!(
+                self.action,
+                Replace | Lowercase | Uppercase | KeepEqual | DropEqual
+            )
     }
 
     /// Changes the labels. Returns `false` if the target or the series is dropped.
     pub fn apply(&self, labels: &mut LabelMap<'_>) -> bool {
         let get = |name: &String| labels.get(name.as_str()).map_or("", |value| value);
-        let value = self.source_labels.iter().map(get).collect::<Vec<_>>().join(&self.separator);
+        let value = self
+            .source_labels
+            .iter()
+            .map(get)
+            .collect::<Vec<_>>()
+            .join(&self.separator);
         let AnchoredRegex(regex) = &self.regex;
         let expand = |text: &str, template: &str| {
             let mut result = String::new();

@@ -61,13 +61,20 @@ struct SeriesState {
 pub async fn run(target: ScrapeTarget, sink: SampleSink, cancel: CancellationToken) {
     let scrape_interval = target.settings.interval;
     let (mut scraper, mut client) = (Scraper::new(target), None);
-    let (mut ticks, mut aligner) =
-        (interval(scrape_interval), TimestampAligner::new(scrape_interval));
+    let (mut ticks, mut aligner) = (
+        interval(scrape_interval),
+        TimestampAligner::new(scrape_interval),
+    );
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     while cancel.run_until_cancelled(ticks.tick()).await.is_some() {
-        let (ts_ms, start_us) = (aligner.align(sink.clock.wall_ms()), sink.clock.monotonic_us());
+        let (ts_ms, start_us) = (
+            aligner.align(sink.clock.wall_ms()),
+            sink.clock.monotonic_us(),
+        );
         let fetching = fetch(&mut client, &scraper.target);
-        let Some(response) = cancel.run_until_cancelled(fetching).await else { break };
+        let Some(response) = cancel.run_until_cancelled(fetching).await else {
+            break;
+        };
         let seconds = (sink.clock.monotonic_us() - start_us) as f64 / 1e6;
         let error = scraper.ingest(response, seconds, start_us / 1000);
         for writer in scraper.take_samples(ts_ms, error, start_us / 1000) {
@@ -95,7 +102,11 @@ impl Scraper {
     fn new(target: ScrapeTarget) -> Self {
         let ScrapeTarget { job, instance, .. } = &target;
         Self {
-            sources: [((job.clone(), instance.clone()), SeriesTable::new(job, instance))].into(),
+            sources: [(
+                (job.clone(), instance.clone()),
+                SeriesTable::new(job, instance),
+            )]
+            .into(),
             target,
             described: HashSet::new(),
             described_since_ms: 0,
@@ -122,7 +133,9 @@ impl Scraper {
                     Err(format!("lines after the first {count} are not read"))
                 }
                 Ok(line) => self.add_sample(line),
-                Err(number) => Err(format!("line {number} is not in the Prometheus text format")),
+                Err(number) => Err(format!(
+                    "line {number} is not in the Prometheus text format"
+                )),
             };
             match result {
                 Ok(()) => scraped += 1,
@@ -135,15 +148,29 @@ impl Scraper {
         let mut is_up = response.is_ok() && (scraped > 0 || rejected == 0);
         let states = self.sources.values_mut().flat_map(SeriesTable::states);
         let kept: Vec<_> = states.filter(|state| state.value.is_some()).collect();
-        if let Some(limit) = self.target.settings.sample_limit.filter(|limit| kept.len() > *limit) {
-            let error =
-                format!("the response has {} samples, and sample_limit is {limit}", kept.len());
+        if let Some(limit) = self
+            .target
+            .settings
+            .sample_limit
+            .filter(|limit| kept.len() > *limit)
+        {
+            let error = format!(
+                "the response has {} samples, and sample_limit is {limit}",
+                kept.len()
+            );
             kept.into_iter().for_each(|state| state.value = None);
             (is_up, last_error) = (false, Some(error));
         }
-        let ScrapeTarget { job, instance, labels, .. } = &self.target;
-        let own =
-            self.sources.get_mut(&(job.clone(), instance.clone())).expect("it is never removed");
+        let ScrapeTarget {
+            job,
+            instance,
+            labels,
+            ..
+        } = &self.target;
+        let own = self
+            .sources
+            .get_mut(&(job.clone(), instance.clone()))
+            .expect("it is never removed");
         for (name, value) in [
             ("up", is_up.into()),
             ("scrape_duration_seconds", seconds),
@@ -168,20 +195,36 @@ impl Scraper {
     }
 
     fn add_sample(&mut self, line: SampleLine<'_>) -> Result<(), String> {
-        let name = line.labels.iter().find(|label| label.0 == NAME).cloned().unwrap_or_default().1;
+        let name = line
+            .labels
+            .iter()
+            .find(|label| label.0 == NAME)
+            .cloned()
+            .unwrap_or_default()
+            .1;
         let count = line.labels.len();
         let mut labels = LabelMap::from_iter(line.labels);
         if labels.len() < count {
             return Err(format!("a series has a label twice: {name:.100}"));
         }
-        let ScrapeTarget { job, instance, labels: target_labels, settings, .. } = &self.target;
+        let ScrapeTarget {
+            job,
+            instance,
+            labels: target_labels,
+            settings,
+            ..
+        } = &self.target;
         let further = target_labels.iter().map(|(name, value)| (&**name, value));
-        for (name, value) in [("job", job), ("instance", instance)].into_iter().chain(further) {
+        for (name, value) in [("job", job), ("instance", instance)]
+            .into_iter()
+            .chain(further)
+        {
             if settings.honor_labels && labels.contains_key(name) {
                 continue;
             }
-            if let Some(exported) =
-                labels.insert(name.into(), value.into()).filter(|it| !it.is_empty())
+            if let Some(exported) = labels
+                .insert(name.into(), value.into())
+                .filter(|it| !it.is_empty())
             {
                 let mut name = format!("exported_{name}");
                 while labels.contains_key(&*name) {
@@ -190,7 +233,11 @@ impl Scraper {
                 labels.insert(name.into(), exported);
             }
         }
-        if !settings.metric_relabel_rules.iter().all(|rule| rule.apply(&mut labels)) {
+        if !settings
+            .metric_relabel_rules
+            .iter()
+            .all(|rule| rule.apply(&mut labels))
+        {
             return Ok(());
         }
         let source = ["job", "instance"]
@@ -201,10 +248,13 @@ impl Scraper {
                 "the target has more than {SOURCES_MAX} pairs of job and instance"
             ));
         }
-        let series =
-            self.sources.entry(source).or_insert_with_key(|it| SeriesTable::new(&it.0, &it.1));
-        let state =
-            series.get_or_insert(labels).map_err(|error| format!("{error}: {name:.100}"))?;
+        let series = self
+            .sources
+            .entry(source)
+            .or_insert_with_key(|it| SeriesTable::new(&it.0, &it.1));
+        let state = series
+            .get_or_insert(labels)
+            .map_err(|error| format!("{error}: {name:.100}"))?;
         if state.value.is_some() {
             return Err(format!("the response has a series twice: {name:.100}"));
         }
@@ -233,7 +283,11 @@ impl Scraper {
                 instance: instance.clone(),
                 interval_ms: self.target.settings.interval.as_millis().try_into().ok(),
                 error: error.take_if(|_| is_own).unwrap_or_default(),
-                metadata: if is_own { std::mem::take(&mut self.metadata) } else { BTreeMap::new() },
+                metadata: if is_own {
+                    std::mem::take(&mut self.metadata)
+                } else {
+                    BTreeMap::new()
+                },
                 ..RecordHeader::default()
             });
             let mut has_samples = false;
@@ -271,48 +325,80 @@ mod tests {
     fn scrape(scraper: &mut Scraper, response: Result<&str, &str>, now_ms: u64) -> Value {
         let error = scraper.ingest(response.map(Vec::from).map_err(str::to_owned), 0.0, now_ms);
         let writers = scraper.take_samples(0, error, now_ms);
-        let payloads: Vec<_> = writers.into_iter().flat_map(|writer| writer.finish().1).collect();
+        let payloads: Vec<_> = writers
+            .into_iter()
+            .flat_map(|writer| writer.finish().1)
+            .collect();
         let parse = |payload: &Vec<u8>| serde_json::from_slice::<Map<_, _>>(payload).expect("JSON");
         let is_common =
             |name: &str| name.starts_with("scrape_") || ["ts", "interval_ms"].contains(&name);
-        payloads.iter().flat_map(parse).filter(|field| !is_common(&field.0)).collect()
+        payloads
+            .iter()
+            .flat_map(parse)
+            .filter(|field| !is_common(&field.0))
+            .collect()
     }
 
     #[test]
     fn a_missing_series_goes_stale_once_and_a_failure_sets_up_to_0() {
         let scraper = &mut scraper();
-        assert_eq!(scrape(scraper, Ok("a 1\nb 2\nb 3"), 0), json!({"a": 1, "b": 2, "up": 1}));
-        assert_eq!(scrape(scraper, Ok("a 3"), 1), json!({"a": 3, "b": "stale", "up": 1}));
+        assert_eq!(
+            scrape(scraper, Ok("a 1\nb 2\nb 3"), 0),
+            json!({"a": 1, "b": 2, "up": 1})
+        );
+        assert_eq!(
+            scrape(scraper, Ok("a 3"), 1),
+            json!({"a": 3, "b": "stale", "up": 1})
+        );
         let failed = json!({"a": "stale", "up": 0, "error": "refused"});
         assert_eq!(scrape(scraper, Err("refused"), 2), failed);
         let error = "line 1 is not in the Prometheus text format";
-        assert_eq!(scrape(scraper, Ok("<html>"), 3), json!({"up": 0, "error": error}));
+        assert_eq!(
+            scrape(scraper, Ok("<html>"), 3),
+            json!({"up": 0, "error": error})
+        );
     }
 
     #[test]
     fn metadata_is_sent_when_it_is_new_and_then_once_an_hour() {
         let scraper = &mut scraper();
-        let mut has_metadata =
-            |now_ms| scrape(scraper, Ok("# TYPE a gauge\na 1"), now_ms).get("metadata").is_some();
-        assert_eq!([0, 1, 3_600_000].map(&mut has_metadata), [true, false, true]);
+        let mut has_metadata = |now_ms| {
+            scrape(scraper, Ok("# TYPE a gauge\na 1"), now_ms)
+                .get("metadata")
+                .is_some()
+        };
+        assert_eq!(
+            [0, 1, 3_600_000].map(&mut has_metadata),
+            [true, false, true]
+        );
     }
 
     #[test]
     fn new_series_are_rejected_until_the_old_ones_expire() {
         let scraper = &mut scraper();
-        let many: String = (0..PER_SOURCE_MAX + 5).map(|n| format!("a{{n=\"{n}\"}} 1\n")).collect();
+        let many: String = (0..PER_SOURCE_MAX + 5)
+            .map(|n| format!("a{{n=\"{n}\"}} 1\n"))
+            .collect();
         let stored = scrape(scraper, Ok(&many), 0);
         assert_eq!(stored.as_object().map(Map::len), Some(PER_SOURCE_MAX + 1));
         assert_eq!(scrape(scraper, Ok("b 1"), 1).get("b"), None);
         scrape(scraper, Ok("b 1"), 1 + SERIES_TTL_MS);
-        assert_eq!(scrape(scraper, Ok("b 1"), 2 + SERIES_TTL_MS), json!({"b": 1, "up": 1}));
+        assert_eq!(
+            scrape(scraper, Ok("b 1"), 2 + SERIES_TTL_MS),
+            json!({"b": 1, "up": 1})
+        );
     }
 
     #[test]
     fn long_labels_are_limited_by_their_size() {
-        let many: String = (0..4_000).map(|n| format!("a{{n=\"{n:03000}\"}} 1\n")).collect();
+        let many: String = (0..4_000)
+            .map(|n| format!("a{{n=\"{n:03000}\"}} 1\n"))
+            .collect();
         let stored = scrape(&mut scraper(), Ok(&many), 0);
-        assert_eq!(stored.as_object().map(Map::len), Some((4 << 20) / 3_007 + 1));
+        assert_eq!(
+            stored.as_object().map(Map::len),
+            Some((4 << 20) / 3_007 + 1)
+        );
     }
 
     #[test]

@@ -33,7 +33,12 @@ pub struct SeriesTable<T> {
 impl<T: Default> SeriesTable<T> {
     pub fn new(job: &str, instance: &str) -> Self {
         let (job, instance) = (job.to_owned(), instance.to_owned());
-        Self { job, instance, states: BTreeMap::new(), field_bytes: 0 }
+        Self {
+            job,
+            instance,
+            states: BTreeMap::new(),
+            field_bytes: 0,
+        }
     }
 
     /// Returns the state of a series, which is added if necessary. `labels` include the name. The labels `job` and
@@ -51,7 +56,10 @@ impl<T: Default> SeriesTable<T> {
         labels.push(("instance".into(), self.instance.as_str().into()));
         normalize(&mut labels)?;
         let mut field = String::new();
-        put_field(&mut field, labels.iter().map(|(name, value)| (&**name, &**value)));
+        put_field(
+            &mut field,
+            labels.iter().map(|(name, value)| (&**name, &**value)),
+        );
         let is_full =
             self.states.len() >= PER_SOURCE_MAX || self.field_bytes + field.len() > FIELD_BYTES_MAX;
         if is_full && !self.states.contains_key(&field) {

@@ -93,7 +93,10 @@ pub async fn run(address: SocketAddr, producer: String, sink: SampleSink) {
         }
         sleep(BIND_RETRY_DELAY).await;
     };
-    info!("receiving StatsD on {}", socket.local_addr().unwrap_or(address));
+    info!(
+        "receiving StatsD on {}",
+        socket.local_addr().unwrap_or(address)
+    );
     // A separate task sends the samples, because sending is rate-limited and UDP packets must be read meanwhile.
     let (flushed, mut to_send) = mpsc::channel::<[RecordWriter; 3]>(1);
     let clock = sink.clock.clone();
@@ -104,8 +107,11 @@ pub async fn run(address: SocketAddr, producer: String, sink: SampleSink) {
             }
         }
     });
-    let (mut aggregator, mut packet, mut ticks) =
-        (StatsdAggregator::new(producer), vec![0; 1 << 16], interval(FLUSH_INTERVAL));
+    let (mut aggregator, mut packet, mut ticks) = (
+        StatsdAggregator::new(producer),
+        vec![0; 1 << 16],
+        interval(FLUSH_INTERVAL),
+    );
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let (mut flushed_ms, mut aligner) = (clock.wall_ms(), TimestampAligner::new(FLUSH_INTERVAL));
     loop {
@@ -125,12 +131,20 @@ pub async fn run(address: SocketAddr, producer: String, sink: SampleSink) {
 impl StatsdAggregator {
     fn new(producer: String) -> Self {
         let series = SeriesTable::new(JOB, &producer);
-        Self { producer, series, members: HashSet::new(), flushes: 0, rejected: 0 }
+        Self {
+            producer,
+            series,
+            members: HashSet::new(),
+            flushes: 0,
+            rejected: 0,
+        }
     }
 
     fn ingest(&mut self, packet: &[u8]) {
-        for line in
-            String::from_utf8_lossy(packet).lines().map(str::trim).filter(|line| !line.is_empty())
+        for line in String::from_utf8_lossy(packet)
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty())
         {
             if self.ingest_line(line).is_some() {
                 continue;
@@ -142,8 +156,9 @@ impl StatsdAggregator {
                     "StatsD line is invalid or exceeds the limit of {PER_SOURCE_MAX} series ({count} so far): {line:?}"
                 );
             }
-            let state =
-                self.series.get_or_insert_unlimited("statsd_refused_lines_total".to_owned());
+            let state = self
+                .series
+                .get_or_insert_unlimited("statsd_refused_lines_total".to_owned());
             (state.r#type, state.value, state.idle_flushes) =
                 (MetricType::Counter, state.value + 1.0, 0);
         }
@@ -156,15 +171,23 @@ impl StatsdAggregator {
         let (mut weight, mut tags, mut has_tags) = (1.0, Vec::new(), false);
         for part in parts {
             if let Some(rate) = part.strip_prefix('@') {
-                let rate = rate.parse::<f64>().ok().filter(|rate| (1e-9..=1.0).contains(rate));
+                let rate = rate
+                    .parse::<f64>()
+                    .ok()
+                    .filter(|rate| (1e-9..=1.0).contains(rate));
                 weight = 1.0 / rate.unwrap_or(f64::NAN);
             }
             has_tags |= part.starts_with('#');
-            let pairs = part.strip_prefix('#').into_iter().flat_map(|tags| tags.split(','));
-            let pairs = pairs.filter(|tag| !tag.is_empty()).map(|tag| match tag.split_once(':') {
-                Some((name, "")) => (name, BARE_TAG_VALUE),
-                pair => pair.unwrap_or((tag, BARE_TAG_VALUE)),
-            });
+            let pairs = part
+                .strip_prefix('#')
+                .into_iter()
+                .flat_map(|tags| tags.split(','));
+            let pairs = pairs
+                .filter(|tag| !tag.is_empty())
+                .map(|tag| match tag.split_once(':') {
+                    Some((name, "")) => (name, BARE_TAG_VALUE),
+                    pair => pair.unwrap_or((tag, BARE_TAG_VALUE)),
+                });
             tags.extend(pairs.map(|(name, text)| (sanitized(name), text)));
         }
         let tags: Vec<_> = tags.iter().map(|(name, text)| (&**name, *text)).collect();
@@ -194,12 +217,19 @@ impl StatsdAggregator {
     ) -> Option<()> {
         let parse = |text: &str| {
             let is_change = !is_absolute && text.starts_with(['+', '-']);
-            text.parse::<f64>().ok().filter(|it| it.is_finite()).map(|value| (value, is_change))
+            text.parse::<f64>()
+                .ok()
+                .filter(|it| it.is_finite())
+                .map(|value| (value, is_change))
         };
         let values: Vec<_> = text.split(':').map(parse).collect::<Option<_>>()?;
         let state = self.series_mut(name, MetricType::Gauge, tags)?;
         for (value, is_change) in values {
-            state.value = if is_change { state.value + value } else { value };
+            state.value = if is_change {
+                state.value + value
+            } else {
+                value
+            };
         }
         Some(())
     }
@@ -213,14 +243,21 @@ impl StatsdAggregator {
         weight: f64,
         mut tags: Vec<(&str, &str)>,
     ) -> Option<()> {
-        let values: Vec<f64> = text.split(':').map(|it| it.parse().ok()).collect::<Option<_>>()?;
-        let (count, sum) = (values.len() as f64 * weight, values.iter().sum::<f64>() * weight);
+        let values: Vec<f64> = text
+            .split(':')
+            .map(|it| it.parse().ok())
+            .collect::<Option<_>>()?;
+        let (count, sum) = (
+            values.len() as f64 * weight,
+            values.iter().sum::<f64>() * weight,
+        );
         if !sum.is_finite() {
             return None;
         }
         let mut add = |suffix: &str, kind, tags: &[(&str, &str)], amount: f64| {
             let name = [name.strip_suffix(suffix).unwrap_or(name), suffix].concat();
-            self.series_mut(&name, kind, tags).map(|state| state.value += amount)
+            self.series_mut(&name, kind, tags)
+                .map(|state| state.value += amount)
         };
         match kind {
             "c" if values.iter().all(|it| *it >= 0.0) => {
@@ -237,7 +274,12 @@ impl StatsdAggregator {
                     tags.push(("le", bound));
                     let bound: f64 = bound.parse().ok()?;
                     let within = values.iter().filter(|ms| **ms / 1000.0 <= bound).count();
-                    add("_seconds_bucket", MetricType::Histogram, &tags, within as f64 * weight)?;
+                    add(
+                        "_seconds_bucket",
+                        MetricType::Histogram,
+                        &tags,
+                        within as f64 * weight,
+                    )?;
                     tags.pop().map(drop)
                 })
             }
@@ -271,17 +313,27 @@ impl StatsdAggregator {
             ts: Some(ts_ms.cast_signed()),
             job: JOB.to_owned(),
             instance: self.producer.clone(),
-            interval_ms: (FLUSH_INTERVAL * FULL_FLUSH_EVERY).as_millis().try_into().ok(),
+            interval_ms: (FLUSH_INTERVAL * FULL_FLUSH_EVERY)
+                .as_millis()
+                .try_into()
+                .ok(),
             repeated,
             ..RecordHeader::default()
         };
-        let mut headers = [header(zero_ms, false), header(now_ms, false), header(now_ms, true)];
+        let mut headers = [
+            header(zero_ms, false),
+            header(now_ms, false),
+            header(now_ms, true),
+        ];
         let describes_all = u64::from(self.flushes)
             .is_multiple_of(METADATA_INTERVAL.as_secs() / FLUSH_INTERVAL.as_secs());
         self.series.retain(|field, state| {
             if describes_all || !state.is_sent {
                 let name = field.split('{').next().unwrap_or(field).to_owned();
-                let metadata = MetricMetadata { r#type: state.r#type, ..MetricMetadata::default() };
+                let metadata = MetricMetadata {
+                    r#type: state.r#type,
+                    ..MetricMetadata::default()
+                };
                 headers[0].metadata.insert(name, metadata);
             }
             true
@@ -294,7 +346,11 @@ impl StatsdAggregator {
             }
             let is_active = state.idle_flushes < IDLE_FLUSHES_MAX;
             if is_full_flush || !is_active || state.idle_flushes <= u32::from(state.is_set) {
-                let writer = if state.idle_flushes > 0 { &mut repeated } else { &mut changed };
+                let writer = if state.idle_flushes > 0 {
+                    &mut repeated
+                } else {
+                    &mut changed
+                };
                 writer.push(field, &if is_active { state.value } else { STALE }.into());
             }
             state.idle_flushes += 1;
@@ -316,12 +372,21 @@ mod tests {
     fn flushed(aggregator: &mut StatsdAggregator, packet: &str) -> Vec<String> {
         aggregator.ingest(packet.as_bytes());
         let mut samples = Vec::new();
-        for (topic, payloads) in
-            aggregator.flush(1, 2).into_iter().skip(1).map(RecordWriter::finish)
+        for (topic, payloads) in aggregator
+            .flush(1, 2)
+            .into_iter()
+            .skip(1)
+            .map(RecordWriter::finish)
         {
-            for record in payloads.iter().map(|it| SeriesRecord::parse(&topic, it).expect("valid"))
+            for record in payloads
+                .iter()
+                .map(|it| SeriesRecord::parse(&topic, it).expect("valid"))
             {
-                let mark = if record.header.repeated { " repeated" } else { "" };
+                let mark = if record.header.repeated {
+                    " repeated"
+                } else {
+                    ""
+                };
                 samples.extend(record.samples().map(|sample| match sample {
                     (field, Some(Value::Float(value))) => format!("{field} {value}{mark}"),
                     other => panic!("{other:?}"),
@@ -352,7 +417,10 @@ mod tests {
             assert!(timer.contains(&line.to_owned()), "{timer:?}");
         }
         let invalid = "x\n:1|c\nx:y|c\nx:1|q\nx:1|c|@0\nx:-1|c\nx:inf|g";
-        assert_eq!(flushed(aggregator, invalid), ["statsd_refused_lines_total 7"]);
+        assert_eq!(
+            flushed(aggregator, invalid),
+            ["statsd_refused_lines_total 7"]
+        );
     }
 
     #[test]
@@ -373,14 +441,18 @@ mod tests {
     fn only_a_sample_without_a_new_line_is_a_repeat() {
         let aggregator = &mut StatsdAggregator::new("p".to_owned());
         aggregator.ingest(b"beat:1|c");
-        let samples: Vec<_> = (0..FULL_FLUSH_EVERY).flat_map(|_| flushed(aggregator, "")).collect();
+        let samples: Vec<_> = (0..FULL_FLUSH_EVERY)
+            .flat_map(|_| flushed(aggregator, ""))
+            .collect();
         assert_eq!(samples, ["beat_total 1", "beat_total 1 repeated"]);
     }
 
     #[test]
     fn series_beyond_the_limit_are_rejected() {
         let aggregator = &mut StatsdAggregator::new("p".to_owned());
-        let packet: String = (0..PER_SOURCE_MAX + 9).map(|n| format!("m{n}:1|c\n")).collect();
+        let packet: String = (0..PER_SOURCE_MAX + 9)
+            .map(|n| format!("m{n}:1|c\n"))
+            .collect();
         let samples = flushed(aggregator, &packet);
         assert_eq!(
             (samples.len(), &*samples[PER_SOURCE_MAX]),
@@ -395,13 +467,18 @@ mod tests {
             "size:100|g|#blue\nsize:7|g|#green",
         );
         samples.sort();
-        assert_eq!(samples, [r#"size{blue="true"} 100"#, r#"size{green="true"} 7"#]);
+        assert_eq!(
+            samples,
+            [r#"size{blue="true"} 100"#, r#"size{green="true"} 7"#]
+        );
     }
 
     #[test]
     fn the_buckets_of_a_timer_cover_long_jobs() {
-        let samples =
-            flushed(&mut StatsdAggregator::new("p".to_owned()), "wait:45000|ms\nwait:7000000|ms");
+        let samples = flushed(
+            &mut StatsdAggregator::new("p".to_owned()),
+            "wait:45000|ms\nwait:7000000|ms",
+        );
         for (bound, count) in [(30, 0), (45, 1), (3600, 1), (7200, 2)] {
             assert!(
                 samples.contains(&format!(r#"wait_seconds_bucket{{le="{bound}"}} {count}"#)),

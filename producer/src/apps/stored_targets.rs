@@ -56,7 +56,12 @@ async fn fetch(
 ) -> Result<Vec<SettingView>, ClientError> {
     match client {
         Some(client) => client.settings(scope).await,
-        None => client.insert(Client::connect(config.clone()).await?).settings(scope).await,
+        None => {
+            client
+                .insert(Client::connect(config.clone()).await?)
+                .settings(scope)
+                .await
+        }
     }
 }
 
@@ -84,11 +89,16 @@ fn to_target(config: &AppsConfig, view: &SettingView) -> Result<ScrapeTarget, St
     let setting = TargetSetting::deserialize(&view.value)
         .map_err(|_| "it has unknown fields: upgrade this producer")?;
     let arg: ScrapeArg = format!("job={}", setting.url).parse()?;
-    let mut target = ScrapeArg { job: setting.job.unwrap_or_else(|| view.name.clone()), ..arg }
-        .into_target(&config.producer, config.interval);
+    let mut target = ScrapeArg {
+        job: setting.job.unwrap_or_else(|| view.name.clone()),
+        ..arg
+    }
+    .into_target(&config.producer, config.interval);
     // The key of a host may write only series whose instance names that host.
-    if let Some((host, port)) =
-        target.instance.rsplit_once(':').filter(|(host, _)| *host != config.producer)
+    if let Some((host, port)) = target
+        .instance
+        .rsplit_once(':')
+        .filter(|(host, _)| *host != config.producer)
     {
         target.instance = format!("{host}@{}:{port}", config.producer);
     }

@@ -57,7 +57,12 @@ impl ScrapeSettings {
     #[must_use]
     pub fn new(interval: Duration) -> Self {
         let timeout = interval.min(DEFAULT_TIMEOUT);
-        Self { interval, timeout, follow_redirects: true, ..Self::default() }
+        Self {
+            interval,
+            timeout,
+            follow_redirects: true,
+            ..Self::default()
+        }
     }
 }
 
@@ -66,7 +71,10 @@ impl ScrapeSettings {
 pub(super) fn instance_label(url: &Url, producer: &str) -> String {
     let host = url.host_str().unwrap_or_default();
     let is_local = matches!(host, "localhost" | "host.docker.internal")
-        || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        || host
+            .trim_matches(['[', ']'])
+            .parse()
+            .is_ok_and(|ip: IpAddr| ip.is_loopback());
     let port = url.port_or_known_default().unwrap_or_default();
     format!("{}:{port}", if is_local { producer } else { host })
 }
@@ -82,16 +90,23 @@ impl FromStr for ScrapeArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let named = text.split_once('=').filter(|(job, _)| !job.is_empty() && !job.contains("://"));
+        let named = text
+            .split_once('=')
+            .filter(|(job, _)| !job.is_empty() && !job.contains("://"));
         let (job, url) = named.unwrap_or((DEFAULT_JOB, text));
-        let url = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+        let url = Url::parse(url)
+            .ok()
+            .filter(|url| matches!(url.scheme(), "http" | "https"));
         let mut url = url.ok_or(
             "write http://HOST:PORT/metrics, or JOB=http://HOST:PORT/metrics, with %2C for a comma",
         )?;
         if url.path() == "/" {
             url.set_path("/metrics");
         }
-        Ok(Self { job: job.to_owned(), url })
+        Ok(Self {
+            job: job.to_owned(),
+            url,
+        })
     }
 }
 
@@ -100,23 +115,38 @@ impl ScrapeArg {
     #[must_use]
     pub fn into_target(self, producer: &str, interval: Duration) -> ScrapeTarget {
         let Self { job, url } = self;
-        let (instance, settings) =
-            (instance_label(&url, producer), Arc::new(ScrapeSettings::new(interval)));
-        ScrapeTarget { url, job, instance, labels: Vec::new(), is_container: false, settings }
+        let (instance, settings) = (
+            instance_label(&url, producer),
+            Arc::new(ScrapeSettings::new(interval)),
+        );
+        ScrapeTarget {
+            url,
+            job,
+            instance,
+            labels: Vec::new(),
+            is_container: false,
+            settings,
+        }
     }
 }
 
 impl ScrapeTarget {
     pub(super) fn key(&self) -> TargetKey {
-        (self.url.clone(), self.job.clone(), self.instance.clone(), self.labels.clone())
+        (
+            self.url.clone(),
+            self.job.clone(),
+            self.instance.clone(),
+            self.labels.clone(),
+        )
     }
 
     /// If two of the targets have the same labels, returns their job and instance as a text for an error.
     #[must_use]
     pub fn find_duplicate(targets: &[Self]) -> Option<String> {
         let mut sources = HashSet::new();
-        let duplicate =
-            targets.iter().find(|it| !sources.insert((&it.job, &it.instance, &it.labels)))?;
+        let duplicate = targets
+            .iter()
+            .find(|it| !sources.insert((&it.job, &it.instance, &it.labels)))?;
         Some(format!("{} at {}", duplicate.job, duplicate.instance))
     }
 
@@ -158,8 +188,9 @@ mod tests {
 
     #[test]
     fn the_instance_label_identifies_the_host() {
-        let format_target =
-            |ScrapeTarget { url, job, instance, .. }| format!("{url} {job} {instance}");
+        let format_target = |ScrapeTarget {
+                                 url, job, instance, ..
+                             }| format!("{url} {job} {instance}");
         let arg = |text: &str| {
             text.parse::<ScrapeArg>()
                 .map(|arg| format_target(arg.into_target("nas", DEFAULT_TIMEOUT)))
@@ -168,7 +199,10 @@ mod tests {
             arg("http://127.0.0.1:9100").as_deref(),
             Ok("http://127.0.0.1:9100/metrics exporter nas:9100")
         );
-        assert_eq!(arg("db=https://db1/m?a=b").as_deref(), Ok("https://db1/m?a=b db db1:443"));
+        assert_eq!(
+            arg("db=https://db1/m?a=b").as_deref(),
+            Ok("https://db1/m?a=b db db1:443")
+        );
         assert_eq!(
             arg("http://[::1]:1/m?a=b").as_deref(),
             Ok("http://[::1]:1/m?a=b exporter nas:1")
@@ -186,7 +220,10 @@ mod tests {
             )
             .map(format_target)
         };
-        assert_eq!(labelled("80/a/b").as_deref(), Some("http://10.0.0.2/a/b shop web@nas:80"));
+        assert_eq!(
+            labelled("80/a/b").as_deref(),
+            Some("http://10.0.0.2/a/b shop web@nas:80")
+        );
         assert_eq!(labelled("80@other.example"), None);
     }
 }

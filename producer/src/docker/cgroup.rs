@@ -59,7 +59,14 @@ impl CgroupHierarchies {
         let mut v2 = None;
         if root.exists(&cgroup_root.join("cgroup.controllers")) {
             v2 = Some(cgroup_root.to_owned());
-            return Self { root, v1, v2, host_bytes, host_cpus, host_network };
+            return Self {
+                root,
+                v1,
+                v2,
+                host_bytes,
+                host_cpus,
+                host_network,
+            };
         }
         for name in root.subdirs(cgroup_root) {
             let dir = cgroup_root.join(&name);
@@ -69,7 +76,14 @@ impl CgroupHierarchies {
                 v1.push((name, dir));
             }
         }
-        Self { root, v1, v2, host_bytes, host_cpus, host_network }
+        Self {
+            root,
+            v1,
+            v2,
+            host_bytes,
+            host_cpus,
+            host_network,
+        }
     }
 
     pub(crate) fn root(&self) -> &FsRoot {
@@ -88,8 +102,15 @@ impl CgroupHierarchies {
     /// Opens the kernel's files of a container. Returns `None` if the container's cgroup is not visible to this
     /// process.
     pub(crate) fn open(&self, id: &str, pid: i32) -> Option<ContainerFiles> {
-        let proc_cgroup = self.root.read(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-        let proc_cgroup = if proc_cgroup.contains(id) { proc_cgroup } else { String::new() };
+        let proc_cgroup = self
+            .root
+            .read(format!("/proc/{pid}/cgroup"))
+            .unwrap_or_default();
+        let proc_cgroup = if proc_cgroup.contains(id) {
+            proc_cgroup
+        } else {
+            String::new()
+        };
         let find = |controller| self.find_cgroup(controller, id, &proc_cgroup);
         let memory = find("memory")?;
         let usage = find("cpuacct")?;
@@ -122,9 +143,18 @@ impl CgroupHierarchies {
             memory_usage: open(memory::usage_file(&memory))?,
             memory_stat: in_group(&memory, "memory.stat")?,
             swap: in_group(&memory, "memory.swap.current").filter(|_| v2),
-            oom: in_group(&memory, if v2 { "memory.events" } else { "memory.oom_control" }),
+            oom: in_group(
+                &memory,
+                if v2 {
+                    "memory.events"
+                } else {
+                    "memory.oom_control"
+                },
+            ),
             disk: blkio,
-            pids: pids.as_ref().and_then(|group| in_group(group, "pids.current")),
+            pids: pids
+                .as_ref()
+                .and_then(|group| in_group(group, "pids.current")),
             pressure: ["cpu", "memory", "io"].map(pressure),
             network_inodes: self.root.inode(&network).zip(self.host_network),
             network: Some(network).filter(|_| !proc_cgroup.is_empty()),
@@ -157,15 +187,21 @@ impl CgroupHierarchies {
             pids: pids.and_then(|text| text.trim().parse().ok()),
         };
         let ContainerLimits { cpus, bytes, .. } = files.limits;
-        (cpus.unwrap_or(0.0), if bytes < self.host_bytes { bytes } else { 0 })
+        (
+            cpus.unwrap_or(0.0),
+            if bytes < self.host_bytes { bytes } else { 0 },
+        )
     }
 
     fn find_cgroup(&self, controller: &str, id: &str, proc_cgroup: &str) -> Option<Cgroup> {
         let has_controller = |names: &str| names.split(',').any(|name| name == controller);
         if let Some((_, mount_point)) = self.v1.iter().find(|(names, _)| has_controller(names)) {
-            return self.container_dir(mount_point, controller, id, proc_cgroup).map(Cgroup::V1);
+            return self
+                .container_dir(mount_point, controller, id, proc_cgroup)
+                .map(Cgroup::V1);
         }
-        self.container_dir(self.v2.as_ref()?, "", id, proc_cgroup).map(Cgroup::V2)
+        self.container_dir(self.v2.as_ref()?, "", id, proc_cgroup)
+            .map(Cgroup::V2)
     }
 
     /// Returns a container's directory below the mount point of a cgroup hierarchy.
@@ -278,7 +314,10 @@ impl ContainerFiles {
         let memory = MemoryUsage::from_cgroup(&self.memory, usage, stat, self.limits.bytes);
         let mut swap = parse_value(stat, "total_swap").filter(|_| include_slow);
         if let Some(file) = self.swap.as_ref().filter(|_| include_slow) {
-            swap = file.read(buffer).ok().and_then(|text| text.trim().parse().ok());
+            swap = file
+                .read(buffer)
+                .ok()
+                .and_then(|text| text.trim().parse().ok());
         }
         let oom_kills = self.oom.as_ref();
         let oom_kills = oom_kills.and_then(|file| parse_value(file.read(buffer).ok()?, "oom_kill"));
@@ -286,7 +325,8 @@ impl ContainerFiles {
         let pids = pids.and_then(|file| file.read(buffer).ok()?.trim().parse().ok());
         let disk = self.disk.as_ref().and_then(|(group, file)| {
             let mut devices = disk::parse(group, file.read(buffer).ok()?);
-            self.disk_filter.retain(&mut devices, |device| block_device_rank(root, device));
+            self.disk_filter
+                .retain(&mut devices, |device| block_device_rank(root, device));
             Some(devices)
         });
         let mut pressure = |file: &Option<KernelFile>| {
@@ -316,7 +356,9 @@ impl ContainerFiles {
 
 /// Parses `some avg10=7.97 avg60=1.43 …`. Returns the percentage of the last ten seconds in which a task waited.
 fn parse_some_avg10(text: &str) -> Option<f64> {
-    let some = text.lines().find_map(|line| line.strip_prefix("some avg10="))?;
+    let some = text
+        .lines()
+        .find_map(|line| line.strip_prefix("some avg10="))?;
     some.split(' ').next()?.parse().ok()
 }
 

@@ -69,7 +69,10 @@ impl FromStr for DockerHostArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        (!text.is_empty()).then(|| text.parse()).transpose().map(Self)
+        (!text.is_empty())
+            .then(|| text.parse())
+            .transpose()
+            .map(Self)
     }
 }
 
@@ -91,10 +94,16 @@ impl FromStr for EngineAddress {
                  for TLS or ssh, use the address of a proxy or a tunnel"
             )
         };
-        if let Some(path) = text.strip_prefix("unix://").filter(|path| path.starts_with('/')) {
+        if let Some(path) = text
+            .strip_prefix("unix://")
+            .filter(|path| path.starts_with('/'))
+        {
             return Ok(Self::Unix(PathBuf::from(path)));
         }
-        let host_port = text.strip_prefix("tcp://").ok_or_else(invalid)?.trim_end_matches('/');
+        let host_port = text
+            .strip_prefix("tcp://")
+            .ok_or_else(invalid)?
+            .trim_end_matches('/');
         match host_port.rsplit_once(':') {
             Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
                 Ok(Self::Tcp(format!("{host}:{port}")))
@@ -131,13 +140,20 @@ impl ApiVersion {
 pub enum EngineError {
     /// The container engine does not run, or this process may not connect to it.
     #[error("{address} cannot be reached: {source}{}", permission_hint(source))]
-    Unreachable { address: EngineAddress, source: io::Error },
+    Unreachable {
+        address: EngineAddress,
+        source: io::Error,
+    },
     #[error("the connection failed: {0}")]
     Connection(Box<Error>),
     #[error("no response to {0} within {RESPONSE_TIMEOUT:?}")]
     Timeout(String),
     #[error("{path} returned {status}: {message}")]
-    ErrorStatus { path: String, status: u16, message: String },
+    ErrorStatus {
+        path: String,
+        status: u16,
+        message: String,
+    },
     #[error("invalid response to {path}: {reason}")]
     InvalidResponse { path: String, reason: String },
     /// The container engine closed the event stream, because it stops or restarts.
@@ -151,9 +167,14 @@ impl EngineError {
         match error {
             _ if transport.is_over_limit() => Self::invalid(&path, "it is too long"),
             Error::RequestTimeoutError => Self::Timeout(path),
-            Error::DockerResponseServerError { status_code, message } => {
-                Self::ErrorStatus { path, status: status_code, message: message.trim().to_owned() }
-            }
+            Error::DockerResponseServerError {
+                status_code,
+                message,
+            } => Self::ErrorStatus {
+                path,
+                status: status_code,
+                message: message.trim().to_owned(),
+            },
             Error::JsonDataError { .. } | Error::JsonSerdeError { .. } => {
                 Self::invalid(&path, error)
             }
@@ -165,7 +186,10 @@ impl EngineError {
     }
 
     fn invalid(path: &str, reason: impl fmt::Display) -> Self {
-        Self::InvalidResponse { path: path.to_owned(), reason: reason.to_string() }
+        Self::InvalidResponse {
+            path: path.to_owned(),
+            reason: reason.to_string(),
+        }
     }
 }
 
@@ -200,15 +224,27 @@ impl DockerClient {
             is_podman: false,
         };
         let path = "/version";
-        let info =
-            client.call(path, |docker| async move { unversioned(docker).version().await }).await?;
+        let info = client
+            .call(
+                path,
+                |docker| async move { unversioned(docker).version().await },
+            )
+            .await?;
         let newest = info.api_version.unwrap_or_default();
         let newest = ApiVersion::parse(&newest)
             .ok_or_else(|| EngineError::invalid(path, format!("'{newest}' is not a version")))?;
-        let oldest = info.min_api_version.as_deref().and_then(ApiVersion::parse).unwrap_or(newest);
+        let oldest = info
+            .min_api_version
+            .as_deref()
+            .and_then(ApiVersion::parse)
+            .unwrap_or(newest);
         client.version = newest.min(API_VERSION_MAX).max(oldest);
         // Docker names its component "Engine", Podman "Podman Engine".
-        client.is_podman = info.components.iter().flatten().any(|it| it.name.contains("Podman"));
+        client.is_podman = info
+            .components
+            .iter()
+            .flatten()
+            .any(|it| it.name.contains("Podman"));
         let name = if client.is_podman { "Podman" } else { "Docker" };
         client.product = format!("{name} {}", info.version.unwrap_or_default());
         Ok(client)
@@ -247,7 +283,10 @@ impl DockerClient {
     /// # Errors
     /// When there is no response, or the response is not valid.
     pub async fn stats(&self, id: &str) -> Result<Option<ContainerStatsResponse>, EngineError> {
-        let options = StatsOptions { stream: false, one_shot: true };
+        let options = StatsOptions {
+            stream: false,
+            one_shot: true,
+        };
         let stats =
             |docker: Docker| async move { docker.stats(id, Some(options)).try_next().await };
         none_if_not_found(self.call(&format!("/containers/{id}/stats"), stats).await)
@@ -274,7 +313,10 @@ impl DockerClient {
         // bollard's `logs` is not used. It offers only whole seconds, which would include the runs before and after a
         // restart. With Podman, it also inspects the container again, and discards the output if that fails.
         let transport = EngineTransport::new(&self.address, RESPONSE_BYTES_MAX);
-        match self.call_with_transport(&transport, &path, |_| transport.clone().get(uri)).await {
+        match self
+            .call_with_transport(&transport, &path, |_| transport.clone().get(uri))
+            .await
+        {
             Ok(body) => last_lines(&join_frames(&body)),
             Err(error) => {
                 debug!("the last output of a container cannot be read: {error}");
@@ -298,10 +340,17 @@ impl DockerClient {
             |nanos: u64| format!("{}.{:09}", nanos / 1_000_000_000, nanos % 1_000_000_000);
         let filters = HashMap::from([
             ("type".to_owned(), vec!["container".to_owned()]),
-            ("event".to_owned(), EVENT_ACTIONS.map(str::to_owned).to_vec()),
+            (
+                "event".to_owned(),
+                EVENT_ACTIONS.map(str::to_owned).to_vec(),
+            ),
         ]);
         let (since, until) = (since.map(timestamp), until.map(timestamp));
-        let options = EventsOptions { since, until, filters: Some(filters) };
+        let options = EventsOptions {
+            since,
+            until,
+            filters: Some(filters),
+        };
         let transport = EngineTransport::new(&self.address, EVENT_BYTES_MAX);
         let accepted = &transport.accepted;
         let events = self.call_with_transport(&transport, EVENTS_PATH, |docker| async move {
@@ -314,7 +363,10 @@ impl DockerClient {
             };
             Ok(stream::iter(first.map(Ok)).chain(events).boxed())
         });
-        Ok(EventStream { events: events.await?, transport })
+        Ok(EventStream {
+            events: events.await?,
+            transport,
+        })
     }
 
     /// Requests JSON, which `parse` parses in place of bollard.
@@ -360,13 +412,21 @@ impl DockerClient {
             move |request| sender.clone().send(request),
             Some("http://engine"),
             RESPONSE_TIMEOUT.as_secs(),
-            &ClientVersion { major_version, minor_version },
+            &ClientVersion {
+                major_version,
+                minor_version,
+            },
         );
         let to_engine_error = |error| EngineError::new(error, path, transport);
         // bollard's own timeout ends when the header of the response has arrived.
-        let response =
-            timeout(RESPONSE_TIMEOUT, Box::pin(request(docker.map_err(to_engine_error)?)));
-        response.await.unwrap_or(Err(Error::RequestTimeoutError)).map_err(to_engine_error)
+        let response = timeout(
+            RESPONSE_TIMEOUT,
+            Box::pin(request(docker.map_err(to_engine_error)?)),
+        );
+        response
+            .await
+            .unwrap_or(Err(Error::RequestTimeoutError))
+            .map_err(to_engine_error)
     }
 }
 
@@ -382,7 +442,11 @@ impl EventStream {
     /// # Errors
     /// When the stream ends or breaks, or contains something that is not an event.
     pub async fn next(&mut self) -> Result<EventMessage, EngineError> {
-        let event = self.events.next().await.ok_or(EngineError::EventStreamClosed)?;
+        let event = self
+            .events
+            .next()
+            .await
+            .ok_or(EngineError::EventStreamClosed)?;
         let event = event.map_err(|error| EngineError::new(error, EVENTS_PATH, &self.transport))?;
         self.transport.reset_limit();
         Ok(event)
@@ -451,12 +515,26 @@ mod tests {
     fn unix_and_tcp_addresses_are_parsed() {
         let unix = EngineAddress::Unix(PathBuf::from("/run/docker.sock"));
         assert_eq!("unix:///run/docker.sock".parse(), Ok(unix));
-        assert_eq!("tcp://proxy:2376".parse(), Ok(EngineAddress::Tcp("proxy:2376".to_owned())));
-        assert_eq!("tcp://proxy".parse(), Ok(EngineAddress::Tcp("proxy:2375".to_owned())));
-        assert_eq!("tcp://[::1]:1/".parse(), Ok(EngineAddress::Tcp("[::1]:1".to_owned())));
-        for text in
-            ["ssh://host", "/run/docker.sock", "npipe://x", "unix://x", "tcp://", "tcp://x:y"]
-        {
+        assert_eq!(
+            "tcp://proxy:2376".parse(),
+            Ok(EngineAddress::Tcp("proxy:2376".to_owned()))
+        );
+        assert_eq!(
+            "tcp://proxy".parse(),
+            Ok(EngineAddress::Tcp("proxy:2375".to_owned()))
+        );
+        assert_eq!(
+            "tcp://[::1]:1/".parse(),
+            Ok(EngineAddress::Tcp("[::1]:1".to_owned()))
+        );
+        for text in [
+            "ssh://host",
+            "/run/docker.sock",
+            "npipe://x",
+            "unix://x",
+            "tcp://",
+            "tcp://x:y",
+        ] {
             let error = text.parse::<EngineAddress>().expect_err(text);
             assert!(error.contains("unix:///PATH or tcp://HOST:PORT"), "{error}");
         }
@@ -487,9 +565,16 @@ mod tests {
             is_podman: false,
         };
         let kill = |docker: Docker| async move { docker.kill_container("web", None).await };
-        let error = client.call("kill", kill).await.expect_err("a POST request").to_string();
+        let error = client
+            .call("kill", kill)
+            .await
+            .expect_err("a POST request")
+            .to_string();
         assert!(error.contains("only GET requests are allowed"), "{error}");
         let error = client.list().await.expect_err("no socket").to_string();
-        assert!(error.starts_with("unix:///nonexistent cannot be reached"), "{error}");
+        assert!(
+            error.starts_with("unix:///nonexistent cannot be reached"),
+            "{error}"
+        );
     }
 }

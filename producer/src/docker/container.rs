@@ -238,7 +238,9 @@ impl Container {
             }
             EngineEventKind::Destroy => ReportedEvent::Destroy,
             EngineEventKind::Health(status) => {
-                health = status.clone().unwrap_or_else(|| self.details.health.clone());
+                health = status
+                    .clone()
+                    .unwrap_or_else(|| self.details.health.clone());
                 ReportedEvent::Health(&health)
             }
             EngineEventKind::Kill(_) | EngineEventKind::Change => return,
@@ -253,7 +255,10 @@ impl Container {
         details: &ContainerDetails,
         out: &mut PipeBuffer,
     ) {
-        out.push_retained(&self.topics.events(), &kind.to_sample(ts_ms, details, &self.recent));
+        out.push_retained(
+            &self.topics.events(),
+            &kind.to_sample(ts_ms, details, &self.recent),
+        );
     }
 
     /// Reports the exit of the container: writes the event and a state sample for it.
@@ -265,7 +270,10 @@ impl Container {
         // timestamp must come after the previous sample's (`state_ms`), or readers would skip it as outdated. The time
         // of the exit (`ts_ms`) may be too early for that, because the container engine reports exits with a delay.
         self.state_ms = ts_ms.max(self.state_ms + 1);
-        out.push_retained(&self.topics.metric(Metric::State), &exited.state_sample(self.state_ms));
+        out.push_retained(
+            &self.topics.metric(Metric::State),
+            &exited.state_sample(self.state_ms),
+        );
     }
 
     /// Reports a start or an exit of the container for which the container engine sent no event. Such a change is
@@ -286,7 +294,10 @@ impl Container {
                 self.report_exit(None, now.wall_ms, out);
             }
             (_, true) if before.started_ms != self.details.started_ms => {
-                let start = ContainerEvent { action: EngineEventKind::Start, ts_ms: now.wall_ms };
+                let start = ContainerEvent {
+                    action: EngineEventKind::Start,
+                    ts_ms: now.wall_ms,
+                };
                 self.report_event(&start, now, out);
             }
             _ => return,
@@ -310,7 +321,10 @@ impl Container {
         self.write_event(ReportedEvent::Die, finished_ms, &exited, out);
         // The sample has the current time, because readers mistake an old timestamp for clock skew.
         self.state_ms = now.wall_ms.max(self.state_ms + 1);
-        out.push_retained(&self.topics.metric(Metric::State), &exited.state_sample(self.state_ms));
+        out.push_retained(
+            &self.topics.metric(Metric::State),
+            &exited.state_sample(self.state_ms),
+        );
         if let Some(started_ms) = details.started_ms.filter(|_| details.is_running()) {
             self.write_event(ReportedEvent::Restart, started_ms, details, out);
             self.restarts_reported = details.restarts;
@@ -325,8 +339,9 @@ impl Container {
         let details = &mut self.details;
         if !details.is_running() {
             let code = code.unwrap_or(details.exit_code);
-            details.stop_requested =
-                details.stop_requested.max(self.stop_requests.was_requested(code, ts_ms));
+            details.stop_requested = details
+                .stop_requested
+                .max(self.stop_requests.was_requested(code, ts_ms));
         }
     }
 
@@ -334,7 +349,11 @@ impl Container {
         let by_engine = self.details.restarts > self.restarts_reported;
         self.restarts_reported = self.details.restarts;
         self.oom_detected = false;
-        if by_engine { ReportedEvent::Restart } else { ReportedEvent::Start }
+        if by_engine {
+            ReportedEvent::Restart
+        } else {
+            ReportedEvent::Start
+        }
     }
 
     /// Detects an OOM kill that the container engine does not report. This happens when Podman restarts the killed
@@ -343,7 +362,12 @@ impl Container {
     /// the last measurement.
     pub(super) fn infer_oom_kill(&mut self, event: &ContainerEvent, root: &FsRoot) {
         let is_exit = matches!(event.action, EngineEventKind::Die(_));
-        if is_exit && self.recent.memory().is_some_and(|percent| percent >= NEAR_LIMIT_PERCENT) {
+        if is_exit
+            && self
+                .recent
+                .memory()
+                .is_some_and(|percent| percent >= NEAR_LIMIT_PERCENT)
+        {
             let kills = host_oom_kills(root).zip(self.host_oom_kills);
             self.oom_detected |= kills.is_some_and(|(now, before)| now > before);
         }
@@ -354,8 +378,10 @@ impl Container {
     fn exit_details(&mut self, code: Option<i64>, ts_ms: u64) -> ContainerDetails {
         let has_exited = !self.details.is_running();
         let code = code.unwrap_or(self.details.exit_code);
-        let stop_requested =
-            self.stop_requests.was_requested(code, ts_ms).max(self.details.stop_requested);
+        let stop_requested = self
+            .stop_requests
+            .was_requested(code, ts_ms)
+            .max(self.details.stop_requested);
         let by_engine = has_exited && self.details.oom_killed;
         let oom_killed = stop_requested != Some(true)
             && (by_engine || (self.oom_detected && code == EXIT_CODE_SIGKILL));
@@ -424,7 +450,13 @@ impl Container {
         else {
             return false;
         };
-        match files.read(hierarchies.root(), buffer, tick.now, host_cpu, tick.is_slow_tick) {
+        match files.read(
+            hierarchies.root(),
+            buffer,
+            tick.now,
+            host_cpu,
+            tick.is_slow_tick,
+        ) {
             Ok(mut reading) => {
                 self.failed_reads = 0;
                 // A swap use of 0 is omitted on a host without swap. Otherwise, each container would have an empty
@@ -454,7 +486,9 @@ impl Container {
     /// Returns the inodes that identify the container's network namespace and the host's network
     /// namespace. Returns `None` if they are not visible to this process.
     pub(super) fn network_inodes(&self) -> Option<(u64, u64)> {
-        let MetricSource::Files(files) = &self.source else { return None };
+        let MetricSource::Files(files) = &self.source else {
+            return None;
+        };
         files.network_inodes
     }
 
@@ -488,7 +522,12 @@ impl Container {
         reading.network = reading.network.filter(|_| self.network == NetworkMode::Own);
         let ts_ms = reading.time.wall_ms;
         let samples = self.sampler.samples(reading);
-        let find = |metric| samples.iter().find(|(m, _)| *m == metric).map(|(_, sample)| sample);
+        let find = |metric| {
+            samples
+                .iter()
+                .find(|(m, _)| *m == metric)
+                .map(|(_, sample)| sample)
+        };
         if let (Some(cpu), Some(memory)) = (find(Metric::Cpu), find(Metric::Memory)) {
             self.recent.push(ts_ms, cpu, memory);
         }
@@ -508,7 +547,10 @@ impl Container {
         }
         let ts_ms = tick.now.wall_ms;
         self.state_ms = ts_ms;
-        out.push_sample(&self.topics.metric(Metric::State), &self.details.state_sample(ts_ms));
+        out.push_sample(
+            &self.topics.metric(Metric::State),
+            &self.details.state_sample(ts_ms),
+        );
         let restarts = self.details.restarts;
         let is_new = self.restarts_measured.replace(restarts) != Some(restarts);
         if is_new || tick.is_slow_tick {

@@ -127,7 +127,9 @@ impl ContainerRegistry {
     /// Adds the engine at an address. Returns whether it is new.
     pub(crate) fn add_engine(&mut self, engine: &str) -> bool {
         let is_new = !self.engines.contains_key(engine);
-        self.engines.entry(engine.into()).or_insert(EngineStatus::Connecting);
+        self.engines
+            .entry(engine.into())
+            .or_insert(EngineStatus::Connecting);
         is_new
     }
 
@@ -138,39 +140,59 @@ impl ContainerRegistry {
             return "no Docker or Podman socket was found";
         }
         let all_count = self.has_configured_engines
-            || self.engines.values().all(|it| matches!(it, EngineStatus::Disconnected(_)));
+            || self
+                .engines
+                .values()
+                .all(|it| matches!(it, EngineStatus::Disconnected(_)));
         let has_containers = |engine| self.containers.values().any(|it| &it.engine == engine);
-        let error = self.engines.iter().find_map(|(engine, status)| match status {
-            EngineStatus::Disconnected(error) if all_count || has_containers(engine) => Some(error),
-            _ => None,
-        });
+        let error = self
+            .engines
+            .iter()
+            .find_map(|(engine, status)| match status {
+                EngineStatus::Disconnected(error) if all_count || has_containers(engine) => {
+                    Some(error)
+                }
+                _ => None,
+            });
         error.map_or("", String::as_str)
     }
 
     /// Returns the engines and ids of the containers that their engine must measure, because their files are not
     /// visible to this process.
     pub(crate) fn stats_targets(&self) -> impl Iterator<Item = (Rc<str>, String)> {
-        let targets =
-            self.containers.iter().filter(|it| matches!(it.1.source, MetricSource::Engine));
+        let targets = self
+            .containers
+            .iter()
+            .filter(|it| matches!(it.1.source, MetricSource::Engine));
         targets.map(|(id, container)| (container.engine.clone(), id.clone()))
     }
 
     /// Returns the exporters of the running containers that have the label `aklight.scrape`.
     pub(crate) fn scrape_targets(&self, interval: Duration) -> impl Iterator<Item = ScrapeTarget> {
-        self.containers.values().filter_map(move |Container { details, .. }| {
-            let label = details.labels.get(SCRAPE_LABEL).filter(|_| details.is_running())?;
-            let owner = details.joined_network().and_then(|id| self.containers.get(id));
-            let address = owner.map_or(details.address, |owner| owner.details.address)?;
-            let job = details.labels.get("com.docker.compose.service").unwrap_or(&details.name);
-            ScrapeTarget::from_container(
-                label,
-                address,
-                job,
-                &details.name,
-                &self.producer,
-                interval,
-            )
-        })
+        self.containers
+            .values()
+            .filter_map(move |Container { details, .. }| {
+                let label = details
+                    .labels
+                    .get(SCRAPE_LABEL)
+                    .filter(|_| details.is_running())?;
+                let owner = details
+                    .joined_network()
+                    .and_then(|id| self.containers.get(id));
+                let address = owner.map_or(details.address, |owner| owner.details.address)?;
+                let job = details
+                    .labels
+                    .get("com.docker.compose.service")
+                    .unwrap_or(&details.name);
+                ScrapeTarget::from_container(
+                    label,
+                    address,
+                    job,
+                    &details.name,
+                    &self.producer,
+                    interval,
+                )
+            })
     }
 
     /// Processes a message from the engine at the address `engine`.
@@ -181,7 +203,10 @@ impl ContainerRegistry {
         now: ClockReading,
         out: &mut PipeBuffer,
     ) {
-        let status = self.engines.entry(engine.into()).or_insert(EngineStatus::Connecting);
+        let status = self
+            .engines
+            .entry(engine.into())
+            .or_insert(EngineStatus::Connecting);
         match &update {
             DockerUpdate::Disconnected(reason) => {
                 *status = EngineStatus::Disconnected(reason.clone())
@@ -197,15 +222,23 @@ impl ContainerRegistry {
             }
             DockerUpdate::Event(id, event) => self.on_event(&id, &event, now, out),
             DockerUpdate::Listed(ids) => {
-                let own = self.containers.iter().filter(|(_, it)| *it.engine == *engine);
+                let own = self
+                    .containers
+                    .iter()
+                    .filter(|(_, it)| *it.engine == *engine);
                 let removed = own.map(|(id, _)| id).filter(|id| !ids.contains(*id));
                 for id in removed.cloned().collect::<Vec<_>>() {
-                    let destroyed =
-                        ContainerEvent { action: EngineEventKind::Destroy, ts_ms: now.wall_ms };
+                    let destroyed = ContainerEvent {
+                        action: EngineEventKind::Destroy,
+                        ts_ms: now.wall_ms,
+                    };
                     self.on_event(&id, &destroyed, now, out);
                 }
                 // An engine's address may have changed since the last run, so any engine may have its containers.
-                let all_responded = self.engines.values().all(|it| *it != EngineStatus::Connecting);
+                let all_responded = self
+                    .engines
+                    .values()
+                    .all(|it| *it != EngineStatus::Connecting);
                 let is_complete =
                     |it: &str| it == engine || (all_responded && !self.engines.contains_key(it));
                 for (id, saved) in self.state_file.take_missing(engine, &ids, is_complete) {
@@ -229,7 +262,9 @@ impl ContainerRegistry {
     /// Returns whether `engine` reports a container. If two addresses lead to one engine, the first to describe a
     /// container reports it as long as it is connected.
     fn claim(&mut self, engine: &str, id: &str) -> bool {
-        let Some(container) = self.containers.get_mut(id) else { return true };
+        let Some(container) = self.containers.get_mut(id) else {
+            return true;
+        };
         if self.engines.get(&container.engine) != Some(&EngineStatus::Connected) {
             container.engine = engine.into();
         }
@@ -242,18 +277,32 @@ impl ContainerRegistry {
         engine: &str,
         ContainerDetails { id, name, .. }: &ContainerDetails,
     ) -> String {
-        let watched = self.containers.iter().map(|(id, it)| (id, &*it.engine, &it.details.name));
-        let saved = self.state_file.previous().iter().map(|(id, it)| (id, &*it.engine, &it.name));
+        let watched = self
+            .containers
+            .iter()
+            .map(|(id, it)| (id, &*it.engine, &it.details.name));
+        let saved = self
+            .state_file
+            .previous()
+            .iter()
+            .map(|(id, it)| (id, &*it.engine, &it.name));
         let known = watched.chain(saved.filter(|it| self.engines.contains_key(it.1)));
         let prefix = format!("{name}@");
-        if let Some((.., former)) = known.clone().find(|it| it.0 == id && it.2.starts_with(&prefix))
+        if let Some((.., former)) = known
+            .clone()
+            .find(|it| it.0 == id && it.2.starts_with(&prefix))
         {
             return former.clone();
         }
-        let is_free =
-            |name: &String| !known.clone().any(|it| it.0 != id && it.1 != engine && it.2 == name);
+        let is_free = |name: &String| {
+            !known
+                .clone()
+                .any(|it| it.0 != id && it.1 != engine && it.2 == name)
+        };
         let mut names = [name.clone(), format!("{prefix}{}", short_name(engine))].into_iter();
-        names.find(is_free).unwrap_or_else(|| format!("{prefix}{id:.12}"))
+        names
+            .find(is_free)
+            .unwrap_or_else(|| format!("{prefix}{id:.12}"))
     }
 
     /// Measures all running containers, and writes the state of each container.
@@ -264,7 +313,12 @@ impl ContainerRegistry {
         let is_slow_tick = self.ticks.is_multiple_of(self.slow_ticks);
         self.ticks += 1;
         let has_swap = is_slow_tick && memory::has_swap(self.hierarchies.root());
-        let tick = TickContext { now, host_cpu, is_slow_tick, has_swap };
+        let tick = TickContext {
+            now,
+            host_cpu,
+            is_slow_tick,
+            has_swap,
+        };
         let kills = host_oom_kills(self.hierarchies.root());
         if std::mem::take(&mut self.changed) {
             self.state_file.write(self.containers.values());
@@ -300,7 +354,10 @@ impl ContainerRegistry {
         out: &mut PipeBuffer,
     ) {
         let id = details.id.clone();
-        if !self.filter.matches(&details.name, &details.image, &details.labels) {
+        if !self
+            .filter
+            .matches(&details.name, &details.image, &details.labels)
+        {
             // The filter excludes the container now, but the container may have been watched earlier under another
             // name. If so, it is reported as removed.
             if let Some(mut container) = self.containers.remove(&id) {
@@ -399,10 +456,14 @@ impl ContainerRegistry {
     /// Frees a slot for a new container by removing the container that exited first. Returns whether a container was
     /// removed.
     fn evict_oldest_exited(&mut self, now: ClockReading, out: &mut PipeBuffer) -> bool {
-        let exited =
-            self.containers.iter().filter(|(_, container)| !container.details.is_running());
+        let exited = self
+            .containers
+            .iter()
+            .filter(|(_, container)| !container.details.is_running());
         let first = exited.min_by_key(|(_, container)| container.details.finished_ms);
-        let Some(id) = first.map(|(id, _)| id.clone()) else { return false };
+        let Some(id) = first.map(|(id, _)| id.clone()) else {
+            return false;
+        };
         if let Some(mut container) = self.containers.remove(&id) {
             container.report_info(now, false, out);
         }
@@ -416,7 +477,9 @@ impl ContainerRegistry {
         now: ClockReading,
         out: &mut PipeBuffer,
     ) {
-        let Some(container) = self.containers.get_mut(id) else { return };
+        let Some(container) = self.containers.get_mut(id) else {
+            return;
+        };
         container.infer_oom_kill(event, self.hierarchies.root());
         if let EngineEventKind::Die(code) = event.action {
             let details = &mut container.details;

@@ -106,35 +106,70 @@ impl ContainerDetails {
         let state = inspected.state.unwrap_or_default();
         let config = inspected.config.unwrap_or_default();
         let host_config = inspected.host_config.unwrap_or_default();
-        let networks = inspected.network_settings.and_then(|it| it.networks).unwrap_or_default();
+        let networks = inspected
+            .network_settings
+            .and_then(|it| it.networks)
+            .unwrap_or_default();
         let address = match host_config.network_mode.as_deref() {
             Some("host") => Some(Ipv4Addr::LOCALHOST.into()),
             _ => reachable_address(
-                networks.into_values().filter_map(|it| it.ip_address?.parse().ok()).collect(),
+                networks
+                    .into_values()
+                    .filter_map(|it| it.ip_address?.parse().ok())
+                    .collect(),
             ),
         };
         let status = state_name(state.status);
         // Docker reports a paused or stopped container as unhealthy, although its health is not checked.
-        let checked = state.health.filter(|_| status == RUNNING).unwrap_or_default();
-        let health = checked.status.map(|status| status.to_string()).unwrap_or_default();
-        let failed_check = checked.log.unwrap_or_default().pop().filter(|_| health == "unhealthy");
-        let output =
-            last_lines(failed_check.and_then(|it| it.output).unwrap_or_default().as_bytes());
+        let checked = state
+            .health
+            .filter(|_| status == RUNNING)
+            .unwrap_or_default();
+        let health = checked
+            .status
+            .map(|status| status.to_string())
+            .unwrap_or_default();
+        let failed_check = checked
+            .log
+            .unwrap_or_default()
+            .pop()
+            .filter(|_| health == "unhealthy");
+        let output = last_lines(
+            failed_check
+                .and_then(|it| it.output)
+                .unwrap_or_default()
+                .as_bytes(),
+        );
         let is_stopping = status == STOPPING;
         Self {
             id: inspected.id.unwrap_or_default(),
-            name: inspected.name.unwrap_or_default().trim_start_matches('/').to_owned(),
+            name: inspected
+                .name
+                .unwrap_or_default()
+                .trim_start_matches('/')
+                .to_owned(),
             image: config.image.unwrap_or_default(),
             labels: config.labels.into_iter().flatten().collect(),
             created_ms: unix_ms(inspected.created).unwrap_or(0),
             started_ms: unix_ms(state.started_at),
             finished_ms: unix_ms(state.finished_at),
-            pid: state.pid.and_then(|pid| pid.try_into().ok()).filter(|pid| *pid > 0),
+            pid: state
+                .pid
+                .and_then(|pid| pid.try_into().ok())
+                .filter(|pid| *pid > 0),
             stop_requested: is_stopping.then_some(true),
             is_interactive: config.tty == Some(true) && config.attach_stdin == Some(true),
             stop_signal: signal_number(&config.stop_signal.unwrap_or_default()),
-            state: if is_stopping { RUNNING.to_owned() } else { status },
-            health: if health.is_empty() { "none".to_owned() } else { health },
+            state: if is_stopping {
+                RUNNING.to_owned()
+            } else {
+                status
+            },
+            health: if health.is_empty() {
+                "none".to_owned()
+            } else {
+                health
+            },
             health_output: shorten(&output, HEALTH_OUTPUT_CHARS_MAX, |_| 1).into_owned(),
             previous_exit: None,
             exit_code: state.exit_code.unwrap_or(0),
@@ -199,7 +234,14 @@ impl ContainerDetails {
         stop_requested: Option<bool>,
     ) -> Self {
         let (state, health) = ("exited".to_owned(), "none".to_owned());
-        Self { state, health, exit_code, oom_killed, stop_requested, ..self.clone() }
+        Self {
+            state,
+            health,
+            exit_code,
+            oom_killed,
+            stop_requested,
+            ..self.clone()
+        }
     }
 
     pub(crate) fn state_sample(&self, wall_ms: u64) -> Sample {
@@ -221,7 +263,11 @@ impl ContainerDetails {
             .with("limit_cpus", self.limit_cpus)
             .with("limit_bytes", self.limit_bytes);
         let mut remaining = LABEL_BYTES_MAX;
-        for (name, value) in self.labels.iter().filter(|(name, _)| is_reported_label(name)) {
+        for (name, value) in self
+            .labels
+            .iter()
+            .filter(|(name, _)| is_reported_label(name))
+        {
             // The size limit applies to the length after JSON escaping, because in rare cases escaping turns one
             // byte into six (`\u0001`).
             let escaped = serde_json::Value::from(value.as_str()).to_string().len();
@@ -257,7 +303,10 @@ pub(crate) fn state_name(state: Option<impl ToString>) -> String {
 fn signal_number(signal: &str) -> i64 {
     let name = format!("SIG{}", signal.trim_start_matches("SIG"));
     let by_name = |_| name.parse().map(|signal: Signal| signal as i64);
-    signal.parse().or_else(by_name).unwrap_or(Signal::SIGTERM as i64)
+    signal
+        .parse()
+        .or_else(by_name)
+        .unwrap_or(Signal::SIGTERM as i64)
 }
 
 fn is_reported_label(label: &str) -> bool {
@@ -275,14 +324,24 @@ fn limit_cpus(host: &HostConfig) -> f64 {
     let period = positive(host.cpu_period).unwrap_or(CPU_PERIOD_US);
     let quota = positive(host.nano_cpus).map(|nano_cpus| to_cpus(nano_cpus, 1_000_000_000));
     let quota = quota.or(positive(host.cpu_quota).map(|quota| to_cpus(quota, period)));
-    let pinned = host.cpuset_cpus.as_deref().and_then(crate::host::cpu::count_cpus).map(f64::from);
-    quota.into_iter().chain(pinned).reduce(f64::min).unwrap_or(0.0)
+    let pinned = host
+        .cpuset_cpus
+        .as_deref()
+        .and_then(crate::host::cpu::count_cpus)
+        .map(f64::from);
+    quota
+        .into_iter()
+        .chain(pinned)
+        .reduce(f64::min)
+        .unwrap_or(0.0)
 }
 
 /// Parses a time into Unix milliseconds. Returns `None` for an invalid time, and for the year 1, which means "never".
 fn unix_ms(text: Option<String>) -> Option<u64> {
     let time: Timestamp = text?.parse().ok()?;
-    u64::try_from(time.as_millisecond()).ok().filter(|ms| *ms > 0)
+    u64::try_from(time.as_millisecond())
+        .ok()
+        .filter(|ms| *ms > 0)
 }
 
 /// Chooses among the addresses of a container the one in a network that this process is in, if there is one. The other
@@ -292,11 +351,18 @@ fn reachable_address(addresses: Vec<Ipv4Addr>) -> Option<IpAddr> {
     let differing_bits = |address: &Ipv4Addr| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
         socket.connect((*address, 1)).ok()?;
-        let IpAddr::V4(local) = socket.local_addr().ok()?.ip() else { return None };
-        Some((local.to_bits() ^ address.to_bits()).checked_ilog2().unwrap_or(0))
+        let IpAddr::V4(local) = socket.local_addr().ok()?.ip() else {
+            return None;
+        };
+        Some(
+            (local.to_bits() ^ address.to_bits())
+                .checked_ilog2()
+                .unwrap_or(0),
+        )
     };
-    let nearest =
-        addresses.into_iter().min_by_key(|it| (differing_bits(it).unwrap_or(u32::MAX), *it));
+    let nearest = addresses
+        .into_iter()
+        .min_by_key(|it| (differing_bits(it).unwrap_or(u32::MAX), *it));
     nearest.map(IpAddr::V4)
 }
 
@@ -322,7 +388,10 @@ pub(super) mod tests {
     #[test]
     fn docker_and_podman_responses_are_parsed() {
         let docker = running("ab", "web");
-        assert_eq!((docker.name.as_str(), docker.health.as_str()), ("web", "none"));
+        assert_eq!(
+            (docker.name.as_str(), docker.health.as_str()),
+            ("web", "none")
+        );
         assert_eq!(docker.started_ms, Some(1_795_656_036_466));
         assert_eq!(docker.pid, Some(42));
         let podman = parse(json!({
@@ -371,7 +440,11 @@ pub(super) mod tests {
             (137, true, None, true),
         ] {
             let exited = details.as_exited(code, oom_killed, stop_requested);
-            assert_eq!(exited.is_failed(), expect, "{code} {oom_killed} {stop_requested:?}");
+            assert_eq!(
+                exited.is_failed(),
+                expect,
+                "{code} {oom_killed} {stop_requested:?}"
+            );
         }
         let mut details = details;
         details.is_interactive = true;
@@ -394,7 +467,13 @@ pub(super) mod tests {
 
     #[test]
     fn a_signal_is_a_name_or_a_number() {
-        for (text, expect) in [("", 15), ("SIGQUIT", 3), ("QUIT", 3), ("28", 28), ("odd", 15)] {
+        for (text, expect) in [
+            ("", 15),
+            ("SIGQUIT", 3),
+            ("QUIT", 3),
+            ("28", 28),
+            ("odd", 15),
+        ] {
             assert_eq!(signal_number(text), expect, "{text}");
         }
     }
@@ -420,7 +499,9 @@ pub(super) mod tests {
                 "aklight.alert.memory":"> 90 for 2m","com.docker.compose.service":"web"})
         );
         for n in 0..100 {
-            details.labels.insert(format!("aklight.{n}"), "\u{1}".repeat(60));
+            details
+                .labels
+                .insert(format!("aklight.{n}"), "\u{1}".repeat(60));
         }
         let json = details.info(5, true).to_json();
         assert!(json.len() < LABEL_BYTES_MAX + 600, "{}", json.len());
@@ -432,7 +513,9 @@ pub(super) mod tests {
         let mut after = before.clone();
         "exited".clone_into(&mut after.state);
         assert!(!after.info_differs_from(&before));
-        after.labels.insert("aklight.alert.cpu".to_owned(), "> 1".to_owned());
+        after
+            .labels
+            .insert("aklight.alert.cpu".to_owned(), "> 1".to_owned());
         assert!(after.info_differs_from(&before));
     }
 }

@@ -56,12 +56,20 @@ mod tests {
             ("/run/user/1001/x", ""),
         ]);
         let path = |path: &str| tree.root().path(Path::new(path));
-        let sockets = ["/run/user/1000/podman/podman.sock", "/run/user/1001/docker.sock"].map(path);
-        let _listeners = sockets.each_ref().map(|it| UnixListener::bind(it).expect("a socket"));
+        let sockets = [
+            "/run/user/1000/podman/podman.sock",
+            "/run/user/1001/docker.sock",
+        ]
+        .map(path);
+        let _listeners = sockets
+            .each_ref()
+            .map(|it| UnixListener::bind(it).expect("a socket"));
         std::fs::create_dir(path("/run/user/1002")).expect("a directory");
         std::os::unix::fs::symlink(&sockets[0], path("/run/user/1002/docker.sock"))
             .expect("a link");
-        let found = find_sockets(&tree.root()).into_iter().map(|it| it.to_string());
+        let found = find_sockets(&tree.root())
+            .into_iter()
+            .map(|it| it.to_string());
         let found = found.filter(|it| it.contains(&*path("/").to_string_lossy()));
         assert_eq!(
             found.map(|it| short_name(&it)).collect::<Vec<_>>(),

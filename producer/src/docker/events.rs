@@ -89,19 +89,31 @@ impl ContainerEvent {
                 None => EngineEventKind::Change,
             },
         };
-        Self { action, ts_ms: event_nanos(event) / 1_000_000 }
+        Self {
+            action,
+            ts_ms: event_nanos(event) / 1_000_000,
+        }
     }
 }
 
 /// Returns the Unix time of an event in nanoseconds. It is a whole second if the container engine gives no exact time.
 pub(crate) fn event_nanos(event: &EventMessage) -> u64 {
     let whole_second = || event.time.unwrap_or(0).saturating_mul(1_000_000_000);
-    u64::try_from(event.time_nano.filter(|nanos| *nanos > 0).unwrap_or_else(whole_second))
-        .unwrap_or(0)
+    u64::try_from(
+        event
+            .time_nano
+            .filter(|nanos| *nanos > 0)
+            .unwrap_or_else(whole_second),
+    )
+    .unwrap_or(0)
 }
 
 pub(crate) fn container_id(event: &EventMessage) -> &str {
-    event.actor.as_ref().and_then(|actor| actor.id.as_deref()).unwrap_or_default()
+    event
+        .actor
+        .as_ref()
+        .and_then(|actor| actor.id.as_deref())
+        .unwrap_or_default()
 }
 
 /// The kinds of event that the producer reports on a container's `events` topic.
@@ -151,7 +163,10 @@ impl ReportedEvent<'_> {
                     .with_some("exit_code", container.known_exit_code())
                     .with("oom_killed", container.oom_killed)
                     .with("failed", container.is_failed())
-                    .with_some("last_output", Some(output).filter(|output| !output.is_empty()));
+                    .with_some(
+                        "last_output",
+                        Some(output).filter(|output| !output.is_empty()),
+                    );
                 recent.add_to(exit, ts_ms)
             }
             Self::Oom | Self::Restart => recent.add_to(event, ts_ms),
@@ -192,7 +207,12 @@ impl RecentUsage {
         }
         let memory_bytes = memory.field("bytes").unwrap_or(0.0);
         let (cpu_percent, memory_percent) = (cpu.value(), memory.value());
-        self.samples.push_back(UsageSample { ts_ms, cpu_percent, memory_percent, memory_bytes });
+        self.samples.push_back(UsageSample {
+            ts_ms,
+            cpu_percent,
+            memory_percent,
+            memory_bytes,
+        });
     }
 
     /// Returns the last measured memory use, in percent of the limit.
@@ -201,7 +221,11 @@ impl RecentUsage {
     }
 
     fn add_to(&self, event: Sample, ts_ms: u64) -> Sample {
-        let recent = || self.samples.iter().filter(|sample| ts_ms < sample.ts_ms + RECENT_MS_MAX);
+        let recent = || {
+            self.samples
+                .iter()
+                .filter(|sample| ts_ms < sample.ts_ms + RECENT_MS_MAX)
+        };
         let list = |field: fn(&UsageSample) -> f64| {
             FieldValue::List(recent().map(|it| field(it).into()).collect())
         };
@@ -229,7 +253,13 @@ mod tests {
             "timeNano": 5_000_000_123_u64,
             "Actor": {"ID": "ab", "Attributes": {"exitCode": "137", "name": "web"}},
         }));
-        assert_eq!(die, ContainerEvent { action: EngineEventKind::Die(Some(137)), ts_ms: 5000 });
+        assert_eq!(
+            die,
+            ContainerEvent {
+                action: EngineEventKind::Die(Some(137)),
+                ts_ms: 5000
+            }
+        );
         let action = |status: &str| event(serde_json::json!({"Action": status, "time": 7})).action;
         assert_eq!(action("died"), EngineEventKind::Die(None));
         assert_eq!(action("remove"), EngineEventKind::Destroy);
@@ -243,9 +273,15 @@ mod tests {
         assert_eq!(action("health_status"), EngineEventKind::Health(None));
         let podman = serde_json::json!({"Action": "health_status", "time": 7,
             "Actor": {"Attributes": {"health_status": "healthy"}}});
-        assert_eq!(event(podman).action, EngineEventKind::Health(Some("healthy".to_owned())));
+        assert_eq!(
+            event(podman).action,
+            EngineEventKind::Health(Some("healthy".to_owned()))
+        );
         assert_eq!(action("rename"), EngineEventKind::Change);
-        assert_eq!(event(serde_json::json!({"Action": "oom", "time": 7})).ts_ms, 7000);
+        assert_eq!(
+            event(serde_json::json!({"Action": "oom", "time": 7})).ts_ms,
+            7000
+        );
     }
 
     fn killed() -> ContainerDetails {
@@ -267,7 +303,10 @@ mod tests {
         let full = die(99_500);
         assert_eq!(full["event"], "die");
         assert_eq!(full["exit_code"], 137);
-        assert_eq!((full["oom_killed"].as_u64(), full["failed"].as_u64()), (Some(1), Some(1)));
+        assert_eq!(
+            (full["oom_killed"].as_u64(), full["failed"].as_u64()),
+            (Some(1), Some(1))
+        );
         let cpu: Vec<u64> = serde_json::from_value(full["last_cpu"].clone()).expect("numbers");
         assert_eq!(cpu, (40..100).collect::<Vec<u64>>());
         assert_eq!(full["last_ts"], 99_000);
@@ -286,7 +325,9 @@ mod tests {
             let memory = Sample::new(0, 99.99, "percent").with("bytes", 1_u64 << 42);
             recent.push(second, &cpu, &memory);
         }
-        let record = ReportedEvent::Die.to_sample(1, &killed(), &recent).to_json();
+        let record = ReportedEvent::Die
+            .to_sample(1, &killed(), &recent)
+            .to_json();
         assert!(record.len() < 3000, "{}", record.len());
     }
 }

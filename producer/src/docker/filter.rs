@@ -40,10 +40,10 @@ impl FromStr for ContainerPattern {
             }
         };
         match &pattern {
-            Self::Name(glob) | Self::Image(glob) | Self::Label(glob, _) if glob.is_empty() => {
-                Err("an empty pattern matches nothing: write web-*, image=nginx* or label=KEY"
-                    .to_owned())
-            }
+            Self::Name(glob) | Self::Image(glob) | Self::Label(glob, _) if glob.is_empty() => Err(
+                "an empty pattern matches nothing: write web-*, image=nginx* or label=KEY"
+                    .to_owned(),
+            ),
             _ => Ok(pattern),
         }
     }
@@ -65,7 +65,9 @@ impl ContainerFilter {
             ContainerPattern::Image(glob) => glob_matches(glob, image),
             ContainerPattern::Label(key, value) => labels.iter().any(|(name, label_value)| {
                 glob_matches(key, name)
-                    && value.as_ref().is_none_or(|glob| glob_matches(glob, label_value))
+                    && value
+                        .as_ref()
+                        .is_none_or(|glob| glob_matches(glob, label_value))
             }),
         };
         let opted_out = labels
@@ -79,11 +81,17 @@ impl ContainerFilter {
 /// Whether a text matches a glob. The parts between the asterisks must occur in the text in the same order, the first
 /// one at the beginning and the last one at the end.
 pub fn glob_matches(glob: &str, text: &str) -> bool {
-    let Some((first, rest)) = glob.split_once('*') else { return glob == text };
-    let Some(mut text) = text.strip_prefix(first) else { return false };
+    let Some((first, rest)) = glob.split_once('*') else {
+        return glob == text;
+    };
+    let Some(mut text) = text.strip_prefix(first) else {
+        return false;
+    };
     let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
     for part in middle.split('*') {
-        let Some((_, remainder)) = text.split_once(part) else { return false };
+        let Some((_, remainder)) = text.split_once(part) else {
+            return false;
+        };
         text = remainder;
     }
     text.ends_with(last)
@@ -95,10 +103,19 @@ mod tests {
 
     fn check(include: &[&str], exclude: &[&str], labels: &[(&str, &str)], expect: bool) {
         let parse = |list: &[&str]| list.iter().map(|p| p.parse().expect("a pattern")).collect();
-        let filter = ContainerFilter { include: parse(include), exclude: parse(exclude) };
-        let labels = labels.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
+        let filter = ContainerFilter {
+            include: parse(include),
+            exclude: parse(exclude),
+        };
+        let labels = labels
+            .iter()
+            .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
+            .collect();
         let is_watched = filter.matches("web-1", "nginx:1.27", &labels);
-        assert_eq!(is_watched, expect, "{include:?} but {exclude:?} with {labels:?}");
+        assert_eq!(
+            is_watched, expect,
+            "{include:?} but {exclude:?} with {labels:?}"
+        );
     }
 
     #[test]
@@ -139,8 +156,13 @@ mod tests {
 
     #[test]
     fn an_invalid_pattern_error_shows_the_syntax() {
-        let error = "colour=red".parse::<ContainerPattern>().expect_err("no pattern");
-        assert!(error.contains("name=…, image=… or label=KEY[=VALUE]"), "{error}");
+        let error = "colour=red"
+            .parse::<ContainerPattern>()
+            .expect_err("no pattern");
+        assert!(
+            error.contains("name=…, image=… or label=KEY[=VALUE]"),
+            "{error}"
+        );
         assert!("".parse::<ContainerPattern>().is_err());
         assert!("label=".parse::<ContainerPattern>().is_err());
     }

@@ -15,8 +15,13 @@ const LOGIN_TOKEN_PREFIX: &str = "#login=";
 /// Returns the last lines of a container's output, without colours, empty lines and the tokens of login links.
 pub fn last_lines(output: &[u8]) -> String {
     let text = strip_control(&String::from_utf8_lossy(output));
-    let lines = text.lines().map(|line| line.split(LOGIN_TOKEN_PREFIX).next().unwrap_or_default());
-    let lines: Vec<&str> = lines.map(str::trim_end).filter(|line| !line.is_empty()).collect();
+    let lines = text
+        .lines()
+        .map(|line| line.split(LOGIN_TOKEN_PREFIX).next().unwrap_or_default());
+    let lines: Vec<&str> = lines
+        .map(str::trim_end)
+        .filter(|line| !line.is_empty())
+        .collect();
     let last = lines[lines.len().saturating_sub(LOG_LINES_MAX)..].join("\n");
     let skipped = last.chars().count().saturating_sub(CHARS_MAX);
     last.chars().skip(skipped).collect()
@@ -29,12 +34,18 @@ pub fn last_lines(output: &[u8]) -> String {
 pub fn join_frames(body: &[u8]) -> Vec<u8> {
     let (mut output, mut rest) = (Vec::new(), body);
     while let Some((header, after)) = rest.split_first_chunk::<8>() {
-        let [0..=2, 0, 0, 0, length @ ..] = *header else { return body.to_vec() };
+        let [0..=2, 0, 0, 0, length @ ..] = *header else {
+            return body.to_vec();
+        };
         let length = after.len().min(u32::from_be_bytes(length) as usize);
         output.extend_from_slice(&after[..length]);
         rest = &after[length..];
     }
-    if output.is_empty() { body.to_vec() } else { output }
+    if output.is_empty() {
+        body.to_vec()
+    } else {
+        output
+    }
 }
 
 /// Removes ANSI escape sequences (CSI) and other control characters from a text.
@@ -63,7 +74,11 @@ mod tests {
 
     #[test]
     fn control_sequences_and_empty_lines_are_removed() {
-        let pieces = ["starting\n", "\u{1b}[31mfatal:\u{1b}[0m no such\tfile\r\n", "\n"];
+        let pieces = [
+            "starting\n",
+            "\u{1b}[31mfatal:\u{1b}[0m no such\tfile\r\n",
+            "\n",
+        ];
         let expected = "starting\nfatal: no such file";
         assert_eq!(last_lines(pieces.concat().as_bytes()), expected);
         assert_eq!(last_lines(b""), "");
@@ -71,13 +86,19 @@ mod tests {
 
     #[test]
     fn the_token_of_a_login_link_is_removed() {
-        assert_eq!(last_lines(b"open http://a/#login=x.y.z\nfailed"), "open http://a/\nfailed");
+        assert_eq!(
+            last_lines(b"open http://a/#login=x.y.z\nfailed"),
+            "open http://a/\nfailed"
+        );
     }
 
     #[test]
     fn long_output_is_truncated() {
         let lines: Vec<String> = (0..50).map(|n| format!("line {n}")).collect();
-        assert_eq!(last_lines(lines.join("\n").as_bytes()).lines().count(), LOG_LINES_MAX);
+        assert_eq!(
+            last_lines(lines.join("\n").as_bytes()).lines().count(),
+            LOG_LINES_MAX
+        );
         let long = "x".repeat(100_000) + "end";
         let tail = last_lines(long.as_bytes());
         assert!(tail.len() == CHARS_MAX && tail.ends_with("end"));

@@ -108,7 +108,9 @@ pub(crate) fn run(
     pipe: &OwnedFd,
 ) -> io::Result<Infallible> {
     raise_open_file_limit();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     Ok(runtime.block_on(collect(config, clock, interval_us, pipe))?)
 }
 
@@ -179,8 +181,13 @@ async fn collect(
         }
         if ticker.try_tick(clock.monotonic_us()) {
             let now = ClockReading::now(clock);
-            containers
-                .tick(ClockReading { wall_ms: aligner.align(now.wall_ms), ..now }, &mut lines);
+            containers.tick(
+                ClockReading {
+                    wall_ms: aligner.align(now.wall_ms),
+                    ..now
+                },
+                &mut lines,
+            );
         }
         if stats_ticker.try_tick(clock.monotonic_us()) {
             let stats = CollectorStats {

@@ -22,7 +22,11 @@ const JOIN_DEPTH_MAX: usize = 8;
 
 /// Returns the network of each running container. The keys of the map are container ids.
 pub fn resolve_networks(containers: &BTreeMap<String, Container>) -> HashMap<String, NetworkMode> {
-    let running = || containers.iter().filter(|(_, container)| container.details.is_running());
+    let running = || {
+        containers
+            .iter()
+            .filter(|(_, container)| container.details.is_running())
+    };
     // One container is chosen as the owner of each network, and the network's traffic is counted only for
     // the owner. Containers that were not configured to join another container's network are preferred.
     // Among equal candidates, the container that started first is the owner.
@@ -30,13 +34,19 @@ pub fn resolve_networks(containers: &BTreeMap<String, Container>) -> HashMap<Str
     for (id, container) in running() {
         if let Some(ns) = namespace(containers, id, container) {
             let details = &container.details;
-            let candidate = (details.joined_network().is_some(), details.started_ms, id.as_str());
+            let candidate = (
+                details.joined_network().is_some(),
+                details.started_ms,
+                id.as_str(),
+            );
             let owner = owners.entry(ns).or_insert(candidate);
             *owner = candidate.min(*owner);
         }
     }
     let network = |id: &String, container: &Container| {
-        let Some(ns) = namespace(containers, id, container) else { return NetworkMode::Host };
+        let Some(ns) = namespace(containers, id, container) else {
+            return NetworkMode::Host;
+        };
         match owners.get(&ns) {
             Some((_, _, owner)) if owner != id => {
                 NetworkMode::Container(containers[*owner].topics.name().to_owned())
@@ -44,7 +54,9 @@ pub fn resolve_networks(containers: &BTreeMap<String, Container>) -> HashMap<Str
             _ => NetworkMode::Own,
         }
     };
-    running().map(|(id, container)| (id.clone(), network(id, container))).collect()
+    running()
+        .map(|(id, container)| (id.clone(), network(id, container)))
+        .collect()
 }
 
 /// Returns an identifier of the container's network namespace, or `None` if the container uses the host's network.
@@ -67,11 +79,15 @@ fn configured_owner<'a>(
 ) -> Option<&'a str> {
     let mut id = id;
     for _ in 0..JOIN_DEPTH_MAX {
-        let Some(container) = containers.get(id) else { break };
+        let Some(container) = containers.get(id) else {
+            break;
+        };
         if container.details.network_mode == "host" {
             return None;
         }
-        let Some(joined) = container.details.joined_network() else { break };
+        let Some(joined) = container.details.joined_network() else {
+            break;
+        };
         id = joined;
     }
     Some(id)

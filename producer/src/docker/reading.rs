@@ -73,7 +73,10 @@ impl ThrottlingCounters {
 
     fn percent_since(self, last: Self) -> Option<f64> {
         let periods = self.periods.checked_sub(last.periods)?;
-        Some(percent(self.throttled.checked_sub(last.throttled)?, periods))
+        Some(percent(
+            self.throttled.checked_sub(last.throttled)?,
+            periods,
+        ))
     }
 }
 
@@ -98,8 +101,10 @@ impl ContainerReading {
             rss_bytes: stat("total_rss").or_else(|| stat("anon")),
         });
         let mut devices = DeviceBytes::new();
-        for entry in
-            stats.blkio_stats.and_then(|it| it.io_service_bytes_recursive).unwrap_or_default()
+        for entry in stats
+            .blkio_stats
+            .and_then(|it| it.io_service_bytes_recursive)
+            .unwrap_or_default()
         {
             let counter = match entry.op.unwrap_or_default().to_ascii_lowercase().as_str() {
                 "read" => READ,
@@ -114,7 +119,10 @@ impl ContainerReading {
         // Container engines from before 2017 do not give the number of CPUs, but they list the use of each one.
         let listed =
             u32::try_from(cpu_usage.percpu_usage.unwrap_or_default().len()).unwrap_or_default();
-        let cpus = cpu_stats.online_cpus.filter(|cpus| *cpus > 0).unwrap_or(listed.max(1));
+        let cpus = cpu_stats
+            .online_cpus
+            .filter(|cpus| *cpus > 0)
+            .unwrap_or(listed.max(1));
         // The container engine's `system_cpu_usage` is not used as the elapsed time, because Podman sets it to the CPU
         // time of all cgroups.
         let elapsed_ns = time.monotonic_us * 1000;
@@ -125,18 +133,26 @@ impl ContainerReading {
         };
         // Podman sets the throttling counters to 0, whether or not the container has a CPU quota. So counters with 0
         // periods are treated as missing.
-        let throttling_data = cpu_stats.throttling_data.filter(|data| data.periods > Some(0));
+        let throttling_data = cpu_stats
+            .throttling_data
+            .filter(|data| data.periods > Some(0));
         let throttled = throttling_data.map(|data| ThrottlingCounters {
             periods: data.periods.unwrap_or(0),
             throttled: data.throttled_periods.unwrap_or(0),
             throttled_us: data.throttled_time.unwrap_or(0) / 1000,
         });
-        let pids = pids_stats.limit.filter(|limit| !matches!(limit, 0 | &u64::MAX));
+        let pids = pids_stats
+            .limit
+            .filter(|limit| !matches!(limit, 0 | &u64::MAX));
         Self {
             time,
             // Every running container has used some CPU time, so 0 means that the value is missing.
             cpu: Some(times).filter(|times| times.used > 0),
-            limits: ContainerLimits { cpus: limit_cpus, bytes: limit_bytes, pids },
+            limits: ContainerLimits {
+                cpus: limit_cpus,
+                bytes: limit_bytes,
+                pids,
+            },
             memory,
             disk: Some(devices),
             network: stats.networks.map(interface_counters),
@@ -152,10 +168,20 @@ impl ContainerReading {
 
 fn interface_counters(stats: HashMap<String, ContainerNetworkStats>) -> InterfaceCounters {
     let in_order = |s: ContainerNetworkStats| {
-        [s.rx_bytes, s.tx_bytes, s.rx_errors, s.tx_errors, s.rx_dropped, s.tx_dropped]
-            .map(Option::unwrap_or_default)
+        [
+            s.rx_bytes,
+            s.tx_bytes,
+            s.rx_errors,
+            s.tx_errors,
+            s.rx_dropped,
+            s.tx_dropped,
+        ]
+        .map(Option::unwrap_or_default)
     };
-    stats.into_iter().map(|(name, stats)| (name, in_order(stats))).collect()
+    stats
+        .into_iter()
+        .map(|(name, stats)| (name, in_order(stats)))
+        .collect()
 }
 
 /// The last values of a container's counters, from which the next samples are computed.
@@ -172,11 +198,21 @@ impl ContainerSampler {
     /// Other values, such as memory use, are reported as they are now.
     pub fn samples(&mut self, reading: ContainerReading) -> Vec<(Metric, Sample)> {
         let now = reading.time;
-        let ContainerLimits { cpus: limit_cpus, pids: limit_pids, .. } = reading.limits;
-        let cpu = reading.cpu.and_then(|times| self.cpu.update(now.wall_ms, times, limit_cpus));
+        let ContainerLimits {
+            cpus: limit_cpus,
+            pids: limit_pids,
+            ..
+        } = reading.limits;
+        let cpu = reading
+            .cpu
+            .and_then(|times| self.cpu.update(now.wall_ms, times, limit_cpus));
         let memory = reading.memory.map(|used| used.sample(now.wall_ms));
-        let disk = reading.disk.and_then(|devices| self.disk.update(now, devices));
-        let network = reading.network.and_then(|devices| self.network.update(now, devices));
+        let disk = reading
+            .disk
+            .and_then(|devices| self.disk.update(now, devices));
+        let network = reading
+            .network
+            .and_then(|devices| self.network.update(now, devices));
         let pids = reading
             .pids
             .map(|pids| Sample::new(now.wall_ms, pids, "count").with_some("limit", limit_pids));
@@ -185,7 +221,9 @@ impl ContainerSampler {
             let sample = Sample::new(now.wall_ms, value, "percent");
             Some(sample.with("throttled_us", throttled.throttled_us))
         });
-        let swap = reading.swap.map(|swap| Sample::new(now.wall_ms, swap, "bytes"));
+        let swap = reading
+            .swap
+            .map(|swap| Sample::new(now.wall_ms, swap, "bytes"));
         let mut samples = Vec::with_capacity(8);
         let mut add = |metric, sample: Option<Sample>| {
             samples.extend(sample.map(|sample| (metric, sample)));
@@ -193,7 +231,10 @@ impl ContainerSampler {
         add(Metric::Cpu, cpu);
         add(Metric::Memory, memory);
         add(Metric::Disk, disk.map(|rates| disk::sample(now, rates)));
-        add(Metric::Network, network.map(|rates| network::sample(now, rates)));
+        add(
+            Metric::Network,
+            network.map(|rates| network::sample(now, rates)),
+        );
         add(Metric::Pids, pids);
         add(Metric::Throttling, throttling);
         add(Metric::Pressure, pressure_sample(now, reading.pressure));
@@ -206,7 +247,9 @@ fn pressure_sample(now: ClockReading, percentages: [Option<f64>; 3]) -> Option<S
     let max = percentages.into_iter().flatten().reduce(f64::max)?;
     let sample = Sample::new(now.wall_ms, max, "percent");
     let fields = ["cpu", "memory", "io"].into_iter().zip(percentages);
-    Some(fields.fold(sample, |sample, (name, value)| sample.with_some(name, value)))
+    Some(fields.fold(sample, |sample, (name, value)| {
+        sample.with_some(name, value)
+    }))
 }
 
 #[cfg(test)]
@@ -245,7 +288,10 @@ mod tests {
     ) -> HashMap<Metric, Sample> {
         let ([first, second], mut sampler) = (stats, ContainerSampler::default());
         sampler.samples(ContainerReading::from_stats(first, at(1), cpus));
-        sampler.samples(ContainerReading::from_stats(second, at(2), cpus)).into_iter().collect()
+        sampler
+            .samples(ContainerReading::from_stats(second, at(2), cpus))
+            .into_iter()
+            .collect()
     }
 
     #[test]
@@ -262,7 +308,10 @@ mod tests {
             assert_eq!(value(Metric::Pids), 3.0);
             assert_eq!(samples[&Metric::Pids].field("limit"), None);
             assert_eq!(value(Metric::Throttling), 50.0);
-            assert_eq!(samples[&Metric::Throttling].field("throttled_us"), Some(7.0));
+            assert_eq!(
+                samples[&Metric::Throttling].field("throttled_us"),
+                Some(7.0)
+            );
             assert!(!samples.contains_key(&Metric::Pressure));
         }
     }
@@ -285,7 +334,11 @@ mod tests {
             });
             serde_json::from_value::<ContainerStatsResponse>(stats).expect("stats")
         };
-        for cpus in [serde_json::json!(4), serde_json::json!(0), serde_json::Value::Null] {
+        for cpus in [
+            serde_json::json!(4),
+            serde_json::json!(0),
+            serde_json::Value::Null,
+        ] {
             let samples = samples_of([podman(1000, cpus.clone()), podman(1030, cpus)], None);
             assert_eq!(samples[&Metric::Cpu].value(), 3.0);
             assert_eq!(samples[&Metric::Cpu].field("limit_percent"), Some(0.75));
@@ -310,10 +363,15 @@ mod tests {
         sampler.samples(ContainerReading::from_stats(stats(true, 9), at(1), None));
         let after = sampler.samples(ContainerReading::from_stats(stats(true, 1), at(2), None));
         assert!(
-            after.iter().all(|(metric, _)| !matches!(metric, Metric::Cpu | Metric::Throttling))
+            after
+                .iter()
+                .all(|(metric, _)| !matches!(metric, Metric::Cpu | Metric::Throttling))
         );
         let next = sampler.samples(ContainerReading::from_stats(stats(true, 2), at(3), None));
-        assert!(next.iter().any(|(metric, cpu)| *metric == Metric::Cpu && cpu.value() == 50.0));
+        assert!(
+            next.iter()
+                .any(|(metric, cpu)| *metric == Metric::Cpu && cpu.value() == 50.0)
+        );
     }
 
     #[test]
@@ -324,6 +382,13 @@ mod tests {
         let v2 = ThrottlingCounters::parse(
             "usage_usec 5\nnr_periods 4\nnr_throttled 1\nthrottled_usec 9\n",
         );
-        assert_eq!(v2, Some(ThrottlingCounters { periods: 4, throttled: 1, throttled_us: 9 }));
+        assert_eq!(
+            v2,
+            Some(ThrottlingCounters {
+                periods: 4,
+                throttled: 1,
+                throttled_us: 9
+            })
+        );
     }
 }

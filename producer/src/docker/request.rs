@@ -72,7 +72,12 @@ impl DockerRequest {
                 stats.map(|stats| ContainerData::Stats(stats.map(Box::new)))
             }
         };
-        DockerResponse { id, request: self, result, response_count }
+        DockerResponse {
+            id,
+            request: self,
+            result,
+            response_count,
+        }
     }
 }
 
@@ -99,8 +104,9 @@ async fn inspect(
                 details.last_logs = client.last_logs(id, details.started_ms, exit.ts_ms).await;
             }
             None if details.exited_abnormally() => {
-                let until_ms =
-                    details.finished_ms.map(|ms| ms.saturating_add(EVENTS_AFTER_EXIT_MS));
+                let until_ms = details
+                    .finished_ms
+                    .map(|ms| ms.saturating_add(EVENTS_AFTER_EXIT_MS));
                 let past =
                     past_events(client, id, details.started_ms.unwrap_or_default(), until_ms)
                         .await?;
@@ -123,7 +129,9 @@ async fn inspect(
             let has_failed =
                 details.is_failed() || details.previous_exit.is_some_and(|(code, _)| code != 0);
             if with_logs && has_failed {
-                details.last_logs = client.last_logs(id, details.started_ms, output_until_ms).await;
+                details.last_logs = client
+                    .last_logs(id, details.started_ms, output_until_ms)
+                    .await;
             }
         }
     }
@@ -155,7 +163,9 @@ async fn past_events(
     let mut events = client.events(Some(since), until).await?;
     let mut past = Vec::new();
     for _ in 0..PAST_EVENTS_MAX {
-        let Ok(Ok(event)) = timeout(REPLAY_IDLE_TIMEOUT, events.next()).await else { break };
+        let Ok(Ok(event)) = timeout(REPLAY_IDLE_TIMEOUT, events.next()).await else {
+            break;
+        };
         if container_id(&event) == id {
             past.push(ContainerEvent::new(&event));
         }

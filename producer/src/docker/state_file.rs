@@ -9,7 +9,10 @@
 //! The file is JSON, with a version and the containers. It is in the spool directory, next to the records that
 //! are not sent yet. It is not synced, because a measurement must not wait for a disk. If the directory is not
 //! writable, there is no file, and the next process knows nothing about earlier containers.
-#![expect(clippy::disallowed_methods, reason = "saves the known containers for the next process")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "saves the known containers for the next process"
+)]
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -42,8 +45,16 @@ pub struct SavedContainer {
 }
 
 impl SavedContainer {
-    fn new(Container { details, engine, .. }: &Container) -> Self {
-        let ContainerDetails { started_ms, stop_requested, .. } = *details;
+    fn new(
+        Container {
+            details, engine, ..
+        }: &Container,
+    ) -> Self {
+        let ContainerDetails {
+            started_ms,
+            stop_requested,
+            ..
+        } = *details;
         let finished_ms = details.finished_ms.unwrap_or(0);
         Self {
             name: details.name.clone(),
@@ -96,22 +107,34 @@ impl StateFile {
     pub fn open(dir: &Path) -> Self {
         let path = dir.join(FILE_NAME);
         let text = fs::read(&path).unwrap_or_default();
-        let previous =
-            serde_json::from_slice::<FileContent>(&text).ok().map(|file| file.containers);
-        let modified = previous.as_ref().and_then(|_| fs::metadata(&path).ok()?.modified().ok());
+        let previous = serde_json::from_slice::<FileContent>(&text)
+            .ok()
+            .map(|file| file.containers);
+        let modified = previous
+            .as_ref()
+            .and_then(|_| fs::metadata(&path).ok()?.modified().ok());
         let saved_ms =
             modified.and_then(|it| Some(it.duration_since(UNIX_EPOCH).ok()?.as_millis()));
         let previous = previous.unwrap_or_default();
-        Self { path, written: previous.clone(), previous, saved_ms }
+        Self {
+            path,
+            written: previous.clone(),
+            previous,
+            saved_ms,
+        }
     }
 
     /// Whether a container has exited since the earlier producer process stopped. Call it before [`Self::take`].
     /// Without an earlier process the result is false, so that a new installation does not report old exits.
     pub(crate) fn has_missed_exit(&self, details: &ContainerDetails) -> bool {
-        let Some(finished_ms) = details.finished_ms else { return false };
+        let Some(finished_ms) = details.finished_ms else {
+            return false;
+        };
         match self.previous.get(&details.id) {
             Some(saved) => saved.finished_ms != finished_ms,
-            None => self.saved_ms.is_some_and(|ms| ms < u128::from(details.created_ms)),
+            None => self
+                .saved_ms
+                .is_some_and(|ms| ms < u128::from(details.created_ms)),
         }
     }
 
@@ -156,7 +179,10 @@ impl StateFile {
     }
 
     fn replace(&self, saved: &SavedContainers) -> io::Result<()> {
-        let content = FileContent { version: VERSION, containers: saved.clone() };
+        let content = FileContent {
+            version: VERSION,
+            containers: saved.clone(),
+        };
         atomic_file::replace(&self.path, &self.path.with_extension("new"), |temp_path| {
             fs::write(temp_path, serde_json::to_vec(&content)?)
         })

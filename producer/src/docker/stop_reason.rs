@@ -55,7 +55,12 @@ impl StopRequests {
     pub fn observe(&mut self, event: &ContainerEvent, stop_signal: i64) {
         let ts_ms = event.ts_ms;
         match event.action {
-            EngineEventKind::Start => *self = Self { started_ms: Some(ts_ms), ..Self::default() },
+            EngineEventKind::Start => {
+                *self = Self {
+                    started_ms: Some(ts_ms),
+                    ..Self::default()
+                }
+            }
             EngineEventKind::Stop | EngineEventKind::Kill(Some(SIGKILL)) => self.stopped = true,
             EngineEventKind::Restart => {
                 let since_start = self.started_ms.map(|started_ms| ts_ms.abs_diff(started_ms));
@@ -146,22 +151,47 @@ mod tests {
         let cases: &[(&str, &[(u64, EngineEventKind)])] = &[
             (
                 "docker stop",
-                &[(0, START), (5, kill(15)), (15, kill(9)), (15, die(137)), (15, STOP)],
+                &[
+                    (0, START),
+                    (5, kill(15)),
+                    (15, kill(9)),
+                    (15, die(137)),
+                    (15, STOP),
+                ],
             ),
-            ("docker 29 stop", &[(0, START), (5, kill(15)), (6, STOP), (6, die(1))]),
-            ("a long stop", &[(0, START), (5, kill(15)), (900, die(1)), (900, STOP)]),
+            (
+                "docker 29 stop",
+                &[(0, START), (5, kill(15)), (6, STOP), (6, die(1))],
+            ),
+            (
+                "a long stop",
+                &[(0, START), (5, kill(15)), (900, die(1)), (900, STOP)],
+            ),
             ("docker kill", &[(0, START), (5, kill(9)), (5, die(137))]),
             ("kill -s TERM", &[(0, START), (5, kill(15)), (6, die(2))]),
-            ("kill -s HUP that ends", &[(0, START), (5, kill(1)), (5, die(129))]),
-            ("podman kill", &[(0, START), (5, EngineEventKind::Kill(None)), (5, die(137))]),
-            ("podman restart", &[(0, START), (5, RESTART), (15, die(137))]),
+            (
+                "kill -s HUP that ends",
+                &[(0, START), (5, kill(1)), (5, die(129))],
+            ),
+            (
+                "podman kill",
+                &[(0, START), (5, EngineEventKind::Kill(None)), (5, die(137))],
+            ),
+            (
+                "podman restart",
+                &[(0, START), (5, RESTART), (15, die(137))],
+            ),
             ("podman stop", &[(0, START), (15, die(137)), (15, STOP)]),
         ];
         for (case, events) in cases {
             assert_eq!(is_exit_requested(SIGTERM, events), Some(true), "{case}");
         }
         let own_signal = [(0, START), (5, kill(3)), (6, die(1))];
-        assert_eq!(is_exit_requested(3, &own_signal), Some(true), "the container's stop signal");
+        assert_eq!(
+            is_exit_requested(3, &own_signal),
+            Some(true),
+            "the container's stop signal"
+        );
     }
 
     #[test]
@@ -169,22 +199,45 @@ mod tests {
         let cases: &[(&str, &[(u64, EngineEventKind)])] = &[
             ("a crash", &[(0, START), (5, die(1))]),
             ("killed externally", &[(0, START), (5, die(137))]),
-            ("after a new configuration", &[(0, START), (5, kill(1)), (6, die(1))]),
-            ("after a thread dump", &[(0, START), (5, kill(3)), (6, die(1))]),
-            ("long after an ignored SIGTERM", &[(0, START), (5, kill(15)), (500, die(1))]),
+            (
+                "after a new configuration",
+                &[(0, START), (5, kill(1)), (6, die(1))],
+            ),
+            (
+                "after a thread dump",
+                &[(0, START), (5, kill(3)), (6, die(1))],
+            ),
+            (
+                "long after an ignored SIGTERM",
+                &[(0, START), (5, kill(15)), (500, die(1))],
+            ),
             (
                 "after it was stopped and started",
                 &[(0, kill(9)), (0, die(137)), (5, START), (6, die(1))],
             ),
             (
                 "after docker restart",
-                &[(0, kill(9)), (0, die(137)), (1, START), (1, RESTART), (2, die(1))],
+                &[
+                    (0, kill(9)),
+                    (0, die(137)),
+                    (1, START),
+                    (1, RESTART),
+                    (2, die(1)),
+                ],
             ),
         ];
         for (case, events) in cases {
             assert_eq!(is_exit_requested(SIGTERM, events), Some(false), "{case}");
         }
-        assert_eq!(is_exit_requested(SIGTERM, &[(0, kill(9))]), None, "it has not exited");
-        assert_eq!(is_exit_requested(SIGTERM, &[(0, die(1)), (1, START)]), None, "it runs again");
+        assert_eq!(
+            is_exit_requested(SIGTERM, &[(0, kill(9))]),
+            None,
+            "it has not exited"
+        );
+        assert_eq!(
+            is_exit_requested(SIGTERM, &[(0, die(1)), (1, START)]),
+            None,
+            "it runs again"
+        );
     }
 }

@@ -25,7 +25,9 @@ pub struct ContainerTopics {
 impl ContainerTopics {
     pub fn new(producer: &str, name: &str, id: &str) -> Self {
         let level = encode_level(name, OVERHEAD_BYTES + producer.len(), id);
-        Self { source: format!("docker/{producer}/{level}") }
+        Self {
+            source: format!("docker/{producer}/{level}"),
+        }
     }
 
     /// Returns the container's name as it is written in its topics.
@@ -84,7 +86,9 @@ mod tests {
 
     fn level(name: &str) -> String {
         let info = ContainerTopics::new("p", name, "0123456789abcdef").info();
-        info.strip_prefix("info/docker/p/").expect("a level").to_owned()
+        info.strip_prefix("info/docker/p/")
+            .expect("a level")
+            .to_owned()
     }
 
     #[test]

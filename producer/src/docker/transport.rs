@@ -37,7 +37,12 @@ impl EngineTransport {
     /// Creates a transport that fails when it has read more than `limit_bytes`.
     pub fn new(address: &EngineAddress, limit_bytes: usize) -> Arc<Self> {
         let (read_bytes, accepted) = Default::default();
-        Arc::new(Self { address: address.clone(), limit_bytes, read_bytes, accepted })
+        Arc::new(Self {
+            address: address.clone(),
+            limit_bytes,
+            read_bytes,
+            accepted,
+        })
     }
 
     /// Starts counting again, for the next message of a stream.
@@ -61,14 +66,25 @@ impl EngineTransport {
             return Err(io::Error::other("only GET requests are allowed").into());
         }
         let unreachable = |source| {
-            io::Error::other(EngineError::Unreachable { address: self.address.clone(), source })
+            io::Error::other(EngineError::Unreachable {
+                address: self.address.clone(),
+                source,
+            })
         };
         match &self.address {
             EngineAddress::Unix(path) => {
-                self.send_on(UnixStream::connect(path).await.map_err(unreachable)?, request).await
+                self.send_on(
+                    UnixStream::connect(path).await.map_err(unreachable)?,
+                    request,
+                )
+                .await
             }
             EngineAddress::Tcp(host) => {
-                self.send_on(TcpStream::connect(host).await.map_err(unreachable)?, request).await
+                self.send_on(
+                    TcpStream::connect(host).await.map_err(unreachable)?,
+                    request,
+                )
+                .await
             }
         }
     }
@@ -83,7 +99,10 @@ impl EngineTransport {
             let json: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
             let text = String::from_utf8_lossy(&body);
             let message = json["message"].as_str().unwrap_or(&text).to_owned();
-            return Err(Error::DockerResponseServerError { status_code: status.as_u16(), message });
+            return Err(Error::DockerResponseServerError {
+                status_code: status.as_u16(),
+                message,
+            });
         }
         Ok(body)
     }
@@ -94,7 +113,13 @@ impl EngineTransport {
         mut request: BollardRequest,
     ) -> Result<Response<Incoming>, Error> {
         let (reader, writer) = tokio::io::split(socket);
-        let socket = tokio::io::join(LimitedReader { reader, transport: self.clone() }, writer);
+        let socket = tokio::io::join(
+            LimitedReader {
+                reader,
+                transport: self.clone(),
+            },
+            writer,
+        );
         let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await?;
         // This task ends with the response. Its result is ignored, because the reader of the response gets the same errors.
         tokio::spawn(connection);
@@ -102,7 +127,9 @@ impl EngineTransport {
         if let Some(path) = request.uri().path_and_query().cloned() {
             *request.uri_mut() = path.into();
         }
-        request.headers_mut().insert(HOST, HeaderValue::from_static("engine"));
+        request
+            .headers_mut()
+            .insert(HOST, HeaderValue::from_static("engine"));
         let response = sender.send_request(request).await?;
         if response.status().is_success() {
             self.accepted.notify_one();
@@ -127,7 +154,9 @@ impl<R: AsyncRead + Unpin> AsyncRead for LimitedReader<R> {
         }
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.reader).poll_read(context, buffer))?;
-        self.transport.read_bytes.fetch_add(buffer.filled().len() - before, Relaxed);
+        self.transport
+            .read_bytes
+            .fetch_add(buffer.filled().len() - before, Relaxed);
         Poll::Ready(Ok(()))
     }
 }

@@ -158,7 +158,8 @@ impl<'a> EngineWatcher<'a> {
             self.background = JoinSet::new();
             for (id, events) in std::mem::take(&mut self.deferred) {
                 for event in events {
-                    self.send_update(DockerUpdate::Event(id.clone(), event)).await;
+                    self.send_update(DockerUpdate::Event(id.clone(), event))
+                        .await;
                 }
             }
             // The error text is shortened because it is sent to the parent process in a line of limited length.
@@ -187,8 +188,11 @@ impl<'a> EngineWatcher<'a> {
         let listed = self.list(&client).await?;
         info!("watching {listed} containers of {}", client.description());
         self.logged_state = ConnectionState::Connected;
-        let mut list_ticks =
-            interval(if client.is_podman { LIST_INTERVAL_PODMAN } else { LIST_INTERVAL });
+        let mut list_ticks = interval(if client.is_podman {
+            LIST_INTERVAL_PODMAN
+        } else {
+            LIST_INTERVAL
+        });
         let mut stats_ticks = interval(self.stats_interval);
         stats_ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         list_ticks.tick().await;
@@ -211,7 +215,9 @@ impl<'a> EngineWatcher<'a> {
     ) -> Result<(), EngineError> {
         let newest = self.newest_event;
         for _ in 0..PAST_EVENTS_MAX {
-            let Ok(event) = timeout(REPLAY_IDLE_TIMEOUT, events.next()).await else { break };
+            let Ok(event) = timeout(REPLAY_IDLE_TIMEOUT, events.next()).await else {
+                break;
+            };
             let event = event?;
             // A reopened event stream repeats the last handled event, so events up to its time (`newest`) are skipped.
             // Live events are not filtered like this, because the container engine reports simultaneous events in any
@@ -229,7 +235,8 @@ impl<'a> EngineWatcher<'a> {
         event: &EventMessage,
     ) -> Result<(), EngineError> {
         self.newest_event = self.newest_event.max(Some(event_nanos(event)));
-        self.on_event(client, container_id(event), ContainerEvent::new(event)).await
+        self.on_event(client, container_id(event), ContainerEvent::new(event))
+            .await
     }
 
     async fn on_event(
@@ -247,9 +254,14 @@ impl<'a> EngineWatcher<'a> {
             EngineEventKind::Destroy => self.forward_event(id, event).await,
             // A signal alone does not change the container, so its details are not requested.
             EngineEventKind::Kill(_) => {
-                self.send_update(DockerUpdate::Event(id.to_owned(), event)).await
+                self.send_update(DockerUpdate::Event(id.to_owned(), event))
+                    .await
             }
-            _ => return self.send_request(client, id, DockerRequest::Inspect(Some(event))).await,
+            _ => {
+                return self
+                    .send_request(client, id, DockerRequest::Inspect(Some(event)))
+                    .await;
+            }
         }
         Ok(())
     }
@@ -257,7 +269,8 @@ impl<'a> EngineWatcher<'a> {
     /// Forwards a container's event without first requesting the container's details from the engine.
     async fn forward_event(&mut self, id: &str, event: ContainerEvent) {
         self.states.remove(id);
-        self.send_update(DockerUpdate::Event(id.to_owned(), event)).await;
+        self.send_update(DockerUpdate::Event(id.to_owned(), event))
+            .await;
     }
 
     /// Requests information about a container, unless another request about it still waits for a response.
@@ -311,11 +324,17 @@ impl<'a> EngineWatcher<'a> {
     }
 
     async fn on_response(&mut self, response: DockerResponse) -> Result<(), EngineError> {
-        let DockerResponse { id, request, result, response_count } = response;
+        let DockerResponse {
+            id,
+            request,
+            result,
+            response_count,
+        } = response;
         match (self.classify_result(&id, result, response_count)?, request) {
             (Some(ContainerData::Details(Some(details))), DockerRequest::Inspect(cause)) => {
                 self.states.insert(id, details.state.clone());
-                self.send_update(DockerUpdate::Inspected(details, cause)).await;
+                self.send_update(DockerUpdate::Inspected(details, cause))
+                    .await;
             }
             (Some(ContainerData::Stats(Some(stats))), _) => {
                 let now = ClockReading::now(self.clock);
@@ -393,7 +412,8 @@ impl<'a> EngineWatcher<'a> {
         // container under the old name.
         for (id, state) in listed.iter().rev() {
             if self.states.get(id) != Some(state) {
-                self.send_request(client, id, DockerRequest::Inspect(None)).await?;
+                self.send_request(client, id, DockerRequest::Inspect(None))
+                    .await?;
             }
         }
         Ok(listed.len())
@@ -419,7 +439,11 @@ impl<'a> EngineWatcher<'a> {
 /// always true if the container's image is given only by id, because the filter cannot be applied without the
 /// image's name. Aliases from Docker's `--link`, such as `/db/web`, do not count as the container's name.
 fn may_match(summary: ContainerSummary, filter: &ContainerFilter) -> bool {
-    let mut names = summary.names.iter().flatten().map(|name| name.trim_start_matches('/'));
+    let mut names = summary
+        .names
+        .iter()
+        .flatten()
+        .map(|name| name.trim_start_matches('/'));
     let name = names.find(|name| !name.contains('/')).unwrap_or_default();
     let image = summary.image.unwrap_or_default();
     let labels = summary.labels.into_iter().flatten().collect();

@@ -72,8 +72,15 @@ pub struct ProcessCgroups {
 }
 
 /// The names, or name prefixes, of the cgroups that container engines create.
-const ENGINES: [&str; 7] =
-    ["docker", "libpod", "kubepods", "cri-containerd", "crio", "lxc", "garden"];
+const ENGINES: [&str; 7] = [
+    "docker",
+    "libpod",
+    "kubepods",
+    "cri-containerd",
+    "crio",
+    "lxc",
+    "garden",
+];
 
 impl ProcessCgroups {
     /// Finds the cgroups of this process in the file tree below `root`. If one of the kernel's files is missing, the
@@ -82,11 +89,17 @@ impl ProcessCgroups {
         let mounts = root.read("/proc/self/mountinfo").unwrap_or_default();
         let mounts: Vec<CgroupMount<'_>> = mounts.lines().filter_map(CgroupMount::parse).collect();
         let proc_cgroup = root.read("/proc/self/cgroup").unwrap_or_default();
-        let resolver = CgroupResolver { root, mounts: &mounts, proc_cgroup: &proc_cgroup };
+        let resolver = CgroupResolver {
+            root,
+            mounts: &mounts,
+            proc_cgroup: &proc_cgroup,
+        };
         let memory = resolver.find("memory");
         let cpuacct = resolver.find("cpuacct");
-        let is_container =
-            [&memory, &cpuacct].into_iter().flatten().any(|resolved| resolved.is_container);
+        let is_container = [&memory, &cpuacct]
+            .into_iter()
+            .flatten()
+            .any(|resolved| resolved.is_container);
         let group = |resolved: Option<ResolvedCgroup>| resolved.map(|resolved| resolved.group);
         Self {
             layout: layout(&mounts),
@@ -102,7 +115,9 @@ impl ProcessCgroups {
 
 fn layout(mounts: &[CgroupMount<'_>]) -> CgroupLayout {
     // A version 1 mount with a name (`name=systemd`) has no controller.
-    let v1 = mounts.iter().any(|mount| mount.v1 && !mount.options.contains("name="));
+    let v1 = mounts
+        .iter()
+        .any(|mount| mount.v1 && !mount.options.contains("name="));
     let v2 = mounts.iter().any(|mount| !mount.v1);
     match (v1, v2) {
         (true, true) => CgroupLayout::Hybrid,
@@ -134,7 +149,12 @@ impl<'a> CgroupMount<'a> {
             _ => return None,
         };
         let options = right.nth(1).unwrap_or_default();
-        Some(Self { v1, root: unescape(root), mount_point: unescape(mount_point).into(), options })
+        Some(Self {
+            v1,
+            root: unescape(root),
+            mount_point: unescape(mount_point).into(),
+            options,
+        })
     }
 
     fn has_controller(&self, controller: &str) -> bool {
@@ -144,7 +164,10 @@ impl<'a> CgroupMount<'a> {
 
 /// Decodes spaces, tabs, newlines and backslashes, which `mountinfo` writes as three octal digits.
 pub(super) fn unescape(path: &str) -> String {
-    path.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
+    path.replace("\\040", " ")
+        .replace("\\011", "\t")
+        .replace("\\012", "\n")
+        .replace("\\134", "\\")
 }
 
 /// Returns the path of a process's cgroup for `controller`, from the text of `/proc/PID/cgroup`. For cgroup v2,
@@ -152,7 +175,10 @@ pub(super) fn unescape(path: &str) -> String {
 pub fn cgroup_path<'a>(proc_cgroup: &'a str, controller: &str) -> Option<&'a str> {
     proc_cgroup.lines().find_map(|line| {
         let (names, path) = line.split_once(':')?.1.split_once(':')?;
-        names.split(',').any(|name| name == controller).then_some(path)
+        names
+            .split(',')
+            .any(|name| name == controller)
+            .then_some(path)
     })
 }
 
@@ -169,24 +195,40 @@ struct CgroupResolver<'a> {
 
 impl CgroupResolver<'_> {
     fn find(&self, controller: &str) -> Option<ResolvedCgroup> {
-        let mut v1 = self.mounts.iter().filter(|mount| mount.has_controller(controller));
+        let mut v1 = self
+            .mounts
+            .iter()
+            .filter(|mount| mount.has_controller(controller));
         let mut v2 = self.mounts.iter().filter(|mount| !mount.v1);
         let mount = v1.next().or_else(|| v2.next())?;
         let path =
             cgroup_path(self.proc_cgroup, if mount.v1 { controller } else { "" }).unwrap_or("/");
         let dir = self.dir(mount, path);
         let is_container = self.is_container(mount, path);
-        let group = if mount.v1 { Cgroup::V1(dir) } else { Cgroup::V2(dir) };
-        Some(ResolvedCgroup { group, is_container })
+        let group = if mount.v1 {
+            Cgroup::V1(dir)
+        } else {
+            Cgroup::V2(dir)
+        };
+        Some(ResolvedCgroup {
+            group,
+            is_container,
+        })
     }
 
     fn dir(&self, mount: &CgroupMount<'_>, path: &str) -> PathBuf {
-        let relative = Path::new(path).strip_prefix(&mount.root).unwrap_or(Path::new(""));
+        let relative = Path::new(path)
+            .strip_prefix(&mount.root)
+            .unwrap_or(Path::new(""));
         let dir = mount.mount_point.join(relative);
         // The path contains `..` if the group lies outside this process's cgroup namespace. Its directory is then not
         // visible, so the mount point is used.
         let outside = path.split('/').any(|level| level == "..");
-        if outside || !self.root.exists(&dir) { mount.mount_point.clone() } else { dir }
+        if outside || !self.root.exists(&dir) {
+            mount.mount_point.clone()
+        } else {
+            dir
+        }
     }
 
     fn is_container(&self, mount: &CgroupMount<'_>, path: &str) -> bool {
@@ -205,7 +247,9 @@ impl CgroupResolver<'_> {
 /// `docker`, `docker-1a2b.scope` and `kubepods.slice`. `docker.service` does not count, because it is the group of the
 /// engine itself.
 fn is_engine_cgroup(level: &str) -> bool {
-    let is_service = Path::new(level).extension().is_some_and(|end| end == "service");
+    let is_service = Path::new(level)
+        .extension()
+        .is_some_and(|end| end == "service");
     !is_service
         && ENGINES.iter().any(|engine| {
             level
@@ -250,29 +294,47 @@ mod tests {
     fn v2_on_a_bare_host_is_no_container_even_with_a_dockerenv() {
         let tree = FakeFs::new(&[
             ("/.dockerenv", ""),
-            ("/proc/self/cgroup", "0::/user.slice/user-1000.slice/session-2.scope\n"),
+            (
+                "/proc/self/cgroup",
+                "0::/user.slice/user-1000.slice/session-2.scope\n",
+            ),
             (
                 "/proc/self/mountinfo",
                 "9 1 0:27 / /sys/fs/cgroup rw shared:4 - cgroup2 cgroup2 rw\n",
             ),
             ("/sys/fs/cgroup/cgroup.controllers", "cpu io memory\n"),
-            ("/sys/fs/cgroup/user.slice/user-1000.slice/session-2.scope/cgroup.events", ""),
+            (
+                "/sys/fs/cgroup/user.slice/user-1000.slice/session-2.scope/cgroup.events",
+                "",
+            ),
         ]);
         let groups = ProcessCgroups::find(&tree.root());
         assert!(!groups.is_container);
-        assert_eq!(groups.memory, v2("/sys/fs/cgroup/user.slice/user-1000.slice/session-2.scope"));
+        assert_eq!(
+            groups.memory,
+            v2("/sys/fs/cgroup/user.slice/user-1000.slice/session-2.scope")
+        );
     }
 
     #[test]
     fn v2_in_the_host_namespace_is_detected_by_the_engine_name() {
         let tree = FakeFs::new(&[
             ("/proc/self/cgroup", "0::/system.slice/docker-1a2b.scope\n"),
-            ("/proc/self/mountinfo", "9 1 0:27 / /sys/fs/cgroup ro - cgroup2 cgroup rw\n"),
-            ("/sys/fs/cgroup/system.slice/docker-1a2b.scope/memory.max", "max\n"),
+            (
+                "/proc/self/mountinfo",
+                "9 1 0:27 / /sys/fs/cgroup ro - cgroup2 cgroup rw\n",
+            ),
+            (
+                "/sys/fs/cgroup/system.slice/docker-1a2b.scope/memory.max",
+                "max\n",
+            ),
         ]);
         let groups = ProcessCgroups::find(&tree.root());
         assert!(groups.is_container);
-        assert_eq!(groups.memory, v2("/sys/fs/cgroup/system.slice/docker-1a2b.scope"));
+        assert_eq!(
+            groups.memory,
+            v2("/sys/fs/cgroup/system.slice/docker-1a2b.scope")
+        );
     }
 
     #[test]
@@ -320,7 +382,10 @@ mod tests {
     #[test]
     fn hybrid_reads_controllers_from_v1() {
         let tree = FakeFs::new(&[
-            ("/proc/self/cgroup", "4:memory:/user.slice\n1:name=systemd:/\n0::/user.slice\n"),
+            (
+                "/proc/self/cgroup",
+                "4:memory:/user.slice\n1:name=systemd:/\n0::/user.slice\n",
+            ),
             (
                 "/proc/self/mountinfo",
                 "6 1 0:29 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n\
@@ -328,7 +393,10 @@ mod tests {
                  8 1 0:31 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n",
             ),
             ("/sys/fs/cgroup/memory/release_agent", ""),
-            ("/sys/fs/cgroup/memory/user.slice/memory.limit_in_bytes", "1\n"),
+            (
+                "/sys/fs/cgroup/memory/user.slice/memory.limit_in_bytes",
+                "1\n",
+            ),
         ]);
         let groups = ProcessCgroups::find(&tree.root());
         assert_eq!(groups.layout, CgroupLayout::Hybrid);
@@ -347,7 +415,13 @@ mod tests {
 
     #[test]
     fn engine_cgroups_are_detected_by_name_except_their_services() {
-        for level in ["docker", "docker-1a2b.scope", "libpod-9f.scope", "kubepods.slice", "lxc"] {
+        for level in [
+            "docker",
+            "docker-1a2b.scope",
+            "libpod-9f.scope",
+            "kubepods.slice",
+            "lxc",
+        ] {
             assert!(is_engine_cgroup(level), "{level}");
         }
         for level in ["docker.service", "dockers", "user.slice", "", "containers"] {

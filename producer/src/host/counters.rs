@@ -59,15 +59,26 @@ mod tests {
     use super::*;
 
     fn devices(list: &[(&str, u64)]) -> HashMap<String, [u64; 1]> {
-        list.iter().map(|(name, n)| ((*name).to_owned(), [*n])).collect()
+        list.iter()
+            .map(|(name, n)| ((*name).to_owned(), [*n]))
+            .collect()
     }
 
     #[test]
     fn a_rate_is_the_increase_divided_by_the_elapsed_time() {
         let mut counters = DeviceCounters::default();
-        assert_eq!(counters.update(at(0), devices(&[("a", 100), ("b", 5)])), None);
+        assert_eq!(
+            counters.update(at(0), devices(&[("a", 100), ("b", 5)])),
+            None
+        );
         let rates = counters.update(at(2), devices(&[("a", 300), ("b", 5)]));
-        assert_eq!(rates, Some(CounterRates { per_second: [100], total: [305] }));
+        assert_eq!(
+            rates,
+            Some(CounterRates {
+                per_second: [100],
+                total: [305]
+            })
+        );
     }
 
     #[test]
@@ -75,7 +86,13 @@ mod tests {
         let mut counters = DeviceCounters::default();
         counters.update(at(0), devices(&[("a", 1000), ("b", 1000)]));
         let rates = counters.update(at(1), devices(&[("a", 10), ("b", 1500)]));
-        assert_eq!(rates, Some(CounterRates { per_second: [500], total: [1510] }));
+        assert_eq!(
+            rates,
+            Some(CounterRates {
+                per_second: [500],
+                total: [1510]
+            })
+        );
         let rates = counters.update(at(2), devices(&[("a", 20), ("b", 1500)]));
         assert_eq!(rates.map(|rates| rates.per_second), Some([10]));
     }

@@ -59,7 +59,10 @@ impl CpuCounter {
     ) -> Option<Sample> {
         let last = self.last.replace(times)?;
         let used = times.used.checked_sub(last.used)?;
-        let total = times.total.checked_sub(last.total).filter(|total| *total > 0)?;
+        let total = times
+            .total
+            .checked_sub(last.total)
+            .filter(|total| *total > 0)?;
         let cpus = f64::from(times.cpus);
         let value = super::percent(used, total) * cpus;
         let limit_cpus = limit_cpus.map_or(cpus, |limit| limit.min(cpus));
@@ -77,10 +80,19 @@ impl CpuReader {
     /// Creates a reader. It measures the container if `groups` belong to a container, and otherwise the
     /// host.
     pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
-        let usage = groups.is_container.then(|| groups.cpuacct.clone()).flatten();
+        let usage = groups
+            .is_container
+            .then(|| groups.cpuacct.clone())
+            .flatten();
         let quota = groups.is_container.then(|| groups.cpu.clone()).flatten();
         let cpuset = groups.is_container.then(|| groups.cpuset.clone()).flatten();
-        Self { root, usage, quota, cpuset, counter: CpuCounter::default() }
+        Self {
+            root,
+            usage,
+            quota,
+            cpuset,
+            counter: CpuCounter::default(),
+        }
     }
 
     /// Returns a sample of the CPU use since the last reading. Returns `None` at the first reading and after a counter
@@ -98,7 +110,12 @@ impl CpuReader {
                 used.ok_or_else(|| self.root.invalid_content(path, "CPU time"))?
             }
         };
-        let limit = limit_cpus(&self.root, self.quota.as_ref(), self.cpuset.as_ref(), host.cpus);
+        let limit = limit_cpus(
+            &self.root,
+            self.quota.as_ref(),
+            self.cpuset.as_ref(),
+            host.cpus,
+        );
         Ok(self.counter.update(wall_ms, host.times(used), limit))
     }
 }
@@ -116,10 +133,19 @@ pub fn limit_cpus(
             Cgroup::V2(_) => "cpuset.cpus.effective",
         };
         // In version 2, a group without this controller has the CPUs of its nearest ancestor that has it.
-        count_cpus(&group.dir().ancestors().find_map(|dir| root.read(dir.join(file)).ok())?)
+        count_cpus(
+            &group
+                .dir()
+                .ancestors()
+                .find_map(|dir| root.read(dir.join(file)).ok())?,
+        )
     });
     let pinned = pinned.filter(|count| *count < host_cpus).map(f64::from);
-    quota.and_then(|group| quota_cpus(root, group)).into_iter().chain(pinned).reduce(f64::min)
+    quota
+        .and_then(|group| quota_cpus(root, group))
+        .into_iter()
+        .chain(pinned)
+        .reduce(f64::min)
 }
 
 /// Counts the CPUs of a list such as `0-3,8` (cpuset(7)). Returns `None` if it is empty or invalid.
@@ -151,7 +177,12 @@ fn quota_cpus(root: &FsRoot, group: &Cgroup) -> Option<f64> {
         };
         Some((quota > 0.0 && period > 0.0).then(|| quota / period))
     };
-    group.dir().ancestors().map_while(quota).flatten().reduce(f64::min)
+    group
+        .dir()
+        .ancestors()
+        .map_while(quota)
+        .flatten()
+        .reduce(f64::min)
 }
 
 /// Returns the path of the file that counts a cgroup's CPU time.
@@ -191,7 +222,11 @@ impl HostCpuTimes {
 
     /// Combines the CPU time that a cgroup used with the times of the host.
     pub fn times(&self, used: u64) -> CpuTimes {
-        CpuTimes { used, total: self.total, cpus: self.cpus }
+        CpuTimes {
+            used,
+            total: self.total,
+            cpus: self.cpus,
+        }
     }
 
     fn parse(stat: &str) -> Option<Self> {
@@ -202,8 +237,11 @@ impl HostCpuTimes {
         const IDLE: usize = 3;
         const IO_WAIT: usize = 4;
         let sum = stat.lines().find_map(|line| line.strip_prefix("cpu "))?;
-        let ticks: Vec<u64> =
-            sum.split_ascii_whitespace().take(FIELDS).map_while(|n| n.parse().ok()).collect();
+        let ticks: Vec<u64> = sum
+            .split_ascii_whitespace()
+            .take(FIELDS)
+            .map_while(|n| n.parse().ok())
+            .collect();
         if ticks.len() < FIELDS {
             return None;
         }
@@ -252,7 +290,12 @@ mod tests {
 
     fn in_group(group: Cgroup) -> ProcessCgroups {
         let cpu = Some(group);
-        ProcessCgroups { is_container: true, cpuacct: cpu.clone(), cpu, ..NO_CGROUPS }
+        ProcessCgroups {
+            is_container: true,
+            cpuacct: cpu.clone(),
+            cpu,
+            ..NO_CGROUPS
+        }
     }
 
     #[test]
@@ -280,14 +323,20 @@ mod tests {
         tree.put("/proc/stat", &stat(1150, OVERFLOW_TICKS - 1050));
         assert_eq!(reader.read(2).expect("read"), None, "a new baseline");
         tree.put("/proc/stat", &stat(1300, OVERFLOW_TICKS - 1000));
-        assert_eq!(reader.read(3).expect("read").expect("a sample").value(), 150.0);
+        assert_eq!(
+            reader.read(3).expect("read").expect("a sample").value(),
+            150.0
+        );
     }
 
     #[test]
     fn a_v2_cgroup_is_measured_against_the_host_and_its_quota() {
         let tree = FakeFs::new(&[
             ("/proc/stat", &stat(0, 1000)),
-            ("/sys/fs/cgroup/cpu.stat", "usage_usec 500000\nuser_usec 1\n"),
+            (
+                "/sys/fs/cgroup/cpu.stat",
+                "usage_usec 500000\nuser_usec 1\n",
+            ),
             ("/sys/fs/cgroup/cpu.max", "50000 100000\n"),
         ]);
         let group = Cgroup::V2(PathBuf::from("/sys/fs/cgroup"));
@@ -313,7 +362,10 @@ mod tests {
             ("/v1/cpu.cfs_quota_us", "-1\n"),
             ("/v1/cpu.cfs_period_us", "100000\n"),
         ]);
-        for group in [Cgroup::V1(PathBuf::from("/v1")), Cgroup::V2(PathBuf::from("/v2"))] {
+        for group in [
+            Cgroup::V1(PathBuf::from("/v1")),
+            Cgroup::V2(PathBuf::from("/v2")),
+        ] {
             tree.put("/proc/stat", &stat(0, 1000));
             let mut reader = CpuReader::new(tree.root(), &in_group(group));
             reader.read(1).expect("read");
@@ -343,7 +395,10 @@ mod tests {
 
     #[test]
     fn a_counter_reset_is_a_new_baseline() {
-        let tree = FakeFs::new(&[("/proc/stat", &stat(0, 1000)), ("/v1/cpuacct.usage", "5000\n")]);
+        let tree = FakeFs::new(&[
+            ("/proc/stat", &stat(0, 1000)),
+            ("/v1/cpuacct.usage", "5000\n"),
+        ]);
         let mut reader = CpuReader::new(tree.root(), &in_group(Cgroup::V1(PathBuf::from("/v1"))));
         reader.read(1).expect("read");
         tree.put("/proc/stat", &stat(0, 1200));
@@ -358,10 +413,14 @@ mod tests {
     #[test]
     fn a_missing_or_invalid_file_is_an_error() {
         let tree = FakeFs::new(&[]);
-        let error = CpuReader::new(tree.root(), &NO_CGROUPS).read(1).expect_err("no file");
+        let error = CpuReader::new(tree.root(), &NO_CGROUPS)
+            .read(1)
+            .expect_err("no file");
         assert!(error.to_string().contains("/proc/stat"), "{error}");
         tree.put("/proc/stat", "cpu what\n");
-        let error = CpuReader::new(tree.root(), &NO_CGROUPS).read(1).expect_err("invalid file");
+        let error = CpuReader::new(tree.root(), &NO_CGROUPS)
+            .read(1)
+            .expect_err("invalid file");
         assert!(matches!(error, ReadError::InvalidContent { .. }), "{error}");
     }
 }

@@ -37,7 +37,10 @@ impl DeviceFilter {
         if devices.len() != self.ranks.len()
             || devices.keys().any(|it| !self.ranks.contains_key(it))
         {
-            self.ranks = devices.keys().map(|name| (name.clone(), rank(name))).collect();
+            self.ranks = devices
+                .keys()
+                .map(|name| (name.clone(), rank(name)))
+                .collect();
         }
         let highest = self.ranks.values().max();
         devices.retain(|name, _| self.ranks.get(name) == highest);
@@ -47,15 +50,22 @@ impl DeviceFilter {
 /// Ranks a block device by its name in `/proc/diskstats`, or by its number, such as `8:0`.
 pub fn block_device_rank(root: &FsRoot, device: &str) -> DeviceRank {
     let link = std::fs::read_link(root.path(&Path::new("/sys/dev/block").join(device)));
-    let name = link.as_deref().ok().and_then(|it| it.file_name()?.to_str()).unwrap_or(device);
+    let name = link
+        .as_deref()
+        .ok()
+        .and_then(|it| it.file_name()?.to_str())
+        .unwrap_or(device);
     let is_numbered = |kind: &str| {
-        name.strip_prefix(kind).is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_digit()))
+        name.strip_prefix(kind)
+            .is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_digit()))
     };
     // A partition has no directory here. The directory of `cciss/c0d0` is named `cciss!c0d0`.
     let dir = Path::new("/sys/block").join(name.replace('/', "!"));
     let is_stacked = entries(root, &dir.join("slaves")).next().is_some();
     // One path to an NVMe namespace, such as `nvme0c0n1`.
-    let is_hidden = root.read(dir.join("hidden")).is_ok_and(|text| text.trim() == "1");
+    let is_hidden = root
+        .read(dir.join("hidden"))
+        .is_ok_and(|text| text.trim() == "1");
     if VIRTUAL_BLOCK_DEVICES.into_iter().any(is_numbered) || is_stacked || is_hidden {
         DeviceRank::Layered
     } else if root.exists(&dir) {
@@ -95,7 +105,11 @@ mod tests {
     fn counted(names: &str, rank: impl Fn(&str) -> DeviceRank) -> String {
         let mut devices = names.split(' ').map(|name| (name.to_owned(), ())).collect();
         DeviceFilter::default().retain(&mut devices, rank);
-        names.split(' ').filter(|name| devices.contains_key(*name)).collect::<Vec<_>>().join(" ")
+        names
+            .split(' ')
+            .filter(|name| devices.contains_key(*name))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]
@@ -115,7 +129,10 @@ mod tests {
                 .expect("a link");
         }
         let counted = |names| counted(names, |name| block_device_rank(&tree.root(), name));
-        assert_eq!(counted("sda sda1 dm-0 zd16 drbd0 nvme0n1 nvme0c0n1"), "sda nvme0n1");
+        assert_eq!(
+            counted("sda sda1 dm-0 zd16 drbd0 nvme0n1 nvme0c0n1"),
+            "sda nvme0n1"
+        );
         assert_eq!(counted("253:0 8:0"), "8:0");
         assert_eq!(counted("253:0"), "253:0");
     }

@@ -74,14 +74,19 @@ impl DiskReader {
         let sample = match devices {
             None => Sample::new(now.wall_ms, 0_u64, "bytes/s"),
             Some(mut devices) => {
-                self.filter.retain(&mut devices, |device| block_device_rank(&self.root, device));
-                let Some(rates) = self.counters.update(now, devices) else { return Ok(None) };
+                self.filter
+                    .retain(&mut devices, |device| block_device_rank(&self.root, device));
+                let Some(rates) = self.counters.update(now, devices) else {
+                    return Ok(None);
+                };
                 sample(now, rates)
             }
         };
         if now.monotonic_us >= self.primary_usage.1 {
-            self.primary_usage =
-                (self.file_systems.read_primary(), now.monotonic_us + FILE_SYSTEMS_INTERVAL_US);
+            self.primary_usage = (
+                self.file_systems.read_primary(),
+                now.monotonic_us + FILE_SYSTEMS_INTERVAL_US,
+            );
         }
         Ok(Some(match self.primary_usage.0 {
             Some(usage) => usage
@@ -104,7 +109,9 @@ pub fn sample(now: ClockReading, rates: CounterRates<2>) -> Sample {
 
 /// Returns the number of bytes read and written for each device, or `None` if the cgroup does not count disk use.
 fn group_bytes(root: &FsRoot, group: &Cgroup) -> Result<Option<DeviceBytes>, ReadError> {
-    let Some(path) = group_file(root, group) else { return Ok(None) };
+    let Some(path) = group_file(root, group) else {
+        return Ok(None);
+    };
     Ok(Some(parse(group, &root.read(path)?)))
 }
 
@@ -112,12 +119,16 @@ fn group_bytes(root: &FsRoot, group: &Cgroup) -> Result<Option<DeviceBytes>, Rea
 pub fn group_file(root: &FsRoot, group: &Cgroup) -> Option<PathBuf> {
     // The file whose name ends in `_recursive` does not exist before Linux 4.17.
     let files: &[&str] = match group {
-        Cgroup::V1(_) => {
-            &["blkio.throttle.io_service_bytes_recursive", "blkio.throttle.io_service_bytes"]
-        }
+        Cgroup::V1(_) => &[
+            "blkio.throttle.io_service_bytes_recursive",
+            "blkio.throttle.io_service_bytes",
+        ],
         Cgroup::V2(_) => &["io.stat"],
     };
-    files.iter().map(|file| group.dir().join(file)).find(|path| root.exists(path))
+    files
+        .iter()
+        .map(|file| group.dir().join(file))
+        .find(|path| root.exists(path))
 }
 
 /// Parses the text of a [`group_file`]. Returns the bytes read and written for each device.
@@ -133,9 +144,11 @@ fn parse_blkio(text: &str) -> DeviceBytes {
     let mut devices = DeviceBytes::new();
     for line in text.lines() {
         let mut fields = line.split_ascii_whitespace();
-        let (Some(device), Some(operation), Some(bytes)) =
-            (fields.next(), fields.next(), fields.next().and_then(|n| n.parse::<u64>().ok()))
-        else {
+        let (Some(device), Some(operation), Some(bytes)) = (
+            fields.next(),
+            fields.next(),
+            fields.next().and_then(|n| n.parse::<u64>().ok()),
+        ) else {
             continue;
         };
         let counter = match operation {
@@ -192,8 +205,20 @@ mod tests {
 
     fn reader(root: FsRoot, is_container: bool, blkio: Option<Cgroup>) -> DiskReader {
         let filter = super::super::file_systems::MountFilter::default();
-        let disks = DiskConfig { producer: "p".to_owned(), host: FsRoot::system(), filter };
-        DiskReader::new(root, &ProcessCgroups { is_container, blkio, ..NO_CGROUPS }, disks)
+        let disks = DiskConfig {
+            producer: "p".to_owned(),
+            host: FsRoot::system(),
+            filter,
+        };
+        DiskReader::new(
+            root,
+            &ProcessCgroups {
+                is_container,
+                blkio,
+                ..NO_CGROUPS
+            },
+            disks,
+        )
     }
 
     /// `rates` and `totals` each hold the bytes read and the bytes written.
@@ -213,8 +238,16 @@ mod tests {
         )]);
         let mut reader = reader(tree.root(), true, Some(Cgroup::V2(PathBuf::from("/g"))));
         assert_eq!(reader.read(at(0)).expect("read"), None);
-        tree.put("/g/io.stat", "8:0 rbytes=3000 wbytes=0\n254:0 rbytes=1 wbytes=402\n");
-        check(reader.read(at(2)).expect("read"), 1200.0, [1000.0, 200.0], [3001.0, 402.0]);
+        tree.put(
+            "/g/io.stat",
+            "8:0 rbytes=3000 wbytes=0\n254:0 rbytes=1 wbytes=402\n",
+        );
+        check(
+            reader.read(at(2)).expect("read"),
+            1200.0,
+            [1000.0, 200.0],
+            [3001.0, 402.0],
+        );
     }
 
     #[test]
@@ -223,12 +256,23 @@ mod tests {
         let recursive = |read| format!("8:0 Read {read}\n8:0 Write 50\n8:0 Sync 7\nTotal 57\n");
         let tree = FakeFs::new(&[
             ("/g/blkio.throttle.io_service_bytes", plain),
-            ("/g/blkio.throttle.io_service_bytes_recursive", &recursive(100)),
+            (
+                "/g/blkio.throttle.io_service_bytes_recursive",
+                &recursive(100),
+            ),
         ]);
         let mut reader = reader(tree.root(), true, Some(Cgroup::V1(PathBuf::from("/g"))));
         reader.read(at(0)).expect("read");
-        tree.put("/g/blkio.throttle.io_service_bytes_recursive", &recursive(300));
-        check(reader.read(at(1)).expect("read"), 200.0, [200.0, 0.0], [300.0, 50.0]);
+        tree.put(
+            "/g/blkio.throttle.io_service_bytes_recursive",
+            &recursive(300),
+        );
+        check(
+            reader.read(at(1)).expect("read"),
+            200.0,
+            [200.0, 0.0],
+            [300.0, 50.0],
+        );
         tree.remove("/g/blkio.throttle.io_service_bytes_recursive");
         let sample = reader.read(at(2)).expect("read").expect("a sample");
         assert_eq!(sample.field("read_bytes"), Some(9.0));
@@ -252,9 +296,11 @@ mod tests {
             format!("   8       0 {name} 10 0 {read} 5 20 0 {written} 9 0 1 1 0 0 0 0 0 0\n")
         };
         let stats = |read| {
-            ["sda", "sda1", "nvme0n1", "dm-0", "md0", "loop0", "ram1", "zram0", "sr0"]
-                .map(|name| line(name, read, 0))
-                .concat()
+            [
+                "sda", "sda1", "nvme0n1", "dm-0", "md0", "loop0", "ram1", "zram0", "sr0",
+            ]
+            .map(|name| line(name, read, 0))
+            .concat()
         };
         let tree = FakeFs::new(&[
             ("/proc/diskstats", &stats(0)),
@@ -272,7 +318,12 @@ mod tests {
         tree.put("/proc/diskstats", &stats(10));
         // Only sda and nvme0n1 must be counted, because the other devices are not whole disks. Each has read 10
         // sectors of 512 bytes.
-        check(reader.read(at(1)).expect("read"), 10_240.0, [10_240.0, 0.0], [10_240.0, 0.0]);
+        check(
+            reader.read(at(1)).expect("read"),
+            10_240.0,
+            [10_240.0, 0.0],
+            [10_240.0, 0.0],
+        );
     }
 
     #[test]

@@ -160,13 +160,20 @@ impl DiskConfig {
         let Self { producer, .. } = self;
         let overhead = "metrics/docker//disk/fs/".len() + producer.len();
         let id = format!("{:012x}", crc32c::crc32c(point.as_bytes()));
-        format!("metrics/docker/{producer}/disk/fs/{}", encode_level(point, overhead, &id))
+        format!(
+            "metrics/docker/{producer}/disk/fs/{}",
+            encode_level(point, overhead, &id)
+        )
     }
 
     fn mounts(&self) -> Result<Vec<Mount>, ReadError> {
         // In a container, `/proc/self` lists the container's mounts. So if the host's file tree is mounted at
         // `self.host`, the mounts of the host's process 1 are read instead.
-        let process = if self.host == FsRoot::system() { "self" } else { "1" };
+        let process = if self.host == FsRoot::system() {
+            "self"
+        } else {
+            "1"
+        };
         let text = self.host.read(format!("/proc/{process}/mountinfo"))?;
         Ok(text.lines().filter_map(Mount::parse).collect())
     }
@@ -179,12 +186,19 @@ impl DiskConfig {
         });
         let usages: BTreeMap<String, FsUsage> = datasets
             .filter_map(|it| {
-                Some((it.source.clone(), usage_if_mounted(&self.host.path(Path::new(&it.point)))?))
+                Some((
+                    it.source.clone(),
+                    usage_if_mounted(&self.host.path(Path::new(&it.point)))?,
+                ))
             })
             .collect();
         let datasets: Vec<_> = usages
             .iter()
-            .map(|(name, it)| ZfsDataset { name, used: it.used, available: it.total - it.used })
+            .map(|(name, it)| ZfsDataset {
+                name,
+                used: it.used,
+                available: it.total - it.used,
+            })
             .collect();
         for mount in mounts.iter_mut().filter(|it| it.kind == "zfs") {
             let Some(dataset) = datasets.iter().find(|it| it.name == mount.source) else {
@@ -194,7 +208,12 @@ impl DiskConfig {
             let (limit, used) = dataset.shared_usage(&datasets);
             let total = used.saturating_add(dataset.available);
             // ZFS allocates inodes from the free space.
-            let usage = FsUsage { used, total, inodes_percent: None, ..usages[dataset.name] };
+            let usage = FsUsage {
+                used,
+                total,
+                inodes_percent: None,
+                ..usages[dataset.name]
+            };
             mount.shared_usage = Some(usage);
             // A dataset becomes read-only by itself. In its group, another mount would hide that.
             if !mount.became_read_only {
@@ -208,8 +227,11 @@ impl MountFilter {
     /// Whether a mount is measured. `by_default` is whether the mount is measured by default. This default is ignored
     /// if the user gave include patterns.
     fn selects(&self, mount: &Mount, by_default: bool) -> bool {
-        let is_included =
-            if self.include.is_empty() { by_default } else { mount.matches(&self.include) };
+        let is_included = if self.include.is_empty() {
+            by_default
+        } else {
+            mount.matches(&self.include)
+        };
         is_included && !mount.matches(&self.exclude)
     }
 }
@@ -227,7 +249,11 @@ pub struct FileSystemReader {
 
 impl FileSystemReader {
     pub fn new(disks: DiskConfig) -> Self {
-        Self { disks, pending: BTreeMap::new(), seen_writable: HashSet::new() }
+        Self {
+            disks,
+            pending: BTreeMap::new(),
+            seen_writable: HashSet::new(),
+        }
     }
 
     /// Measures the file system that the producer's `disk` sample describes. Returns `None` if there is none, or if the
@@ -239,7 +265,10 @@ impl FileSystemReader {
             return Some(usage);
         };
         let usage = mount.shared_usage.unwrap_or(usage);
-        let usage = FsUsage { became_read_only: mount.became_read_only, ..usage };
+        let usage = FsUsage {
+            became_read_only: mount.became_read_only,
+            ..usage
+        };
         self.disks.filter.selects(mount, true).then_some(usage)
     }
 
@@ -265,10 +294,14 @@ impl FileSystemReader {
     pub fn read(&mut self, wall_ms: u64) -> Result<Vec<(String, Sample)>, ReadError> {
         let primary = self.disks.primary().map(|(point, _)| point);
         let selected = select_mounts(self.mounts()?, primary, &self.disks.filter);
-        self.pending.retain(|point, _| selected.iter().any(|mount| mount.point == *point));
+        self.pending
+            .retain(|point, _| selected.iter().any(|mount| mount.point == *point));
         let samples = selected.into_iter().filter_map(|mount| {
             let usage = mount.shared_usage.or_else(|| self.measure(&mount))?;
-            let usage = FsUsage { became_read_only: mount.became_read_only, ..usage };
+            let usage = FsUsage {
+                became_read_only: mount.became_read_only,
+                ..usage
+            };
             let sample = Sample::new(wall_ms, percent(usage.used, usage.total), "percent");
             let sample = usage
                 .add_to(sample)
@@ -298,7 +331,11 @@ impl FileSystemReader {
             // Sending fails if the file system was unmounted in the meantime, because the receiver is then dropped.
             let _ = sender.send(usage_if_mounted(&path));
         };
-        if thread::Builder::new().name("file system".to_owned()).spawn(task).is_ok() {
+        if thread::Builder::new()
+            .name("file system".to_owned())
+            .spawn(task)
+            .is_ok()
+        {
             self.pending.insert(mount.point.clone(), receiver);
         }
         previous
@@ -329,7 +366,9 @@ impl Mount {
         let has_writers = can_write(options);
         // After an error, ext4 adds one of these options since Linux 6.15. Otherwise the kernel makes the file system
         // read-only, and leaves its mounts writable.
-        let has_failed = options.split(',').any(|it| matches!(it, "emergency_ro" | "shutdown"))
+        let has_failed = options
+            .split(',')
+            .any(|it| matches!(it, "emergency_ro" | "shutdown"))
             || (is_writable && !has_writers && TYPES_REMOUNTED_ON_ERROR.contains(&kind));
         Some(Self {
             fs_id: device.to_owned(),
@@ -364,10 +403,15 @@ impl Mount {
 /// already reported in the host's `disk` topic.
 fn select_mounts(mounts: Vec<Mount>, primary: Option<&str>, filter: &MountFilter) -> Vec<Mount> {
     // A later mount hides an earlier one at the same point.
-    let indexes = mounts.iter().enumerate().map(|(index, mount)| (mount.point.clone(), index));
+    let indexes = mounts
+        .iter()
+        .enumerate()
+        .map(|(index, mount)| (mount.point.clone(), index));
     let last: HashMap<String, usize> = indexes.collect();
-    let visible =
-        mounts.into_iter().enumerate().filter(|(index, mount)| last[&mount.point] == *index);
+    let visible = mounts
+        .into_iter()
+        .enumerate()
+        .filter(|(index, mount)| last[&mount.point] == *index);
     let visible: Vec<Mount> = visible.map(|(_, mount)| mount).collect();
     let is_engine_file = |point: &str| ENGINE_BIND_MOUNTS.contains(&point);
     let mut covered: HashSet<String> = visible
@@ -384,8 +428,12 @@ fn select_mounts(mounts: Vec<Mount>, primary: Option<&str>, filter: &MountFilter
         .collect();
     // Only one mount of each file system is kept. Writable mounts are preferred, then mounts that show the whole file
     // system, then the earliest mount. A file system therefore keeps its topic when it is mounted a second time.
-    selected
-        .sort_by_key(|mount| (!mount.is_writable && !mount.became_read_only, !mount.is_complete));
+    selected.sort_by_key(|mount| {
+        (
+            !mount.is_writable && !mount.became_read_only,
+            !mount.is_complete,
+        )
+    });
     selected.retain(|mount| covered.insert(mount.fs_id.clone()));
     selected.truncate(FILE_SYSTEMS_MAX);
     selected.sort_by(|one, other| one.point.cmp(&other.point));
@@ -404,9 +452,18 @@ mod tests {
         exclude: &[&str],
     ) -> Vec<String> {
         let parse = |list: &[&str]| list.iter().map(|p| p.parse().expect("a pattern")).collect();
-        let filter = MountFilter { include: parse(include), exclude: parse(exclude) };
-        let mounts = mounts.lines().map(|line| Mount::parse(line.trim()).expect(line)).collect();
-        select_mounts(mounts, primary, &filter).into_iter().map(|mount| mount.point).collect()
+        let filter = MountFilter {
+            include: parse(include),
+            exclude: parse(exclude),
+        };
+        let mounts = mounts
+            .lines()
+            .map(|line| Mount::parse(line.trim()).expect(line))
+            .collect();
+        select_mounts(mounts, primary, &filter)
+            .into_iter()
+            .map(|mount| mount.point)
+            .collect()
     }
 
     const HOST_MOUNTS: &str = "22 28 0:21 / /proc rw,relatime - proc proc rw
@@ -435,8 +492,12 @@ mod tests {
     fn file_systems_are_chosen_by_mount_point_and_type() {
         let all_but = selected_points(HOST_MOUNTS, Some("/"), &[], &["/boot*", "type=zfs"]);
         assert_eq!(all_but, ["/data", "/var/log"]);
-        let named =
-            selected_points(HOST_MOUNTS, Some("/"), &["type=nfs*", "/run", "/data"], &["/run"]);
+        let named = selected_points(
+            HOST_MOUNTS,
+            Some("/"),
+            &["type=nfs*", "/run", "/data"],
+            &["/run"],
+        );
         assert_eq!(named, ["/data", "/mnt/nas"]);
         assert_eq!(
             selected_points(HOST_MOUNTS, Some("/"), &["/home/a b/*"], &[]),
@@ -470,8 +531,11 @@ mod tests {
     #[test]
     fn only_a_file_system_that_was_writable_counts_as_read_only() {
         let tree = FakeFs::new(&[]);
-        let disks =
-            DiskConfig { producer: "p".into(), host: tree.root(), filter: MountFilter::default() };
+        let disks = DiskConfig {
+            producer: "p".into(),
+            host: tree.root(),
+            filter: MountFilter::default(),
+        };
         let mut reader = FileSystemReader::new(disks);
         for (line, expected) in [
             ("8:1 / /a ro - ext4 /dev/sda1 ro", None),
@@ -480,14 +544,27 @@ mod tests {
             ("8:1 / /a ro - ext4 /dev/sda1 ro", Some(true)),
             ("8:1 / /a rw - ext4 /dev/sda1 rw", Some(false)),
             ("8:2 / /a ro - ext4 /dev/sda2 ro", None),
-            ("8:3 / /b rw - ext4 /dev/sda3 rw,errors=remount-ro,emergency_ro", Some(true)),
-            ("8:4 / /c rw - btrfs /dev/sda4 ro,space_cache=v2", Some(true)),
+            (
+                "8:3 / /b rw - ext4 /dev/sda3 rw,errors=remount-ro,emergency_ro",
+                Some(true),
+            ),
+            (
+                "8:4 / /c rw - btrfs /dev/sda4 ro,space_cache=v2",
+                Some(true),
+            ),
             ("7:0 / /d rw - squashfs /dev/loop0 ro", None),
         ] {
             tree.put("/proc/1/mountinfo", &format!("1 0 {line}"));
-            let mounts =
-                select_mounts(reader.mounts().expect("read"), None, &MountFilter::default());
-            assert_eq!(mounts.first().map(|mount| mount.became_read_only), expected, "{line}");
+            let mounts = select_mounts(
+                reader.mounts().expect("read"),
+                None,
+                &MountFilter::default(),
+            );
+            assert_eq!(
+                mounts.first().map(|mount| mount.became_read_only),
+                expected,
+                "{line}"
+            );
         }
     }
 
@@ -495,8 +572,11 @@ mod tests {
     fn a_hung_file_system_is_queried_once_and_blocks_nothing() {
         let dir = tempfile::tempdir().expect("a directory");
         let tree = FakeFs::new(&[]);
-        let disks =
-            DiskConfig { producer: "p".into(), host: tree.root(), filter: MountFilter::default() };
+        let disks = DiskConfig {
+            producer: "p".into(),
+            host: tree.root(),
+            filter: MountFilter::default(),
+        };
         let mut reader = FileSystemReader::new(disks);
         let mount = Mount::parse("1 0 0:9 / /nas rw - nfs4 nas:/ rw").expect("a mount");
         let (sender, receiver) = channel();
@@ -512,13 +592,21 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         assert_eq!(usage_if_mounted(dir.path()), None);
         assert!(usage_if_mounted(Path::new("/")).is_some());
-        assert_eq!(FsUsage::from_path(Path::new("/proc")), None, "nothing there can be filled");
+        assert_eq!(
+            FsUsage::from_path(Path::new("/proc")),
+            None,
+            "nothing there can be filled"
+        );
     }
 
     #[test]
     fn a_mount_point_is_a_level_of_a_topic() {
         let host = FsRoot::system();
-        let disks = DiskConfig { producer: "p".repeat(128), host, filter: MountFilter::default() };
+        let disks = DiskConfig {
+            producer: "p".repeat(128),
+            host,
+            filter: MountFilter::default(),
+        };
         assert!(disks.topic("/data").ends_with("p/disk/fs/%2Fdata"));
         let long = disks.topic(&"/long".repeat(100));
         aklight_common::topic::check_topic(long.as_bytes()).expect("a topic");

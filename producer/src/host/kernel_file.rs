@@ -45,10 +45,15 @@ impl KernelFile {
     /// # Errors
     /// When the file no longer exists or does not contain text.
     pub fn read<'b>(&self, buffer: &'b mut Vec<u8>) -> Result<&'b str, ReadError> {
-        let unreadable = |source| ReadError::Unreadable { path: self.path.clone(), source };
+        let unreadable = |source| ReadError::Unreadable {
+            path: self.path.clone(),
+            source,
+        };
         let length = self.fill(buffer).map_err(unreadable)?;
-        std::str::from_utf8(&buffer[..length])
-            .map_err(|_| ReadError::InvalidContent { path: self.path.clone(), expected: "text" })
+        std::str::from_utf8(&buffer[..length]).map_err(|_| ReadError::InvalidContent {
+            path: self.path.clone(),
+            expected: "text",
+        })
     }
 
     fn fill(&self, buffer: &mut Vec<u8>) -> io::Result<usize> {
@@ -72,7 +77,10 @@ impl KernelFile {
     }
 
     pub fn invalid_content(&self, expected: &'static str) -> ReadError {
-        ReadError::InvalidContent { path: self.path.clone(), expected }
+        ReadError::InvalidContent {
+            path: self.path.clone(),
+            expected,
+        }
     }
 }
 
@@ -90,7 +98,11 @@ mod tests {
         for length in [0, 1, SHORT_READ_BYTES, CHUNK_BYTES, 3 * CHUNK_BYTES + 7] {
             let text = "x".repeat(length);
             tree.put("/f", &text);
-            assert_eq!(file.read(&mut buffer).expect("read"), text, "{length} bytes");
+            assert_eq!(
+                file.read(&mut buffer).expect("read"),
+                text,
+                "{length} bytes"
+            );
         }
     }
 

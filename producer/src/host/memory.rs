@@ -46,7 +46,11 @@ impl MemoryUsage {
             Cgroup::V2(_) => ("inactive_file", "anon"),
         };
         let (inactive, rss) = (parse_value(stat, inactive), parse_value(stat, rss));
-        Self { bytes: working_set(usage, inactive), limit_bytes, rss_bytes: rss }
+        Self {
+            bytes: working_set(usage, inactive),
+            limit_bytes,
+            rss_bytes: rss,
+        }
     }
 
     pub fn sample(self, wall_ms: u64) -> Sample {
@@ -82,7 +86,9 @@ pub fn read_host(root: &FsRoot) -> Result<MemoryUsage, ReadError> {
     let available =
         bytes("MemAvailable:").ok_or_else(|| root.invalid_content(MEMINFO, "MemAvailable"))?;
     Ok(MemoryUsage {
-        bytes: total.saturating_sub(available).saturating_sub(zfs::reclaimable_arc_bytes(root)),
+        bytes: total
+            .saturating_sub(available)
+            .saturating_sub(zfs::reclaimable_arc_bytes(root)),
         limit_bytes: total,
         rss_bytes: bytes("AnonPages:"),
     })
@@ -90,7 +96,8 @@ pub fn read_host(root: &FsRoot) -> Result<MemoryUsage, ReadError> {
 
 pub fn has_swap(root: &FsRoot) -> bool {
     // The file contains a heading and one line for each swap file or partition (proc(5)).
-    root.read("/proc/swaps").is_ok_and(|text| text.lines().count() > 1)
+    root.read("/proc/swaps")
+        .is_ok_and(|text| text.lines().count() > 1)
 }
 
 /// Returns the memory limit of a cgroup, in bytes: the lowest of its own limit, the limits of the groups above it, and
@@ -102,15 +109,23 @@ pub fn limit_bytes(root: &FsRoot, group: &Cgroup, host_bytes: u64) -> u64 {
         Cgroup::V1(_) => "memory.limit_in_bytes",
         Cgroup::V2(_) => "memory.max",
     };
-    let texts = group.dir().ancestors().map_while(|dir| root.read(dir.join(file)).ok());
-    texts.filter_map(|text| text.trim().parse().ok()).fold(host_bytes, u64::min)
+    let texts = group
+        .dir()
+        .ancestors()
+        .map_while(|dir| root.read(dir.join(file)).ok());
+    texts
+        .filter_map(|text| text.trim().parse().ok())
+        .fold(host_bytes, u64::min)
 }
 
 impl MemoryReader {
     /// Creates a reader. It measures the container if the cgroups in `groups` belong to a container. Otherwise it
     /// measures the host.
     pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
-        Self { root, group: groups.is_container.then(|| groups.memory.clone()).flatten() }
+        Self {
+            root,
+            group: groups.is_container.then(|| groups.memory.clone()).flatten(),
+        }
     }
 
     /// Returns a sample of the current memory use.
@@ -146,15 +161,24 @@ mod tests {
         "MemTotal:  1048576 kB\nMemFree: 1 kB\nMemAvailable:  786432 kB\nAnonPages:  131072 kB\n";
 
     fn groups(memory: Option<Cgroup>) -> ProcessCgroups {
-        ProcessCgroups { is_container: memory.is_some(), memory, ..NO_CGROUPS }
+        ProcessCgroups {
+            is_container: memory.is_some(),
+            memory,
+            ..NO_CGROUPS
+        }
     }
 
     /// `mib` holds the used memory, the limit and the resident size.
     fn check(tree: &FakeFs, group: Option<Cgroup>, percent: f64, mib: [u32; 3]) {
-        let sample = MemoryReader::new(tree.root(), &groups(group)).read(5).expect("a sample");
+        let sample = MemoryReader::new(tree.root(), &groups(group))
+            .read(5)
+            .expect("a sample");
         assert_eq!(sample.value(), percent);
         let field_mib = |name: &str| sample.field(name).expect(name) / 1_048_576.0;
-        assert_eq!(["bytes", "limit_bytes", "rss_bytes"].map(field_mib), mib.map(f64::from));
+        assert_eq!(
+            ["bytes", "limit_bytes", "rss_bytes"].map(field_mib),
+            mib.map(f64::from)
+        );
     }
 
     #[test]
@@ -165,7 +189,11 @@ mod tests {
 
     #[test]
     fn the_zfs_cache_above_its_minimum_is_available() {
-        let arcstats = format!("name type data\nc_min 4 {}\nsize 4 {}\n", 64 * MIB, 192 * MIB);
+        let arcstats = format!(
+            "name type data\nc_min 4 {}\nsize 4 {}\n",
+            64 * MIB,
+            192 * MIB
+        );
         let tree = FakeFs::new(&[
             ("/proc/meminfo", HOST_MEMINFO),
             ("/proc/spl/kstat/zfs/arcstats", &arcstats),
@@ -182,7 +210,12 @@ mod tests {
             ("/g/memory.max", &format!("{}\n", 512 * MIB)),
             ("/g/memory.stat", &stat),
         ]);
-        check(&tree, Some(Cgroup::V2(PathBuf::from("/g"))), 25.0, [128, 512, 80]);
+        check(
+            &tree,
+            Some(Cgroup::V2(PathBuf::from("/g"))),
+            25.0,
+            [128, 512, 80],
+        );
     }
 
     #[test]
@@ -196,8 +229,18 @@ mod tests {
             ("/v1/memory.limit_in_bytes", "9223372036854771712\n"),
             ("/v1/memory.stat", "total_rss 0\ntotal_inactive_file 0\n"),
         ]);
-        check(&tree, Some(Cgroup::V2(PathBuf::from("/v2"))), 25.0, [256, 1024, 0]);
-        check(&tree, Some(Cgroup::V1(PathBuf::from("/v1"))), 25.0, [256, 1024, 0]);
+        check(
+            &tree,
+            Some(Cgroup::V2(PathBuf::from("/v2"))),
+            25.0,
+            [256, 1024, 0],
+        );
+        check(
+            &tree,
+            Some(Cgroup::V1(PathBuf::from("/v1"))),
+            25.0,
+            [256, 1024, 0],
+        );
     }
 
     #[test]

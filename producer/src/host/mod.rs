@@ -49,7 +49,10 @@ pub struct ClockReading {
 
 impl ClockReading {
     pub(crate) fn now(clock: &SharedClock) -> Self {
-        Self { wall_ms: clock.wall_ms(), monotonic_us: clock.monotonic_us() }
+        Self {
+            wall_ms: clock.wall_ms(),
+            monotonic_us: clock.monotonic_us(),
+        }
     }
 }
 
@@ -62,7 +65,10 @@ pub(crate) enum ReadError {
         source: io::Error,
     },
     #[error("{path} contains no {expected}")]
-    InvalidContent { path: PathBuf, expected: &'static str },
+    InvalidContent {
+        path: PathBuf,
+        expected: &'static str,
+    },
 }
 
 /// The root of the file tree to read. This is normally `/`. In a container it can be the directory where the host's
@@ -103,17 +109,23 @@ impl FsRoot {
 
     /// Returns the inode number of a file. It identifies the file within its file system, whatever path leads to it.
     pub(crate) fn inode(&self, absolute: impl AsRef<Path>) -> Option<u64> {
-        std::fs::metadata(self.path(absolute.as_ref())).ok().map(|file| file.ino())
+        std::fs::metadata(self.path(absolute.as_ref()))
+            .ok()
+            .map(|file| file.ino())
     }
 
     /// The names of the directories in a directory.
     pub(crate) fn subdirs(&self, absolute: &Path) -> Vec<String> {
-        let Ok(entries) = std::fs::read_dir(self.path(absolute)) else { return Vec::new() };
+        let Ok(entries) = std::fs::read_dir(self.path(absolute)) else {
+            return Vec::new();
+        };
         let dir_name = |entry: std::fs::DirEntry| {
             // Symbolic links are followed, because `cpuacct` is often a link to `cpu,cpuacct`.
             let kind = entry.file_type().ok()?;
             let is_dir = kind.is_dir() || (kind.is_symlink() && entry.path().is_dir());
-            is_dir.then(|| entry.file_name().into_string().ok()).flatten()
+            is_dir
+                .then(|| entry.file_name().into_string().ok())
+                .flatten()
         };
         entries.filter_map(|entry| dir_name(entry.ok()?)).collect()
     }
@@ -128,11 +140,15 @@ impl FsRoot {
         // otherwise start with reads of only 32 bytes.
         let mut text = String::with_capacity(READ_BUFFER_BYTES);
         let read = File::open(&path).and_then(|mut file| file.read_to_string(&mut text));
-        read.map(|_| text).map_err(|source| ReadError::Unreadable { path, source })
+        read.map(|_| text)
+            .map_err(|source| ReadError::Unreadable { path, source })
     }
 
     fn invalid_content(&self, absolute: impl AsRef<Path>, expected: &'static str) -> ReadError {
-        ReadError::InvalidContent { path: self.path(absolute.as_ref()), expected }
+        ReadError::InvalidContent {
+            path: self.path(absolute.as_ref()),
+            expected,
+        }
     }
 }
 
@@ -146,9 +162,16 @@ pub(crate) fn parse_value(text: &str, name: &str) -> Option<u64> {
 }
 
 /// Returns `part` in percent of `whole`, or 0 if `whole` is 0.
-#[expect(clippy::cast_precision_loss, reason = "2^53 bytes are 8 PiB; a percentage needs no more")]
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "2^53 bytes are 8 PiB; a percentage needs no more"
+)]
 pub(crate) fn percent(part: u64, whole: u64) -> f64 {
-    if whole == 0 { 0.0 } else { part as f64 / whole as f64 * 100.0 }
+    if whole == 0 {
+        0.0
+    } else {
+        part as f64 / whole as f64 * 100.0
+    }
 }
 
 #[cfg(test)]
@@ -170,7 +193,10 @@ pub(crate) mod fixture {
     };
 
     pub(crate) fn at(seconds: u64) -> ClockReading {
-        ClockReading { wall_ms: seconds * 1000, monotonic_us: seconds * 1_000_000 }
+        ClockReading {
+            wall_ms: seconds * 1000,
+            monotonic_us: seconds * 1_000_000,
+        }
     }
 
     /// A directory of files that represents a host.
@@ -180,7 +206,9 @@ pub(crate) mod fixture {
 
     impl FakeFs {
         pub(crate) fn new(files: &[(&str, &str)]) -> Self {
-            let tree = Self { dir: tempfile::tempdir().expect("a directory") };
+            let tree = Self {
+                dir: tempfile::tempdir().expect("a directory"),
+            };
             for (path, text) in files {
                 tree.put(path, text);
             }

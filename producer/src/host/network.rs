@@ -19,8 +19,14 @@ const NET_DEV: &str = "/proc/self/net/dev";
 const HOST_NET_DEV: &str = "/proc/1/net/dev";
 
 /// The names of the counters that are read for each network interface, in their order.
-pub const FIELDS: [&str; 6] =
-    ["rx_bytes", "tx_bytes", "rx_errors", "tx_errors", "rx_dropped", "tx_dropped"];
+pub const FIELDS: [&str; 6] = [
+    "rx_bytes",
+    "tx_bytes",
+    "rx_errors",
+    "tx_errors",
+    "rx_dropped",
+    "tx_dropped",
+];
 
 /// The column of each counter of [`FIELDS`] in a line of `/proc/net/dev`. Columns are counted from the colon
 /// that follows the interface's name. The first eight columns are for received data, the next eight for sent
@@ -44,7 +50,11 @@ impl NetworkReader {
     /// Creates a reader. If the cgroups in `groups` belong to a container, the reader measures that container.
     /// Otherwise it measures the host.
     pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
-        let dev = if root.host_name().is_some() { HOST_NET_DEV } else { NET_DEV };
+        let dev = if root.host_name().is_some() {
+            HOST_NET_DEV
+        } else {
+            NET_DEV
+        };
         Self {
             root,
             dev,
@@ -61,9 +71,12 @@ impl NetworkReader {
     pub fn read(&mut self, now: ClockReading) -> Result<Option<Sample>, ReadError> {
         let mut interfaces = parse(&self.root.read(self.dev)?);
         if self.is_host {
-            self.filter.retain(&mut interfaces, |name| interface_rank(&self.root, name));
+            self.filter
+                .retain(&mut interfaces, |name| interface_rank(&self.root, name));
         }
-        let Some(rates) = self.counters.update(now, interfaces) else { return Ok(None) };
+        let Some(rates) = self.counters.update(now, interfaces) else {
+            return Ok(None);
+        };
         Ok(Some(sample(now, rates)))
     }
 }
@@ -83,8 +96,10 @@ pub fn parse(text: &str) -> InterfaceCounters {
         .filter_map(|line| {
             // The two lines of headings have no colon.
             let (name, counters) = line.rsplit_once(':')?;
-            let counters: Vec<u64> =
-                counters.split_ascii_whitespace().map_while(|n| n.parse().ok()).collect();
+            let counters: Vec<u64> = counters
+                .split_ascii_whitespace()
+                .map_while(|n| n.parse().ok())
+                .collect();
             let picked = COLUMNS.map(|column| counters.get(column).copied());
             let name = name.trim();
             (name != "lo" && picked.iter().all(Option::is_some))
@@ -144,15 +159,27 @@ mod tests {
         let mut reader = NetworkReader::new(tree.root(), &ProcessCgroups::find(&tree.root()));
         assert_eq!(reader.read(at(0)).expect("read"), None);
         tree.put("/proc/1/net/dev", &dev((3000, 500), (9000, 500)));
-        assert_eq!(reader.read(at(1)).expect("read").expect("a sample").value(), 2500.0);
+        assert_eq!(
+            reader.read(at(1)).expect("read").expect("a sample").value(),
+            2500.0
+        );
 
         // A network adapter (`usb0`) is plugged in, and a container's interface (`eth1`) is removed. The reader must
         // notice the new adapter, although the number of interfaces stays the same.
         tree.put("/sys/class/net/usb0/device/uevent", "");
-        tree.put("/proc/1/net/dev", &dev((3000, 500), (0, 0)).replace("eth1", "usb0"));
+        tree.put(
+            "/proc/1/net/dev",
+            &dev((3000, 500), (0, 0)).replace("eth1", "usb0"),
+        );
         reader.read(at(2)).expect("read");
-        tree.put("/proc/1/net/dev", &dev((3000, 500), (70, 0)).replace("eth1", "usb0"));
-        assert_eq!(reader.read(at(3)).expect("read").expect("a sample").value(), 70.0);
+        tree.put(
+            "/proc/1/net/dev",
+            &dev((3000, 500), (70, 0)).replace("eth1", "usb0"),
+        );
+        assert_eq!(
+            reader.read(at(3)).expect("read").expect("a sample").value(),
+            70.0
+        );
     }
 
     #[test]

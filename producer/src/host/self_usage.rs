@@ -44,8 +44,9 @@ impl SelfUsageReader {
         let own = self.read_process("self")?;
         // A child whose files cannot be read has died, and is skipped. Its CPU time is not lost: the kernel adds it to
         // the parent's once the parent has reaped the child.
-        let running =
-            children.into_iter().filter_map(|pid| self.read_process(&pid.to_string()).ok());
+        let running = children
+            .into_iter()
+            .filter_map(|pid| self.read_process(&pid.to_string()).ok());
         let (ticks, bytes) = running.fold(own, |sum, child| (sum.0 + child.0, sum.1 + child.1));
         let Some((last_us, last_ticks)) = self.last.replace((now.monotonic_us, ticks)) else {
             return Ok(None);
@@ -53,7 +54,9 @@ impl SelfUsageReader {
         let elapsed_us = now.monotonic_us.saturating_sub(last_us);
         let used_us = ticks.saturating_sub(last_ticks) * (1_000_000 / TICKS_PER_SECOND);
         let value = super::percent(used_us, elapsed_us);
-        Ok(Some(Sample::new(now.wall_ms, value, "percent").with("bytes", bytes)))
+        Ok(Some(
+            Sample::new(now.wall_ms, value, "percent").with("bytes", bytes),
+        ))
     }
 
     /// Returns the CPU ticks and the bytes of memory that a process uses.
@@ -78,7 +81,10 @@ impl SelfUsageReader {
 
 fn parse_ticks(stat: &str) -> Option<u64> {
     let (_, after_name) = stat.rsplit_once(')')?;
-    let times = after_name.split_ascii_whitespace().skip(TIMES_AFTER_NAME).take(4);
+    let times = after_name
+        .split_ascii_whitespace()
+        .skip(TIMES_AFTER_NAME)
+        .take(4);
     times.map(|ticks| ticks.parse::<u64>().ok()).sum()
 }
 
@@ -98,7 +104,10 @@ mod tests {
     fn running_and_reaped_children_are_counted_together() {
         let tree = FakeFs::new(&[
             ("/proc/self/stat", &stat([10, 10, 0, 0])),
-            ("/proc/self/smaps_rollup", "55-7f Rollup\nRss: 9 kB\nPss:   3000 kB\n"),
+            (
+                "/proc/self/smaps_rollup",
+                "55-7f Rollup\nRss: 9 kB\nPss:   3000 kB\n",
+            ),
             ("/proc/8/stat", &stat([50, 50, 0, 0])),
             ("/proc/8/smaps_rollup", "Pss: 1000 kB\n"),
         ]);
@@ -121,6 +130,9 @@ mod tests {
         let mut reader = SelfUsageReader::new(FsRoot::system());
         assert_eq!(reader.read(at(0), []).expect("read"), None);
         let sample = reader.read(at(1), []).expect("read").expect("a sample");
-        assert!(sample.field("bytes").is_some_and(|bytes| bytes > 100_000.0), "{sample:?}");
+        assert!(
+            sample.field("bytes").is_some_and(|bytes| bytes > 100_000.0),
+            "{sample:?}"
+        );
     }
 }

@@ -32,7 +32,9 @@ pub(crate) struct SystemReader {
 impl SystemReader {
     pub(crate) fn new(root: &FsRoot) -> Self {
         let release = root.read("/etc/os-release").unwrap_or_default();
-        let os = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+        let os = release
+            .lines()
+            .find_map(|line| line.strip_prefix("PRETTY_NAME="));
         let own_pid = std::fs::read_link(root.path(Path::new("/proc/self")));
         Self {
             system: System::new().ok(),
@@ -48,9 +50,17 @@ impl SystemReader {
         let samples = [
             ("system", self.read_system(ts_ms)),
             ("temperature", self.read_temperatures(ts_ms)),
-            ("processes", self.sees_processes.then(|| self.read_processes(ts_ms)).flatten()),
+            (
+                "processes",
+                self.sees_processes
+                    .then(|| self.read_processes(ts_ms))
+                    .flatten(),
+            ),
         ];
-        samples.into_iter().filter_map(|(name, sample)| Some((name, sample?))).collect()
+        samples
+            .into_iter()
+            .filter_map(|(name, sample)| Some((name, sample?)))
+            .collect()
     }
 
     fn read_system(&mut self, ts_ms: u64) -> Option<Sample> {
@@ -64,7 +74,10 @@ impl SystemReader {
             .with("swap_limit_bytes", system.total_swap())
             .with_some("uptime_s", System::uptime().ok())
             .with("os", &*self.os)
-            .with("kernel", &*short(&System::kernel_version().unwrap_or_default()))
+            .with(
+                "kernel",
+                &*short(&System::kernel_version().unwrap_or_default()),
+            )
             .with("version", env!("CARGO_PKG_VERSION"));
         Some(sample)
     }
@@ -72,17 +85,27 @@ impl SystemReader {
     fn read_temperatures(&mut self, ts_ms: u64) -> Option<Sample> {
         let sensors = self.sensors.as_mut()?;
         sensors.refresh(true);
-        temperatures(ts_ms, sensors.iter().filter_map(|it| Some((it.label(), it.temperature()?))))
+        temperatures(
+            ts_ms,
+            sensors
+                .iter()
+                .filter_map(|it| Some((it.label(), it.temperature()?))),
+        )
     }
 
     fn read_processes(&mut self, ts_ms: u64) -> Option<Sample> {
-        let figures = ProcessRefreshKind::nothing().with_cpu().with_memory().without_tasks();
+        let figures = ProcessRefreshKind::nothing()
+            .with_cpu()
+            .with_memory()
+            .without_tasks();
         let system = self.system.as_mut()?;
         system.refresh_processes_specifics(ProcessesToUpdate::All, true, figures);
         let mut all: Vec<_> = system.processes().values().collect();
         let count = all.len() as u64;
         all.sort_by(|a, b| b.cpu_usage().total_cmp(&a.cpu_usage()));
-        all.get_mut(TOP_PROCESSES..).unwrap_or_default().sort_by_key(|it| Reverse(it.memory()));
+        all.get_mut(TOP_PROCESSES..)
+            .unwrap_or_default()
+            .sort_by_key(|it| Reverse(it.memory()));
         let rows = all.iter().take(2 * TOP_PROCESSES).map(|process| {
             FieldValue::List(vec![
                 u64::from(process.pid().as_u32()).into(),
@@ -99,26 +122,44 @@ impl SystemReader {
 
 /// Returns a text whose JSON is short too.
 fn short(text: &str) -> String {
-    shorten(&text.replace(char::is_control, "?"), TEXT_CHARS_MAX, char::len_utf8).into_owned()
+    shorten(
+        &text.replace(char::is_control, "?"),
+        TEXT_CHARS_MAX,
+        char::len_utf8,
+    )
+    .into_owned()
 }
 
 /// Returns the highest temperature, with a field for each sensor. Sensors with the same label are numbered.
 fn temperatures<'a>(ts_ms: u64, sensors: impl Iterator<Item = (&'a str, f32)>) -> Option<Sample> {
     let mut fields = Vec::<(String, f64)>::new();
     for (label, celsius) in sensors.filter(|(_, celsius)| celsius.is_finite()) {
-        let words = label.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
-        let mut stem =
-            words.fold("sensor".to_owned(), |name, word| format!("{name}_{}", word.to_lowercase()));
+        let words = label
+            .split(|c: char| !c.is_ascii_alphanumeric())
+            .filter(|it| !it.is_empty());
+        let mut stem = words.fold("sensor".to_owned(), |name, word| {
+            format!("{name}_{}", word.to_lowercase())
+        });
         stem.truncate(TEXT_CHARS_MAX);
-        let mut names = (1..).map(|n| if n == 1 { stem.clone() } else { format!("{stem}_{n}") });
+        let mut names = (1..).map(|n| {
+            if n == 1 {
+                stem.clone()
+            } else {
+                format!("{stem}_{n}")
+            }
+        });
         let name = names.find(|name| fields.iter().all(|(used, _)| used != name))?;
         fields.push((name, celsius.into()));
     }
-    let highest = fields.iter().map(|(_, celsius)| *celsius).reduce(f64::max)?;
+    let highest = fields
+        .iter()
+        .map(|(_, celsius)| *celsius)
+        .reduce(f64::max)?;
     let fields = fields.into_iter().take(SENSORS_MAX);
-    Some(fields.fold(Sample::new(ts_ms, highest, "°C"), |sample, (name, celsius)| {
-        sample.with(name, celsius)
-    }))
+    Some(fields.fold(
+        Sample::new(ts_ms, highest, "°C"),
+        |sample, (name, celsius)| sample.with(name, celsius),
+    ))
 }
 
 #[cfg(test)]
@@ -134,7 +175,9 @@ mod tests {
             ("x", f32::NAN),
         ];
         assert_eq!(
-            temperatures(1, sensors.into_iter()).expect("a sample").to_json(),
+            temperatures(1, sensors.into_iter())
+                .expect("a sample")
+                .to_json(),
             r#"{"ts":1,"value":61,"unit":"°C","sensor_coretemp_package_id_0":61,"sensor_nvme_composite":38.5,"sensor_nvme_composite_2":40}"#
         );
         assert_eq!(temperatures(1, std::iter::empty()), None);

@@ -34,15 +34,22 @@ impl<'a> ZfsDataset<'a> {
         let within = |name| mounted.iter().filter(move |it| it.is_within(name));
         let used = |name| within(name).map(|it| it.used).fold(0, u64::saturating_add);
         let pool = self.name.split('/').next().unwrap_or_default();
-        let pool_available = within(pool).map(|it| it.available).max().unwrap_or_default();
+        let pool_available = within(pool)
+            .map(|it| it.available)
+            .max()
+            .unwrap_or_default();
         let tolerance = used(pool).saturating_add(pool_available) / TOLERANCE_DIVISOR;
         let has_same_limit = |available: u64| available.abs_diff(self.available) <= tolerance;
         if has_same_limit(pool_available) {
             return (pool, used(pool));
         }
-        let ancestors =
-            mounted.iter().filter(|it| self.is_within(it.name) && has_same_limit(it.available));
-        let limit = ancestors.map(|it| it.name).min_by_key(|name| name.len()).unwrap_or(self.name);
+        let ancestors = mounted
+            .iter()
+            .filter(|it| self.is_within(it.name) && has_same_limit(it.available));
+        let limit = ancestors
+            .map(|it| it.name)
+            .min_by_key(|name| name.len())
+            .unwrap_or(self.name);
         (limit, used(limit))
     }
 }
@@ -54,10 +61,17 @@ pub fn reclaimable_arc_bytes(root: &FsRoot) -> u64 {
     let value = |name| {
         text.lines().find_map(|line| {
             let mut fields = line.split_ascii_whitespace();
-            fields.next().filter(|it| *it == name).and(fields.nth(1))?.parse::<u64>().ok()
+            fields
+                .next()
+                .filter(|it| *it == name)
+                .and(fields.nth(1))?
+                .parse::<u64>()
+                .ok()
         })
     };
-    value("size").zip(value("c_min")).map_or(0, |(size, min)| size.saturating_sub(min))
+    value("size")
+        .zip(value("c_min"))
+        .map_or(0, |(size, min)| size.saturating_sub(min))
 }
 
 #[cfg(test)]
@@ -75,11 +89,23 @@ mod tests {
             ("tank2/ROOT/debian", 50, 950),
             ("tank2/var/log", 7, 3),
         ]
-        .map(|(name, used, available)| ZfsDataset { name, used, available });
+        .map(|(name, used, available)| ZfsDataset {
+            name,
+            used,
+            available,
+        });
         let (tank, home) = (("tank", 9_614), ("tank/home", 610));
         assert_eq!(
             mounted.map(|it| it.shared_usage(&mounted)),
-            [tank, tank, home, home, home, ("tank2", 57), ("tank2/var/log", 7)]
+            [
+                tank,
+                tank,
+                home,
+                home,
+                home,
+                ("tank2", 57),
+                ("tank2/var/log", 7)
+            ]
         );
     }
 }

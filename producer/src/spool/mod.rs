@@ -22,7 +22,10 @@
 //!
 //! The spool does not call fsync, because the producer's loop must not wait for the disk. The samples survive
 //! a crash of the producer, but not a crash of the host.
-#![expect(clippy::disallowed_methods, reason = "keeps samples on disk while no broker responds")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "keeps samples on disk while no broker responds"
+)]
 
 mod segment;
 
@@ -94,7 +97,8 @@ pub(crate) fn find_other_format(dir: &Path) -> Option<PathBuf> {
         if path.ends_with(state_file::FILE_NAME) {
             return state_file::has_other_version(path);
         }
-        path.extension().is_some_and(|extension| extension == EXTENSION)
+        path.extension()
+            .is_some_and(|extension| extension == EXTENSION)
             && parse_producer_id(path).is_none()
     })
 }
@@ -138,7 +142,10 @@ impl Spool {
     /// # Errors
     /// When another process uses the directory, or the directory cannot be used.
     pub fn open(dir: &Path, bytes_max: u64) -> Result<Self, SpoolError> {
-        let unusable = |source| SpoolError::Unusable { dir: dir.to_owned(), source };
+        let unusable = |source| SpoolError::Unusable {
+            dir: dir.to_owned(),
+            source,
+        };
         fs::create_dir_all(dir).map_err(unusable)?;
         let lock = File::create(dir.join(LOCK_FILE)).map_err(unusable)?;
         let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock)
@@ -159,7 +166,9 @@ impl Spool {
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
-            if path.extension().is_some_and(|extension| extension == EXTENSION)
+            if path
+                .extension()
+                .is_some_and(|extension| extension == EXTENSION)
                 && let Some(segment) = recover_segment(path)?
             {
                 found.push(segment);
@@ -195,7 +204,10 @@ impl Spool {
     /// # Errors
     /// When the record cannot be written. The spool then continues with a new segment.
     pub fn append(&mut self, record: &OutgoingRecord) -> io::Result<()> {
-        debug_assert!(self.last_sequence().is_none_or(|last| last < record.sequence));
+        debug_assert!(
+            self.last_sequence()
+                .is_none_or(|last| last < record.sequence)
+        );
         let frame = encode_frame(record);
         self.evict_for(frame.len() as u64);
         self.roll_if_full(record, frame.len() as u64);
@@ -223,10 +235,14 @@ impl Spool {
     /// # Errors
     /// When the records cannot be written. None of them is then in the spool.
     pub(crate) fn save_in_flight(&mut self, records: &[OutgoingRecord]) -> io::Result<()> {
-        let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
+        let (Some(first), Some(last)) = (records.first(), records.last()) else {
+            return Ok(());
+        };
         let frames: Vec<u8> = records.iter().flat_map(encode_frame).collect();
         self.evict_for(frames.len() as u64);
-        let index = self.segments.partition_point(|segment| segment.first < first.sequence);
+        let index = self
+            .segments
+            .partition_point(|segment| segment.first < first.sequence);
         // `self.writer` must always belong to the newest segment. If the new segment will be the newest, that writer is
         // closed first.
         if index == self.segments.len() {
@@ -286,7 +302,9 @@ impl Spool {
         let contains = |segment: &Segment| {
             segment.loaded && (segment.first..=segment.last).contains(&sequence)
         };
-        let Some(index) = self.segments.iter().position(contains) else { return };
+        let Some(index) = self.segments.iter().position(contains) else {
+            return;
+        };
         let segment = &mut self.segments[index];
         segment.unacked = segment.unacked.saturating_sub(1);
         if segment.unacked == 0 {
@@ -296,7 +314,11 @@ impl Spool {
 
     /// Changes the producer id of the stored records from `from` to `to`, on disk too.
     pub(crate) fn reassign_producer_id(&mut self, from: &str, to: &Arc<str>) {
-        for segment in self.segments.iter_mut().filter(|segment| *segment.producer_id == *from) {
+        for segment in self
+            .segments
+            .iter_mut()
+            .filter(|segment| *segment.producer_id == *from)
+        {
             let path = self.dir.join(file_name(segment.first, to));
             match fs::rename(&segment.path, &path) {
                 Ok(()) => segment.path = path,
@@ -313,7 +335,10 @@ impl Spool {
             && let Some(oldest) = self.segments.front()
         {
             let unloaded = if oldest.loaded { 0 } else { oldest.unacked };
-            self.evicted.push(EvictedSegment { last: oldest.last, unloaded });
+            self.evicted.push(EvictedSegment {
+                last: oldest.last,
+                unloaded,
+            });
             self.remove(0);
         }
     }
@@ -343,8 +368,15 @@ impl Spool {
         let path = self.dir.join(file_name(first, &producer_id));
         let writer = SegmentWriter::create(&path)?;
         let bytes = writer.bytes();
-        let segment =
-            Segment { path, producer_id, first, last: first, unacked: 0, bytes, loaded: false };
+        let segment = Segment {
+            path,
+            producer_id,
+            first,
+            last: first,
+            unacked: 0,
+            bytes,
+            loaded: false,
+        };
         self.segments.insert(index, segment);
         Ok(writer)
     }
@@ -377,7 +409,9 @@ fn parse_producer_id(path: &Path) -> Option<Arc<str>> {
 
 /// Reads a segment that an earlier process left. Returns `None` if it contains no record that can be sent.
 fn recover_segment(path: PathBuf) -> io::Result<Option<Segment>> {
-    let Some(producer_id) = parse_producer_id(&path) else { return Ok(None) };
+    let Some(producer_id) = parse_producer_id(&path) else {
+        return Ok(None);
+    };
     let content = segment::read(&path, &producer_id)?;
     if content.corrupt_bytes > 0 {
         warn!(
@@ -398,7 +432,15 @@ fn recover_segment(path: PathBuf) -> io::Result<Option<Segment>> {
     let bytes = fs::metadata(&path)?.len();
     let unacked = content.records.len() as u64;
     let (first, last) = (first.sequence, last.sequence);
-    Ok(Some(Segment { path, producer_id, first, last, unacked, bytes, loaded: false }))
+    Ok(Some(Segment {
+        path,
+        producer_id,
+        first,
+        last,
+        unacked,
+        bytes,
+        loaded: false,
+    }))
 }
 
 #[cfg(test)]

@@ -29,13 +29,19 @@ pub(super) struct SegmentWriter {
 impl SegmentWriter {
     /// Creates the file. Fails if it exists already.
     pub(super) fn create(path: &Path) -> io::Result<Self> {
-        let mut file = OpenOptions::new().append(true).create_new(true).open(path)?;
+        let mut file = OpenOptions::new()
+            .append(true)
+            .create_new(true)
+            .open(path)?;
         if let Err(error) = file.write_all(MAGIC) {
             // Remove the file. Otherwise each sample would leave an empty file behind while the disk is full.
             let _ = std::fs::remove_file(path);
             return Err(error);
         }
-        Ok(Self { file, bytes: MAGIC.len() as u64 })
+        Ok(Self {
+            file,
+            bytes: MAGIC.len() as u64,
+        })
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -88,13 +94,19 @@ pub(super) fn read(path: &Path, producer_id: &Arc<str>) -> io::Result<SegmentCon
     let bytes = std::fs::read(path)?;
     let mut records = Vec::new();
     let Some(mut rest) = bytes.strip_prefix(MAGIC) else {
-        return Ok(SegmentContent { records, corrupt_bytes: bytes.len() });
+        return Ok(SegmentContent {
+            records,
+            corrupt_bytes: bytes.len(),
+        });
     };
     while let Some((record, remainder)) = decode_record(rest, producer_id) {
         records.push(record);
         rest = remainder;
     }
-    Ok(SegmentContent { records, corrupt_bytes: rest.len() })
+    Ok(SegmentContent {
+        records,
+        corrupt_bytes: rest.len(),
+    })
 }
 
 fn decode_record<'b>(
@@ -112,7 +124,16 @@ fn decode_record<'b>(
     let (key, payload) = decode_text(rest)?;
     let sequence = u64::from_be_bytes(*sequence);
     let (producer_id, payload) = (producer_id.clone(), payload.to_vec());
-    Some((OutgoingRecord { producer_id, sequence, topic, key, payload }, remainder))
+    Some((
+        OutgoingRecord {
+            producer_id,
+            sequence,
+            topic,
+            key,
+            payload,
+        },
+        remainder,
+    ))
 }
 
 fn decode_text(bytes: &[u8]) -> Option<(String, &[u8])> {
@@ -128,7 +149,10 @@ mod tests {
     use super::*;
 
     fn record(sequence: u64, payload: &[u8]) -> OutgoingRecord {
-        OutgoingRecord { payload: payload.to_vec(), ..OutgoingRecord::example(sequence) }
+        OutgoingRecord {
+            payload: payload.to_vec(),
+            ..OutgoingRecord::example(sequence)
+        }
     }
 
     fn written(records: &[OutgoingRecord]) -> (tempfile::TempDir, std::path::PathBuf) {
@@ -138,7 +162,10 @@ mod tests {
         for record in records {
             writer.append(&encode_frame(record)).expect("written");
         }
-        assert_eq!(writer.bytes(), std::fs::metadata(&path).expect("metadata").len());
+        assert_eq!(
+            writer.bytes(),
+            std::fs::metadata(&path).expect("metadata").len()
+        );
         (dir, path)
     }
 
@@ -155,7 +182,13 @@ mod tests {
         let path = dir.path().join("x");
         std::fs::write(&path, b"something else").expect("written");
         let content = read(&path, &"p.1".into()).expect("read");
-        assert_eq!(content, SegmentContent { records: Vec::new(), corrupt_bytes: 14 });
+        assert_eq!(
+            content,
+            SegmentContent {
+                records: Vec::new(),
+                corrupt_bytes: 14
+            }
+        );
     }
 
     proptest! {

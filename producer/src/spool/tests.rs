@@ -10,7 +10,11 @@ fn append(spool: &mut Spool, sequences: impl IntoIterator<Item = u64>) -> u64 {
     for n in sequences {
         spool.append(&OutgoingRecord::example(n)).expect("written");
     }
-    spool.take_evicted().iter().map(|evicted| evicted.unloaded).sum()
+    spool
+        .take_evicted()
+        .iter()
+        .map(|evicted| evicted.unloaded)
+        .sum()
 }
 
 fn load_all(spool: &mut Spool) -> Vec<u64> {
@@ -25,8 +29,15 @@ fn load_all(spool: &mut Spool) -> Vec<u64> {
 }
 
 fn count_segments(dir: &tempfile::TempDir) -> usize {
-    let paths = fs::read_dir(dir.path()).expect("listed").map(|it| it.expect("an entry").path());
-    paths.filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION)).count()
+    let paths = fs::read_dir(dir.path())
+        .expect("listed")
+        .map(|it| it.expect("an entry").path());
+    paths
+        .filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == EXTENSION)
+        })
+        .count()
 }
 
 #[test]
@@ -51,7 +62,11 @@ fn a_segment_is_deleted_only_when_fully_acknowledged() {
     spool.ack(3);
     assert_eq!(count_segments(&dir), 2);
     spool.ack(2);
-    assert_eq!(count_segments(&dir), 1, "record 4 is in a segment of its own");
+    assert_eq!(
+        count_segments(&dir),
+        1,
+        "record 4 is in a segment of its own"
+    );
     drop(spool);
     assert_eq!(load_all(&mut open(&dir)), [4]);
 }
@@ -65,7 +80,11 @@ fn a_full_spool_evicts_and_counts_its_oldest_records() {
     assert!(spool.bytes() <= SPOOL_BYTES_MIN, "{}", spool.bytes());
     let remaining = load_all(&mut spool);
     assert_eq!(remaining, (lost + 1..=5000).collect::<Vec<_>>());
-    assert!(remaining.len() > 500, "an eviction takes an eighth at most: {}", remaining.len());
+    assert!(
+        remaining.len() > 500,
+        "an eviction takes an eighth at most: {}",
+        remaining.len()
+    );
 }
 
 #[test]
@@ -77,7 +96,13 @@ fn evicting_a_loaded_segment_reports_its_last_sequence() {
     for n in 11..=2000 {
         spool.append(&OutgoingRecord::example(n)).expect("written");
     }
-    assert_eq!(spool.take_evicted().first(), Some(&EvictedSegment { last: 10, unloaded: 0 }));
+    assert_eq!(
+        spool.take_evicted().first(),
+        Some(&EvictedSegment {
+            last: 10,
+            unloaded: 0
+        })
+    );
 }
 
 #[test]
@@ -93,7 +118,9 @@ fn in_flight_records_are_loaded_only_after_a_restart() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut spool = open(&dir);
     append(&mut spool, [20, 21]);
-    spool.save_in_flight(&[7, 9].map(OutgoingRecord::example)).expect("written");
+    spool
+        .save_in_flight(&[7, 9].map(OutgoingRecord::example))
+        .expect("written");
     append(&mut spool, [22]);
     assert_eq!(load_all(&mut spool), [20, 21, 22]);
     drop(spool);
@@ -130,7 +157,11 @@ fn a_torn_tail_is_skipped_and_a_corrupt_file_is_renamed() {
     let path = dir.path().join(file_name(1, "p.1"));
     let bytes = fs::read(&path).expect("read");
     fs::write(&path, &bytes[..bytes.len() - 1]).expect("truncated");
-    fs::write(dir.path().join("00000000000000000009.p.1.spool"), "garbage!").expect("written");
+    fs::write(
+        dir.path().join("00000000000000000009.p.1.spool"),
+        "garbage!",
+    )
+    .expect("written");
     let mut spool = open(&dir);
     assert_eq!(load_all(&mut spool), [1, 2]);
     assert!(dir.path().join("00000000000000000009.p.1.damaged").exists());
@@ -145,7 +176,9 @@ fn segments_keep_their_producer_id() {
     };
     let mut spool = open(&dir);
     for (producer_id, sequence) in [("p.1", 1), ("p.1", 2), ("p.2", 3), ("p.3", 4)] {
-        spool.append(&record_from(producer_id, sequence)).expect("written");
+        spool
+            .append(&record_from(producer_id, sequence))
+            .expect("written");
     }
     drop(spool);
     let mut spool = open(&dir);
@@ -157,5 +190,8 @@ fn segments_keep_their_producer_id() {
         .map(|record| (record.producer_id.to_string(), record.sequence))
         .collect();
     let expect = [("p.1", 1), ("p.1", 2), ("p.9", 3), ("p.3", 4)];
-    assert_eq!(loaded, expect.map(|(producer_id, sequence)| (producer_id.to_owned(), sequence)));
+    assert_eq!(
+        loaded,
+        expect.map(|(producer_id, sequence)| (producer_id.to_owned(), sequence))
+    );
 }

@@ -23,7 +23,9 @@ const INTERVAL_MS: u64 = 200;
 const GAP_MS: u64 = 4 * INTERVAL_MS;
 
 fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970");
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .expect("after 1970");
     u64::try_from(now.as_millis()).expect("before the year 500000")
 }
 
@@ -36,7 +38,12 @@ fn wait_for_each(broker: &FakeBroker, count: usize) {
 /// Waits until the broker has, for each metric, a sample that was measured after `ts`.
 fn wait_for_after(broker: &FakeBroker, ts: u64) {
     for metric in METRICS {
-        wait_until(metric, || broker.records_of(metric).pop().filter(|last| last.ts() > ts));
+        wait_until(metric, || {
+            broker
+                .records_of(metric)
+                .pop()
+                .filter(|last| last.ts() > ts)
+        });
     }
 }
 
@@ -47,7 +54,9 @@ fn wait_for_spooled(dir: &Path, count: usize) {
         let topic = format!("metrics/docker/p1/{metric}\0");
         let files = std::fs::read_dir(dir).expect("listed").flatten();
         let segments = files.filter_map(|file| std::fs::read(file.path()).ok());
-        segments.map(|bytes| String::from_utf8_lossy(&bytes).matches(&topic).count()).sum()
+        segments
+            .map(|bytes| String::from_utf8_lossy(&bytes).matches(&topic).count())
+            .sum()
     };
 
     for (metric, before) in METRICS.into_iter().zip(METRICS.map(spooled)) {
@@ -61,30 +70,67 @@ fn wait_for_spooled(dir: &Path, count: usize) {
 fn check_exactly_once(records: &[StoredRecord], processes: usize) {
     let mut sequences = BTreeMap::<&str, Vec<u64>>::new();
     for record in records {
-        sequences.entry(&record.producer).or_default().push(record.sequence);
+        sequences
+            .entry(&record.producer)
+            .or_default()
+            .push(record.sequence);
     }
-    assert_eq!(sequences.len(), processes, "each process has its own producer id");
+    assert_eq!(
+        sequences.len(),
+        processes,
+        "each process has its own producer id"
+    );
     for sequences in sequences.values_mut() {
         sequences.sort_unstable();
         let is_consecutive = sequences.windows(2).all(|pair| pair[1] == pair[0] + 1);
         assert!(is_consecutive, "a sequence is missing: {sequences:?}");
     }
-    let samples = || records.iter().filter(|record| record.topic.starts_with("metrics/"));
+    let samples = || {
+        records
+            .iter()
+            .filter(|record| record.topic.starts_with("metrics/"))
+    };
     let measured: HashSet<_> = samples().map(|r| (r.topic.clone(), r.ts())).collect();
-    assert_eq!(measured.len(), samples().count(), "a sample has two sequence numbers");
+    assert_eq!(
+        measured.len(),
+        samples().count(),
+        "a sample has two sequence numbers"
+    );
 }
 
 /// Checks that the samples of each metric are in time order, and that there is no gap between the
 /// first sample and the time `until`.
 fn check_no_gap(broker: &FakeBroker, until: u64) {
     for metric in METRICS {
-        let times: Vec<u64> = broker.records_of(metric).iter().map(StoredRecord::ts).collect();
+        let times: Vec<u64> = broker
+            .records_of(metric)
+            .iter()
+            .map(StoredRecord::ts)
+            .collect();
         for pair in times.windows(2).take_while(|pair| pair[0] < until) {
-            assert!(pair[0] < pair[1], "{metric}: {} before {}", pair[0], pair[1]);
-            assert!(pair[1] - pair[0] < GAP_MS, "{metric}: gap of {} ms", pair[1] - pair[0]);
+            assert!(
+                pair[0] < pair[1],
+                "{metric}: {} before {}",
+                pair[0],
+                pair[1]
+            );
+            assert!(
+                pair[1] - pair[0] < GAP_MS,
+                "{metric}: gap of {} ms",
+                pair[1] - pair[0]
+            );
         }
-        let last = times.iter().filter(|ts| **ts <= until).max().copied().unwrap_or(0);
-        assert!(until - last < GAP_MS, "{metric}: nothing in the last {} ms", until - last);
+        let last = times
+            .iter()
+            .filter(|ts| **ts <= until)
+            .max()
+            .copied()
+            .unwrap_or(0);
+        assert!(
+            until - last < GAP_MS,
+            "{metric}: nothing in the last {} ms",
+            until - last
+        );
     }
 }
 
@@ -95,17 +141,34 @@ fn samples_of_all_metrics_arrive_with_their_fields() {
     let _producer = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_each(&broker, 5);
     let fields: [(&str, &str, &[&str]); 4] = [
-        ("cpu", "percent", &["cpus", "limit_cpus", "limit_percent", "usage_us"]),
+        (
+            "cpu",
+            "percent",
+            &["cpus", "limit_cpus", "limit_percent", "usage_us"],
+        ),
         ("memory", "percent", &["bytes", "limit_bytes", "rss_bytes"]),
         (
             "disk",
             "bytes/s",
-            &["read_bytes_s", "written_bytes_s", "read_bytes", "written_bytes", "fs_used_percent"],
+            &[
+                "read_bytes_s",
+                "written_bytes_s",
+                "read_bytes",
+                "written_bytes",
+                "fs_used_percent",
+            ],
         ),
         (
             "network",
             "bytes/s",
-            &["rx_bytes_s", "tx_bytes_s", "rx_bytes", "tx_bytes", "rx_errors", "rx_dropped"],
+            &[
+                "rx_bytes_s",
+                "tx_bytes_s",
+                "rx_bytes",
+                "tx_bytes",
+                "rx_errors",
+                "rx_dropped",
+            ],
         ),
     ];
     for (metric, unit, names) in fields {
@@ -124,13 +187,21 @@ fn samples_of_all_metrics_arrive_with_their_fields() {
             }
         }
     }
-    let cpus = std::thread::available_parallelism().expect("processors").get();
+    let cpus = std::thread::available_parallelism()
+        .expect("processors")
+        .get();
     let cpu = broker.records_of("cpu").pop().expect("a sample").sample;
-    assert!(cpu["cpus"].as_u64().is_some_and(|n| n >= cpus as u64), "{cpu}");
+    assert!(
+        cpu["cpus"].as_u64().is_some_and(|n| n >= cpus as u64),
+        "{cpu}"
+    );
     let memory = broker.records_of("memory").pop().expect("a sample").sample;
     let share =
         memory["bytes"].as_f64().expect("bytes") / memory["limit_bytes"].as_f64().expect("limit");
-    assert!((share * 100.0 - memory["value"].as_f64().expect("percent")).abs() < 0.01, "{memory}");
+    assert!(
+        (share * 100.0 - memory["value"].as_f64().expect("percent")).abs() < 0.01,
+        "{memory}"
+    );
     check_exactly_once(&broker.records(), 1);
 }
 
@@ -141,11 +212,24 @@ fn self_usage_is_sent_too() {
     wait_until("a cost sample", || broker.records_of("cost").pop());
     producer.signal(Signal::SIGTERM);
     producer.wait();
-    let cost = broker.records_of("cost").pop().expect("a cost sample").sample;
+    let cost = broker
+        .records_of("cost")
+        .pop()
+        .expect("a cost sample")
+        .sample;
     assert_eq!(cost["unit"], "percent");
-    assert!(cost["value"].as_f64().is_some_and(|value| value < 100.0), "{cost}");
-    assert!(cost["bytes"].as_u64().is_some_and(|bytes| bytes > 1 << 20), "{cost}");
-    assert_eq!((&cost["containers"], &cost["dropped"]), (&0.into(), &0.into()));
+    assert!(
+        cost["value"].as_f64().is_some_and(|value| value < 100.0),
+        "{cost}"
+    );
+    assert!(
+        cost["bytes"].as_u64().is_some_and(|bytes| bytes > 1 << 20),
+        "{cost}"
+    );
+    assert_eq!(
+        (&cost["containers"], &cost["dropped"]),
+        (&0.into(), &0.into())
+    );
 }
 
 #[test]
@@ -170,7 +254,10 @@ fn a_busy_cpu_is_measured() {
         let percent = pair[1].sample["value"].as_f64().expect("a number");
         measured_ms += percent / 100.0 * (pair[1].ts() - pair[0].ts()) as f64;
     }
-    assert!(measured_ms > 250.0, "500 ms of CPU time were used, {measured_ms} were measured");
+    assert!(
+        measured_ms > 250.0,
+        "500 ms of CPU time were used, {measured_ms} were measured"
+    );
 }
 
 #[test]
@@ -181,14 +268,22 @@ fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
     wait_for_each(&broker, 1);
     let connected = now_ms();
     wait_for_after(&broker, connected + 2 * INTERVAL_MS);
-    assert!(broker.records().iter().all(|record| record.ts() <= connected || !record.is_late()));
+    assert!(
+        broker
+            .records()
+            .iter()
+            .all(|record| record.ts() <= connected || !record.is_late())
+    );
     broker.stop();
     let gap_from = now_ms();
     wait_for_spooled(dir.path(), 20);
     let gap_until = now_ms();
     broker.restart();
     let caught_up = wait_until("a sample that is not late", || {
-        broker.records_of("cpu").pop().filter(|last| last.ts() > gap_until && !last.is_late())
+        broker
+            .records_of("cpu")
+            .pop()
+            .filter(|last| last.ts() > gap_until && !last.is_late())
     })
     .ts();
     wait_for_after(&broker, caught_up + 5 * INTERVAL_MS);
@@ -197,20 +292,47 @@ fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
     // The first samples after the broker stopped are not checked. They may have been sent before the producer noticed
     // that the connection was lost, and are then not marked as late.
     let gap = gap_from + INTERVAL_MS..gap_until;
-    let outage_records: Vec<_> =
-        broker.records().into_iter().filter(|r| gap.contains(&r.ts())).collect();
-    assert!(outage_records.len() > 60, "{} samples", outage_records.len());
+    let outage_records: Vec<_> = broker
+        .records()
+        .into_iter()
+        .filter(|r| gap.contains(&r.ts()))
+        .collect();
+    assert!(
+        outage_records.len() > 60,
+        "{} samples",
+        outage_records.len()
+    );
     assert!(outage_records.iter().all(StoredRecord::is_late));
-    let after: Vec<_> = broker.records().into_iter().filter(|r| r.ts() > caught_up).collect();
-    assert!(after.iter().all(|record| !record.is_late()), "no longer late");
+    let after: Vec<_> = broker
+        .records()
+        .into_iter()
+        .filter(|r| r.ts() > caught_up)
+        .collect();
+    assert!(
+        after.iter().all(|record| !record.is_late()),
+        "no longer late"
+    );
     let log = producer.log();
-    for line in ["connected to", "no broker is", "connected again to", "late samples to send"] {
+    for line in [
+        "connected to",
+        "no broker is",
+        "connected again to",
+        "late samples to send",
+    ] {
         assert_eq!(log.matches(line).count(), 1, "{line}: {log}");
     }
     let spooled = std::fs::read_dir(dir.path()).expect("listed");
-    let names: Vec<_> = spooled.map(|entry| entry.expect("an entry").file_name()).collect();
-    assert!(names.iter().all(|name| name != "spool"), "all records were acknowledged: {names:?}");
-    assert!(!names.iter().any(|n| Path::new(n).extension().is_some()), "{names:?}");
+    let names: Vec<_> = spooled
+        .map(|entry| entry.expect("an entry").file_name())
+        .collect();
+    assert!(
+        names.iter().all(|name| name != "spool"),
+        "all records were acknowledged: {names:?}"
+    );
+    assert!(
+        !names.iter().any(|n| Path::new(n).extension().is_some()),
+        "{names:?}"
+    );
 }
 
 #[test]
@@ -236,10 +358,21 @@ fn a_producer_killed_in_an_outage_loses_nothing_it_had_spooled() {
     check_no_gap(&broker, killed);
     for metric in METRICS {
         let records = broker.records_of(metric);
-        assert!(records.iter().filter(|r| r.ts() < killed).count() >= 7, "{metric}: {records:?}");
-        let second = records.iter().filter(|r| (restarted..third_from).contains(&r.ts())).count();
+        assert!(
+            records.iter().filter(|r| r.ts() < killed).count() >= 7,
+            "{metric}: {records:?}"
+        );
+        let second = records
+            .iter()
+            .filter(|r| (restarted..third_from).contains(&r.ts()))
+            .count();
         assert!(second >= 7, "{metric}: {second}");
-        assert!(records.iter().filter(|r| r.ts() < third_from).all(StoredRecord::is_late));
+        assert!(
+            records
+                .iter()
+                .filter(|r| r.ts() < third_from)
+                .all(StoredRecord::is_late)
+        );
         assert!(records.is_sorted_by_key(StoredRecord::ts), "{metric}");
     }
     assert_eq!(broker.lock().below_window, 0);
@@ -252,9 +385,13 @@ fn lost_acks_cause_no_duplicates_across_a_restart() {
     wait_for_each(&broker, 2);
     broker.lock().stop_acking_after = Some(0);
     let acknowledged = broker.records().len();
-    wait_until("unacknowledged samples", || broker.records().len() >= acknowledged + 16);
+    wait_until("unacknowledged samples", || {
+        broker.records().len() >= acknowledged + 16
+    });
     broker.stop();
-    wait_until("the disconnect", || first.log().contains("no broker is available"));
+    wait_until("the disconnect", || {
+        first.log().contains("no broker is available")
+    });
     wait_for_spooled(dir.path(), 5);
     let killed = now_ms();
     first.kill();
@@ -262,7 +399,10 @@ fn lost_acks_cause_no_duplicates_across_a_restart() {
     let _second = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_after(&broker, killed + 2000);
     let duplicates = broker.lock().duplicates;
-    assert!(duplicates >= 16, "unacknowledged records are sent again: {duplicates}");
+    assert!(
+        duplicates >= 16,
+        "unacknowledged records are sent again: {duplicates}"
+    );
     check_exactly_once(&broker.records(), 2);
     check_no_gap(&broker, killed);
     assert_eq!(broker.lock().below_window, 0);
@@ -275,10 +415,17 @@ fn the_last_samples_are_sent_or_spooled_at_shutdown() {
     wait_for_each(&broker, 2);
     broker.lock().stop_acking_after = Some(0);
     let acknowledged = broker.records().len();
-    wait_until("unacknowledged samples", || broker.records().len() >= acknowledged + 8);
+    wait_until("unacknowledged samples", || {
+        broker.records().len() >= acknowledged + 8
+    });
     first.signal(Signal::SIGTERM);
     assert_eq!(first.wait().code(), Some(0));
-    let ended = broker.records().iter().map(StoredRecord::ts).max().expect("samples");
+    let ended = broker
+        .records()
+        .iter()
+        .map(StoredRecord::ts)
+        .max()
+        .expect("samples");
     broker.stop();
     broker.restart();
     let _second = ProducerProcess::start(&broker.name(), dir.path());
@@ -296,7 +443,13 @@ fn without_a_spool_a_short_outage_is_buffered_in_memory() {
     let broker = FakeBroker::start_ordered();
     let producer = ProducerProcess::start(&broker.name(), &file.join("spool"));
     wait_for_each(&broker, 2);
-    assert_eq!(producer.log().matches("specify a writable directory").count(), 1);
+    assert_eq!(
+        producer
+            .log()
+            .matches("specify a writable directory")
+            .count(),
+        1
+    );
     broker.stop();
     let gap_from = now_ms();
     wait_until("the end of the gap", || now_ms() >= gap_from + 1000);
@@ -316,7 +469,9 @@ fn a_long_backlog_is_sent_once_in_order_despite_crashes() {
     for limit in [5_000, 12_000] {
         let mut producer = ProducerProcess::start(&broker.name(), dir.path());
         broker.lock().stop_acking_after = Some(limit);
-        wait_until("a part of the backlog", || broker.lock().partitions[0].len() >= limit);
+        wait_until("a part of the backlog", || {
+            broker.lock().partitions[0].len() >= limit
+        });
         producer.kill();
         broker.stop();
         broker.restart();
@@ -324,7 +479,10 @@ fn a_long_backlog_is_sent_once_in_order_despite_crashes() {
     let _producer = ProducerProcess::start(&broker.name(), dir.path());
     let started = now_ms();
     wait_for_after(&broker, started);
-    assert!(broker.lock().duplicates > 0, "unacknowledged records are sent again");
+    assert!(
+        broker.lock().duplicates > 0,
+        "unacknowledged records are sent again"
+    );
     assert_eq!(broker.lock().below_window, 0);
     check_spooled(&broker, SPOOLED);
 }
@@ -348,16 +506,21 @@ fn write_spool(dir: &Path, records: usize) {
 /// Checks that the records that [`write_spool`] wrote have arrived, once and in order.
 fn check_spooled(broker: &FakeBroker, records: usize) {
     let cpu = broker.records_of("cpu");
-    let spooled: Vec<u64> =
-        cpu.iter().map(StoredRecord::ts).take_while(|ts| *ts <= 20_000).collect();
+    let spooled: Vec<u64> = cpu
+        .iter()
+        .map(StoredRecord::ts)
+        .take_while(|ts| *ts <= 20_000)
+        .collect();
     assert_eq!(spooled, (1..=records as u64).collect::<Vec<_>>());
 }
 
 #[test]
 fn a_spool_of_another_version_is_refused_and_left_unchanged() {
     let containers = r#"{"aaaa":{"name":"web","started_ms":1,"on_purpose":true}}"#;
-    for (name, content) in [("00000000000000000001.spool", "AKSPOOL1"), ("containers", containers)]
-    {
+    for (name, content) in [
+        ("00000000000000000001.spool", "AKSPOOL1"),
+        ("containers", containers),
+    ] {
         let (dir, broker) = dir_and_broker();
         let path = dir.path().join(name);
         std::fs::write(&path, content).expect("written");
@@ -379,8 +542,15 @@ fn producers_with_the_same_name_lose_no_records() {
     let second = ProducerProcess::start(&broker.name(), &dir.path().join("2"));
     let started = now_ms();
     wait_until("both", || {
-        let after = broker.records_of("cpu").into_iter().filter(|record| record.ts() > started);
-        after.map(|record| record.producer).collect::<HashSet<_>>().len() == 2
+        let after = broker
+            .records_of("cpu")
+            .into_iter()
+            .filter(|record| record.ts() > started);
+        after
+            .map(|record| record.producer)
+            .collect::<HashSet<_>>()
+            .len()
+            == 2
     });
     wait_for_after(&broker, started + 1000);
     assert_eq!(broker.lock().below_window, 0);
@@ -421,8 +591,17 @@ fn records_rejected_for_a_duplicate_id_are_resent_under_a_new_one() {
     broker.lock().highest.insert("p1".to_owned(), u64::MAX);
     let producer = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_after(&broker, now_ms());
-    assert!(broker.lock().below_window > 0, "the broker rejected some records");
-    assert_eq!(producer.log().matches("producer id 'p1' is used by another producer").count(), 1);
+    assert!(
+        broker.lock().below_window > 0,
+        "the broker rejected some records"
+    );
+    assert_eq!(
+        producer
+            .log()
+            .matches("producer id 'p1' is used by another producer")
+            .count(),
+        1
+    );
     check_spooled(&broker, SPOOLED);
     check_exactly_once(&broker.records(), 2);
 }

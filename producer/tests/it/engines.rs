@@ -36,7 +36,11 @@ impl Fixture {
     fn new(version: Value) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let engine = FakeEngine::start(dir.path(), version);
-        Self { engine, broker: FakeBroker::start_ordered(), dir }
+        Self {
+            engine,
+            broker: FakeBroker::start_ordered(),
+            dir,
+        }
     }
 
     /// Starts Docker 29 with a container `web`, and waits for the first sample of the container.
@@ -55,14 +59,19 @@ impl Fixture {
 
     fn watch(&self, flags: &[&str]) -> ProducerProcess {
         let host = format!("--docker-host={}", self.engine.host());
-        let flags: Vec<&str> = [host.as_str()].into_iter().chain(flags.iter().copied()).collect();
+        let flags: Vec<&str> = [host.as_str()]
+            .into_iter()
+            .chain(flags.iter().copied())
+            .collect();
         ProducerProcess::start_with(&self.broker.name(), &self.dir.path().join("spool"), &flags)
     }
 
     fn wait_for(&self, topic: &str, matches: impl Fn(&Value) -> bool) -> Value {
         wait_until(topic, || {
             let records = self.broker.records_in(topic).into_iter();
-            records.map(|record| record.sample).find(|sample| matches(sample))
+            records
+                .map(|record| record.sample)
+                .find(|sample| matches(sample))
         })
     }
 
@@ -82,7 +91,11 @@ impl Fixture {
 
 /// Waits until the producer notices that the container engine has stopped.
 fn wait_for_disconnect(producer: &ProducerProcess) {
-    wait_until("the disconnect", || producer.log().contains("the container engine is unavailable"));
+    wait_until("the disconnect", || {
+        producer
+            .log()
+            .contains("the container engine is unavailable")
+    });
 }
 
 fn exited(code: i64) -> Value {
@@ -102,7 +115,10 @@ fn each_engine_gets_only_get_requests_in_a_supported_version() {
     ] {
         let (fixture, producer) = Fixture::watching_web(version, &[]);
         let requests = fixture.engine.requests();
-        assert!(requests.contains(&"GET /version".to_owned()), "{requests:?}");
+        assert!(
+            requests.contains(&"GET /version".to_owned()),
+            "{requests:?}"
+        );
         for request in requests.iter().filter(|request| *request != "GET /version") {
             assert!(request.starts_with(&format!("GET {path}")), "{request}");
         }
@@ -116,7 +132,9 @@ fn each_engine_gets_only_get_requests_in_a_supported_version() {
 fn container_logs_are_not_requested_when_disabled() {
     let (fixture, _producer) = Fixture::watching_web(podman(), &["--container-output=false"]);
     fixture.engine.put(ID, "web", json!({"State": exited(3)}));
-    fixture.engine.emit("died", ID, NANOS, json!({"containerExitCode": "3"}));
+    fixture
+        .engine
+        .emit("died", ID, NANOS, json!({"containerExitCode": "3"}));
     fixture.wait_for_event("die");
     let is_logs_request = |request: &String| request.contains("/logs");
     assert!(!fixture.engine.requests().iter().any(is_logs_request));
@@ -126,16 +144,28 @@ fn container_logs_are_not_requested_when_disabled() {
 fn a_podman_exit_is_reported_and_its_nulls_are_parsed() {
     let fixture = Fixture::new(podman());
     let config = json!({"Image": "docker.io/library/nginx:1", "Labels": null});
-    fixture.engine.put(ID, "web", json!({"Config": config, "HostConfig": null}));
+    fixture
+        .engine
+        .put(ID, "web", json!({"Config": config, "HostConfig": null}));
     let _producer = fixture.watch(&[]);
-    fixture.wait_for("metrics/docker/p1/web/state", |state| state["health"] == "none");
-    fixture.engine.put(ID, "web", json!({"Config": config, "State": exited(3)}));
-    fixture.engine.set_body(&format!("/containers/{ID}/logs"), frames(&["no such file"]));
-    fixture.engine.emit("died", ID, NANOS, json!({"containerExitCode": "3"}));
+    fixture.wait_for("metrics/docker/p1/web/state", |state| {
+        state["health"] == "none"
+    });
+    fixture
+        .engine
+        .put(ID, "web", json!({"Config": config, "State": exited(3)}));
+    fixture
+        .engine
+        .set_body(&format!("/containers/{ID}/logs"), frames(&["no such file"]));
+    fixture
+        .engine
+        .emit("died", ID, NANOS, json!({"containerExitCode": "3"}));
     let die = fixture.wait_for_event("die");
     assert_eq!((&die["exit_code"], &die["failed"]), (&3.into(), &1.into()));
     assert_eq!(die["last_output"], "no such file");
-    fixture.wait_for("metrics/docker/p1/web/state", |state| state["state"] == "exited");
+    fixture.wait_for("metrics/docker/p1/web/state", |state| {
+        state["state"] == "exited"
+    });
     fixture.engine.remove(ID);
     fixture.engine.emit("remove", ID, NANOS + 1, json!({}));
     fixture.wait_for("info/docker/p1/web", |info| info["value"] == 0);
@@ -143,22 +173,41 @@ fn a_podman_exit_is_reported_and_its_nulls_are_parsed() {
 
 #[test]
 fn the_last_output_of_a_run_is_read_with_and_without_frames() {
-    let pieces = ["starting\n", "\u{1b}[31mfatal:\u{1b}[0m no such\tfile\r\n", "\n"];
+    let pieces = [
+        "starting\n",
+        "\u{1b}[31mfatal:\u{1b}[0m no such\tfile\r\n",
+        "\n",
+    ];
     for (tty, body, expected) in [
         (false, frames(&pieces), "starting\nfatal: no such file"),
-        (true, pieces.concat().into_bytes(), "starting\nfatal: no such file"),
+        (
+            true,
+            pieces.concat().into_bytes(),
+            "starting\nfatal: no such file",
+        ),
         (false, frames(&["cut off"])[..12].to_vec(), "cut"),
     ] {
         let (fixture, _producer) = Fixture::with_web_container();
-        fixture.engine.put(ID, "web", json!({"State": exited(3), "Config": {"Tty": tty}}));
-        fixture.engine.set_body(&format!("/containers/{ID}/logs"), body);
-        fixture.engine.emit("die", ID, NANOS + 250_000_000, json!({"exitCode": "3"}));
+        fixture.engine.put(
+            ID,
+            "web",
+            json!({"State": exited(3), "Config": {"Tty": tty}}),
+        );
+        fixture
+            .engine
+            .set_body(&format!("/containers/{ID}/logs"), body);
+        fixture
+            .engine
+            .emit("die", ID, NANOS + 250_000_000, json!({"exitCode": "3"}));
         let die = fixture.wait_for_event("die");
         assert_eq!(die["last_output"], expected);
         let requests = fixture.engine.requests();
         // The range begins a second before the start of the container.
         let range = "&since=1795656035.466&until=4000000000.250999999&";
-        assert!(requests.iter().any(|request| request.contains(range)), "{requests:?}");
+        assert!(
+            requests.iter().any(|request| request.contains(range)),
+            "{requests:?}"
+        );
     }
 }
 
@@ -167,11 +216,17 @@ fn the_last_output_of_a_run_is_read_with_and_without_frames() {
 #[test]
 fn the_last_output_is_read_although_the_container_has_an_unknown_state() {
     let (fixture, _producer) = Fixture::watching_web(podman(), &[]);
-    fixture.engine.set_body(&format!("/containers/{ID}/logs"), frames(&["no such file"]));
+    fixture
+        .engine
+        .set_body(&format!("/containers/{ID}/logs"), frames(&["no such file"]));
     // The list is left as it is, so that only the event makes the producer inspect the container.
     let restarting = json!({"Id": ID, "Name": "/web", "State": {"Status": "initialized"}});
-    fixture.engine.set_response(&format!("/containers/{ID}/json"), restarting);
-    fixture.engine.emit("died", ID, NANOS, json!({"exitCode": "3"}));
+    fixture
+        .engine
+        .set_response(&format!("/containers/{ID}/json"), restarting);
+    fixture
+        .engine
+        .emit("died", ID, NANOS, json!({"exitCode": "3"}));
     let die = fixture.wait_for_event("die");
     assert_eq!(die["last_output"], "no such file");
 }
@@ -180,9 +235,18 @@ fn the_last_output_is_read_although_the_container_has_an_unknown_state() {
 fn events_are_requested_with_a_filter_before_the_list() {
     let (fixture, _producer) = Fixture::with_web_container();
     let requests = fixture.engine.requests();
-    assert!(requests[1].starts_with("GET /v1.52/events?filters=%7B%22"), "{requests:?}");
-    assert!(requests[1].contains("%22type%22%3A%5B%22container%22%5D"), "{requests:?}");
-    assert!(requests[2].starts_with("GET /v1.52/containers/json?all=true"), "{requests:?}");
+    assert!(
+        requests[1].starts_with("GET /v1.52/events?filters=%7B%22"),
+        "{requests:?}"
+    );
+    assert!(
+        requests[1].contains("%22type%22%3A%5B%22container%22%5D"),
+        "{requests:?}"
+    );
+    assert!(
+        requests[2].starts_with("GET /v1.52/containers/json?all=true"),
+        "{requests:?}"
+    );
 }
 
 #[test]
@@ -191,14 +255,24 @@ fn values_outside_the_api_specification_do_not_hide_containers() {
     let host_config = json!({"Isolation": "Default", "RestartPolicy": {"Name": "never"},
         "Mounts": [{"Consistency": 1}], "BlkioWeight": -1});
     let state = json!({"Status": "running", "Health": {"Status": "reset"}});
-    fixture.engine.put(ID, "web", json!({"HostConfig": host_config, "State": state}));
-    fixture.engine.put("aaaa", "odd", json!({"State": {"Status": "initialized"}}));
+    fixture.engine.put(
+        ID,
+        "web",
+        json!({"HostConfig": host_config, "State": state}),
+    );
+    fixture
+        .engine
+        .put("aaaa", "odd", json!({"State": {"Status": "initialized"}}));
     let list = json!([{"Id": ID, "Names": null, "Labels": null, "Health": {"Status": "reset"}},
         {"Id": "aaaa", "State": "initialized", "Ports": [{"PrivatePort": 80, "Type": "0"}, {}]}]);
     fixture.engine.set_response("/containers/json", list);
     let _producer = fixture.watch(&[]);
-    fixture.wait_for("metrics/docker/p1/web/state", |state| state["state"] == "running");
-    fixture.wait_for("metrics/docker/p1/odd/state", |state| state["state"] == "unknown");
+    fixture.wait_for("metrics/docker/p1/web/state", |state| {
+        state["state"] == "running"
+    });
+    fixture.wait_for("metrics/docker/p1/odd/state", |state| {
+        state["state"] == "unknown"
+    });
 }
 
 #[test]
@@ -206,7 +280,9 @@ fn the_size_of_a_response_and_of_each_event_is_limited() {
     let fixture = Fixture::new(docker_29());
     fixture.engine.put(ID, "web", json!({}));
     fixture.engine.put("aaaa", "huge", json!({}));
-    fixture.engine.set_body("/containers/aaaa/json", vec![b' '; 17 << 20]);
+    fixture
+        .engine
+        .set_body("/containers/aaaa/json", vec![b' '; 17 << 20]);
     let producer = fixture.watch(&[]);
     let wait_for_log = |text| wait_until(text, || producer.log().contains(text));
     wait_for_log("invalid response to /containers/aaaa/json: it is too long");
@@ -214,7 +290,9 @@ fn the_size_of_a_response_and_of_each_event_is_limited() {
     fixture.wait_for("metrics/docker/p1/web/state", |_| true);
     let emit_oom = |seconds: u64, bytes| {
         let attributes = json!({"label": "x".repeat(bytes)});
-        fixture.engine.emit("oom", ID, NANOS + seconds * 1_000_000_000, attributes);
+        fixture
+            .engine
+            .emit("oom", ID, NANOS + seconds * 1_000_000_000, attributes);
     };
     // Together these events exceed the limit, which applies to each one.
     for seconds in 0..4 {
@@ -223,7 +301,13 @@ fn the_size_of_a_response_and_of_each_event_is_limited() {
             event["ts"] == (4_000_000_000 + seconds) * 1000
         });
     }
-    assert!(!producer.log().contains("the container engine is unavailable"), "{}", producer.log());
+    assert!(
+        !producer
+            .log()
+            .contains("the container engine is unavailable"),
+        "{}",
+        producer.log()
+    );
     emit_oom(4, 2 << 20);
     wait_for_log("invalid response to /events: it is too long");
 }
@@ -231,9 +315,12 @@ fn the_size_of_a_response_and_of_each_event_is_limited() {
 /// Finds the first `die` event and the first state sample that have `exit_code`. Returns the field
 /// `failed` of each.
 fn failure(fixture: &Fixture, exit_code: i64) -> (Value, Value) {
-    let die = fixture.wait_for("events/docker/p1/web", |event| event["exit_code"] == exit_code);
-    let state =
-        fixture.wait_for("metrics/docker/p1/web/state", |state| state["exit_code"] == exit_code);
+    let die = fixture.wait_for("events/docker/p1/web", |event| {
+        event["exit_code"] == exit_code
+    });
+    let state = fixture.wait_for("metrics/docker/p1/web/state", |state| {
+        state["exit_code"] == exit_code
+    });
     (die["failed"].clone(), state["failed"].clone())
 }
 
@@ -281,8 +368,14 @@ fn an_exit_before_startup_is_classified_by_past_events() {
 fn a_podman_stop_without_an_event_is_no_failure() {
     let (fixture, producer) = Fixture::watching_web(podman(), &[]);
     let inspect_path = format!("/containers/{ID}/json");
-    let inspect_count =
-        || fixture.engine.requests().iter().filter(|r| r.ends_with(&inspect_path)).count();
+    let inspect_count = || {
+        fixture
+            .engine
+            .requests()
+            .iter()
+            .filter(|r| r.ends_with(&inspect_path))
+            .count()
+    };
     let before = inspect_count();
     let started = "2026-11-26T01:20:36.466780314Z";
     let stopping = json!({"Status": "stopping", "Pid": 0, "StartedAt": started});
@@ -290,8 +383,15 @@ fn a_podman_stop_without_an_event_is_no_failure() {
     wait_until("an inspect request", || inspect_count() > before);
     fixture.wait_for_more("metrics/docker/p1/web/state", 1);
     fixture.engine.put(ID, "web", json!({"State": exited(137)}));
-    fixture.engine.emit("died", ID, NANOS, json!({"exitCode": "137"}));
-    assert_eq!(failure(&fixture, 137), (0.into(), 0.into()), "{}", producer.log());
+    fixture
+        .engine
+        .emit("died", ID, NANOS, json!({"exitCode": "137"}));
+    assert_eq!(
+        failure(&fixture, 137),
+        (0.into(), 0.into()),
+        "{}",
+        producer.log()
+    );
 }
 
 #[test]
@@ -299,15 +399,21 @@ fn health_is_reported_when_it_changes() {
     let fixture = Fixture::new(docker_29());
     fixture.engine.put(ID, "web", json!({}));
     let _producer = fixture.watch(&[]);
-    fixture.wait_for("metrics/docker/p1/web/state", |state| state["health"] == "none");
+    fixture.wait_for("metrics/docker/p1/web/state", |state| {
+        state["health"] == "none"
+    });
     let state = json!({"Status": "running", "Pid": 0, "StartedAt": "2026-11-26T01:20:36.466780314Z",
         "Health": {"Status": "unhealthy"}});
     fixture.engine.put(ID, "web", json!({"State": state}));
-    fixture.engine.emit("health_status: unhealthy", ID, NANOS, json!({}));
+    fixture
+        .engine
+        .emit("health_status: unhealthy", ID, NANOS, json!({}));
     let health = fixture.wait_for_event("health");
     assert_eq!(health["health"], "unhealthy");
     assert!(health["last_cpu"].is_array(), "{health}");
-    fixture.wait_for("metrics/docker/p1/web/state", |state| state["health"] == "unhealthy");
+    fixture.wait_for("metrics/docker/p1/web/state", |state| {
+        state["health"] == "unhealthy"
+    });
 }
 
 #[test]
@@ -321,7 +427,10 @@ fn a_remote_engine_is_queried_for_stats() {
     );
     let _producer = fixture.watch(&[]);
     let memory = fixture.wait_for("metrics/docker/p1/far/memory", |_| true);
-    assert_eq!((&memory["value"], &memory["bytes"]), (&20.into(), &200.into()));
+    assert_eq!(
+        (&memory["value"], &memory["bytes"]),
+        (&20.into(), &200.into())
+    );
     let info = fixture.wait_for("info/docker/p1/far", |_| true);
     assert_eq!(info["source"], "engine");
 }
@@ -332,18 +441,36 @@ fn after_an_engine_restart_the_watcher_reconnects_and_lists_again() {
     fixture.engine.stop();
     wait_for_disconnect(&producer);
     let own = fixture.broker.records_of("cpu").len();
-    wait_until("own samples", || fixture.broker.records_of("cpu").len() > own + 5);
+    wait_until("own samples", || {
+        fixture.broker.records_of("cpu").len() > own + 5
+    });
     fixture.engine.remove(ID);
     fixture.engine.put("ffff", "new", json!({}));
     fixture.engine.restart();
     fixture.wait_for("metrics/docker/p1/new/state", |_| true);
     fixture.wait_for("info/docker/p1/web", |info| info["value"] == 0);
-    let last = fixture.broker.records_in("metrics/docker/p1/web/state").len();
+    let last = fixture
+        .broker
+        .records_in("metrics/docker/p1/web/state")
+        .len();
     fixture.wait_for_more("metrics/docker/p1/new/state", 3);
-    let count = fixture.broker.records_in("metrics/docker/p1/web/state").len();
+    let count = fixture
+        .broker
+        .records_in("metrics/docker/p1/web/state")
+        .len();
     assert_eq!(count, last, "no new sample");
-    assert_eq!(producer.log().matches("the container engine is unavailable").count(), 1);
-    assert!(producer.log().matches("watching 1 containers").count() == 2, "{}", producer.log());
+    assert_eq!(
+        producer
+            .log()
+            .matches("the container engine is unavailable")
+            .count(),
+        1
+    );
+    assert!(
+        producer.log().matches("watching 1 containers").count() == 2,
+        "{}",
+        producer.log()
+    );
 }
 
 #[test]
@@ -359,13 +486,24 @@ fn events_during_a_disconnect_are_reported_once() {
     fixture.engine.replay(&[&oom, &die]);
     fixture.engine.restart();
     let die = fixture.wait_for_event("die");
-    assert_eq!((&die["exit_code"], &die["oom_killed"]), (&137.into(), &1.into()));
-    fixture.wait_for("metrics/docker/p1/web/state", |state| state["state"] == "exited");
-    let since =
-        fixture.engine.requests().into_iter().filter(|r| r.contains("since=4000000000.000000000"));
+    assert_eq!(
+        (&die["exit_code"], &die["oom_killed"]),
+        (&137.into(), &1.into())
+    );
+    fixture.wait_for("metrics/docker/p1/web/state", |state| {
+        state["state"] == "exited"
+    });
+    let since = fixture
+        .engine
+        .requests()
+        .into_iter()
+        .filter(|r| r.contains("since=4000000000.000000000"));
     assert_eq!(since.count(), 1);
     let records = fixture.broker.records_in("events/docker/p1/web");
-    let events: Vec<Value> = records.iter().map(|record| record.sample["event"].clone()).collect();
+    let events: Vec<Value> = records
+        .iter()
+        .map(|record| record.sample["event"].clone())
+        .collect();
     assert_eq!(events, ["oom", "die"]);
 }
 
@@ -378,7 +516,13 @@ fn a_late_socket_is_found_and_its_absence_is_logged_once() {
     wait_for_disconnect(&producer);
     fixture.engine.restart();
     fixture.wait_for("metrics/docker/p1/web/state", |_| true);
-    assert_eq!(producer.log().matches("the container engine is unavailable").count(), 1);
+    assert_eq!(
+        producer
+            .log()
+            .matches("the container engine is unavailable")
+            .count(),
+        1
+    );
 }
 
 #[test]
@@ -387,17 +531,34 @@ fn include_and_exclude_select_containers() {
     fixture.engine.put("aaaa", "web-1", json!({}));
     fixture.engine.put("bbbb", "db", json!({}));
     let labels = |labels: Value| json!({"Config": {"Image": "nginx:1", "Labels": labels}});
-    fixture.engine.put("cccc", "web-2", labels(json!({"tier": "test"})));
-    fixture.engine.put("dddd", "web-3", labels(json!({"aklight.enable": "false"})));
+    fixture
+        .engine
+        .put("cccc", "web-2", labels(json!({"tier": "test"})));
+    fixture
+        .engine
+        .put("dddd", "web-3", labels(json!({"aklight.enable": "false"})));
     let flags = ["--include=web-*", "--exclude=label=tier=test"];
     let producer = fixture.watch(&flags);
-    wait_until("samples", || fixture.broker.records_in("metrics/docker/p1/web-1/state").len() > 3);
+    wait_until("samples", || {
+        fixture
+            .broker
+            .records_in("metrics/docker/p1/web-1/state")
+            .len()
+            > 3
+    });
     let records = fixture.broker.records();
     for name in ["db", "web-2", "web-3"] {
         let level = format!("/{name}");
-        assert!(!records.iter().any(|record| record.topic.contains(&level)), "{name}");
+        assert!(
+            !records.iter().any(|record| record.topic.contains(&level)),
+            "{name}"
+        );
     }
-    assert!(producer.log().contains("watching 1 containers"), "{}", producer.log());
+    assert!(
+        producer.log().contains("watching 1 containers"),
+        "{}",
+        producer.log()
+    );
 }
 
 #[test]
@@ -406,7 +567,9 @@ fn a_killed_docker_collector_is_restarted() {
     let before = wait_until("the collector", || producer.collector("docker_collector"));
     crate::support::send(before, nix::sys::signal::Signal::SIGKILL);
     let after = wait_until("a new collector", || {
-        producer.collector("docker_collector").filter(|pid| *pid != before)
+        producer
+            .collector("docker_collector")
+            .filter(|pid| *pid != before)
     });
     assert!(crate::support::is_alive(after));
     let threads = std::fs::read_to_string(format!("/proc/{after}/status")).expect("status");
@@ -420,7 +583,11 @@ fn an_unsupported_engine_address_is_rejected_with_a_hint() {
     let flags = ["--docker-host=ssh://somewhere"];
     let mut producer = ProducerProcess::start_with("127.0.0.1:1", dir.path(), &flags);
     assert_eq!(producer.wait().code(), Some(2));
-    assert!(producer.log().contains("unix:///PATH or tcp://HOST:PORT"), "{}", producer.log());
+    assert!(
+        producer.log().contains("unix:///PATH or tcp://HOST:PORT"),
+        "{}",
+        producer.log()
+    );
 }
 
 #[test]
@@ -429,21 +596,37 @@ fn a_container_that_cannot_be_inspected_is_skipped() {
     fixture.engine.put("aaaa", "broken", json!({}));
     fixture.engine.fail("/containers/aaaa/json");
     fixture.engine.put("bbbb", "odd", json!({}));
-    fixture.engine.set_response("/containers/bbbb/stats", json!({"cpu_stats": "what"}));
-    fixture.engine.put(ID, "web", json!({}));
     fixture
         .engine
-        .set_response(&format!("/containers/{ID}/stats"), json!({"memory_stats": {"usage": 3}}));
+        .set_response("/containers/bbbb/stats", json!({"cpu_stats": "what"}));
+    fixture.engine.put(ID, "web", json!({}));
+    fixture.engine.set_response(
+        &format!("/containers/{ID}/stats"),
+        json!({"memory_stats": {"usage": 3}}),
+    );
     let producer = fixture.watch(&[]);
-    wait_until("samples", || fixture.broker.records_in("metrics/docker/p1/web/memory").len() > 3);
+    wait_until("samples", || {
+        fixture
+            .broker
+            .records_in("metrics/docker/p1/web/memory")
+            .len()
+            > 3
+    });
     fixture.wait_for("metrics/docker/p1/odd/state", |_| true);
     // Although requests about one container fail, the events of the other containers are reported.
-    fixture.engine.emit("die", "aaaa", NANOS, json!({"exitCode": "1"}));
+    fixture
+        .engine
+        .emit("die", "aaaa", NANOS, json!({"exitCode": "1"}));
     fixture.engine.put(ID, "web", json!({"State": exited(3)}));
-    fixture.engine.emit("die", ID, NANOS + 1, json!({"exitCode": "3"}));
+    fixture
+        .engine
+        .emit("die", ID, NANOS + 1, json!({"exitCode": "3"}));
     fixture.wait_for_event("die");
     let log = producer.log();
-    assert!(!log.contains("the container engine is unavailable"), "{log}");
+    assert!(
+        !log.contains("the container engine is unavailable"),
+        "{log}"
+    );
     assert_eq!(log.matches("layer does not exist").count(), 1, "{log}");
     assert_eq!(log.matches("/containers/bbbb/stats").count(), 1, "{log}");
 }
@@ -459,31 +642,58 @@ fn a_hanging_container_request_blocks_no_other() {
     engine.put("bbbb", "half", json!({}));
     engine.hang("/containers/bbbb/stats");
     engine.put(ID, "web", json!({}));
-    engine.set_response(&format!("/containers/{ID}/stats"), json!({"memory_stats": {"usage": 3}}));
+    engine.set_response(
+        &format!("/containers/{ID}/stats"),
+        json!({"memory_stats": {"usage": 3}}),
+    );
     let producer = fixture.watch(&[]);
     let topic = "metrics/docker/p1/web/memory";
     let first = fixture.wait_for(topic, |_| true);
     let both_skipped = |log: &str| log.matches("a container is skipped").count() == 2;
-    assert!(!both_skipped(&producer.log()), "other containers had to wait: {}", producer.log());
+    assert!(
+        !both_skipped(&producer.log()),
+        "other containers had to wait: {}",
+        producer.log()
+    );
     // The test has made the request for the measurements of container `bbbb` (named `half`) hang. This container's
     // event is therefore delayed until the request times out. The events of other containers must not wait.
     engine.emit("die", "bbbb", NANOS, json!({"exitCode": "9"}));
     engine.emit("oom", ID, NANOS + 1, json!({}));
     fixture.wait_for_event("oom");
-    wait_until("both requests to time out", || both_skipped(&producer.log()));
+    wait_until("both requests to time out", || {
+        both_skipped(&producer.log())
+    });
     fixture.wait_for("events/docker/p1/half", |event| event["exit_code"] == 9);
-    let times: Vec<u64> = broker.records_in(topic).iter().map(|record| record.ts()).collect();
-    assert!(times.last() > first["ts"].as_u64().map(|ts| ts + 5000).as_ref(), "{times:?}");
-    let longest = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).max();
+    let times: Vec<u64> = broker
+        .records_in(topic)
+        .iter()
+        .map(|record| record.ts())
+        .collect();
+    assert!(
+        times.last() > first["ts"].as_u64().map(|ts| ts + 5000).as_ref(),
+        "{times:?}"
+    );
+    let longest = times
+        .windows(2)
+        .map(|pair| pair[1].saturating_sub(pair[0]))
+        .max();
     assert!(longest < Some(4000), "{times:?}");
-    assert!(!producer.log().contains("the container engine is unavailable"), "{}", producer.log());
+    assert!(
+        !producer
+            .log()
+            .contains("the container engine is unavailable"),
+        "{}",
+        producer.log()
+    );
 }
 
 #[test]
 fn a_container_whose_image_lost_its_tag_is_still_watched() {
     let mut fixture = Fixture::new(docker_29());
     fixture.engine.put(ID, "web", json!({}));
-    fixture.engine.put("dddd", "db", json!({"Config": {"Image": "postgres:1"}}));
+    fixture
+        .engine
+        .put("dddd", "db", json!({"Config": {"Image": "postgres:1"}}));
     let flags = ["--include=image=nginx*", "--exclude=name=tmp*"];
     let producer = fixture.watch(&flags);
     fixture.wait_for("metrics/docker/p1/web/state", |_| true);
@@ -500,10 +710,18 @@ fn a_container_whose_image_lost_its_tag_is_still_watched() {
         ]),
     );
     fixture.engine.restart();
-    wait_until("the engine", || producer.log().matches(" containers of Docker").count() == 2);
+    wait_until("the engine", || {
+        producer.log().matches(" containers of Docker").count() == 2
+    });
     fixture.wait_for_more("metrics/docker/p1/web/state", 3);
     assert_eq!(fixture.broker.records_in("events/docker/p1/web").len(), 0);
-    assert_eq!(fixture.broker.records_in("metrics/docker/p1/db/state").len(), 0);
+    assert_eq!(
+        fixture
+            .broker
+            .records_in("metrics/docker/p1/db/state")
+            .len(),
+        0
+    );
 }
 
 #[test]
@@ -516,7 +734,12 @@ fn a_container_recreated_during_a_disconnect_has_the_last_info_record() {
     fixture.engine.restart();
     fixture.wait_for("info/docker/p1/web", |info| info["id"] == "ffff");
     fixture.wait_for("info/docker/p1/web", |info| info["value"] == 0);
-    let last = fixture.broker.records_in("info/docker/p1/web").pop().expect("an info").sample;
+    let last = fixture
+        .broker
+        .records_in("info/docker/p1/web")
+        .pop()
+        .expect("an info")
+        .sample;
     assert_eq!((&last["id"], &last["value"]), (&"ffff".into(), &1.into()));
 }
 

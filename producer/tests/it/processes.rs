@@ -26,11 +26,14 @@ fn a_killed_collector_is_restarted() {
         let before = wait_until(name, || producer.collector(name));
         wait_until("a first sample", || broker.records_of(metric).pop());
         send(before, Signal::SIGKILL);
-        let after =
-            wait_until("a new collector", || producer.collector(name).filter(|pid| *pid != before));
+        let after = wait_until("a new collector", || {
+            producer.collector(name).filter(|pid| *pid != before)
+        });
         assert!(is_alive(after));
         let count_before = broker.records_of(metric).len();
-        wait_until("further samples", || broker.records_of(metric).len() > count_before + 1);
+        wait_until("further samples", || {
+            broker.records_of(metric).len() > count_before + 1
+        });
     }
 }
 
@@ -42,14 +45,20 @@ fn restarts_of_a_crash_looping_collector_are_rate_limited() {
     let mut last = 0;
     for _ in 0..4 {
         let pid = wait_until("a collector", || {
-            producer.collector("cpu_collector").filter(|pid| *pid != last)
+            producer
+                .collector("cpu_collector")
+                .filter(|pid| *pid != last)
         });
         send(pid, Signal::SIGKILL);
         last = pid;
     }
 
     // Three restarts have two delays of 800 ms between them.
-    assert!(started.elapsed() >= Duration::from_millis(1600), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() >= Duration::from_millis(1600),
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 #[test]
@@ -76,7 +85,10 @@ fn a_signal_stops_all_processes_and_sets_the_exit_code() {
         assert_eq!(producer.wait().code(), Some(code));
 
         let [cpu, memory, disk] = collectors;
-        assert!(!is_alive(cpu) && !is_alive(memory), "the parent waited for them");
+        assert!(
+            !is_alive(cpu) && !is_alive(memory),
+            "the parent waited for them"
+        );
         // The parent does not wait for this one, because a network file system can block it.
         wait_until("the disk collector exits", || !is_alive(disk));
     }
@@ -89,10 +101,14 @@ fn collectors_ignore_sigint() {
     let collectors = producer.collectors();
     // A terminal sends SIGINT to the whole process group. The test signals the child processes (collectors) first, to
     // check that they ignore the signal and keep measuring until their parent stops them.
-    collectors.into_iter().for_each(|pid| send(pid, Signal::SIGINT));
+    collectors
+        .into_iter()
+        .for_each(|pid| send(pid, Signal::SIGINT));
     for metric in ["cpu", "memory"] {
         let count_before = broker.records_of(metric).len();
-        wait_until("samples", || broker.records_of(metric).len() > count_before + 2);
+        wait_until("samples", || {
+            broker.records_of(metric).len() > count_before + 2
+        });
     }
     assert_eq!(producer.collectors(), collectors);
     producer.signal(Signal::SIGINT);
@@ -106,7 +122,9 @@ fn a_second_producer_on_the_same_spool_exits_with_a_hint() {
     let first = ProducerProcess::start("127.0.0.1:1", dir.path());
     wait_until("the lock", || dir.path().join("lock").exists());
     first.collectors();
-    wait_until("the first connection attempt", || first.log().contains("no broker"));
+    wait_until("the first connection attempt", || {
+        first.log().contains("no broker")
+    });
     let mut second = ProducerProcess::start("127.0.0.1:1", dir.path());
     assert_eq!(second.wait().code(), Some(1));
     assert!(second.log().contains("--spool-dir"), "{}", second.log());

@@ -31,8 +31,12 @@ const NOT_ACKED: u64 = u64::MAX;
 impl SentRecord {
     /// Returns the partition and the offset with which the record was acknowledged, if it was.
     pub fn acked(&self) -> Option<(PartitionId, Offset)> {
-        (self.acked_offset != NOT_ACKED)
-            .then(|| (PartitionId(u32::from(self.acked_partition)), Offset(self.acked_offset)))
+        (self.acked_offset != NOT_ACKED).then(|| {
+            (
+                PartitionId(u32::from(self.acked_partition)),
+                Offset(self.acked_offset),
+            )
+        })
     }
 }
 
@@ -75,7 +79,8 @@ impl EventHistory {
 
     /// Whether the record `id` was acknowledged with this offset.
     pub(crate) fn is_acked_at(&self, id: RecordId, partition: PartitionId, offset: Offset) -> bool {
-        self.record(id).is_some_and(|record| record.acked() == Some((partition, offset)))
+        self.record(id)
+            .is_some_and(|record| record.acked() == Some((partition, offset)))
     }
 
     /// Returns the record that was observed at an offset.
@@ -85,7 +90,9 @@ impl EventHistory {
 
     /// Returns all partitions, with the records that were observed in them.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = (PartitionId, &RecordsByOffset)> {
-        self.partitions.iter().map(|(partition, records)| (*partition, records))
+        self.partitions
+            .iter()
+            .map(|(partition, records)| (*partition, records))
     }
 
     /// Returns the lowest offset that any replica of the partition still holds at the end of the run. Earlier records
@@ -101,13 +108,23 @@ impl EventHistory {
 
     pub(crate) fn apply(&mut self, event: &Event) {
         match event {
-            Event::Sent { record, connection, key, topic, sequence } => {
+            Event::Sent {
+                record,
+                connection,
+                key,
+                topic,
+                sequence,
+            } => {
                 let position = usize::try_from(record.0).unwrap_or(usize::MAX);
                 if let Some(record) = self.records.get_mut(position) {
                     record.resent = true;
                     return;
                 }
-                debug_assert_eq!(position, self.records.len(), "records are numbered without gaps");
+                debug_assert_eq!(
+                    position,
+                    self.records.len(),
+                    "records are numbered without gaps"
+                );
                 self.counts.sent += 1;
                 self.records.push(SentRecord {
                     acked_offset: NOT_ACKED,
@@ -120,13 +137,15 @@ impl EventHistory {
                     is_idempotent: sequence.is_some(),
                 });
             }
-            Event::ProduceCompleted { record, outcome, .. } => {
-                self.record_outcome(*record, *outcome)
-            }
+            Event::ProduceCompleted {
+                record, outcome, ..
+            } => self.record_outcome(*record, *outcome),
             Event::Queue(event) => self.messages.apply(*event),
             Event::Read(_) => self.counts.read += 1,
             Event::Delivered { .. } => self.counts.delivered += 1,
-            Event::ReplicaStart { partition, start, .. } => {
+            Event::ReplicaStart {
+                partition, start, ..
+            } => {
                 let lowest = self.starts.entry(*partition).or_insert(*start);
                 *lowest = (*lowest).min(*start);
             }
@@ -150,16 +169,24 @@ impl EventHistory {
             ProduceOutcome::Refused => self.counts.refused += 1,
             ProduceOutcome::Unknown => self.counts.unknown += 1,
         }
-        let Some(record) = usize::try_from(id.0).ok().and_then(|i| self.records.get_mut(i)) else {
+        let Some(record) = usize::try_from(id.0)
+            .ok()
+            .and_then(|i| self.records.get_mut(i))
+        else {
             return;
         };
         record.refused = outcome == ProduceOutcome::Refused;
-        let ProduceOutcome::Acked(partition, offset) = outcome else { return };
+        let ProduceOutcome::Acked(partition, offset) = outcome else {
+            return;
+        };
         if record.acked_offset == NOT_ACKED {
             self.counts.acked += 1;
             record.acked_offset = offset.0;
             record.acked_partition = u16::try_from(partition.0).unwrap_or(u16::MAX);
         }
-        self.partitions.entry(partition).or_default().insert(offset, id);
+        self.partitions
+            .entry(partition)
+            .or_default()
+            .insert(offset, id);
     }
 }

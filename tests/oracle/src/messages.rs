@@ -75,23 +75,30 @@ pub(crate) struct SentMessage {
 impl SentMessage {
     /// Whether a DONE was confirmed for the message or for its dead letter.
     pub fn is_finished(&self) -> bool {
-        self.deliveries.iter().any(|delivery| delivery.acked_us.is_some())
+        self.deliveries
+            .iter()
+            .any(|delivery| delivery.acked_us.is_some())
     }
 
     /// Whether the message was received as a dead letter.
     pub fn is_dead_letter(&self) -> bool {
-        self.deliveries.iter().any(|delivery| delivery.received.is_dead_letter)
+        self.deliveries
+            .iter()
+            .any(|delivery| delivery.received.is_dead_letter)
     }
 
     /// Returns the deliveries from the message's original queue, leaving out those from the dead-letter queue.
     pub fn source_deliveries(&self) -> impl Iterator<Item = &Delivery> {
-        self.deliveries.iter().filter(|delivery| !delivery.received.is_dead_letter)
+        self.deliveries
+            .iter()
+            .filter(|delivery| !delivery.received.is_dead_letter)
     }
 
     /// Returns all pairs of deliveries, in both orders.
     pub fn pairs(&self) -> impl Iterator<Item = (&Delivery, &Delivery)> {
         let list = &self.deliveries;
-        list.iter().flat_map(move |one| list.iter().map(move |other| (one, other)))
+        list.iter()
+            .flat_map(move |one| list.iter().map(move |other| (one, other)))
     }
 }
 
@@ -119,13 +126,23 @@ impl MessageHistory {
         let timeout_us =
             (delivery.extended_us + delivery.visibility_timeout_us).saturating_sub(ROUNDING_US);
         let open_us = self.open_us.get(&delivery.connection).copied().unwrap_or(0);
-        timeout_us.min(open_us).min(delivery.nack_sent_us.unwrap_or(u64::MAX))
+        timeout_us
+            .min(open_us)
+            .min(delivery.nack_sent_us.unwrap_or(u64::MAX))
     }
 
     pub fn apply(&mut self, event: QueueClientEvent) {
         match event {
-            QueueClientEvent::Sent { message, queue, group, attempts_max } => {
-                debug_assert_eq!(message, self.counts.sent, "messages are numbered without gaps");
+            QueueClientEvent::Sent {
+                message,
+                queue,
+                group,
+                attempts_max,
+            } => {
+                debug_assert_eq!(
+                    message, self.counts.sent,
+                    "messages are numbered without gaps"
+                );
                 self.counts.sent += 1;
                 self.messages.push(SentMessage {
                     queue,
@@ -159,30 +176,45 @@ impl MessageHistory {
                     acked_us: None,
                 });
             }
-            QueueClientEvent::ConnectionAlive { connection, requested_us } => {
+            QueueClientEvent::ConnectionAlive {
+                connection,
+                requested_us,
+            } => {
                 self.open_us.insert(connection, requested_us);
             }
-            QueueClientEvent::Extended { received, requested_us } => {
+            QueueClientEvent::Extended {
+                received,
+                requested_us,
+            } => {
                 self.update(received, |delivery| delivery.extended_us = requested_us);
             }
             QueueClientEvent::NackSent { received, at_us } => {
-                self.update(received, |delivery| _ = delivery.nack_sent_us.get_or_insert(at_us));
+                self.update(received, |delivery| {
+                    _ = delivery.nack_sent_us.get_or_insert(at_us)
+                });
             }
             QueueClientEvent::AckSent { received, at_us } => {
-                self.update(received, |delivery| _ = delivery.ack_sent_us.get_or_insert(at_us));
+                self.update(received, |delivery| {
+                    _ = delivery.ack_sent_us.get_or_insert(at_us)
+                });
             }
             QueueClientEvent::AckConfirmed { received, at_us } => {
-                let is_first =
-                    self.get(received.message).is_some_and(|message| !message.is_finished());
+                let is_first = self
+                    .get(received.message)
+                    .is_some_and(|message| !message.is_finished());
                 self.counts.finished += u64::from(is_first);
-                self.update(received, |delivery| _ = delivery.acked_us.get_or_insert(at_us));
+                self.update(received, |delivery| {
+                    _ = delivery.acked_us.get_or_insert(at_us)
+                });
             }
         }
     }
 
     fn record_delivery(&mut self, delivery: Delivery) {
         self.counts.received += 1;
-        let Some(message) = self.get_mut(delivery.received.message) else { return };
+        let Some(message) = self.get_mut(delivery.received.message) else {
+            return;
+        };
         let is_new_dead_letter = delivery.received.is_dead_letter && !message.is_dead_letter();
         message.deliveries.push(delivery);
         self.counts.dead += u64::from(is_new_dead_letter);
@@ -193,8 +225,12 @@ impl MessageHistory {
     }
 
     fn update(&mut self, received: ReceivedMessage, update_fn: impl FnMut(&mut Delivery)) {
-        let deliveries =
-            self.get_mut(received.message).into_iter().flat_map(|sent| &mut sent.deliveries);
-        deliveries.filter(|delivery| delivery.received == received).for_each(update_fn);
+        let deliveries = self
+            .get_mut(received.message)
+            .into_iter()
+            .flat_map(|sent| &mut sent.deliveries);
+        deliveries
+            .filter(|delivery| delivery.received == received)
+            .for_each(update_fn);
     }
 }

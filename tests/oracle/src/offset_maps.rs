@@ -25,12 +25,17 @@ impl RecordsByOffset {
     pub fn get(&self, offset: Offset) -> Option<RecordId> {
         let page = self.pages.get(&(offset.0 / PAGE_LEN))?;
         let position = usize::try_from(offset.0 % PAGE_LEN).ok()?;
-        page.get(position).copied().filter(|record| *record != EMPTY)
+        page.get(position)
+            .copied()
+            .filter(|record| *record != EMPTY)
     }
 
     /// Stores the first record that was observed at an offset. Later calls for the same offset change nothing.
     pub fn insert(&mut self, offset: Offset, record: RecordId) {
-        let page = self.pages.entry(offset.0 / PAGE_LEN).or_insert_with(new_page);
+        let page = self
+            .pages
+            .entry(offset.0 / PAGE_LEN)
+            .or_insert_with(new_page);
         let position = usize::try_from(offset.0 % PAGE_LEN).ok();
         if let Some(slot) = position.and_then(|position| page.get_mut(position))
             && *slot == EMPTY
@@ -63,14 +68,19 @@ pub(crate) struct OffsetSet {
 impl OffsetSet {
     /// Adds an offset. Returns `false` if the set already contained it.
     pub fn insert(&mut self, offset: Offset) -> bool {
-        let (word, bit) = (self.words.entry(offset.0 / 64).or_default(), 1 << (offset.0 % 64));
+        let (word, bit) = (
+            self.words.entry(offset.0 / 64).or_default(),
+            1 << (offset.0 % 64),
+        );
         let is_new = *word & bit == 0;
         *word |= bit;
         is_new
     }
 
     pub fn contains(&self, offset: Offset) -> bool {
-        self.words.get(&(offset.0 / 64)).is_some_and(|word| word & (1 << (offset.0 % 64)) != 0)
+        self.words
+            .get(&(offset.0 / 64))
+            .is_some_and(|word| word & (1 << (offset.0 % 64)) != 0)
     }
 }
 
@@ -85,7 +95,10 @@ mod tests {
             records.insert(Offset(offset), RecordId(offset));
             records.insert(Offset(offset), RecordId(7));
         }
-        let actual: Vec<_> = records.iter().map(|(offset, record)| (offset.0, record.0)).collect();
+        let actual: Vec<_> = records
+            .iter()
+            .map(|(offset, record)| (offset.0, record.0))
+            .collect();
         let expected = [0, PAGE_LEN - 1, PAGE_LEN, 9_000_000_000].map(|offset| (offset, offset));
         assert_eq!(actual, expected);
         assert_eq!(records.get(Offset(1)), None);

@@ -28,9 +28,22 @@ pub struct ReceivedMessage {
 
 impl fmt::Display for ReceivedMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { message, queue, id, attempt, .. } = self;
-        let kind = if self.is_dead_letter { "dead letter" } else { "message" };
-        write!(f, "{kind} {message} of queue {queue} (receipt {id}.{attempt})")
+        let Self {
+            message,
+            queue,
+            id,
+            attempt,
+            ..
+        } = self;
+        let kind = if self.is_dead_letter {
+            "dead letter"
+        } else {
+            "message"
+        };
+        write!(
+            f,
+            "{kind} {message} of queue {queue} (receipt {id}.{attempt})"
+        )
     }
 }
 

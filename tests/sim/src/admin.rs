@@ -50,7 +50,13 @@ impl ClusterAdmin {
     /// Returns the state for a cluster of brokers 1 to `last_id`, without any changes yet.
     pub fn new(seed: u64, last_id: u64) -> Self {
         let rng = SimRng::for_component(seed, "changes");
-        Self { rng, last_id, pending: Vec::new(), succeeded: 0, has_decommissioned: false }
+        Self {
+            rng,
+            last_id,
+            pending: Vec::new(),
+            succeeded: 0,
+            has_decommissioned: false,
+        }
     }
 
     /// Whether a requested change to the cluster still waits for its response.
@@ -73,10 +79,15 @@ impl ClusterAdmin {
             return;
         }
         let ids: Vec<_> = hosts.iter().map(|host| host.id).collect();
-        let Some(mut target) = self.rng.pick(&ids).copied() else { return };
+        let Some(mut target) = self.rng.pick(&ids).copied() else {
+            return;
+        };
         // The last broker that remains must serve Kafka clients.
         if matches!(change, AdminOp::Remove | AdminOp::Decommission) {
-            target = hosts.iter().find(|it| !it.serves_kafka()).map_or(target, |it| it.id);
+            target = hosts
+                .iter()
+                .find(|it| !it.serves_kafka())
+                .map_or(target, |it| it.id);
         }
         if let Some(corruptible) = corruptible {
             let views = hosts.iter().filter_map(SimHost::cluster);
@@ -101,9 +112,16 @@ impl ClusterAdmin {
         let is_single = hosts.len() == 1;
         let may_serve = |host: &&SimHost| (is_single || host.id != target) && !host.is_paused;
         let serving: Vec<_> = hosts.iter().filter(may_serve).collect();
-        let Some(target_host) = self.rng.pick(&serving).copied() else { return };
-        let groups = target_host.cluster().map(|view| view.groups).unwrap_or_default();
-        let Some(group) = self.rng.pick(&groups).map(|view| view.group.clone()) else { return };
+        let Some(target_host) = self.rng.pick(&serving).copied() else {
+            return;
+        };
+        let groups = target_host
+            .cluster()
+            .map(|view| view.groups)
+            .unwrap_or_default();
+        let Some(group) = self.rng.pick(&groups).map(|view| view.group.clone()) else {
+            return;
+        };
         let outcome = OutcomeSlot::default();
         let slot = outcome.clone();
         let spawned = target_host.spawn(move |store| async move {
@@ -112,12 +130,17 @@ impl ClusterAdmin {
             let address = peer(new.0).address;
             let command = match change {
                 AdminOp::TransferLeader => ClusterChange::TransferLeader { group, to: target },
-                AdminOp::Add => ClusterChange::AddBroker { broker: new, peer: address },
+                AdminOp::Add => ClusterChange::AddBroker {
+                    broker: new,
+                    peer: address,
+                },
                 AdminOp::Remove => ClusterChange::RemoveBroker(target),
                 AdminOp::Decommission => ClusterChange::DecommissionBroker(target),
-                AdminOp::Replace => {
-                    ClusterChange::ReplaceBroker { dead: target, broker: new, peer: address }
-                }
+                AdminOp::Replace => ClusterChange::ReplaceBroker {
+                    dead: target,
+                    broker: new,
+                    peer: address,
+                },
             };
             *slot.lock() = Some(store.change_cluster(command).await.is_ok());
         });
@@ -163,18 +186,24 @@ impl ClusterAdmin {
                 |host: &SimHost| host.with_node(|n| n.store().is_removed(BrokerId(target.id)));
             hosts.iter().any(|host| is_retired(host) == Some(true))
         };
-        let removed: Vec<_> =
-            hosts.iter().filter(|host| retired(host, hosts)).map(|host| host.id).collect();
+        let removed: Vec<_> = hosts
+            .iter()
+            .filter(|host| retired(host, hosts))
+            .map(|host| host.id)
+            .collect();
         let is_removed = |host: &SimHost| removed.contains(&host.id);
         // A broker learns of its removal from a member. If all members that it knows have left since, nobody can tell
         // it, and the operator has to stop it.
         let is_member = |id| hosts.iter().any(|host| host.id == id && !is_removed(host));
         let knows_no_member = |host: &SimHost| {
             !host.peers.iter().any(|it| is_member(it.id.0))
-                && host.cluster().is_some_and(|it| !it.brokers.iter().any(|it| is_member(it.id)))
+                && host
+                    .cluster()
+                    .is_some_and(|it| !it.brokers.iter().any(|it| is_member(it.id)))
         };
-        let ended =
-            hosts.iter().filter(|it| is_removed(it) && (!it.is_up() || knows_no_member(it)));
+        let ended = hosts
+            .iter()
+            .filter(|it| is_removed(it) && (!it.is_up() || knows_no_member(it)));
         let ended: Vec<_> = ended.map(|host| host.id).collect();
         // The brokers' views of the cluster are built only when they are needed. Building them in every tick took a
         // fifth of the simulation's running time.
@@ -185,19 +214,28 @@ impl ClusterAdmin {
         if self.is_pending() {
             return Ok(Some("responses to requested changes".to_owned()));
         }
-        for host in hosts.iter_mut().filter(|host| host.is_decommissioned && !is_removed(host)) {
+        for host in hosts
+            .iter_mut()
+            .filter(|host| host.is_decommissioned && !is_removed(host))
+        {
             host.is_decommissioned = false;
             host.start()?;
         }
-        if let Some(view) =
-            hosts.iter().filter(|_| self.has_decommissioned).find_map(SimHost::cluster)
+        if let Some(view) = hosts
+            .iter()
+            .filter(|_| self.has_decommissioned)
+            .find_map(SimHost::cluster)
             && let Some(broker) = view.brokers.iter().find(|it| it.decommissioning)
         {
             return Ok(Some(format!("broker {} to be decommissioned", broker.id)));
         }
         let remaining = hosts.iter().find(|host| is_removed(host));
-        Ok(remaining
-            .map(|host| format!("broker {}, which was removed, to stop being a voter", host.id)))
+        Ok(remaining.map(|host| {
+            format!(
+                "broker {}, which was removed, to stop being a voter",
+                host.id
+            )
+        }))
     }
 }
 
@@ -218,7 +256,9 @@ pub fn start_new_host(id: u64, sim: &SimContext, hosts: &mut Vec<SimHost>) -> st
 /// leader of every group, and lists `id` as a voter in no group.
 fn is_needed(id: u64, views: &[ClusterView]) -> bool {
     let runs_without_it = |view: &ClusterView| {
-        view.groups.iter().all(|group| !group.replicas.is_empty() && !group.voters.contains(&id))
+        view.groups
+            .iter()
+            .all(|group| !group.replicas.is_empty() && !group.voters.contains(&id))
     };
     !views.iter().any(runs_without_it)
 }

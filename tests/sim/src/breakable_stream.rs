@@ -45,7 +45,13 @@ pub struct BreakableStream {
 impl BreakableStream {
     pub fn new(stream: DuplexStream) -> (Self, ConnectionBreaker) {
         let breaker = ConnectionBreaker::default();
-        (Self { stream, breaker: breaker.clone() }, breaker)
+        (
+            Self {
+                stream,
+                breaker: breaker.clone(),
+            },
+            breaker,
+        )
     }
 
     fn check(&self, waker: impl FnOnce(&mut BreakerState)) -> io::Result<()> {

@@ -22,7 +22,11 @@ pub struct SimClock {
 impl SimClock {
     /// Returns a clock that shows the correct simulated time.
     pub fn new(trace: Trace) -> Arc<Self> {
-        Arc::new(Self { trace, skew_us: AtomicI64::new(0), jump_us: AtomicU64::new(0) })
+        Arc::new(Self {
+            trace,
+            skew_us: AtomicI64::new(0),
+            jump_us: AtomicU64::new(0),
+        })
     }
 
     /// Skews the wall clock by `skew_us` microseconds. The monotonic clock is not affected.

@@ -41,7 +41,12 @@ impl DiskLatency {
     /// Creates the timing model of a healthy disk, which decides how long each sync takes.
     pub fn new(seed: u64, broker: u64) -> Self {
         let rng = SimRng::for_component(seed, &format!("pace {broker}"));
-        Self { inner: Arc::new(Mutex::new(LatencyState { rng, sync_us_max: SYNC_US_MAX })) }
+        Self {
+            inner: Arc::new(Mutex::new(LatencyState {
+                rng,
+                sync_us_max: SYNC_US_MAX,
+            })),
+        }
     }
 
     /// Sets the longest duration of a sync. `None` restores the speed of a healthy disk.
@@ -53,7 +58,11 @@ impl DiskLatency {
         let mut inner = self.inner.lock();
         let sync_us_max = inner.sync_us_max;
         // One sync in three takes no time, as on a disk with a write cache.
-        let us = if inner.rng.one_in(3) { 0 } else { inner.rng.between(200, sync_us_max) };
+        let us = if inner.rng.one_in(3) {
+            0
+        } else {
+            inner.rng.between(200, sync_us_max)
+        };
         Duration::from_micros(us)
     }
 }
@@ -70,7 +79,12 @@ pub struct SimDisk {
 impl SimDisk {
     /// Returns a disk that records its operations in the trace of the run.
     pub fn new(inner: MemoryDisk, broker: u64, trace: Trace, bug: Option<InjectedBug>) -> Self {
-        Self { inner, broker, trace, bug }
+        Self {
+            inner,
+            broker,
+            trace,
+            bug,
+        }
     }
 
     /// Opens the log in a directory of this disk. The log's writer runs on the current runtime.
@@ -132,14 +146,21 @@ impl SimDisk {
         // The lock file is left out of the trace, because it holds the id of this process, which differs between runs.
         if name != "lock" {
             let name = u64::from(crc32c::crc32c(path.as_os_str().as_encoded_bytes()));
-            self.trace.record(operation, &[self.broker, name, numbers[0], numbers[1]]);
+            self.trace
+                .record(operation, &[self.broker, name, numbers[0], numbers[1]]);
         }
     }
 
     fn file(&self, path: &Path, inner: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
         let (disk, path) = (self.clone(), path.to_owned());
         let (is_sync_deferred, has_assign) = Default::default();
-        Arc::new(SimFile { disk, path, inner, is_sync_deferred, has_assign })
+        Arc::new(SimFile {
+            disk,
+            path,
+            inner,
+            is_sync_deferred,
+            has_assign,
+        })
     }
 }
 
@@ -214,7 +235,10 @@ impl SimFile {
     /// Whether syncs of this file are reported as done before they happen. This is an injected bug
     /// (`ack-before-sync` or `delivery-before-sync`).
     fn defers_syncs(&self) -> bool {
-        let is_segment = self.path.extension().is_some_and(|extension| extension == "log");
+        let is_segment = self
+            .path
+            .extension()
+            .is_some_and(|extension| extension == "log");
         let ack_before_sync = self.disk.bug == Some(InjectedBug::AckBeforeSync);
         let delivery_before_sync = self.disk.bug == Some(InjectedBug::DeliveryBeforeSync);
         let has_assign = self.has_assign.load(Ordering::Relaxed);
@@ -233,8 +257,11 @@ impl DiskFile for SimFile {
     }
 
     fn write_at(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<usize> {
-        let digest = parts.iter().fold(0, |digest, part| crc32c::crc32c_append(digest, part));
-        self.disk.record("write", &self.path, [at, u64::from(digest)]);
+        let digest = parts
+            .iter()
+            .fold(0, |digest, part| crc32c::crc32c_append(digest, part));
+        self.disk
+            .record("write", &self.path, [at, u64::from(digest)]);
         if self.is_sync_deferred.swap(false, Ordering::Relaxed) {
             self.inner.sync()?;
             self.has_assign.store(false, Ordering::Relaxed);
@@ -252,7 +279,11 @@ impl DiskFile for SimFile {
         if self.defers_syncs() {
             self.is_sync_deferred.store(true, Ordering::Relaxed);
         }
-        if self.defers_syncs() || self.drops_syncs() { Ok(()) } else { self.inner.sync() }
+        if self.defers_syncs() || self.drops_syncs() {
+            Ok(())
+        } else {
+            self.inner.sync()
+        }
     }
 
     fn set_size(&self, bytes: u64) -> io::Result<()> {

@@ -24,7 +24,10 @@ pub fn seed(seed: u64) {
 ///
 /// # Safety
 /// As for the C function, `buffer` must point to `length` writable bytes.
-#[expect(unsafe_code, reason = "it replaces a C function, so that runs are repeatable")]
+#[expect(
+    unsafe_code,
+    reason = "it replaces a C function, so that runs are repeatable"
+)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, _flags: c_uint) -> isize {
     if buffer.is_null() {

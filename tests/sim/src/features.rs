@@ -45,10 +45,22 @@ impl Features {
             ..Self::default()
         };
         let mut features = match bug {
-            Some(bug) if bug.needs_queues() => Self { queues: true, ..base },
-            Some(bug) if bug.needs_streams() => Self { streams: true, ..base },
-            Some(InjectedBug::PurgeBeforeFlush) => Self { series: true, ..base },
-            Some(bug) if bug.needs_transactions() => Self { transactions: true, ..base },
+            Some(bug) if bug.needs_queues() => Self {
+                queues: true,
+                ..base
+            },
+            Some(bug) if bug.needs_streams() => Self {
+                streams: true,
+                ..base
+            },
+            Some(InjectedBug::PurgeBeforeFlush) => Self {
+                series: true,
+                ..base
+            },
+            Some(bug) if bug.needs_transactions() => Self {
+                transactions: true,
+                ..base
+            },
             _ if mode.all_features => Self::random(seed),
             _ => Self {
                 queues: mode.queues,
@@ -83,7 +95,13 @@ impl Features {
 
     /// Returns the number of workloads. The plain clients count only if they run alone.
     pub fn workloads(self) -> u64 {
-        let workloads = [self.queues, self.streams, self.series, self.transactions, self.pipeline];
+        let workloads = [
+            self.queues,
+            self.streams,
+            self.series,
+            self.transactions,
+            self.pipeline,
+        ];
         workloads.into_iter().map(u64::from).sum::<u64>().max(1)
     }
 

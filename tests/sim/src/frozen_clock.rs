@@ -24,12 +24,20 @@ pub fn freeze() {
 ///
 /// # Safety
 /// As for the C function, `time` must point to a writable `timespec`.
-#[expect(unsafe_code, reason = "it replaces a C function, so that clocks can be stopped")]
+#[expect(
+    unsafe_code,
+    reason = "it replaces a C function, so that clocks can be stopped"
+)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> c_int {
     if FROZEN.load(Ordering::Relaxed) && !time.is_null() {
         // SAFETY: the caller guarantees a writable `timespec`.
-        unsafe { time.write(libc::timespec { tv_sec: START_S.into(), tv_nsec: 0 }) };
+        unsafe {
+            time.write(libc::timespec {
+                tv_sec: START_S.into(),
+                tv_nsec: 0,
+            })
+        };
         return 0;
     }
     // SAFETY: the system call needs a writable `timespec`, which the caller of this function guarantees.

@@ -45,7 +45,11 @@ use crate::trace::Trace;
 /// a simulated client.
 fn anonymous_handle(node: &Node) -> StoreHandle {
     let (store, from) = (node.store(), IpAddr::V4(Ipv4Addr::LOCALHOST));
-    let request = AuthRequest { credential: Credential::None, from, action: "" };
+    let request = AuthRequest {
+        credential: Credential::None,
+        from,
+        action: "",
+    };
     let principal = store.authenticator().authenticate(&request);
     store.handle(principal.expect("simulated brokers require no authentication"))
 }
@@ -114,7 +118,10 @@ pub struct SimContext {
 impl SimContext {
     fn kafka_addresses(&self, id: u64) -> Vec<String> {
         let has_listener = self.broker_without_kafka != Some(id);
-        has_listener.then(|| format!("broker{id}:9092")).into_iter().collect()
+        has_listener
+            .then(|| format!("broker{id}:9092"))
+            .into_iter()
+            .collect()
     }
 }
 
@@ -169,7 +176,10 @@ pub struct SimHost {
 
 /// Returns a broker's id together with the address at which other brokers reach it.
 pub fn peer(id: u64) -> Peer {
-    Peer { id: BrokerId(id), address: format!("broker{id}:7090") }
+    Peer {
+        id: BrokerId(id),
+        address: format!("broker{id}:7090"),
+    }
 }
 
 /// How a host goes down.
@@ -241,8 +251,10 @@ impl SimHost {
             transport: sim.net.transport(self.id),
             authenticator: Authenticator::new(AuthConfig::DISABLED, clock.clone()),
         };
-        let peer_handler =
-            Arc::new(PeerRpcHandler::new(BrokerId(self.id), Arc::new(FaultInjector::new(false))));
+        let peer_handler = Arc::new(PeerRpcHandler::new(
+            BrokerId(self.id),
+            Arc::new(FaultInjector::new(false)),
+        ));
         let handler: Arc<dyn PeerHandler> = Arc::new(SharedPeerRpcHandler(peer_handler.clone()));
         let incarnation = sim.net.join(self.id, runtime.handle().clone(), handler);
         let addresses = AdvertisedAddresses {
@@ -289,7 +301,11 @@ impl SimHost {
 
     fn config(&self) -> StoreConfig {
         let is_early = self.sim.bug == Some(InjectedBug::EarlyRetention);
-        let age_us = if is_early { 1_000_000 } else { self.sim.retention_us };
+        let age_us = if is_early {
+            1_000_000
+        } else {
+            self.sim.retention_us
+        };
         StoreConfig {
             broker: BrokerId(self.id),
             data_dir: PathBuf::from(DATA_DIR),
@@ -298,7 +314,10 @@ impl SimHost {
             partitions: Some(PARTITIONS),
             log: log_options(&self.sim),
             compression_enabled: true,
-            retention: Retention { bytes: None, age_us: Some(age_us) },
+            retention: Retention {
+                bytes: None,
+                age_us: Some(age_us),
+            },
             consumer_expiry: None,
             disk_bytes: None,
             inflight_bytes_max: 4 << 20,
@@ -317,7 +336,10 @@ impl SimHost {
     /// # Errors
     /// Fails in the same cases as [`Self::start`].
     pub fn step(&mut self) -> std::io::Result<()> {
-        if !self.is_up() && self.restart_at_us.is_some_and(|at_us| at_us <= self.sim.trace.now_us())
+        if !self.is_up()
+            && self
+                .restart_at_us
+                .is_some_and(|at_us| at_us <= self.sim.trace.now_us())
         {
             self.start()?;
         }
@@ -326,13 +348,17 @@ impl SimHost {
     }
 
     fn advance(&mut self) {
-        let Some(running) = &mut self.running else { return };
+        let Some(running) = &mut self.running else {
+            return;
+        };
         if self.is_paused {
             return;
         }
         let now_us = self.sim.trace.now_us();
         let until = running.started + Duration::from_micros(now_us - running.started_us);
-        running.runtime.block_on(async { tokio::time::sleep_until(until).await });
+        running
+            .runtime
+            .block_on(async { tokio::time::sleep_until(until).await });
         let state = running.node.lock();
         if let (BrokerState::Serving(node), Some(counts)) = (&*state, self.write_paths.last_mut()) {
             *counts = node.store().write_paths();
@@ -360,7 +386,9 @@ impl SimHost {
                     ),
                     store: anonymous_handle(node),
                 };
-                self.sim.listeners.open(self.id, running.incarnation, runtime, servers);
+                self.sim
+                    .listeners
+                    .open(self.id, running.incarnation, runtime, servers);
             }
             BrokerState::Serving(node) if node.store().shutdown_reason().borrow().is_some() => {
                 let reason = *node.store().shutdown_reason().borrow();
@@ -373,7 +401,9 @@ impl SimHost {
                     (reason == Some(ShutdownReason::RestartForRepair)).then_some(now_us);
             }
             BrokerState::Failed(reason) => {
-                self.sim.trace.log(format_args!("broker {} failed to start: {reason}", self.id));
+                self.sim
+                    .trace
+                    .log(format_args!("broker {} failed to start: {reason}", self.id));
                 self.start_error = Some(reason.clone());
                 drop(state);
                 self.crash(CrashKind::Kill);
@@ -394,7 +424,9 @@ impl SimHost {
     pub fn resume(&mut self) {
         self.is_paused = false;
         self.sim.net.set_paused(self.id, false);
-        let Some(running) = &mut self.running else { return };
+        let Some(running) = &mut self.running else {
+            return;
+        };
         let now_us = self.sim.trace.now_us();
         let until = running.started + Duration::from_micros(now_us - running.started_us);
         running.runtime.block_on(async {
@@ -410,10 +442,16 @@ impl SimHost {
     }
 
     pub fn crash(&mut self, kind: CrashKind) {
-        let Some(running) = self.running.take() else { return };
+        let Some(running) = self.running.take() else {
+            return;
+        };
         self.restart_at_us = None;
         self.crashes += 1;
-        let mut kind = if self.sim.fsync == Fsync::Always { kind } else { CrashKind::Kill };
+        let mut kind = if self.sim.fsync == Fsync::Always {
+            kind
+        } else {
+            CrashKind::Kill
+        };
         // These bugs show only if every replica loses the same write, which happens in one of several hundred runs.
         if matches!(
             self.sim.bug,
@@ -427,7 +465,9 @@ impl SimHost {
             kind = CrashKind::PowerLoss;
         }
         self.has_stale_hint |= kind == CrashKind::PowerLoss;
-        self.sim.trace.record("crash", &[self.id, u64::from(kind == CrashKind::PowerLoss)]);
+        self.sim
+            .trace
+            .record("crash", &[self.id, u64::from(kind == CrashKind::PowerLoss)]);
         let crash_seed = crate::rng::mix(self.sim.seed ^ (self.id << 32) ^ self.crashes);
         let after = match kind {
             CrashKind::PowerLoss => self.disk.crash(crash_seed),
@@ -437,7 +477,10 @@ impl SimHost {
             Some(backup) if self.sim.bug == Some(InjectedBug::RestoredBackup) => backup,
             _ => after,
         };
-        self.sim.objects.iter().for_each(SimObjectStorage::lose_volatile);
+        self.sim
+            .objects
+            .iter()
+            .for_each(SimObjectStorage::lose_volatile);
         self.sim.listeners.close(self.id);
         self.sim.net.leave(self.id);
         let BrokerProcess { runtime, node, .. } = running;
@@ -461,7 +504,9 @@ impl SimHost {
             BrokerId(self.id),
             self.peers.clone(),
         );
-        parts.iter().try_for_each(|(name, bytes)| restore.add(name, bytes))
+        parts
+            .iter()
+            .try_for_each(|(name, bytes)| restore.add(name, bytes))
     }
 
     /// Calls a function with the broker, if it is serving.
@@ -483,14 +528,22 @@ impl SimHost {
     /// Whether the host is still running although its broker is shutting down.
     pub fn is_stopping(&self) -> bool {
         self.running.as_ref().is_some_and(|running| {
-            matches!(*running.node.lock(), BrokerState::Stopping | BrokerState::Stopped)
+            matches!(
+                *running.node.lock(),
+                BrokerState::Stopping | BrokerState::Stopped
+            )
         })
     }
 
     /// Whether one of the broker's logs has failed, and accepts no more writes until a restart.
     pub fn log_failed(&self) -> bool {
-        let failed =
-            |node: &Node| node.store().status().groups.iter().any(|group| group.failed.is_some());
+        let failed = |node: &Node| {
+            node.store()
+                .status()
+                .groups
+                .iter()
+                .any(|group| group.failed.is_some())
+        };
         self.with_node(failed).unwrap_or(false)
     }
 
@@ -511,8 +564,12 @@ impl SimHost {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let Some(store) = self.with_node(anonymous_handle) else { return false };
-        let Some(running) = &self.running else { return false };
+        let Some(store) = self.with_node(anonymous_handle) else {
+            return false;
+        };
+        let Some(running) = &self.running else {
+            return false;
+        };
         running.runtime.spawn(work(store));
         true
     }
@@ -536,9 +593,17 @@ impl SimHost {
     /// Returns the partitions that have a directory on the host's disk.
     pub fn partition_dirs(&self) -> Vec<u32> {
         let parse = |name: &String| -> Option<u32> {
-            name.strip_prefix("partition_")?.strip_suffix(".log")?.parse().ok()
+            name.strip_prefix("partition_")?
+                .strip_suffix(".log")?
+                .parse()
+                .ok()
         };
-        self.disk.list(Path::new(DATA_DIR)).unwrap_or_default().iter().filter_map(parse).collect()
+        self.disk
+            .list(Path::new(DATA_DIR))
+            .unwrap_or_default()
+            .iter()
+            .filter_map(parse)
+            .collect()
     }
 
     /// Deletes a replica, and makes the broker forget that it has had one. This is the injected bug
@@ -549,7 +614,10 @@ impl SimHost {
         for name in self.disk.list(&dir).unwrap_or_default() {
             drop(self.disk.remove(&dir.join(name)));
         }
-        drop(self.disk.remove(&Path::new(DATA_DIR).join(aklight_store::data_dir::STREAMS_FILE)));
+        drop(
+            self.disk
+                .remove(&Path::new(DATA_DIR).join(aklight_store::data_dir::STREAMS_FILE)),
+        );
         self.start()
     }
 
@@ -559,14 +627,21 @@ impl SimHost {
         let segments: Vec<_> = files
             .iter()
             .filter(|(path, _)| {
-                path.extension().is_some_and(|e| e == "log" || e == "base" || e == "block")
+                path.extension()
+                    .is_some_and(|e| e == "log" || e == "base" || e == "block")
             })
             .filter(|(_, bytes)| *bytes > 0)
             .collect();
-        let Some((path, bytes)) = rng.pick(&segments) else { return };
+        let Some((path, bytes)) = rng.pick(&segments) else {
+            return;
+        };
         let position = usize::try_from(rng.below(*bytes)).unwrap_or(0);
-        self.sim.trace.record("corruption", &[self.id, position as u64]);
-        self.sim.trace.log(format_args!("the corrupt file is {}", path.display()));
+        self.sim
+            .trace
+            .record("corruption", &[self.id, position as u64]);
+        self.sim
+            .trace
+            .log(format_args!("the corrupt file is {}", path.display()));
         if rng.one_in(4) {
             self.disk.truncate(path, position);
         } else {
@@ -576,7 +651,9 @@ impl SimHost {
 
     /// Shuts the host's broker down cleanly. The host goes down when the broker has ended.
     pub fn shutdown(&mut self) {
-        let Some(running) = &mut self.running else { return };
+        let Some(running) = &mut self.running else {
+            return;
+        };
         self.sim.listeners.close(self.id);
         let node = std::mem::replace(&mut *running.node.lock(), BrokerState::Stopping);
         let slot = running.node.clone();

@@ -31,7 +31,12 @@ const MARKER_QUERY: &[u8] = b"transaction_marker";
 
 /// Returns the index after the first occurrence of `text`.
 fn find_end(bytes: &[u8], text: &[u8]) -> Option<usize> {
-    Some(bytes.windows(text.len()).position(|window| window == text)? + text.len())
+    Some(
+        bytes
+            .windows(text.len())
+            .position(|window| window == text)?
+            + text.len(),
+    )
 }
 
 /// If a leader's response refuses records because their topic has moved, returns an acknowledgement at `offset`.
@@ -49,11 +54,21 @@ pub fn ack_for_moved_topic(response: &[u8], offset: u64) -> Option<Bytes> {
 pub fn with_skipped_compaction(checkpoint: &[u8]) -> Option<Vec<u8>> {
     let number = |field: &str| -> Option<Range<usize>> {
         let start = find_end(checkpoint, format!("\"{field}\":").as_bytes())?;
-        let digits = checkpoint[start..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+        let digits = checkpoint[start..]
+            .iter()
+            .take_while(|byte| byte.is_ascii_digit())
+            .count();
         Some(start..start + digits)
     };
     let (old, new) = (number("compacted_end")?, number("next_offset")?);
-    Some([&checkpoint[..old.start], &checkpoint[new], &checkpoint[old.end..]].concat())
+    Some(
+        [
+            &checkpoint[..old.start],
+            &checkpoint[new],
+            &checkpoint[old.end..],
+        ]
+        .concat(),
+    )
 }
 
 /// Copies a partition's checkpoint without the offsets of its aborted records. Returns `None` if it has had no transaction.
@@ -71,7 +86,9 @@ pub fn without_last_commit(query: &[u8]) -> Option<Bytes> {
     find_end(query, MARKER_QUERY)?;
     let mut bytes = query.to_vec();
     let (checksum, rest) = bytes.split_first_chunk_mut::<4>()?;
-    let [.., changed, 1..=u8::MAX] = rest else { return None };
+    let [.., changed, 1..=u8::MAX] = rest else {
+        return None;
+    };
     *changed ^= 1;
     *checksum = crc32c::crc32c(rest).to_le_bytes();
     Some(bytes.into())
@@ -80,7 +97,9 @@ pub fn without_last_commit(query: &[u8]) -> Option<Bytes> {
 /// Whether these bytes of a log contain an `assign` record, which assigns messages of a queue to a worker.
 #[must_use]
 pub fn has_assign(bytes: &[u8]) -> bool {
-    ASSIGN_PREFIXES.iter().any(|prefix| find_end(bytes, prefix).is_some())
+    ASSIGN_PREFIXES
+        .iter()
+        .any(|prefix| find_end(bytes, prefix).is_some())
 }
 
 /// Copies a batch that one broker forwards to another, and changes the producer id of the messages that move between
@@ -89,7 +108,9 @@ pub fn has_assign(bytes: &[u8]) -> bool {
 #[must_use]
 pub fn with_changed_producer(batch: &Bytes, mark: u8) -> Bytes {
     let mut bytes = batch.to_vec();
-    let Some((checksum, rest)) = bytes.split_first_chunk_mut::<4>() else { return batch.clone() };
+    let Some((checksum, rest)) = bytes.split_first_chunk_mut::<4>() else {
+        return batch.clone();
+    };
     for i in MOVE_PRODUCER_PREFIX.len()..rest.len() {
         if rest[..i].ends_with(MOVE_PRODUCER_PREFIX) {
             rest[i] = mark;
@@ -182,19 +203,28 @@ impl InjectedBug {
     /// Whether the bug shows only in a run with `--placement`.
     #[must_use]
     pub const fn needs_placement(self) -> bool {
-        matches!(self, Self::DeletedBeforeSuccessor | Self::DeletedBeforeUpload)
+        matches!(
+            self,
+            Self::DeletedBeforeSuccessor | Self::DeletedBeforeUpload
+        )
     }
 
     /// Whether the bug shows only in a run with streams.
     #[must_use]
     pub const fn needs_streams(self) -> bool {
-        matches!(self, Self::SkippedCompaction | Self::AckAfterFence | Self::DeletedBeforeSuccessor)
+        matches!(
+            self,
+            Self::SkippedCompaction | Self::AckAfterFence | Self::DeletedBeforeSuccessor
+        )
     }
 
     /// Whether the bug shows only in a run with transactions.
     #[must_use]
     pub const fn needs_transactions(self) -> bool {
-        matches!(self, Self::ForgottenAborts | Self::CommitAsAbort | Self::DroppedMarker)
+        matches!(
+            self,
+            Self::ForgottenAborts | Self::CommitAsAbort | Self::DroppedMarker
+        )
     }
 
     /// Whether this reported violation shows the bug.

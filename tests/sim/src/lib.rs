@@ -48,5 +48,8 @@ pub mod watchdog;
 
 /// Returns a runtime for the current thread. Its clock stands still until every task waits.
 fn paused_runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()
+    tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
 }

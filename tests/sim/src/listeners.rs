@@ -57,7 +57,12 @@ struct Listener {
 impl SimListeners {
     /// Lets clients connect to a broker.
     pub fn open(&self, broker: u64, incarnation: u32, runtime: Handle, servers: ProtocolServers) {
-        let listener = Listener { incarnation, runtime, servers, connections: Vec::new() };
+        let listener = Listener {
+            incarnation,
+            runtime,
+            servers,
+            connections: Vec::new(),
+        };
         self.inner.lock().insert(broker, listener);
     }
 

@@ -89,9 +89,12 @@ struct Args {
 impl Args {
     /// Returns the bugs that `--inject-bug` selects.
     fn bugs(&self) -> Vec<InjectedBug> {
-        let Some(name) = &self.inject_bug else { return Vec::new() };
+        let Some(name) = &self.inject_bug else {
+            return Vec::new();
+        };
         let bugs = InjectedBug::value_variants().iter().copied();
-        bugs.filter(|bug| name == "all" || *name == bug.to_string()).collect()
+        bugs.filter(|bug| name == "all" || *name == bug.to_string())
+            .collect()
     }
 
     /// Returns the selected modes.
@@ -100,7 +103,12 @@ impl Args {
             RunMode::all()
         } else if self.all_scenarios {
             let scenarios = Scenario::value_variants().iter();
-            scenarios.map(|scenario| RunMode { scenario: Some(*scenario), ..self.mode }).collect()
+            scenarios
+                .map(|scenario| RunMode {
+                    scenario: Some(*scenario),
+                    ..self.mode
+                })
+                .collect()
         } else {
             vec![self.mode]
         }
@@ -108,16 +116,25 @@ impl Args {
 
     /// Returns a run for each selected seed in each selected mode.
     fn runs(&self, bug: Option<InjectedBug>) -> Vec<RunSpec> {
-        let first = if self.random_seeds { SystemClock::shared().wall_us() } else { 1 };
+        let first = if self.random_seeds {
+            SystemClock::shared().wall_us()
+        } else {
+            1
+        };
         let seeds = self.seeds.clone().unwrap_or(first..=first + SEEDS_MAX - 1);
         let modes = self.modes();
-        seeds.flat_map(|seed| modes.iter().map(move |&mode| RunSpec { seed, mode, bug })).collect()
+        seeds
+            .flat_map(|seed| modes.iter().map(move |&mode| RunSpec { seed, mode, bug }))
+            .collect()
     }
 }
 
 fn bug_names() -> PossibleValuesParser {
-    let bugs = InjectedBug::value_variants().iter().filter_map(InjectedBug::to_possible_value);
-    bugs.chain([PossibleValue::new("all").help("Every bug, one after another")]).into()
+    let bugs = InjectedBug::value_variants()
+        .iter()
+        .filter_map(InjectedBug::to_possible_value);
+    bugs.chain([PossibleValue::new("all").help("Every bug, one after another")])
+        .into()
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -137,14 +154,19 @@ fn run_hot_path(path: HotPath, rounds: u64) -> anyhow::Result<ExitCode> {
     // The measured code runs in a new thread, so that its random numbers all come from the seed. In the current thread,
     // the command line's parser may have drawn some before the seed was set.
     let thread = std::thread::spawn(move || microbench::run(path, rounds));
-    let Ok(records) = thread.join() else { return Ok(ExitCode::from(2)) };
+    let Ok(records) = thread.join() else {
+        return Ok(ExitCode::from(2));
+    };
     println!("records {}", records?);
     Ok(ExitCode::SUCCESS)
 }
 
 fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
     let bugs = args.bugs();
-    ensure!(bugs.len() <= 1, "--seed runs one bug; use --seeds with --inject-bug all");
+    ensure!(
+        bugs.len() <= 1,
+        "--seed runs one bug; use --seeds with --inject-bug all"
+    );
     if args.logs {
         tracing_subscriber::fmt()
             .with_writer(std::io::stderr)
@@ -157,18 +179,30 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
     watchdog::start();
     entropy::seed(seed);
     frozen_clock::freeze();
-    let (spec, verbose) =
-        (RunSpec { seed, mode: args.mode, bug: bugs.first().copied() }, args.trace);
+    let (spec, verbose) = (
+        RunSpec {
+            seed,
+            mode: args.mode,
+            bug: bugs.first().copied(),
+        },
+        args.trace,
+    );
     // The simulation runs in a new thread, because a thread draws the random keys of its hash maps only once. The
     // current thread may have drawn them while it parsed the command line, before the seed was set.
     let thread = std::thread::Builder::new()
         .stack_size(STACK_BYTES)
         .spawn(move || simulation::run(spec, verbose))?;
-    let Ok(report) = thread.join() else { return Ok(ExitCode::from(2)) };
+    let Ok(report) = thread.join() else {
+        return Ok(ExitCode::from(2));
+    };
     let mut report = report?;
     report.violations.extend(panics.try_iter());
     runner::print(&report);
-    Ok(if report.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if report.violations.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Returns a violation for each later panic. tokio catches the panic of a task, so the run may otherwise end normally.
@@ -189,7 +223,9 @@ fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
         let summary = runner::run(&SeedBatch {
             program: program.clone(),
             runs,
-            time_max: args.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
+            time_max: args
+                .minutes
+                .map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
             jobs: args.jobs,
             clock: SystemClock::shared(),
         });
@@ -197,8 +233,16 @@ fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
         !summary.failed.is_empty()
     };
     if args.inject_bug.is_none() {
-        let runs = if args.regressions { regressions()? } else { args.runs(None) };
-        return Ok(if has_failed_seed(runs) { ExitCode::FAILURE } else { ExitCode::SUCCESS });
+        let runs = if args.regressions {
+            regressions()?
+        } else {
+            args.runs(None)
+        };
+        return Ok(if has_failed_seed(runs) {
+            ExitCode::FAILURE
+        } else {
+            ExitCode::SUCCESS
+        });
     }
     let mut missed = Vec::new();
     for bug in args.bugs() {
@@ -207,17 +251,29 @@ fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
             missed.push(bug.to_string());
         }
     }
-    ensure!(missed.is_empty(), "no seed found these injected bugs: {}", missed.join(", "));
+    ensure!(
+        missed.is_empty(),
+        "no seed found these injected bugs: {}",
+        missed.join(", ")
+    );
     Ok(ExitCode::SUCCESS)
 }
 
 /// Returns the runs in the file `regressions.txt`. Each line has a seed, the flags of its mode, and a comment.
 fn regressions() -> anyhow::Result<Vec<RunSpec>> {
-    let lines = REGRESSIONS.lines().filter_map(|line| line.split('#').next());
+    let lines = REGRESSIONS
+        .lines()
+        .filter_map(|line| line.split('#').next());
     let parse = |line: &str| -> anyhow::Result<RunSpec> {
-        let words = ["aklight-sim", "--seed"].into_iter().chain(line.split_whitespace());
+        let words = ["aklight-sim", "--seed"]
+            .into_iter()
+            .chain(line.split_whitespace());
         let args = Args::try_parse_from(words)?;
-        Ok(RunSpec { seed: args.seed.context("no seed")?, mode: args.mode, bug: None })
+        Ok(RunSpec {
+            seed: args.seed.context("no seed")?,
+            mode: args.mode,
+            bug: None,
+        })
     };
     lines
         .filter(|line| !line.trim().is_empty())
@@ -229,7 +285,9 @@ fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>, String> {
     let error = || format!("write FROM..TO, as in 1..5000, not {text}");
     let (from, to) = text.split_once("..").ok_or_else(error)?;
     let number = |text: &str| text.parse::<u64>().map_err(|_| error());
-    Some(number(from)?..=number(to)?).filter(|seeds| !seeds.is_empty()).ok_or_else(error)
+    Some(number(from)?..=number(to)?)
+        .filter(|seeds| !seeds.is_empty())
+        .ok_or_else(error)
 }
 
 #[cfg(test)]
@@ -239,7 +297,10 @@ mod tests {
     #[test]
     fn regression_seeds_run_in_their_own_mode() {
         let runs = regressions().expect("every line is valid");
-        let modes = runs.iter().filter(|run| run.seed == 182).map(|run| run.mode.queues);
+        let modes = runs
+            .iter()
+            .filter(|run| run.seed == 182)
+            .map(|run| run.mode.queues);
         assert_eq!(modes.collect::<Vec<_>>(), [false, true]);
     }
 

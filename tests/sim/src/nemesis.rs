@@ -71,7 +71,12 @@ const FAULT_KINDS: [FaultKind; 21] = [
 
 /// The limits of clock skew in microseconds, of which a clock fault picks one: five minutes, two hours, ten days and
 /// thirty years.
-const SKEW_LIMITS_US: [u64; 4] = [300_000_000, 7_200_000_000, 864_000_000_000, 946_080_000_000_000];
+const SKEW_LIMITS_US: [u64; 4] = [
+    300_000_000,
+    7_200_000_000,
+    864_000_000_000,
+    946_080_000_000_000,
+];
 
 /// The shortest and the longest duration of a long outage, in microseconds. Compaction purges an entry 10 to 20 seconds
 /// after it was written, so the broker then usually needs a snapshot with files.
@@ -154,7 +159,11 @@ impl Nemesis {
             // Leave out the faults that destroy a broker's data, because a single broker has the only replica.
             enabled
                 .retain(|kind| !matches!(kind, FaultKind::Corruption | FaultKind::ReplaceBroker));
-            enabled.push(if rng.one_in(2) { FaultKind::AddBroker } else { FaultKind::CrashOne });
+            enabled.push(if rng.one_in(2) {
+                FaultKind::AddBroker
+            } else {
+                FaultKind::CrashOne
+            });
         }
         let interval_us_max = rng.between(1_000_000, 6_000_000);
         let corruptible = rng.between(1, brokers);
@@ -178,7 +187,8 @@ impl Nemesis {
     /// Adds and removes the faults and changes that belong to features.
     pub fn apply(&mut self, features: Features) {
         if features.moves {
-            self.enabled.extend([FaultKind::AddBroker, FaultKind::Decommission]);
+            self.enabled
+                .extend([FaultKind::AddBroker, FaultKind::Decommission]);
         }
         if features.changed_retention {
             self.isolation_us = Some(RETENTION_CHANGE_US);
@@ -210,21 +220,31 @@ impl Nemesis {
         let (now_us, net) = (sim.trace.now_us(), &sim.net);
         self.admin.step(sim, hosts)?;
         self.end_expired_faults(now_us, hosts, sim)?;
-        if self.isolation_us.take_if(|at_us| *at_us <= now_us).is_some() {
+        if self
+            .isolation_us
+            .take_if(|at_us| *at_us <= now_us)
+            .is_some()
+        {
             self.faults.partitions += 1;
             self.partition_network(FaultKind::Isolate, hosts, net);
-            self.recoveries.push((self.next_outage_us, FaultRecovery::Links));
+            self.recoveries
+                .push((self.next_outage_us, FaultRecovery::Links));
         }
 
         if now_us < self.next_us {
             return Ok(());
         }
         self.next_us = now_us + self.rng.between(50_000, self.interval_us_max);
-        let Some(kind) = self.rng.pick(&self.enabled).copied() else { return Ok(()) };
+        let Some(kind) = self.rng.pick(&self.enabled).copied() else {
+            return Ok(());
+        };
         sim.trace.log(format_args!("FAULT {kind:?}"));
         self.faults.total += 1;
         let until_us = now_us + self.rng.between(100_000, 8_000_000);
-        let corruptible = self.enabled.contains(&FaultKind::Corruption).then_some(self.corruptible);
+        let corruptible = self
+            .enabled
+            .contains(&FaultKind::Corruption)
+            .then_some(self.corruptible);
         match kind {
             FaultKind::Isolate | FaultKind::OneWay | FaultKind::Split | FaultKind::CutLink => {
                 self.faults.partitions += 1;
@@ -255,14 +275,18 @@ impl Nemesis {
                 }
             }
             FaultKind::MoveLeader => {
-                self.admin.request(AdminOp::TransferLeader, corruptible, hosts)
+                self.admin
+                    .request(AdminOp::TransferLeader, corruptible, hosts)
             }
             FaultKind::FailingObjectStore => {
-                sim.objects.iter().for_each(|it| it.set_failing(self.rng.between(1, 4)));
+                sim.objects
+                    .iter()
+                    .for_each(|it| it.set_failing(self.rng.between(1, 4)));
                 self.recoveries.push((until_us, FaultRecovery::ObjectStore));
             }
             FaultKind::Decommission => {
-                self.admin.request(AdminOp::Decommission, corruptible, hosts)
+                self.admin
+                    .request(AdminOp::Decommission, corruptible, hosts)
             }
             FaultKind::AddBroker => self.admin.request(AdminOp::Add, corruptible, hosts),
             FaultKind::RemoveBroker => self.admin.request(AdminOp::Remove, corruptible, hosts),
@@ -295,8 +319,9 @@ impl Nemesis {
         sim: &SimContext,
     ) -> std::io::Result<()> {
         let recoveries = std::mem::take(&mut self.recoveries);
-        let (expired, active): (Vec<_>, Vec<_>) =
-            recoveries.into_iter().partition(|(at_us, _)| *at_us <= now_us);
+        let (expired, active): (Vec<_>, Vec<_>) = recoveries
+            .into_iter()
+            .partition(|(at_us, _)| *at_us <= now_us);
         self.recoveries = active;
         for (_, recovery) in expired {
             let (id, recovery) = match recovery {
@@ -310,7 +335,9 @@ impl Nemesis {
                     continue;
                 }
             };
-            let Some(host) = hosts.iter_mut().find(|host| host.id == id) else { continue };
+            let Some(host) = hosts.iter_mut().find(|host| host.id == id) else {
+                continue;
+            };
             match recovery {
                 HostRecovery::Start => host.start()?,
                 HostRecovery::Resume if host.is_paused => host.resume(),
@@ -333,7 +360,9 @@ impl Nemesis {
         hosts: &'a mut [SimHost],
         is_eligible: impl Fn(&SimHost) -> bool,
     ) -> Option<&'a mut SimHost> {
-        let eligible: Vec<_> = (0..hosts.len()).filter(|i| is_eligible(&hosts[*i])).collect();
+        let eligible: Vec<_> = (0..hosts.len())
+            .filter(|i| is_eligible(&hosts[*i]))
+            .collect();
         hosts.get_mut(*self.rng.pick(&eligible)?)
     }
 
@@ -344,7 +373,8 @@ impl Nemesis {
     /// Starts a host again after a random time from `earliest_us` to `latest_us`.
     fn start_later(&mut self, id: u64, earliest_us: u64, latest_us: u64) {
         let at_us = self.rng.between(earliest_us, latest_us);
-        self.recoveries.push((at_us, FaultRecovery::Host(id, HostRecovery::Start)));
+        self.recoveries
+            .push((at_us, FaultRecovery::Host(id, HostRecovery::Start)));
     }
 
     fn partition_network(&mut self, kind: FaultKind, hosts: &[SimHost], net: &SimNetwork) {
@@ -360,15 +390,32 @@ impl Nemesis {
             FaultKind::OneWay => (false, true),
             _ => (true, true),
         };
-        let rest =
-            if kind == FaultKind::CutLink { rest.get(..1).unwrap_or_default() } else { rest };
+        let rest = if kind == FaultKind::CutLink {
+            rest.get(..1).unwrap_or_default()
+        } else {
+            rest
+        };
         for one in minority {
             for other in rest {
                 if outbound {
-                    net.set_link(*one, *other, Link { is_cut: true, ..net.link(*one, *other) });
+                    net.set_link(
+                        *one,
+                        *other,
+                        Link {
+                            is_cut: true,
+                            ..net.link(*one, *other)
+                        },
+                    );
                 }
                 if inbound {
-                    net.set_link(*other, *one, Link { is_cut: true, ..net.link(*other, *one) });
+                    net.set_link(
+                        *other,
+                        *one,
+                        Link {
+                            is_cut: true,
+                            ..net.link(*other, *one)
+                        },
+                    );
                 }
             }
         }
@@ -403,14 +450,23 @@ impl Nemesis {
             let is_eligible = |host: &SimHost| {
                 host.is_up() && (kind != FaultKind::CrashLeader || host.is_leader())
             };
-            let Some(host) = self.random_host(hosts, is_eligible) else { return };
-            let crash_kind =
-                if self.rng.one_in(3) { CrashKind::Kill } else { CrashKind::PowerLoss };
+            let Some(host) = self.random_host(hosts, is_eligible) else {
+                return;
+            };
+            let crash_kind = if self.rng.one_in(3) {
+                CrashKind::Kill
+            } else {
+                CrashKind::PowerLoss
+            };
             host.crash(crash_kind);
             self.faults.crashes += 1;
             // The crashed broker often restarts so soon that no other leader has been elected yet. This tests that the
             // loss of the crashed broker's unsynced data does no harm even in that case.
-            let later_us = if self.rng.one_in(3) { 300_000 } else { 6_000_000 };
+            let later_us = if self.rng.one_in(3) {
+                300_000
+            } else {
+                6_000_000
+            };
             self.start_later(host.id, now_us + 10_000, now_us + later_us);
         }
     }
@@ -419,7 +475,9 @@ impl Nemesis {
         if now_us < self.next_outage_us {
             return;
         }
-        let Some(host) = self.random_running_host(hosts) else { return };
+        let Some(host) = self.random_running_host(hosts) else {
+            return;
+        };
         host.crash(CrashKind::PowerLoss);
         self.faults.crashes += 1;
         self.next_outage_us = now_us + OUTAGE_US.1;
@@ -429,10 +487,13 @@ impl Nemesis {
     /// Skews the clock of a random host. The skew may be minutes, hours, days or years, in either direction. In half of
     /// the cases the host also loses power and restarts with the wrong time, as if the battery of its clock were dead.
     fn skew_clock(&mut self, hosts: &mut [SimHost], now_us: u64) {
-        let Some(host) = self.random_host(hosts, |host| !host.is_decommissioned) else { return };
+        let Some(host) = self.random_host(hosts, |host| !host.is_decommissioned) else {
+            return;
+        };
         let skew_us_max = self.rng.pick(&SKEW_LIMITS_US).copied().unwrap_or_default();
         let skew_us = self.rng.below(2 * skew_us_max).cast_signed() - skew_us_max.cast_signed();
-        host.clock.set_skew_us(skew_us.clamp(*self.skews_us.start(), *self.skews_us.end()));
+        host.clock
+            .set_skew_us(skew_us.clamp(*self.skews_us.start(), *self.skews_us.end()));
         self.faults.clocks += 1;
         if host.is_up() && self.rng.one_in(2) {
             host.crash(CrashKind::PowerLoss);
@@ -449,14 +510,19 @@ impl Nemesis {
     }
 
     fn pause(&mut self, hosts: &mut [SimHost], until_us: u64) {
-        let Some(host) = self.random_running_host(hosts) else { return };
+        let Some(host) = self.random_running_host(hosts) else {
+            return;
+        };
         host.pause();
-        self.recoveries.push((until_us, FaultRecovery::Host(host.id, HostRecovery::Resume)));
+        self.recoveries
+            .push((until_us, FaultRecovery::Host(host.id, HostRecovery::Resume)));
         self.faults.pauses += 1;
     }
 
     fn corrupt_disk(&mut self, hosts: &mut [SimHost], now_us: u64) {
-        let Some(host) = hosts.iter_mut().find(|host| host.id == self.corruptible) else { return };
+        let Some(host) = hosts.iter_mut().find(|host| host.id == self.corruptible) else {
+            return;
+        };
         // Do not corrupt the disk of a host that has just lost power (`has_stale_hint`). Its commit hint may be stale,
         // and the broker needs the hint to notice that its log has lost its last entries.
         if host.is_decommissioned || host.has_stale_hint {
@@ -469,10 +535,14 @@ impl Nemesis {
     }
 
     fn degrade_disk(&mut self, kind: FaultKind, hosts: &mut [SimHost], until_us: u64) {
-        let (slowest_us, free_bytes) =
-            (self.rng.between(10_000, 500_000), self.rng.between(0, 200 << 10));
+        let (slowest_us, free_bytes) = (
+            self.rng.between(10_000, 500_000),
+            self.rng.between(0, 200 << 10),
+        );
         let syncs = usize::try_from(self.rng.below(20)).unwrap_or(0);
-        let Some(host) = self.random_running_host(hosts) else { return };
+        let Some(host) = self.random_running_host(hosts) else {
+            return;
+        };
         let recovery = match kind {
             FaultKind::SlowDisk => {
                 host.latency.set_sync_us_max(Some(slowest_us));
@@ -484,10 +554,12 @@ impl Nemesis {
                 HostRecovery::FreeSpace
             }
             _ => {
-                host.disk.fail("sync", ".log", syncs, std::io::ErrorKind::Other);
+                host.disk
+                    .fail("sync", ".log", syncs, std::io::ErrorKind::Other);
                 HostRecovery::PowerCycle
             }
         };
-        self.recoveries.push((until_us, FaultRecovery::Host(host.id, recovery)));
+        self.recoveries
+            .push((until_us, FaultRecovery::Host(host.id, recovery)));
     }
 }

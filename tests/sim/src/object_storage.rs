@@ -41,7 +41,11 @@ impl SimObjectStorage {
             uploads,
             volatile,
         };
-        Self { state: Arc::new(Mutex::new(state)), trace, bug }
+        Self {
+            state: Arc::new(Mutex::new(state)),
+            trace,
+            bug,
+        }
     }
 
     /// Makes one of `one_in` requests fail, or none with 0. A failing upload may store the object, or a corrupt one.
@@ -52,7 +56,10 @@ impl SimObjectStorage {
     /// Drops the objects that are not durable.
     pub fn lose_volatile(&self) {
         let state = &mut *self.state.lock();
-        state.volatile.drain(..).for_each(|key| drop(state.objects.remove(&key)));
+        state
+            .volatile
+            .drain(..)
+            .for_each(|key| drop(state.objects.remove(&key)));
     }
 
     pub fn uploads(&self) -> u64 {
@@ -63,7 +70,11 @@ impl SimObjectStorage {
 impl ObjectState {
     fn check(&mut self) -> io::Result<()> {
         let fails = self.failing_one_in > 0 && self.rng.one_in(self.failing_one_in);
-        if fails { Err(io::Error::other("the simulated object store fails")) } else { Ok(()) }
+        if fails {
+            Err(io::Error::other("the simulated object store fails"))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -75,7 +86,8 @@ impl ObjectStorage for SimObjectStorage {
         if !state.objects.contains_key(key) && state.check().is_err() {
             bytes[0] ^= 1;
         }
-        self.trace.record("upload", &[u64::from(crc32c::crc32c(&bytes))]);
+        self.trace
+            .record("upload", &[u64::from(crc32c::crc32c(&bytes))]);
         self.trace.log(format_args!("upload of {key}"));
         state.objects.insert(key.to_owned(), bytes.into());
         state.uploads += 1;
@@ -107,8 +119,14 @@ impl ObjectStorage for SimObjectStorage {
     fn list(&self, directory: &str) -> io::Result<Vec<String>> {
         let (mut state, prefix) = (self.state.lock(), format!("{directory}/"));
         state.check()?;
-        let names =
-            state.objects.keys().filter_map(|key| key.strip_prefix(&prefix)?.split('/').next());
-        Ok(names.map(str::to_owned).collect::<BTreeSet<_>>().into_iter().collect())
+        let names = state
+            .objects
+            .keys()
+            .filter_map(|key| key.strip_prefix(&prefix)?.split('/').next());
+        Ok(names
+            .map(str::to_owned)
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .collect())
     }
 }

@@ -39,7 +39,10 @@ struct RecorderState {
 impl HistoryRecorder {
     /// Returns a recorder with an empty history. Brokers must keep each record for `retention_us`.
     pub fn new(trace: Trace, retention_us: u64) -> Self {
-        let limits = TimeLimits { converge_us_max: CONVERGE_US_MAX, retention_us };
+        let limits = TimeLimits {
+            converge_us_max: CONVERGE_US_MAX,
+            retention_us,
+        };
         let inner = RecorderState {
             oracle: Oracle::new(limits),
             streams: StreamOracle::default(),
@@ -49,7 +52,11 @@ impl HistoryRecorder {
             connections: 0,
             requests: 0,
         };
-        Self { inner: Arc::new(Mutex::new(inner)), trace, limits }
+        Self {
+            inner: Arc::new(Mutex::new(inner)),
+            trace,
+            limits,
+        }
     }
 
     /// Reports an event to the oracle, and records it in the trace.
@@ -79,13 +86,23 @@ impl HistoryRecorder {
             inner.records += 1;
             RecordId(inner.records - 1)
         };
-        self.observe(&Event::Sent { record, connection, key, topic, sequence });
+        self.observe(&Event::Sent {
+            record,
+            connection,
+            key,
+            topic,
+            sequence,
+        });
         record
     }
 
     /// Reports the result that a producer got for a record.
     pub fn complete(&self, record: RecordId, outcome: ProduceOutcome) {
-        self.observe(&Event::ProduceCompleted { record, outcome, at_us: self.trace.now_us() });
+        self.observe(&Event::ProduceCompleted {
+            record,
+            outcome,
+            at_us: self.trace.now_us(),
+        });
     }
 
     /// Reports an event of a sender or a worker.
@@ -101,8 +118,13 @@ impl HistoryRecorder {
     /// Reports an event of a run with streams, and records it in the trace.
     pub fn stream(&self, event: &StreamEvent) {
         match event {
-            StreamEvent::Read { broker, started_us, records } => {
-                self.trace.record("full read", &[broker.0, *started_us, records.len() as u64]);
+            StreamEvent::Read {
+                broker,
+                started_us,
+                records,
+            } => {
+                self.trace
+                    .record("full read", &[broker.0, *started_us, records.len() as u64]);
             }
             _ => self.trace.record(&format!("{event:?}"), &[]),
         }

@@ -56,8 +56,11 @@ impl fmt::Display for BatchSummary {
             self.seeds as f64 / minutes.max(0.001),
             self.failed.len()
         )?;
-        let counts: Vec<_> =
-            self.counts.iter().map(|(name, count)| format!("{name} {count}")).collect();
+        let counts: Vec<_> = self
+            .counts
+            .iter()
+            .map(|(name, count)| format!("{name} {count}"))
+            .collect();
         write!(f, "{}", counts.join(", "))
     }
 }
@@ -68,8 +71,11 @@ pub fn print(report: &RunReport) {
     for violation in &report.violations {
         println!("violation {violation}");
     }
-    let counters: Vec<_> =
-        report.counters.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let counters: Vec<_> = report
+        .counters
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
     println!("done digest={:016x} {}", report.digest, counters.join(" "));
 }
 
@@ -90,7 +96,9 @@ pub fn run(batch: &SeedBatch) -> BatchSummary {
                         return;
                     }
                     let i = next.fetch_add(1, Ordering::Relaxed);
-                    let Some(spec) = batch.runs.get(i).copied() else { return };
+                    let Some(spec) = batch.runs.get(i).copied() else {
+                        return;
+                    };
                     let has_failed = run_seed(batch, spec, &summary);
                     if has_failed && spec.bug.is_some() {
                         stop.store(true, Ordering::Relaxed);
@@ -119,7 +127,10 @@ fn run_args(RunSpec { seed, mode, bug }: RunSpec) -> Vec<String> {
         scenario,
     } = mode;
     let mut args = vec!["--seed".to_owned(), seed.to_string()];
-    args.extend(bug.into_iter().flat_map(|bug| ["--inject-bug".to_owned(), bug.to_string()]));
+    args.extend(
+        bug.into_iter()
+            .flat_map(|bug| ["--inject-bug".to_owned(), bug.to_string()]),
+    );
     args.extend(fsync_interval.then(|| "--fsync-interval".to_owned()));
     args.extend(single_replica.then(|| "--single-replica".to_owned()));
     args.extend(queues.then(|| "--queues".to_owned()));
@@ -135,7 +146,10 @@ fn run_args(RunSpec { seed, mode, bug }: RunSpec) -> Vec<String> {
 
 fn run_seed(batch: &SeedBatch, spec: RunSpec, summary: &Mutex<BatchSummary>) -> bool {
     let args = run_args(spec);
-    let output = Command::new(&batch.program).args(&args).stdin(Stdio::null()).output();
+    let output = Command::new(&batch.program)
+        .args(&args)
+        .stdin(Stdio::null())
+        .output();
     let (stdout, mut errors) = match output {
         Ok(output) => (
             String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -144,22 +158,33 @@ fn run_seed(batch: &SeedBatch, spec: RunSpec, summary: &Mutex<BatchSummary>) -> 
         Err(error) => (String::new(), error.to_string()),
     };
     let done = stdout.lines().find_map(|line| line.strip_prefix("done "));
-    let violations: Vec<_> =
-        stdout.lines().filter_map(|line| line.strip_prefix("violation ")).collect();
+    let violations: Vec<_> = stdout
+        .lines()
+        .filter_map(|line| line.strip_prefix("violation "))
+        .collect();
     if done.is_some() {
         errors.clear();
     }
     let has_failed = match spec.bug {
         None => !violations.is_empty() || done.is_none(),
-        Some(bug) => violations.iter().any(|violation| bug.is_found_by(violation)),
+        Some(bug) => violations
+            .iter()
+            .any(|violation| bug.is_found_by(violation)),
     };
     let mut summary = summary.lock();
     summary.seeds += 1;
-    for (name, value) in done.into_iter().flat_map(|done| done.split(' ')).filter_map(|word| {
-        let (name, value) = word.split_once('=')?;
-        Some((name, value.parse::<u64>().ok()?))
-    }) {
-        match (name, summary.counts.iter_mut().find(|(known, _)| known == name)) {
+    for (name, value) in done
+        .into_iter()
+        .flat_map(|done| done.split(' '))
+        .filter_map(|word| {
+            let (name, value) = word.split_once('=')?;
+            Some((name, value.parse::<u64>().ok()?))
+        })
+    {
+        match (
+            name,
+            summary.counts.iter_mut().find(|(known, _)| known == name),
+        ) {
             ("simulated_us", _) => summary.simulated_us += value,
             ("digest", _) => {}
             (_, Some((_, count))) => *count += value,

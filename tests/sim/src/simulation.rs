@@ -128,17 +128,47 @@ impl RunMode {
         let plain = Self::default();
         let mut modes = vec![
             plain,
-            Self { fsync_interval: true, ..plain },
-            Self { single_replica: true, ..plain },
-            Self { kafka_mqtt: true, ..plain },
-            Self { all_features: true, ..plain },
+            Self {
+                fsync_interval: true,
+                ..plain
+            },
+            Self {
+                single_replica: true,
+                ..plain
+            },
+            Self {
+                kafka_mqtt: true,
+                ..plain
+            },
+            Self {
+                all_features: true,
+                ..plain
+            },
         ];
-        for base in [plain, Self { placement: true, ..plain }] {
+        for base in [
+            plain,
+            Self {
+                placement: true,
+                ..plain
+            },
+        ] {
             modes.extend([
-                Self { queues: true, ..base },
-                Self { streams: true, ..base },
-                Self { series: true, ..base },
-                Self { transactions: true, ..base },
+                Self {
+                    queues: true,
+                    ..base
+                },
+                Self {
+                    streams: true,
+                    ..base
+                },
+                Self {
+                    series: true,
+                    ..base
+                },
+                Self {
+                    transactions: true,
+                    ..base
+                },
             ]);
         }
         modes
@@ -194,17 +224,29 @@ struct Simulation {
 /// When there is no memory for a runtime.
 pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Result<RunReport> {
     let trace = Trace::new(verbose);
-    let fsync = if mode.fsync_interval { Fsync::Interval(FSYNC_INTERVAL) } else { Fsync::Always };
+    let fsync = if mode.fsync_interval {
+        Fsync::Interval(FSYNC_INTERVAL)
+    } else {
+        Fsync::Always
+    };
     let net = SimNetwork::new(seed, trace.clone(), bug);
     let features = Features::select(seed, mode, bug);
     trace.log(format_args!("{features:?}"));
-    let retention_us =
-        if features.has_short_retention() { SHORT_RETENTION_US } else { RETENTION_US };
+    let retention_us = if features.has_short_retention() {
+        SHORT_RETENTION_US
+    } else {
+        RETENTION_US
+    };
     // Small segments let retention delete records after about a second, and give a base several files.
-    let segment_bytes =
-        if features.queues || features.has_own_streams() { 8 << 10 } else { 32 << 10 };
+    let segment_bytes = if features.queues || features.has_own_streams() {
+        8 << 10
+    } else {
+        32 << 10
+    };
     let listeners = SimListeners::default();
-    let objects = features.tiering.then(|| SimObjectStorage::new(seed, trace.clone(), bug));
+    let objects = features
+        .tiering
+        .then(|| SimObjectStorage::new(seed, trace.clone(), bug));
     let sim = SimContext {
         seed,
         features,
@@ -216,7 +258,10 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         fsync,
         retention_us,
         segment_bytes,
-        election_timeout: mode.scenario.map(Scenario::election_timeout).unwrap_or_default(),
+        election_timeout: mode
+            .scenario
+            .map(Scenario::election_timeout)
+            .unwrap_or_default(),
         broker_without_kafka: (features.transactions && !mode.single_replica && seed % 3 == 0)
             .then_some(1),
     };
@@ -234,7 +279,9 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
     let clients = crate::paused_runtime()?;
     let clients_started = clients.block_on(async { Instant::now() });
     let peers: Vec<_> = (1..=brokers).map(peer).collect();
-    let hosts = (1..=brokers).map(|id| SimHost::new(sim.clone(), id, peers.clone())).collect();
+    let hosts = (1..=brokers)
+        .map(|id| SimHost::new(sim.clone(), id, peers.clone()))
+        .collect();
     let mut nemesis = Nemesis::new(seed, brokers, bug, features.has_own_streams());
     nemesis.apply(features);
     let mut simulation = Simulation {
@@ -271,9 +318,9 @@ impl Simulation {
             self.tick()?;
         }
         if !self.set_up()? {
-            return Ok(
-                self.report(vec!["the queues and streams were not created in time".to_owned()])
-            );
+            return Ok(self.report(vec![
+                "the queues and streams were not created in time".to_owned(),
+            ]));
         }
         self.start_clients();
         if let Some(scenario) = scenario {
@@ -285,7 +332,9 @@ impl Simulation {
         }
         self.sim.trace.log(format_args!("HEAL"));
         self.nemesis.heal(&mut self.hosts, &self.sim)?;
-        self.recorder.observe(&Event::Healed { at_us: self.now_us() });
+        self.recorder.observe(&Event::Healed {
+            at_us: self.now_us(),
+        });
         let healed_us = self.now_us();
         let mut pending_cleanup = None;
         while self.now_us() < healed_us + POST_HEAL_US
@@ -377,7 +426,8 @@ impl Simulation {
         }
         self.restored_hosts.iter_mut().try_for_each(SimHost::step)?;
         let until = self.clients_started + Duration::from_micros(now_us);
-        self.clients.block_on(async { tokio::time::sleep_until(until).await });
+        self.clients
+            .block_on(async { tokio::time::sleep_until(until).await });
         if now_us.is_multiple_of(LEADER_POLL_US) {
             self.report_leaders();
             self.observe_reassignments()?;
@@ -397,9 +447,13 @@ impl Simulation {
             .filter(|it| self.sim.features.moves && !it.is_paused)
             .find_map(SimHost::cluster);
         for group in view.iter().flat_map(ClusterView::reassigning) {
-            let is_new =
-                self.reassignments.insert((group.group.clone(), group.target_replicas.clone()));
-            let partition = group.group.strip_prefix("partition ").and_then(|it| it.parse().ok());
+            let is_new = self
+                .reassignments
+                .insert((group.group.clone(), group.target_replicas.clone()));
+            let partition = group
+                .group
+                .strip_prefix("partition ")
+                .and_then(|it| it.parse().ok());
             if let Some(id) = partition
                 .filter(|_| is_new && self.sim.bug == Some(InjectedBug::DeletedBeforeSuccessor))
             {
@@ -422,7 +476,11 @@ impl Simulation {
         for host in self.hosts.iter().filter(|host| !host.is_paused) {
             let leads = host.with_node(|node| {
                 let status = node.store().status();
-                status.groups.into_iter().filter(|group| group.is_leader).collect::<Vec<_>>()
+                status
+                    .groups
+                    .into_iter()
+                    .filter(|group| group.is_leader)
+                    .collect::<Vec<_>>()
             });
             for group in leads.into_iter().flatten() {
                 if self.observed_terms.insert((group.group, group.term)) {
@@ -436,7 +494,11 @@ impl Simulation {
                     }
                 }
                 let (term, broker) = (Term(group.term), BrokerId(host.id));
-                self.recorder.observe(&Event::LeaderObserved { group: group.group, term, broker });
+                self.recorder.observe(&Event::LeaderObserved {
+                    group: group.group,
+                    term,
+                    broker,
+                });
             }
         }
     }
@@ -472,7 +534,8 @@ impl Simulation {
             client::pipeline::start(&self.clients, features, context);
         }
         if features.backup {
-            self.clients.spawn(client::backup::back_up(context("backup")));
+            self.clients
+                .spawn(client::backup::back_up(context("backup")));
         }
         if features.plain_clients {
             self.start_plain_clients();
@@ -492,23 +555,36 @@ impl Simulation {
         if self.sim.features.kafka_mqtt {
             self.progress.producing.fetch_add(3, Ordering::Relaxed);
             for partition in 0..2 {
-                self.clients
-                    .spawn(client::kafka::run(partition, ctx(format!("kafka {partition}"))));
+                self.clients.spawn(client::kafka::run(
+                    partition,
+                    ctx(format!("kafka {partition}")),
+                ));
             }
-            self.clients.spawn(client::mqtt::run(ctx("mqtt".to_owned())));
+            self.clients
+                .spawn(client::mqtt::run(ctx("mqtt".to_owned())));
         }
         for number in 0..producers {
             self.progress.producing.fetch_add(1, Ordering::Relaxed);
-            let producer = ProducerSpec { number, is_idempotent: number % 2 == 0 };
-            self.clients.spawn(client::produce(producer, ctx(format!("producer {number}"))));
+            let producer = ProducerSpec {
+                number,
+                is_idempotent: number % 2 == 0,
+            };
+            self.clients
+                .spawn(client::produce(producer, ctx(format!("producer {number}"))));
         }
         let subscriptions = [None, Some(vec![1]), Some(vec![0, 2]), None];
         for (number, topics) in (0..consumers).zip(subscriptions) {
-            let consumer = ConsumerSpec { number, topics, persistent: number < 3 };
-            self.clients.spawn(client::consume(consumer, ctx(format!("consumer {number}"))));
+            let consumer = ConsumerSpec {
+                number,
+                topics,
+                persistent: number < 3,
+            };
+            self.clients
+                .spawn(client::consume(consumer, ctx(format!("consumer {number}"))));
         }
         for number in 0..readers {
-            self.clients.spawn(client::read(ctx(format!("reader {number}"))));
+            self.clients
+                .spawn(client::read(ctx(format!("reader {number}"))));
         }
     }
 
@@ -530,10 +606,16 @@ impl Simulation {
             texts.extend(self.recorder.request_log());
         }
         let faults = self.nemesis.faults;
-        let write_paths: WritePathCounts =
-            self.hosts.iter().flat_map(|host| &host.write_paths).copied().sum();
-        let (samples, transactions) =
-            (self.progress.samples.lock(), self.progress.transactions.lock());
+        let write_paths: WritePathCounts = self
+            .hosts
+            .iter()
+            .flat_map(|host| &host.write_paths)
+            .copied()
+            .sum();
+        let (samples, transactions) = (
+            self.progress.samples.lock(),
+            self.progress.transactions.lock(),
+        );
         let counters = vec![
             ("simulated_us", self.now_us()),
             ("sent", counts.sent),
@@ -552,7 +634,13 @@ impl Simulation {
             ("faults", faults.total),
             ("elections", self.observed_terms.len() as u64),
             ("reassignments", self.reassignments.len() as u64),
-            ("uploads", self.sim.objects.as_ref().map_or(0, SimObjectStorage::uploads)),
+            (
+                "uploads",
+                self.sim
+                    .objects
+                    .as_ref()
+                    .map_or(0, SimObjectStorage::uploads),
+            ),
             ("snapshots", self.sim.net.stats().snapshots),
             ("messages", messages.sent),
             ("received", messages.received),
@@ -561,7 +649,10 @@ impl Simulation {
             ("stream_acked", in_streams.acked),
             ("stream_delivered", in_streams.delivered),
             ("stream_read", in_streams.read),
-            ("stream_changes", self.progress.stream_changes.load(Ordering::Relaxed)),
+            (
+                "stream_changes",
+                self.progress.stream_changes.load(Ordering::Relaxed),
+            ),
             ("samples_acked", samples.acknowledged.len() as u64),
             ("queries", samples.queries),
             ("commits", transactions.count(TransactionOutcome::Committed)),
@@ -570,14 +661,21 @@ impl Simulation {
                 transactions.count(TransactionOutcome::Aborted)
                     + transactions.count(TransactionOutcome::Open),
             ),
-            ("unknown_commits", transactions.count(TransactionOutcome::Unknown)),
+            (
+                "unknown_commits",
+                transactions.count(TransactionOutcome::Unknown),
+            ),
             ("pipeline_acked", self.progress.pipeline.lock().acked()),
             ("restored_brokers", self.restored_hosts.len() as u64),
             ("mailbox_inline", write_paths.mailbox_inline),
             ("log_inline", write_paths.log_inline),
             ("log_queued", write_paths.log_queued),
         ];
-        RunReport { violations: texts, digest: self.sim.trace.digest(), counters }
+        RunReport {
+            violations: texts,
+            digest: self.sim.trace.digest(),
+            counters,
+        }
     }
 }
 
@@ -590,11 +688,20 @@ impl Simulation {
         let mut text = "the streams cannot be listed".to_owned();
         while self.now_us() < until_us {
             if let Some(views) = self.request(|store| async move { store.streams().await })? {
-                let existing: Vec<_> =
-                    views.iter().flat_map(|view| &view.partitions).map(|it| it.id).collect();
+                let existing: Vec<_> = views
+                    .iter()
+                    .flat_map(|view| &view.partitions)
+                    .map(|it| it.id)
+                    .collect();
                 let left = self.hosts.iter().find_map(|host| {
-                    let id = host.partition_dirs().into_iter().find(|id| !existing.contains(id))?;
-                    Some(format!("broker {} keeps the files of deleted partition {id}", host.id))
+                    let id = host
+                        .partition_dirs()
+                        .into_iter()
+                        .find(|id| !existing.contains(id))?;
+                    Some(format!(
+                        "broker {} keeps the files of deleted partition {id}",
+                        host.id
+                    ))
                 });
                 let Some(left) = left else { return Ok(None) };
                 text = left;
@@ -613,7 +720,13 @@ impl Simulation {
             self.clients.spawn(client::send(queue, ctx("sender")));
             for (number, is_dead_letter) in [false, false, false, true].into_iter().enumerate() {
                 let ctx = ctx(&format!("worker {number}"));
-                self.clients.spawn(client::work(WorkerSpec { queue, is_dead_letter }, ctx));
+                self.clients.spawn(client::work(
+                    WorkerSpec {
+                        queue,
+                        is_dead_letter,
+                    },
+                    ctx,
+                ));
             }
         }
     }
@@ -633,8 +746,11 @@ impl Simulation {
             before.clone_from(&views);
             (0..POLL_US / TICK_US).try_for_each(|_| self.tick())?;
         }
-        let counts: Vec<_> =
-            views.iter().flatten().map(|view| (view.name.as_str(), view.counts)).collect();
+        let counts: Vec<_> = views
+            .iter()
+            .flatten()
+            .map(|view| (view.name.as_str(), view.counts))
+            .collect();
         let observed = self.recorder.queue_counts();
         Ok(Some(format!(
             "the queues did not become empty: clients count {observed:?}, brokers {counts:?}"
@@ -645,7 +761,9 @@ impl Simulation {
     fn are_empty(&self, views: &[QueueView]) -> bool {
         let observed = self.recorder.queue_counts();
         let sent: u64 = views.iter().map(|view| view.counts.sent).sum();
-        views.iter().all(|view| view.counts.done == view.counts.sent)
+        views
+            .iter()
+            .all(|view| view.counts.done == view.counts.sent)
             && (observed.finished, sent) == (observed.sent, observed.sent + observed.dead)
     }
 

@@ -25,7 +25,10 @@ struct TraceState {
 impl Trace {
     /// Returns a new trace. If `verbose` is set, events are also printed to standard error.
     pub fn new(verbose: bool) -> Self {
-        Self { shared: Arc::default(), verbose }
+        Self {
+            shared: Arc::default(),
+            verbose,
+        }
     }
 
     /// Sets the simulated time.

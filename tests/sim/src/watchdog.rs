@@ -35,7 +35,10 @@ impl Watchdog {
         self.idle_checks = if is_busy { 0 } else { self.idle_checks + 1 };
         self.used = used;
         if used > CPU_TIME_MAX {
-            return Some(format!("it took more than {} s of CPU time", CPU_TIME_MAX.as_secs()));
+            return Some(format!(
+                "it took more than {} s of CPU time",
+                CPU_TIME_MAX.as_secs()
+            ));
         }
         let idle = u64::from(self.idle_checks) * CHECK_INTERVAL.as_secs();
         (self.idle_checks >= IDLE_CHECKS_MAX).then(|| format!("it did nothing for {idle} s"))
@@ -58,7 +61,9 @@ pub fn start() {
 
 /// Returns the CPU time of this process, or 0 if the system does not report it.
 fn cpu_time() -> Duration {
-    let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) else { return Duration::ZERO };
+    let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) else {
+        return Duration::ZERO;
+    };
     let us = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();
     Duration::from_micros(u64::try_from(us).unwrap_or(0))
 }
@@ -72,7 +77,12 @@ mod tests {
         let mut watchdog = Watchdog::default();
         let checks = (1..=30_000).map(|n| watchdog.check(Duration::from_millis(10 * n)));
         assert!(checks.into_iter().all(|results| results.is_none()));
-        assert!(watchdog.check(Duration::from_secs(301)).expect("hangs").contains("300 s"));
+        assert!(
+            watchdog
+                .check(Duration::from_secs(301))
+                .expect("hangs")
+                .contains("300 s")
+        );
     }
 
     #[test]
@@ -81,8 +91,9 @@ mod tests {
         let used = Duration::from_secs(2);
         // Each check adds 5 µs, which stands for the watchdog's own CPU time. The watchdog must still consider the
         // process idle.
-        let results: Vec<_> =
-            (0..121).map(|n| watchdog.check(used + Duration::from_micros(5 * n))).collect();
+        let results: Vec<_> = (0..121)
+            .map(|n| watchdog.check(used + Duration::from_micros(5 * n)))
+            .collect();
         assert!(results[..120].iter().all(Option::is_none));
         assert!(results[120].is_some());
     }

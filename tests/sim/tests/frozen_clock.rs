@@ -23,7 +23,11 @@ fn frozen_clocks_do_not_advance() {
     // The simulation still needs time to pass inside a paused tokio runtime. The runtime's own clock must start at the
     // time of the stopped system clock, and then advance. Outside the runtime, the clock must stay stopped.
     let mut builder = tokio::runtime::Builder::new_current_thread();
-    let runtime = builder.enable_time().start_paused(true).build().expect("a runtime");
+    let runtime = builder
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .expect("a runtime");
     let started = runtime.block_on(async {
         let started = tokio::time::Instant::now();
         tokio::time::sleep(Duration::from_secs(60)).await;

@@ -24,7 +24,10 @@ pub fn records() -> impl Strategy<Value = Vec<(String, Vec<u8>, Vec<u8>)>> {
 pub fn batch(index: u64, term: u64, base: u64, records: &[(String, Vec<u8>, Vec<u8>)]) -> Batch {
     let mut builder = RecordBatchBuilder::new();
     for (n, (topic, key, payload)) in (0..).zip(records) {
-        builder.push(&Record { time_us: 1000 + n, ..Record::new(topic, key, payload) });
+        builder.push(&Record {
+            time_us: 1000 + n,
+            ..Record::new(topic, key, payload)
+        });
     }
     let body = builder.finish();
     let header = BatchHeader {
@@ -37,5 +40,8 @@ pub fn batch(index: u64, term: u64, base: u64, records: &[(String, Vec<u8>, Vec<
         last_time_us: body.last_time_us,
         body_len: u32::try_from(body.bytes.len()).expect("short"),
     };
-    Batch { header, body: body.bytes }
+    Batch {
+        header,
+        body: body.bytes,
+    }
 }

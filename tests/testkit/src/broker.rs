@@ -40,7 +40,10 @@ impl BrokerProcess {
     /// Like [`Self::start_with`], on a port from [`free_port`]. Commands can then derive the HTTP port from it, and a
     /// restarted broker can have the same one.
     pub fn start_on(port: u16, data_dir: &Path, flags: &[&str]) -> Self {
-        Self::start_with(data_dir, &[&["--listen", &format!("127.0.0.1:{port}")], flags].concat())
+        Self::start_with(
+            data_dir,
+            &[&["--listen", &format!("127.0.0.1:{port}")], flags].concat(),
+        )
     }
 
     /// Starts the process, and does not wait until it serves clients.
@@ -49,7 +52,11 @@ impl BrokerProcess {
         let mut command = broker_command(data_dir, flags);
         command.stderr(Stdio::piped());
         let process = RunningProcess::start_with_timeout(command, TIMEOUT);
-        Self { process, address: unspecified, http: unspecified }
+        Self {
+            process,
+            address: unspecified,
+            http: unspecified,
+        }
     }
 
     /// Opens a connection for the line protocol.
@@ -87,21 +94,34 @@ impl DerefMut for BrokerProcess {
 pub fn broker_command(data_dir: &Path, flags: &[&str]) -> Command {
     // Cargo builds only the programs of the package under test. So the broker's tests cannot run `aklight broker`.
     let is_broker_test = std::env::var("CARGO_PKG_NAME").is_ok_and(|name| name == "aklight-broker");
-    let mut command = program(if is_broker_test { "aklight-broker" } else { "aklight" });
-    command.args((!is_broker_test).then_some("broker")).arg("--data-dir").arg(data_dir);
+    let mut command = program(if is_broker_test {
+        "aklight-broker"
+    } else {
+        "aklight"
+    });
+    command
+        .args((!is_broker_test).then_some("broker"))
+        .arg("--data-dir")
+        .arg(data_dir);
     if !flags.contains(&"--listen") {
         command.args(["--listen", "127.0.0.1:0"]);
     }
     // Its own metrics would keep a broker from being idle. A flag overrides the variable.
     command.env("AKLIGHT_SELF_SCRAPE_INTERVAL", "0");
-    command.args(flags).env_remove("RUST_LOG").env("NO_COLOR", "1");
+    command
+        .args(flags)
+        .env_remove("RUST_LOG")
+        .env("NO_COLOR", "1");
     command
 }
 
 /// Reserves consecutive client ports, one for each broker, and returns the first. Also reserves each broker's default
 /// HTTP port (client port + 70) and peer port (client port + 90).
 pub fn free_ports(brokers: u16) -> u16 {
-    let offsets: Vec<u16> = (0..brokers).flat_map(|n| [n, n + 70, n + 90]).skip(1).collect();
+    let offsets: Vec<u16> = (0..brokers)
+        .flat_map(|n| [n, n + 70, n + 90])
+        .skip(1)
+        .collect();
     port_reservation::reserve_with_offsets(&offsets).expect("free ports")
 }
 

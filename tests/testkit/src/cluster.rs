@@ -59,7 +59,10 @@ impl ClusterPermit {
 impl Drop for ClusterPermit {
     fn drop(&mut self) {
         let mut holders = PERMIT_HOLDERS.lock();
-        let index = holders.iter().position(|holder| *holder == self.0).expect("it was acquired");
+        let index = holders
+            .iter()
+            .position(|holder| *holder == self.0)
+            .expect("it was acquired");
         holders.swap_remove(index);
         PERMIT_RELEASED.notify_one();
     }
@@ -86,8 +89,12 @@ impl Cluster {
     pub fn planned(brokers: u64, flags: &[&str]) -> Self {
         let flags = flags.iter().map(|&flag| flag.to_owned()).collect();
         let dir = tempfile::tempdir().expect("a directory");
-        let mut cluster =
-            Self { dir, flags, nodes: BTreeMap::new(), _permit: ClusterPermit::acquire() };
+        let mut cluster = Self {
+            dir,
+            flags,
+            nodes: BTreeMap::new(),
+            _permit: ClusterPermit::acquire(),
+        };
         cluster.plan(1..=brokers);
         cluster
     }
@@ -98,7 +105,12 @@ impl Cluster {
             let port = free_port();
             let [client, http, peer] =
                 [0, 70, 90].map(|offset| ([127, 0, 0, 1], port + offset).into());
-            let node = ClusterNode { client, http, peer, process: None };
+            let node = ClusterNode {
+                client,
+                http,
+                peer,
+                process: None,
+            };
             self.nodes.insert(id, node);
         }
         self.nodes.last_key_value().expect("a broker").1.peer
@@ -127,18 +139,27 @@ impl Cluster {
 
     /// Starts a broker, and does not wait until it serves clients.
     pub fn spawn(&mut self, id: u64) {
-        let peers: String =
-            self.nodes.iter().map(|(id, node)| format!("{id}@{},", node.peer)).collect();
+        let peers: String = self
+            .nodes
+            .iter()
+            .map(|(id, node)| format!("{id}@{},", node.peer))
+            .collect();
         let node = &self.nodes[&id];
         let node_id = id.to_string();
         let addresses = [node.client, node.http, node.peer].map(|address| address.to_string());
         let mut flags = vec!["--node-id", &node_id, "--peers", &peers];
         let names = ["--listen", "--listen-http", "--listen-peer"];
         flags.extend(
-            names.into_iter().zip(&addresses).flat_map(|(name, value)| [name, value.as_str()]),
+            names
+                .into_iter()
+                .zip(&addresses)
+                .flat_map(|(name, value)| [name, value.as_str()]),
         );
         flags.extend(self.flags.iter().map(String::as_str));
-        if !flags.iter().any(|flag| flag.starts_with("--election-timeout")) {
+        if !flags
+            .iter()
+            .any(|flag| flag.starts_with("--election-timeout"))
+        {
             flags.push(ELECTION_TIMEOUT);
         }
         let process = BrokerProcess::spawn(&self.data_dir(id), &flags);
@@ -171,11 +192,17 @@ impl Cluster {
 
     /// Returns the process of a running broker.
     pub fn process(&mut self, id: u64) -> &mut BrokerProcess {
-        self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()).expect("it runs")
+        self.nodes
+            .get_mut(&id)
+            .and_then(|node| node.process.as_mut())
+            .expect("it runs")
     }
 
     fn take(&mut self, id: u64) -> BrokerProcess {
-        self.nodes.get_mut(&id).and_then(|node| node.process.take()).expect("it runs")
+        self.nodes
+            .get_mut(&id)
+            .and_then(|node| node.process.take())
+            .expect("it runs")
     }
 
     /// Kills a broker with `kill -9`.
@@ -186,7 +213,9 @@ impl Cluster {
     /// Kills all brokers with `kill -9`, without waiting for one to exit before the next is killed.
     pub fn kill_all(&mut self) {
         let running = self.running();
-        running.iter().for_each(|id| self.process(*id).signal(Signal::SIGKILL));
+        running
+            .iter()
+            .for_each(|id| self.process(*id).signal(Signal::SIGKILL));
         running.iter().for_each(|id| self.kill(*id));
     }
 
@@ -250,7 +279,10 @@ impl Cluster {
     #[track_caller]
     pub fn post_refused(&self, id: u64, path: &str, body: &Value, status: u16, reason: &str) {
         let (actual, text) = self.post(id, path, body);
-        assert!(actual == status && text.contains(reason), "{path} {body}: {actual} {text}");
+        assert!(
+            actual == status && text.contains(reason),
+            "{path} {body}: {actual} {text}"
+        );
     }
 
     /// Sends an arbitrary HTTP request to a broker.
@@ -268,14 +300,20 @@ impl Cluster {
     /// Returns a Raft group (a partition or the metadata) as a broker reports it.
     pub fn group(&self, id: u64, group: &str) -> Option<Value> {
         let view = self.view(id)?;
-        view["groups"].as_array()?.iter().find(|g| g["group"] == group).cloned()
+        view["groups"]
+            .as_array()?
+            .iter()
+            .find(|g| g["group"] == group)
+            .cloned()
     }
 
     /// Returns the leader of a Raft group as broker `id` sees it. Returns `None` until the leader
     /// itself has reported that it leads.
     pub fn leader(&self, id: u64, group: &str) -> Option<u64> {
         let group = self.group(id, group)?;
-        let has_leader = group["replicas"].as_array().is_some_and(|replicas| !replicas.is_empty());
+        let has_leader = group["replicas"]
+            .as_array()
+            .is_some_and(|replicas| !replicas.is_empty());
         group["leader"].as_u64().filter(|_| has_leader)
     }
 
@@ -283,11 +321,17 @@ impl Cluster {
     /// Returns the leader's id.
     pub fn agreed_leader(&self, group: &str) -> u64 {
         let running = self.running();
-        wait_until(&format!("all brokers agree on the leader of {group}"), || {
-            let leaders: BTreeSet<_> = running.iter().map(|id| self.leader(*id, group)).collect();
-            let leader = (leaders.len() == 1).then(|| leaders.first().copied().flatten()).flatten();
-            leader.filter(|leader| running.contains(leader))
-        })
+        wait_until(
+            &format!("all brokers agree on the leader of {group}"),
+            || {
+                let leaders: BTreeSet<_> =
+                    running.iter().map(|id| self.leader(*id, group)).collect();
+                let leader = (leaders.len() == 1)
+                    .then(|| leaders.first().copied().flatten())
+                    .flatten();
+                leader.filter(|leader| running.contains(leader))
+            },
+        )
     }
 
     /// Waits until every running broker is ready, and every group has a leader.
@@ -318,17 +362,30 @@ pub fn read_records(client: &mut LineClient, from: u64) -> Vec<(u32, u64, String
         partitions.all(has_leader).then_some(cluster)
     });
     let mut records = Vec::new();
-    for line in cluster.iter().filter_map(|line| line.strip_prefix("PARTITION|")) {
+    for line in cluster
+        .iter()
+        .filter_map(|line| line.strip_prefix("PARTITION|"))
+    {
         let fields: Vec<u64> = line.split('|').map(|f| f.parse().unwrap_or(0)).collect();
         let (partition, mut next, end) = (fields[0] as u32, fields[2].max(from), fields[3]);
-        for FetchedRecord { topic, offset, key, payload } in
-            client.fetch_all("#", partition, next, 1000)
+        for FetchedRecord {
+            topic,
+            offset,
+            key,
+            payload,
+        } in client.fetch_all("#", partition, next, 1000)
         {
-            assert_eq!(offset, next, "the offsets of partition {partition} have no gap");
+            assert_eq!(
+                offset, next,
+                "the offsets of partition {partition} have no gap"
+            );
             records.push((partition, offset, format!("{topic}|{key}|{payload}")));
             next += 1;
         }
-        assert!(next >= end, "partition {partition} ends at {end}, but was read only up to {next}");
+        assert!(
+            next >= end,
+            "partition {partition} ends at {end}, but was read only up to {next}"
+        );
     }
     records
 }

@@ -163,12 +163,18 @@ pub struct BrokerState {
 impl BrokerState {
     /// Returns the lease records of an ordered fake broker.
     pub fn leases(&self) -> &[StoredRecord] {
-        self.partitions.get(self.lease_partition as usize).map(Vec::as_slice).unwrap_or_default()
+        self.partitions
+            .get(self.lease_partition as usize)
+            .map(Vec::as_slice)
+            .unwrap_or_default()
     }
 
     /// Stores a record, pushes it to the subscribers, and returns its offset.
     fn append(&mut self, record: StoredRecord, partition: u32) -> u64 {
-        self.partitions.resize(self.partitions.len().max(partition as usize + 1), Vec::new());
+        self.partitions.resize(
+            self.partitions.len().max(partition as usize + 1),
+            Vec::new(),
+        );
         self.partitions[partition as usize].push(record);
         self.push();
         self.partitions[partition as usize].len() as u64 - 1
@@ -177,7 +183,9 @@ impl BrokerState {
     /// Sends each subscriber the records that it has not received yet.
     fn push(&mut self) {
         if !matches!(self.fault, Some(Fault::Paused | Fault::SubscriptionStalled)) {
-            self.sessions.values_mut().for_each(|session| session.push(&self.partitions));
+            self.sessions
+                .values_mut()
+                .for_each(|session| session.push(&self.partitions));
         }
     }
 
@@ -232,15 +240,29 @@ impl FakeBroker {
     pub fn unreachable() -> Self {
         let address = aklight_app::port_reservation::reserve(0).expect("a port");
         let partitions = vec![Vec::new(); DEFAULT_PARTITIONS];
-        let state =
-            BrokerState { partitions, lease_partition: LEASE_PARTITION, ..BrokerState::default() };
-        let shared = Arc::new(SharedState { state: state.into(), fault_changed: Condvar::new() });
-        Self { address, shared, listener: Mutex::default() }
+        let state = BrokerState {
+            partitions,
+            lease_partition: LEASE_PARTITION,
+            ..BrokerState::default()
+        };
+        let shared = Arc::new(SharedState {
+            state: state.into(),
+            fault_changed: Condvar::new(),
+        });
+        Self {
+            address,
+            shared,
+            listener: Mutex::default(),
+        }
     }
 
     /// Closes the port and all connections.
     pub fn stop(&self) {
-        let mut state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self
+            .shared
+            .state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         state.is_stopped = true;
         state.disconnect_all();
         drop(state);
@@ -300,7 +322,10 @@ impl FakeBroker {
 
     /// Stores a record, pushes it to the subscribers, and returns its offset.
     pub fn append(&self, topic: &str, payload: &str, partition: u32) -> u64 {
-        self.lock().append(StoredRecord::new(topic, b"k", payload.as_bytes()), partition)
+        self.lock().append(
+            StoredRecord::new(topic, b"k", payload.as_bytes()),
+            partition,
+        )
     }
 
     /// Appends a sample of a producer's CPU use to partition 0.
@@ -336,8 +361,17 @@ impl FakeBroker {
             );
             assert!(is_expected, "{line}");
         }
-        assert!(state.partitions[0].iter().all(|record| !record.sample.is_null()), "not JSON");
-        state.partitions[0].iter().filter(|record| is_wanted(record)).cloned().collect()
+        assert!(
+            state.partitions[0]
+                .iter()
+                .all(|record| !record.sample.is_null()),
+            "not JSON"
+        );
+        state.partitions[0]
+            .iter()
+            .filter(|record| is_wanted(record))
+            .cloned()
+            .collect()
     }
 
     /// Returns the [`Self::records`] of one topic.
@@ -353,8 +387,12 @@ impl FakeBroker {
     /// Returns the states that were recorded under `alerts/{rule}/…`, in order.
     pub fn alert_states(&self, rule: &str) -> Vec<String> {
         let (state, prefix) = (self.lock(), format!("alerts/{rule}/"));
-        let alerts = state.partitions[0].iter().filter(|record| record.topic.starts_with(&prefix));
-        alerts.map(|record| record.sample["state"].as_str().expect("a state").to_owned()).collect()
+        let alerts = state.partitions[0]
+            .iter()
+            .filter(|record| record.topic.starts_with(&prefix));
+        alerts
+            .map(|record| record.sample["state"].as_str().expect("a state").to_owned())
+            .collect()
     }
 }
 

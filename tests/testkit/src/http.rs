@@ -40,12 +40,25 @@ pub fn try_http_within(
     let mut socket = TcpStream::connect(address)?;
     socket.set_read_timeout(Some(timeout))?;
     let length = body.len();
-    let host = if head.contains("\r\nHost: ") { "" } else { "Host: x\r\n" };
-    write!(socket, "{head}{host}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}")?;
+    let host = if head.contains("\r\nHost: ") {
+        ""
+    } else {
+        "Host: x\r\n"
+    };
+    write!(
+        socket,
+        "{head}{host}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}"
+    )?;
     let mut response = String::new();
     socket.read_to_string(&mut response)?;
-    let status = response.split(' ').nth(1).and_then(|code| code.parse().ok());
+    let status = response
+        .split(' ')
+        .nth(1)
+        .and_then(|code| code.parse().ok());
     let status = status.ok_or_else(|| io::Error::other("no status"))?;
-    let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body).to_owned();
+    let body = response
+        .split_once("\r\n\r\n")
+        .map_or("", |(_, body)| body)
+        .to_owned();
     Ok((status, body))
 }

@@ -6,7 +6,10 @@ use std::net::{SocketAddr, TcpStream};
 use crate::TIMEOUT;
 
 /// The fields of a MESSAGE line. The key and the payload are still escaped.
-#[expect(missing_docs, reason = "the fields have the names of docs/reference/protocol.md")]
+#[expect(
+    missing_docs,
+    reason = "the fields have the names of docs/reference/protocol.md"
+)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchedRecord {
     pub topic: String,
@@ -58,7 +61,8 @@ impl LineClient {
 
     /// Returns the next line without its newline, or `None` at the end of the connection.
     pub fn line(&mut self) -> Option<String> {
-        self.try_line().unwrap_or_else(|error| panic!("no line received: {error}"))
+        self.try_line()
+            .unwrap_or_else(|error| panic!("no line received: {error}"))
     }
 
     /// Returns the next line. Returns an error instead of panicking, because the broker may be killed at any
@@ -69,7 +73,9 @@ impl LineClient {
             return Ok(None);
         }
         if line.pop() != Some(b'\n') {
-            return Err(io::Error::other("the connection closed in the middle of a line"));
+            return Err(io::Error::other(
+                "the connection closed in the middle of a line",
+            ));
         }
         Ok(Some(String::from_utf8_lossy(&line).into_owned()))
     }
@@ -117,9 +123,18 @@ impl LineClient {
                 let fields: Vec<_> = message.splitn(6, '|').collect();
                 let [topic, key, payload] = [1, 4, 5].map(|nth| fields[nth].to_owned());
                 let offset = fields[2].parse().expect(message);
-                records.push(FetchedRecord { topic, offset, key, payload });
+                records.push(FetchedRecord {
+                    topic,
+                    offset,
+                    key,
+                    payload,
+                });
             }
-            let resume: u64 = end.rsplit(':').next().and_then(|it| it.parse().ok()).expect(end);
+            let resume: u64 = end
+                .rsplit(':')
+                .next()
+                .and_then(|it| it.parse().ok())
+                .expect(end);
             // A response without records is not the end if the broker has skipped records of other topics.
             if messages.is_empty() && resume <= next {
                 return records;
@@ -148,6 +163,7 @@ impl LineClient {
     pub fn refused(&mut self, command: &str, code: &str) -> String {
         let response = self.request(command);
         let text = response.strip_prefix(&format!("ERR|{code}|"));
-        text.unwrap_or_else(|| panic!("{command}: expected {code}, got {response}")).to_owned()
+        text.unwrap_or_else(|| panic!("{command}: expected {code}, got {response}"))
+            .to_owned()
     }
 }

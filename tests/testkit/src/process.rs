@@ -66,7 +66,8 @@ impl LineBuffer {
         std::iter::from_fn(move || {
             let mut state = self.state.lock();
             let is_waiting = |it: &mut LineBufferState| it.is_open && it.position == it.lines.len();
-            self.changed.wait_while_until(&mut state, is_waiting, deadline);
+            self.changed
+                .wait_while_until(&mut state, is_waiting, deadline);
             let line = state.lines.get(state.position).cloned()?;
             state.position += 1;
             Some(line)
@@ -75,7 +76,8 @@ impl LineBuffer {
 
     /// Waits until the stream has ended, for at most [`CLOSE_TIMEOUT`].
     fn wait_for_close(&self) {
-        self.changed.wait_while_for(&mut self.state.lock(), |it| it.is_open, CLOSE_TIMEOUT);
+        self.changed
+            .wait_while_for(&mut self.state.lock(), |it| it.is_open, CLOSE_TIMEOUT);
     }
 }
 
@@ -99,10 +101,19 @@ impl RunningProcess {
 
     /// Like [`Self::start`], but a wait fails after `timeout`.
     pub fn start_with_timeout(mut command: Command, timeout: Duration) -> Self {
-        let mut child = command.stdout(Stdio::piped()).spawn().expect("the program is built");
+        let mut child = command
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("the program is built");
         let stdout = LineBuffer::collect(child.stdout.take());
         let stderr = LineBuffer::collect(child.stderr.take());
-        Self { child, stdout_lines: Vec::new(), stdout, stderr, timeout }
+        Self {
+            child,
+            stdout_lines: Vec::new(),
+            stdout,
+            stderr,
+            timeout,
+        }
     }
 
     /// Returns the process id.
@@ -127,20 +138,27 @@ impl RunningProcess {
             .inspect(|line| self.stdout_lines.push(line.clone()))
             .find(|line| parts.iter().all(|part| line.contains(part)));
         found.unwrap_or_else(|| {
-            panic!("no line with {parts:?}; stdout:\n{}", self.stdout_lines.join("\n"))
+            panic!(
+                "no line with {parts:?}; stdout:\n{}",
+                self.stdout_lines.join("\n")
+            )
         })
     }
 
     /// Reads the next line of standard output if it is already there. Returns the last line that was read.
     pub fn poll(&mut self) -> Option<&String> {
-        self.stdout_lines.extend(self.stdout.unread(Duration::ZERO).next());
+        self.stdout_lines
+            .extend(self.stdout.unread(Duration::ZERO).next());
         self.stdout_lines.last()
     }
 
     /// Reads the log up to a line that contains `text`, and returns that line. The process may have exited already.
     #[track_caller]
     pub fn wait_for_log(&self, text: &str) -> String {
-        let found = self.stderr.unread(self.timeout).find(|line| line.contains(text));
+        let found = self
+            .stderr
+            .unread(self.timeout)
+            .find(|line| line.contains(text));
         found.unwrap_or_else(|| panic!("{text:?} is not in the log"))
     }
 
@@ -164,7 +182,13 @@ impl RunningProcess {
 
     /// Waits until the process exits. Also returns the part of its log that [`Self::wait_for_log`] has not read.
     pub fn wait_for_exit(&mut self) -> (ExitStatus, String) {
-        (self.wait(), self.stderr.unread(Duration::ZERO).collect::<Vec<_>>().join("\n"))
+        (
+            self.wait(),
+            self.stderr
+                .unread(Duration::ZERO)
+                .collect::<Vec<_>>()
+                .join("\n"),
+        )
     }
 
     /// Waits until the process exits, and checks that its exit code is 1 and that its log contains all of these texts.
@@ -172,7 +196,10 @@ impl RunningProcess {
     pub fn expect_failure(&mut self, texts: &[&str]) {
         let (status, log) = self.wait_for_exit();
         assert_eq!(status.code(), Some(1), "{log}");
-        assert!(texts.iter().all(|text| log.contains(text)), "{texts:?}: {log}");
+        assert!(
+            texts.iter().all(|text| log.contains(text)),
+            "{texts:?}: {log}"
+        );
     }
 
     /// Kills the process with SIGKILL, and waits until it has exited.
@@ -184,13 +211,17 @@ impl RunningProcess {
     /// Returns the peak RSS of the process, in KiB.
     pub fn peak_kib(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("it runs");
-        let peak = status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next());
+        let peak = status
+            .split_once("VmHWM:")
+            .and_then(|(_, rest)| rest.split_whitespace().next());
         peak.and_then(|kib| kib.parse().ok()).expect("a number")
     }
 
     /// Returns the CPU time that the process has used in user mode, in hundredths of a second.
     pub fn cpu_ticks(&self) -> u64 {
-        stat_field(self.pid(), 11).and_then(|ticks| ticks.parse().ok()).expect("it runs")
+        stat_field(self.pid(), 11)
+            .and_then(|ticks| ticks.parse().ok())
+            .expect("it runs")
     }
 }
 
@@ -211,7 +242,9 @@ pub fn wait_for_end(child: &mut Child) -> ExitStatus {
 }
 
 fn wait_for_exit_within(child: &mut Child, timeout: Duration) -> ExitStatus {
-    wait_within(timeout, "the process exits", || child.try_wait().expect("a child"))
+    wait_within(timeout, "the process exits", || {
+        child.try_wait().expect("a child")
+    })
 }
 
 /// Sends a signal to a process.
@@ -221,14 +254,24 @@ pub fn send(pid: u32, signal: Signal) {
 
 /// Returns the id and the command line of each child of a process. Spaces separate the arguments.
 pub fn children(pid: u32) -> Vec<(u32, String)> {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten();
     let lists =
         threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
     let child = |pid: &str| {
         let cmdline = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        (pid.parse().expect("a pid"), String::from_utf8_lossy(&cmdline).replace('\0', " "))
+        (
+            pid.parse().expect("a pid"),
+            String::from_utf8_lossy(&cmdline).replace('\0', " "),
+        )
     };
-    lists.collect::<String>().split_whitespace().map(child).collect()
+    lists
+        .collect::<String>()
+        .split_whitespace()
+        .map(child)
+        .collect()
 }
 
 /// Returns whether a process exists and is not a zombie.
@@ -239,5 +282,9 @@ pub fn is_alive(pid: u32) -> bool {
 /// Returns a field of `/proc/PID/stat`. Field 0 is the first one after the name of the program (proc(5)).
 fn stat_field(pid: u32, index: usize) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(')')?.1.split_whitespace().nth(index).map(str::to_owned)
+    stat.rsplit_once(')')?
+        .1
+        .split_whitespace()
+        .nth(index)
+        .map(str::to_owned)
 }

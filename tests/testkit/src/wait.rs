@@ -55,7 +55,10 @@ pub fn wait_within<P: PollResult>(
         if let Some(value) = poll().into_value() {
             return value;
         }
-        assert!(started.elapsed() < timeout, "not within {timeout:?}: {description}");
+        assert!(
+            started.elapsed() < timeout,
+            "not within {timeout:?}: {description}"
+        );
         std::thread::sleep(pause_after(poll_started.elapsed()));
     }
 }
@@ -74,7 +77,10 @@ pub async fn until(description: &str, mut condition: impl FnMut() -> bool) {
         if condition() {
             return;
         }
-        assert!(started.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {description}");
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "not within {TIMEOUT:?}: {description}"
+        );
         tokio::time::sleep(pause_after(poll_started.elapsed())).await;
     }
 }

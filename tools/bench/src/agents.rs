@@ -36,7 +36,16 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The plugins that collectd loads. `csv` writes the values, and the others measure them. AKLight's
 /// producer has equivalents of `cpu`, `memory`, `disk`, `interface` and `df`, but not of `load` and
 /// `processes`.
-const PLUGINS: [&str; 8] = ["cpu", "memory", "load", "disk", "interface", "df", "processes", "csv"];
+const PLUGINS: [&str; 8] = [
+    "cpu",
+    "memory",
+    "load",
+    "disk",
+    "interface",
+    "df",
+    "processes",
+    "csv",
+];
 
 /// A monitoring program that measures the host: AKLight's producer, or a program that it is compared with.
 #[derive(Debug, Clone)]
@@ -86,7 +95,15 @@ impl MonitoringAgent {
             Self::Producer(aklight) => {
                 let broker = ServerGroup::start(aklight, Durability::Synced, false, 1)?;
                 clear_aklight_env(&mut command);
-                command.args(["producer", "--id", "bench", "--docker", "off", "--interval", "1s"]);
+                command.args([
+                    "producer",
+                    "--id",
+                    "bench",
+                    "--docker",
+                    "off",
+                    "--interval",
+                    "1s",
+                ]);
                 command.arg("--brokers").arg(broker.address(0).to_string());
                 command.arg("--spool-dir").arg(dir.path().join("spool"));
                 AgentOutput::Broker(broker)
@@ -105,13 +122,20 @@ impl MonitoringAgent {
         };
         let log = File::create(dir.path().join("agent.log"))?;
         let child = spawn(command, log).with_context(|| format!("starting {}", self.name()))?;
-        Ok(RunningAgent { child, output, dir, _port: port })
+        Ok(RunningAgent {
+            child,
+            output,
+            dir,
+            _port: port,
+        })
     }
 }
 
 fn collectd_config(dir: &Path) -> String {
     let dir = dir.display();
-    let plugins = PLUGINS.map(|plugin| format!("LoadPlugin {plugin}\n")).concat();
+    let plugins = PLUGINS
+        .map(|plugin| format!("LoadPlugin {plugin}\n"))
+        .concat();
     format!(
         "Hostname \"bench\"\nFQDNLookup false\nBaseDir \"{dir}\"\nPIDFile \"{dir}/pid\"\n\
          TypesDB \"/usr/share/collectd/types.db\"\nInterval {}\n{plugins}\
@@ -146,13 +170,19 @@ impl RunningAgent<'_> {
     pub fn check(&mut self) -> Result<()> {
         let log = || fs::read_to_string(self.dir.path().join("agent.log")).unwrap_or_default();
         let status = self.child.try_wait()?;
-        ensure!(status.is_none(), "it ended with {status:?}; its log:\n{}", log());
+        ensure!(
+            status.is_none(),
+            "it ended with {status:?}; its log:\n{}",
+            log()
+        );
         let has_output = match &self.output {
             AgentOutput::Broker(broker) => {
                 let mut is_empty = true;
                 let mut conn = Connection::connect(broker.address(0))?;
                 conn.round_trip(b"TOPICS|metrics/#\n", |bytes| {
-                    let Some(end) = memmem::rfind(bytes, b"END|") else { return Ok(None) };
+                    let Some(end) = memmem::rfind(bytes, b"END|") else {
+                        return Ok(None);
+                    };
                     is_empty = bytes[end..] == *b"END|0\n";
                     Ok(bytes.ends_with(b"\n").then_some(bytes.len()))
                 })?;
@@ -197,7 +227,11 @@ impl Scraper {
                 }
             }
         });
-        Self { bytes, stop: Some(stop), thread: Some(thread) }
+        Self {
+            bytes,
+            stop: Some(stop),
+            thread: Some(thread),
+        }
     }
 }
 

@@ -20,7 +20,10 @@ pub fn seconds_since(begin_ns: u64) -> f64 {
     seconds(now_ns().saturating_sub(begin_ns))
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a span of a run is far below 2^53 ns")]
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "a span of a run is far below 2^53 ns"
+)]
 pub fn seconds(ns: u64) -> f64 {
     ns as f64 / SECOND_NS as f64
 }

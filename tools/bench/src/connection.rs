@@ -119,7 +119,10 @@ impl Connection {
         &mut self,
         parse: impl FnOnce(&[u8], &mut Vec<u8>) -> Result<usize>,
     ) -> Result<bool> {
-        let received = match self.socket.read(&mut self.input[self.read_at..][..READ_BYTES]) {
+        let received = match self
+            .socket
+            .read(&mut self.input[self.read_at..][..READ_BYTES])
+        {
             Ok(0) => {
                 let eof = io::Error::from(ErrorKind::UnexpectedEof);
                 return Err(eof).context("the peer closed the connection");
@@ -140,13 +143,18 @@ impl Connection {
             "a response of more than {PARTIAL_BYTES_MAX} bytes"
         );
         self.partial_len = partial.len();
-        self.input.copy_within(partial, self.read_at - self.partial_len);
+        self.input
+            .copy_within(partial, self.read_at - self.partial_len);
         Ok(true)
     }
 
     /// Returns the socket and the events to wait for: input, and space for output if there are unsent bytes.
     pub fn poll_fd(&self) -> PollFd<'_> {
-        let writable = if self.unsent() > 0 { PollFlags::POLLOUT } else { PollFlags::empty() };
+        let writable = if self.unsent() > 0 {
+            PollFlags::POLLOUT
+        } else {
+            PollFlags::empty()
+        };
         PollFd::new(self.socket.as_fd(), PollFlags::POLLIN | writable)
     }
 

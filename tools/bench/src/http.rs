@@ -8,13 +8,17 @@ use crate::record_generator::record_number;
 
 /// Returns the header of a response in lower case, including the final empty line, or `None` if it is incomplete.
 fn parse_head(bytes: &[u8]) -> Result<Option<String>> {
-    let Some(end) = memmem::find(bytes, b"\r\n\r\n") else { return Ok(None) };
+    let Some(end) = memmem::find(bytes, b"\r\n\r\n") else {
+        return Ok(None);
+    };
     ensure!(
         bytes.starts_with(b"HTTP/1.1 200 "),
         "the broker responded with {}",
         bytes.escape_ascii()
     );
-    Ok(Some(str::from_utf8(&bytes[..end + 4])?.to_ascii_lowercase()))
+    Ok(Some(
+        str::from_utf8(&bytes[..end + 4])?.to_ascii_lowercase(),
+    ))
 }
 
 /// Parses the first response. Returns its body and its whole length, or `None` if it is incomplete.
@@ -22,10 +26,17 @@ fn parse_head(bytes: &[u8]) -> Result<Option<String>> {
 /// # Errors
 /// When the status is not 200, or the response has no length.
 pub fn parse_response(bytes: &[u8]) -> Result<Option<(&[u8], usize)>> {
-    let Some(head) = parse_head(bytes)? else { return Ok(None) };
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length:"));
-    let end =
-        head.len() + length.context("a response without a length")?.trim().parse::<usize>()?;
+    let Some(head) = parse_head(bytes)? else {
+        return Ok(None);
+    };
+    let length = head
+        .lines()
+        .find_map(|line| line.strip_prefix("content-length:"));
+    let end = head.len()
+        + length
+            .context("a response without a length")?
+            .trim()
+            .parse::<usize>()?;
     Ok(bytes.get(head.len()..end).map(|body| (body, end)))
 }
 
@@ -49,14 +60,18 @@ impl SseParser {
     pub fn parse(&mut self, bytes: &[u8], sink: &mut dyn FnMut(u64)) -> Result<()> {
         self.chunked.extend_from_slice(bytes);
         if !self.has_head {
-            let Some(head) = parse_head(&self.chunked)? else { return Ok(()) };
+            let Some(head) = parse_head(&self.chunked)? else {
+                return Ok(());
+            };
             self.chunked.drain(..head.len());
             self.has_head = true;
         }
         while let Some(end) = memmem::find(&self.chunked, b"\r\n") {
             let length = usize::from_str_radix(str::from_utf8(&self.chunked[..end])?, 16)?;
             ensure!(length > 0, "the stream has ended");
-            let Some(chunk) = self.chunked.get(end + 2..end + length + 4) else { break };
+            let Some(chunk) = self.chunked.get(end + 2..end + length + 4) else {
+                break;
+            };
             self.text.extend_from_slice(&chunk[..length]);
             self.chunked.drain(..end + length + 4);
         }
@@ -92,13 +107,20 @@ mod tests {
         for end in 0..input.len() {
             assert_eq!(parse_response(&input[..end]).expect("parsed"), None);
         }
-        assert_eq!(parse_response(input).expect("parsed"), Some((&b"{}"[..], input.len())));
+        assert_eq!(
+            parse_response(input).expect("parsed"),
+            Some((&b"{}"[..], input.len()))
+        );
         assert!(parse_response(b"HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n").is_err());
     }
 
     fn parse_numbers(chunks: &[&str], step: usize) -> Result<Vec<u64>> {
         let mut input = String::from("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n");
-        input.extend(chunks.iter().map(|chunk| format!("{:x}\r\n{chunk}\r\n", chunk.len())));
+        input.extend(
+            chunks
+                .iter()
+                .map(|chunk| format!("{:x}\r\n{chunk}\r\n", chunk.len())),
+        );
         let (mut events, mut found) = (SseParser::default(), Vec::new());
         for chunk in input.as_bytes().chunks(step) {
             events.parse(chunk, &mut |number| found.push(number))?;
@@ -113,8 +135,10 @@ mod tests {
     fn an_event_may_span_chunks() {
         let second = "00000001\"}\n\nid: 0:2\ndata: {\"data\":\"0000000000000002\"}\n\n";
         for step in [1_000, 7, 1] {
-            let found =
-                parse_numbers(&[HELLO, "id: 0:1\ndata: {\"data\":\"00000000", second], step);
+            let found = parse_numbers(
+                &[HELLO, "id: 0:1\ndata: {\"data\":\"00000000", second],
+                step,
+            );
             assert_eq!(found.expect("parsed"), [1, 2]);
         }
     }

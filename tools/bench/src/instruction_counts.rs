@@ -58,7 +58,12 @@ const WORKLOADS: [CountedWorkload; 4] = [
         flags: &["--cumulative", "--follow"],
         is_reading: false,
     },
-    CountedWorkload { key: "read", title: "read back", flags: &["--cumulative"], is_reading: true },
+    CountedWorkload {
+        key: "read",
+        title: "read back",
+        flags: &["--cumulative"],
+        is_reading: true,
+    },
 ];
 
 /// The cost of one record, either in the broker or in the client.
@@ -79,7 +84,11 @@ pub struct WorkloadCost {
 
 impl fmt::Display for WorkloadCost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { title, server, client } = self;
+        let Self {
+            title,
+            server,
+            client,
+        } = self;
         write!(
             f,
             "  {title}: {:.0} + {:.0} instructions, {:.4} + {:.4} allocations",
@@ -107,14 +116,22 @@ pub fn measure(
 ) -> Result<Vec<WorkloadCost>> {
     std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     // The path must be absolute, because the broker runs in a directory of its own.
-    let runner = CountRunner { aklight, records, dir: &dir.canonicalize()? };
+    let runner = CountRunner {
+        aklight,
+        records,
+        dir: &dir.canonicalize()?,
+    };
     let mut costs = Vec::new();
     for workload in &WORKLOADS {
         let (server, client) = (
             runner.cost_per_record(workload, MeasuredSide::Server)?,
             runner.cost_per_record(workload, MeasuredSide::Client)?,
         );
-        let cost = WorkloadCost { title: workload.title, server, client };
+        let cost = WorkloadCost {
+            title: workload.title,
+            server,
+            client,
+        };
         on_cost(&cost);
         costs.push(cost);
     }
@@ -140,9 +157,14 @@ impl CountRunner<'_> {
             // record, noise can make `once` the higher one, so the subtraction saturates.
             Ok(to_f64(twice.saturating_sub(once)) / to_f64(self.records))
         };
-        let (instructions, allocations) =
-            (per_record(ValgrindTool::Instructions)?, per_record(ValgrindTool::Allocations)?);
-        Ok(ResourceCost { instructions, allocations })
+        let (instructions, allocations) = (
+            per_record(ValgrindTool::Instructions)?,
+            per_record(ValgrindTool::Allocations)?,
+        );
+        Ok(ResourceCost {
+            instructions,
+            allocations,
+        })
     }
 
     /// Returns how many instructions or allocations the broker or the client needs to do the work `times` times.
@@ -156,17 +178,29 @@ impl CountRunner<'_> {
         let name = format!("{}-{side:?}-{tool:?}-{times}.log", workload.key).to_lowercase();
         let log = self.dir.join(name);
         let valgrind = (side == MeasuredSide::Server).then(|| (tool, log.clone()));
-        let server = Aklight { valgrind, ..Aklight::new(self.aklight) };
+        let server = Aklight {
+            valgrind,
+            ..Aklight::new(self.aklight)
+        };
         let mut servers = ServerGroup::start(&server, Durability::Cached, false, 1)?;
         let mut client = Command::new(current_exe().context("looking for this program")?);
-        client.args(["load", "--broker", &servers.address(0).to_string()]).args(workload.flags);
-        let (sends, reads) = if workload.is_reading { (1, times) } else { (times, 0) };
+        client
+            .args(["load", "--broker", &servers.address(0).to_string()])
+            .args(workload.flags);
+        let (sends, reads) = if workload.is_reading {
+            (1, times)
+        } else {
+            (times, 0)
+        };
         client.args(["--records", &(sends * self.records).to_string()]);
         client.args(["--read", &reads.to_string()]);
         if side == MeasuredSide::Client {
             client = tool.wrap(&client, &log)?;
         }
-        let status = client.stdout(Stdio::null()).status().context("starting the client")?;
+        let status = client
+            .stdout(Stdio::null())
+            .status()
+            .context("starting the client")?;
         ensure_success("the client", status, &log)?;
         ensure_success("the broker", servers.stop(0)?, &log)?;
         tool.total(&log)

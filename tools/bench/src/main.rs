@@ -7,7 +7,10 @@
 //! The module `systems` has a small driver for each system. `sender` is the load generator, and `server` runs the
 //! processes that are measured. `workloads` has the measurements, each of which is a row of the report. `report` writes
 //! the report. `instruction_counts` counts instructions and allocations under `valgrind`.
-#![expect(clippy::disallowed_methods, reason = "measures real processes in real time")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "measures real processes in real time"
+)]
 
 mod agents;
 mod clock;
@@ -224,7 +227,11 @@ fn main() -> Result<()> {
                 !args.run.require_auth,
                 "the bench has no key for queues: leave out --require-auth"
             );
-            let sizes = if args.full { &WorkloadSizes::FULL } else { &WorkloadSizes::QUICK };
+            let sizes = if args.full {
+                &WorkloadSizes::FULL
+            } else {
+                &WorkloadSizes::QUICK
+            };
             run(QUEUE_ROWS, sizes, &args.run)
         }
         Command::Tail(args) => run_tail(&args),
@@ -239,11 +246,18 @@ fn run_tail(args: &TailArgs) -> Result<()> {
         reason = "the length of a run is small; NaN and negative numbers become 0"
     )]
     let seconds = (args.minutes * 60.0) as u64;
-    ensure!(seconds >= 10, "the run must last at least ten seconds: --minutes 0.2");
+    ensure!(
+        seconds >= 10,
+        "the run must last at least ten seconds: --minutes 0.2"
+    );
     let config = TailConfig {
         seconds,
         rate: args.rate,
-        durability: if args.cached { Durability::Cached } else { Durability::Synced },
+        durability: if args.cached {
+            Durability::Cached
+        } else {
+            Durability::Synced
+        },
         retention_bytes: args.retention_mib.map(|mib| mib << 20),
         topics: WorkloadSizes::QUICK.topics,
         payload_bytes: WorkloadSizes::QUICK.payload_bytes,
@@ -258,9 +272,16 @@ fn run_tail(args: &TailArgs) -> Result<()> {
 
 fn run_load(args: &LoadArgs) -> Result<()> {
     let load = Arc::new(RecordGenerator::new(args.topics, args.size)?);
-    let acks = if args.cumulative { AckMode::Cumulative } else { AckMode::PerRecord };
+    let acks = if args.cumulative {
+        AckMode::Cumulative
+    } else {
+        AckMode::PerRecord
+    };
     let senders = (0..args.connections).map(|first| {
-        let shard = LoadShard { first, step: args.connections };
+        let shard = LoadShard {
+            first,
+            step: args.connections,
+        };
         let publisher = AklightPublisher::new(&load, shard, acks);
         RecordSender::connect(args.broker, Box::new(publisher))
     });
@@ -304,19 +325,30 @@ fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> Res
     let program = programs::aklight(args.aklight.as_deref())?;
     let all_drivers = systems::all(&program, args.require_auth);
     let agents = agents::all(&program);
-    let has_prefix =
-        |name: &str| args.systems.iter().any(|prefix| name.starts_with(prefix.as_str()));
+    let has_prefix = |name: &str| {
+        args.systems
+            .iter()
+            .any(|prefix| name.starts_with(prefix.as_str()))
+    };
     let has_row = |name: &str| rows.iter().any(|row| row.systems.contains(&name));
     let is_selected = |name: &str| has_row(name) && (args.systems.is_empty() || has_prefix(name));
-    let drivers: Vec<&dyn SystemDriver> =
-        all_drivers.iter().map(AsRef::as_ref).filter(|driver| is_selected(driver.name())).collect();
-    let agents: Vec<&MonitoringAgent> =
-        agents.iter().filter(|agent| is_selected(agent.name())).collect();
+    let drivers: Vec<&dyn SystemDriver> = all_drivers
+        .iter()
+        .map(AsRef::as_ref)
+        .filter(|driver| is_selected(driver.name()))
+        .collect();
+    let agents: Vec<&MonitoringAgent> = agents
+        .iter()
+        .filter(|agent| is_selected(agent.name()))
+        .collect();
     let systems = SystemSet { drivers, agents };
     let is_known = |key: &String| rows.iter().any(|row| row.key == key);
     if let Some(unknown) = args.only.iter().find(|key| !is_known(key)) {
         let keys: Vec<_> = rows.iter().map(|row| row.key).collect();
-        bail!("there is no row {unknown}; the rows are {}", keys.join(", "));
+        bail!(
+            "there is no row {unknown}; the rows are {}",
+            keys.join(", ")
+        );
     }
     let sync = sync_latency::measure()?;
     let mut outcomes = Vec::new();
@@ -326,10 +358,16 @@ fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> Res
     };
     for row in rows.iter().filter(is_selected) {
         eprintln!("{}", row.title);
-        run_row(row, &systems, sizes, args.rounds.unwrap_or(sizes.rounds), &mut |outcome| {
-            eprintln!("  {outcome}");
-            outcomes.push(outcome);
-        })?;
+        run_row(
+            row,
+            &systems,
+            sizes,
+            args.rounds.unwrap_or(sizes.rounds),
+            &mut |outcome| {
+                eprintln!("  {outcome}");
+                outcomes.push(outcome);
+            },
+        )?;
         // The report is written after every row, so that an interrupted run keeps its results.
         report::write(&args.out, &systems, sizes, sync, &outcomes, &[])?;
     }

@@ -35,18 +35,29 @@ impl OrderChecker {
         number: u64,
         record: ReceivedRecord<'_>,
     ) -> Result<()> {
-        let (position, topic) =
-            driver.parse_position(record.header).context("a record without its offset")?;
+        let (position, topic) = driver
+            .parse_position(record.header)
+            .context("a record without its offset")?;
         let expected = load.topic(load.topic_index(number));
-        ensure!(topic == expected, "record {number} came with topic {}", topic.escape_ascii());
+        ensure!(
+            topic == expected,
+            "record {number} came with topic {}",
+            topic.escape_ascii()
+        );
         let partition = usize::try_from(position.partition)?;
-        ensure!(partition < PARTITIONS_MAX, "there is no partition {partition}");
+        ensure!(
+            partition < PARTITIONS_MAX,
+            "there is no partition {partition}"
+        );
         if self.last.len() <= partition {
             self.last.resize(partition + 1, None);
         }
         if let Some((offset, previous_number)) = self.last[partition] {
             let is_next = position.offset == offset + 1 && number > previous_number;
-            ensure!(is_next, "record {number} at {position:?} came after offset {offset}");
+            ensure!(
+                is_next,
+                "record {number} at {position:?} came after offset {offset}"
+            );
         }
         self.last[partition] = Some((position.offset, number));
         Ok(())
@@ -61,10 +72,16 @@ mod tests {
     use crate::systems::aklight::Aklight;
 
     fn check(records: &[(u64, &str)]) -> Result<()> {
-        let (driver, load) = (Aklight::new(Path::new("aklight")), RecordGenerator::new(4, 16)?);
+        let (driver, load) = (
+            Aklight::new(Path::new("aklight")),
+            RecordGenerator::new(4, 16)?,
+        );
         let mut checker = OrderChecker::default();
         records.iter().try_for_each(|(number, header)| {
-            let record = ReceivedRecord { payload: b"", header: header.as_bytes() };
+            let record = ReceivedRecord {
+                payload: b"",
+                header: header.as_bytes(),
+            };
             checker.check(&driver, &load, *number, record)
         })
     }

@@ -37,7 +37,13 @@ pub struct RoundResult {
 
 impl fmt::Display for RoundResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "round {} {} ({:.1} s):", self.round + 1, self.system, self.seconds)?;
+        write!(
+            f,
+            "round {} {} ({:.1} s):",
+            self.round + 1,
+            self.system,
+            self.seconds
+        )?;
         for Measurement { name, value, unit } in &self.measurements {
             let digits = if *value < 100.0 { 2 } else { 0 };
             write!(f, " {name} {value:.digits$} {},", unit.symbol())?;
@@ -65,7 +71,11 @@ struct MeasuredSystem<'a> {
 
 impl<'a> MeasuredSystem<'a> {
     fn new(name: &'static str, work: impl FnMut() -> Result<Vec<Measurement>> + 'a) -> Self {
-        Self { name, work: Box::new(work), failures: 0 }
+        Self {
+            name,
+            work: Box::new(work),
+            failures: 0,
+        }
     }
 }
 

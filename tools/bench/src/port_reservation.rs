@@ -25,10 +25,18 @@ impl ReservedPort {
     /// # Errors
     /// When no port is free.
     pub fn reserve() -> Result<Self> {
-        let fd = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
+        let fd = socket(
+            AddressFamily::Inet,
+            SockType::Stream,
+            SockFlag::SOCK_CLOEXEC,
+            None,
+        )?;
         bind(fd.as_raw_fd(), &SockaddrIn::new(127, 0, 0, 1, 0)).context("reserving a port")?;
         setsockopt(&fd, ReuseAddr, &true)?;
         let address: SockaddrIn = getsockname(fd.as_raw_fd())?;
-        Ok(Self { address: SocketAddr::V4(address.into()), _socket: fd })
+        Ok(Self {
+            address: SocketAddr::V4(address.into()),
+            _socket: fd,
+        })
     }
 }

@@ -19,7 +19,14 @@ pub fn version(program: &Path) -> Option<String> {
     // RabbitMQ's version is taken from the name of its directory, because running its script would start a server.
     if program.ends_with("rabbitmq-server") {
         let script = program.canonicalize().ok()?;
-        return Some(script.ancestors().nth(2)?.file_name()?.to_string_lossy().into_owned());
+        return Some(
+            script
+                .ancestors()
+                .nth(2)?
+                .file_name()?
+                .to_string_lossy()
+                .into_owned(),
+        );
     }
     // Mosquitto and collectd print their version only in their help. Mosquitto prints it first and exits with an error;
     // collectd prints it near the end.
@@ -44,7 +51,9 @@ pub fn version(program: &Path) -> Option<String> {
 /// When the given program does not exist, or the build fails.
 pub fn aklight(path: Option<&Path>) -> Result<PathBuf> {
     if let Some(path) = path {
-        return path.canonicalize().with_context(|| format!("looking for {}", path.display()));
+        return path
+            .canonicalize()
+            .with_context(|| format!("looking for {}", path.display()));
     }
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let target = var_os("CARGO_TARGET_DIR")
@@ -58,5 +67,7 @@ pub fn aklight(path: Option<&Path>) -> Result<PathBuf> {
             .context("starting cargo to build aklight (or give a program: --aklight PATH)")?;
         ensure!(built.success(), "aklight does not build");
     }
-    program.canonicalize().with_context(|| format!("looking for {}", program.display()))
+    program
+        .canonicalize()
+        .with_context(|| format!("looking for {}", program.display()))
 }

@@ -22,7 +22,11 @@ impl QueueConsumer {
     pub fn connect(address: SocketAddr, codec: Box<dyn WorkerCodec>) -> Result<Self> {
         let mut conn = Connection::connect(address)?;
         codec.open(&mut conn)?;
-        Ok(Self { conn, codec, received: 0 })
+        Ok(Self {
+            conn,
+            codec,
+            received: 0,
+        })
     }
 
     /// Receives and acknowledges `messages` messages in batches. One write acknowledges a batch and requests the next
@@ -75,15 +79,23 @@ impl QueueConsumer {
     fn await_messages(&mut self) -> Result<()> {
         let before = self.received;
         self.await_responses()?;
-        ensure!(self.received > before, "the queue is empty, but message {before} is expected");
+        ensure!(
+            self.received > before,
+            "the queue is empty, but message {before} is expected"
+        );
         Ok(())
     }
 
     fn await_responses(&mut self) -> Result<()> {
-        let Self { conn, codec, received } = self;
+        let Self {
+            conn,
+            codec,
+            received,
+        } = self;
         conn.flush()?;
         while !codec.is_idle() {
-            conn.wait().with_context(|| format!("received {received} messages"))?;
+            conn.wait()
+                .with_context(|| format!("received {received} messages"))?;
             let mut error = None;
             conn.receive(|bytes, out| {
                 codec.parse(bytes, out, &mut |message| {

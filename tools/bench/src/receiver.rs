@@ -27,7 +27,12 @@ impl RecordReceiver {
         codec.authenticate(&mut conn)?;
         codec.start(&mut conn.out);
         conn.flush()?;
-        let mut receiver = Self { conn, codec, records: 0, sum: 0 };
+        let mut receiver = Self {
+            conn,
+            codec,
+            records: 0,
+            sum: 0,
+        };
         while !receiver.codec.is_ready() {
             receiver.conn.wait()?;
             receiver.receive(&mut |_, _| {})?;
@@ -51,20 +56,31 @@ impl RecordReceiver {
     /// # Errors
     /// When the peer rejects a request, or sends a record that the bench did not send.
     pub fn receive(&mut self, sink: &mut dyn FnMut(u64, ReceivedRecord<'_>)) -> Result<bool> {
-        let Self { conn, codec, records, sum } = self;
+        let Self {
+            conn,
+            codec,
+            records,
+            sum,
+        } = self;
         let mut unknown_payload = None;
         let received = conn.receive(|bytes, out| {
-            codec.parse(bytes, out, &mut |record| match record_number(record.payload) {
-                Some(number) => {
-                    *records += 1;
-                    *sum = sum.wrapping_add(number);
-                    sink(number, record);
-                }
-                None => unknown_payload = Some(record.payload.escape_ascii().to_string()),
-            })
+            codec.parse(
+                bytes,
+                out,
+                &mut |record| match record_number(record.payload) {
+                    Some(number) => {
+                        *records += 1;
+                        *sum = sum.wrapping_add(number);
+                        sink(number, record);
+                    }
+                    None => unknown_payload = Some(record.payload.escape_ascii().to_string()),
+                },
+            )
         })?;
         let result = unknown_payload.map_or(Ok(()), Err);
-        result.map_err(anyhow::Error::msg).context("a record that was never sent")?;
+        result
+            .map_err(anyhow::Error::msg)
+            .context("a record that was never sent")?;
         conn.flush()?;
         Ok(received)
     }
@@ -77,7 +93,9 @@ impl RecordReceiver {
     pub fn read_to_end(&mut self, sink: &mut dyn FnMut(u64, ReceivedRecord<'_>)) -> Result<()> {
         while !self.codec.is_finished() {
             if !self.receive(sink)? {
-                self.conn.wait().with_context(|| format!("received {} records", self.records))?;
+                self.conn
+                    .wait()
+                    .with_context(|| format!("received {} records", self.records))?;
             }
         }
         Ok(())
@@ -90,7 +108,9 @@ impl RecordReceiver {
     pub fn read_until(&mut self, records: u64) -> Result<()> {
         while self.records < records {
             if !self.receive(&mut |_, _| {})? {
-                self.conn.wait().with_context(|| format!("received {} records", self.records))?;
+                self.conn
+                    .wait()
+                    .with_context(|| format!("received {} records", self.records))?;
             }
         }
         Ok(())

@@ -73,12 +73,21 @@ impl RecordGenerator {
             "a payload contains its record's number: use at least {NUMBER_BYTES} bytes"
         );
         let names = PackedStrings::new((0..topics).map(|topic| {
-            format!("metrics/docker/web{}/{}", topic / KINDS.len(), KINDS[topic % KINDS.len()])
+            format!(
+                "metrics/docker/web{}/{}",
+                topic / KINDS.len(),
+                KINDS[topic % KINDS.len()]
+            )
         }));
         let tail_bytes = payload_bytes - NUMBER_BYTES;
         let tails_count = (TEXT_BYTES / tail_bytes.max(1)).clamp(1, TAILS_MAX);
         let tails = generate_text(tail_bytes * tails_count);
-        Ok(Self { names, tails, tail_bytes, tails_count: tails_count as u64 })
+        Ok(Self {
+            names,
+            tails,
+            tail_bytes,
+            tails_count: tails_count as u64,
+        })
     }
 
     /// Creates a load whose records all go to one topic or queue.
@@ -86,7 +95,10 @@ impl RecordGenerator {
     /// # Errors
     /// When `payload_bytes` is too small to hold the record's serial number.
     pub fn with_topic(name: &str, payload_bytes: usize) -> Result<Self> {
-        Ok(Self { names: PackedStrings::new([name]), ..Self::new(1, payload_bytes)? })
+        Ok(Self {
+            names: PackedStrings::new([name]),
+            ..Self::new(1, payload_bytes)?
+        })
     }
 
     pub fn topics(&self) -> usize {
@@ -135,7 +147,12 @@ impl RecordEncoder {
     ) -> Self {
         let prefixes =
             PackedStrings::new((0..load.topics()).map(|index| prefix(load.topic(index))));
-        Self { load: Arc::clone(load), shard, sent: 0, prefixes }
+        Self {
+            load: Arc::clone(load),
+            shard,
+            sent: 0,
+            prefixes,
+        }
     }
 
     /// Appends the prefix and the payload of the next record.

@@ -60,7 +60,11 @@ pub fn write(
     let version = |program: Option<PathBuf>| program.and_then(|p| crate::programs::version(&p));
     let drivers = measured.drivers.iter().map(|driver| SystemInfo {
         name: driver.name(),
-        description: if driver.is_persistent() { "stores records" } else { "stores no records" },
+        description: if driver.is_persistent() {
+            "stores records"
+        } else {
+            "stores no records"
+        },
         version: version(driver.program()),
     });
     let agents = measured.agents.iter().map(|agent| SystemInfo {
@@ -89,7 +93,13 @@ pub fn write(
         text += &costs::table(costs);
     }
     save(&dir.join("report.md"), text.as_bytes())?;
-    let raw = RawResults { host: &host, sizes, systems, outcomes, costs };
+    let raw = RawResults {
+        host: &host,
+        sizes,
+        systems,
+        outcomes,
+        costs,
+    };
     save(&dir.join("results.json"), &serde_json::to_vec_pretty(&raw)?)
 }
 
@@ -135,7 +145,11 @@ impl HostInfo {
             cores: available_parallelism().map_or(0, usize::from),
             processor: processor.unwrap_or_else(|| "unknown".to_owned()),
             kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
-            load: read("/proc/loadavg").split(' ').next().unwrap_or_default().to_owned(),
+            load: read("/proc/loadavg")
+                .split(' ')
+                .next()
+                .unwrap_or_default()
+                .to_owned(),
             sync,
         }
     }

@@ -65,7 +65,11 @@ pub enum GoalTarget {
 }
 
 const fn goal(system: &'static str, measure: &'static str, target: GoalTarget) -> Goal {
-    Goal { system, measure, target }
+    Goal {
+        system,
+        measure,
+        target,
+    }
 }
 
 const fn row(
@@ -91,11 +95,17 @@ const fn row(
 
 impl ReportRow {
     const fn with_low_latency(self) -> Self {
-        Self { low_latency: true, ..self }
+        Self {
+            low_latency: true,
+            ..self
+        }
     }
 
     const fn full_only(self) -> Self {
-        Self { is_full_only: true, ..self }
+        Self {
+            is_full_only: true,
+            ..self
+        }
     }
 }
 
@@ -116,8 +126,17 @@ const COLLECTD: &str = "collectd";
 const NODE_EXPORTER: &str = "node exporter";
 
 /// The names of the systems that can push records to subscribers.
-const PUSH_SYSTEMS: &[&str] =
-    &[AKLIGHT, MQTT, KAFKA, REDIS_STREAM, REDIS_PUBSUB, JETSTREAM, NATS_CORE, QOS_0, QOS_1];
+const PUSH_SYSTEMS: &[&str] = &[
+    AKLIGHT,
+    MQTT,
+    KAFKA,
+    REDIS_STREAM,
+    REDIS_PUBSUB,
+    JETSTREAM,
+    NATS_CORE,
+    QOS_0,
+    QOS_1,
+];
 
 /// Returns the rows of all scenarios, in the order of the report.
 pub fn all() -> impl Iterator<Item = &'static ReportRow> {
@@ -143,7 +162,15 @@ pub const ROWS: &[ReportRow] = &[
         "ingest-cached",
         "ingest, page cache",
         Cached,
-        &[AKLIGHT, CUMULATIVE, MQTT, KAFKA, REDIS_STREAMS, JETSTREAM, QOS_1],
+        &[
+            AKLIGHT,
+            CUMULATIVE,
+            MQTT,
+            KAFKA,
+            REDIS_STREAMS,
+            JETSTREAM,
+            QOS_1,
+        ],
         |ctx| ingest::run(ctx, 1),
         &[
             // The goal is 1.5 times the rate of Iggy in write-through mode. Iggy reaches 6.2
@@ -158,7 +185,10 @@ pub const ROWS: &[ReportRow] = &[
         Cached,
         &[AKLIGHT, MQTT, KAFKA, REDIS_STREAMS, JETSTREAM, QOS_1],
         |ctx| round_trip::run(ctx, 1),
-        &[goal(AKLIGHT, "p50", Best(0.95)), goal(AKLIGHT, "p99", Best(1.0))],
+        &[
+            goal(AKLIGHT, "p50", Best(0.95)),
+            goal(AKLIGHT, "p99", Best(1.0)),
+        ],
     ),
     row(
         "single-synced",
@@ -263,7 +293,10 @@ pub const ROWS: &[ReportRow] = &[
         Synced,
         &[AKLIGHT, CUMULATIVE, REDIS_STREAMS],
         crash_recovery::during_ingest,
-        &[goal(AKLIGHT, "lost", Absolute(0.0)), goal(CUMULATIVE, "lost", Absolute(0.0))],
+        &[
+            goal(AKLIGHT, "lost", Absolute(0.0)),
+            goal(CUMULATIVE, "lost", Absolute(0.0)),
+        ],
     ),
     row(
         "kill-cached",
@@ -271,7 +304,10 @@ pub const ROWS: &[ReportRow] = &[
         Cached,
         &[AKLIGHT, CUMULATIVE, REDIS_STREAMS],
         crash_recovery::during_ingest,
-        &[goal(AKLIGHT, "lost", Absolute(0.0)), goal(CUMULATIVE, "lost", Absolute(0.0))],
+        &[
+            goal(AKLIGHT, "lost", Absolute(0.0)),
+            goal(CUMULATIVE, "lost", Absolute(0.0)),
+        ],
     ),
     // In the rows with three brokers, AKLight syncs each record before the acknowledgement. NATS 2.9 cannot do that.
     row(
@@ -311,18 +347,43 @@ pub const ROWS: &[ReportRow] = &[
             goal(PRODUCER, "memory, PSS", Absolute(12.0)),
         ],
     },
-    row("scale-sizes", "bytes of a record", Cached, &[CUMULATIVE], scaling::sizes, &[]).full_only(),
-    row("scale-connections", "connections", Cached, &[CUMULATIVE], scaling::connections, &[])
-        .full_only(),
-    row("scale-topics", "topics", Cached, &[CUMULATIVE], scaling::topics, &[]).full_only(),
+    row(
+        "scale-sizes",
+        "bytes of a record",
+        Cached,
+        &[CUMULATIVE],
+        scaling::sizes,
+        &[],
+    )
+    .full_only(),
+    row(
+        "scale-connections",
+        "connections",
+        Cached,
+        &[CUMULATIVE],
+        scaling::connections,
+        &[],
+    )
+    .full_only(),
+    row(
+        "scale-topics",
+        "topics",
+        Cached,
+        &[CUMULATIVE],
+        scaling::topics,
+        &[],
+    )
+    .full_only(),
 ];
 
 /// The names of the systems that have a work queue.
 const QUEUE_SYSTEMS: &[&str] = &[AKLIGHT, REDIS_STREAMS, JETSTREAM, "rabbitmq quorum"];
 
 /// The goals for a cluster. They apply to the total CPU time of all three brokers.
-const CLUSTER_GOALS: &[Goal] =
-    &[goal(AKLIGHT, "CPU to send", Absolute(5.0)), goal(AKLIGHT, "CPU to ack", Absolute(5.0))];
+const CLUSTER_GOALS: &[Goal] = &[
+    goal(AKLIGHT, "CPU to send", Absolute(5.0)),
+    goal(AKLIGHT, "CPU to ack", Absolute(5.0)),
+];
 
 const MEMORY_GOALS: &[Goal] = &[
     goal(AKLIGHT, "per waiting message", Absolute(8.0)),
@@ -330,8 +391,10 @@ const MEMORY_GOALS: &[Goal] = &[
 ];
 
 /// The goals for server-sent events. The goal for memory is 128 MiB, which is 134.2 MB.
-const SSE_GOALS: &[Goal] =
-    &[goal(AKLIGHT, "memory", Absolute(134.2)), goal(AKLIGHT, "CPU per event", Absolute(25.0))];
+const SSE_GOALS: &[Goal] = &[
+    goal(AKLIGHT, "memory", Absolute(134.2)),
+    goal(AKLIGHT, "CPU per event", Absolute(25.0)),
+];
 
 /// The rows of the run `queue`: work queues, server-sent events and SQS. All servers sync before they acknowledge,
 /// except NATS 2.9, which cannot do that.
@@ -399,7 +462,14 @@ pub const QUEUE_ROWS: &[ReportRow] = &[
         |ctx| queue::memory(ctx, true),
         MEMORY_GOALS,
     ),
-    row("sse", "SSE clients of one topic", Synced, &[AKLIGHT], |ctx| sse::run(ctx, 1), SSE_GOALS),
+    row(
+        "sse",
+        "SSE clients of one topic",
+        Synced,
+        &[AKLIGHT],
+        |ctx| sse::run(ctx, 1),
+        SSE_GOALS,
+    ),
     row(
         "sse-topics",
         "SSE clients, a topic each",

@@ -54,7 +54,14 @@ impl RecordSender {
             conn.flush()?;
             conn.receive(|bytes, out| publisher.parse(bytes, out, &mut 0))?;
         }
-        Ok(Self { conn, publisher, target: 0, sent: 0, acknowledged: 0, filling: true })
+        Ok(Self {
+            conn,
+            publisher,
+            target: 0,
+            sent: 0,
+            acknowledged: 0,
+            filling: true,
+        })
     }
 
     /// Returns the socket and the `poll` events to wait for on it.
@@ -111,7 +118,13 @@ impl RecordSender {
     /// # Errors
     /// When the peer rejects a record.
     pub fn receive(&mut self) -> Result<bool> {
-        let Self { conn, publisher, acknowledged, sent, .. } = self;
+        let Self {
+            conn,
+            publisher,
+            acknowledged,
+            sent,
+            ..
+        } = self;
         conn.receive(|bytes, out| {
             let consumed = publisher.parse(bytes, out, acknowledged)?;
             ensure!(*acknowledged <= *sent, "more acknowledgements than records");
@@ -180,7 +193,10 @@ pub fn send_pipelined(
 ) -> Result<SendStats> {
     let before: u64 = senders.iter().map(|sender| sender.acknowledged).sum();
     let count = senders.len() as u64;
-    ensure!(count > 0 && window > 0, "use at least one connection and a window of 1");
+    ensure!(
+        count > 0 && window > 0,
+        "use at least one connection and a window of 1"
+    );
     for (index, sender) in (0..).zip(senders.iter_mut()) {
         sender.set_remaining(records / count + u64::from(index < records % count));
     }
@@ -188,7 +204,9 @@ pub fn send_pipelined(
     loop {
         if !timed_out && seconds_since(begin_ns) > seconds_max {
             timed_out = true;
-            senders.iter_mut().for_each(|sender| sender.set_remaining(0));
+            senders
+                .iter_mut()
+                .for_each(|sender| sender.set_remaining(0));
         }
         let (mut progress, mut done) = (false, true);
         for sender in senders.iter_mut() {
@@ -204,8 +222,16 @@ pub fn send_pipelined(
         }
     }
     let seconds = seconds_since(begin_ns);
-    let records = senders.iter().map(|sender| sender.acknowledged).sum::<u64>() - before;
-    Ok(SendStats { records, seconds, client_cpu_seconds: own_cpu_seconds() - cpu_before })
+    let records = senders
+        .iter()
+        .map(|sender| sender.acknowledged)
+        .sum::<u64>()
+        - before;
+    Ok(SendStats {
+        records,
+        seconds,
+        client_cpu_seconds: own_cpu_seconds() - cpu_before,
+    })
 }
 
 /// Creates a histogram of nanoseconds with a precision of three digits.

@@ -66,8 +66,9 @@ impl<'a> ServerGroup<'a> {
             .program()
             .with_context(|| format!("{}: its server is not installed", driver.name()))?;
         let dir = TempDir::with_prefix("aklight-bench-").context("creating a directory")?;
-        let ports =
-            (0..3 * count).map(|_| ReservedPort::reserve()).collect::<Result<Vec<_>, _>>()?;
+        let ports = (0..3 * count)
+            .map(|_| ReservedPort::reserve())
+            .collect::<Result<Vec<_>, _>>()?;
         let member = |ports: &[ReservedPort]| ServerAddresses {
             clients: ports[0].address,
             peers: ports[1].address,
@@ -92,7 +93,9 @@ impl<'a> ServerGroup<'a> {
         for number in 0..count {
             if let Some(command) = driver.sidecar(servers.members[number]) {
                 let log = File::create(servers.dir.path().join(format!("companion-{number}.log")))?;
-                servers.sidecars.push(spawn(command, log).context("starting a sidecar")?);
+                servers
+                    .sidecars
+                    .push(spawn(command, log).context("starting a sidecar")?);
             }
             servers.spawn(number)?;
         }
@@ -120,7 +123,9 @@ impl<'a> ServerGroup<'a> {
     /// # Errors
     /// When it was not running.
     pub fn kill(&mut self, number: usize) -> Result<()> {
-        let mut child = self.children[number].take().context("the server is not running")?;
+        let mut child = self.children[number]
+            .take()
+            .context("the server is not running")?;
         child.kill()?;
         child.wait()?;
         Ok(())
@@ -131,7 +136,9 @@ impl<'a> ServerGroup<'a> {
     /// # Errors
     /// When it was not running, or does not end.
     pub fn stop(&mut self, number: usize) -> Result<ExitStatus> {
-        let child = self.children[number].as_mut().context("the server is not running")?;
+        let child = self.children[number]
+            .as_mut()
+            .context("the server is not running")?;
         kill(Pid::from_raw(i32::try_from(child.id())?), Signal::SIGTERM)?;
         let begin_ns = now_ns();
         loop {
@@ -170,7 +177,9 @@ impl<'a> ServerGroup<'a> {
 
     /// Returns the number of bytes that all servers together use on the disk.
     pub fn disk_bytes(&self) -> u64 {
-        (0..self.members.len()).map(|number| disk_bytes(&self.data_dir(number))).sum()
+        (0..self.members.len())
+            .map(|number| disk_bytes(&self.data_dir(number)))
+            .sum()
     }
 
     pub fn pid(&self, number: usize) -> Option<u32> {
@@ -193,7 +202,11 @@ impl<'a> ServerGroup<'a> {
     fn spawn(&mut self, number: usize) -> Result<()> {
         let dir = self.data_dir(number);
         fs::create_dir_all(&dir)?;
-        let members = if self.members.len() > 1 { self.members.as_slice() } else { &[] };
+        let members = if self.members.len() > 1 {
+            self.members.as_slice()
+        } else {
+            &[]
+        };
         let config = ServerConfig {
             dir: &dir,
             own: self.members[number],
@@ -217,10 +230,15 @@ impl<'a> ServerGroup<'a> {
             let result = Connection::connect(self.address(number))
                 .and_then(|mut conn| self.driver.handshake(&mut conn));
             let Err(error) = result else { return Ok(()) };
-            let child = self.children[number].as_mut().context("the server was not started")?;
+            let child = self.children[number]
+                .as_mut()
+                .context("the server was not started")?;
             if let Some(status) = child.try_wait()? {
                 let log = fs::read_to_string(self.log_path(number)).unwrap_or_default();
-                bail!("{} ended with {status}; its log:\n{log}", self.driver.name());
+                bail!(
+                    "{} ended with {status}; its log:\n{log}",
+                    self.driver.name()
+                );
             }
             if seconds_since(begin_ns) > START_SECONDS_MAX {
                 return Err(error)
@@ -234,7 +252,12 @@ impl<'a> ServerGroup<'a> {
 impl Drop for ServerGroup<'_> {
     fn drop(&mut self) {
         // SIGKILL is safe here, because the data is deleted with its directory anyway.
-        for mut child in self.children.drain(..).flatten().chain(self.sidecars.drain(..)) {
+        for mut child in self
+            .children
+            .drain(..)
+            .flatten()
+            .chain(self.sidecars.drain(..))
+        {
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -243,7 +266,10 @@ impl Drop for ServerGroup<'_> {
 
 /// Starts a process that writes its output to `log`. The kernel kills it when the bench ends.
 pub fn spawn(mut command: Command, log: File) -> std::io::Result<Child> {
-    command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    command
+        .stdin(Stdio::null())
+        .stdout(log.try_clone()?)
+        .stderr(log);
     // SAFETY: prctl is a system call. It needs no lock that another thread could hold during the fork.
     unsafe {
         command.pre_exec(|| set_pdeathsig(Signal::SIGKILL).map_err(Into::into));

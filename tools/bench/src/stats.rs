@@ -45,9 +45,20 @@ mod tests {
         assert_eq!(summarize(&[]), None);
         assert_eq!(
             summarize(&[3.0, 1.0, 9.0]),
-            Some(RoundSummary { median: 3.0, min: 1.0, max: 9.0 })
+            Some(RoundSummary {
+                median: 3.0,
+                min: 1.0,
+                max: 9.0
+            })
         );
-        assert_eq!(summarize(&[4.0, 2.0]), Some(RoundSummary { median: 3.0, min: 2.0, max: 4.0 }));
+        assert_eq!(
+            summarize(&[4.0, 2.0]),
+            Some(RoundSummary {
+                median: 3.0,
+                min: 2.0,
+                max: 4.0
+            })
+        );
     }
 
     #[test]

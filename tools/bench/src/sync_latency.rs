@@ -34,7 +34,9 @@ pub struct SyncLatency {
 /// When that directory is in memory, or cannot be written to.
 pub fn measure() -> Result<SyncLatency> {
     let mut file = tempfile::tempfile().context("creating a file in the temporary directory")?;
-    let kind = fstatfs(&file).context("reading the file system type")?.filesystem_type();
+    let kind = fstatfs(&file)
+        .context("reading the file system type")?
+        .filesystem_type();
     ensure!(
         kind != TMPFS_MAGIC,
         "the temporary directory is in memory, where a sync costs nothing: set TMPDIR to a directory on \
@@ -48,5 +50,8 @@ pub fn measure() -> Result<SyncLatency> {
         latencies.saturating_record(now_ns() - begin_ns);
     }
     let quantile_us = |quantile| to_f64(latencies.value_at_quantile(quantile)) / 1e3;
-    Ok(SyncLatency { p50_us: quantile_us(0.5), p99_us: quantile_us(0.99) })
+    Ok(SyncLatency {
+        p50_us: quantile_us(0.5),
+        p99_us: quantile_us(0.99),
+    })
 }

@@ -101,7 +101,10 @@ pub struct ReceivedRecord<'a> {
 impl<'a> ReceivedRecord<'a> {
     /// Creates a received record with only a payload, for servers that do not report where a record is stored.
     pub fn from_payload(payload: &'a [u8]) -> Self {
-        Self { payload, header: &[] }
+        Self {
+            payload,
+            header: &[],
+        }
     }
 }
 
@@ -305,14 +308,23 @@ pub trait SystemDriver: Sync {
 
 /// Returns all configurations of all measured systems, AKLight first. Systems whose program is missing are included.
 pub fn all(aklight: &Path, require_auth: bool) -> Vec<Box<dyn SystemDriver>> {
-    let with_mode =
-        |kind| aklight::Aklight { kind, require_auth, ..aklight::Aklight::new(aklight) };
+    let with_mode = |kind| aklight::Aklight {
+        kind,
+        require_auth,
+        ..aklight::Aklight::new(aklight)
+    };
     vec![
         Box::new(with_mode(aklight::AklightMode::PerRecord)),
         Box::new(with_mode(aklight::AklightMode::Cumulative)),
         Box::new(with_mode(aklight::AklightMode::OnePartition)),
-        Box::new(listeners::AklightListener::new(aklight, listeners::ListenerProtocol::Mqtt)),
-        Box::new(listeners::AklightListener::new(aklight, listeners::ListenerProtocol::Kafka)),
+        Box::new(listeners::AklightListener::new(
+            aklight,
+            listeners::ListenerProtocol::Mqtt,
+        )),
+        Box::new(listeners::AklightListener::new(
+            aklight,
+            listeners::ListenerProtocol::Kafka,
+        )),
         Box::new(redis::Redis::Streams),
         Box::new(redis::Redis::Stream),
         Box::new(redis::Redis::PubSub),

@@ -116,22 +116,40 @@ pub fn run(program: &Path, config: TailConfig) -> Result<TailResults> {
         clippy::cast_sign_loss,
         reason = "a rate of records is positive and far below 2^53"
     )]
-    let rate = config.rate.unwrap_or_else(|| (max_rate.unwrap_or_default() / 2.0) as u64).max(1);
+    let rate = config
+        .rate
+        .unwrap_or_else(|| (max_rate.unwrap_or_default() / 2.0) as u64)
+        .max(1);
     eprintln!("{} s at {rate} records/s", config.seconds);
     let record_bytes = config.payload_bytes as u64 + RECORD_BYTES_MAX;
     let pause_bytes = rate * record_bytes * pause_seconds / PARTITIONS;
-    let retention_bytes = config.retention_bytes.unwrap_or(pause_bytes + pause_bytes / 2).max(1);
+    let retention_bytes = config
+        .retention_bytes
+        .unwrap_or(pause_bytes + pause_bytes / 2)
+        .max(1);
     // The broker must not disconnect the subscriber that pauses.
     let slow_client_seconds = pause_seconds + PAUSE_SECONDS_MAX;
     let flags = vec![
         format!("--retention-size={retention_bytes}"),
         format!("--slow-client-timeout={slow_client_seconds}s"),
     ];
-    let driver = Aklight { flags, ..Aklight::new(program) };
-    let config = TailConfig { retention_bytes: Some(retention_bytes), ..config };
+    let driver = Aklight {
+        flags,
+        ..Aklight::new(program)
+    };
+    let config = TailConfig {
+        retention_bytes: Some(retention_bytes),
+        ..config
+    };
     let servers = ServerGroup::start(&driver, config.durability, false, 1)?;
-    let mut tail_run =
-        TailRun::start(&driver, &load, &servers, rate, config.seconds, pause_seconds)?;
+    let mut tail_run = TailRun::start(
+        &driver,
+        &load,
+        &servers,
+        rate,
+        config.seconds,
+        pause_seconds,
+    )?;
     tail_run.run(&servers)?;
     tail_run.into_results(config, max_rate, &servers)
 }
@@ -182,8 +200,9 @@ impl<'a> TailRun<'a> {
         pause_seconds: u64,
     ) -> Result<Self> {
         let receiver = || {
-            let codec =
-                driver.read_codec(load, ReadSelection::Live).context("it pushes no records")?;
+            let codec = driver
+                .read_codec(load, ReadSelection::Live)
+                .context("it pushes no records")?;
             RecordReceiver::connect(servers.address(0), codec)
         };
         let (steady, pausing) = (receiver()?, receiver()?);
@@ -282,37 +301,63 @@ impl<'a> TailRun<'a> {
     }
 
     fn receive_deliveries(&mut self) -> Result<bool> {
-        let Self { steady, checkers, driver, load, deliveries, sampler, first_ns, rate, .. } = self;
+        let Self {
+            steady,
+            checkers,
+            driver,
+            load,
+            deliveries,
+            sampler,
+            first_ns,
+            rate,
+            ..
+        } = self;
         let (mut received_ns, mut error) = (None, None);
         let received = steady.receive(&mut |number, record| {
             let now = *received_ns.get_or_insert_with(now_ns);
             let latency = now.saturating_sub(scheduled_ns(*first_ns, *rate, number));
             deliveries.saturating_record(latency);
             sampler.deliveries.saturating_record(latency);
-            error = error.take().or(checkers[0].check(*driver, load, number, record).err());
+            error = error
+                .take()
+                .or(checkers[0].check(*driver, load, number, record).err());
         })?;
         error.map_or(Ok(received), Err)
     }
 
     fn receive_late_deliveries(&mut self, now: u64) -> Result<bool> {
-        let Self { pausing, checkers, driver, load, .. } = self;
+        let Self {
+            pausing,
+            checkers,
+            driver,
+            load,
+            ..
+        } = self;
         let mut error = None;
         let received = pausing.receive(&mut |number, record| {
-            error = error.take().or(checkers[1].check(*driver, load, number, record).err());
+            error = error
+                .take()
+                .or(checkers[1].check(*driver, load, number, record).err());
         })?;
         // The subscriber that paused has caught up when it has as many records as the one that never pauses.
         let is_caught_up = self.pausing.records >= self.steady.records;
         if now >= self.pause_ns.1 && self.caught_up_ns.is_none() && is_caught_up {
             self.caught_up_ns = Some(now - self.pause_ns.1);
         }
-        error.map_or(Ok(received), Err).context("the subscriber that had paused")
+        error
+            .map_or(Ok(received), Err)
+            .context("the subscriber that had paused")
     }
 
     // Waits until the next scheduled send time, or until an acknowledgement or a delivery arrives. Deliveries to the
     // subscriber that pauses are ignored during its pause.
     fn wait_for_io(&self, now: u64) -> Result<()> {
         let sent = self.sender.sent();
-        let next_ns = if sent < self.records { self.scheduled_ns(sent) } else { now + SECOND_NS };
+        let next_ns = if sent < self.records {
+            self.scheduled_ns(sent)
+        } else {
+            now + SECOND_NS
+        };
         let remaining_ns = next_ns.saturating_sub(now_ns());
         let mut fds = vec![self.steady.poll_fd(), self.sender.poll_fd()];
         if !self.is_pausing(now) {
@@ -411,7 +456,10 @@ impl StatsSampler {
             self.segments.scan(&dir);
         }
         let us = |latencies: &Histogram<u64>| {
-            (to_f64(latencies.value_at_quantile(0.99)) / 1e3, to_f64(latencies.max()) / 1e3)
+            (
+                to_f64(latencies.value_at_quantile(0.99)) / 1e3,
+                to_f64(latencies.max()) / 1e3,
+            )
         };
         self.seconds.push(PerSecondStats {
             acks_us: us(&self.acks),
@@ -458,6 +506,9 @@ mod tests {
         assert_eq!(scheduled_ns(5, 3, 0), 5);
         assert_eq!(scheduled_ns(0, 3, 1), 333_333_333);
         assert_eq!(scheduled_ns(0, 3, 3), SECOND_NS);
-        assert_eq!(scheduled_ns(0, 300_000, 300_000 * 86_400), 86_400 * SECOND_NS);
+        assert_eq!(
+            scheduled_ns(0, 300_000, 300_000 * 86_400),
+            86_400 * SECOND_NS
+        );
     }
 }

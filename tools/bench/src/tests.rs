@@ -54,29 +54,46 @@ fn program() -> &'static Path {
         let program = repository.join(target).join("debug/aklight");
         if !program.is_file() {
             let mut cargo = Command::new(env!("CARGO"));
-            cargo.args(["build", "--package", "aklight"]).current_dir(repository);
-            assert!(cargo.status().expect("cargo starts").success(), "aklight does not build");
+            cargo
+                .args(["build", "--package", "aklight"])
+                .current_dir(repository);
+            assert!(
+                cargo.status().expect("cargo starts").success(),
+                "aklight does not build"
+            );
         }
         program
     })
 }
 
 fn aklight(kind: AklightMode) -> Aklight {
-    Aklight { kind, ..Aklight::new(program()) }
+    Aklight {
+        kind,
+        ..Aklight::new(program())
+    }
 }
 
 /// Runs the benchmark `key` (a row of the report) once against AKLight, and returns the results.
 fn run_once(key: &str) -> Vec<RoundResult> {
-    let row = rows::all().find(|row| row.key == key).expect("a row of that name");
-    let (per_record, cumulative) =
-        (aklight(AklightMode::PerRecord), aklight(AklightMode::Cumulative));
+    let row = rows::all()
+        .find(|row| row.key == key)
+        .expect("a row of that name");
+    let (per_record, cumulative) = (
+        aklight(AklightMode::PerRecord),
+        aklight(AklightMode::Cumulative),
+    );
     let agent = MonitoringAgent::Producer(aklight(AklightMode::PerRecord));
     let [mqtt, kafka] = [ListenerProtocol::Mqtt, ListenerProtocol::Kafka]
         .map(|it| AklightListener::new(program(), it));
-    let systems =
-        SystemSet { drivers: vec![&per_record, &cumulative, &mqtt, &kafka], agents: vec![&agent] };
+    let systems = SystemSet {
+        drivers: vec![&per_record, &cumulative, &mqtt, &kafka],
+        agents: vec![&agent],
+    };
     let mut outcomes = Vec::new();
-    run_row(row, &systems, &SIZES, 1, &mut |outcome| outcomes.push(outcome)).expect("it runs");
+    run_row(row, &systems, &SIZES, 1, &mut |outcome| {
+        outcomes.push(outcome)
+    })
+    .expect("it runs");
     assert!(!outcomes.is_empty(), "{key} does not measure AKLight");
     for outcome in &outcomes {
         assert_eq!(outcome.error, None, "{key}, {}", outcome.system);
@@ -85,22 +102,31 @@ fn run_once(key: &str) -> Vec<RoundResult> {
 }
 
 fn value(outcome: &RoundResult, name: &str) -> f64 {
-    let found = outcome.measurements.iter().find(|measure| measure.name == name);
-    found.unwrap_or_else(|| panic!("no {name} of {}", outcome.system)).value
+    let found = outcome
+        .measurements
+        .iter()
+        .find(|measure| measure.name == name);
+    found
+        .unwrap_or_else(|| panic!("no {name} of {}", outcome.system))
+        .value
 }
 
 #[test]
 fn sent_records_are_acknowledged_and_read_back() {
     for kind in [AklightMode::PerRecord, AklightMode::Cumulative] {
-        let (driver, load) =
-            (aklight(kind), Arc::new(RecordGenerator::new(8, 100).expect("a load")));
+        let (driver, load) = (
+            aklight(kind),
+            Arc::new(RecordGenerator::new(8, 100).expect("a load")),
+        );
         let servers = ServerGroup::start(&driver, Durability::Synced, false, 1).expect("a broker");
         let publisher = driver.publisher(&load, LoadShard::ALL);
         let sender = RecordSender::connect(servers.address(0), publisher).expect("connected");
         let sent =
             send_pipelined(&mut [sender], RECORDS, 256, f64::INFINITY).expect("acknowledged");
         assert_eq!(sent.records, RECORDS);
-        let codec = driver.read_codec(&load, ReadSelection::All).expect("a codec");
+        let codec = driver
+            .read_codec(&load, ReadSelection::All)
+            .expect("a codec");
         let mut receiver = RecordReceiver::connect(servers.address(0), codec).expect("connected");
         receiver.read_to_end(&mut |_, _| {}).expect("read");
         assert_eq!(receiver.records, RECORDS, "{kind:?}");
@@ -141,7 +167,11 @@ fn no_acknowledged_record_is_lost_after_sigkill() {
             );
             // The server is killed three times, and at least 750 more records (a quarter of 3,000) are acknowledged
             // before each kill.
-            assert!(value_of("acknowledged") >= 2_250.0, "{}", value_of("acknowledged"));
+            assert!(
+                value_of("acknowledged") >= 2_250.0,
+                "{}",
+                value_of("acknowledged")
+            );
             assert!(
                 value_of("found") >= value_of("acknowledged")
                     && value_of("sent") >= value_of("found")
@@ -201,7 +231,10 @@ fn the_tail_latency_run_receives_every_record() {
         window: 256,
     };
     let tail = tail_latency::run(program(), config).expect("the run completes");
-    assert_eq!((tail.records, tail.acks.len(), tail.deliveries.len()), (10_000, 10_000, 10_000));
+    assert_eq!(
+        (tail.records, tail.acks.len(), tail.deliveries.len()),
+        (10_000, 10_000, 10_000)
+    );
     assert!(tail.pause_seconds == 1 && tail.lag > 0 && !tail.seconds.is_empty());
 }
 
@@ -226,7 +259,12 @@ fn fake_server(offset: fn(u64) -> u64) -> SocketAddr {
 fn send_to(server: SocketAddr) -> Result<SendStats> {
     let load = Arc::new(RecordGenerator::new(8, 100)?);
     let publisher = Aklight::new(Path::new("none")).publisher(&load, LoadShard::ALL);
-    send_pipelined(&mut [RecordSender::connect(server, publisher)?], 1_000, 64, f64::INFINITY)
+    send_pipelined(
+        &mut [RecordSender::connect(server, publisher)?],
+        1_000,
+        64,
+        f64::INFINITY,
+    )
 }
 
 #[test]
@@ -235,5 +273,8 @@ fn one_wrong_offset_is_an_error() {
     assert_eq!(valid.records, 1_000);
     let invalid = send_to(fake_server(|index| if index == 700 { 7 } else { index }));
     let message = format!("{:#}", invalid.expect_err("offset 7 is a duplicate"));
-    assert!(message.contains("offset 7 of partition 0, but 700 was expected"), "{message}");
+    assert!(
+        message.contains("offset 7 of partition 0, but 700 was expected"),
+        "{message}"
+    );
 }

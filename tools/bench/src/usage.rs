@@ -41,7 +41,9 @@ impl CpuTime {
 
 /// Returns the seconds of CPU time that the bench itself has used.
 pub fn own_cpu_seconds() -> f64 {
-    let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) else { return 0.0 };
+    let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) else {
+        return 0.0;
+    };
     let us = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();
     u64::try_from(us).map_or(0.0, |us| crate::clock::seconds(us * 1_000))
 }
@@ -50,7 +52,9 @@ fn threads_ns(pid: u32) -> io::Result<u64> {
     let mut sum = 0;
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
         // A thread may end after it was listed and before its file is read.
-        let Ok(text) = fs::read_to_string(thread?.path().join("schedstat")) else { continue };
+        let Ok(text) = fs::read_to_string(thread?.path().join("schedstat")) else {
+            continue;
+        };
         sum += first_number(&text).unwrap_or(0);
     }
     Ok(sum)
@@ -104,12 +108,20 @@ pub fn proportional_bytes(pids: &[u32]) -> u64 {
 
 /// Returns the ids of a process and of all its descendants.
 pub fn process_tree(root: u32) -> Vec<u32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().filter_map(Result::ok);
+    let entries = fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .filter_map(Result::ok);
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let parents: Vec<(u32, u32)> = pids.filter_map(|pid| Some((pid, parent(pid)?))).collect();
     let (mut found, mut index) = (vec![root], 0);
     while let Some(current) = found.get(index).copied() {
-        found.extend(parents.iter().filter(|(_, parent)| *parent == current).map(|(pid, _)| *pid));
+        found.extend(
+            parents
+                .iter()
+                .filter(|(_, parent)| *parent == current)
+                .map(|(pid, _)| *pid),
+        );
         index += 1;
     }
     found
@@ -117,7 +129,12 @@ pub fn process_tree(root: u32) -> Vec<u32> {
 
 fn parent(pid: u32) -> Option<u32> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    text.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
+    text.rsplit_once(')')?
+        .1
+        .split_whitespace()
+        .nth(1)?
+        .parse()
+        .ok()
 }
 
 fn status_field_bytes(status: &str, name: &str) -> u64 {
@@ -132,12 +149,16 @@ fn first_number(text: &str) -> Option<u64> {
 /// Returns the disk usage of the files in a directory, as `du` counts it, including preallocated space.
 pub fn disk_bytes(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt as _;
-    let Ok(entries) = fs::read_dir(dir) else { return 0 };
-    let sizes = entries.filter_map(Result::ok).map(|entry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => disk_bytes(&entry.path()),
-        Ok(metadata) => metadata.blocks() * 512,
-        Err(_) => 0,
-    });
+    let Ok(entries) = fs::read_dir(dir) else {
+        return 0;
+    };
+    let sizes = entries
+        .filter_map(Result::ok)
+        .map(|entry| match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => disk_bytes(&entry.path()),
+            Ok(metadata) => metadata.blocks() * 512,
+            Err(_) => 0,
+        });
     sizes.sum()
 }
 
@@ -147,7 +168,10 @@ mod tests {
 
     #[test]
     fn a_process_tree_contains_the_children() {
-        let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("a child");
+        let mut child = std::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .expect("a child");
         let found = process_tree(std::process::id());
         child.kill().and_then(|()| child.wait()).expect("it ends");
         assert_eq!(found[0], std::process::id());
@@ -163,7 +187,10 @@ mod tests {
         let before = CpuTime::from_pids(&own);
         let begin = crate::clock::now_ns();
         while CpuTime::from_pids(&own).seconds_since(&before) <= 0.01 {
-            assert!(crate::clock::seconds_since(begin) < 60.0, "the CPU time does not grow");
+            assert!(
+                crate::clock::seconds_since(begin) < 60.0,
+                "the CPU time does not grow"
+            );
         }
         assert!(MemoryUsage::from_pids(&own).peak >= MemoryUsage::from_pids(&own).resident / 2);
         assert!(own_cpu_seconds() > 0.0);

@@ -38,7 +38,11 @@ impl ValgrindTool {
             }
             // memcheck is used only to count allocations. Its checks are disabled, because they take most of its time.
             Self::Allocations => {
-                wrapped.args(["--tool=memcheck", "--undef-value-errors=no", "--leak-check=no"]);
+                wrapped.args([
+                    "--tool=memcheck",
+                    "--undef-value-errors=no",
+                    "--leak-check=no",
+                ]);
             }
         }
         wrapped.arg(format!("--log-file={}", log.display()));
@@ -67,7 +71,9 @@ impl ValgrindTool {
             Self::Instructions => "Collected : ",
             Self::Allocations => "total heap usage: ",
         };
-        let rest = text.lines().find_map(|line| Some(line.split_once(label)?.1))?;
+        let rest = text
+            .lines()
+            .find_map(|line| Some(line.split_once(label)?.1))?;
         rest.split(' ').next()?.replace(',', "").parse().ok()
     }
 }
@@ -75,7 +81,11 @@ impl ValgrindTool {
 /// Checks that a process ended successfully.
 pub fn ensure_success(what: &str, status: ExitStatus, log: &Path) -> Result<()> {
     let log_text = || fs::read_to_string(log).unwrap_or_default();
-    ensure!(status.success(), "{what} ended with {status}; valgrind's log:\n{}", log_text());
+    ensure!(
+        status.success(),
+        "{what} ended with {status}; valgrind's log:\n{}",
+        log_text()
+    );
     Ok(())
 }
 
@@ -86,7 +96,10 @@ mod tests {
     #[test]
     fn valgrind_output_is_parsed() {
         let instructions = "==7== Events    : Ir\n==7== Collected : 123456789\n";
-        assert_eq!(ValgrindTool::Instructions.parse_total(instructions), Some(123_456_789));
+        assert_eq!(
+            ValgrindTool::Instructions.parse_total(instructions),
+            Some(123_456_789)
+        );
         let heap = "==7==   total heap usage: 1,027 allocs, 1,020 frees, 9,876 bytes allocated\n";
         assert_eq!(ValgrindTool::Allocations.parse_total(heap), Some(1_027));
         assert_eq!(ValgrindTool::Allocations.parse_total(instructions), None);

@@ -74,7 +74,11 @@ impl Unit {
 
     /// Whether a figure meets its goal.
     pub fn meets_goal(self, value: f64, goal: f64) -> bool {
-        if self.higher_is_better() { value >= goal } else { value <= goal }
+        if self.higher_is_better() {
+            value >= goal
+        } else {
+            value <= goal
+        }
     }
 
     /// Whether two systems can be compared by the ratio of their figures in this unit.
@@ -151,7 +155,10 @@ impl<'a> WorkloadContext<'a> {
 
     /// Opens a connection to the first server. This one connection sends all records of the workload.
     pub fn sender(&self, servers: &ServerGroup<'_>) -> Result<RecordSender> {
-        RecordSender::connect(servers.address(0), self.driver.publisher(&self.load, LoadShard::ALL))
+        RecordSender::connect(
+            servers.address(0),
+            self.driver.publisher(&self.load, LoadShard::ALL),
+        )
     }
 
     /// Opens a connection to the first server that reads the selected records.
@@ -161,7 +168,10 @@ impl<'a> WorkloadContext<'a> {
         selection: ReadSelection,
     ) -> Result<RecordReceiver> {
         let codec = self.driver.read_codec(&self.load, selection);
-        RecordReceiver::connect(servers.address(0), codec.context("it cannot read these records")?)
+        RecordReceiver::connect(
+            servers.address(0),
+            codec.context("it cannot read these records")?,
+        )
     }
 }
 
@@ -172,7 +182,11 @@ pub fn costs(servers: &ServerGroup<'_>, before: &CpuTime, sent: &SendStats) -> [
     let server = servers.cpu().seconds_since(before);
     [
         measure(SERVER_CPU, server * 1e6 / records, Unit::Micros),
-        measure(CLIENT_CPU, sent.client_cpu_seconds * 1e6 / records, Unit::Micros),
+        measure(
+            CLIENT_CPU,
+            sent.client_cpu_seconds * 1e6 / records,
+            Unit::Micros,
+        ),
         megabytes(PEAK_MEMORY, servers.memory().peak),
     ]
 }
@@ -180,11 +194,18 @@ pub fn costs(servers: &ServerGroup<'_>, before: &CpuTime, sent: &SendStats) -> [
 /// Returns the 50th, 99th and 99.9th percentile of a histogram of nanoseconds.
 pub fn percentiles(latencies: &hdrhistogram::Histogram<u64>) -> [Measurement; 3] {
     [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999)].map(|(name, quantile)| {
-        measure(name, to_f64(latencies.value_at_quantile(quantile)) / 1e3, Unit::Micros)
+        measure(
+            name,
+            to_f64(latencies.value_at_quantile(quantile)) / 1e3,
+            Unit::Micros,
+        )
     })
 }
 
-#[expect(clippy::cast_precision_loss, reason = "counts of a run are far below 2^53")]
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "counts of a run are far below 2^53"
+)]
 pub fn to_f64(count: u64) -> f64 {
     count as f64
 }

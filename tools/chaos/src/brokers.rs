@@ -40,8 +40,10 @@ pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<TestBroker>> {
     let peer_addresses: io::Result<Vec<_>> =
         (0..count).map(|_| port_reservation::reserve(0)).collect();
     let peer_addresses = peer_addresses.context("no port is free")?;
-    let peers: Vec<String> =
-        (1..).zip(&peer_addresses).map(|(id, peer)| format!("{id}@{peer}")).collect();
+    let peers: Vec<String> = (1..)
+        .zip(&peer_addresses)
+        .map(|(id, peer)| format!("{id}@{peer}"))
+        .collect();
     let mut brokers = Vec::new();
     for (id, peer) in (1_u64..).zip(&peer_addresses) {
         let broker_dir = dir.join(format!("broker{id}"));

@@ -89,11 +89,21 @@ async fn send(
     rng: &mut SmallRng,
 ) -> (RecordId, DeliveryHandle) {
     let (key, topic) = (random_key(rng, number), random_topic(rng));
-    let sequence = Some(ProducerSequence { producer: number, sequence: producer.next_sequence() });
+    let sequence = Some(ProducerSequence {
+        producer: number,
+        sequence: producer.next_sequence(),
+    });
     let connection = context.recorder.next_connection_id();
-    let record = context.recorder.record_send(SendAttempt { connection, key, topic, sequence });
+    let record = context.recorder.record_send(SendAttempt {
+        connection,
+        key,
+        topic,
+        sequence,
+    });
     let (key, payload) = encode_fields(key, record);
-    let delivery = producer.enqueue(&context.recorder.topic(topic), &key, &payload).await;
+    let delivery = producer
+        .enqueue(&context.recorder.topic(topic), &key, &payload)
+        .await;
     (record, delivery)
 }
 
@@ -102,7 +112,9 @@ async fn record_outcome(context: ChaosContext, record: RecordId, delivery: Deliv
         Ok(metadata) => ProduceOutcome::Acked(metadata.partition, metadata.offset),
         Err(error) if error.is_retryable() => return,
         Err(error) => {
-            context.recorder.record_error(format!("{record} got a permanent error: {error}"));
+            context
+                .recorder
+                .record_error(format!("{record} got a permanent error: {error}"));
             ProduceOutcome::Refused
         }
     };

@@ -54,9 +54,16 @@ async fn poll_one_incarnation(
         // of its own replica, which may be incomplete.
         let has_leader = |partition: &PartitionInfo| partition.leader.is_some();
         for info in conn.partitions().await?.into_iter().filter(has_leader) {
-            let PartitionInfo { id: partition, end, .. } = info;
-            let event =
-                Event::EndOffsetObserved { broker, incarnation, partition, end, request_id };
+            let PartitionInfo {
+                id: partition, end, ..
+            } = info;
+            let event = Event::EndOffsetObserved {
+                broker,
+                incarnation,
+                partition,
+                end,
+                request_id,
+            };
             context.recorder.observe(&event);
         }
         sleep(POLL_INTERVAL).await;
@@ -65,15 +72,25 @@ async fn poll_one_incarnation(
 
 /// Polls all brokers for the leaders of the partitions and of the metadata, and prints each new leader.
 pub async fn poll_leaders(context: ChaosContext, timeline: Timeline, http: ChaosHttpClient) {
-    let addresses: Vec<String> =
-        context.addresses.iter().filter_map(|address| default_http_address(address)).collect();
+    let addresses: Vec<String> = context
+        .addresses
+        .iter()
+        .filter_map(|address| default_http_address(address))
+        .collect();
     loop {
         for address in &addresses {
             for observed in http.leaders(address).await {
-                let GroupLeader { group, number, leader, term, is_shown } = observed;
+                let GroupLeader {
+                    group,
+                    number,
+                    leader,
+                    term,
+                    is_shown,
+                } = observed;
                 if context.recorder.record_leader(number, term, leader) && is_shown {
-                    timeline
-                        .event(&format!("           broker{leader} leads {group} in term {term}"));
+                    timeline.event(&format!(
+                        "           broker{leader} leads {group} in term {term}"
+                    ));
                 }
             }
         }
@@ -100,12 +117,22 @@ pub struct ChaosHttpClient {
 impl ChaosHttpClient {
     pub fn new() -> anyhow::Result<Self> {
         // Brokers are contacted directly, even if the environment names a proxy.
-        Ok(Self { client: reqwest::Client::builder().no_proxy().timeout(HTTP_TIMEOUT).build()? })
+        Ok(Self {
+            client: reqwest::Client::builder()
+                .no_proxy()
+                .timeout(HTTP_TIMEOUT)
+                .build()?,
+        })
     }
 
     /// Returns the leaders that a broker knows, or an empty list if it does not respond.
     async fn leaders(&self, address: &str) -> Vec<GroupLeader> {
-        let Ok(response) = self.client.get(format!("http://{address}/cluster")).send().await else {
+        let Ok(response) = self
+            .client
+            .get(format!("http://{address}/cluster"))
+            .send()
+            .await
+        else {
             return Vec::new();
         };
         let cluster: Value = response.json().await.unwrap_or_default();
@@ -129,7 +156,9 @@ impl ChaosHttpClient {
             request["ms"] = json!(ms);
         }
         let url = format!("http://{address}/fault");
-        self.request(Method::POST, &url, Some(request), HTTP_TIMEOUT).await.map(drop)
+        self.request(Method::POST, &url, Some(request), HTTP_TIMEOUT)
+            .await
+            .map(drop)
     }
 
     /// Sends a request, and returns the JSON of the response, or null if it has none.
@@ -147,7 +176,10 @@ impl ChaosHttpClient {
         if let Some(body) = &body {
             request = request.json(body);
         }
-        let response = request.send().await.map_err(|error| format!("{method} {url}: {error}"))?;
+        let response = request
+            .send()
+            .await
+            .map_err(|error| format!("{method} {url}: {error}"))?;
         let (status, text) = (response.status(), response.text().await.unwrap_or_default());
         if !status.is_success() {
             return Err(format!("{method} {url} returned {status}: {text}"));
@@ -164,8 +196,16 @@ fn parse_leader(group: &Value) -> Option<GroupLeader> {
     };
     let leader = BrokerId(group["leader"].as_u64()?);
     let term = Term(group["term"].as_u64()?);
-    let is_shown = group["stream"].as_str().is_none_or(|stream| stream == "default");
-    Some(GroupLeader { group: name.to_owned(), number, leader, term, is_shown })
+    let is_shown = group["stream"]
+        .as_str()
+        .is_none_or(|stream| stream == "default");
+    Some(GroupLeader {
+        group: name.to_owned(),
+        number,
+        leader,
+        term,
+        is_shown,
+    })
 }
 
 #[cfg(test)]
@@ -181,12 +221,18 @@ mod tests {
         assert_eq!(parse(&partition), Some((2, BrokerId(3), Term(7))));
         let metadata = json!({"group": "metadata", "leader": 1, "term": 2});
         assert_eq!(parse(&metadata), Some((0, BrokerId(1), Term(2))));
-        assert_eq!(parse(&json!({"group": "metadata", "leader": null, "term": 2})), None);
+        assert_eq!(
+            parse(&json!({"group": "metadata", "leader": null, "term": 2})),
+            None
+        );
     }
 
     #[test]
     fn the_http_port_is_seventy_above_the_line_port() {
-        assert_eq!(default_http_address("localhost:7001").as_deref(), Some("localhost:7071"));
+        assert_eq!(
+            default_http_address("localhost:7001").as_deref(),
+            Some("localhost:7071")
+        );
         assert_eq!(default_http_address("[::1]:65500"), None);
     }
 }

@@ -47,9 +47,15 @@ impl LineConnection {
         let stream = match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => return Err(format!("{address}: {error}")),
-            Err(_) => return Err(format!("{address}: no connection within {CONNECT_TIMEOUT:?}")),
+            Err(_) => {
+                return Err(format!(
+                    "{address}: no connection within {CONNECT_TIMEOUT:?}"
+                ));
+            }
         };
-        stream.set_nodelay(true).map_err(|error| format!("{address}: {error}"))?;
+        stream
+            .set_nodelay(true)
+            .map_err(|error| format!("{address}: {error}"))?;
         Ok(Self {
             stream,
             decoder: LineDecoder::new(2 * LINE_BYTES_MAX),
@@ -109,7 +115,10 @@ impl LineConnection {
     /// # Errors
     /// When the timeout has expired.
     pub fn check_timeout(&self) -> Result<(), String> {
-        let waited_ms = self.clock.monotonic_ms().saturating_sub(self.last_activity_ms);
+        let waited_ms = self
+            .clock
+            .monotonic_ms()
+            .saturating_sub(self.last_activity_ms);
         if waited_ms >= self.timeout_ms {
             return Err(format!("no reply for {waited_ms} ms"));
         }
@@ -168,8 +177,18 @@ impl LineConnection {
         let mut partitions = Vec::new();
         self.request(&Command::Cluster, |reply| match reply {
             Reply::Broker { .. } => Ok(false),
-            Reply::Partition { id, leader, start, end } => {
-                partitions.push(PartitionInfo { id, leader, start, end });
+            Reply::Partition {
+                id,
+                leader,
+                start,
+                end,
+            } => {
+                partitions.push(PartitionInfo {
+                    id,
+                    leader,
+                    start,
+                    end,
+                });
                 Ok(false)
             }
             Reply::End { .. } => Ok(true),
@@ -187,6 +206,11 @@ pub fn parse_ok(reply: &Reply<'_>) -> Option<()> {
 
 /// Returns the position in an ACK, or `None` for any other reply.
 pub fn parse_ack(reply: &Reply<'_>) -> Option<(PartitionId, Offset)> {
-    let Reply::Ack { partition, offset, .. } = reply else { return None };
+    let Reply::Ack {
+        partition, offset, ..
+    } = reply
+    else {
+        return None;
+    };
     Some((*partition, *offset))
 }

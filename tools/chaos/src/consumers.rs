@@ -76,7 +76,18 @@ impl ConsumerTask {
         let rng = SmallRng::seed_from_u64(context.seed ^ u64::from(number) << 40);
         let broker = usize::try_from(number).unwrap_or(0) % context.addresses.len();
         let (progress, receiver) = watch::channel(ConsumedOffsets::new());
-        (Self { context, number, topics, ack_interval_ms, rng, broker, progress }, receiver)
+        (
+            Self {
+                context,
+                number,
+                topics,
+                ack_interval_ms,
+                rng,
+                broker,
+                progress,
+            },
+            receiver,
+        )
     }
 
     /// Connects to one broker after another until the run is over.
@@ -94,7 +105,10 @@ impl ConsumerTask {
                 tracing::debug!(consumer = self.number, %reason, "the connection ended");
             }
             self.broker = (self.broker + 1) % self.context.addresses.len();
-            sleep(Duration::from_millis(self.rng.random_range(0..RECONNECT_DELAY_MS_MAX))).await;
+            sleep(Duration::from_millis(
+                self.rng.random_range(0..RECONNECT_DELAY_MS_MAX),
+            ))
+            .await;
         }
     }
 
@@ -104,8 +118,14 @@ impl ConsumerTask {
         let address = self.context.addresses[self.broker].clone();
         let mut conn = LineConnection::open(&address, timeout, &self.context.clock).await?;
         self.register(&mut conn).await?;
-        let pattern = self.context.recorder.pattern(self.topics).map_err(|e| e.to_string())?;
-        conn.enqueue(&Command::Subscribe { pattern: pattern.as_str() });
+        let pattern = self
+            .context
+            .recorder
+            .pattern(self.topics)
+            .map_err(|e| e.to_string())?;
+        conn.enqueue(&Command::Subscribe {
+            pattern: pattern.as_str(),
+        });
         let mut session = ConsumerSession::default();
         let mut tick = interval(TICK);
         let mut next_ack_ms = 0;
@@ -134,7 +154,10 @@ impl ConsumerTask {
 
     async fn register(&mut self, conn: &mut LineConnection) -> Result<(), String> {
         let id = format!("chaos-{}-c{}", self.context.run_id, self.number);
-        let command = Command::RegisterConsumer { id: &id, persistent: true };
+        let command = Command::RegisterConsumer {
+            id: &id,
+            persistent: true,
+        };
         let positions = conn
             .call(&command, |reply| match reply {
                 Reply::OkPositions(positions) => Some(positions.clone()),
@@ -142,7 +165,11 @@ impl ConsumerTask {
             })
             .await?;
         let (consumer, topics) = (self.number, Some(self.topics.numbers()));
-        self.context.recorder.observe(&Event::Registered { consumer, topics, positions });
+        self.context.recorder.observe(&Event::Registered {
+            consumer,
+            topics,
+            positions,
+        });
         Ok(())
     }
 
@@ -152,9 +179,13 @@ impl ConsumerTask {
             (recorder.parse_record(reply), reply)
         {
             recorder.observe(&Event::Delivered { consumer, observed });
-            session.unacked.insert(observed.partition, ((*topic).to_owned(), observed.offset));
+            session
+                .unacked
+                .insert(observed.partition, ((*topic).to_owned(), observed.offset));
             self.progress.send_modify(|progress| {
-                let highest = progress.entry(observed.partition).or_insert(observed.offset);
+                let highest = progress
+                    .entry(observed.partition)
+                    .or_insert(observed.offset);
                 *highest = (*highest).max(observed.offset);
             });
             return Ok(());
@@ -163,7 +194,11 @@ impl ConsumerTask {
             Reply::Ok if !session.subscribed => session.subscribed = true,
             Reply::Pong(TOKEN) => {
                 for (partition, upto) in session.acks_in_flight.take().unwrap_or_default() {
-                    recorder.observe(&Event::Confirmed { consumer, partition, upto });
+                    recorder.observe(&Event::Confirmed {
+                        consumer,
+                        partition,
+                        upto,
+                    });
                 }
             }
             // The broker has rejected an acknowledgement or the subscription with a temporary error. The consumer
@@ -184,9 +219,17 @@ impl ConsumerTask {
     fn acknowledge(&self, conn: &mut LineConnection, session: &mut ConsumerSession) {
         let mut acks_in_flight = Vec::new();
         for (partition, (topic, offset)) in std::mem::take(&mut session.unacked) {
-            let acking = Event::Acking { consumer: self.number, partition, upto: offset };
+            let acking = Event::Acking {
+                consumer: self.number,
+                partition,
+                upto: offset,
+            };
             self.context.recorder.observe(&acking);
-            conn.enqueue(&Command::Ack { topic: &topic, offset, partition });
+            conn.enqueue(&Command::Ack {
+                topic: &topic,
+                offset,
+                partition,
+            });
             acks_in_flight.push((partition, offset));
         }
         conn.enqueue(&Command::Ping { token: TOKEN });

@@ -48,7 +48,17 @@ impl ChaosContext {
     ) -> (Self, watch::Sender<RunStage>) {
         let (sender, stage) = watch::channel(RunStage::Loading);
         let (addresses, run_id) = (addresses.into(), run_id.into());
-        (Self { addresses, recorder, clock, run_id, seed, stage }, sender)
+        (
+            Self {
+                addresses,
+                recorder,
+                clock,
+                run_id,
+                seed,
+                stage,
+            },
+            sender,
+        )
     }
 
     pub fn has_reached(&self, stage: RunStage) -> bool {

@@ -34,16 +34,26 @@ impl SmallDisk {
             let what = what.to_owned();
             move |error: Errno| format!("{what}: {}", error.desc())
         };
-        unshare(CloneFlags::CLONE_NEWNS)
-            .map_err(failed("a mount namespace cannot be created (only root may do this)"))?;
+        unshare(CloneFlags::CLONE_NEWNS).map_err(failed(
+            "a mount namespace cannot be created (only root may do this)",
+        ))?;
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)
             .map_err(failed("mounts cannot be made private"))?;
         let options = format!("size={bytes},mode=0700");
         let tmpfs = Some("tmpfs");
-        mount(tmpfs, dir, tmpfs, MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some(options.as_str()))
-            .map_err(failed("tmpfs cannot be mounted"))?;
-        Ok(Self { dir: dir.to_owned(), ballast: dir.join("ballast") })
+        mount(
+            tmpfs,
+            dir,
+            tmpfs,
+            MsFlags::MS_NOSUID | MsFlags::MS_NODEV,
+            Some(options.as_str()),
+        )
+        .map_err(failed("tmpfs cannot be mounted"))?;
+        Ok(Self {
+            dir: dir.to_owned(),
+            ballast: dir.join("ballast"),
+        })
     }
 
     /// Fills the disk completely. Returns the number of bytes that were written.
@@ -51,7 +61,10 @@ impl SmallDisk {
     /// # Errors
     /// When the ballast file cannot be created.
     pub fn fill(&self) -> Result<u64, String> {
-        let opened = OpenOptions::new().create(true).append(true).open(&self.ballast);
+        let opened = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&self.ballast);
         let mut file = opened.map_err(|error| format!("the disk cannot be filled: {error}"))?;
         let mut chunk = vec![0_u8; CHUNK_BYTES];
         let mut filled = 0;

@@ -48,7 +48,9 @@ pub async fn wait_for_convergence(
     consumers: &[ConsumerProgress],
     timeline: &Timeline,
 ) {
-    context.recorder.observe(&Event::Healed { at_us: context.clock.monotonic_us() });
+    context.recorder.observe(&Event::Healed {
+        at_us: context.clock.monotonic_us(),
+    });
     stage.send_replace(RunStage::Draining);
     let mut waiting_for = "the last replies to producers and workers".to_owned();
     let steps = async {
@@ -63,7 +65,9 @@ pub async fn wait_for_convergence(
         while !end_offsets_agree(context).await {
             sleep(POLL_INTERVAL).await;
         }
-        context.recorder.observe(&Event::Converged { at_us: context.clock.monotonic_us() });
+        context.recorder.observe(&Event::Converged {
+            at_us: context.clock.monotonic_us(),
+        });
     };
     let converged = timeout(Duration::from_secs(CONVERGENCE_TIMEOUT_S), steps).await;
     if converged.is_err() {
@@ -104,18 +108,32 @@ async fn write_probes_at(
     let connection = context.recorder.next_connection_id();
     let id = format!("chaos-{}-probe{connection}", context.run_id);
     let mode = ProducerMode::PerRecord;
-    conn.call(&Command::RegisterProducer { id: &id, mode }, parse_ok).await?;
+    conn.call(&Command::RegisterProducer { id: &id, mode }, parse_ok)
+        .await?;
     for topic in [0_u16, 1] {
         // `key: 0` means that the record has no key. Its sequence number then selects the partition, so this loop
         // reaches every one.
         let first = 1 + u64::from(topic) * partitions;
         for sequence in first..first + partitions {
-            let numbered = Some(ProducerSequence { producer: u32::MAX, sequence });
-            let attempt = SendAttempt { connection, key: 0, topic, sequence: numbered };
+            let numbered = Some(ProducerSequence {
+                producer: u32::MAX,
+                sequence,
+            });
+            let attempt = SendAttempt {
+                connection,
+                key: 0,
+                topic,
+                sequence: numbered,
+            };
             let record = context.recorder.record_send(attempt);
             let ((key, payload), name) = (encode_fields(0, record), context.recorder.topic(topic));
             let (key, payload) = (key.into(), payload.into());
-            let command = Command::ProduceOnce { sequence, topic: &name, key, payload };
+            let command = Command::ProduceOnce {
+                sequence,
+                topic: &name,
+                key,
+                payload,
+            };
             let ack = conn.call(&command, parse_ack).await;
             let outcome = match ack {
                 Ok((partition, offset)) => ProduceOutcome::Acked(partition, offset),
@@ -137,9 +155,14 @@ async fn wait_for_catch_up(
     probes: &ProbeOffsets,
 ) {
     let has_caught_up = |progress: &ConsumedOffsets| {
-        probes.iter().filter(|((_, odd), _)| topics.contains(u16::from(*odd))).all(
-            |((partition, _), probe)| progress.get(partition).is_some_and(|offset| offset >= probe),
-        )
+        probes
+            .iter()
+            .filter(|((_, odd), _)| topics.contains(u16::from(*odd)))
+            .all(|((partition, _), probe)| {
+                progress
+                    .get(partition)
+                    .is_some_and(|offset| offset >= probe)
+            })
     };
     // An error means that the consumer has ended. The consumer reports the reason itself.
     let _ = progress.wait_for(has_caught_up).await;
@@ -195,15 +218,29 @@ async fn read_replica(
         // The pattern `#` does not match the topics of queues.
         let (queue_records, _) = fetch(context, &mut conn, "$queue/#", id, start..end).await?;
         if !queue_records.is_empty() {
-            fetched.extend(queue_records.into_iter().filter(|observed| observed.offset < end));
+            fetched.extend(
+                queue_records
+                    .into_iter()
+                    .filter(|observed| observed.offset < end),
+            );
             fetched.sort_by_key(|observed| observed.offset);
         }
         *records += fetched.len() as u64;
-        context.recorder.observe(&Event::ReplicaStart { broker, partition: id, start });
-        fetched
-            .into_iter()
-            .for_each(|observed| context.recorder.observe(&Event::Stored { broker, observed }));
-        context.recorder.observe(&Event::ReplicaEnd { broker, partition: id, end });
+        context.recorder.observe(&Event::ReplicaStart {
+            broker,
+            partition: id,
+            start,
+        });
+        fetched.into_iter().for_each(|observed| {
+            context
+                .recorder
+                .observe(&Event::Stored { broker, observed })
+        });
+        context.recorder.observe(&Event::ReplicaEnd {
+            broker,
+            partition: id,
+            end,
+        });
     }
     Ok(())
 }
@@ -221,24 +258,41 @@ async fn fetch(
     while offset < offsets.end {
         let (partition, max) = (Some(id), FETCH_BATCH_RECORDS);
         let mut next = None;
-        let command = Command::Fetch { pattern, offset, partition, max, wait_ms: 0 };
+        let command = Command::Fetch {
+            pattern,
+            offset,
+            partition,
+            max,
+            wait_ms: 0,
+        };
         conn.request(&command, |reply| {
             if let Some(observed) = context.recorder.parse_record(&reply) {
                 fetched.push(observed);
                 return Ok(false);
             }
             match reply {
-                Reply::End { next: next_offsets, .. } => {
-                    next = next_offsets.unwrap_or_default().into_iter().find(|(p, _)| *p == id);
+                Reply::End {
+                    next: next_offsets, ..
+                } => {
+                    next = next_offsets
+                        .unwrap_or_default()
+                        .into_iter()
+                        .find(|(p, _)| *p == id);
                     Ok(true)
                 }
-                other => Err(format!("FETCH at offset {offset} of partition {id}: {other:?}")),
+                other => Err(format!(
+                    "FETCH at offset {offset} of partition {id}: {other:?}"
+                )),
             }
         })
         .await?;
         offset = match next {
             Some((_, next)) if next > offset => next,
-            _ => return Err(format!("FETCH does not get past offset {offset} of partition {id}")),
+            _ => {
+                return Err(format!(
+                    "FETCH does not get past offset {offset} of partition {id}"
+                ));
+            }
         };
     }
     Ok((fetched, offset))

@@ -61,15 +61,24 @@ pub async fn run(
     program: &Path,
     mut rng: SmallRng,
 ) -> anyhow::Result<(ExitCode, bool)> {
-    let addresses: Vec<_> = brokers.iter().map(|broker| broker.line_address.to_string()).collect();
+    let addresses: Vec<_> = brokers
+        .iter()
+        .map(|broker| broker.line_address.to_string())
+        .collect();
     let list = addresses.join(",");
     let mut processes: Vec<_> = brokers.into_iter().map(|broker| broker.process).collect();
     processes.iter_mut().try_for_each(ChildProcess::start)?;
-    chaos.wait_until_serving(&addresses, STARTUP_TIMEOUT).await.map_err(|it| anyhow!(it))?;
+    chaos
+        .wait_until_serving(&addresses, STARTUP_TIMEOUT)
+        .await
+        .map_err(|it| anyhow!(it))?;
     let run = JobsTest {
         chaos,
         dir,
-        flags: [format!("--brokers={list}"), format!("--jobs-program={}", program.display())],
+        flags: [
+            format!("--brokers={list}"),
+            format!("--jobs-program={}", program.display()),
+        ],
         pool: ConnectionPool::new(ClientConfig::new(addresses, "chaos")),
         sales: Sales::new(&mut rng),
         is_stopping: Cell::default(),
@@ -86,8 +95,13 @@ pub async fn run(
     problems.extend(processes.iter().flat_map(ChildProcess::panics));
     let (timeline, longest_s) = (&chaos.timeline, run.longest_ms.get() as f64 / 1000.0);
     timeline.line(&format!("\nkills        {}", run.kills.get()));
-    timeline.line(&format!("results      {}, the slowest in {longest_s:.1} s", run.results.get()));
-    problems.iter().for_each(|problem| timeline.line(&format!("error        {problem}")));
+    timeline.line(&format!(
+        "results      {}, the slowest in {longest_s:.1} s",
+        run.results.get()
+    ));
+    problems
+        .iter()
+        .for_each(|problem| timeline.line(&format!("error        {problem}")));
     if !problems.is_empty() {
         return Ok((ExitCode::FAILURE, false));
     }
@@ -102,11 +116,16 @@ fn services(dir: &Path, program: &Path, brokers: &str) -> Vec<ChildProcess> {
     let worker = ["worker", "--slots=1", &work, "--join", brokers];
     let service = |(number, role_args): (u8, &[&str])| {
         let name = format!("{}{number}", role_args[0]);
-        let args =
-            role_args.iter().map(|&arg| arg.to_owned()).chain([format!("--id={name}")]).collect();
+        let args = role_args
+            .iter()
+            .map(|&arg| arg.to_owned())
+            .chain([format!("--id={name}")])
+            .collect();
         ChildProcess::new(dir, name, Some(program.to_owned()), args)
     };
-    [(1, &server[..]), (2, &server), (1, &worker), (2, &worker)].map(service).into()
+    [(1, &server[..]), (2, &server), (1, &worker), (2, &worker)]
+        .map(service)
+        .into()
 }
 
 impl JobsTest<'_> {
@@ -116,12 +135,16 @@ impl JobsTest<'_> {
         let mut signals = ShutdownSignals::new()?;
         let payloads = self.sales.payloads();
         let payloads: Vec<_> = payloads.iter().map(String::as_bytes).collect();
-        self.pool.produce_once("chaos", 1, (sales::TOPIC, b""), &payloads).await?;
-        self.command("table", &["sql", &Sales::definition()]).await?;
+        self.pool
+            .produce_once("chaos", 1, (sales::TOPIC, b""), &payloads)
+            .await?;
+        self.command("table", &["sql", &Sales::definition()])
+            .await?;
         processes.iter_mut().try_for_each(ChildProcess::start)?;
-        self.chaos
-            .timeline
-            .event(&format!("{} sales are stored; the clients begin", payloads.len()));
+        self.chaos.timeline.event(&format!(
+            "{} sales are stored; the clients begin",
+            payloads.len()
+        ));
         let clients = CLIENTS.map(|name| self.client(name, SmallRng::from_rng(&mut rng)));
         let killer = async {
             let exit = tokio::select! {
@@ -131,12 +154,17 @@ impl JobsTest<'_> {
             };
             self.is_stopping.set(true);
             self.chaos.timeline.event("waiting for the last results");
-            processes.iter_mut().try_for_each(ChildProcess::start).map(|()| exit)
+            processes
+                .iter_mut()
+                .try_for_each(ChildProcess::start)
+                .map(|()| exit)
         };
         let (published, exit) = tokio::try_join!(try_join_all(clients), killer)?;
         for (name, expected) in CLIENTS.iter().zip(published) {
             let records = self.pool.fetch_all(&Pattern::new(&topic(name))?).await?;
-            let rows = records.iter().map(|it| String::from_utf8_lossy(&it.payload).into_owned());
+            let rows = records
+                .iter()
+                .map(|it| String::from_utf8_lossy(&it.payload).into_owned());
             compare(rows.collect(), expected)
                 .with_context(|| format!("the topic {}", topic(name)))?;
         }
@@ -157,7 +185,9 @@ impl JobsTest<'_> {
                 .map_err(|reason| anyhow!(reason))?;
             let count = rng.random_range(1..=2);
             for victim in index::sample(rng, processes.len(), count) {
-                self.chaos.timeline.event(&format!("kill -9    {}", processes[victim].name));
+                self.chaos
+                    .timeline
+                    .event(&format!("kill -9    {}", processes[victim].name));
                 processes[victim].kill();
                 self.kills.update(|kills| kills + 1);
             }
@@ -170,10 +200,14 @@ impl JobsTest<'_> {
     async fn client(&self, name: &str, mut rng: SmallRng) -> anyhow::Result<Vec<String>> {
         let (mut published, file) = (Vec::new(), self.dir.join(format!("{name}.toml")));
         for number in (1_u64..).take_while(|_| !self.is_stopping.get()) {
-            let query = self.sales.random_query(&format!("{name}-{number}"), &mut rng);
+            let query = self
+                .sales
+                .random_query(&format!("{name}-{number}"), &mut rng);
             let (sql, start_ms) = (&query.sql, self.chaos.clock.monotonic_ms());
             if number % 2 == 1 {
-                let output = self.run_with_retry(name, &["sql", sql], &["sql", sql]).await?;
+                let output = self
+                    .run_with_retry(name, &["sql", sql], &["sql", sql])
+                    .await?;
                 let rows = output.lines().skip(1).map(str::to_owned).collect();
                 compare(rows, query.expected).with_context(|| format!("the result of {sql}"))?;
             } else {
@@ -182,11 +216,13 @@ impl JobsTest<'_> {
                     format!("sql = {sql:?}\ninto = {:?}\nformat = 'csv'", topic(name)),
                 )?;
                 let file = file.to_string_lossy();
-                self.run_with_retry(name, &["job", "run", &file], &["job", "retry", &file]).await?;
+                self.run_with_retry(name, &["job", "run", &file], &["job", "retry", &file])
+                    .await?;
                 published.extend(query.expected);
             }
             self.results.update(|results| results + 1);
-            self.longest_ms.update(|ms| ms.max(self.chaos.clock.monotonic_ms() - start_ms));
+            self.longest_ms
+                .update(|ms| ms.max(self.chaos.clock.monotonic_ms() - start_ms));
         }
         Ok(published)
     }
@@ -203,9 +239,9 @@ impl JobsTest<'_> {
             .as_ref()
             .is_err_and(|error| error.to_string().contains(JobStatus::SERVERS_DIED))
         {
-            self.chaos
-                .timeline
-                .event(&format!("{name} repeats a run during which two servers died"));
+            self.chaos.timeline.event(&format!(
+                "{name} repeats a run during which two servers died"
+            ));
             result = self.command(name, retry).await;
         }
         result
@@ -213,7 +249,11 @@ impl JobsTest<'_> {
 
     /// Runs `aklight` with these arguments, and returns its output. The output is also kept in the file `NAME.log`.
     async fn command(&self, name: &str, args: &[&str]) -> anyhow::Result<String> {
-        let full_args = args.iter().map(|&arg| arg.to_owned()).chain(self.flags.clone()).collect();
+        let full_args = args
+            .iter()
+            .map(|&arg| arg.to_owned())
+            .chain(self.flags.clone())
+            .collect();
         let mut process = ChildProcess::new(self.dir, name.to_owned(), None, full_args);
         fs::write(&process.log_path, "")?;
         process.start()?;
@@ -243,10 +283,16 @@ fn topic(client: &str) -> String {
 fn compare(mut actual: Vec<String>, mut expected: Vec<String>) -> anyhow::Result<()> {
     actual.sort();
     expected.sort();
-    let common_len =
-        actual.iter().zip(&expected).take_while(|(actual, expected)| actual == expected).count();
-    let row =
-        |rows: &[String]| rows.get(common_len).cloned().unwrap_or_else(|| "no row".to_owned());
+    let common_len = actual
+        .iter()
+        .zip(&expected)
+        .take_while(|(actual, expected)| actual == expected)
+        .count();
+    let row = |rows: &[String]| {
+        rows.get(common_len)
+            .cloned()
+            .unwrap_or_else(|| "no row".to_owned())
+    };
     let (actual_len, expected_len) = (actual.len(), expected.len());
     ensure!(
         actual == expected,
@@ -267,8 +313,17 @@ mod tests {
         let outcome =
             |actual| compare(rows(actual), rows("a b")).map_err(|error| error.to_string());
         assert_eq!(outcome("b a"), Ok(()));
-        assert_eq!(outcome("a"), Err("1 rows for 2, and no row instead of b".to_owned()));
-        assert_eq!(outcome("a b a"), Err("3 rows for 2, and a instead of b".to_owned()));
-        assert_eq!(outcome("a c"), Err("2 rows for 2, and c instead of b".to_owned()));
+        assert_eq!(
+            outcome("a"),
+            Err("1 rows for 2, and no row instead of b".to_owned())
+        );
+        assert_eq!(
+            outcome("a b a"),
+            Err("3 rows for 2, and a instead of b".to_owned())
+        );
+        assert_eq!(
+            outcome("a c"),
+            Err("2 rows for 2, and c instead of b".to_owned())
+        );
     }
 }

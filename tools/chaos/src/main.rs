@@ -29,7 +29,10 @@
 //!
 //! A seed gives the same faults in the same order, but their timing depends on the host. For runs that can be
 //! repeated exactly, use the simulation in `tests/sim`.
-#![expect(clippy::disallowed_methods, reason = "runs real processes in real directories")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "runs real processes in real directories"
+)]
 
 mod brokers;
 mod client_workload;
@@ -144,12 +147,17 @@ struct ChaosArgs {
 struct BrokerAddresses(Vec<String>);
 
 fn parse_addresses(list: &str) -> Result<BrokerAddresses, String> {
-    parse_brokers(list).map(BrokerAddresses).map_err(|error| error.to_string())
+    parse_brokers(list)
+        .map(BrokerAddresses)
+        .map_err(|error| error.to_string())
 }
 
 fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
-    let ms = humantime::parse_duration(text).ok().and_then(|it| it.as_millis().try_into().ok());
-    ms.filter(|ms| (600..=86_400_000).contains(ms)).ok_or("write a duration from 600ms to 1d")
+    let ms = humantime::parse_duration(text)
+        .ok()
+        .and_then(|it| it.as_millis().try_into().ok());
+    ms.filter(|ms| (600..=86_400_000).contains(ms))
+        .ok_or("write a duration from 600ms to 1d")
 }
 
 fn main() -> ExitCode {
@@ -174,7 +182,9 @@ fn run(args: &ChaosArgs) -> anyhow::Result<ExitCode> {
     };
     match &args.against {
         Some(BrokerAddresses(addresses)) => {
-            chaos.timeline.line(&format!("load and checks only, seed {seed}"));
+            chaos
+                .timeline
+                .line(&format!("load and checks only, seed {seed}"));
             block_on(chaos.run_external(addresses.clone()))
         }
         None => run_local_cluster(&chaos, args),
@@ -182,17 +192,25 @@ fn run(args: &ChaosArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn run_local_cluster(chaos: &ChaosRun, args: &ChaosArgs) -> anyhow::Result<ExitCode> {
-    let dir =
-        args.dir.clone().unwrap_or_else(|| format!("/tmp/aklight-chaos-{}", chaos.run_id).into());
+    let dir = args
+        .dir
+        .clone()
+        .unwrap_or_else(|| format!("/tmp/aklight-chaos-{}", chaos.run_id).into());
     if dir.exists() {
-        bail!("{} exists: chaos needs a directory of its own, choose another one", dir.display());
+        bail!(
+            "{} exists: chaos needs a directory of its own, choose another one",
+            dir.display()
+        );
     }
     let jobs_program = args.jobs.then(|| args.program.find()).transpose()?;
     file_mode::set_private_umask();
     fs::create_dir_all(&dir).with_context(|| format!("{} cannot be created", dir.display()))?;
     let dir = dir.canonicalize()?;
     let (count, seed) = (usize::from(args.brokers), chaos.seed);
-    chaos.timeline.line(&format!("{count} brokers, seed {seed}, data in {}", dir.display()));
+    chaos.timeline.line(&format!(
+        "{count} brokers, seed {seed}, data in {}",
+        dir.display()
+    ));
     let rng = SmallRng::seed_from_u64(seed);
     let brokers = brokers::prepare(&dir, count)?;
     let (exit, is_clean) = match jobs_program {
@@ -201,7 +219,9 @@ fn run_local_cluster(chaos: &ChaosRun, args: &ChaosArgs) -> anyhow::Result<ExitC
     };
     if args.keep || !is_clean {
         let path = dir.display();
-        chaos.timeline.line(&format!("kept data and logs of the brokers in {path}, seed {seed}"));
+        chaos.timeline.line(&format!(
+            "kept data and logs of the brokers in {path}, seed {seed}"
+        ));
     } else {
         fs::remove_dir_all(&dir).with_context(|| format!("{} cannot be removed", dir.display()))?;
     }
@@ -216,8 +236,11 @@ fn run_record_workload(
     keep: bool,
 ) -> anyhow::Result<(ExitCode, bool)> {
     let small_disk = mount_small_disk(chaos, &brokers);
-    let (http, clock, timeline) =
-        (ChaosHttpClient::new()?, chaos.clock.clone(), chaos.timeline.clone());
+    let (http, clock, timeline) = (
+        ChaosHttpClient::new()?,
+        chaos.clock.clone(),
+        chaos.timeline.clone(),
+    );
     let mut nemesis = Nemesis::new(brokers, small_disk, http, clock, timeline, rng);
     let (exit, is_clean) = block_on(chaos.run_with_nemesis(&mut nemesis))?;
     if let Some(victim) = nemesis.small_disk_broker().filter(|_| keep || !is_clean) {
@@ -239,13 +262,15 @@ fn mount_small_disk(chaos: &ChaosRun, brokers: &[TestBroker]) -> Option<(usize, 
     match SmallDisk::mount(&brokers[victim].dir, bytes) {
         Ok(disk) => {
             let (name, mib) = (brokers[victim].id, bytes >> 20);
-            chaos
-                .timeline
-                .line(&format!("broker{name} has a {mib} MiB disk that is filled at times"));
+            chaos.timeline.line(&format!(
+                "broker{name} has a {mib} MiB disk that is filled at times"
+            ));
             Some((victim, disk))
         }
         Err(reason) => {
-            chaos.timeline.line(&format!("the test does not fill a disk: {reason}"));
+            chaos
+                .timeline
+                .line(&format!("the test does not fill a disk: {reason}"));
             None
         }
     }
@@ -279,18 +304,27 @@ impl ChaosRun {
             exit = signals.next() => return Ok((ExitCode::from(exit), true)),
         };
         if let Err(reason) = formed {
-            self.timeline.event(&format!("the cluster did not start: {reason}"));
+            self.timeline
+                .event(&format!("the cluster did not start: {reason}"));
             return Ok((ExitCode::FAILURE, false));
         }
-        self.timeline.event("the cluster is ready; starting the load");
-        let addresses =
-            nemesis.brokers.iter().map(|broker| broker.line_address.to_string()).collect();
+        self.timeline
+            .event("the cluster is ready; starting the load");
+        let addresses = nemesis
+            .brokers
+            .iter()
+            .map(|broker| broker.line_address.to_string())
+            .collect();
         let http = ChaosHttpClient::new()?;
         let mut workload = self.start_workload(addresses, http.clone());
         queue::start(&workload.context, &mut workload.producers);
         let recorder = Arc::clone(&workload.context.recorder);
         let (context, timeline) = (workload.context.clone(), self.timeline.clone());
-        let streams = StreamWorkload { context, http, timeline };
+        let streams = StreamWorkload {
+            context,
+            http,
+            timeline,
+        };
         match streams.set_up().await {
             Ok(()) => drop(workload.producers.spawn(streams.run())),
             Err(reason) => recorder.record_error(reason),
@@ -321,18 +355,29 @@ impl ChaosRun {
             if let Err(reason) = broker.process.terminate().await {
                 recorder.record_error(reason);
             }
-            broker.process.panics().into_iter().for_each(|line| recorder.record_error(line));
+            broker
+                .process
+                .panics()
+                .into_iter()
+                .for_each(|line| recorder.record_error(line));
         }
         self.check_data_dirs(nemesis, &recorder);
         let disk_bytes = nemesis.brokers.iter().map(TestBroker::disk_bytes).collect();
-        let report =
-            ChaosReport { fault_counts: Some(nemesis.fault_counts), replica_records, disk_bytes };
+        let report = ChaosReport {
+            fault_counts: Some(nemesis.fault_counts),
+            replica_records,
+            disk_bytes,
+        };
         Ok(self.finish(workload, recorder, &report, exit))
     }
 
     /// Checks that the directories of the brokers are not corrupt and hold the same records.
     fn check_data_dirs(&self, nemesis: &Nemesis, recorder: &HistoryRecorder) {
-        let dirs: Vec<_> = nemesis.brokers.iter().map(|broker| broker.data_dir.clone()).collect();
+        let dirs: Vec<_> = nemesis
+            .brokers
+            .iter()
+            .map(|broker| broker.data_dir.clone())
+            .collect();
         let mut findings = Findings::default();
         match log_check::check(&dirs, &mut findings) {
             Ok(CheckStats { batches, compared, .. }) => self.timeline.event(&format!(
@@ -340,7 +385,9 @@ impl ChaosRun {
             )),
             Err(error) => recorder.record_error(format!("the data directories cannot be checked: {error:#}")),
         }
-        findings.lines().for_each(|line| recorder.record_error(line));
+        findings
+            .lines()
+            .for_each(|line| recorder.record_error(line));
     }
 
     /// Sends records to an external cluster (`--against`) and checks it. This command causes no faults in that cluster.
@@ -349,7 +396,8 @@ impl ChaosRun {
         if let Err(reason) = self.wait_until_serving(&addresses, STARTUP_TIMEOUT).await {
             bail!("{reason}: every broker must serve before the load begins");
         }
-        self.timeline.event("the cluster is ready; starting the load");
+        self.timeline
+            .event("the cluster is ready; starting the load");
         let mut workload = self.start_workload(addresses.clone(), ChaosHttpClient::new()?);
         let recorder = Arc::clone(&workload.context.recorder);
         let mut exit = EXIT_SUCCESS;
@@ -369,7 +417,11 @@ impl ChaosRun {
             replica_records = result => replica_records,
             exit = signals.next() => return Ok(ExitCode::from(exit)),
         };
-        let report = ChaosReport { fault_counts: None, replica_records, disk_bytes: Vec::new() };
+        let report = ChaosReport {
+            fault_counts: None,
+            replica_records,
+            disk_bytes: Vec::new(),
+        };
         Ok(self.finish(workload, recorder, &report, exit).0)
     }
 
@@ -394,8 +446,13 @@ impl ChaosRun {
     fn start_workload(&self, addresses: Vec<String>, http: ChaosHttpClient) -> Workload {
         let count = addresses.len();
         let recorder = Arc::new(HistoryRecorder::new(&self.run_id, self.clock.clone()));
-        let (context, stage) =
-            ChaosContext::new(addresses, recorder, self.clock.clone(), &self.run_id, self.seed);
+        let (context, stage) = ChaosContext::new(
+            addresses,
+            recorder,
+            self.clock.clone(),
+            &self.run_id,
+            self.seed,
+        );
         let (mut producers, mut background) = (JoinSet::new(), JoinSet::new());
         let rate = self.records_per_second / f64::from(PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS + 1);
         for number in 0..PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS {
@@ -425,16 +482,29 @@ impl ChaosRun {
             self.timeline.clone(),
             http,
         ));
-        Workload { context, stage, producers, consumers, background }
+        Workload {
+            context,
+            stage,
+            producers,
+            consumers,
+            background,
+        }
     }
 
     /// Waits until the healed cluster has responded to all clients and its brokers agree. Then reads every replica, and
     /// returns how many records each broker holds.
     async fn final_check(&self, workload: &mut Workload) -> Vec<u64> {
-        let Workload { context, stage, producers, consumers, .. } = workload;
+        let Workload {
+            context,
+            stage,
+            producers,
+            consumers,
+            ..
+        } = workload;
         final_check::wait_for_convergence(context, stage, producers, consumers, &self.timeline)
             .await;
-        self.timeline.event("reading every replica from start to end");
+        self.timeline
+            .event("reading every replica from start to end");
         final_check::read_replicas(context).await
     }
 
@@ -449,7 +519,14 @@ impl ChaosRun {
         workload.background.abort_all();
         self.timeline.event("checking the history");
         let is_clean = report.print(&self.timeline, &recorder, self.seed);
-        (if is_clean { ExitCode::from(exit) } else { ExitCode::FAILURE }, is_clean)
+        (
+            if is_clean {
+                ExitCode::from(exit)
+            } else {
+                ExitCode::FAILURE
+            },
+            is_clean,
+        )
     }
 }
 
@@ -462,7 +539,10 @@ struct ShutdownSignals {
 impl ShutdownSignals {
     fn new() -> anyhow::Result<Self> {
         let interrupt = signal(SignalKind::interrupt())?;
-        Ok(Self { interrupt, terminate: signal(SignalKind::terminate())? })
+        Ok(Self {
+            interrupt,
+            terminate: signal(SignalKind::terminate())?,
+        })
     }
 
     /// Waits for the next signal, and returns the exit code with which the program should then end.

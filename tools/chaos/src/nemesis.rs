@@ -105,7 +105,16 @@ impl Nemesis {
         rng: SmallRng,
     ) -> Self {
         let fault_counts = FaultCounts::default();
-        Self { brokers, fault_counts, small_disk, simulating: None, http, clock, timeline, rng }
+        Self {
+            brokers,
+            fault_counts,
+            small_disk,
+            simulating: None,
+            http,
+            clock,
+            timeline,
+            rng,
+        }
     }
 
     /// Injects and heals faults until `until_ms` on the clock.
@@ -132,8 +141,12 @@ impl Nemesis {
     }
 
     fn choose_fault(&mut self) -> FaultKind {
-        let mut faults =
-            vec![FaultKind::Kill, FaultKind::Kill, FaultKind::Restart, FaultKind::Pause];
+        let mut faults = vec![
+            FaultKind::Kill,
+            FaultKind::Kill,
+            FaultKind::Restart,
+            FaultKind::Pause,
+        ];
         if self.brokers.len() > 1 {
             faults.extend([
                 FaultKind::Kill,
@@ -165,19 +178,24 @@ impl Nemesis {
             FaultKind::KillAll => {
                 self.fault_counts.cluster_kills += 1;
                 self.timeline.event("kill -9    all brokers at once");
-                self.brokers.iter_mut().for_each(|broker| broker.process.kill());
+                self.brokers
+                    .iter_mut()
+                    .for_each(|broker| broker.process.kill());
                 let downtime_ms = self.rng.random_range(DOWNTIME_MS);
                 self.wait_ms(downtime_ms).await
             }
             FaultKind::Restart => {
                 self.fault_counts.restarts += 1;
-                self.timeline.event(&format!("restart    broker{name}, after an orderly shutdown"));
+                self.timeline.event(&format!(
+                    "restart    broker{name}, after an orderly shutdown"
+                ));
                 self.brokers[victim].process.terminate().await
             }
             FaultKind::Pause => {
                 self.fault_counts.pauses += 1;
                 let pause_ms = self.rng.random_range(PAUSE_MS);
-                self.timeline.event(&format!("SIGSTOP    broker{name} for {pause_ms} ms"));
+                self.timeline
+                    .event(&format!("SIGSTOP    broker{name} for {pause_ms} ms"));
                 self.brokers[victim].process.signal(Signal::SIGSTOP);
                 self.wait_ms(pause_ms).await
             }
@@ -200,7 +218,8 @@ impl Nemesis {
 
     fn kill(&mut self, victim: usize) {
         self.fault_counts.kills += 1;
-        self.timeline.event(&format!("kill -9    broker{}", self.brokers[victim].id));
+        self.timeline
+            .event(&format!("kill -9    broker{}", self.brokers[victim].id));
         self.brokers[victim].process.kill();
     }
 
@@ -225,10 +244,14 @@ impl Nemesis {
         let broker = &self.brokers[victim];
         let duration_ms = self.rng.random_range(FAULT_MS);
         let delay_text = ms.map_or_else(String::new, |ms| format!(" by {ms} ms"));
-        self.timeline
-            .event(&format!("{fault:<10} broker{}{delay_text} for {duration_ms} ms", broker.id));
+        self.timeline.event(&format!(
+            "{fault:<10} broker{}{delay_text} for {duration_ms} ms",
+            broker.id
+        ));
         self.simulating = Some(victim);
-        self.http.set_fault(broker.id, &broker.http_address.to_string(), fault, ms).await?;
+        self.http
+            .set_fault(broker.id, &broker.http_address.to_string(), fault, ms)
+            .await?;
         self.wait_ms(duration_ms).await
     }
 
@@ -238,7 +261,9 @@ impl Nemesis {
     }
 
     async fn fill_disk(&mut self) -> Result<(), String> {
-        let Some((victim, disk)) = &self.small_disk else { return Ok(()) };
+        let Some((victim, disk)) = &self.small_disk else {
+            return Ok(());
+        };
         self.fault_counts.full_disks += 1;
         let duration_ms = self.rng.random_range(DISK_FULL_MS);
         let filled = disk.fill()? >> 20;
@@ -261,7 +286,9 @@ impl Nemesis {
             self.brokers[n].process.signal(Signal::SIGCONT);
             self.start(n)?;
         }
-        let Some(simulating) = self.simulating else { return Ok(()) };
+        let Some(simulating) = self.simulating else {
+            return Ok(());
+        };
         let broker = &self.brokers[simulating];
         let mut result = Ok(());
         for _ in 0..CLEAR_FAULT_ATTEMPTS_MAX {
@@ -279,7 +306,10 @@ impl Nemesis {
     }
 
     fn start(&mut self, index: usize) -> Result<(), String> {
-        self.brokers[index].process.start().map_err(|error| format!("{error:#}"))
+        self.brokers[index]
+            .process
+            .start()
+            .map_err(|error| format!("{error:#}"))
     }
 
     /// Sleeps, and then checks that no broker has exited unexpectedly.
@@ -289,7 +319,9 @@ impl Nemesis {
     }
 
     fn check_processes(&mut self) -> Result<(), String> {
-        self.brokers.iter_mut().try_for_each(|broker| broker.process.check())
+        self.brokers
+            .iter_mut()
+            .try_for_each(|broker| broker.process.check())
     }
 
     /// Waits until every broker responds and knows a leader of every partition.
@@ -305,7 +337,9 @@ impl Nemesis {
             let waited_ms = self.clock.monotonic_ms() - started_ms;
             if Duration::from_millis(waited_ms) > limit {
                 let name = self.brokers[index].id;
-                return Err(format!("broker{name} does not serve after {waited_ms} ms: {reason}"));
+                return Err(format!(
+                    "broker{name} does not serve after {waited_ms} ms: {reason}"
+                ));
             }
             let address = self.brokers[index].line_address.to_string();
             match timeout(CHECK_TIMEOUT, check_serving(&address, &self.clock)).await {
@@ -326,7 +360,10 @@ impl Nemesis {
 pub async fn check_serving(address: &str, clock: &SharedClock) -> Result<(), String> {
     let mut conn = LineConnection::open(address, CHECK_TIMEOUT, clock).await?;
     let partitions = conn.partitions().await?;
-    match partitions.iter().find(|partition| partition.leader.is_none()) {
+    match partitions
+        .iter()
+        .find(|partition| partition.leader.is_none())
+    {
         Some(partition) => Err(format!("partition {} has no leader", partition.id)),
         None if partitions.is_empty() => Err("there are no partitions yet".to_owned()),
         None => Ok(()),

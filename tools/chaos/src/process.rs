@@ -38,7 +38,14 @@ impl ChildProcess {
     /// goes to a file in `dir`.
     pub fn new(dir: &Path, name: String, program: Option<PathBuf>, args: Vec<String>) -> Self {
         let log_path = dir.join(format!("{name}.log"));
-        Self { name, log_path, program, args, child: None, is_stopping: false }
+        Self {
+            name,
+            log_path,
+            program,
+            args,
+            child: None,
+            is_stopping: false,
+        }
     }
 
     /// Starts the process. Does nothing if it is running.
@@ -52,7 +59,10 @@ impl ChildProcess {
         if self.child.is_some() {
             return Ok(());
         }
-        let log = OpenOptions::new().create(true).append(true).open(&self.log_path);
+        let log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&self.log_path);
         let log: File =
             log.with_context(|| format!("{} cannot be opened", self.log_path.display()))?;
         // If this process dies, the kernel sends the child SIGKILL, because a paused child reacts to no other signal.
@@ -79,7 +89,9 @@ impl ChildProcess {
 
     /// Fails if the process has exited unexpectedly.
     pub fn check(&mut self) -> Result<(), String> {
-        let Some(status) = self.try_exit_status() else { return Ok(()) };
+        let Some(status) = self.try_exit_status() else {
+            return Ok(());
+        };
         Err(format!(
             "{} exited unexpectedly ({status}): see {}",
             self.name,
@@ -114,7 +126,9 @@ impl ChildProcess {
         self.is_stopping = true;
         self.signal(Signal::SIGCONT);
         self.signal(Signal::SIGTERM);
-        let Some(child) = &mut self.child else { return Ok(()) };
+        let Some(child) = &mut self.child else {
+            return Ok(());
+        };
         let ended = async {
             loop {
                 if let Ok(Some(status)) = child.try_wait() {
@@ -128,7 +142,10 @@ impl ChildProcess {
         match ended {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => Err(format!("{} ended with {status} after SIGTERM", self.name)),
-            Err(_) => Err(format!("{} still runs {SHUTDOWN_TIMEOUT:?} after SIGTERM", self.name)),
+            Err(_) => Err(format!(
+                "{} still runs {SHUTDOWN_TIMEOUT:?} after SIGTERM",
+                self.name
+            )),
         }
     }
 
@@ -137,7 +154,9 @@ impl ChildProcess {
         let log = fs::read(&self.log_path).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
         let panics = log.lines().filter(|line| line.contains("panicked at"));
-        panics.map(|line| format!("{}: {line}", self.name)).collect()
+        panics
+            .map(|line| format!("{}: {line}", self.name))
+            .collect()
     }
 }
 

@@ -86,7 +86,16 @@ impl ProducerTask {
         let rng = SmallRng::seed_from_u64(context.seed ^ u64::from(number) << 32);
         let broker = usize::try_from(number).unwrap_or(0) % context.addresses.len();
         let unacked = BTreeMap::new();
-        Self { context, number, idempotent, records_per_second, rng, broker, sequence: 0, unacked }
+        Self {
+            context,
+            number,
+            idempotent,
+            records_per_second,
+            rng,
+            broker,
+            sequence: 0,
+            unacked,
+        }
     }
 
     /// Sends records until the sending phase of the run ends. Then waits until every record has an outcome or the run
@@ -113,7 +122,10 @@ impl ProducerTask {
                 tracing::debug!(producer = self.number, %reason, "the connection ended");
             }
             self.broker = (self.broker + 1) % self.context.addresses.len();
-            sleep(Duration::from_millis(self.rng.random_range(0..RECONNECT_DELAY_MS_MAX))).await;
+            sleep(Duration::from_millis(
+                self.rng.random_range(0..RECONNECT_DELAY_MS_MAX),
+            ))
+            .await;
         }
     }
 
@@ -123,12 +135,18 @@ impl ProducerTask {
         let mut conn = LineConnection::open(&address, timeout, &self.context.clock).await?;
         if self.idempotent {
             let id = format!("chaos-{}-{}", self.context.run_id, self.number);
-            let command = Command::RegisterProducer { id: &id, mode: ProducerMode::PerRecord };
-            conn.call(&command, |reply| matches!(reply, Reply::Ok).then_some(())).await?;
+            let command = Command::RegisterProducer {
+                id: &id,
+                mode: ProducerMode::PerRecord,
+            };
+            conn.call(&command, |reply| matches!(reply, Reply::Ok).then_some(()))
+                .await?;
         }
         let connection = self.context.recorder.next_connection_id();
         let mut in_flight = VecDeque::new();
-        let ended = self.run_connection(&mut conn, connection, &mut in_flight).await;
+        let ended = self
+            .run_connection(&mut conn, connection, &mut in_flight)
+            .await;
         // The connection has ended, so the outcome of the in-flight records is unknown for now. An idempotent producer
         // retries them and learns their outcome later.
         in_flight.iter().for_each(|in_flight: &InFlightRequest| {
@@ -193,9 +211,16 @@ impl ProducerTask {
         let recorder = &self.context.recorder;
         let sequence = retry_sequence.or(self.idempotent.then_some(self.sequence + 1));
         let attempt = |key, topic| {
-            let sequence =
-                sequence.map(|sequence| ProducerSequence { producer: self.number, sequence });
-            SendAttempt { connection, key, topic, sequence }
+            let sequence = sequence.map(|sequence| ProducerSequence {
+                producer: self.number,
+                sequence,
+            });
+            SendAttempt {
+                connection,
+                key,
+                topic,
+                sequence,
+            }
         };
         let record = if let Some(sequence) = retry_sequence {
             let record = self.unacked[&sequence];
@@ -204,7 +229,11 @@ impl ProducerTask {
         } else {
             let key = random_key(&mut self.rng, self.number);
             let topic = random_topic(&mut self.rng);
-            let record = TestRecord { id: recorder.record_send(attempt(key, topic)), key, topic };
+            let record = TestRecord {
+                id: recorder.record_send(attempt(key, topic)),
+                key,
+                topic,
+            };
             if let Some(sequence) = sequence {
                 self.sequence = sequence;
                 self.unacked.insert(sequence, record);
@@ -215,8 +244,17 @@ impl ProducerTask {
         let (key, payload) = encode_fields(record.key, record.id);
         let (key, payload) = (key.into(), payload.into());
         conn.enqueue(&match sequence {
-            Some(sequence) => Command::ProduceOnce { sequence, topic, key, payload },
-            None => Command::Produce { topic, key, payload },
+            Some(sequence) => Command::ProduceOnce {
+                sequence,
+                topic,
+                key,
+                payload,
+            },
+            None => Command::Produce {
+                topic,
+                key,
+                payload,
+            },
         });
         in_flight.push_back(InFlightRequest { record, sequence });
     }
@@ -231,7 +269,9 @@ impl ProducerTask {
             return Err(format!("the broker sent an unexpected reply: {reply:?}"));
         };
         match reply {
-            Reply::Ack { offset, partition, .. } => {
+            Reply::Ack {
+                offset, partition, ..
+            } => {
                 self.record_outcome(&oldest, ProduceOutcome::Acked(*partition, *offset));
                 if let Some(sequence) = oldest.sequence {
                     self.unacked.remove(&sequence);
@@ -262,7 +302,9 @@ impl ProducerTask {
     }
 
     fn record_outcome(&self, in_flight: &InFlightRequest, outcome: ProduceOutcome) {
-        self.context.recorder.record_outcome(in_flight.record.id, outcome);
+        self.context
+            .recorder
+            .record_outcome(in_flight.record.id, outcome);
     }
 }
 
@@ -280,6 +322,10 @@ pub fn random_topic(rng: &mut SmallRng) -> u16 {
 
 /// Returns a key and a payload as they are sent. Both are numbers written as text; a missing key is empty.
 pub fn encode_fields(key: u32, record: RecordId) -> (Vec<u8>, Vec<u8>) {
-    let key = if key == 0 { String::new() } else { key.to_string() };
+    let key = if key == 0 {
+        String::new()
+    } else {
+        key.to_string()
+    };
     (key.into_bytes(), record.0.to_string().into_bytes())
 }

@@ -61,11 +61,24 @@ pub fn start(context: &ChaosContext, tasks: &mut JoinSet<()>) {
         queue: format!("chaos-{}{suffix}", context.run_id),
         rng: SmallRng::seed_from_u64(!context.seed ^ number),
     };
-    tasks.spawn(QueueSender { client: client(0, ""), pending: None }.run());
+    tasks.spawn(
+        QueueSender {
+            client: client(0, ""),
+            pending: None,
+        }
+        .run(),
+    );
     for number in 0..=WORKERS {
         let is_dead_letter = number == WORKERS;
         let client = client(number + 1, if is_dead_letter { ".dead" } else { "" });
-        tasks.spawn(QueueWorker { client, is_dead_letter, tasks: Vec::new() }.run());
+        tasks.spawn(
+            QueueWorker {
+                client,
+                is_dead_letter,
+                tasks: Vec::new(),
+            }
+            .run(),
+        );
     }
 }
 
@@ -81,7 +94,9 @@ impl QueueTestClient {
     async fn connect(&mut self) -> LineConnection {
         loop {
             sleep(PAUSE).await;
-            let ChaosContext { addresses, clock, .. } = &self.context;
+            let ChaosContext {
+                addresses, clock, ..
+            } = &self.context;
             let address = &addresses[self.rng.random_range(0..addresses.len())];
             if let Ok(conn) = LineConnection::open(address, REPLY_TIMEOUT, clock).await {
                 return conn;
@@ -123,9 +138,17 @@ impl QueueSender {
             self.pending = Some((message, group));
             let (key, payload) = encode_fields(group, RecordId(message));
             let (sequence, key, payload) = (message + 1, key.into(), payload.into());
-            let command = Command::ProduceOnce { sequence, topic: &topic, key, payload };
+            let command = Command::ProduceOnce {
+                sequence,
+                topic: &topic,
+                key,
+                payload,
+            };
             let (_, offset) = conn.call(&command, parse_ack).await?;
-            self.client.record(QueueClientEvent::Accepted { message, id: offset.0 });
+            self.client.record(QueueClientEvent::Accepted {
+                message,
+                id: offset.0,
+            });
             self.pending = None;
             sleep(PAUSE).await;
         }
@@ -139,9 +162,17 @@ impl QueueSender {
             return None;
         }
         let message = client.context.recorder.queue_counts().sent;
-        let group = client.rng.random_range(1..=2 * GROUPS).saturating_sub(GROUPS);
+        let group = client
+            .rng
+            .random_range(1..=2 * GROUPS)
+            .saturating_sub(GROUPS);
         let attempts_max = QueueSettings::default().max_attempts.unwrap_or(u32::MAX);
-        client.record(QueueClientEvent::Sent { message, queue: 0, group, attempts_max });
+        client.record(QueueClientEvent::Sent {
+            message,
+            queue: 0,
+            group,
+            attempts_max,
+        });
         Some((message, group))
     }
 }
@@ -182,7 +213,10 @@ impl QueueWorker {
             while let Some(received) = self.tasks.last().copied() {
                 let requested_us = self.client.now_us();
                 self.process(conn, received).await?;
-                self.client.record(QueueClientEvent::ConnectionAlive { connection, requested_us });
+                self.client.record(QueueClientEvent::ConnectionAlive {
+                    connection,
+                    requested_us,
+                });
                 self.tasks.pop();
             }
             let is_draining = self.client.context.has_reached(RunStage::Draining);
@@ -193,24 +227,41 @@ impl QueueWorker {
                     return Ok(());
                 }
             } else if !is_draining && self.client.rng.random_ratio(1, STALL_ONE_IN) {
-                let slow_ms = self.client.rng.random_range(0..VISIBILITY_TIMEOUT_MS * 3 / 2);
+                let slow_ms = self
+                    .client
+                    .rng
+                    .random_range(0..VISIBILITY_TIMEOUT_MS * 3 / 2);
                 sleep(Duration::from_millis(slow_ms.into())).await;
             }
         }
     }
 
     async fn receive(&mut self, conn: &mut LineConnection, connection: u32) -> Result<(), String> {
-        let Self { client, is_dead_letter, tasks } = self;
+        let Self {
+            client,
+            is_dead_letter,
+            tasks,
+        } = self;
         let (queue, visibility_timeout_ms) = (&client.queue, Some(VISIBILITY_TIMEOUT_MS));
         let (requested_us, visibility_timeout_us) =
             (client.now_us(), u64::from(VISIBILITY_TIMEOUT_MS) * 1000);
-        let command =
-            Command::Receive { queue, max: RECEIVE_MAX, wait_ms: PAUSE_MS, visibility_timeout_ms };
+        let command = Command::Receive {
+            queue,
+            max: RECEIVE_MAX,
+            wait_ms: PAUSE_MS,
+            visibility_timeout_ms,
+        };
         conn.request(&command, |reply| match reply {
-            Reply::Task { receipt: Receipt { id, attempt, .. }, group, payload, .. } => {
+            Reply::Task {
+                receipt: Receipt { id, attempt, .. },
+                group,
+                payload,
+                ..
+            } => {
                 let message = parse_number(&payload).unwrap_or(u64::MAX);
-                let group =
-                    parse_number(&group).and_then(|n| n.try_into().ok()).unwrap_or(u32::MAX);
+                let group = parse_number(&group)
+                    .and_then(|n| n.try_into().ok())
+                    .unwrap_or(u32::MAX);
                 let received = ReceivedMessage {
                     message,
                     queue: 0,
@@ -245,13 +296,39 @@ impl QueueWorker {
         let client = &self.client;
         let (queue, receipt) = (&client.queue, Receipt::new(received.id, received.attempt));
         if !received.is_dead_letter && received.message.is_multiple_of(POISON_EVERY) {
-            client.record(QueueClientEvent::NackSent { received, at_us: client.now_us() });
+            client.record(QueueClientEvent::NackSent {
+                received,
+                at_us: client.now_us(),
+            });
             let reason = b"poison"[..].into();
-            request_ok(conn, &Command::Return { queue, receipt, delay_ms: 0, reason }).await?;
+            request_ok(
+                conn,
+                &Command::Return {
+                    queue,
+                    receipt,
+                    delay_ms: 0,
+                    reason,
+                },
+            )
+            .await?;
         } else {
-            client.record(QueueClientEvent::AckSent { received, at_us: client.now_us() });
-            if request_ok(conn, &Command::Done { queue, receipts: vec![receipt] }).await? {
-                client.record(QueueClientEvent::AckConfirmed { received, at_us: client.now_us() });
+            client.record(QueueClientEvent::AckSent {
+                received,
+                at_us: client.now_us(),
+            });
+            if request_ok(
+                conn,
+                &Command::Done {
+                    queue,
+                    receipts: vec![receipt],
+                },
+            )
+            .await?
+            {
+                client.record(QueueClientEvent::AckConfirmed {
+                    received,
+                    at_us: client.now_us(),
+                });
             }
         }
         Ok(())

@@ -31,8 +31,10 @@ pub const CONVERGENCE_TIMEOUT_S: u64 = 60;
 /// How long brokers keep records. They run with the default of `--retention`, which is seven days.
 const RETENTION_US: u64 = 7 * 24 * 3600 * 1_000_000;
 
-const LIMITS: TimeLimits =
-    TimeLimits { converge_us_max: CONVERGENCE_TIMEOUT_S * 1_000_000, retention_us: RETENTION_US };
+const LIMITS: TimeLimits = TimeLimits {
+    converge_us_max: CONVERGENCE_TIMEOUT_S * 1_000_000,
+    retention_us: RETENTION_US,
+};
 
 /// Placeholders for the key number and the topic number. They are reported for a record that does not
 /// belong to this run.
@@ -122,7 +124,11 @@ impl HistoryRecorder {
             elections: 0,
             errors: Vec::new(),
         };
-        Self { run_id: run_id.to_owned(), clock, state: Mutex::new(state) }
+        Self {
+            run_id: run_id.to_owned(),
+            clock,
+            state: Mutex::new(state),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, RecorderState> {
@@ -138,7 +144,9 @@ impl HistoryRecorder {
 
     /// Passes an event to the oracle of the workload with streams.
     pub fn observe_stream(&self, event: &StreamEvent) {
-        self.state().streams.observe(self.clock.monotonic_us(), event);
+        self.state()
+            .streams
+            .observe(self.clock.monotonic_us(), event);
     }
 
     /// Calls a function with the oracle of the workload with streams.
@@ -153,7 +161,11 @@ impl HistoryRecorder {
 
     /// Returns the name of the topic with this number.
     pub fn topic(&self, topic: u16) -> String {
-        let parity = if topic.is_multiple_of(2) { "even" } else { "odd" };
+        let parity = if topic.is_multiple_of(2) {
+            "even"
+        } else {
+            "odd"
+        };
         format!("chaos/{}/{parity}/{topic}", self.run_id)
     }
 
@@ -194,12 +206,21 @@ impl HistoryRecorder {
     pub fn record_outcome(&self, record: RecordId, outcome: ProduceOutcome) {
         let at_us = self.clock.monotonic_us();
         let mut state = self.state();
-        state.oracle.observe(&Event::ProduceCompleted { record, outcome, at_us });
+        state.oracle.observe(&Event::ProduceCompleted {
+            record,
+            outcome,
+            at_us,
+        });
         if let ProduceOutcome::Acked(partition, _) = outcome {
             state.partitions.insert(partition);
-            let since_us = state.last_ack_us.map_or(0, |last_us| at_us.saturating_sub(last_us));
+            let since_us = state
+                .last_ack_us
+                .map_or(0, |last_us| at_us.saturating_sub(last_us));
             if since_us > state.ack_gap.longest_us {
-                state.ack_gap = AckGap { longest_us: since_us, ended_us: at_us };
+                state.ack_gap = AckGap {
+                    longest_us: since_us,
+                    ended_us: at_us,
+                };
             }
             state.last_ack_us = Some(at_us);
         }
@@ -211,7 +232,9 @@ impl HistoryRecorder {
         let mut state = self.state();
         let request_id = state.next_request_id;
         state.next_request_id += 1;
-        state.oracle.observe(&Event::EndOffsetsRequested { request_id });
+        state
+            .oracle
+            .observe(&Event::EndOffsetsRequested { request_id });
         request_id
     }
 
@@ -219,7 +242,11 @@ impl HistoryRecorder {
     /// new.
     pub fn record_leader(&self, group: u32, term: Term, broker: BrokerId) -> bool {
         let mut state = self.state();
-        state.oracle.observe(&Event::LeaderObserved { group, term, broker });
+        state.oracle.observe(&Event::LeaderObserved {
+            group,
+            term,
+            broker,
+        });
         let before = state.terms.get(&group).copied();
         let is_new = before < Some(term);
         if is_new {
@@ -266,34 +293,75 @@ impl HistoryRecorder {
 
     /// Returns the record in a MESSAGE line, or `None` for any other line.
     pub fn parse_record(&self, reply: &Reply<'_>) -> Option<ObservedRecord> {
-        let Reply::Message { topic, offset, partition, key, payload, .. } = reply else {
+        let Reply::Message {
+            topic,
+            offset,
+            partition,
+            key,
+            payload,
+            ..
+        } = reply
+        else {
             return None;
         };
         let (partition, offset) = (*partition, *offset);
-        let numbers = self.topic_number(topic).zip(parse_number(key)).zip(parse_number(payload));
+        let numbers = self
+            .topic_number(topic)
+            .zip(parse_number(key))
+            .zip(parse_number(payload));
         let observed = match numbers {
             Some(((topic, key), record)) => {
                 let record = RecordId(record);
                 let key = u32::try_from(key).unwrap_or(FOREIGN_KEY);
-                ObservedRecord { partition, offset, record, key, topic }
+                ObservedRecord {
+                    partition,
+                    offset,
+                    record,
+                    key,
+                    topic,
+                }
             }
             None => {
                 let record = RecordId::foreign(digest(&[topic.as_bytes(), key, payload]));
-                ObservedRecord { partition, offset, record, key: FOREIGN_KEY, topic: FOREIGN_TOPIC }
+                ObservedRecord {
+                    partition,
+                    offset,
+                    record,
+                    key: FOREIGN_KEY,
+                    topic: FOREIGN_TOPIC,
+                }
             }
         };
         Some(observed)
     }
 
     fn topic_number(&self, topic: &str) -> Option<u16> {
-        let rest = topic.strip_prefix("chaos/")?.strip_prefix(&self.run_id)?.strip_prefix('/')?;
-        rest.split_once('/')?.1.parse().ok().filter(|topic| *topic < TOPICS)
+        let rest = topic
+            .strip_prefix("chaos/")?
+            .strip_prefix(&self.run_id)?
+            .strip_prefix('/')?;
+        rest.split_once('/')?
+            .1
+            .parse()
+            .ok()
+            .filter(|topic| *topic < TOPICS)
     }
 }
 
 fn sent_event(record: RecordId, attempt: SendAttempt) -> Event {
-    let SendAttempt { connection, key, topic, sequence } = attempt;
-    Event::Sent { record, connection, key, topic, sequence }
+    let SendAttempt {
+        connection,
+        key,
+        topic,
+        sequence,
+    } = attempt;
+    Event::Sent {
+        record,
+        connection,
+        key,
+        topic,
+        sequence,
+    }
 }
 
 /// Parses a key or a payload of this run, which is a number. An empty field counts as 0.
@@ -309,8 +377,12 @@ pub fn parse_number(field: &[u8]) -> Option<u64> {
 fn digest(fields: &[&[u8]]) -> u64 {
     const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0100_0000_01b3;
-    let bytes = fields.iter().flat_map(|field| field.iter().copied().chain([b'|']));
-    bytes.fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME))
+    let bytes = fields
+        .iter()
+        .flat_map(|field| field.iter().copied().chain([b'|']));
+    bytes.fold(OFFSET_BASIS, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(PRIME)
+    })
 }
 
 #[cfg(test)]
@@ -323,27 +395,57 @@ mod tests {
     fn message<'a>(topic: &'a str, key: &'a [u8], payload: &'a [u8]) -> Reply<'a> {
         let (key, payload) = (key.into(), payload.into());
         let (offset, partition, attributes) = (Offset(4), PartitionId(1), Default::default());
-        Reply::Message { topic, offset, partition, key, payload, attributes }
+        Reply::Message {
+            topic,
+            offset,
+            partition,
+            key,
+            payload,
+            attributes,
+        }
     }
 
     #[test]
     fn a_record_is_identified_by_topic_key_and_payload() {
         let recorder = HistoryRecorder::new("r1", SystemClock::shared());
         let topic = recorder.topic(3);
-        let observed = recorder.parse_record(&message(&topic, b"12", b"99")).expect("a record");
-        assert_eq!((observed.record, observed.key, observed.topic), (RecordId(99), 12, 3));
-        assert_eq!((observed.partition, observed.offset), (PartitionId(1), Offset(4)));
-        let keyless = recorder.parse_record(&message(&topic, b"", b"1")).expect("a record");
+        let observed = recorder
+            .parse_record(&message(&topic, b"12", b"99"))
+            .expect("a record");
+        assert_eq!(
+            (observed.record, observed.key, observed.topic),
+            (RecordId(99), 12, 3)
+        );
+        assert_eq!(
+            (observed.partition, observed.offset),
+            (PartitionId(1), Offset(4))
+        );
+        let keyless = recorder
+            .parse_record(&message(&topic, b"", b"1"))
+            .expect("a record");
         assert_eq!(keyless.key, 0);
-        assert!(recorder.pattern(TopicSubset::Odd).expect("a pattern").matches(&topic));
-        assert!(!recorder.pattern(TopicSubset::Even).expect("a pattern").matches(&topic));
+        assert!(
+            recorder
+                .pattern(TopicSubset::Odd)
+                .expect("a pattern")
+                .matches(&topic)
+        );
+        assert!(
+            !recorder
+                .pattern(TopicSubset::Even)
+                .expect("a pattern")
+                .matches(&topic)
+        );
     }
 
     #[test]
     fn foreign_records_are_distinguished_by_content() {
         let recorder = HistoryRecorder::new("r1", SystemClock::shared());
         let parse_record = |topic, key, payload| {
-            recorder.parse_record(&message(topic, key, payload)).expect("a record").record
+            recorder
+                .parse_record(&message(topic, key, payload))
+                .expect("a record")
+                .record
         };
         let other = parse_record("metrics/docker/p/cpu", b"1", b"2");
         assert!(other.is_foreign());
@@ -358,14 +460,22 @@ mod tests {
     fn the_longest_gap_is_measured_between_acks() {
         let clock = ManualClock::at(1_000);
         let recorder = HistoryRecorder::new("r1", clock.clone());
-        let attempt = SendAttempt { connection: 1, key: 0, topic: 0, sequence: None };
+        let attempt = SendAttempt {
+            connection: 1,
+            key: 0,
+            topic: 0,
+            sequence: None,
+        };
         for (offset, later_us) in [(0, 5_000), (1, 20), (2, 700), (3, 9_000)] {
             let record = recorder.record_send(attempt);
             clock.advance_us(later_us);
             // `ProduceOutcome::Unknown` must not count as an ACK.
             let unknown = recorder.record_send(attempt);
             recorder.record_outcome(unknown, ProduceOutcome::Unknown);
-            recorder.record_outcome(record, ProduceOutcome::Acked(PartitionId(0), Offset(offset)));
+            recorder.record_outcome(
+                record,
+                ProduceOutcome::Acked(PartitionId(0), Offset(offset)),
+            );
         }
         let (counts, ack_gap) = recorder.counts();
         assert_eq!((counts.sent, counts.acked, counts.unknown), (8, 4, 4));

@@ -34,13 +34,17 @@ impl ChaosReport {
             "records      {sent} sent, {} acknowledged, {} with an unknown result, {} refused",
             counts.acked, counts.unknown, counts.refused
         ));
-        timeline
-            .line(&format!("consumers    {} records delivered, with repeats", counts.delivered));
+        timeline.line(&format!(
+            "consumers    {} records delivered, with repeats",
+            counts.delivered
+        ));
         print_queue(timeline, messages);
         print_streams(timeline, in_streams);
         let replica_records: Vec<_> = self.replica_records.iter().map(u64::to_string).collect();
-        timeline
-            .line(&format!("replicas     {} records, read at the end", replica_records.join(", ")));
+        timeline.line(&format!(
+            "replicas     {} records, read at the end",
+            replica_records.join(", ")
+        ));
         if let Some(fault_counts) = &self.fault_counts {
             timeline.line(&format!(
                 "faults       {} kills, {} kills of all at once, {} restarts, {} pauses, \
@@ -54,8 +58,13 @@ impl ChaosReport {
                 fault_counts.full_disks
             ));
         }
-        timeline.line(&format!("elections    {elections} observed after the first ones"));
-        let AckGap { longest_us, ended_us } = ack_gap;
+        timeline.line(&format!(
+            "elections    {elections} observed after the first ones"
+        ));
+        let AckGap {
+            longest_us,
+            ended_us,
+        } = ack_gap;
         let seconds = |us: u64| us as f64 / 1e6;
         timeline.line(&format!(
             "ack gap      {:.2} s at most between two ACKs, until {:.1} s",
@@ -72,8 +81,12 @@ impl ChaosReport {
         }
         // If there are very many violations, only the first ones are listed, so the counts below may be too low.
         let at_least = if omitted > 0 { "at least " } else { "" };
-        let count_violations =
-            |rules: &[Rule]| violations.iter().filter(|v| rules.contains(&v.rule)).count();
+        let count_violations = |rules: &[Rule]| {
+            violations
+                .iter()
+                .filter(|v| rules.contains(&v.rule))
+                .count()
+        };
         let lost = count_violations(&[Rule::Durability, Rule::AtLeastOnce, Rule::NoMessageLoss]);
         timeline.line(&format!("lost         {at_least}{lost}"));
         timeline.line(&format!(
@@ -98,7 +111,15 @@ impl ChaosReport {
     }
 }
 
-fn print_queue(timeline: &Timeline, QueueCounts { sent, finished, dead, received }: QueueCounts) {
+fn print_queue(
+    timeline: &Timeline,
+    QueueCounts {
+        sent,
+        finished,
+        dead,
+        received,
+    }: QueueCounts,
+) {
     if sent > 0 {
         timeline.line(&format!(
             "queue        {sent} messages sent, {finished} finished, {dead} of them as dead letters; {received} attempts"
@@ -108,7 +129,13 @@ fn print_queue(timeline: &Timeline, QueueCounts { sent, finished, dead, received
 
 fn print_streams(
     timeline: &Timeline,
-    RecordCounts { sent, acked, delivered, read, .. }: RecordCounts,
+    RecordCounts {
+        sent,
+        acked,
+        delivered,
+        read,
+        ..
+    }: RecordCounts,
 ) {
     if sent > 0 {
         timeline.line(&format!(

@@ -85,13 +85,20 @@ impl Sales {
         };
         let mut expected: Vec<_> = rows.iter().map(|row| format!("{tag},{row}")).collect();
         expected.sort();
-        TestQuery { sql: format!("SELECT '{tag}' AS mark, * FROM ({sql})"), expected }
+        TestQuery {
+            sql: format!("SELECT '{tag}' AS mark, * FROM ({sql})"),
+            expected,
+        }
     }
 }
 
 fn large_sales(first: usize, sales: &[Sale]) -> Vec<String> {
-    let large = (first..).zip(sales).filter(|(_, sale)| sale.cents >= CENTS_LARGE);
-    large.map(|(id, sale)| format!("{id},{}", sale.cents)).collect()
+    let large = (first..)
+        .zip(sales)
+        .filter(|(_, sale)| sale.cents >= CENTS_LARGE);
+    large
+        .map(|(id, sale)| format!("{id},{}", sale.cents))
+        .collect()
 }
 
 fn sums_by_store(sales: &[Sale]) -> Vec<String> {
@@ -100,12 +107,16 @@ fn sums_by_store(sales: &[Sale]) -> Vec<String> {
         let (count, cents) = sums.entry(sale.store).or_default();
         (*count, *cents) = (*count + 1, *cents + u64::from(sale.cents));
     }
-    sums.iter().map(|(store, (count, cents))| format!("{store},{count},{cents}")).collect()
+    sums.iter()
+        .map(|(store, (count, cents))| format!("{store},{count},{cents}"))
+        .collect()
 }
 
 fn top_buyers(sales: &[Sale]) -> Vec<String> {
     let mut counts = vec![vec![0_u32; USERS as usize]; STORES as usize];
-    sales.iter().for_each(|sale| counts[sale.store as usize][sale.user as usize] += 1);
+    sales
+        .iter()
+        .for_each(|sale| counts[sale.store as usize][sale.user as usize] += 1);
     let mut rows = Vec::new();
     for (store, counts) in counts.iter().enumerate() {
         let mut users: Vec<_> = counts.iter().enumerate().collect();

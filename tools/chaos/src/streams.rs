@@ -33,7 +33,12 @@ const PAUSE: Duration = Duration::from_millis(30);
 
 /// The topics whose stream changes, and the claims of these streams. The consumer subscribes to the first claim.
 const TOPICS: [&str; 3] = ["streams/s/a/1", "streams/s/a/2", "streams/s/b"];
-const CLAIMS: [&str; 4] = ["streams/s/#", "streams/s/a/+", "streams/s/a/1", "streams/s/b"];
+const CLAIMS: [&str; 4] = [
+    "streams/s/#",
+    "streams/s/a/+",
+    "streams/s/a/1",
+    "streams/s/b",
+];
 
 /// The topic of the compacted stream.
 const COMPACTED_TOPIC: &str = "streams/table";
@@ -100,7 +105,10 @@ impl StreamWorkload {
         }
         register_consumer(&mut self.open(0).await?).await?;
         let pattern = Pattern::new(CLAIMS[0]).map_err(|error| error.to_string())?;
-        self.record(&StreamEvent::Subscribed { consumer: 0, pattern });
+        self.record(&StreamEvent::Subscribed {
+            consumer: 0,
+            pattern,
+        });
         Ok(())
     }
 
@@ -119,7 +127,8 @@ impl StreamWorkload {
             }
             for broker in 0..self.context.addresses.len() {
                 while let Err(reason) = self.read_broker(broker).await {
-                    self.timeline.event(&format!("the streams cannot be read yet: {reason}"));
+                    self.timeline
+                        .event(&format!("the streams cannot be read yet: {reason}"));
                     sleep(Duration::from_secs(1)).await;
                 }
             }
@@ -148,7 +157,9 @@ impl StreamWorkload {
     }
 
     async fn open(&self, broker: usize) -> Result<LineConnection, String> {
-        let ChaosContext { addresses, clock, .. } = &self.context;
+        let ChaosContext {
+            addresses, clock, ..
+        } = &self.context;
         LineConnection::open(&addresses[broker], REPLY_TIMEOUT, clock).await
     }
 
@@ -223,18 +234,41 @@ impl StreamWorkload {
     }
 
     fn new_record(&self, producer: u64, is_compacted: bool, rng: &mut SmallRng) -> PendingRecord {
-        let record = RecordId(self.context.recorder.with_streams(StreamOracle::counts).sent);
+        let record = RecordId(
+            self.context
+                .recorder
+                .with_streams(StreamOracle::counts)
+                .sent,
+        );
         let (topic, key, kind) = if is_compacted {
             let key = record.0 / RECORDS_PER_KEY + rng.random_range(0..RECENT_KEYS);
             let is_tombstone = rng.random_ratio(1, 3);
-            let kind = if is_tombstone { RecordKind::Tombstone } else { RecordKind::Value };
+            let kind = if is_tombstone {
+                RecordKind::Tombstone
+            } else {
+                RecordKind::Value
+            };
             (COMPACTED_TOPIC, key.to_string(), kind)
         } else {
             let key = format!("{producer}-{}", rng.random_range(0..KEYS));
-            (TOPICS[rng.random_range(0..TOPICS.len())], key, RecordKind::Plain)
+            (
+                TOPICS[rng.random_range(0..TOPICS.len())],
+                key,
+                RecordKind::Plain,
+            )
         };
-        self.record(&StreamEvent::Sent { record, topic: topic.to_owned(), key: key.clone(), kind });
-        PendingRecord { record, topic, key, kind }
+        self.record(&StreamEvent::Sent {
+            record,
+            topic: topic.to_owned(),
+            key: key.clone(),
+            kind,
+        });
+        PendingRecord {
+            record,
+            topic,
+            key,
+            kind,
+        }
     }
 
     /// Consumes records at one broker after another, until it is cancelled.
@@ -257,7 +291,8 @@ impl StreamWorkload {
         rounds: u32,
     ) -> Result<(), String> {
         register_consumer(conn).await?;
-        conn.call(&Command::Subscribe { pattern: CLAIMS[0] }, parse_ok).await?;
+        conn.call(&Command::Subscribe { pattern: CLAIMS[0] }, parse_ok)
+            .await?;
         let broker = BrokerId(broker as u64 + 1);
         for _ in 0..rounds {
             let mut newest = BTreeMap::new();
@@ -267,12 +302,20 @@ impl StreamWorkload {
                 }
                 let stored = parse_record(&reply)?;
                 newest.insert(stored.position.0, (stored.topic.clone(), stored.position.1));
-                self.record(&StreamEvent::Delivered { consumer: 0, broker, stored });
+                self.record(&StreamEvent::Delivered {
+                    consumer: 0,
+                    broker,
+                    stored,
+                });
                 Ok(false)
             })
             .await?;
             for (partition, (topic, offset)) in newest {
-                conn.enqueue(&Command::Ack { topic: topic.as_str(), offset, partition });
+                conn.enqueue(&Command::Ack {
+                    topic: topic.as_str(),
+                    offset,
+                    partition,
+                });
             }
             sleep(PAUSE).await;
         }
@@ -301,8 +344,10 @@ impl StreamWorkload {
         number: u64,
         rng: &mut SmallRng,
     ) {
-        let (claim, choice) =
-            (CLAIMS[rng.random_range(0..CLAIMS.len())], rng.random_range(0..7_u8));
+        let (claim, choice) = (
+            CLAIMS[rng.random_range(0..CLAIMS.len())],
+            rng.random_range(0..7_u8),
+        );
         let mut deleted = None;
         let (method, path, body) = match views.iter().find(|view| view.topics == [claim]) {
             None => {
@@ -313,14 +358,21 @@ impl StreamWorkload {
             }
             Some(view) if choice < 2 && view.partitions.len() < PARTITIONS_MAX => {
                 let count = view.partitions.len() + 1;
-                (Method::PUT, format!("/{}/partitions", view.name), Some(json!({"count": count})))
+                (
+                    Method::PUT,
+                    format!("/{}/partitions", view.name),
+                    Some(json!({"count": count})),
+                )
             }
             Some(view) if choice < 4 => {
                 let StreamPartitionView { id, start, end, .. } =
                     view.partitions[rng.random_range(0..view.partitions.len())];
                 let (partition, before) = (PartitionId(id), Offset(start.midpoint(end)));
                 self.record(&StreamEvent::DeletingRecords { partition, before });
-                let path = format!("/{}/records?partition={partition}&before={before}", view.name);
+                let path = format!(
+                    "/{}/records?partition={partition}&before={before}",
+                    view.name
+                );
                 (Method::DELETE, path, None)
             }
             Some(view) if choice < 5 => {
@@ -328,13 +380,16 @@ impl StreamWorkload {
                 (Method::PATCH, format!("/{}", view.name), Some(patch))
             }
             Some(view) => {
-                self.record(&StreamEvent::Deleting { stream: view.name.clone() });
+                self.record(&StreamEvent::Deleting {
+                    stream: view.name.clone(),
+                });
                 deleted = Some(partition_ids(view));
                 (Method::DELETE, format!("/{}", view.name), None)
             }
         };
         let shown = body.as_ref().map(Value::to_string).unwrap_or_default();
-        self.timeline.event(&format!("           {method} /streams{path} {shown}"));
+        self.timeline
+            .event(&format!("           {method} /streams{path} {shown}"));
         match (self.request(broker, method, &path, body).await, deleted) {
             (Ok(_), Some(partitions)) => self.record(&StreamEvent::Deleted { partitions }),
             (Ok(_), None) => {}
@@ -358,7 +413,11 @@ impl StreamWorkload {
             }
         }
         let broker = BrokerId(broker as u64 + 1);
-        self.record(&StreamEvent::Read { broker, started_us, records });
+        self.record(&StreamEvent::Read {
+            broker,
+            started_us,
+            records,
+        });
         Ok(())
     }
 
@@ -371,8 +430,16 @@ impl StreamWorkload {
         let mut records: Vec<StoredRecord> = Vec::new();
         loop {
             let (count, started_us) = (records.len(), self.context.clock.monotonic_us());
-            let offset = records.last().map_or(Offset(view.start), |last| last.position.1.next());
-            let fetch = Command::Fetch { pattern: "streams/#", offset, partition, max, wait_ms: 0 };
+            let offset = records
+                .last()
+                .map_or(Offset(view.start), |last| last.position.1.next());
+            let fetch = Command::Fetch {
+                pattern: "streams/#",
+                offset,
+                partition,
+                max,
+                wait_ms: 0,
+            };
             conn.request(&fetch, |reply| {
                 if matches!(reply, Reply::End { .. }) {
                     return Ok(true);
@@ -390,16 +457,31 @@ impl StreamWorkload {
     /// Fails if the response to a request from `started_us` has come so late that it may be stale.
     fn check_fresh(&self, started_us: u64) -> Result<(), String> {
         let ms = (self.context.clock.monotonic_us() - started_us) / 1000;
-        if ms < STALE_READ_MS { Ok(()) } else { Err(format!("a response took {ms} ms")) }
+        if ms < STALE_READ_MS {
+            Ok(())
+        } else {
+            Err(format!("a response took {ms} ms"))
+        }
     }
 }
 
 fn partition_ids(view: &StreamView) -> Vec<PartitionId> {
-    view.partitions.iter().map(|partition| PartitionId(partition.id)).collect()
+    view.partitions
+        .iter()
+        .map(|partition| PartitionId(partition.id))
+        .collect()
 }
 
 fn parse_record(reply: &Reply<'_>) -> Result<StoredRecord, String> {
-    let Reply::Message { topic, offset, partition, key, payload, attributes } = reply else {
+    let Reply::Message {
+        topic,
+        offset,
+        partition,
+        key,
+        payload,
+        attributes,
+    } = reply
+    else {
         return Err(format!("the broker sent an unexpected reply: {reply:?}"));
     };
     Ok(StoredRecord::decode(
@@ -412,8 +494,14 @@ fn parse_record(reply: &Reply<'_>) -> Result<StoredRecord, String> {
 }
 
 async fn register_consumer(conn: &mut LineConnection) -> Result<(), String> {
-    let command = Command::RegisterConsumer { id: "streams", persistent: true };
-    conn.call(&command, |reply| matches!(reply, Reply::OkPositions(_)).then_some(())).await
+    let command = Command::RegisterConsumer {
+        id: "streams",
+        persistent: true,
+    };
+    conn.call(&command, |reply| {
+        matches!(reply, Reply::OkPositions(_)).then_some(())
+    })
+    .await
 }
 
 /// Sends a record, and returns its position. `register` is the producer's id if the connection is new.
@@ -424,16 +512,30 @@ async fn send(
 ) -> Result<(PartitionId, Offset), String> {
     if let Some(id) = register {
         let mode = ProducerMode::PerRecord;
-        conn.call(&Command::RegisterProducer { id, mode }, parse_ok).await?;
+        conn.call(&Command::RegisterProducer { id, mode }, parse_ok)
+            .await?;
     }
     let (payload, attributes) = pending.kind.encode(pending.record);
     let (sequence, topic) = (pending.record.0 + 1, pending.topic);
     let (key, payload) = (pending.key.as_bytes().into(), payload.into());
     let command = if pending.kind == RecordKind::Tombstone {
-        let options = Box::new(ProduceOptions { sequence: Some(sequence), attributes });
-        Command::ProduceWith { options, topic, key, payload }
+        let options = Box::new(ProduceOptions {
+            sequence: Some(sequence),
+            attributes,
+        });
+        Command::ProduceWith {
+            options,
+            topic,
+            key,
+            payload,
+        }
     } else {
-        Command::ProduceOnce { sequence, topic, key, payload }
+        Command::ProduceOnce {
+            sequence,
+            topic,
+            key,
+            payload,
+        }
     };
     conn.call(&command, parse_ack).await
 }

@@ -30,7 +30,11 @@ fn parse_count(lines: &[String], prefix: &str, word: &str) -> u64 {
     let line = lines.iter().find(|line| line.starts_with(prefix));
     let line = line.unwrap_or_else(|| panic!("no {prefix}: {}", lines.join("\n")));
     let before = line.split(&format!(" {word}")).next().expect("the word");
-    before.rsplit(' ').next().and_then(|n| n.parse().ok()).unwrap_or_else(|| panic!("{line}"))
+    before
+        .rsplit(' ')
+        .next()
+        .and_then(|n| n.parse().ok())
+        .unwrap_or_else(|| panic!("{line}"))
 }
 
 #[test]
@@ -44,16 +48,36 @@ fn a_run_with_faults_loses_no_data_and_cleans_up() {
     let status = chaos.wait();
     let output = chaos.stdout_lines.join("\n");
     assert_eq!(status.code(), Some(0), "{output}");
-    assert!(output.contains("seed 3") && output.contains("no violations found"), "{output}");
-    assert!(output.contains("lost         0\nduplicated   0"), "{output}");
+    assert!(
+        output.contains("seed 3") && output.contains("no violations found"),
+        "{output}"
+    );
+    assert!(
+        output.contains("lost         0\nduplicated   0"),
+        "{output}"
+    );
     let acked = parse_count(&chaos.stdout_lines, "records", "acknowledged");
     assert!(acked > 100, "{output}");
     let messages = parse_count(&chaos.stdout_lines, "queue", "messages");
-    assert_eq!(parse_count(&chaos.stdout_lines, "queue", "finished"), messages, "{output}");
+    assert_eq!(
+        parse_count(&chaos.stdout_lines, "queue", "finished"),
+        messages,
+        "{output}"
+    );
     let in_streams = |word: &str| parse_count(&chaos.stdout_lines, "streams", word);
-    assert_eq!(in_streams("acknowledged"), in_streams("records"), "{output}");
-    assert!(in_streams("read") > 0 && output.contains("POST /streams"), "{output}");
-    assert!(parse_count(&chaos.stdout_lines, "replicas", "records,") >= acked, "{output}");
+    assert_eq!(
+        in_streams("acknowledged"),
+        in_streams("records"),
+        "{output}"
+    );
+    assert!(
+        in_streams("read") > 0 && output.contains("POST /streams"),
+        "{output}"
+    );
+    assert!(
+        parse_count(&chaos.stdout_lines, "replicas", "records,") >= acked,
+        "{output}"
+    );
     assert!(!is_alive(processes[0].0) && !dir.exists(), "{output}");
 }
 
@@ -70,7 +94,10 @@ fn sigint_ends_the_faults_verifies_and_cleans_up() {
     let status = chaos.wait();
     let output = chaos.stdout_lines.join("\n");
     assert_eq!(status.code(), Some(130), "{output}");
-    assert!(output.contains("no violations found") && !dir.exists(), "{output}");
+    assert!(
+        output.contains("no violations found") && !dir.exists(),
+        "{output}"
+    );
     assert!(children(chaos.child.id()).is_empty());
 }
 
@@ -117,15 +144,19 @@ fn data_loss_is_detected() {
     let status = chaos.wait();
     let output = chaos.stdout_lines.join("\n");
     assert_eq!(status.code(), Some(1), "{output}");
-    assert!(output.contains("VIOLATION    committed records never change"), "{output}");
+    assert!(
+        output.contains("VIOLATION    committed records never change"),
+        "{output}"
+    );
     assert!(!output.contains("no violations found"), "{output}");
 }
 
 #[test]
 fn an_existing_directory_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
-    let output =
-        command(&["--dir", &dir.path().display().to_string()]).output().expect("it starts");
+    let output = command(&["--dir", &dir.path().display().to_string()])
+        .output()
+        .expect("it starts");
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("directory of its own"));
 }

@@ -21,21 +21,37 @@ const STORE_LAYERS: [&[&str]; 10] = [
 /// Asserts that, of the files below `dir`, only those below one of `allowed` contain `fragment`.
 #[track_caller]
 fn assert_confined(fragment: &str, dir: &str, allowed: &[&str]) {
-    let files = production_files().into_iter().filter(|file| !file.path.starts_with("tools/tidy/"));
+    let files = production_files()
+        .into_iter()
+        .filter(|file| !file.path.starts_with("tools/tidy/"));
     let users = files.filter(|file| file.path.starts_with(dir) && file.has_code(fragment));
     let (inside, outside): (Vec<_>, Vec<_>) = users
         .map(|file| file.path)
         .partition(|path| allowed.iter().any(|prefix| path.starts_with(prefix)));
-    assert!(outside.is_empty(), "only {allowed:?} may use `{fragment}`, but these do: {outside:?}");
-    assert!(!inside.is_empty(), "nothing uses `{fragment}`: update or remove this rule");
+    assert!(
+        outside.is_empty(),
+        "only {allowed:?} may use `{fragment}`, but these do: {outside:?}"
+    );
+    assert!(
+        !inside.is_empty(),
+        "nothing uses `{fragment}`: update or remove this rule"
+    );
 }
 
 #[test]
 fn libraries_are_confined_to_their_modules() {
     assert_confined("openraft::", "", &["crates/store/src/replication/"]);
-    assert_confined("use tonic::", "", &["broker/src/peer/", "crates/jobs/src/workers/"]);
+    assert_confined(
+        "use tonic::",
+        "",
+        &["broker/src/peer/", "crates/jobs/src/workers/"],
+    );
     assert_confined("axum::", "", &["crates/http/"]);
-    assert_confined("use object_store::", "", &["broker/src/object_storage.rs", "crates/jobs/"]);
+    assert_confined(
+        "use object_store::",
+        "",
+        &["broker/src/object_storage.rs", "crates/jobs/"],
+    );
 }
 
 /// A process that forks must have no threads. These collectors create their runtime after the fork, and so
@@ -43,7 +59,11 @@ fn libraries_are_confined_to_their_modules() {
 #[test]
 fn the_producer_has_a_runtime_only_in_two_collectors() {
     let [docker, apps] = ["producer/src/docker/", "producer/src/apps/"];
-    assert_confined("tokio::", "producer/", &[docker, apps, "producer/src/join.rs"]);
+    assert_confined(
+        "tokio::",
+        "producer/",
+        &[docker, apps, "producer/src/join.rs"],
+    );
     for library in ["reqwest::", "bollard::"] {
         assert_confined(library, "producer/", &[docker, apps]);
     }
@@ -59,7 +79,10 @@ fn the_log_has_no_runtime() {
 fn the_sql_engine_stays_in_its_own_workspace() {
     let lock = read("Cargo.lock");
     for name in ["datafusion", "ballista", "arrow"] {
-        assert!(!lock.contains(&format!("name = \"{name}")), "Cargo.lock has {name}");
+        assert!(
+            !lock.contains(&format!("name = \"{name}")),
+            "Cargo.lock has {name}"
+        );
     }
 }
 
@@ -67,11 +90,18 @@ fn the_sql_engine_stays_in_its_own_workspace() {
 fn modules_of_the_store_use_lower_layers_only() {
     let mut violations = Vec::new();
     for file in production_files() {
-        let Some(path) = file.path.strip_prefix("crates/store/src/") else { continue };
+        let Some(path) = file.path.strip_prefix("crates/store/src/") else {
+            continue;
+        };
         let module = path.split(['/', '.']).next().unwrap_or_default();
-        let layers = STORE_LAYERS.iter().skip_while(|layer| !layer.contains(&module));
+        let layers = STORE_LAYERS
+            .iter()
+            .skip_while(|layer| !layer.contains(&module));
         for other in layers.copied().flatten().filter(|other| **other != module) {
-            if [":", ";"].iter().any(|end| file.has_code(&format!("crate::{other}{end}"))) {
+            if [":", ";"]
+                .iter()
+                .any(|end| file.has_code(&format!("crate::{other}{end}")))
+            {
                 violations.push(format!("{} uses {other}", file.path));
             }
         }
@@ -83,18 +113,29 @@ fn modules_of_the_store_use_lower_layers_only() {
 /// accepts everybody, and get a `Principal` from it.
 #[test]
 fn only_the_authenticator_of_the_broker_creates_principals() {
-    assert_confined("Principal { state", "", &["crates/auth/src/authenticator.rs"]);
+    assert_confined(
+        "Principal { state",
+        "",
+        &["crates/auth/src/authenticator.rs"],
+    );
     assert_confined(
         ".broker_principal()",
         "",
-        &["crates/auth/src/authenticator.rs", "crates/http/src/metrics/self_scrape.rs"],
+        &[
+            "crates/auth/src/authenticator.rs",
+            "crates/http/src/metrics/self_scrape.rs",
+        ],
     );
     assert_confined(
         ".deferred_principal(",
         "",
         &["crates/store/src/control/client_state_expiry.rs"],
     );
-    assert_confined("Authenticator::new", "", &["broker/src/auth_mode.rs", "tests/sim/"]);
+    assert_confined(
+        "Authenticator::new",
+        "",
+        &["broker/src/auth_mode.rs", "tests/sim/"],
+    );
 }
 
 /// Everything that concerns records, consumers or accounts must be a method of `StoreHandle`, which has a `Principal`
@@ -106,13 +147,19 @@ fn client_operations_require_a_principal() {
                    default_partitions events fault is_removed metadata_term open_partitions readiness_failures set_partitions_max \
                    shutdown_reason stats status stopping write_own_metrics write_paths";
     let files = production_files();
-    let files = files.iter().filter(|file| file.path.starts_with("crates/store/"));
+    let files = files
+        .iter()
+        .filter(|file| file.path.starts_with("crates/store/"));
     let blocks = files.flat_map(|file| file.text.split("\nimpl Store {\n").skip(1));
     let lines = blocks.flat_map(|block| block.lines().take_while(|line| *line != "}"));
     let signatures = lines.filter_map(|line| line.strip_prefix("    pub ")?.split_once("fn "));
-    let mut methods: Vec<_> =
-        signatures.filter_map(|(_, rest)| rest.split(['(', '<']).next()).collect();
+    let mut methods: Vec<_> = signatures
+        .filter_map(|(_, rest)| rest.split(['(', '<']).next())
+        .collect();
     assert!(methods.contains(&"handle"), "{methods:?}");
     methods.retain(|method| !allowed.split(' ').any(|name| name == *method));
-    assert!(methods.is_empty(), "these methods of Store belong to StoreHandle: {methods:?}");
+    assert!(
+        methods.is_empty(),
+        "these methods of Store belong to StoreHandle: {methods:?}"
+    );
 }

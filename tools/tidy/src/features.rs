@@ -24,7 +24,11 @@ const fn optional(
     names: &'static str,
     uses: &'static [&'static str],
 ) -> OptionalFeatures {
-    OptionalFeatures { package, names, uses }
+    OptionalFeatures {
+        package,
+        names,
+        uses,
+    }
 }
 
 /// A crate must not lose any feature that is not listed here.
@@ -40,8 +44,16 @@ const OPTIONAL_FEATURES: &[OptionalFeatures] = &[
         "async-await async-await-macro futures-macro",
         &["futures_util::join!", "futures_util::select"],
     ),
-    optional("futures-util", "channel futures-channel", &["remote_handle"]),
-    optional("futures-util", "io futures-io memchr", &["futures_util::io", "into_async_read"]),
+    optional(
+        "futures-util",
+        "channel futures-channel",
+        &["remote_handle"],
+    ),
+    optional(
+        "futures-util",
+        "io futures-io memchr",
+        &["futures_util::io", "into_async_read"],
+    ),
     optional("futures-util", "sink futures-sink", &["SinkExt"]),
     optional(
         "hashbrown",
@@ -51,16 +63,28 @@ const OPTIONAL_FEATURES: &[OptionalFeatures] = &[
     optional("hyper", "full", &[]),
     optional("hyper-util", "server", &["hyper_util::server"]),
     optional("nix", "mount", &["nix::mount"]),
-    optional("nix", "net", &["nix::ifaddrs", " nix::net", "SockaddrIn", "sockopt::Tcp"]),
+    optional(
+        "nix",
+        "net",
+        &["nix::ifaddrs", " nix::net", "SockaddrIn", "sockopt::Tcp"],
+    ),
     optional("regex", "perf perf-cache perf-inline perf-literal", &[]),
     // Go has only categories and scripts. `BoundedRegex` rewrites `\d`, `\s`, `\w` and `\b`, which are ASCII in Go.
-    optional("regex", "unicode unicode-age unicode-bool unicode-perl unicode-segment", &[]),
+    optional(
+        "regex",
+        "unicode unicode-age unicode-bool unicode-perl unicode-segment",
+        &[],
+    ),
     optional("reqwest", "socks", &["Proxy::"]),
     optional("reqwest", "stream", &["bytes_stream", "wrap_stream"]),
     optional("serde", "alloc", &[]),
     optional("serde_json", "raw_value", &["RawValue"]),
     optional("tokio", "fs", &["tokio::fs"]),
-    optional("tokio", "test-util", &["start_paused", "time::advance", "time::pause"]),
+    optional(
+        "tokio",
+        "test-util",
+        &["start_paused", "time::advance", "time::pause"],
+    ),
     optional("tokio-rustls", "aws-lc-rs aws_lc_rs tls12", &[]),
     optional("tokio-util", "codec libc", &["tokio_util::codec"]),
     optional("tokio-util", "io", &["tokio_util::io"]),
@@ -82,15 +106,26 @@ fn resolve(arguments: &[&str]) -> BTreeMap<String, BTreeSet<String>> {
         .current_dir(root())
         .output()
         .expect("cargo runs");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 
-    let text = String::from_utf8(output.stdout).expect("text").replace(" (*)", "");
+    let text = String::from_utf8(output.stdout)
+        .expect("text")
+        .replace(" (*)", "");
     let mut packages = BTreeMap::new();
     for (package, features) in text.lines().filter_map(|line| line.rsplit_once('|')) {
-        let features = features.split_terminator(',').filter(|feature| *feature != "default");
+        let features = features
+            .split_terminator(',')
+            .filter(|feature| *feature != "default");
         packages.insert(package.to_owned(), features.map(str::to_owned).collect());
     }
-    assert!(!packages.is_empty(), "with no packages, every check would pass");
+    assert!(
+        !packages.is_empty(),
+        "with no packages, every check would pass"
+    );
     packages
 }
 
@@ -100,8 +135,11 @@ fn name_of(package: &str) -> &str {
 
 /// Returns the fragments of code that need a feature, or `None` if the feature is not listed.
 fn uses_of(package: &str, feature: &str) -> Option<&'static [&'static str]> {
-    let mut rows = OPTIONAL_FEATURES.iter().filter(|row| row.package == package);
-    rows.find(|row| row.names.split(' ').any(|name| name == feature)).map(|row| row.uses)
+    let mut rows = OPTIONAL_FEATURES
+        .iter()
+        .filter(|row| row.package == package);
+    rows.find(|row| row.names.split(' ').any(|name| name == feature))
+        .map(|row| row.uses)
 }
 
 #[test]
@@ -111,9 +149,14 @@ fn no_crate_relies_on_a_feature_that_only_another_one_enables() {
     let mut violations = Vec::new();
 
     for member in resolve(&["--workspace", "--depth=0"]).keys() {
-        let (_, dir) = member.trim_end_matches(')').split_once(" (").expect("a directory");
-        let sources: Vec<_> =
-            files.iter().filter(|file| root().join(&file.path).starts_with(dir)).collect();
+        let (_, dir) = member
+            .trim_end_matches(')')
+            .split_once(" (")
+            .expect("a directory");
+        let sources: Vec<_> = files
+            .iter()
+            .filter(|file| root().join(&file.path).starts_with(dir))
+            .collect();
         let mut dependencies = resolve(&["--package", name_of(member), "--depth=1"]);
         dependencies.remove(member);
 
@@ -126,8 +169,9 @@ fn no_crate_relies_on_a_feature_that_only_another_one_enables() {
                     ));
                     continue;
                 };
-                for file in
-                    sources.iter().filter(|file| uses.iter().any(|code| file.has_code(code)))
+                for file in sources
+                    .iter()
+                    .filter(|file| uses.iter().any(|code| file.has_code(code)))
                 {
                     violations.push(format!("{} uses {name}/{feature}: enable it", file.path));
                 }
@@ -140,6 +184,9 @@ fn no_crate_relies_on_a_feature_that_only_another_one_enables() {
 #[test]
 fn stress_needs_no_tls_library() {
     for package in resolve(&["--package=aklight-stress"]).keys() {
-        assert!(!package.starts_with("aws-lc") && !package.contains("tls v"), "{package}");
+        assert!(
+            !package.starts_with("aws-lc") && !package.contains("tls v"),
+            "{package}"
+        );
     }
 }

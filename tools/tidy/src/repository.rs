@@ -8,9 +8,17 @@ const FILE_LINES_MAX: usize = 1000;
 #[test]
 fn modules_are_documented_and_not_too_long() {
     for file in production_files() {
-        assert!(file.text.starts_with("//!"), "{} has no module documentation", file.path);
+        assert!(
+            file.text.starts_with("//!"),
+            "{} has no module documentation",
+            file.path
+        );
         let lines = file.before_tests().lines().count();
-        assert!(lines <= FILE_LINES_MAX, "{} has {lines} lines before its tests", file.path);
+        assert!(
+            lines <= FILE_LINES_MAX,
+            "{} has {lines} lines before its tests",
+            file.path
+        );
     }
 }
 
@@ -28,6 +36,9 @@ fn images_are_built_with_the_pinned_toolchain() {
     let version = env!("CARGO_PKG_RUST_VERSION");
     assert!(read("rust-toolchain.toml").contains(&format!("channel = \"{version}")));
     for path in ["Dockerfile", "crates/jobs/Dockerfile"] {
-        assert!(read(path).contains(&format!("\nFROM rust:{version}-")), "{path}");
+        assert!(
+            read(path).contains(&format!("\nFROM rust:{version}-")),
+            "{path}"
+        );
     }
 }

@@ -27,13 +27,19 @@ struct SerdeOptions(Vec<(String, String)>);
 impl SerdeOptions {
     fn new(attributes: &[Attribute]) -> Self {
         let mut options = Vec::new();
-        for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident("serde")) {
+        for attribute in attributes
+            .iter()
+            .filter(|attribute| attribute.path().is_ident("serde"))
+        {
             let list = attribute.parse_args_with(Punctuated::<Meta, Token![,]>::parse_terminated);
             for meta in list.expect("serde options") {
                 let key = meta.path().get_ident().expect("an option").to_string();
                 let value = match &meta {
                     Meta::NameValue(pair) => match &pair.value {
-                        Expr::Lit(ExprLit { lit: Lit::Str(text), .. }) => text.value(),
+                        Expr::Lit(ExprLit {
+                            lit: Lit::Str(text),
+                            ..
+                        }) => text.value(),
                         _ => panic!("the value of the serde option {key} is not a string"),
                     },
                     Meta::Path(_) => String::new(),
@@ -47,7 +53,10 @@ impl SerdeOptions {
     }
 
     fn get(&self, key: &str) -> Option<&str> {
-        self.0.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
+        self.0
+            .iter()
+            .find(|(name, _)| name == key)
+            .map(|(_, value)| value.as_str())
     }
 
     /// Returns the serialized name of a variant or a field. `case` is the `rename_all` that applies.
@@ -81,18 +90,33 @@ impl SerdeOptions {
 fn describe_fields(fields: &Fields, case: Option<&str>) -> String {
     let describe = |field: &syn::Field| {
         let options = SerdeOptions::new(&field.attrs);
-        let ident = field.ident.as_ref().filter(|_| options.get("flatten").is_none());
+        let ident = field
+            .ident
+            .as_ref()
+            .filter(|_| options.get("flatten").is_none());
         let name = ident.map_or_else(|| "_".to_owned(), |ident| options.name(ident, case));
-        options.get("skip").is_none().then(|| name + &options.suffix())
+        options
+            .get("skip")
+            .is_none()
+            .then(|| name + &options.suffix())
     };
     match fields {
         Fields::Unit => String::new(),
-        _ => format!("({})", fields.iter().filter_map(describe).collect::<Vec<_>>().join(" ")),
+        _ => format!(
+            "({})",
+            fields
+                .iter()
+                .filter_map(describe)
+                .collect::<Vec<_>>()
+                .join(" ")
+        ),
     }
 }
 
 fn derives_serde(attributes: &[Attribute]) -> bool {
-    let lists = attributes.iter().filter_map(|attribute| attribute.meta.require_list().ok());
+    let lists = attributes
+        .iter()
+        .filter_map(|attribute| attribute.meta.require_list().ok());
     let mut derives = lists.filter(|list| list.path.is_ident("derive"));
     derives.any(|list| list.tokens.to_string().to_lowercase().contains("serialize"))
 }
@@ -116,7 +140,8 @@ impl Visit<'_> for FormatCollector {
             let options = SerdeOptions::new(&item.attrs);
             let fields = describe_fields(&item.fields, options.get("rename_all"));
             let line = format!("struct{} {fields}", options.suffix());
-            self.formats.insert(line, format!("{} in {}", item.ident, self.path));
+            self.formats
+                .insert(line, format!("{} in {}", item.ident, self.path));
         }
     }
 
@@ -136,7 +161,8 @@ impl Visit<'_> for FormatCollector {
         };
         let variants: Vec<_> = item.variants.iter().map(describe).collect();
         let line = format!("enum{} {}", options.suffix(), variants.join(" | "));
-        self.formats.insert(line, format!("{} in {}", item.ident, self.path));
+        self.formats
+            .insert(line, format!("{} in {}", item.ident, self.path));
     }
 }
 
@@ -144,7 +170,10 @@ impl Visit<'_> for FormatCollector {
 fn serialized_names_match_the_snapshot() {
     let mut collector = FormatCollector::default();
     // Parsing all files would take ten times as long.
-    for file in production_files().iter().filter(|file| file.text.contains("erialize")) {
+    for file in production_files()
+        .iter()
+        .filter(|file| file.text.contains("erialize"))
+    {
         collector.path.clone_from(&file.path);
         collector.visit_file(&file.parse());
     }
@@ -154,9 +183,15 @@ fn serialized_names_match_the_snapshot() {
         fs::write(root().join(SNAPSHOT), lines).expect("a writable snapshot");
     }
     let snapshot = read(SNAPSHOT);
-    let removed = snapshot.lines().filter(|line| formats.remove(*line).is_none());
+    let removed = snapshot
+        .lines()
+        .filter(|line| formats.remove(*line).is_none());
     let mut changes: Vec<_> = removed.map(|line| format!("- {line}")).collect();
-    changes.extend(formats.iter().map(|(line, origin)| format!("+ {line}    <- {origin}")));
+    changes.extend(
+        formats
+            .iter()
+            .map(|(line, origin)| format!("+ {line}    <- {origin}")),
+    );
     assert!(
         changes.is_empty(),
         "serialized names differ from {SNAPSHOT}:\n{}\nIf such a type is stored, or sent between brokers, \

@@ -28,14 +28,21 @@ mod tests {",
 
     /// Whether `fragment` occurs before the unit tests, in a line that is not a comment.
     pub fn has_code(&self, fragment: &str) -> bool {
-        let mut code = self.before_tests().lines().filter(|line| !line.trim().starts_with("//"));
+        let mut code = self
+            .before_tests()
+            .lines()
+            .filter(|line| !line.trim().starts_with("//"));
         code.any(|line| line.contains(fragment))
     }
 }
 
 /// Returns the root directory of the repository.
 pub fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the root").to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(2)
+        .expect("the root")
+        .to_owned()
 }
 
 /// Returns the text of a file, whose path is relative to the root.
@@ -54,8 +61,15 @@ pub fn files_with_extensions(extensions: &[&str]) -> Vec<SourceFile> {
             if path.is_dir() && name != "target" && !name.starts_with('.') {
                 dirs.push(path);
             } else if extensions.iter().any(|extension| name.ends_with(extension)) {
-                let path = path.strip_prefix(root()).expect("inside").display().to_string();
-                files.push(SourceFile { text: read(&path), path });
+                let path = path
+                    .strip_prefix(root())
+                    .expect("inside")
+                    .display()
+                    .to_string();
+                files.push(SourceFile {
+                    text: read(&path),
+                    path,
+                });
             }
         }
     }
@@ -73,6 +87,8 @@ pub fn production_files() -> Vec<SourceFile> {
 
 /// Whether an item has the attribute `#[cfg(test)]`.
 pub fn is_test_only(attributes: &[syn::Attribute]) -> bool {
-    let mut lists = attributes.iter().filter_map(|attribute| attribute.meta.require_list().ok());
+    let mut lists = attributes
+        .iter()
+        .filter_map(|attribute| attribute.meta.require_list().ok());
     lists.any(|list| list.path.is_ident("cfg") && list.tokens.to_string() == "test")
 }

@@ -20,14 +20,22 @@ pub fn request(
     body: impl FnOnce(&mut Encoder) -> &mut Encoder,
 ) -> Vec<u8> {
     let mut out = Encoder::new(version);
-    out.i16(key as i16).i16(version).i32(7).string("test").is_flexible = key.is_flexible(version);
+    out.i16(key as i16)
+        .i16(version)
+        .i32(7)
+        .string("test")
+        .is_flexible = key.is_flexible(version);
     body(out.tagged_fields());
     out.finish().expect("small")
 }
 
 pub fn batch(sequence: Option<i32>, count: u64) -> Vec<u8> {
     let (mut batches, mut bytes) = (BatchEncoder::default(), Vec::new());
-    batches.producer = sequence.map(|sequence| BatchProducer { id: 1, epoch: 0, sequence });
+    batches.producer = sequence.map(|sequence| BatchProducer {
+        id: 1,
+        epoch: 0,
+        sequence,
+    });
     let record = RawRecord {
         time_us: 0,
         topic: &b""[..],
@@ -44,7 +52,10 @@ pub fn batch(sequence: Option<i32>, count: u64) -> Vec<u8> {
 /// Returns a Produce request with a batch for partition 0 of each topic.
 pub fn produce(batches: &[(&str, &[u8])]) -> Vec<u8> {
     request(ApiKey::Produce, 3, |out| {
-        out.nullable_string(None).i16(-1).i32(0).count(batches.len());
+        out.nullable_string(None)
+            .i16(-1)
+            .i32(0)
+            .count(batches.len());
         for (topic, batch) in batches {
             out.string(topic).count(1).i32(0).bytes(batch);
         }
@@ -61,7 +72,11 @@ pub fn create_topics(
     request(ApiKey::CreateTopics, 4, |out| {
         out.count(topics.len());
         for topic in topics {
-            out.string(topic).i32(partitions).i16(replicas).count(0).count(configs.len());
+            out.string(topic)
+                .i32(partitions)
+                .i16(replicas)
+                .count(0)
+                .count(configs.len());
             for (name, value) in configs {
                 out.string(name).string(value);
             }
@@ -77,19 +92,33 @@ pub fn create_partitions(topic: &str, total: i32) -> Vec<u8> {
 }
 
 pub fn delete_topic(topic: &str) -> Vec<u8> {
-    request(ApiKey::DeleteTopics, 1, |out| out.count(1).string(topic).i32(0))
+    request(ApiKey::DeleteTopics, 1, |out| {
+        out.count(1).string(topic).i32(0)
+    })
 }
 
 /// Returns a DeleteRecords request for partition 0.
 pub fn delete_records(topic: &str, before: i64) -> Vec<u8> {
     request(ApiKey::DeleteRecords, 1, |out| {
-        out.count(1).string(topic).count(1).i32(0).i64(before).i32(0)
+        out.count(1)
+            .string(topic)
+            .count(1)
+            .i32(0)
+            .i64(before)
+            .i32(0)
     })
 }
 
 pub fn alter_config(topic: &str, name: &str, operation: i8, value: &str) -> Vec<u8> {
     request(ApiKey::IncrementalAlterConfigs, 0, |out| {
-        out.count(1).i8(2).string(topic).count(1).string(name).i8(operation).string(value).i8(0)
+        out.count(1)
+            .i8(2)
+            .string(topic)
+            .count(1)
+            .string(name)
+            .i8(operation)
+            .string(value)
+            .i8(0)
     })
 }
 
@@ -113,18 +142,43 @@ pub fn frame(first: u8, parts: &[&[u8]]) -> Vec<u8> {
 }
 
 pub fn connect(options: ConnectOptions<'_>) -> Vec<u8> {
-    let ConnectOptions { id, properties, will, will_properties, key } = options;
+    let ConnectOptions {
+        id,
+        properties,
+        will,
+        will_properties,
+        key,
+    } = options;
     let flags = u8::from(will.is_some()) << 2 | u8::from(key.is_some()) << 6;
     let will = will.map_or_else(Vec::new, |topic| {
-        [&[will_properties.len() as u8][..], will_properties, &text(topic), &text("gone")].concat()
+        [
+            &[will_properties.len() as u8][..],
+            will_properties,
+            &text(topic),
+            &text("gone"),
+        ]
+        .concat()
     });
-    let (head, key) = ([5, flags, 0, 0, properties.len() as u8], key.map(text).unwrap_or_default());
-    frame(CONNECT, &[&text("MQTT"), &head, properties, &text(id), &will, &key])
+    let (head, key) = (
+        [5, flags, 0, 0, properties.len() as u8],
+        key.map(text).unwrap_or_default(),
+    );
+    frame(
+        CONNECT,
+        &[&text("MQTT"), &head, properties, &text(id), &will, &key],
+    )
 }
 
 pub fn publish(flags: u8, topic: &str, payload: &str) -> Vec<u8> {
-    let id: &[u8] = if flags & (QOS_1 | QOS_2) == 0 { &[] } else { &[0, 1] };
-    frame(PUBLISH | flags, &[&text(topic), id, &[0], payload.as_bytes()])
+    let id: &[u8] = if flags & (QOS_1 | QOS_2) == 0 {
+        &[]
+    } else {
+        &[0, 1]
+    };
+    frame(
+        PUBLISH | flags,
+        &[&text(topic), id, &[0], payload.as_bytes()],
+    )
 }
 
 pub fn subscribe(filter: &str, qos: u8) -> Vec<u8> {
@@ -134,7 +188,10 @@ pub fn subscribe(filter: &str, qos: u8) -> Vec<u8> {
 /// Returns a request whose body is a random series of plausible fields.
 pub fn kafka_frame(rng: &mut SmallRng) -> Vec<u8> {
     if rng.random_ratio(1, 5) {
-        let mut batch = batch(rng.random::<bool>().then(|| rng.random()), rng.random_range(1..4));
+        let mut batch = batch(
+            rng.random::<bool>().then(|| rng.random()),
+            rng.random_range(1..4),
+        );
         corrupt(&mut batch, rng);
         if let Some(checked) = batch.get(21..) {
             let checksum = crc32c::crc32c(checked).to_be_bytes();
@@ -143,13 +200,29 @@ pub fn kafka_frame(rng: &mut SmallRng) -> Vec<u8> {
         return produce(&[("metrics.t", &batch)]);
     }
     if rng.random_ratio(1, 5) {
-        let mut body =
-            if rng.random() { admin_frame(rng) } else { transaction_frame(rng) }.split_off(4);
+        let mut body = if rng.random() {
+            admin_frame(rng)
+        } else {
+            transaction_frame(rng)
+        }
+        .split_off(4);
         corrupt(&mut body, rng);
         return [&(body.len() as u32).to_be_bytes()[..], &body[..]].concat();
     }
     let api = SUPPORTED_APIS.choose(rng).expect("some");
-    let numbers = [0, 0, 1, 1, 1, 2, -1, 1000, i64::from(i32::MAX), i64::from(i32::MIN), i64::MAX];
+    let numbers = [
+        0,
+        0,
+        1,
+        1,
+        1,
+        2,
+        -1,
+        1000,
+        i64::from(i32::MAX),
+        i64::from(i32::MIN),
+        i64::MAX,
+    ];
     request(api.key, rng.random_range(api.versions.clone()), |out| {
         for _ in 0..rng.random_range(0..14) {
             let number = *numbers.choose(rng).expect("some");
@@ -167,9 +240,26 @@ pub fn kafka_frame(rng: &mut SmallRng) -> Vec<u8> {
 
 /// Returns a request that changes a topic. Random fields would hardly ever form one.
 fn admin_frame(rng: &mut SmallRng) -> Vec<u8> {
-    let names = ["cleanup.policy", "retention.ms", "segment.ms", "min.compaction.lag.ms", "x"];
-    let values = ["compact", "delete,", "", "-1", "0", "1", "9223372036854775807"];
-    let (name, value) = (*names.choose(rng).expect("some"), *values.choose(rng).expect("some"));
+    let names = [
+        "cleanup.policy",
+        "retention.ms",
+        "segment.ms",
+        "min.compaction.lag.ms",
+        "x",
+    ];
+    let values = [
+        "compact",
+        "delete,",
+        "",
+        "-1",
+        "0",
+        "1",
+        "9223372036854775807",
+    ];
+    let (name, value) = (
+        *names.choose(rng).expect("some"),
+        *values.choose(rng).expect("some"),
+    );
     let topic = *["t", "g", "_all_", "a..b"].choose(rng).expect("some");
     let number: i32 = rng.random_range(-2..4);
     match rng.random_range(0..8) {
@@ -182,7 +272,9 @@ fn admin_frame(rng: &mut SmallRng) -> Vec<u8> {
 }
 
 pub fn mqtt_frame(rng: &mut SmallRng) -> Vec<u8> {
-    let filter = ["t", "#", "$share/g/+", "$last/#", "/%|"].choose(rng).expect("some");
+    let filter = ["t", "#", "$share/g/+", "$last/#", "/%|"]
+        .choose(rng)
+        .expect("some");
     let properties = [11, 0x23, 0, 1, 0x26, 0, 1, b'a', 0, 0, 1, 1];
     let mut frame = match rng.random_range(0..6) {
         0 => connect(ConnectOptions {
@@ -211,8 +303,12 @@ fn transaction_frame(rng: &mut SmallRng) -> Vec<u8> {
         ApiKey::OffsetFetch,
     ];
     let key = *keys.choose(rng).expect("some");
-    let versions =
-        SUPPORTED_APIS.iter().find(|api| api.key == key).expect("supported").versions.clone();
+    let versions = SUPPORTED_APIS
+        .iter()
+        .find(|api| api.key == key)
+        .expect("supported")
+        .versions
+        .clone();
     request(key, rng.random_range(versions), |out| {
         match key {
             ApiKey::InitProducerId => out.string("p").i32(1000).since(3).i64(1).since(3).i16(0),
@@ -249,9 +345,15 @@ fn transaction_frame(rng: &mut SmallRng) -> Vec<u8> {
                     .tagged_fields()
             }
             ApiKey::EndTxn => out.string("p").i64(1).i16(0).i8(1),
-            _ => {
-                out.string("g").count(1).string("t").count(1).i32(0).tagged_fields().since(7).i8(1)
-            }
+            _ => out
+                .string("g")
+                .count(1)
+                .string("t")
+                .count(1)
+                .i32(0)
+                .tagged_fields()
+                .since(7)
+                .i8(1),
         }
         .tagged_fields()
     })

@@ -31,20 +31,26 @@ fn no_frame_makes_the_broker_panic() {
             | Err(_) => false,
             Ok(_) => true,
         };
-        let requests: Vec<_> =
-            (0..30).map(|_| kafka_frame(rng)).filter(is_non_blocking).flatten().collect();
+        let requests: Vec<_> = (0..30)
+            .map(|_| kafka_frame(rng))
+            .filter(is_non_blocking)
+            .flatten()
+            .collect();
         let is_valid = |frame: &Vec<u8>| {
             packet::frame_length(frame).ok() == Some(Some(frame.len()))
                 && packet::decode(frame, true).is_ok()
         };
         let options = connect(session("a", &[0x11, 0, 0, 1, 0]));
         let packets = (0..30).map(|_| mqtt_frame(rng)).filter(is_valid).flatten();
-        for (address, bytes) in
-            [(server.kafka, requests), (server.mqtt, options.into_iter().chain(packets).collect())]
-        {
+        for (address, bytes) in [
+            (server.kafka, requests),
+            (server.mqtt, options.into_iter().chain(packets).collect()),
+        ] {
             let mut socket = TcpStream::connect(address).expect("the broker listens");
             // The broker may close the connection at any point.
-            let _ = socket.write_all(&bytes).and_then(|()| socket.shutdown(Shutdown::Write));
+            let _ = socket
+                .write_all(&bytes)
+                .and_then(|()| socket.shutdown(Shutdown::Write));
             let _ = socket.read_to_end(&mut Vec::new());
         }
     }

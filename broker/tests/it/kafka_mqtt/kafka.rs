@@ -76,7 +76,12 @@ impl KafkaTestClient {
     fn send_fetch(&mut self, (topic, index): (&str, i32), offset: i64, wait_ms: i32) {
         self.send(&request(ApiKey::Fetch, 4, |out| {
             out.i32(-1).i32(wait_ms).i32(1).i32(1000).i8(0);
-            out.count(1).string(topic).count(1).i32(index).i64(offset).i32(1000)
+            out.count(1)
+                .string(topic)
+                .count(1)
+                .i32(index)
+                .i64(offset)
+                .i32(1000)
         }));
     }
 
@@ -105,8 +110,9 @@ impl KafkaTestClient {
     /// Returns the error code and the number of partitions from Metadata. Version 1 creates a missing topic, and
     /// version 4 is sent without that flag.
     pub fn metadata(&mut self, version: i16, topic: &str) -> (i16, i32) {
-        let metadata =
-            request(ApiKey::Metadata, version, |out| out.count(1).string(topic).since(4).i8(0));
+        let metadata = request(ApiKey::Metadata, version, |out| {
+            out.count(1).string(topic).since(4).i8(0)
+        });
         self.call(&metadata, |r| {
             r.version = version;
             let _throttle = r.since(3, Decoder::i32)?;
@@ -130,7 +136,9 @@ impl KafkaTestClient {
     }
 
     fn alter(&mut self, topic: &str, name: &str, operation: i8, value: &str) -> i16 {
-        self.call(&alter_config(topic, name, operation, value), |r| (r.take(8)?, r.i16()).1)
+        self.call(&alter_config(topic, name, operation, value), |r| {
+            (r.take(8)?, r.i16()).1
+        })
     }
 
     /// Returns the log start offset and the error code.
@@ -143,7 +151,13 @@ impl KafkaTestClient {
 
     fn commit(&mut self, topic: &str, index: i32, offset: i64) -> i16 {
         let commit = request(ApiKey::OffsetCommit, 0, |out| {
-            out.string("g").count(1).string(topic).count(1).i32(index).i64(offset).string("")
+            out.string("g")
+                .count(1)
+                .string(topic)
+                .count(1)
+                .i32(index)
+                .i64(offset)
+                .string("")
         });
         self.call(&commit, |r| (r.i32()?, r.string()?, r.take(8)?, r.i16()).3)
     }
@@ -160,16 +174,28 @@ impl KafkaTestClient {
 fn a_batch_is_stored_once_and_never_after_a_gap() {
     let server = KafkaMqttBroker::start(&[]);
     let mut kafka = server.kafka_client();
-    assert_eq!(kafka.produce("metrics.a", Some(2), 2), (59, -1), "an unknown producer");
+    assert_eq!(
+        kafka.produce("metrics.a", Some(2), 2),
+        (59, -1),
+        "an unknown producer"
+    );
     assert_eq!(kafka.produce("metrics.a", Some(0), 2), (0, 0));
     assert_eq!(kafka.produce("metrics.a", Some(4), 2), (45, -1), "a gap");
-    assert_eq!(kafka.produce("metrics.b", Some(0), 1), (0, 2), "each topic has its own sequence");
+    assert_eq!(
+        kafka.produce("metrics.b", Some(0), 1),
+        (0, 2),
+        "each topic has its own sequence"
+    );
     let server = server.kill_and_restart(&[]);
     let mut kafka = server.kafka_client();
     assert_eq!(kafka.produce("metrics.a", Some(0), 2), (0, 0));
     assert_eq!(kafka.produce("metrics.a", Some(3), 1), (45, -1));
     assert_eq!(kafka.produce("metrics.a", Some(2), 9000), (0, 3));
-    assert_eq!(kafka.produce("metrics.a", Some(2), 9000), (46, -1), "too old to know its offset");
+    assert_eq!(
+        kafka.produce("metrics.a", Some(2), 9000),
+        (46, -1),
+        "too old to know its offset"
+    );
     assert_eq!(kafka.produce("metrics.a", None, 1), (0, 9003));
 }
 
@@ -178,9 +204,16 @@ fn evicted_producers_continue_in_order() {
     let server = KafkaMqttBroker::start(&[]);
     let mut kafka = server.kafka_client();
     assert_eq!(kafka.produce("metrics.idle", Some(0), 1).0, 0);
-    let (names, first) =
-        ((0..16_384).map(|n| format!("metrics.t{n}")).collect::<Vec<_>>(), batch(Some(0), 1));
-    let batches: Vec<_> = names.iter().map(|name| (name.as_str(), &first[..])).collect();
+    let (names, first) = (
+        (0..16_384)
+            .map(|n| format!("metrics.t{n}"))
+            .collect::<Vec<_>>(),
+        batch(Some(0), 1),
+    );
+    let batches: Vec<_> = names
+        .iter()
+        .map(|name| (name.as_str(), &first[..]))
+        .collect();
     kafka.send(&produce(&batches));
     assert!(kafka.produced().iter().all(|(code, _)| *code == 0));
     let mut other = server.kafka_client();
@@ -189,7 +222,11 @@ fn evicted_producers_continue_in_order() {
         (56, -1),
         "it has overtaken the first batch"
     );
-    assert_eq!(kafka.produce("metrics.idle", Some(1), 1), (56, -1), "it may have overtaken one");
+    assert_eq!(
+        kafka.produce("metrics.idle", Some(1), 1),
+        (56, -1),
+        "it may have overtaken one"
+    );
     // Both batches are in one request, so the first cannot be stored yet when the second is checked.
     kafka.send(&produce(&[
         ("metrics.idle", &batch(Some(1), 1)),
@@ -206,12 +243,23 @@ fn large_requests_that_wait_do_not_block_producers() {
     let server = KafkaMqttBroker::start(&[]);
     let padding = vec![0; (16 << 20) - 100];
     let fetch = request(ApiKey::Fetch, 4, |out| {
-        out.i32(-1).i32(300_000).i32(1).i32(1000).i8(0).count(0).bytes(&padding)
+        out.i32(-1)
+            .i32(300_000)
+            .i32(1)
+            .i32(1000)
+            .i8(0)
+            .count(0)
+            .bytes(&padding)
     });
     let mut waiting = [(); 8].map(|()| server.kafka_client());
     // The broker closes the connections for which it has no memory.
-    waiting.iter_mut().for_each(|kafka| _ = kafka.0.write_all(&fetch.repeat(2)));
-    assert_eq!(server.kafka_client().produce("metrics.a", None, 30_000), (0, 0));
+    waiting
+        .iter_mut()
+        .for_each(|kafka| _ = kafka.0.write_all(&fetch.repeat(2)));
+    assert_eq!(
+        server.kafka_client().produce("metrics.a", None, 30_000),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -228,8 +276,10 @@ fn large_responses_that_are_not_read_share_a_memory_limit() {
     });
     server.kafka_client().call(&commit, |r| r.i32());
     let fetch = request(ApiKey::OffsetFetch, 1, |out| {
-        (0..16_000)
-            .fold(out.string("g").count(1).string("metrics.a").count(16_000), |out, _| out.i32(0))
+        (0..16_000).fold(
+            out.string("g").count(1).string("metrics.a").count(16_000),
+            |out, _| out.i32(0),
+        )
     });
     let mut clients = [(); 3].map(|()| server.kafka_client());
     let responded = clients.each_mut().map(|kafka| {
@@ -268,14 +318,23 @@ fn decompression_does_not_delay_other_clients() {
         std::thread::spawn(move || socket.write_all(&requests));
     }
     let before = server.broker.cpu_ticks();
-    wait_until("the broker decompresses", || server.broker.cpu_ticks() > before + 20);
+    wait_until("the broker decompresses", || {
+        server.broker.cpu_ticks() > before + 20
+    });
     let mut other = server.kafka_client();
     (0..20).for_each(|offset| assert_eq!(other.produce("metrics.b", None, 1), (0, offset)));
     assert_eq!(flooding[0].produced(), [(10, -1)]);
     // A response has 53 bytes.
     flooding[0].0.set_nonblocking(true).expect("set");
-    let responded = flooding[0].0.read(&mut [0; 53 * REQUESTS]).unwrap_or_default() / 53;
-    assert!(responded < REQUESTS / 2, "the other client has waited for {responded} requests");
+    let responded = flooding[0]
+        .0
+        .read(&mut [0; 53 * REQUESTS])
+        .unwrap_or_default()
+        / 53;
+    assert!(
+        responded < REQUESTS / 2,
+        "the other client has waited for {responded} requests"
+    );
 }
 
 #[test]
@@ -285,20 +344,31 @@ fn the_offsets_of_a_large_group_do_not_delay_other_clients() {
     let commit = request(ApiKey::OffsetCommit, 2, |out| {
         out.string("g").i32(-1).string("").i64(-1).count(20_000);
         let topics = (0..20_000).map(|number| format!("metrics.t{number}"));
-        topics.fold(out, |out, topic| out.string(&topic).count(1).i32(0).i64(1).string(""))
+        topics.fold(out, |out, topic| {
+            out.string(&topic).count(1).i32(0).i64(1).string("")
+        })
     });
     let mut flooding = [(); 8].map(|()| server.kafka_client());
     flooding[0].call(&commit, |_| Some(()));
     let requests = request(ApiKey::OffsetFetch, 1, |out| out.string("g").count(0)).repeat(REQUESTS);
     let before = server.broker.cpu_ticks();
     flooding.iter_mut().for_each(|kafka| kafka.send(&requests));
-    wait_until("the broker parses the offsets", || server.broker.cpu_ticks() > before + 20);
+    wait_until("the broker parses the offsets", || {
+        server.broker.cpu_ticks() > before + 20
+    });
     let mut other = server.kafka_client();
     (0..20).for_each(|offset| assert_eq!(other.produce("metrics.b", None, 1), (0, offset)));
     // A response has 12 bytes.
     flooding[0].0.set_nonblocking(true).expect("set");
-    let responded = flooding[0].0.read(&mut [0; 12 * REQUESTS]).unwrap_or_default() / 12;
-    assert!(responded < REQUESTS / 2, "the other client has waited for {responded} requests");
+    let responded = flooding[0]
+        .0
+        .read(&mut [0; 12 * REQUESTS])
+        .unwrap_or_default()
+        / 12;
+    assert!(
+        responded < REQUESTS / 2,
+        "the other client has waited for {responded} requests"
+    );
 }
 
 #[test]
@@ -307,7 +377,10 @@ fn members_cannot_grow_beyond_the_memory_of_the_coordinator() {
     let mut kafka = server.kafka_client();
     let mut join = |group: usize, member: &str, bytes| {
         let join = request(ApiKey::JoinGroup, 0, |out| {
-            out.string(&group.to_string()).i32(1_800_000).string(member).string("consumer");
+            out.string(&group.to_string())
+                .i32(1_800_000)
+                .string(member)
+                .string("consumer");
             out.count(1).string("range").bytes(&vec![0; bytes])
         });
         kafka.call(&join, |r| {
@@ -316,9 +389,15 @@ fn members_cannot_grow_beyond_the_memory_of_the_coordinator() {
         })
     };
     let ids: Vec<_> = (0..140).map(|group| join(group, "", 0).1).collect();
-    let codes: Vec<_> = (0..140).map(|group| join(group, &ids[group], 1_000_000).0).collect();
+    let codes: Vec<_> = (0..140)
+        .map(|group| join(group, &ids[group], 1_000_000).0)
+        .collect();
     assert_eq!((codes[0], codes[139]), (0, 15));
-    assert_eq!(join(139, &ids[139], 1000).0, 0, "an ordinary member can still join again");
+    assert_eq!(
+        join(139, &ids[139], 1000).0,
+        0,
+        "an ordinary member can still join again"
+    );
 }
 
 #[test]
@@ -348,9 +427,16 @@ fn an_old_offset_is_out_of_range_only_if_its_topic_has_lost_a_record() {
     for name in ["metrics.quiet", "metrics.quiet._all_"] {
         assert_eq!(kafka.fetch(name, 1), (0, later + 1, Some(later)));
         assert_eq!(kafka.fetch(name, later + 1), (0, later + 1, None));
-        assert_eq!(kafka.fetch(name, later + 3).0, 1, "beyond the end of the partition");
+        assert_eq!(
+            kafka.fetch(name, later + 3).0,
+            1,
+            "beyond the end of the partition"
+        );
     }
-    assert_eq!((kafka.fetch("filler", 1).0, kafka.fetch("_all_", 1).0), (1, 1));
+    assert_eq!(
+        (kafka.fetch("filler", 1).0, kafka.fetch("_all_", 1).0),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -372,7 +458,13 @@ fn the_end_of_an_epoch_is_the_end_of_the_partition() {
 fn a_commit_is_stored_although_the_client_disconnects_at_once() {
     let server = KafkaMqttBroker::start(&[]);
     let commit = request(ApiKey::OffsetCommit, 0, |out| {
-        out.string("g").count(1).string("metrics/b").count(1).i32(1).i64(42).string("")
+        out.string("g")
+            .count(1)
+            .string("metrics/b")
+            .count(1)
+            .i32(1)
+            .i64(42)
+            .string("")
     });
     server.kafka_client().send(&commit);
     let offset = |server: &KafkaMqttBroker| server.kafka_client().committed("metrics.b", 1);
@@ -386,15 +478,23 @@ fn each_listener_advertises_its_own_address() {
     let ports = [(); 2].map(|()| port_reservation::reserve(0).expect("a port"));
     let listen = format!("--listen-kafka={},{}", ports[0], ports[1]);
     for invalid in ["--kafka-advertise=a:1", "--kafka-advertise=a:1,0.0.0.0:2"] {
-        let output = command(dir.path(), &[&listen, invalid]).output().expect("it runs");
+        let output = command(dir.path(), &[&listen, invalid])
+            .output()
+            .expect("it runs");
         assert!(String::from_utf8_lossy(&output.stderr).contains("error: --kafka-advertise"));
     }
-    let _broker =
-        BrokerProcess::start_with(dir.path(), &[&listen, "--kafka-advertise=inside:1,outside:2"]);
+    let _broker = BrokerProcess::start_with(
+        dir.path(),
+        &[&listen, "--kafka-advertise=inside:1,outside:2"],
+    );
     let advertised = ports.map(|port| {
         let metadata = request(ApiKey::Metadata, 1, |out| out.count(0));
         KafkaTestClient::connect(port).call(&metadata, |r| {
-            Some(format!("{}:{}", r.take(8).and_then(|_| r.string())?, r.i32()?))
+            Some(format!(
+                "{}:{}",
+                r.take(8).and_then(|_| r.string())?,
+                r.i32()?
+            ))
         })
     });
     assert_eq!(advertised, ["inside:1", "outside:2"]);
@@ -405,15 +505,25 @@ fn a_topic_exists_once_it_is_created_or_has_records() {
     let server = KafkaMqttBroker::start(&["--partitions=3"]);
     let mut kafka = server.kafka_client();
     assert_eq!(kafka.metadata(4, "a"), (3, 0));
-    assert_eq!((kafka.produce("a", None, 1).0, kafka.fetch("a", 0).0), (3, 3));
+    assert_eq!(
+        (kafka.produce("a", None, 1).0, kafka.fetch("a", 0).0),
+        (3, 3)
+    );
     assert_eq!(kafka.commit("a", 0, 1), 3);
     for name in ["metrics.a", "a._all_"] {
         assert_eq!(kafka.metadata(4, name), (0, 3));
     }
     server.broker.connect().acked("PRODUCE|shared||x");
-    assert_eq!((kafka.metadata(4, "shared"), kafka.create("shared", 1, &[])), ((0, 3), 36));
+    assert_eq!(
+        (kafka.metadata(4, "shared"), kafka.create("shared", 1, &[])),
+        ((0, 3), 36)
+    );
     assert_eq!(kafka.metadata(1, "a"), (0, 3));
-    assert_eq!(kafka.metadata(4, "a._all_"), (0, 6), "the topic has partitions of its own");
+    assert_eq!(
+        kafka.metadata(4, "a._all_"),
+        (0, 6),
+        "the topic has partitions of its own"
+    );
     assert_eq!(kafka.produce("a", None, 2), (0, 0));
 }
 
@@ -423,7 +533,14 @@ fn a_topic_is_created_as_requested_or_not_at_all() {
     let mut kafka = server.kafka_client();
     let assigned = |index: i32, broker: i32| {
         request(ApiKey::CreateTopics, 4, |out| {
-            out.count(1).string("a").i32(-1).i16(-1).count(1).i32(index).count(1).i32(broker);
+            out.count(1)
+                .string("a")
+                .i32(-1)
+                .i16(-1)
+                .count(1)
+                .i32(index)
+                .count(1)
+                .i32(broker);
             out.count(0).i32(0).i8(0)
         })
     };
@@ -450,10 +567,19 @@ fn a_topic_is_created_as_requested_or_not_at_all() {
         assert_eq!(kafka.create("a", 1, &[config]), 40, "{config:?}");
     }
     assert_eq!(kafka.metadata(4, "a").0, 3);
-    assert_eq!((kafka.change(&assigned(0, 1)), kafka.metadata(4, "a")), (0, (0, 1)));
+    assert_eq!(
+        (kafka.change(&assigned(0, 1)), kafka.metadata(4, "a")),
+        (0, (0, 1))
+    );
     assert_eq!(kafka.change(&create_topics(&["a"], (1, 3), &[], false)), 36);
-    assert_eq!((kafka.create("b", 5, &[]), kafka.metadata(4, "b")), (0, (0, 5)));
-    assert_eq!((kafka.create("c", -1, &[]), kafka.metadata(4, "c")), (0, (0, 2)));
+    assert_eq!(
+        (kafka.create("b", 5, &[]), kafka.metadata(4, "b")),
+        (0, (0, 5))
+    );
+    assert_eq!(
+        (kafka.create("c", -1, &[]), kafka.metadata(4, "c")),
+        (0, (0, 2))
+    );
 }
 
 #[test]
@@ -475,16 +601,32 @@ fn the_settings_of_a_topic_are_described_and_changed() {
     for (name, value) in configs {
         assert_eq!(kafka.config("a", name), (value.to_owned(), false));
     }
-    assert_eq!(kafka.alter("a", "max.compaction.lag.ms", SET, "1"), 40, "below the minimum");
+    assert_eq!(
+        kafka.alter("a", "max.compaction.lag.ms", SET, "1"),
+        40,
+        "below the minimum"
+    );
     assert_eq!(kafka.alter("a", "cleanup.policy", APPEND, "delete"), 0);
     assert_eq!(kafka.alter("a", "retention.ms", DELETE, ""), 0);
     assert_eq!(kafka.config("a", "cleanup.policy").0, "compact,delete");
-    assert_eq!(kafka.config("a", "retention.ms"), ("3600000".to_owned(), true));
+    assert_eq!(
+        kafka.config("a", "retention.ms"),
+        ("3600000".to_owned(), true)
+    );
     let replace = request(ApiKey::AlterConfigs, 0, |out| {
-        out.count(1).i8(2).string("a").count(1).string("segment.ms").string("60000").i8(0)
+        out.count(1)
+            .i8(2)
+            .string("a")
+            .count(1)
+            .string("segment.ms")
+            .string("60000")
+            .i8(0)
     });
     assert_eq!(kafka.call(&replace, |r| (r.take(8)?, r.i16()).1), 0);
-    assert_eq!(kafka.config("a", "cleanup.policy"), ("delete".to_owned(), true));
+    assert_eq!(
+        kafka.config("a", "cleanup.policy"),
+        ("delete".to_owned(), true)
+    );
     assert_eq!(kafka.config("a", "max.compaction.lag.ms").0, "60000");
     assert_eq!(kafka.config("metrics.a", "retention.ms").0, "3600000");
 }
@@ -503,13 +645,22 @@ fn a_topic_that_shares_its_stream_cannot_be_changed() {
 fn a_topic_without_limits_outlives_the_retention_of_other_topics() {
     let server = KafkaMqttBroker::start(&TWO_SEGMENTS);
     let mut kafka = server.kafka_client();
-    assert_eq!(kafka.create("a", 1, &[("retention.ms", "-1"), ("retention.bytes", "-1")]), 0);
     assert_eq!(
-        (kafka.produce("metrics.a", None, 1), kafka.produce("a", None, 1)),
+        kafka.create("a", 1, &[("retention.ms", "-1"), ("retention.bytes", "-1")]),
+        0
+    );
+    assert_eq!(
+        (
+            kafka.produce("metrics.a", None, 1),
+            kafka.produce("a", None, 1)
+        ),
         ((0, 0), (0, 0))
     );
     outlive_retention(&mut server.broker.connect());
-    assert_eq!((kafka.fetch("metrics.a", 0).0, kafka.fetch("a", 0)), (1, (0, 1, Some(0))));
+    assert_eq!(
+        (kafka.fetch("metrics.a", 0).0, kafka.fetch("a", 0)),
+        (1, (0, 1, Some(0)))
+    );
 }
 
 #[test]
@@ -519,27 +670,49 @@ fn a_created_topic_has_its_own_start_and_end() {
     assert_eq!(kafka.create("a", 1, &[]), 0);
     kafka.produce("metrics.a", None, 7);
     assert_eq!(kafka.produce("a", None, 5000), (0, 0));
-    assert_eq!(kafka.fetch("a", 0), (0, 5000, Some(0)), "the response is truncated");
+    assert_eq!(
+        kafka.fetch("a", 0),
+        (0, 5000, Some(0)),
+        "the response is truncated"
+    );
     assert_eq!(kafka.delete_records("a", 5001), (-1, 1));
     assert_eq!(kafka.delete_records("a", 10), (10, 0));
-    assert_eq!((kafka.fetch("a", 9).0, kafka.fetch("a", 10)), (1, (0, 5000, Some(10))));
+    assert_eq!(
+        (kafka.fetch("a", 9).0, kafka.fetch("a", 10)),
+        (1, (0, 5000, Some(10)))
+    );
     assert_eq!(kafka.delete_records("a", -1), (5000, 0));
     assert_eq!(kafka.fetch("a", 5000), (0, 5000, None));
     assert_eq!(kafka.change(&create_partitions("a", 1)), 37);
-    assert_eq!((kafka.change(&create_partitions("a", 3)), kafka.metadata(4, "a")), (0, (0, 3)));
+    assert_eq!(
+        (
+            kafka.change(&create_partitions("a", 3)),
+            kafka.metadata(4, "a")
+        ),
+        (0, (0, 3))
+    );
 }
 
 #[test]
 fn a_deleted_topic_loses_its_producers_and_its_committed_offsets() {
     let server = KafkaMqttBroker::start(&[]);
     let mut kafka = server.kafka_client();
-    assert_eq!((kafka.create("a", 2, &[]), kafka.produce("a", None, 3).0), (0, 0));
+    assert_eq!(
+        (kafka.create("a", 2, &[]), kafka.produce("a", None, 3).0),
+        (0, 0)
+    );
     assert_eq!((kafka.commit("a", 1, 3), kafka.committed("a", 1)), (0, 3));
     assert_eq!(kafka.commit("a", 2, 3), 3);
     assert_eq!(kafka.change(&delete_topic("a")), 0);
-    assert_eq!((kafka.produce("a", None, 1).0, kafka.metadata(4, "a").0), (3, 3));
+    assert_eq!(
+        (kafka.produce("a", None, 1).0, kafka.metadata(4, "a").0),
+        (3, 3)
+    );
     assert_eq!(kafka.change(&delete_topic("a")), 3);
-    assert_eq!((kafka.create("a", 2, &[]), kafka.committed("a", 1)), (0, -1));
+    assert_eq!(
+        (kafka.create("a", 2, &[]), kafka.committed("a", 1)),
+        (0, -1)
+    );
     assert_eq!(kafka.produce("a", None, 1), (0, 0));
 }
 
@@ -548,12 +721,27 @@ fn a_pattern_keeps_its_partition_numbers_when_a_topic_is_deleted() {
     let server = KafkaMqttBroker::start(&["--partitions=1"]);
     let mut kafka = server.kafka_client();
     for topic in ["shop.a", "shop.b"] {
-        assert_eq!((kafka.create(topic, 1, &[]), kafka.produce(topic, None, 2).0), (0, 0));
+        assert_eq!(
+            (kafka.create(topic, 1, &[]), kafka.produce(topic, None, 2).0),
+            (0, 0)
+        );
     }
-    assert_eq!((kafka.commit("shop._all_", 1, 2), kafka.commit("shop._all_", 2, 1)), (0, 0));
+    assert_eq!(
+        (
+            kafka.commit("shop._all_", 1, 2),
+            kafka.commit("shop._all_", 2, 1)
+        ),
+        (0, 0)
+    );
     assert_eq!(kafka.change(&delete_topic("shop.a")), 0);
     assert_eq!(kafka.metadata(4, "shop._all_"), (0, 3));
-    assert_eq!((kafka.committed("shop._all_", 1), kafka.committed("shop._all_", 2)), (0, 1));
+    assert_eq!(
+        (
+            kafka.committed("shop._all_", 1),
+            kafka.committed("shop._all_", 2)
+        ),
+        (0, 1)
+    );
     for (index, expected) in [(1, (0, 1, None)), (2, (0, 2, Some(1)))] {
         kafka.send_fetch(("shop._all_", index), 1, 0);
         assert_eq!(kafka.fetched(), expected);

@@ -26,7 +26,11 @@ fn start(configs: &[(&str, &str)]) -> (KafkaMqttBroker, ReferenceClient) {
 }
 
 fn fetched(last_stable: i64, high_watermark: i64, records: &str) -> FetchedRecords {
-    FetchedRecords { last_stable, high_watermark, records: records.to_owned() }
+    FetchedRecords {
+        last_stable,
+        high_watermark,
+        records: records.to_owned(),
+    }
 }
 
 /// Returns the payloads of FETCH and of LAST, and the count of TOPICS, in the line protocol.
@@ -55,8 +59,14 @@ fn only_uncommitted_readers_see_open_and_aborted_transactions() {
     assert_eq!(client.end(&second, true), 0);
     // The open transaction holds back the committed one that began after it.
     assert_eq!(client.fetch(TOPIC, COMMITTED, 0), fetched(1, 5, "0=plain"));
-    assert_eq!(client.fetch(TOPIC, UNCOMMITTED, 2), fetched(1, 5, "2=kept 3=aborted 4=aborted"));
-    assert_eq!([COMMITTED, UNCOMMITTED].map(|level| client.list_offset("t", level, -1)), [1, 5]);
+    assert_eq!(
+        client.fetch(TOPIC, UNCOMMITTED, 2),
+        fetched(1, 5, "2=kept 3=aborted 4=aborted")
+    );
+    assert_eq!(
+        [COMMITTED, UNCOMMITTED].map(|level| client.list_offset("t", level, -1)),
+        [1, 5]
+    );
     assert_eq!(line_view(&server), ["plain", "plain", "1"]);
 
     // The transaction stays open across a crash.
@@ -64,11 +74,20 @@ fn only_uncommitted_readers_see_open_and_aborted_transactions() {
     let mut client = ReferenceClient::connect(server.kafka);
     assert_eq!(client.fetch(TOPIC, COMMITTED, 0), fetched(1, 5, "0=plain"));
     assert_eq!(client.end(&first, false), 0);
-    assert_eq!(client.fetch(TOPIC, COMMITTED, 0), fetched(5, 5, "0=plain 2=kept (4)"));
+    assert_eq!(
+        client.fetch(TOPIC, COMMITTED, 0),
+        fetched(5, 5, "0=plain 2=kept (4)")
+    );
     assert_eq!(client.fetch(TOPIC, COMMITTED, 3), fetched(5, 5, "(4)"));
-    assert_eq!(client.fetch(TOPIC, UNCOMMITTED, 4), fetched(5, 5, "4=aborted"));
+    assert_eq!(
+        client.fetch(TOPIC, UNCOMMITTED, 4),
+        fetched(5, 5, "4=aborted")
+    );
     // The pattern has the partitions of the streams `default` and `state` first.
-    assert_eq!(client.fetch(("_any_", 3), UNCOMMITTED, 0).records, "0=plain 2=kept");
+    assert_eq!(
+        client.fetch(("_any_", 3), UNCOMMITTED, 0).records,
+        "0=plain 2=kept"
+    );
     assert_eq!(line_view(&server), ["plain kept", "kept", "2"]);
 }
 
@@ -102,7 +121,11 @@ fn an_entry_with_committed_and_aborted_records_is_split() {
     };
     for from in 0..400 {
         let records = client.fetch(TOPIC, COMMITTED, from as i64).records;
-        assert_eq!(records.trim_end_matches("(399)").trim_end(), committed(from), "from {from}");
+        assert_eq!(
+            records.trim_end_matches("(399)").trim_end(),
+            committed(from),
+            "from {from}"
+        );
     }
     assert_eq!(line_view(&server)[2], "200");
 }
@@ -118,20 +141,42 @@ fn a_batch_outside_its_transaction_is_refused_and_not_stored() {
     );
     client.send(&mut old, "t", &["a"]);
     assert_eq!(client.end(&old, true), 0);
-    assert_eq!(client.produce(&mut old, "t", &record), InvalidTxnState.code(), "after the end");
-    assert_eq!([true, false].map(|commits| client.end(&old, commits)), [0, InvalidTxnState.code()]);
+    assert_eq!(
+        client.produce(&mut old, "t", &record),
+        InvalidTxnState.code(),
+        "after the end"
+    );
+    assert_eq!(
+        [true, false].map(|commits| client.end(&old, commits)),
+        [0, InvalidTxnState.code()]
+    );
 
     client.send(&mut old, "t", &["fenced"]);
     let mut new = client.init("p");
-    assert_eq!(client.produce(&mut old, "t", &record), InvalidProducerEpoch.code());
+    assert_eq!(
+        client.produce(&mut old, "t", &record),
+        InvalidProducerEpoch.code()
+    );
     assert_eq!(client.end(&old, true), ProducerFenced.code());
     assert_eq!(client.add_partitions(&old, &["t"]), [ProducerFenced.code()]);
-    assert_eq!(client.try_init("p", 1000, Some(&old)).err(), Some(ProducerFenced.code()));
-    let mut other = TestProducer { id: new.id ^ 1, ..new.clone() };
-    assert_eq!(client.produce(&mut other, "t", &record), InvalidProducerIdMapping.code());
+    assert_eq!(
+        client.try_init("p", 1000, Some(&old)).err(),
+        Some(ProducerFenced.code())
+    );
+    let mut other = TestProducer {
+        id: new.id ^ 1,
+        ..new.clone()
+    };
+    assert_eq!(
+        client.produce(&mut other, "t", &record),
+        InvalidProducerIdMapping.code()
+    );
     client.send(&mut new, "t", &["b"]);
     assert_eq!(client.end(&new, true), 0);
-    assert_eq!(client.fetch(TOPIC, UNCOMMITTED, 0).records, "0=a 1=fenced 2=b");
+    assert_eq!(
+        client.fetch(TOPIC, UNCOMMITTED, 0).records,
+        "0=a 1=fenced 2=b"
+    );
     assert_eq!(client.fetch(TOPIC, COMMITTED, 0).records, "0=a 2=b");
 }
 
@@ -142,18 +187,32 @@ fn a_transaction_cannot_write_where_it_would_delay_other_topics_or_metrics() {
     create_stream(&server.broker, "logs", "logs/#");
     create_stream(&server.broker, "temperature", "metrics/temperature");
     let mut producer = client.init("p");
-    for topic in
-        ["shared", "logs.web", "metrics.temperature", "alerts.one", "actions.mute", "_all_"]
-    {
+    for topic in [
+        "shared",
+        "logs.web",
+        "metrics.temperature",
+        "alerts.one",
+        "actions.mute",
+        "_all_",
+    ] {
         assert_eq!(
             client.add_partitions(&producer, &["t", topic]),
             [OperationNotAttempted.code(), PolicyViolation.code()],
             "{topic}"
         );
     }
-    assert_eq!(client.produce(&mut producer, "shared", &[("k", "v")]), PolicyViolation.code());
-    assert_eq!(client.add_partitions(&producer, &["missing"]), [UnknownTopicOrPartition.code()]);
-    assert_eq!(client.produce(&mut producer, "t", &[("k", "v")]), InvalidTxnState.code());
+    assert_eq!(
+        client.produce(&mut producer, "shared", &[("k", "v")]),
+        PolicyViolation.code()
+    );
+    assert_eq!(
+        client.add_partitions(&producer, &["missing"]),
+        [UnknownTopicOrPartition.code()]
+    );
+    assert_eq!(
+        client.produce(&mut producer, "t", &[("k", "v")]),
+        InvalidTxnState.code()
+    );
 }
 
 #[test]
@@ -172,14 +231,21 @@ fn a_transaction_that_times_out_is_aborted_and_only_its_own_producer_may_continu
         client.fetch(TOPIC, COMMITTED, 0).records == "1=after"
     });
     assert_eq!(client.end(&producer, true), ProducerFenced.code());
-    let renewed = client.try_init("p", 3000, Some(&producer)).expect("a new epoch");
+    let renewed = client
+        .try_init("p", 3000, Some(&producer))
+        .expect("a new epoch");
     assert_eq!(
-        client.try_init("p", 3000, Some(&producer)).map(|it| it.epoch),
+        client
+            .try_init("p", 3000, Some(&producer))
+            .map(|it| it.epoch),
         Ok(renewed.epoch),
         "a repeat"
     );
     client.init("p");
-    assert_eq!(client.try_init("p", 3000, Some(&producer)).err(), Some(ProducerFenced.code()));
+    assert_eq!(
+        client.try_init("p", 3000, Some(&producer)).err(),
+        Some(ProducerFenced.code())
+    );
 }
 
 #[test]
@@ -188,18 +254,34 @@ fn offsets_are_stored_only_by_a_commit_and_only_for_a_current_member() {
     let (producer, former) = (client.init("p"), client.join("g", text("")));
     let member = client.join("g", former.id.clone());
     let mut send = |member: &TestMember, offset| {
-        client.send_offset(&producer, member, ("t", offset)).expect("a response")
+        client
+            .send_offset(&producer, member, ("t", offset))
+            .expect("a response")
     };
     assert_eq!(send(&member, 1), InvalidTxnState.code());
     assert_eq!(send(&former, 1), IllegalGeneration.code());
     assert_eq!(
-        send(&TestMember { id: text("other"), ..member.clone() }, 1),
+        send(
+            &TestMember {
+                id: text("other"),
+                ..member.clone()
+            },
+            1
+        ),
         UnknownMemberId.code()
     );
     for (offset, commits, expected) in [(2, false, -1), (3, true, 3), (4, false, 3)] {
         assert_eq!(client.add_group(&producer, "g"), 0);
-        assert_eq!(client.send_offset(&producer, &member, ("t", offset)).expect("a response"), 0);
-        assert_eq!(client.committed("g", "t"), (UnstableOffsetCommit.code(), -1));
+        assert_eq!(
+            client
+                .send_offset(&producer, &member, ("t", offset))
+                .expect("a response"),
+            0
+        );
+        assert_eq!(
+            client.committed("g", "t"),
+            (UnstableOffsetCommit.code(), -1)
+        );
         assert_eq!(client.end(&producer, commits), 0);
         assert_eq!(client.committed("g", "t"), (0, expected));
     }
@@ -208,8 +290,9 @@ fn offsets_are_stored_only_by_a_commit_and_only_for_a_current_member() {
     let mut client = ReferenceClient::connect(server.kafka);
     assert_eq!(client.add_group(&producer, "g"), 0);
     assert_eq!(
-        [former, member]
-            .map(|it| client.send_offset(&producer, &it, ("t", 5)).expect("a response")),
+        [former, member].map(|it| client
+            .send_offset(&producer, &it, ("t", 5))
+            .expect("a response")),
         [IllegalGeneration.code(), 0]
     );
 }
@@ -217,16 +300,27 @@ fn offsets_are_stored_only_by_a_commit_and_only_for_a_current_member() {
 #[test]
 fn a_request_that_was_repeated_on_a_newer_connection_does_not_reach_the_next_transaction() {
     let (server, mut abandoned) = start(&[]);
-    let (mut also_abandoned, mut client) =
-        (ReferenceClient::connect(server.kafka), ReferenceClient::connect(server.kafka));
+    let (mut also_abandoned, mut client) = (
+        ReferenceClient::connect(server.kafka),
+        ReferenceClient::connect(server.kafka),
+    );
     let (mut producer, member) = (client.init("p"), client.join("g", text("")));
     for (value, offset) in [("first", 1), ("second", 2)] {
         client.send(&mut producer, "t", &[value]);
         assert_eq!(client.add_group(&producer, "g"), 0);
-        assert_eq!(client.send_offset(&producer, &member, ("t", offset)).expect("a response"), 0);
+        assert_eq!(
+            client
+                .send_offset(&producer, &member, ("t", offset))
+                .expect("a response"),
+            0
+        );
         if offset == 2 {
             assert!(abandoned.try_end(&producer, true).is_err());
-            assert!(also_abandoned.send_offset(&producer, &member, ("t", 1)).is_err());
+            assert!(
+                also_abandoned
+                    .send_offset(&producer, &member, ("t", 1))
+                    .is_err()
+            );
             assert_eq!(client.fetch(TOPIC, COMMITTED, 0).records, "0=first");
         }
         assert_eq!(client.end(&producer, true), 0);
@@ -260,7 +354,9 @@ fn retention_deletes_no_record_of_an_open_transaction() {
     server.broker.connect().acked("PRODUCE|t||expired");
     let mut producer = client.init("p");
     client.send(&mut producer, "t", &["open"]);
-    wait_until("retention deletes the first record", || client.list_offset("t", COMMITTED, -2) > 0);
+    wait_until("retention deletes the first record", || {
+        client.list_offset("t", COMMITTED, -2) > 0
+    });
     assert_eq!(client.fetch(TOPIC, UNCOMMITTED, 1), fetched(1, 2, "1=open"));
 }
 
@@ -276,7 +372,12 @@ fn requests_of_unknown_producers_do_not_let_a_delayed_commit_through() {
     let mut other = ReferenceClient::connect(server.kafka);
     for id in 0..17_000 {
         other.end(
-            &TestProducer { transactional_id: "other".to_owned(), id, epoch: 0, sequence: 0 },
+            &TestProducer {
+                transactional_id: "other".to_owned(),
+                id,
+                epoch: 0,
+                sequence: 0,
+            },
             true,
         );
     }
@@ -290,11 +391,17 @@ fn a_transaction_does_not_set_a_later_offset_back() {
     let producer = client.init("p");
     let member = client.join("g", text(""));
     assert_eq!(client.add_group(&producer, "g"), 0);
-    assert_eq!(client.send_offset(&producer, &member, ("t", 5)).expect("a response"), 0);
+    assert_eq!(
+        client
+            .send_offset(&producer, &member, ("t", 5))
+            .expect("a response"),
+        0
+    );
 
     let partition = OffsetCommitRequestPartition::default().with_committed_offset(25);
-    let topic =
-        OffsetCommitRequestTopic::default().with_name(text("t")).with_partitions(vec![partition]);
+    let topic = OffsetCommitRequestTopic::default()
+        .with_name(text("t"))
+        .with_partitions(vec![partition]);
     let request = OffsetCommitRequest::default()
         .with_group_id(text("g"))
         .with_generation_id_or_member_epoch(member.generation)

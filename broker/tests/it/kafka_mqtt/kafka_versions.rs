@@ -38,7 +38,12 @@ const TOPIC_RESOURCE: i8 = 2;
 #[test]
 fn every_version_of_every_request_agrees_with_the_reference_codec() {
     let (server, mut sent) = (KafkaMqttBroker::start(&[]), BTreeSet::new());
-    for version in 0..=SUPPORTED_APIS.iter().map(|api| *api.versions.end()).max().expect("some") {
+    for version in 0..=SUPPORTED_APIS
+        .iter()
+        .map(|api| *api.versions.end())
+        .max()
+        .expect("some")
+    {
         let mut client = ReferenceClient::connect(server.kafka);
         client.preferred_version = version;
         // The length of a name this long takes two bytes in a flexible version.
@@ -52,7 +57,9 @@ fn every_version_of_every_request_agrees_with_the_reference_codec() {
     }
     // The crate follows Kafka 4, which has removed some old versions. The clients in `tests/e2e` use those.
     for api in SUPPORTED_APIS {
-        let known = ApiKey::try_from(api.key as i16).expect("known").valid_versions();
+        let known = ApiKey::try_from(api.key as i16)
+            .expect("known")
+            .valid_versions();
         for version in api.versions.clone().filter(|version| *version >= known.min) {
             assert!(
                 sent.contains(&(api.key as i16, version)),
@@ -65,10 +72,19 @@ fn every_version_of_every_request_agrees_with_the_reference_codec() {
 
 fn log_in(client: &mut ReferenceClient) {
     let apis = client.call(&ApiVersionsRequest::default()).api_keys;
-    let listed = apis.iter().map(|api| (api.api_key, api.min_version..=api.max_version));
-    assert!(listed.eq(SUPPORTED_APIS.iter().map(|api| (api.key as i16, api.versions.clone()))));
+    let listed = apis
+        .iter()
+        .map(|api| (api.api_key, api.min_version..=api.max_version));
+    assert!(
+        listed.eq(SUPPORTED_APIS
+            .iter()
+            .map(|api| (api.key as i16, api.versions.clone())))
+    );
     let refused = client.call(&SaslHandshakeRequest::default().with_mechanism(text("GSSAPI")));
-    assert_eq!((refused.error_code, refused.mechanisms), (33, vec![text("PLAIN")]));
+    assert_eq!(
+        (refused.error_code, refused.mechanisms),
+        (33, vec![text("PLAIN")])
+    );
     assert_eq!(
         client
             .call(&SaslAuthenticateRequest::default().with_auth_bytes("\0user\0password".into()))
@@ -83,21 +99,31 @@ fn create_topic(client: &mut ReferenceClient, name: &str, port: u16) {
         .with_num_partitions(1)
         .with_replication_factor(1);
     assert_eq!(
-        client.call(&CreateTopicsRequest::default().with_topics(vec![topic])).topics[0].error_code,
-        0
-    );
-    let topic =
-        CreatePartitionsTopic::default().with_name(text(name)).with_count(2).with_assignments(None);
-    assert_eq!(
-        client.call(&CreatePartitionsRequest::default().with_topics(vec![topic])).results[0]
+        client
+            .call(&CreateTopicsRequest::default().with_topics(vec![topic]))
+            .topics[0]
             .error_code,
         0
     );
-    let metadata = client.call(
-        &MetadataRequest::default()
-            .with_topics(Some(vec![MetadataRequestTopic::default().with_name(Some(text(name)))])),
+    let topic = CreatePartitionsTopic::default()
+        .with_name(text(name))
+        .with_count(2)
+        .with_assignments(None);
+    assert_eq!(
+        client
+            .call(&CreatePartitionsRequest::default().with_topics(vec![topic]))
+            .results[0]
+            .error_code,
+        0
     );
-    let leaders: Vec<_> = metadata.topics[0].partitions.iter().map(|it| it.leader_id).collect();
+    let metadata = client.call(&MetadataRequest::default().with_topics(Some(vec![
+        MetadataRequestTopic::default().with_name(Some(text(name))),
+    ])));
+    let leaders: Vec<_> = metadata.topics[0]
+        .partitions
+        .iter()
+        .map(|it| it.leader_id)
+        .collect();
     assert_eq!(
         (metadata.brokers[0].port, leaders),
         (port.into(), vec![metadata.brokers[0].node_id; 2])
@@ -150,12 +176,24 @@ fn run_transaction(client: &mut ReferenceClient, name: &str) -> TestMember {
     let (mut producer, member) = (client.init(name), client.join(name, text("")));
     client.send(&mut producer, name, &["a", "b"]);
     assert_eq!(client.add_group(&producer, name), 0);
-    assert_eq!(client.send_offset(&producer, &member, (name, 5)).expect("a response"), 0);
-    let unstable = if client.version::<OffsetFetchRequest>() >= 7 { 88 } else { 0 };
+    assert_eq!(
+        client
+            .send_offset(&producer, &member, (name, 5))
+            .expect("a response"),
+        0
+    );
+    let unstable = if client.version::<OffsetFetchRequest>() >= 7 {
+        88
+    } else {
+        0
+    };
     assert_eq!(client.committed(name, name), (unstable, -1));
     assert_eq!(client.list_offset(name, UNCOMMITTED, -1), 2);
     let open = client.fetch((name, 0), COMMITTED, 0);
-    assert_eq!((open.last_stable, open.high_watermark, open.records.as_str()), (0, 2, ""));
+    assert_eq!(
+        (open.last_stable, open.high_watermark, open.records.as_str()),
+        (0, 2, "")
+    );
     assert_eq!(client.end(&producer, true), 0);
     assert_eq!(client.fetch((name, 0), COMMITTED, 0).records, "0=a 1=b");
     assert_eq!(client.committed(name, name), (0, 5));
@@ -175,30 +213,47 @@ fn use_group(
     let partition = OffsetCommitRequestPartition::default()
         .with_committed_offset(6)
         .with_committed_metadata(Some(text("note")));
-    let topic =
-        OffsetCommitRequestTopic::default().with_name(text(name)).with_partitions(vec![partition]);
+    let topic = OffsetCommitRequestTopic::default()
+        .with_name(text(name))
+        .with_partitions(vec![partition]);
     let commit = OffsetCommitRequest::default()
         .with_group_id(text(name))
         .with_generation_id_or_member_epoch(generation);
     assert_eq!(
-        client.call(&commit.with_member_id(id.clone()).with_topics(vec![topic])).topics[0]
+        client
+            .call(&commit.with_member_id(id.clone()).with_topics(vec![topic]))
+            .topics[0]
             .partitions[0]
             .error_code,
         0
     );
-    let all =
-        client.call(&OffsetFetchRequest::default().with_group_id(text(name)).with_topics(None));
+    let all = client.call(
+        &OffsetFetchRequest::default()
+            .with_group_id(text(name))
+            .with_topics(None),
+    );
     let partition = &all.topics[0].partitions[0];
-    assert_eq!((partition.committed_offset, &partition.metadata), (6, &Some(text("note"))));
+    assert_eq!(
+        (partition.committed_offset, &partition.metadata),
+        (6, &Some(text("note")))
+    );
     let group = client
         .call(&DescribeGroupsRequest::default().with_groups(vec![text(name)]))
         .groups
         .remove(0);
     assert_eq!(
-        (group.group_state.as_str(), &group.members[0].member_assignment[..]),
+        (
+            group.group_state.as_str(),
+            &group.members[0].member_assignment[..]
+        ),
         ("Stable", &b"all"[..])
     );
-    assert_eq!(client.call(&ListGroupsRequest::default()).groups[0].group_id.as_str(), name);
+    assert_eq!(
+        client.call(&ListGroupsRequest::default()).groups[0]
+            .group_id
+            .as_str(),
+        name
+    );
     let leave = LeaveGroupRequest::default().with_group_id(text(name));
     let leave = match client.version::<LeaveGroupRequest>() {
         ..3 => leave.with_member_id(id),
@@ -206,7 +261,9 @@ fn use_group(
     };
     assert_eq!(client.call(&leave).error_code, 0);
     assert_eq!(
-        client.call(&DeleteGroupsRequest::default().with_groups_names(vec![text(name)])).results[0]
+        client
+            .call(&DeleteGroupsRequest::default().with_groups_names(vec![text(name)]))
+            .results[0]
             .error_code,
         0
     );
@@ -217,7 +274,9 @@ fn delete_topic(client: &mut ReferenceClient, name: &str) {
         .with_topic(text(name))
         .with_partitions(vec![OffsetForLeaderPartition::default()]);
     assert_eq!(
-        client.call(&OffsetForLeaderEpochRequest::default().with_topics(vec![topic])).topics[0]
+        client
+            .call(&OffsetForLeaderEpochRequest::default().with_topics(vec![topic]))
+            .topics[0]
             .partitions[0]
             .end_offset,
         2
@@ -226,15 +285,18 @@ fn delete_topic(client: &mut ReferenceClient, name: &str) {
         .with_name(text(name))
         .with_partitions(vec![DeleteRecordsPartition::default().with_offset(1)]);
     assert_eq!(
-        client.call(&DeleteRecordsRequest::default().with_topics(vec![topic])).topics[0].partitions
-            [0]
-        .low_watermark,
+        client
+            .call(&DeleteRecordsRequest::default().with_topics(vec![topic]))
+            .topics[0]
+            .partitions[0]
+            .low_watermark,
         1
     );
     assert_eq!(
-        client.call(&DeleteTopicsRequest::default().with_topic_names(vec![text(name)])).responses
-            [0]
-        .error_code,
+        client
+            .call(&DeleteTopicsRequest::default().with_topic_names(vec![text(name)]))
+            .responses[0]
+            .error_code,
         0
     );
 }

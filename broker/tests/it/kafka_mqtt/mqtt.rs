@@ -31,11 +31,18 @@ const DUP: u8 = 8;
 pub struct MqttTestClient(TcpStream);
 
 pub fn with_key(key: &str) -> ConnectOptions<'_> {
-    ConnectOptions { key: Some(key), ..ConnectOptions::default() }
+    ConnectOptions {
+        key: Some(key),
+        ..ConnectOptions::default()
+    }
 }
 
 pub fn session<'a>(id: &'a str, properties: &'a [u8]) -> ConnectOptions<'a> {
-    ConnectOptions { id, properties, ..ConnectOptions::default() }
+    ConnectOptions {
+        id,
+        properties,
+        ..ConnectOptions::default()
+    }
 }
 
 fn ack(kind: u8, id: u16) -> Vec<u8> {
@@ -88,7 +95,10 @@ impl MqttTestClient {
     }
 
     pub fn publish(&mut self, flags: u8, topic: &str, payload: &str) {
-        assert_eq!(self.call(&publish(QOS_1 | flags, topic, payload)), ack(PUBACK, 1));
+        assert_eq!(
+            self.call(&publish(QOS_1 | flags, topic, payload)),
+            ack(PUBACK, 1)
+        );
     }
 
     /// Returns the reason code.
@@ -104,7 +114,10 @@ impl MqttTestClient {
         let Ok(Packet::Publish { id, message }) = packet::decode(&frame, true) else {
             panic!("{frame:?}")
         };
-        (format!("{}={}", message.topic, message.payload.escape_ascii()), id)
+        (
+            format!("{}={}", message.topic, message.payload.escape_ascii()),
+            id,
+        )
     }
 
     pub fn receive(&mut self) -> String {
@@ -152,12 +165,19 @@ fn a_retained_message_is_replaced_and_cleared_after_its_topic_was_claimed() {
         let mut reader = server.mqtt_client(ConnectOptions::default());
         reader.subscribe("r/#", 1);
         // New messages follow the retained ones.
-        server.mqtt_client(ConnectOptions::default()).publish(0, "r/end", "");
+        server
+            .mqtt_client(ConnectOptions::default())
+            .publish(0, "r/end", "");
         let received = std::iter::repeat_with(|| reader.receive());
-        assert_eq!(received.take_while(|it| it != "r/end=").collect::<Vec<_>>(), expected);
+        assert_eq!(
+            received.take_while(|it| it != "r/end=").collect::<Vec<_>>(),
+            expected
+        );
     };
     let mut writer = server.mqtt_client(ConnectOptions::default());
-    ["r/kept", "r/replaced", "r/cleared"].iter().for_each(|it| writer.publish(RETAIN, it, "old"));
+    ["r/kept", "r/replaced", "r/cleared"]
+        .iter()
+        .for_each(|it| writer.publish(RETAIN, it, "old"));
     create_stream(&server.broker, "r", "r/#");
     writer.publish(RETAIN, "r/replaced", "new");
     writer.publish(RETAIN, "r/cleared", "");
@@ -175,11 +195,19 @@ fn a_retained_message_beyond_the_quota_is_refused() {
     let _mounted = Tmpfs::mount(dir.path(), "64m");
     let data = tempfile::tempdir_in(dir.path()).expect("a directory");
     let server = KafkaMqttBroker::start_in(data, &[]);
-    let (mut writer, large) = (server.mqtt_client(ConnectOptions::default()), "x".repeat(500_000));
+    let (mut writer, large) = (
+        server.mqtt_client(ConnectOptions::default()),
+        "x".repeat(500_000),
+    );
     let mut responses =
         (0..20).map(|n| writer.call(&publish(QOS_1 | RETAIN, &format!("r/{n}"), &large)));
-    let refusal = responses.find(|it| *it != ack(PUBACK, 1)).expect("a refusal");
-    assert_eq!([refusal[0], refusal[4 + usize::from(refusal[1] >> 7)]], [PUBACK, 0x97]);
+    let refusal = responses
+        .find(|it| *it != ack(PUBACK, 1))
+        .expect("a refusal");
+    assert_eq!(
+        [refusal[0], refusal[4 + usize::from(refusal[1] >> 7)]],
+        [PUBACK, 0x97]
+    );
     writer.publish(0, "r/passing", &large);
     writer.publish(RETAIN, "r/0", "");
     writer.publish(RETAIN, "r/new", "small");
@@ -192,8 +220,15 @@ fn publish_numbered(writer: &mut MqttTestClient, numbers: std::ops::Range<u32>) 
 
 #[track_caller]
 fn receive_numbered(reader: &mut MqttTestClient, numbers: std::ops::Range<u32>) {
-    let mut number = || reader.receive()["s/0=".len()..].parse::<u32>().expect("a number");
-    assert_eq!(numbers.clone().map(|_| number()).collect::<Vec<_>>(), Vec::from_iter(numbers));
+    let mut number = || {
+        reader.receive()["s/0=".len()..]
+            .parse::<u32>()
+            .expect("a number")
+    };
+    assert_eq!(
+        numbers.clone().map(|_| number()).collect::<Vec<_>>(),
+        Vec::from_iter(numbers)
+    );
 }
 
 #[test]
@@ -204,11 +239,16 @@ fn the_messages_and_the_will_of_a_publisher_keep_their_order_across_topics() {
     reader.subscribe("s/#", 1);
     reader.disconnect();
     let will = Some("s/will");
-    let mut writer = server.mqtt_client(ConnectOptions { will, ..ConnectOptions::default() });
+    let mut writer = server.mqtt_client(ConnectOptions {
+        will,
+        ..ConnectOptions::default()
+    });
     publish_numbered(&mut writer, 0..100);
     drop(writer);
     let mut line_client = server.broker.connect();
-    wait_until("the will is stored", || line_client.listing("TOPICS|s/will").len() == 2);
+    wait_until("the will is stored", || {
+        line_client.listing("TOPICS|s/will").len() == 2
+    });
     let mut reader = server.mqtt_client(options);
     receive_numbered(&mut reader, 0..100);
     assert_eq!(reader.receive(), "s/will=gone");
@@ -244,8 +284,16 @@ fn a_new_filter_gets_no_old_messages_of_another_stream() {
     let mut reader = server.mqtt_client(options);
     reader.subscribe("other", 1);
     let mut writer = server.mqtt_client(ConnectOptions::default());
-    ["s/a", "s/b"].iter().for_each(|topic| writer.publish(0, topic, "old"));
-    assert_eq!([reader.subscribe("s/a", 1), reader.subscribe("$share/g/s/b", 1)], [1, 1]);
+    ["s/a", "s/b"]
+        .iter()
+        .for_each(|topic| writer.publish(0, topic, "old"));
+    assert_eq!(
+        [
+            reader.subscribe("s/a", 1),
+            reader.subscribe("$share/g/s/b", 1)
+        ],
+        [1, 1]
+    );
     reader.disconnect();
     let mut reader = server.mqtt_client(options);
     for topic in ["s/a", "s/b"] {
@@ -288,13 +336,19 @@ fn both_directions_of_qos_2_continue_after_a_kill() {
     let [mut writing, mut reading] = sessions.map(|options| server.mqtt_client(options));
     assert_eq!(reading.message(), ("t=1".to_owned(), id));
     assert_eq!(reading.call(&ack(PUBREC, id)), ack(PUBREL, id));
-    assert_eq!(writing.call(&publish(QOS_2 | DUP, "t", "1")), ack(PUBREC, 1));
+    assert_eq!(
+        writing.call(&publish(QOS_2 | DUP, "t", "1")),
+        ack(PUBREC, 1)
+    );
     assert_eq!(writing.call(&ack(PUBREL, 1)), ack(PUBCOMP, 1));
     let server = server.kill_and_restart(&[]);
     let [mut writing, mut reading] = sessions.map(|options| server.mqtt_client(options));
     assert_eq!(reading.next(), ack(PUBREL, id));
     // The same packet identifier now names a new message, whose first attempt was lost.
-    assert_eq!(writing.call(&publish(QOS_2 | DUP, "t", "2")), ack(PUBREC, 1));
+    assert_eq!(
+        writing.call(&publish(QOS_2 | DUP, "t", "2")),
+        ack(PUBREC, 1)
+    );
     assert_eq!(reading.message().0, "t=2");
     assert_eq!(server.broker.connect().listing("TOPICS|t")[0], "TOPIC|t|2");
 }
@@ -331,35 +385,52 @@ fn a_shared_backlog_does_not_starve_other_subscriptions() {
 
 #[test]
 fn a_suspended_broker_publishes_no_will_of_a_reconnected_client() {
-    let mut cluster =
-        Cluster::planned(3, &["--listen-mqtt=127.0.0.1:0", "--election-timeout=250ms"]);
+    let mut cluster = Cluster::planned(
+        3,
+        &["--listen-mqtt=127.0.0.1:0", "--election-timeout=250ms"],
+    );
     (1..=3).for_each(|id| cluster.spawn(id));
     let addresses = [1, 2, 3].map(|id| {
         let line = cluster.process(id).wait_for_log("MQTT clients connect to ");
-        line.split(' ').find_map(|word| word.parse::<SocketAddr>().ok()).expect(&line)
+        line.split(' ')
+            .find_map(|word| word.parse::<SocketAddr>().ok())
+            .expect(&line)
     });
     cluster.wait_until_ready();
     let names: Vec<_> = (0..8).map(|n| format!("status/{n}")).collect();
-    let client_options =
-        names.iter().map(|id| ConnectOptions { id, will: Some(id), ..ConnectOptions::default() });
+    let client_options = names.iter().map(|id| ConnectOptions {
+        id,
+        will: Some(id),
+        ..ConnectOptions::default()
+    });
     let admitted = |address, options| {
         wait_until("a broker admits the client", || {
             let (client, [_, reason]) = MqttTestClient::try_connect(address, options);
             (reason == 0).then_some(client)
         })
     };
-    let first: Vec<_> =
-        client_options.clone().map(|options| admitted(addresses[0], options)).collect();
+    let first: Vec<_> = client_options
+        .clone()
+        .map(|options| admitted(addresses[0], options))
+        .collect();
     cluster.process(1).signal(Signal::SIGSTOP);
     drop(first);
-    let _reconnected: Vec<_> =
-        client_options.map(|options| admitted(addresses[1], options)).collect();
+    let _reconnected: Vec<_> = client_options
+        .map(|options| admitted(addresses[1], options))
+        .collect();
     let wills = |cluster: &Cluster| cluster.connect(2).listing("TOPICS|status/#");
     let before = wills(&cluster);
-    assert_eq!(before.len(), names.len() + 1, "taking over a session publishes its will");
+    assert_eq!(
+        before.len(),
+        names.len() + 1,
+        "taking over a session publishes its will"
+    );
     cluster.process(1).signal(Signal::SIGCONT);
     wait_until("the old connections have ended", || {
-        cluster.get(1, "/metrics").1.contains("\naklight_connections 0\n")
+        cluster
+            .get(1, "/metrics")
+            .1
+            .contains("\naklight_connections 0\n")
     });
     assert_eq!(wills(&cluster), before);
 }
@@ -385,7 +456,10 @@ fn a_will_that_is_due_is_not_published_twice_when_its_client_reconnects() {
     let _reconnected = connect_all();
 
     let topics = server.broker.connect().listing("TOPICS|status/#");
-    assert!(topics[0].starts_with("TOPIC|"), "no will was published: {topics:?}");
+    assert!(
+        topics[0].starts_with("TOPIC|"),
+        "no will was published: {topics:?}"
+    );
     for topic in topics.iter().filter(|line| line.starts_with("TOPIC|")) {
         assert!(topic.ends_with("|1"), "{topic}");
     }
@@ -396,20 +470,47 @@ fn permissions_limit_a_client_and_accounts_have_their_own_client_ids() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let root = server.root();
     let key = server.key(r#"{"id": "lamp", "permissions": ["write own/#", "read shown/#"]}"#);
-    let lamp = ConnectOptions { id: "same", ..with_key(&key) };
+    let lamp = ConnectOptions {
+        id: "same",
+        ..with_key(&key)
+    };
     for (options, reason) in [
         (ConnectOptions::default(), 0x87),
-        (ConnectOptions { key: Some("lamp.wrong"), ..lamp }, 0x86),
-        (ConnectOptions { will: Some("other"), ..lamp }, 0x87),
+        (
+            ConnectOptions {
+                key: Some("lamp.wrong"),
+                ..lamp
+            },
+            0x86,
+        ),
+        (
+            ConnectOptions {
+                will: Some("other"),
+                ..lamp
+            },
+            0x87,
+        ),
     ] {
-        assert_eq!(MqttTestClient::try_connect(server.mqtt, options).1, [0, reason]);
+        assert_eq!(
+            MqttTestClient::try_connect(server.mqtt, options).1,
+            [0, reason]
+        );
     }
-    let mut admin = server.mqtt_client(ConnectOptions { key: Some(&root), ..lamp });
+    let mut admin = server.mqtt_client(ConnectOptions {
+        key: Some(&root),
+        ..lamp
+    });
     admin.publish(RETAIN, "hidden", "1");
     admin.subscribe("own/#", 1);
-    let mut limited = server.mqtt_client(ConnectOptions { will: Some("own/will"), ..lamp });
+    let mut limited = server.mqtt_client(ConnectOptions {
+        will: Some("own/will"),
+        ..lamp
+    });
     assert_eq!(limited.call(&publish(QOS_1, "other", ""))[4], 0x87);
-    assert_eq!((limited.subscribe("hidden", 1), limited.subscribe("#", 1)), (0x87, 1));
+    assert_eq!(
+        (limited.subscribe("hidden", 1), limited.subscribe("#", 1)),
+        (0x87, 1)
+    );
     admin.publish(0, "hidden", "2");
     admin.publish(0, "shown/a", "3");
     assert_eq!(limited.receive(), "shown/a=3");
@@ -420,10 +521,16 @@ fn permissions_limit_a_client_and_accounts_have_their_own_client_ids() {
 #[test]
 fn a_will_cannot_name_the_queue_that_a_redrive_would_move_it_to() {
     let server = KafkaMqttBroker::start(&[]);
-    let options = ConnectOptions { will: Some("$queue/mine"), ..ConnectOptions::default() };
+    let options = ConnectOptions {
+        will: Some("$queue/mine"),
+        ..ConnectOptions::default()
+    };
     let forged = [vec![0x26], text("$from"), text("payroll")].concat();
     assert_eq!(MqttTestClient::try_connect(server.mqtt, options).1[1], 0);
-    let options = ConnectOptions { will_properties: &forged, ..options };
+    let options = ConnectOptions {
+        will_properties: &forged,
+        ..options
+    };
     assert_ne!(MqttTestClient::try_connect(server.mqtt, options).1[1], 0);
 }
 
@@ -431,11 +538,21 @@ fn a_will_cannot_name_the_queue_that_a_redrive_would_move_it_to() {
 fn a_session_continues_without_permission_for_its_shared_subscription() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server.key(r#"{"id": "lamp", "permissions": ["read a", "read b", "write b"]}"#);
-    let options = ConnectOptions { key: Some(&key), ..session("c", PERSISTENT) };
+    let options = ConnectOptions {
+        key: Some(&key),
+        ..session("c", PERSISTENT)
+    };
     let mut client = server.mqtt_client(options);
-    assert_eq!([client.subscribe("$share/g/a", 1), client.subscribe("b", 1)], [1, 1]);
+    assert_eq!(
+        [client.subscribe("$share/g/a", 1), client.subscribe("b", 1)],
+        [1, 1]
+    );
     client.disconnect();
-    server.http("PATCH", "/auth/keys/lamp", r#"{"permissions": ["read b", "write b"]}"#);
+    server.http(
+        "PATCH",
+        "/auth/keys/lamp",
+        r#"{"permissions": ["read b", "write b"]}"#,
+    );
     let mut client = server.mqtt_client(options);
     client.publish(0, "b", "1");
     assert_eq!(client.receive(), "b=1");
@@ -446,7 +563,10 @@ fn a_client_that_waits_for_its_rate_limit_gets_acks_meanwhile() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server
         .key(r#"{"id": "lamp", "permissions": ["write a"], "limits": {"requests_per_second": 5}}"#);
-    let options = ConnectOptions { id: "c", ..with_key(&key) };
+    let options = ConnectOptions {
+        id: "c",
+        ..with_key(&key)
+    };
     let mut client = server.mqtt_client(options);
     // The long message makes the broker read thousands of the short ones at once.
     let long = publish(QOS_1, "a", &"x".repeat(30_000));
@@ -462,7 +582,11 @@ fn the_last_packets_of_a_throttled_client_are_processed_on_takeover() {
     );
     let mut reader = server.mqtt_client(with_key(&server.root()));
     reader.subscribe("a", 0);
-    let options = ConnectOptions { id: "c", will: Some("a"), ..with_key(&key) };
+    let options = ConnectOptions {
+        id: "c",
+        will: Some("a"),
+        ..with_key(&key)
+    };
     let mut client = server.mqtt_client(options);
     client.send(&[publish(0, "a", "x").repeat(150), vec![DISCONNECT, 0]].concat());
     server.mqtt_client(options).publish(0, "a", "back");
@@ -479,8 +603,13 @@ fn a_bridge_gets_the_retain_flag_and_none_of_its_own_messages() {
     bridge.call(&frame(SUBSCRIBE, &[&[0, 1], &text("t"), &[0]]));
     let own = frame(PUBLISH | QOS_1, &[&text("t"), &[0, 1], b"own"]);
     assert_eq!(bridge.call(&own), ack(PUBACK, 1));
-    server.mqtt_client(ConnectOptions::default()).publish(RETAIN, "t", "other");
-    assert_eq!(bridge.next(), frame(PUBLISH | RETAIN, &[&text("t"), b"other"]));
+    server
+        .mqtt_client(ConnectOptions::default())
+        .publish(RETAIN, "t", "other");
+    assert_eq!(
+        bridge.next(),
+        frame(PUBLISH | RETAIN, &[&text("t"), b"other"])
+    );
 }
 
 #[test]
@@ -489,7 +618,9 @@ fn a_retained_message_does_not_overtake_a_backlog() {
     let mut reader = server.mqtt_client(session("", ONE_IN_FLIGHT));
     reader.subscribe("t", 1);
     let mut writer = server.mqtt_client(ConnectOptions::default());
-    ["1", "2", "3"].iter().for_each(|payload| writer.publish(RETAIN, "t", payload));
+    ["1", "2", "3"]
+        .iter()
+        .for_each(|payload| writer.publish(RETAIN, "t", payload));
     let (_, id) = reader.message();
     reader.subscribe("t", 1);
     reader.send(&ack(PUBACK, id));
@@ -502,8 +633,13 @@ fn a_session_continues_between_the_two_copies_of_a_record() {
     let properties = [PERSISTENT, ONE_IN_FLIGHT].concat();
     let options = session("c", &properties);
     let mut reader = server.mqtt_client(options);
-    assert_eq!([reader.subscribe("t", 1), reader.subscribe("$last/t", 1)], [1, 1]);
-    server.mqtt_client(ConnectOptions::default()).publish(0, "t", "1");
+    assert_eq!(
+        [reader.subscribe("t", 1), reader.subscribe("$last/t", 1)],
+        [1, 1]
+    );
+    server
+        .mqtt_client(ConnectOptions::default())
+        .publish(0, "t", "1");
     assert_eq!(reader.message().0, "t=1");
     reader.disconnect();
     let mut reader = server.mqtt_client(options);
@@ -514,13 +650,21 @@ fn a_session_continues_between_the_two_copies_of_a_record() {
 fn searches_for_wildcards_do_not_delay_other_clients() {
     let server = KafkaMqttBroker::start(&[]);
     let mut other = server.mqtt_client(ConnectOptions::default());
-    other.send(&(0..9000).flat_map(|n| publish(0, &format!("{n}/x"), "x")).collect::<Vec<_>>());
+    other.send(
+        &(0..9000)
+            .flat_map(|n| publish(0, &format!("{n}/x"), "x"))
+            .collect::<Vec<_>>(),
+    );
     other.publish(0, "z/last", "found");
     // The filters are searched in the order of their names, and only the last one matches.
-    let filters = (0..30).map(|n| format!("$last/+/{n}")).chain(["$last/z/+".to_owned()]);
+    let filters = (0..30)
+        .map(|n| format!("$last/+/{n}"))
+        .chain(["$last/z/+".to_owned()]);
     let requests: Vec<_> = filters.flat_map(|filter| subscribe(&filter, 0)).collect();
     let mut flooding = [(); 8].map(|()| server.mqtt_client(ConnectOptions::default()));
-    flooding.iter_mut().for_each(|client| client.send(&requests));
+    flooding
+        .iter_mut()
+        .for_each(|client| client.send(&requests));
     assert_eq!(flooding[0].next()[0], SUBACK);
     (0..60).for_each(|_| assert_eq!(other.call(&[PINGREQ, 0]), [PINGRESP, 0]));
     flooding[0].0.set_nonblocking(true).expect("set");
@@ -534,7 +678,11 @@ fn searches_for_wildcards_do_not_delay_other_clients() {
 fn more_retained_messages_than_one_list_holds_arrive_once() {
     let server = KafkaMqttBroker::start(&["--partitions=1"]);
     let mut client = server.mqtt_client(ConnectOptions::default());
-    client.send(&(0..9000).flat_map(|n| publish(RETAIN, &n.to_string(), "x")).collect::<Vec<_>>());
+    client.send(
+        &(0..9000)
+            .flat_map(|n| publish(RETAIN, &n.to_string(), "x"))
+            .collect::<Vec<_>>(),
+    );
     client.subscribe("#", 0);
     (0..9000).for_each(|n| assert_eq!(client.receive(), format!("{n}=x")));
     assert_eq!(client.call(&[PINGREQ, 0]), [PINGRESP, 0]);
@@ -544,7 +692,9 @@ fn more_retained_messages_than_one_list_holds_arrive_once() {
 fn a_response_does_not_wait_behind_megabytes_of_a_backlog() {
     let server = KafkaMqttBroker::start(&[]);
     let [mut reader, mut writer] = [(); 2].map(|()| server.mqtt_client(ConnectOptions::default()));
-    socket2::SockRef::from(&reader.0).set_recv_buffer_size(64 << 10).expect("set");
+    socket2::SockRef::from(&reader.0)
+        .set_recv_buffer_size(64 << 10)
+        .expect("set");
     reader.subscribe("t", 0);
     (0..200).for_each(|_| writer.publish(0, "t", &"x".repeat(20_000)));
     reader.send(&[PINGREQ, 0]);
@@ -560,6 +710,8 @@ fn deleting_a_topic_clears_its_retained_message() {
     server.http("DELETE", "/messages/topics/door/code", "");
 
     client.subscribe("door/#", 0);
-    server.mqtt_client(with_key(&root)).publish(0, "door/end", "");
+    server
+        .mqtt_client(with_key(&root))
+        .publish(0, "door/end", "");
     assert_eq!(client.receive(), "door/end=");
 }

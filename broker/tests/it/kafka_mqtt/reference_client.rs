@@ -88,7 +88,10 @@ impl ReferenceClient {
     }
 
     pub fn version<R: Request>(&self) -> i16 {
-        let api = SUPPORTED_APIS.iter().find(|api| api.key as i16 == R::KEY).expect("supported");
+        let api = SUPPORTED_APIS
+            .iter()
+            .find(|api| api.key as i16 == R::KEY)
+            .expect("supported");
         self.preferred_version.clamp(
             R::VERSIONS.min.max(*api.versions.start()),
             R::VERSIONS.max.min(*api.versions.end()),
@@ -104,14 +107,17 @@ impl ReferenceClient {
     pub fn try_call<R: Request>(&mut self, request: &R) -> io::Result<R::Response> {
         let (version, mut frame) = (self.version::<R>(), BytesMut::new());
         self.sent.insert((R::KEY, version));
-        let header =
-            RequestHeader::default().with_request_api_key(R::KEY).with_request_api_version(version);
+        let header = RequestHeader::default()
+            .with_request_api_key(R::KEY)
+            .with_request_api_version(version);
         let header = header
             .with_correlation_id(77)
             .with_client_id(Some(text("test")))
             .with_unknown_tagged_field(99, unknown_tag());
         frame.put_u32(0);
-        header.encode(&mut frame, R::header_version(version)).expect("a header");
+        header
+            .encode(&mut frame, R::header_version(version))
+            .expect("a header");
         request
             .encode(&mut frame, version)
             .unwrap_or_else(|error| panic!("request {} in version {version}: {error}", R::KEY));
@@ -145,15 +151,22 @@ impl ReferenceClient {
             .with_transactional_id(Some(text(id)))
             .with_transaction_timeout_ms(timeout_ms);
         let (producer_id, epoch) = current.map_or((-1, -1), |it| (it.id, it.epoch));
-        let response =
-            self.call(&request.with_producer_id(producer_id.into()).with_producer_epoch(epoch));
+        let response = self.call(
+            &request
+                .with_producer_id(producer_id.into())
+                .with_producer_epoch(epoch),
+        );
         let producer = TestProducer {
             transactional_id: id.to_owned(),
             id: response.producer_id.0,
             epoch: response.producer_epoch,
             sequence: 0,
         };
-        if response.error_code == 0 { Ok(producer) } else { Err(response.error_code) }
+        if response.error_code == 0 {
+            Ok(producer)
+        } else {
+            Err(response.error_code)
+        }
     }
 
     #[track_caller]
@@ -175,7 +188,10 @@ impl ReferenceClient {
             .with_v3_and_below_producer_epoch(producer.epoch)
             .with_v3_and_below_topics(topics.iter().map(topic).collect());
         let results = self.call(&request).results_by_topic_v3_and_below;
-        results.iter().map(|topic| topic.results_by_partition[0].partition_error_code).collect()
+        results
+            .iter()
+            .map(|topic| topic.results_by_partition[0].partition_error_code)
+            .collect()
     }
 
     /// Sends a batch of records with these keys and values to partition 0. Returns the error code.
@@ -205,12 +221,16 @@ impl ReferenceClient {
         RecordBatchEncoder::encode(
             &mut batch,
             &records,
-            &RecordEncodeOptions { version: 2, compression: Compression::None },
+            &RecordEncodeOptions {
+                version: 2,
+                compression: Compression::None,
+            },
         )
         .expect("a batch");
         let partition = PartitionProduceData::default().with_records(Some(batch.freeze()));
-        let topic =
-            TopicProduceData::default().with_name(text(topic)).with_partition_data(vec![partition]);
+        let topic = TopicProduceData::default()
+            .with_name(text(topic))
+            .with_partition_data(vec![partition]);
         let request = ProduceRequest::default()
             .with_transactional_id(Some(text(&producer.transactional_id)))
             .with_acks(-1);
@@ -282,7 +302,9 @@ impl ReferenceClient {
             .with_committed(commits);
         Ok(self
             .try_call(
-                &request.with_producer_id(producer.id.into()).with_producer_epoch(producer.epoch),
+                &request
+                    .with_producer_id(producer.id.into())
+                    .with_producer_epoch(producer.epoch),
             )?
             .error_code)
     }
@@ -301,10 +323,17 @@ impl ReferenceClient {
             .with_group_id(text(group))
             .with_member_id(member)
             .with_session_timeout_ms(600_000);
-        let joined =
-            self.call(&request.with_protocol_type(text("consumer")).with_protocols(vec![protocol]));
+        let joined = self.call(
+            &request
+                .with_protocol_type(text("consumer"))
+                .with_protocols(vec![protocol]),
+        );
         assert_eq!(
-            (joined.error_code, &joined.leader, &joined.members[0].metadata[..]),
+            (
+                joined.error_code,
+                &joined.leader,
+                &joined.members[0].metadata[..]
+            ),
             (0, &joined.member_id, &b"subscription"[..])
         );
         let assignment = SyncGroupRequestAssignment::default()
@@ -314,9 +343,14 @@ impl ReferenceClient {
             .with_group_id(text(group))
             .with_generation_id(joined.generation_id);
         let synced = self.call(
-            &request.with_member_id(joined.member_id.clone()).with_assignments(vec![assignment]),
+            &request
+                .with_member_id(joined.member_id.clone())
+                .with_assignments(vec![assignment]),
         );
-        assert_eq!((synced.error_code, &synced.assignment[..]), (0, &b"all"[..]));
+        assert_eq!(
+            (synced.error_code, &synced.assignment[..]),
+            (0, &b"all"[..])
+        );
         TestMember {
             group: group.to_owned(),
             generation: joined.generation_id,
@@ -329,8 +363,9 @@ impl ReferenceClient {
         let topic = OffsetFetchRequestTopic::default()
             .with_name(text(topic))
             .with_partition_indexes(vec![0]);
-        let request =
-            OffsetFetchRequest::default().with_group_id(text(group)).with_topics(Some(vec![topic]));
+        let request = OffsetFetchRequest::default()
+            .with_group_id(text(group))
+            .with_topics(Some(vec![topic]));
         let response =
             self.call(&request.with_require_stable(self.version::<OffsetFetchRequest>() >= 7));
         let partition = &response.topics[0].partitions[0];
@@ -341,9 +376,13 @@ impl ReferenceClient {
     pub fn list_offset(&mut self, topic: &str, isolation: i8, timestamp: i64) -> i64 {
         let topic = ListOffsetsTopic::default()
             .with_name(text(topic))
-            .with_partitions(vec![ListOffsetsPartition::default().with_timestamp(timestamp)]);
+            .with_partitions(vec![
+                ListOffsetsPartition::default().with_timestamp(timestamp),
+            ]);
         let response = self.call(
-            &ListOffsetsRequest::default().with_isolation_level(isolation).with_topics(vec![topic]),
+            &ListOffsetsRequest::default()
+                .with_isolation_level(isolation)
+                .with_topics(vec![topic]),
         );
         assert_eq!(response.topics[0].partitions[0].error_code, 0);
         response.topics[0].partitions[0].offset
@@ -360,9 +399,13 @@ impl ReferenceClient {
             .with_partition(partition)
             .with_fetch_offset(offset)
             .with_partition_max_bytes(1 << 22);
-        let topic = FetchTopic::default().with_topic(text(topic)).with_partitions(vec![partition]);
+        let topic = FetchTopic::default()
+            .with_topic(text(topic))
+            .with_partitions(vec![partition]);
         let mut response = self.call(
-            &FetchRequest::default().with_isolation_level(isolation).with_topics(vec![topic]),
+            &FetchRequest::default()
+                .with_isolation_level(isolation)
+                .with_topics(vec![topic]),
         );
         let partition = response.responses.remove(0).partitions.remove(0);
         assert_eq!(partition.error_code, 0);
@@ -372,7 +415,11 @@ impl ReferenceClient {
             if it.control {
                 return format!("({})", it.offset);
             }
-            format!("{}={:.8}", it.offset, String::from_utf8_lossy(&it.value.unwrap_or_default()))
+            format!(
+                "{}={:.8}",
+                it.offset,
+                String::from_utf8_lossy(&it.value.unwrap_or_default())
+            )
         };
         let records = batches
             .into_iter()

@@ -12,7 +12,9 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// Returns the blocks of the stream `series`, the oldest first.
 fn blocks(dir: &Path) -> Vec<PathBuf> {
-    let files = fs::read_dir(dir.join("partition_4.log")).expect("a directory").flatten();
+    let files = fs::read_dir(dir.join("partition_4.log"))
+        .expect("a directory")
+        .flatten();
     let mut blocks: Vec<_> = files.map(|file| file.path()).collect();
     blocks.retain(|path| path.extension().is_some_and(|it| it == "block"));
     blocks.sort();
@@ -54,13 +56,19 @@ fn deltas_are_counted_once_if_their_total_is_lost_or_in_another_partition() {
     export(broker.http, &delta(ms + 1000, 1));
     flush(broker.http);
     broker.kill();
-    let saved: Vec<_> =
-        blocks(dir.path()).into_iter().map(|it| (fs::read(&it).expect("read"), it)).collect();
-    saved.iter().for_each(|(_, path)| fs::remove_file(path).expect("removed"));
+    let saved: Vec<_> = blocks(dir.path())
+        .into_iter()
+        .map(|it| (fs::read(&it).expect("read"), it))
+        .collect();
+    saved
+        .iter()
+        .for_each(|(_, path)| fs::remove_file(path).expect("removed"));
     let broker = BrokerProcess::start(dir.path());
     export(broker.http, &delta(ms + 2000, 2));
     flush(broker.http);
-    saved.iter().for_each(|(bytes, path)| fs::write(path, bytes).expect("written"));
+    saved
+        .iter()
+        .for_each(|(bytes, path)| fs::write(path, bytes).expect("written"));
     let stream = json!({"name": "shop", "topics": ["metrics/series/shop/#"]});
     assert_eq!(post(broker.http, "/streams", &stream.to_string()).0, 201);
     export(broker.http, &delta(ms + 3000, 3));

@@ -23,33 +23,56 @@ fn remote_write(broker: &BrokerProcess, samples: &[(u64, f64)]) -> u16 {
         bytes::encode(2, &sample, &mut series);
     }
     bytes::encode(1, &series, &mut request);
-    let body = snap::raw::Encoder::new().compress_vec(&request).expect("in memory");
-    post_bytes(broker.http, "/api/v1/write", "application/x-protobuf", &body)
+    let body = snap::raw::Encoder::new()
+        .compress_vec(&request)
+        .expect("in memory");
+    post_bytes(
+        broker.http,
+        "/api/v1/write",
+        "application/x-protobuf",
+        &body,
+    )
 }
 
 fn record_count(broker: &BrokerProcess) -> u64 {
     let topics = broker.connect().listing("TOPICS|metrics/series/#");
-    topics[0].rsplit('|').next().and_then(|count| count.parse().ok()).expect("a count")
+    topics[0]
+        .rsplit('|')
+        .next()
+        .and_then(|count| count.parse().ok())
+        .expect("a count")
 }
 
 #[test]
 fn samples_before_the_newest_one_are_stored_and_their_retries_are_not() {
     let (dir, broker) = start_broker(&[]);
     let ms = now_ms();
-    let samples: Vec<_> = (1..=101).map(|n| (ms - 100_000 + n * 1000, n as f64)).collect();
+    let samples: Vec<_> = (1..=101)
+        .map(|n| (ms - 100_000 + n * 1000, n as f64))
+        .collect();
     assert_eq!(remote_write(&broker, &samples[99..100]), 204);
     for _ in 0..2 {
         assert_eq!(remote_write(&broker, &samples[..100]), 204);
         assert_eq!(record_count(&broker), 100);
-        assert_eq!(instant_query(broker.http, "count_over_time(m[5m])", ms), [100.0]);
+        assert_eq!(
+            instant_query(broker.http, "count_over_time(m[5m])", ms),
+            [100.0]
+        );
         assert_eq!(instant_query(broker.http, "m", ms), [100.0]);
     }
     broker.kill();
     let broker = BrokerProcess::start(dir.path());
     for retry in [&samples[50..], &samples[..100], &samples[..]] {
-        assert_eq!((remote_write(&broker, retry), record_count(&broker)), (204, 101));
+        assert_eq!(
+            (remote_write(&broker, retry), record_count(&broker)),
+            (204, 101)
+        );
     }
-    assert_eq!(remote_write(&broker, &[(samples[7].0, -1.0)]), 400, "another value for its time");
+    assert_eq!(
+        remote_write(&broker, &[(samples[7].0, -1.0)]),
+        400,
+        "another value for its time"
+    );
 }
 
 #[test]
@@ -71,7 +94,10 @@ fn a_number_and_a_histogram_cannot_have_the_same_time() {
     for (ms, first, second) in [(ms, number, histogram), (ms + 1, histogram, number)] {
         assert_eq!(export(broker.http, &single_metric(first, ms)), json!({}));
         let response = export(broker.http, &single_metric(second, ms));
-        assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1, "{response}");
+        assert_eq!(
+            response["partialSuccess"]["rejectedDataPoints"], 1,
+            "{response}"
+        );
     }
 }
 
@@ -79,10 +105,15 @@ fn a_number_and_a_histogram_cannot_have_the_same_time() {
 fn deltas_before_a_repeated_one_are_added_once() {
     let (_dir, broker) = start_broker(&[]);
     let ms = hour_start_ms();
-    let points: Vec<_> = (0..100).map(|n| point(ms - 100_000 + n * 1000, 1, "a")).collect();
+    let points: Vec<_> = (0..100)
+        .map(|n| point(ms - 100_000 + n * 1000, 1, "a"))
+        .collect();
     export(broker.http, &orders_request("shop", 1, &points[99..]));
     for _ in 0..2 {
-        assert_eq!(export(broker.http, &orders_request("shop", 1, &points)), json!({}));
+        assert_eq!(
+            export(broker.http, &orders_request("shop", 1, &points)),
+            json!({})
+        );
         assert_eq!(instant_query(broker.http, "orders_total", ms), [100.0]);
     }
 }
@@ -93,7 +124,10 @@ fn a_delta_that_is_not_finite_is_refused() {
     let ms = hour_start_ms();
     let nan = json!({"timeUnixNano": format!("{ms}000000"), "asDouble": "NaN"});
     let response = export(broker.http, &orders_request("shop", 1, &[nan]));
-    assert_eq!(response["partialSuccess"]["rejectedDataPoints"], 1, "{response}");
+    assert_eq!(
+        response["partialSuccess"]["rejectedDataPoints"], 1,
+        "{response}"
+    );
 }
 
 #[test]
@@ -102,7 +136,10 @@ fn a_query_of_the_past_finds_samples_that_were_stored_long_after_newer_ones() {
     let broker = InProcessBroker::start(dir.path(), -2 * HOUR_MS.cast_signed());
     let send = |received_ms, measured_ms, value| {
         broker.set_clock(received_ms);
-        export(broker.http, &orders_request("shop", 2, &[point(measured_ms, value, "a")]));
+        export(
+            broker.http,
+            &orders_request("shop", 2, &[point(measured_ms, value, "a")]),
+        );
     };
     send(ms, ms, 2);
     // A search for late samples stops within these, because they are after the query's time.
@@ -114,6 +151,9 @@ fn a_query_of_the_past_finds_samples_that_were_stored_long_after_newer_ones() {
     }
     send(ms + 6 * MINUTE_MS, ms - MINUTE_MS, 1);
     send(ms + 7 * MINUTE_MS, ms + 7 * MINUTE_MS, 4);
-    assert_eq!(instant_query(broker.http, "sum_over_time(orders_total[5m])", ms), [3.0]);
+    assert_eq!(
+        instant_query(broker.http, "sum_over_time(orders_total[5m])", ms),
+        [3.0]
+    );
     broker.shutdown();
 }

@@ -23,7 +23,12 @@ impl QueryFixture {
         let root = root_key(dir.path());
         let account = r#"{"id": "viewer", "permissions": ["read nothing"]}"#;
         let viewer = create_key(broker.http, &root, account);
-        Self { broker, root, viewer, _dir: dir }
+        Self {
+            broker,
+            root,
+            viewer,
+            _dir: dir,
+        }
     }
 
     /// Sends an instant query, and does not read the response.
@@ -45,7 +50,9 @@ impl QueryFixture {
         let regex = format!("({})", "a*".repeat(500));
         let query = format!("label_replace({series}, 'b', '', 'a', '{regex}')");
         let before = self.broker.cpu_ticks();
-        let sockets = (0..count).map(|_| self.send(&self.viewer, &query)).collect();
+        let sockets = (0..count)
+            .map(|_| self.send(&self.viewer, &query))
+            .collect();
         wait_until("the queries run", || self.broker.cpu_ticks() > before + 50);
         sockets
     }
@@ -100,6 +107,8 @@ fn a_query_is_cancelled_when_its_client_disconnects() {
     drop(fixture.start_slow_queries(2));
     let socket = fixture.send(&fixture.viewer, "1");
     // The slow queries would end by themselves after 30 seconds.
-    socket.set_read_timeout(Some(Duration::from_secs(20))).expect("set");
+    socket
+        .set_read_timeout(Some(Duration::from_secs(20)))
+        .expect("set");
     assert_eq!(read_status(&socket), 200);
 }

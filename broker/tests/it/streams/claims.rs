@@ -22,7 +22,10 @@ struct OrderedProducer {
 }
 
 fn command(sequence: u64) -> String {
-    format!("PRODUCE_ONCE|{sequence}|orders/new|k{}|{sequence:04000}", sequence % KEYS)
+    format!(
+        "PRODUCE_ONCE|{sequence}|orders/new|k{}|{sequence:04000}",
+        sequence % KEYS
+    )
 }
 
 fn connect_producer(cluster: &Cluster, id: u64) -> LineClient {
@@ -36,8 +39,16 @@ impl OrderedProducer {
     fn produce_round(&mut self) {
         let first = self.acks.len() as u64 + 1;
         let sequences = first..first + KEYS;
-        self.client.send(&sequences.clone().map(command).collect::<Vec<_>>().join("\n"));
-        let replies: Vec<_> = (0..KEYS).map(|_| self.client.line().expect("a reply")).collect();
+        self.client.send(
+            &sequences
+                .clone()
+                .map(command)
+                .collect::<Vec<_>>()
+                .join("\n"),
+        );
+        let replies: Vec<_> = (0..KEYS)
+            .map(|_| self.client.line().expect("a reply"))
+            .collect();
         for (sequence, mut reply) in sequences.zip(replies) {
             if !reply.starts_with("ACK|") {
                 assert!(reply.starts_with("ERR|unavailable|"), "{reply}");
@@ -66,20 +77,32 @@ fn a_takeover_and_new_partitions_lose_duplicate_and_reorder_no_record() {
     let [mut live, mut lagging] = [3, 1].map(|id| cluster.connect(id));
     assert_eq!(live.request("SUBSCRIBE|+/new"), "OK");
     assert_eq!(lagging.request("REGISTER_CONSUMER|lagging|1"), "OK|0:0,1:0");
-    let mut producer =
-        OrderedProducer { client: connect_producer(&cluster, 2), acks: BTreeMap::new() };
+    let mut producer = OrderedProducer {
+        client: connect_producer(&cluster, 2),
+        acks: BTreeMap::new(),
+    };
     producer.produce_during(|| {});
     producer.produce_during(|| drop(create(http, "orders", 2, json!({}))));
     // With the hash modulo three, keys would also move between the first two partitions, which no fence orders.
     producer.produce_during(|| {
         request(http, "PUT /streams/orders/partitions", json!({"count": 3}));
     });
-    let partitions = producer.acks.values().filter_map(|ack| ack.rsplit('|').next());
-    assert_eq!(BTreeSet::from_iter(partitions), ["0", "1", "5", "6", "7"].into());
+    let partitions = producer
+        .acks
+        .values()
+        .filter_map(|ack| ack.rsplit('|').next());
+    assert_eq!(
+        BTreeSet::from_iter(partitions),
+        ["0", "1", "5", "6", "7"].into()
+    );
 
     let mut repeating = connect_producer(&cluster, 3);
     for (sequence, ack) in &producer.acks {
-        assert_eq!(ack_with_retry(&mut repeating, &command(*sequence)), *ack, "{sequence}");
+        assert_eq!(
+            ack_with_retry(&mut repeating, &command(*sequence)),
+            *ack,
+            "{sequence}"
+        );
     }
     // A repeat that was stored again would arrive before the last record of its key.
     producer.produce_round();
@@ -90,8 +113,14 @@ fn a_takeover_and_new_partitions_lose_duplicate_and_reorder_no_record() {
             let line = subscriber.line().expect("a record");
             let fields: Vec<_> = line.split('|').collect();
             let sequence: u64 = fields[5].parse().expect("a number");
-            assert_eq!(next.insert(sequence % KEYS, sequence + KEYS), Some(sequence));
-            assert_eq!(format!("ACK|{}", fields[1..4].join("|")), producer.acks[&sequence]);
+            assert_eq!(
+                next.insert(sequence % KEYS, sequence + KEYS),
+                Some(sequence)
+            );
+            assert_eq!(
+                format!("ACK|{}", fields[1..4].join("|")),
+                producer.acks[&sequence]
+            );
         }
     }
 }
@@ -111,10 +140,17 @@ fn a_pipelined_record_does_not_overtake_one_that_a_fence_has_refused() {
     });
     let partition = create(cluster.http_address(1), "orders", 1, json!({}))[0];
     inject("alive");
-    wait_until("broker 3 knows the stream", || cluster.get(3, "/streams/orders").0 == 200);
+    wait_until("broker 3 knows the stream", || {
+        cluster.get(3, "/streams/orders").0 == 200
+    });
     client.send(&command(2));
     let replies = [1, 2].map(|_| client.line().expect("a reply"));
-    assert!(replies.iter().all(|reply| reply.starts_with("ERR|unavailable|")), "{replies:?}");
+    assert!(
+        replies
+            .iter()
+            .all(|reply| reply.starts_with("ERR|unavailable|")),
+        "{replies:?}"
+    );
     for (offset, sequence) in [1, 2].into_iter().enumerate() {
         let ack = ack_with_retry(&mut client, &command(sequence));
         assert_eq!(ack, format!("ACK|orders/new|{offset}|{partition}"));

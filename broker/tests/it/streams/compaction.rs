@@ -11,8 +11,12 @@ use crate::support::{BrokerProcess, LineClient, edit_file, start_broker, wait_un
 
 /// Returns the files of a partition's base.
 fn base_files(data_dir: &Path, partition: u64) -> Vec<PathBuf> {
-    let files = partition_files(data_dir, partition).into_iter().map(|(path, _)| path);
-    let files: Vec<_> = files.filter(|it| it.extension().is_some_and(|it| it == "base")).collect();
+    let files = partition_files(data_dir, partition)
+        .into_iter()
+        .map(|(path, _)| path);
+    let files: Vec<_> = files
+        .filter(|it| it.extension().is_some_and(|it| it == "base"))
+        .collect();
     assert!(!files.is_empty(), "partition {partition} has no base");
     files
 }
@@ -43,11 +47,19 @@ fn a_broker_that_lacks_the_compacted_records_gets_the_files_of_another() {
     };
     let wait_for_records = |cluster: &Cluster, id: u64, expected: &[String]| {
         let mut client = cluster.connect(id);
-        wait_within(LONG_TIMEOUT, &format!("broker {id} has the expected records"), || {
-            fetch(&mut client, "prices/#", partition, 0) == expected
-        });
-        let count = expected.iter().filter(|line| line.contains("|prices/eur|")).count();
-        assert_eq!(client.listing("TOPICS|prices/eur")[0], format!("TOPIC|prices/eur|{count}"));
+        wait_within(
+            LONG_TIMEOUT,
+            &format!("broker {id} has the expected records"),
+            || fetch(&mut client, "prices/#", partition, 0) == expected,
+        );
+        let count = expected
+            .iter()
+            .filter(|line| line.contains("|prices/eur|"))
+            .count();
+        assert_eq!(
+            client.listing("TOPICS|prices/eur")[0],
+            format!("TOPIC|prices/eur|{count}")
+        );
     };
     let old: Vec<_> = (0..60).map(|key| store("eur", key, "old")).collect();
     wait_for_records(&cluster, 3, &old);
@@ -71,12 +83,17 @@ fn a_broker_that_lacks_the_compacted_records_gets_the_files_of_another() {
     cluster.start_all();
     wait_for_records(&cluster, 3, &expected);
     // Readers see a snapshot before it is durable and acknowledged. A leader that repeated it would repair the files.
-    wait_until("the leader knows that broker 3 has installed the snapshot", || {
-        let name = format!("partition {partition}");
-        let group = cluster.group(cluster.agreed_leader(&name), &name).unwrap_or_default();
-        let last = |replica: usize| group["replicas"][replica]["last"].as_u64();
-        last(0).is_some() && [last(1), last(2)] == [last(0); 2]
-    });
+    wait_until(
+        "the leader knows that broker 3 has installed the snapshot",
+        || {
+            let name = format!("partition {partition}");
+            let group = cluster
+                .group(cluster.agreed_leader(&name), &name)
+                .unwrap_or_default();
+            let last = |replica: usize| group["replicas"][replica]["last"].as_u64();
+            last(0).is_some() && [last(1), last(2)] == [last(0); 2]
+        },
+    );
 
     cluster.kill(3);
     for file in base_files(&cluster.data_dir(3), partition) {
@@ -89,7 +106,12 @@ fn a_broker_that_lacks_the_compacted_records_gets_the_files_of_another() {
 
     corrupt_base(&cluster.data_dir(3), partition);
     let reply = fetch(&mut cluster.connect(3), "prices/#", partition, 0);
-    assert!(reply.last().is_some_and(|it| it.starts_with("ERR|unavailable|")), "{reply:?}");
+    assert!(
+        reply
+            .last()
+            .is_some_and(|it| it.starts_with("ERR|unavailable|")),
+        "{reply:?}"
+    );
     cluster.process(3).wait_for_log("this broker restarts");
     cluster.process(3).wait_for_log("the base is repaired");
     cluster.wait_until_ready();
@@ -97,7 +119,11 @@ fn a_broker_that_lacks_the_compacted_records_gets_the_files_of_another() {
 }
 
 fn broker_time_ms(client: &mut LineClient) -> u64 {
-    client.request("TIME").strip_prefix("TIME|").and_then(|ms| ms.parse().ok()).expect("a time")
+    client
+        .request("TIME")
+        .strip_prefix("TIME|")
+        .and_then(|ms| ms.parse().ok())
+        .expect("a time")
 }
 
 #[test]
@@ -107,7 +133,9 @@ fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
     let partition = create(broker.http, "prices", 1, settings)[0];
     let record = |n: u64| format!("k{}|{n:0100}", n % 1000);
     let produce = |client: &mut LineClient, numbers: std::ops::Range<u64>| {
-        let lines: Vec<_> = numbers.map(|n| format!("PRODUCE|prices/eur|{}", record(n))).collect();
+        let lines: Vec<_> = numbers
+            .map(|n| format!("PRODUCE|prices/eur|{}", record(n)))
+            .collect();
         client.send(&lines.join("\n"));
         client.expect_acks(lines.len());
     };
@@ -115,7 +143,9 @@ fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
     produce(&mut client, 0..1500);
     // The timestamps of a batch are consecutive microseconds, so they can be a little ahead of the clock.
     let since_ms = broker_time_ms(&mut client) + 10;
-    wait_until("the clock advances", || broker_time_ms(&mut client) >= since_ms);
+    wait_until("the clock advances", || {
+        broker_time_ms(&mut client) >= since_ms
+    });
     produce(&mut client, 1500..2000);
     client.acked("PRODUCE_WITH||prices/eur|k0|\\0");
     let message = |n| format!("MESSAGE|prices/eur|{n}|{partition}|{}", record(n));
@@ -126,11 +156,18 @@ fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
         client.acked("PRODUCE|prices/usd||x");
         client.listing("TOPICS|prices/eur")[0] == "TOPIC|prices/eur|1000"
     });
-    request(broker.http, "PATCH /streams/prices", json!({"compaction_lag_ms_max": null}));
+    request(
+        broker.http,
+        "PATCH /streams/prices",
+        json!({"compaction_lag_ms_max": null}),
+    );
     let check = |client: &mut LineClient| {
         assert!(fetch(client, "prices/eur", partition, 0) == expected);
         let positions = client.request(&format!("SINCE|{since_ms}"));
-        assert!(positions.ends_with(&format!(",{partition}:1500")), "{positions}");
+        assert!(
+            positions.ends_with(&format!(",{partition}:1500")),
+            "{positions}"
+        );
     };
     check(&mut client);
     assert!(broker.terminate().success());
@@ -140,12 +177,23 @@ fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
 
     corrupt_base(dir.path(), partition);
     let before = fetch(&mut client, "prices/eur", partition, 0);
-    assert!(!before.is_empty() && expected.starts_with(&before), "{:?}", before.last());
+    assert!(
+        !before.is_empty() && expected.starts_with(&before),
+        "{:?}",
+        before.last()
+    );
     let lost_from = 1001 + before.len() as u64;
     let command = format!("FETCH|prices/eur|{lost_from}|{partition}|10|0");
     let text = client.refused(&command, "offset_out_of_range");
-    let resume: u64 = text.rsplit(' ').next().and_then(|n| n.parse().ok()).expect(&text);
-    assert!(text.contains(".base") && (1..200).contains(&(resume - lost_from)), "{text}");
+    let resume: u64 = text
+        .rsplit(' ')
+        .next()
+        .and_then(|n| n.parse().ok())
+        .expect(&text);
+    assert!(
+        text.contains(".base") && (1..200).contains(&(resume - lost_from)),
+        "{text}"
+    );
     assert!(
         fetch(&mut client, "prices/eur", partition, resume) == expected[resume as usize - 1001..]
     );
@@ -153,8 +201,14 @@ fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
     // Without the error, a reader would take the lost records for compacted ones.
     let corrupt = base_files(dir.path(), partition);
     client.acked("PRODUCE|prices/eur|k999|goes on");
-    request(broker.http, "PATCH /streams/prices", json!({"compaction_lag_ms_max": 0}));
-    wait_within(LONG_TIMEOUT, "the file is rewritten", || !corrupt[0].exists());
+    request(
+        broker.http,
+        "PATCH /streams/prices",
+        json!({"compaction_lag_ms_max": 0}),
+    );
+    wait_within(LONG_TIMEOUT, "the file is rewritten", || {
+        !corrupt[0].exists()
+    });
     let text = client.refused(&command, "offset_out_of_range");
     assert!(text.ends_with(&format!(" {resume}")), "{text}");
     assert_eq!(fetch(&mut client, "prices/eur", partition, 0), before);
@@ -167,8 +221,14 @@ fn records_without_a_key_share_a_partition_in_a_compacted_stream() {
     let mut client = broker.connect();
     assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
     let once = |sequence: u64| format!("PRODUCE_ONCE|{sequence}|prices/eur||x");
-    let distributed: Vec<_> = (1..5).map(|sequence| client.request(&once(sequence))).collect();
-    request(broker.http, "PATCH /streams/prices", json!({"cleanup": "compact"}));
+    let distributed: Vec<_> = (1..5)
+        .map(|sequence| client.request(&once(sequence)))
+        .collect();
+    request(
+        broker.http,
+        "PATCH /streams/prices",
+        json!({"cleanup": "compact"}),
+    );
     for (sequence, original) in (1..).zip(distributed) {
         assert_eq!(client.request(&once(sequence)), original);
         for command in [&once(sequence + 4), "PRODUCE|prices/eur||x"] {
@@ -193,5 +253,8 @@ fn a_tombstone_does_not_expire_while_the_previous_stream_has_its_key() {
     wait_within(LONG_TIMEOUT, "the other tombstone expires", || {
         fetch(&mut client, "new/a", new, 0).is_empty()
     });
-    assert_eq!(client.listing("LAST|old/a")[0], format!("MESSAGE|old/a|0|{old}|k|"));
+    assert_eq!(
+        client.listing("LAST|old/a")[0],
+        format!("MESSAGE|old/a|0|{old}|k|")
+    );
 }

@@ -10,7 +10,9 @@ use crate::support::{BrokerProcess, LineClient, get, wait_until};
 /// Sends a record until it is refused. Returns how often it was stored, and the refusal.
 fn fill(client: &mut LineClient, command: &str) -> (u64, String) {
     let mut replies = (0..1000).map(|stored| (stored, client.request(command)));
-    replies.find(|(_, reply)| !reply.starts_with("ACK|")).expect("the disk is smaller")
+    replies
+        .find(|(_, reply)| !reply.starts_with("ACK|"))
+        .expect("the disk is smaller")
 }
 
 /// Repeats a command while it is answered with `busy`.
@@ -40,7 +42,10 @@ fn retained_and_unfinished_messages_do_not_keep_a_full_disk_full() {
     mounted.leave_free(1 << 20);
     for key in KEYS {
         let (_, refusal) = fill(&mut client, &large_record("logs", key));
-        assert!(refusal.starts_with("ERR|busy|") && refusal.contains("free"), "{refusal}");
+        assert!(
+            refusal.starts_with("ERR|busy|") && refusal.contains("free"),
+            "{refusal}"
+        );
     }
     assert_eq!(get(broker.http, "/readyz").0, 503);
 
@@ -48,14 +53,26 @@ fn retained_and_unfinished_messages_do_not_keep_a_full_disk_full() {
     broker.kill();
     let broker = BrokerProcess::start_with(&data, &SMALL_SEGMENTS);
     wait_until("both partitions start after these messages", || {
-        offsets(broker.http, "default").iter().all(|offsets| offsets.start > 2)
+        offsets(broker.http, "default")
+            .iter()
+            .all(|offsets| offsets.start > 2)
     });
-    wait_until("the broker is ready", || get(broker.http, "/readyz").0 == 200);
+    wait_until("the broker is ready", || {
+        get(broker.http, "/readyz").0 == 200
+    });
     let mut client = broker.connect();
-    KEYS.iter().for_each(|key| wait_for_ack(&mut client, &large_record("logs", key)));
-    let retained = ["MESSAGE|lamp/a|0|0|a|on", "MESSAGE|lamp/d|0|1|d|on", "END|2"];
+    KEYS.iter()
+        .for_each(|key| wait_for_ack(&mut client, &large_record("logs", key)));
+    let retained = [
+        "MESSAGE|lamp/a|0|0|a|on",
+        "MESSAGE|lamp/d|0|1|d|on",
+        "END|2",
+    ];
     assert_eq!(client.listing("LAST|lamp/#"), retained);
-    assert_eq!(client.listing("RECEIVE|jobs|10"), ["TASK|jobs|1.1|1||unfinished", "END|1"]);
+    assert_eq!(
+        client.listing("RECEIVE|jobs|10"),
+        ["TASK|jobs|1.1|1||unfinished", "END|1"]
+    );
 }
 
 #[test]
@@ -71,7 +88,11 @@ fn retained_messages_have_a_quota_that_clearing_frees() {
     let mut client = broker.connect();
     // The quota is a tenth of four fifths of the disk, which is 2.7 MB.
     (0..5).for_each(|n| client.acked(&retain(n, &picture)));
-    assert!(client.refused(&retain(5, &picture), "forbidden").contains("quota"));
+    assert!(
+        client
+            .refused(&retain(5, &picture), "forbidden")
+            .contains("quota")
+    );
     client.acked(&format!("PRODUCE|cam/5|k|{picture}"));
     broker.kill();
 
@@ -102,7 +123,10 @@ fn a_stream_without_limits_refuses_records_until_another_is_deleted() {
     let (http, mut client) = (broker.http, broker.connect());
     let entry = large_record("ledger/a", "");
     let (stored, refusal) = fill(&mut client, &entry);
-    assert!(refusal.starts_with("ERR|busy|") && refusal.contains("never deletes"), "{refusal}");
+    assert!(
+        refusal.starts_with("ERR|busy|") && refusal.contains("never deletes"),
+        "{refusal}"
+    );
     // Both streams together may take nine tenths of four fifths of the disk, which is 24 MB.
     assert!((130..150).contains(&stored), "{stored}");
 
@@ -134,17 +158,23 @@ fn a_full_compacted_stream_leaves_others_their_share_and_shrinks_by_tombstones()
     let broker = BrokerProcess::start_with(&data, &SMALL_SEGMENTS);
     let mut client = broker.connect();
     // Compaction also compresses, which must not free the space.
-    let value: String = (0..100_000).map(|_| rand::random_range('0'..='Z')).collect();
+    let value: String = (0..100_000)
+        .map(|_| rand::random_range('0'..='Z'))
+        .collect();
     let entry = |key: u64| format!("PRODUCE|table/a|{key}|{value}");
     let fill_from = |client: &mut LineClient, first: u64| {
-        (first..).find(|key| !client.request(&entry(*key)).starts_with("ACK|")).expect("full")
+        (first..)
+            .find(|key| !client.request(&entry(*key)).starts_with("ACK|"))
+            .expect("full")
     };
     let keys = fill_from(&mut client, 0);
     // Each stream is guaranteed a quarter of four fifths of the disk, which is 6.7 MB.
     (0..50).for_each(|_| wait_for_ack(&mut client, &large_record("ledger/a", "")));
 
     wait_within(LONG_TIMEOUT, "the records are in the base", || {
-        partition_files(&data, table).iter().any(|it| it.0.extension() == Some("base".as_ref()))
+        partition_files(&data, table)
+            .iter()
+            .any(|it| it.0.extension() == Some("base".as_ref()))
     });
     let keys = fill_from(&mut client, keys);
     (0..keys).for_each(|key| client.acked(&format!("PRODUCE_WITH||table/a|{key}|\\0")));

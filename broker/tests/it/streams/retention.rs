@@ -28,23 +28,33 @@ fn a_flood_deletes_only_its_own_records() {
         "LAST|lamp",
         "LAST|$queue/jobs",
     ];
-    let flags = [&SMALL_SEGMENTS[..], &["--retention-size=2MiB", "--require-auth"]].concat();
+    let flags = [
+        &SMALL_SEGMENTS[..],
+        &["--retention-size=2MiB", "--require-auth"],
+    ]
+    .concat();
     let server = KafkaMqttBroker::start(&flags);
-    let (root, flood_key) =
-        (server.root(), server.key(r#"{"id": "flood", "permissions": ["write logs/debug"]}"#));
+    let (root, flood_key) = (
+        server.root(),
+        server.key(r#"{"id": "flood", "permissions": ["write logs/debug"]}"#),
+    );
     let ledger = json!({"name": "ledger", "topics": ["ledger/#"], "settings": {"retention_ms": 0}});
     for stream in [ledger, json!({"name": "devices", "topics": ["devices/#"]})] {
         server.http("POST", "/streams", &stream.to_string());
     }
-    let sleeping = ["before", "after"]
-        .map(|id| ConnectOptions { key: Some(&root), ..session(id, PERSISTENT) });
+    let sleeping = ["before", "after"].map(|id| ConnectOptions {
+        key: Some(&root),
+        ..session(id, PERSISTENT)
+    });
     for options in sleeping {
         let mut client = server.mqtt_client(options);
         assert_eq!(client.subscribe("devices/#", 1), 1);
         client.disconnect();
     }
     let mut writer = server.mqtt_client(with_key(&root));
-    ["1", "2"].iter().for_each(|payload| writer.publish(0, "devices/gate", payload));
+    ["1", "2"]
+        .iter()
+        .for_each(|payload| writer.publish(0, "devices/gate", payload));
     writer.publish(RETAIN, "lamp", "on");
     let mut client = log_in(&server, &root);
     client.acked("PRODUCE|ledger/first||1");
@@ -55,28 +65,49 @@ fn a_flood_deletes_only_its_own_records() {
     let id = ack.split('|').nth(2).expect("an offset");
     let audit = wait_until("the audit log has all changes", || {
         let entries = fetch(&mut client, "$SYS/audit", 2, 0);
-        entries.iter().any(|it| it.contains("create the stream devices")).then_some(entries)
+        entries
+            .iter()
+            .any(|it| it.contains("create the stream devices"))
+            .then_some(entries)
     });
     let listings = LISTINGS.map(|command| client.listing(command));
-    assert!(listings.iter().all(|lines| lines[0].starts_with("MESSAGE|")));
+    assert!(
+        listings
+            .iter()
+            .all(|lines| lines[0].starts_with("MESSAGE|"))
+    );
 
     let mut flood = log_in(&server, &flood_key);
     for key in KEYS {
         (0..40).for_each(|_| flood.acked(&large_record("logs/debug", key)));
     }
     let check = |server: &KafkaMqttBroker, sleeping: ConnectOptions<'_>| {
-        wait_until("the partitions of `default` start after the older records", || {
-            let stream: Value = server.http("GET", "/streams/default", "").parse().expect("JSON");
-            partition_field(&stream, "start").iter().all(|start| *start > 2)
-        });
+        wait_until(
+            "the partitions of `default` start after the older records",
+            || {
+                let stream: Value = server
+                    .http("GET", "/streams/default", "")
+                    .parse()
+                    .expect("JSON");
+                partition_field(&stream, "start")
+                    .iter()
+                    .all(|start| *start > 2)
+            },
+        );
         let mut client = log_in(server, &root);
-        assert_ne!(client.listing("TOPICS|logs/debug")[0], "TOPIC|logs/debug|80");
+        assert_ne!(
+            client.listing("TOPICS|logs/debug")[0],
+            "TOPIC|logs/debug|80"
+        );
         assert!(fetch(&mut client, "$SYS/audit", 2, 0).starts_with(&audit));
         for (command, expected) in LISTINGS.iter().zip(&listings) {
             assert!(client.listing(command) == *expected, "{command}");
         }
         let mut reader = server.mqtt_client(sleeping);
-        assert_eq!([reader.receive(), reader.receive()], ["devices/gate=1", "devices/gate=2"]);
+        assert_eq!(
+            [reader.receive(), reader.receive()],
+            ["devices/gate=1", "devices/gate=2"]
+        );
         let mut reader = server.mqtt_client(with_key(&root));
         reader.subscribe("lamp", 1);
         assert_eq!(reader.receive(), "lamp=on");
@@ -102,11 +133,20 @@ fn expired_and_deleted_records_free_their_disk_space() {
     for (topic, state) in [("a", "firing"), ("b", "ok"), ("b", "firing"), ("a", "ok")] {
         client.acked(&format!(r#"PRODUCE|alerts/{topic}||{{"state":"{state}"}}"#));
     }
-    request(http, "DELETE /streams/trimmed/records?before=17", Value::Null);
+    request(
+        http,
+        "DELETE /streams/trimmed/records?before=17",
+        Value::Null,
+    );
     let refusal = format!("ERR|offset_out_of_range|the start offset of partition {trimmed} is 17");
     assert_eq!(fetch(&mut client, "trimmed/a", trimmed, 16), [refusal]);
 
-    let bytes = |id| partition_files(dir.path(), id).iter().map(|(_, bytes)| bytes).sum::<u64>();
+    let bytes = |id| {
+        partition_files(dir.path(), id)
+            .iter()
+            .map(|(_, bytes)| bytes)
+            .sum::<u64>()
+    };
     wait_within(LONG_TIMEOUT, "the segments are deleted", || {
         offsets(http, "state")[0].is_empty() && bytes(quiet) < 100_000 && bytes(trimmed) < 700_000
     });
@@ -126,5 +166,8 @@ fn expired_and_deleted_records_free_their_disk_space() {
     broker.kill();
     let broker = BrokerProcess::start(dir.path());
     check(&broker);
-    assert_eq!(broker.connect().request("PRODUCE|quiet/a||x"), format!("ACK|quiet/a|20|{quiet}"));
+    assert_eq!(
+        broker.connect().request("PRODUCE|quiet/a||x"),
+        format!("ACK|quiet/a|20|{quiet}")
+    );
 }

@@ -16,7 +16,9 @@ use serde_json::{Value, json};
 use super::try_http;
 
 pub fn read_secrets(dir: &Path) -> ClusterSecrets {
-    ClusterSecrets::read(&dir.join(SECRET_FILE)).expect("readable").expect("a secret")
+    ClusterSecrets::read(&dir.join(SECRET_FILE))
+        .expect("readable")
+        .expect("a secret")
 }
 
 pub fn root_key(dir: &Path) -> String {
@@ -50,8 +52,11 @@ pub fn token_of(secrets: &ClusterSecrets, age_seconds: u64) -> String {
         ..AuthConfig::DISABLED
     };
     let key = secrets.key(ROOT, 0);
-    let attempt =
-        AuthRequest { credential: Credential::parse(&key), from: [0; 4].into(), action: "" };
+    let attempt = AuthRequest {
+        credential: Credential::parse(&key),
+        from: [0; 4].into(),
+        action: "",
+    };
     Authenticator::new(config, clock)
         .authenticate(&attempt)
         .and_then(|root| root.access_token())
@@ -63,15 +68,26 @@ pub fn invalid_tokens(secrets: &ClusterSecrets) -> [(&'static str, String); 4] {
     let (valid, public) = (token_of(secrets, 0), &secrets.jwks()["keys"][0]);
     let unsigned = |algorithm: &str| {
         let header = json!({"typ": "JWT", "alg": algorithm, "kid": public["kid"]}).to_string();
-        format!("{}.{}", URL_SAFE_NO_PAD.encode(header), valid.split('.').nth(1).expect("claims"))
+        format!(
+            "{}.{}",
+            URL_SAFE_NO_PAD.encode(header),
+            valid.split('.').nth(1).expect("claims")
+        )
     };
-    let public_key = URL_SAFE_NO_PAD.decode(public["x"].as_str().expect("a key")).expect("base64");
-    let tag =
-        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &public_key), unsigned("HS256").as_bytes());
+    let public_key = URL_SAFE_NO_PAD
+        .decode(public["x"].as_str().expect("a key"))
+        .expect("base64");
+    let tag = hmac::sign(
+        &hmac::Key::new(hmac::HMAC_SHA256, &public_key),
+        unsigned("HS256").as_bytes(),
+    );
     [
         ("expired", token_of(secrets, ACCESS_SECONDS)),
         ("of another cluster", token_of(&ClusterSecrets::random(), 0)),
         ("alg none", format!("{}.", unsigned("none"))),
-        ("HS256", format!("{}.{}", unsigned("HS256"), URL_SAFE_NO_PAD.encode(tag))),
+        (
+            "HS256",
+            format!("{}.{}", unsigned("HS256"), URL_SAFE_NO_PAD.encode(tag)),
+        ),
     ]
 }

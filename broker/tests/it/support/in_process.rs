@@ -19,7 +19,9 @@ struct SkewedClock {
 
 impl Clock for SkewedClock {
     fn wall_us(&self) -> u64 {
-        self.system.wall_us().saturating_add_signed(self.skew_us.load(Ordering::Relaxed))
+        self.system
+            .wall_us()
+            .saturating_add_signed(self.skew_us.load(Ordering::Relaxed))
     }
 
     fn monotonic_us(&self) -> u64 {
@@ -47,16 +49,35 @@ impl InProcessBroker {
         let [address, http] = [(); 2].map(|()| port_reservation::reserve(0).expect("a port"));
         let (listen, listen_http) = (address.to_string(), http.to_string());
         let dir = dir.to_str().expect("UTF-8");
-        let flags = ["--data-dir", dir, "--listen", &listen, "--listen-http", &listen_http];
-        let flags = ["broker"].into_iter().chain(flags).chain(["--segment-size", "1048576"]);
+        let flags = [
+            "--data-dir",
+            dir,
+            "--listen",
+            &listen,
+            "--listen-http",
+            &listen_http,
+        ];
+        let flags = ["broker"]
+            .into_iter()
+            .chain(flags)
+            .chain(["--segment-size", "1048576"]);
         let config = Cli::parse_from(flags).args.resolve().expect("it is right");
-        let clock =
-            Arc::new(SkewedClock { system: SystemClock::new(), skew_us: (skew_ms * 1000).into() });
+        let clock = Arc::new(SkewedClock {
+            system: SystemClock::new(),
+            skew_us: (skew_ms * 1000).into(),
+        });
         let telemetry = Telemetry::new(clock.clone());
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        let broker =
-            runtime.block_on(Broker::start(config, clock.clone(), telemetry)).expect("it starts");
-        Self { runtime, broker, clock, address, http }
+        let broker = runtime
+            .block_on(Broker::start(config, clock.clone(), telemetry))
+            .expect("it starts");
+        Self {
+            runtime,
+            broker,
+            clock,
+            address,
+            http,
+        }
     }
 
     /// Sets the broker's clock to a time in Unix milliseconds. It runs on from there.

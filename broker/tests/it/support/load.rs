@@ -71,7 +71,10 @@ impl LoadGenerator {
             let client = std::thread::spawn(move || produce(&brokers, &own_log, &ended));
             (ack_log, client)
         });
-        Self { ended, clients: clients.into() }
+        Self {
+            ended,
+            clients: clients.into(),
+        }
     }
 
     /// Waits until each client has got `additional` additional acknowledgements.
@@ -80,8 +83,11 @@ impl LoadGenerator {
             ack_log.full_speed_until.store(usize::MAX, Ordering::SeqCst);
         }
 
-        let targets: Vec<_> =
-            self.clients.iter().map(|(ack_log, _)| ack_log.count() + additional).collect();
+        let targets: Vec<_> = self
+            .clients
+            .iter()
+            .map(|(ack_log, _)| ack_log.count() + additional)
+            .collect();
         wait_until("the clients get acknowledgements", || {
             self.clients
                 .iter()
@@ -90,7 +96,9 @@ impl LoadGenerator {
         });
 
         for (ack_log, _) in &self.clients {
-            ack_log.full_speed_until.store(ack_log.count() + FULL_SPEED_RECORDS, Ordering::SeqCst);
+            ack_log
+                .full_speed_until
+                .store(ack_log.count() + FULL_SPEED_RECORDS, Ordering::SeqCst);
         }
     }
 
@@ -123,7 +131,10 @@ impl AckLog {
     /// Returns the reply that a broker must give when the record is sent again.
     pub fn expected_ack(&self, number: u64) -> String {
         let position = self.acks.lock()[&number];
-        format!("ACK|load/{}|{}|{}", self.name, position.offset, position.partition)
+        format!(
+            "ACK|load/{}|{}|{}",
+            self.name, position.offset, position.partition
+        )
     }
 
     pub fn numbers(&self) -> Vec<u64> {
@@ -132,13 +143,23 @@ impl AckLog {
 
     fn ack(&self, number: u64, line: &str, connection: u64) -> bool {
         let Some(line) = line.strip_prefix("ACK|") else {
-            assert!(line.starts_with("ERR|unavailable|"), "{}: {line}", self.name);
+            assert!(
+                line.starts_with("ERR|unavailable|"),
+                "{}: {line}",
+                self.name
+            );
             return false;
         };
-        let numbers: Vec<u64> =
-            line.split('|').skip(1).map(|field| field.parse().expect(line)).collect();
-        let position =
-            RecordPosition { partition: numbers[1] as u32, offset: numbers[0], connection };
+        let numbers: Vec<u64> = line
+            .split('|')
+            .skip(1)
+            .map(|field| field.parse().expect(line))
+            .collect();
+        let position = RecordPosition {
+            partition: numbers[1] as u32,
+            offset: numbers[0],
+            connection,
+        };
         let before = self.acks.lock().insert(number, position);
         let is_same =
             |b: RecordPosition| (b.partition, b.offset) == (position.partition, position.offset);
@@ -153,7 +174,9 @@ impl AckLog {
         let prefix = format!("load/{}|", self.name);
         let mut positions = BTreeMap::new();
         for (partition, offset, record) in stored {
-            let Some(record) = record.strip_prefix(&prefix) else { continue };
+            let Some(record) = record.strip_prefix(&prefix) else {
+                continue;
+            };
             let (_, number) = record.split_once('|').expect(record);
             let number: u64 = number.parse().expect(record);
             let before = positions.insert(number, (*partition, *offset));
@@ -162,11 +185,20 @@ impl AckLog {
         let mut last = BTreeMap::new();
         for (number, position) in self.acks.lock().iter() {
             let acked = (position.partition, position.offset);
-            assert_eq!(positions.get(number), Some(&acked), "{} {number}", self.name);
+            assert_eq!(
+                positions.get(number),
+                Some(&acked),
+                "{} {number}",
+                self.name
+            );
             let key = (number % KEYS, position.connection);
             let before = last.insert(key, position.offset);
             let is_in_order = before.is_none_or(|before| before < position.offset);
-            assert!(is_in_order, "{} {number} overtook another of its key", self.name);
+            assert!(
+                is_in_order,
+                "{} {number} overtook another of its key",
+                self.name
+            );
         }
     }
 }
@@ -197,7 +229,9 @@ fn produce_on_connection(
     let mut client = LineClient::try_connect(address)?;
     client.try_send(&format!("REGISTER_PRODUCER|{}", ack_log.name))?;
     // A broker that is stopping may close a new connection, and one that is starting may refuse it.
-    let registered = client.try_line()?.filter(|line| !line.starts_with("ERR|unavailable|"));
+    let registered = client
+        .try_line()?
+        .filter(|line| !line.starts_with("ERR|unavailable|"));
     assert_eq!(registered.ok_or(io::ErrorKind::ConnectionAborted)?, "OK");
     let (mut first_unacked, mut sent) = (*next, *next);
     while !ended.load(Ordering::SeqCst) {
@@ -208,7 +242,9 @@ fn produce_on_connection(
             *next = sent;
         }
         client.try_send(&lines.join("\n"))?;
-        let Some(line) = client.try_line()? else { return Ok(()) };
+        let Some(line) = client.try_line()? else {
+            return Ok(());
+        };
         if !ack_log.ack(first_unacked, &line, connection) {
             return Ok(());
         }

@@ -22,8 +22,12 @@ pub const TWO_PARTITIONS: &[&str] = &["--partitions", "2"];
 
 /// The flags for a broker with one partition, which keeps two segments of 1 MiB each. The segments are
 /// not compressed, so their size on the disk matches the number of bytes that were sent.
-pub const TWO_SEGMENTS: [&str; 4] =
-    ["--partitions=1", "--segment-size=1MiB", "--retention-size=2MiB", "--compression=none"];
+pub const TWO_SEGMENTS: [&str; 4] = [
+    "--partitions=1",
+    "--segment-size=1MiB",
+    "--retention-size=2MiB",
+    "--compression=none",
+];
 
 /// Starts a broker in a new data directory.
 pub fn start_broker(flags: &[&str]) -> (TempDir, BrokerProcess) {
@@ -39,7 +43,9 @@ pub fn now_ms() -> u64 {
 /// Returns the partition of a key: its DJB2 hash modulo 2. It is computed here, so that the tests do not rely on the
 /// tested code.
 pub fn partition_of(key: &str) -> u32 {
-    key.bytes().fold(5381_u32, |h, b| h.wrapping_mul(33).wrapping_add(u32::from(b))) % 2
+    key.bytes().fold(5381_u32, |h, b| {
+        h.wrapping_mul(33).wrapping_add(u32::from(b))
+    }) % 2
 }
 
 /// Stores a record with the key `k`.
@@ -67,8 +73,16 @@ pub fn delete_stream(broker: &BrokerProcess, name: &str) {
 /// Returns the start offset and the end offset of partition 0.
 pub fn log_range(client: &mut LineClient) -> std::ops::Range<u64> {
     let lines = client.listing("CLUSTER");
-    let line = lines.iter().find(|line| line.starts_with("PARTITION|")).expect("a partition");
-    let field = |nth| line.split('|').nth(nth).and_then(|it| it.parse::<u64>().ok()).expect(line);
+    let line = lines
+        .iter()
+        .find(|line| line.starts_with("PARTITION|"))
+        .expect("a partition");
+    let field = |nth| {
+        line.split('|')
+            .nth(nth)
+            .and_then(|it| it.parse::<u64>().ok())
+            .expect(line)
+    };
     field(3)..field(4)
 }
 
@@ -97,7 +111,10 @@ pub fn read_status(mut socket: &TcpStream) -> u16 {
     let mut start = [0; 12];
     socket.read_exact(&mut start).expect("a response");
     let start = String::from_utf8_lossy(&start);
-    start.strip_prefix("HTTP/1.1 ").and_then(|code| code.parse().ok()).expect(&start)
+    start
+        .strip_prefix("HTTP/1.1 ")
+        .and_then(|code| code.parse().ok())
+        .expect(&start)
 }
 
 /// Returns the content of a broker's `broker.json`.
@@ -130,6 +147,11 @@ fn find_bytes(bytes: &[u8], text: &[u8]) -> Option<usize> {
     // build on a busy host. If the test has isolated a leader, that leader would lose its leadership during the
     // search.
     const ZEROS: [u8; 4096] = [0; 4096];
-    let empty = bytes.rchunks(ZEROS.len()).take_while(|chunk| *chunk == ZEROS).count();
-    bytes[..bytes.len() - empty * ZEROS.len()].windows(text.len()).position(|window| window == text)
+    let empty = bytes
+        .rchunks(ZEROS.len())
+        .take_while(|chunk| *chunk == ZEROS)
+        .count();
+    bytes[..bytes.len() - empty * ZEROS.len()]
+        .windows(text.len())
+        .position(|window| window == text)
 }

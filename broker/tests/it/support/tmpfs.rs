@@ -8,18 +8,26 @@ pub struct Tmpfs(PathBuf);
 
 impl Tmpfs {
     pub fn mount(path: &Path, size: &str) -> Self {
-        assert!(nix::unistd::geteuid().is_root(), "run this test as root: it mounts a tmpfs");
+        assert!(
+            nix::unistd::geteuid().is_root(),
+            "run this test as root: it mounts a tmpfs"
+        );
         std::fs::create_dir_all(path).expect("a directory");
         let size = format!("size={size}");
-        let status =
-            Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(path).status();
+        let status = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
+            .arg(path)
+            .status();
         assert!(status.expect("mount is there").success());
         Self(path.to_owned())
     }
 
     pub fn resize(&self, size: &str) {
         let size = format!("remount,size={size}");
-        let status = Command::new("mount").args(["-o", &size]).arg(&self.0).status();
+        let status = Command::new("mount")
+            .args(["-o", &size])
+            .arg(&self.0)
+            .status();
         assert!(status.expect("mount is there").success());
     }
 

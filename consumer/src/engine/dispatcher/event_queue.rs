@@ -41,7 +41,11 @@ impl AlertEventQueue {
 
     pub(super) fn push(&mut self, topic: &Topic, payload: String) {
         let (sequence, topic) = (self.next_sequence, topic.to_string());
-        self.events.push_back(AlertEvent { sequence, topic, payload });
+        self.events.push_back(AlertEvent {
+            sequence,
+            topic,
+            payload,
+        });
         self.next_sequence += 1;
         let waiting = self.events.len();
         if waiting >= ALERT_EVENTS_MAX && !std::mem::replace(&mut self.is_full, true) {
@@ -59,7 +63,11 @@ impl AlertEventQueue {
     /// Passes each event to the sender task once.
     pub(super) fn dispatch(&mut self) {
         let dispatched = self.dispatched_sequence;
-        for event in self.events.iter().filter(|event| event.sequence > dispatched) {
+        for event in self
+            .events
+            .iter()
+            .filter(|event| event.sequence > dispatched)
+        {
             // If the task's queue is full, this event and all later ones wait, because their order must be kept.
             if self.publisher.try_send(event.clone()).is_err() {
                 break;
@@ -70,7 +78,11 @@ impl AlertEventQueue {
 
     /// Removes the events up to `sequence`, which the broker has acknowledged.
     pub fn on_published(&mut self, sequence: u64) {
-        while self.events.front().is_some_and(|first| first.sequence <= sequence) {
+        while self
+            .events
+            .front()
+            .is_some_and(|first| first.sequence <= sequence)
+        {
             self.events.pop_front();
         }
         self.is_full &= self.events.len() > ALERT_EVENTS_MAX / 2;
@@ -78,7 +90,9 @@ impl AlertEventQueue {
 
     /// Returns the sequence number of the first event that the broker has not stored, which may be a future one.
     pub fn first_sequence(&self) -> u64 {
-        self.events.front().map_or(self.next_sequence, |first| first.sequence)
+        self.events
+            .front()
+            .map_or(self.next_sequence, |first| first.sequence)
     }
 
     /// Returns the sequence number that the next event gets.

@@ -44,7 +44,11 @@ impl Dispatcher {
     ) -> bool {
         let source = SampleSource::from_topic(&alert.topic).name();
         let key = (destination.clone(), alert.rule.clone(), source.to_owned());
-        if self.floods.get(&key).is_none_or(|it| now_ms.abs_diff(it.last_alert_ms) >= PAUSE_MS) {
+        if self
+            .floods
+            .get(&key)
+            .is_none_or(|it| now_ms.abs_diff(it.last_alert_ms) >= PAUSE_MS)
+        {
             self.floods.retain(|_, it| {
                 now_ms < it.due_ms + PAUSE_MS || now_ms.abs_diff(it.last_alert_ms) < PAUSE_MS
             });
@@ -65,19 +69,25 @@ impl Dispatcher {
             }
         }
         let mut flood = self.floods.remove(&key).unwrap_or_default();
-        let open_id = flood
-            .notification_id
-            .filter(|id| self.mutable_notifications().any(|it| it.id == *id && it.unsent));
+        let open_id = flood.notification_id.filter(|id| {
+            self.mutable_notifications()
+                .any(|it| it.id == *id && it.unsent)
+        });
         if open_id.is_none() {
-            let next_ms = flood.notification_id.map_or(0, |_| flood.due_ms + SUMMARY_INTERVAL_MS);
+            let next_ms = flood
+                .notification_id
+                .map_or(0, |_| flood.due_ms + SUMMARY_INTERVAL_MS);
             // The first summary waits for a second even without `--group-wait`, so that it counts more than one alert.
             flood = FloodSummary {
                 due_ms: due_ms.max(next_ms).max(now_ms + 1000),
                 ..FloodSummary::default()
             };
         }
-        *if alert.kind == ChangeKind::Resolved { &mut flood.resolved } else { &mut flood.fired } +=
-            1;
+        *if alert.kind == ChangeKind::Resolved {
+            &mut flood.resolved
+        } else {
+            &mut flood.fired
+        } += 1;
         flood.last_alert_ms = now_ms;
         let summary = flood.to_alert(alert, source, now_ms);
         flood.notification_id = Some(match open_id {
@@ -104,10 +114,19 @@ impl Dispatcher {
 
 impl FloodSummary {
     fn to_alert(&self, newest: &Alert, source: &str, now_ms: u64) -> Alert {
-        let Self { fired, resolved, due_ms, .. } = self;
+        let Self {
+            fired,
+            resolved,
+            due_ms,
+            ..
+        } = self;
         let (rule, severity) = (newest.rule.clone(), newest.severity);
         Alert {
-            kind: if *fired > 0 { ChangeKind::Fired } else { ChangeKind::Resolved },
+            kind: if *fired > 0 {
+                ChangeKind::Fired
+            } else {
+                ChangeKind::Resolved
+            },
             // Each summary has a topic of its own, so that two are not coalesced.
             topic: format!("floods/{source}/{due_ms}"),
             custom_text: format!(

@@ -25,7 +25,11 @@ pub(in crate::engine) struct Suppressions {
 impl Suppressions {
     pub(super) fn new(quiet_hours: Option<QuietHours>, state: &mut ConsumerState) -> Self {
         let mutes = std::mem::take(&mut state.mutes);
-        Self { quiet_hours, mutes, acknowledged: std::mem::take(&mut state.acknowledged) }
+        Self {
+            quiet_hours,
+            mutes,
+            acknowledged: std::mem::take(&mut state.acknowledged),
+        }
     }
 
     pub(super) fn save(&self, state: &mut ConsumerState) {
@@ -48,7 +52,8 @@ impl Suppressions {
         if mute.until_ms <= now_ms {
             return None;
         }
-        self.mutes.retain(|other| (&other.rule, &other.pattern) != (&mute.rule, &mute.pattern));
+        self.mutes
+            .retain(|other| (&other.rule, &other.pattern) != (&mute.rule, &mute.pattern));
         if self.mutes.len() >= MUTES_MAX {
             warn!("there are already {MUTES_MAX} mutes: this one is ignored; remove some");
             return None;
@@ -62,8 +67,11 @@ impl Suppressions {
     /// Removes a mute. If `pattern` is a single topic, removes every mute that applies to `rule` for that topic, even a
     /// mute that also covers other topics.
     pub fn unmute(&mut self, rule: &str, pattern: &Pattern) {
-        let covers =
-            |mute: &Mute| pattern.as_literal().is_some_and(|topic| mute.covers(rule, topic));
+        let covers = |mute: &Mute| {
+            pattern
+                .as_literal()
+                .is_some_and(|topic| mute.covers(rule, topic))
+        };
         self.mutes
             .retain(|mute| (mute.rule.as_str(), &mute.pattern) != (rule, pattern) && !covers(mute));
     }
@@ -78,11 +86,13 @@ impl Suppressions {
     pub fn acknowledge(&mut self, rule: &str, topic: &Topic, by: &str) {
         self.remove_acknowledgement(rule, topic);
         let (rule, topic, by) = (rule.to_owned(), topic.clone(), by.to_owned());
-        self.acknowledged.push(AlertAcknowledgement { rule, topic, by });
+        self.acknowledged
+            .push(AlertAcknowledgement { rule, topic, by });
     }
 
     pub(super) fn remove_acknowledgement(&mut self, rule: &str, topic: &Topic) {
-        self.acknowledged.retain(|it| it.rule != rule || it.topic != *topic);
+        self.acknowledged
+            .retain(|it| it.rule != rule || it.topic != *topic);
     }
 
     /// Moves the acknowledgements of a container's alerts to its new name. Mutes are copied instead of moved, so they
@@ -94,10 +104,17 @@ impl Suppressions {
             }
         }
         let renamed = |mute: &Mute| {
-            Some(Mute { pattern: to.rename_in_pattern(&mute.pattern, from)?, ..mute.clone() })
+            Some(Mute {
+                pattern: to.rename_in_pattern(&mute.pattern, from)?,
+                ..mute.clone()
+            })
         };
         let copies: Vec<_> = self.mutes.iter().filter_map(renamed).collect();
-        self.mutes.extend(copies.into_iter().take(MUTES_MAX.saturating_sub(self.mutes.len())));
+        self.mutes.extend(
+            copies
+                .into_iter()
+                .take(MUTES_MAX.saturating_sub(self.mutes.len())),
+        );
     }
 
     pub(super) fn acknowledged_by(&self, alert: &Alert) -> Option<&str> {
@@ -109,13 +126,22 @@ impl Suppressions {
 
     /// Returns the time at which the last mute of an alert expires.
     pub(super) fn muted_until_ms(&self, alert: &Alert, now_ms: u64) -> Option<u64> {
-        let mutes = self.mutes.iter().filter(|mute| mute.covers(&alert.rule, &alert.topic));
-        mutes.map(|mute| mute.until_ms).filter(|until_ms| *until_ms > now_ms).max()
+        let mutes = self
+            .mutes
+            .iter()
+            .filter(|mute| mute.covers(&alert.rule, &alert.topic));
+        mutes
+            .map(|mute| mute.until_ms)
+            .filter(|until_ms| *until_ms > now_ms)
+            .max()
     }
 
     /// Returns the time until which a mute or the quiet hours suppress the notifications about an alert.
     pub(super) fn until_ms(&self, alert: &Alert, now_ms: u64) -> Option<u64> {
-        let quiet_ms = self.quiet_hours.as_ref().and_then(|it| it.until_ms(alert.severity, now_ms));
+        let quiet_ms = self
+            .quiet_hours
+            .as_ref()
+            .and_then(|it| it.until_ms(alert.severity, now_ms));
         quiet_ms.max(self.muted_until_ms(alert, now_ms))
     }
 

@@ -254,7 +254,9 @@ impl NotificationSender {
             let wakeups = fallback_times
                 .filter(|at_ms| *at_ms > now_ms)
                 .chain(next.map(|(_, due_ms)| due_ms));
-            let wait = wakeups.min().map(|at_ms| Duration::from_millis(at_ms - now_ms));
+            let wait = wakeups
+                .min()
+                .map(|at_ms| Duration::from_millis(at_ms - now_ms));
             let has_capacity = !is_closed && self.jobs.len() < JOBS_MAX;
             tokio::select! {
                 request = requests.recv(), if has_capacity => match request {
@@ -267,9 +269,21 @@ impl NotificationSender {
         }
     }
 
-    fn enqueue(&mut self, SendRequest { notification, maybe_sent }: SendRequest) {
-        let remaining = if maybe_sent { Some(notification) } else { self.coalesce(notification) };
-        let Some(notification) = remaining else { return };
+    fn enqueue(
+        &mut self,
+        SendRequest {
+            notification,
+            maybe_sent,
+        }: SendRequest,
+    ) {
+        let remaining = if maybe_sent {
+            Some(notification)
+        } else {
+            self.coalesce(notification)
+        };
+        let Some(notification) = remaining else {
+            return;
+        };
         let now_ms = self.clock.monotonic_ms();
         let supports_lookup = self.notifier.supports_lookup();
         let mut job = NotificationDelivery::new(
@@ -279,8 +293,10 @@ impl NotificationSender {
             now_ms,
             &self.policy,
         );
-        let blockers =
-            self.jobs.iter().filter(|other| other.is_unaccepted() && job.overlaps(other));
+        let blockers = self
+            .jobs
+            .iter()
+            .filter(|other| other.is_unaccepted() && job.overlaps(other));
         job.blocked_by = blockers.map(|other| other.notification.id).collect();
         self.jobs.push(job);
     }
@@ -294,14 +310,19 @@ impl NotificationSender {
             let updated = jobs.find_map(|(index, job)| {
                 let may_change =
                     job.is_unsent() && job.notification.destination == notification.destination;
-                let alerts = may_change.then(|| job.notification.merged_alerts(alert)).flatten()?;
+                let alerts = may_change
+                    .then(|| job.notification.merged_alerts(alert))
+                    .flatten()?;
                 Some((index, job.notification.id, alerts))
             });
             let Some((index, id, alerts)) = updated else {
                 remaining.push(alert.clone());
                 continue;
             };
-            match self.jobs[index].notification.with_alerts(alerts.clone(), &self.consumer) {
+            match self.jobs[index]
+                .notification
+                .with_alerts(alerts.clone(), &self.consumer)
+            {
                 Some(notification) => self.jobs[index].notification = notification,
                 None => drop(self.jobs.remove(index)),
             }
@@ -310,8 +331,10 @@ impl NotificationSender {
         if remaining.len() == notification.alerts().count() {
             return Some(notification);
         }
-        self.changed
-            .push(DeliveryEvent::Changed { id: notification.id, alerts: remaining.clone() });
+        self.changed.push(DeliveryEvent::Changed {
+            id: notification.id,
+            alerts: remaining.clone(),
+        });
         notification.with_alerts(remaining, &self.consumer)
     }
 
@@ -337,12 +360,16 @@ impl NotificationSender {
                 job.is_unaccepted() && job.fallback_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
             let last_error = || {
                 let mut jobs = std::iter::once(job).chain(self.blockers(job));
-                jobs.find_map(|job| job.last_error.clone()).or_else(|| self.last_error.clone())
+                jobs.find_map(|job| job.last_error.clone())
+                    .or_else(|| self.last_error.clone())
             };
             if let Some(reason) = is_overdue.then(last_error).flatten() {
                 self.jobs[index].fallback_at_ms = None;
                 events
-                    .send(DeliveryEvent::Delayed { id: self.jobs[index].notification.id, reason })
+                    .send(DeliveryEvent::Delayed {
+                        id: self.jobs[index].notification.id,
+                        reason,
+                    })
                     .await?;
             }
         }
@@ -352,10 +379,17 @@ impl NotificationSender {
     /// Returns the index of the job whose next request is due first, and when it is due.
     fn next_due(&self, now_ms: u64) -> Option<(usize, u64)> {
         let allowed_ms = self.breaker.allowed_from(now_ms);
-        let due_times =
-            self.jobs.iter().enumerate().filter(|(_, job)| self.blockers(job).next().is_none());
+        let due_times = self
+            .jobs
+            .iter()
+            .enumerate()
+            .filter(|(_, job)| self.blockers(job).next().is_none());
         let due_times = due_times.map(|(index, job)| {
-            let paused_ms = if job.stage == DeliveryStage::Send { self.paused_until_ms } else { 0 };
+            let paused_ms = if job.stage == DeliveryStage::Send {
+                self.paused_until_ms
+            } else {
+                0
+            };
             let due_ms = job.next_due_ms(allowed_ms.max(paused_ms));
             let is_critical =
                 |it: &Alert| it.severity == Severity::Critical && it.kind != ChangeKind::Resolved;
@@ -403,7 +437,9 @@ impl NotificationSender {
             (DeliveryOutcome::Pending, Some(reason))
                 if job.notification.alert.is_test() && job.is_unaccepted() =>
             {
-                DeliveryOutcome::Failed { reason: reason.clone() }
+                DeliveryOutcome::Failed {
+                    reason: reason.clone(),
+                }
             }
             (outcome, _) => outcome,
         };
@@ -423,7 +459,9 @@ impl NotificationSender {
                 Ok(())
             }
             DeliveryOutcome::Delivered { confirmed } => {
-                events.send(DeliveryEvent::Delivered { id, confirmed }).await
+                events
+                    .send(DeliveryEvent::Delivered { id, confirmed })
+                    .await
             }
             DeliveryOutcome::Failed { reason } => {
                 events.send(DeliveryEvent::Failed { id, reason }).await
@@ -439,23 +477,39 @@ impl NotificationSender {
         let notification = job.notification.clone();
         let to = notification.destination.display_name();
         let reference = notification.reference(&self.consumer);
-        let link = self.ui_url.as_deref().map(|ui_url| build_link(&notification, ui_url));
+        let link = self
+            .ui_url
+            .as_deref()
+            .map(|ui_url| build_link(&notification, ui_url));
         let (consumer, link) = (self.consumer.as_str(), link.as_deref());
-        let outgoing =
-            OutgoingMessage { notification: &notification, consumer, reference: &reference, link };
+        let outgoing = OutgoingMessage {
+            notification: &notification,
+            consumer,
+            reference: &reference,
+            link,
+        };
         let has_template = self.notifier.has_template();
         job.uses_whatsapp_template |= has_template && self.outside_window.contains(&to);
         let (policy, now_ms) = (&self.policy, || self.clock.monotonic_ms());
         let (job_outcome, failure) = match job.stage.clone() {
             DeliveryStage::Send => {
-                let result = self.notifier.send(outgoing, job.uses_whatsapp_template).await;
+                let result = self
+                    .notifier
+                    .send(outgoing, job.uses_whatsapp_template)
+                    .await;
                 let failure = result.as_ref().err().cloned();
-                (job.on_send_result(result, has_template, now_ms(), policy), failure)
+                (
+                    job.on_send_result(result, has_template, now_ms(), policy),
+                    failure,
+                )
             }
             DeliveryStage::Lookup => {
                 let result = self.notifier.lookup(outgoing).await;
                 let failure = result.as_ref().err().cloned();
-                (job.on_lookup_result(result, has_template, now_ms(), policy), failure)
+                (
+                    job.on_lookup_result(result, has_template, now_ms(), policy),
+                    failure,
+                )
             }
             DeliveryStage::Poll { sid, .. } => {
                 let result = self.notifier.poll_status(&sid).await;
@@ -463,7 +517,10 @@ impl NotificationSender {
                     Ok(status) => status.as_ref().err().cloned(),
                     Err(failure) => Some(failure.clone()),
                 };
-                (job.on_poll_result(result, has_template, now_ms(), policy), failure)
+                (
+                    job.on_poll_result(result, has_template, now_ms(), policy),
+                    failure,
+                )
             }
         };
         if job.uses_whatsapp_template {
@@ -485,7 +542,13 @@ impl NotificationSender {
         let now_ms = self.clock.monotonic_ms();
         let is_outage = matches!(
             failure,
-            Some(DeliveryError::Unknown { .. } | DeliveryError::Transient { is_outage: true, .. })
+            Some(
+                DeliveryError::Unknown { .. }
+                    | DeliveryError::Transient {
+                        is_outage: true,
+                        ..
+                    }
+            )
         );
         let is_transient = matches!(
             failure,
@@ -497,16 +560,27 @@ impl NotificationSender {
             let channel = self.notifier.channel().as_str();
             warn!(channel, to, reason = %failure, will_retry, "sending a notification failed");
         }
-        if let Some(DeliveryError::Transient { retry_after: Some(after), .. }) = failure {
+        if let Some(DeliveryError::Transient {
+            retry_after: Some(after),
+            ..
+        }) = failure
+        {
             self.paused_until_ms = now_ms + to_millis(*after);
         }
         let was_closed = self.breaker.state() == BreakerState::Closed;
-        let outcome = if is_outage { AttemptOutcome::Failure } else { AttemptOutcome::Success };
+        let outcome = if is_outage {
+            AttemptOutcome::Failure
+        } else {
+            AttemptOutcome::Success
+        };
         self.breaker.record(permit, outcome, now_ms);
         let name = self.notifier.name();
         if self.breaker.state() == BreakerState::Open {
             let seconds = (self.breaker.allowed_from(now_ms) - now_ms) as f64 / 1000.0;
-            warn!(seconds, "{name} fails repeatedly: the circuit breaker is open");
+            warn!(
+                seconds,
+                "{name} fails repeatedly: the circuit breaker is open"
+            );
         } else if !was_closed {
             info!("{name} responds again");
         }

@@ -109,13 +109,20 @@ impl NotificationDelivery {
         policy: &RetryPolicy,
     ) -> Self {
         let stage = match &notification.sid {
-            Some(sid) => DeliveryStage::Poll { sid: sid.clone(), polls: 0 },
+            Some(sid) => DeliveryStage::Poll {
+                sid: sid.clone(),
+                polls: 0,
+            },
             None if maybe_sent && supports_lookup => DeliveryStage::Lookup,
             None => DeliveryStage::Send,
         };
         let backoff = |max_delay| {
             let builder = ExponentialBuilder::new().with_min_delay(policy.backoff_initial);
-            builder.with_max_delay(max_delay).without_max_times().with_jitter().build()
+            builder
+                .with_max_delay(max_delay)
+                .without_max_times()
+                .with_jitter()
+                .build()
         };
         let fallback_at_ms = now_ms + to_millis(policy.fallback_after);
         Self {
@@ -150,7 +157,11 @@ impl NotificationDelivery {
     /// abandoned on time.
     pub fn next_due_ms(&self, allowed_ms: u64) -> u64 {
         let due_ms = self.due_ms.max(allowed_ms);
-        if self.is_unaccepted() { due_ms.min(self.deadline_ms) } else { due_ms }
+        if self.is_unaccepted() {
+            due_ms.min(self.deadline_ms)
+        } else {
+            due_ms
+        }
     }
 
     /// Returns the reason for abandoning the notification if it has reached its maximum age. The current error of the
@@ -179,7 +190,10 @@ impl NotificationDelivery {
     /// Returns whether this job's notification and `other`'s notification share an alert and go to the same recipient.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.notification.destination == other.notification.destination
-            && self.notification.alerts().any(|alert| other.notification.contains(alert))
+            && self
+                .notification
+                .alerts()
+                .any(|alert| other.notification.contains(alert))
     }
 
     pub fn on_send_result(
@@ -191,9 +205,9 @@ impl NotificationDelivery {
     ) -> DeliveryOutcome {
         self.maybe_sent |= matches!(result, Err(DeliveryError::Unknown { .. }));
         match result {
-            Ok(DeliveryReceipt { confirmed: true, .. }) => {
-                DeliveryOutcome::Delivered { confirmed: true }
-            }
+            Ok(DeliveryReceipt {
+                confirmed: true, ..
+            }) => DeliveryOutcome::Delivered { confirmed: true },
             Ok(DeliveryReceipt { sid: None, .. }) => {
                 DeliveryOutcome::Delivered { confirmed: false }
             }
@@ -225,7 +239,11 @@ impl NotificationDelivery {
                 let wait = self.backoff_in_doubt.next();
                 self.retry(reason, wait, now_ms)
             }
-            Err(DeliveryError::Transient { reason, retry_after, .. }) => {
+            Err(DeliveryError::Transient {
+                reason,
+                retry_after,
+                ..
+            }) => {
                 self.stage = DeliveryStage::Send;
                 self.retry(reason, retry_after, now_ms)
             }
@@ -247,9 +265,11 @@ impl NotificationDelivery {
                 self.due_ms = now_ms;
                 DeliveryOutcome::Pending
             }
-            Err(DeliveryError::Transient { reason, retry_after, .. }) => {
-                self.retry(reason, retry_after, now_ms)
-            }
+            Err(DeliveryError::Transient {
+                reason,
+                retry_after,
+                ..
+            }) => self.retry(reason, retry_after, now_ms),
             Err(DeliveryError::Unknown { reason }) => self.retry(reason, None, now_ms),
             Err(DeliveryError::OutsideWindow { reason } | DeliveryError::Permanent { reason }) => {
                 DeliveryOutcome::Failed {
@@ -268,9 +288,9 @@ impl NotificationDelivery {
     ) -> DeliveryOutcome {
         match result {
             Ok(Err(failure)) => self.on_send_result(Err(failure), has_template, now_ms, policy),
-            Ok(Ok(DeliveryReceipt { confirmed: true, .. })) => {
-                DeliveryOutcome::Delivered { confirmed: true }
-            }
+            Ok(Ok(DeliveryReceipt {
+                confirmed: true, ..
+            })) => DeliveryOutcome::Delivered { confirmed: true },
             // The notification has not arrived yet, or there was no response. The status is polled a limited number of
             // times.
             Ok(Ok(_)) | Err(DeliveryError::Transient { .. } | DeliveryError::Unknown { .. }) => {
@@ -329,7 +349,10 @@ mod tests {
         let notification = PendingNotification::new(1, Destination::Console, Alert::example());
         let mut job = NotificationDelivery::new(notification, false, false, 0, &policy);
         let mut sent = 0;
-        while job.expiry_reason(None, job.next_due_ms(0), &policy).is_none() {
+        while job
+            .expiry_reason(None, job.next_due_ms(0), &policy)
+            .is_none()
+        {
             sent += 1;
             job.on_send_result(Err(failure.clone()), false, job.due_ms, &policy);
         }
@@ -339,8 +362,11 @@ mod tests {
     #[test]
     fn an_outage_is_retried_each_minute_and_an_unknown_result_rarely() {
         let reason = "why".to_owned();
-        let outage =
-            DeliveryError::Transient { reason: reason.clone(), retry_after: None, is_outage: true };
+        let outage = DeliveryError::Transient {
+            reason: reason.clone(),
+            retry_after: None,
+            is_outage: true,
+        };
         let tries = count_attempts(&outage);
         assert!((33..=65).contains(&tries), "{tries}");
         let duplicates = count_attempts(&DeliveryError::Unknown { reason });

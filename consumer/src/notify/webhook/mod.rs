@@ -38,7 +38,12 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 pub struct WebhookArgs {
     /// Where to POST alerts; webhooks are off if this is not set. Separate several addresses with spaces. If an address
     /// holds a token, pass it in the environment or a file
-    #[arg(long, env = "AKLIGHT_WEBHOOK_URL", value_name = "URL…", hide_env_values = true)]
+    #[arg(
+        long,
+        env = "AKLIGHT_WEBHOOK_URL",
+        value_name = "URL…",
+        hide_env_values = true
+    )]
     pub webhook_url: Option<RedactedString>,
     /// A file that holds the addresses; takes precedence over --webhook-url
     #[arg(long, env = "AKLIGHT_WEBHOOK_URL_FILE", value_name = "FILE")]
@@ -72,22 +77,43 @@ impl WebhookArgs {
         policy: &RetryPolicy,
         clock: &SharedClock,
     ) -> Result<Vec<WebhookClient>, WebhookError> {
-        let urls = read_secret("the webhook's URL", &self.webhook_url, &self.webhook_url_file)?;
+        let urls = read_secret(
+            "the webhook's URL",
+            &self.webhook_url,
+            &self.webhook_url_file,
+        )?;
         let mut webhooks: Vec<WebhookClient> = Vec::new();
-        for entry in urls.iter().flat_map(|urls| urls.expose().split_whitespace()) {
+        for entry in urls
+            .iter()
+            .flat_map(|urls| urls.expose().split_whitespace())
+        {
             let (prefix, url) = split_service(entry);
-            let service_name =
-                prefix.map(str::to_owned).or_else(|| non_empty(&self.webhook_template));
+            let service_name = prefix
+                .map(str::to_owned)
+                .or_else(|| non_empty(&self.webhook_template));
             let url = parse_url(url).ok_or(WebhookError::Url)?;
             let service = service_name.unwrap_or_else(|| detect_service(&url).to_owned());
             let template = WebhookTemplate::load(&service, &url)?;
             let host = url.host_str().unwrap_or_default();
-            let same_host = webhooks.iter().filter(|it| it.url.host_str() == Some(host)).count();
-            let name =
-                if same_host == 0 { host.to_owned() } else { format!("{host} {}", same_host + 1) };
+            let same_host = webhooks
+                .iter()
+                .filter(|it| it.url.host_str() == Some(host))
+                .count();
+            let name = if same_host == 0 {
+                host.to_owned()
+            } else {
+                format!("{host} {}", same_host + 1)
+            };
             let http = build_client(url.as_str(), policy)?;
             let (is_matrix, clock) = (service == "matrix", clock.clone());
-            webhooks.push(WebhookClient { http, name, url, template, is_matrix, clock });
+            webhooks.push(WebhookClient {
+                http,
+                name,
+                url,
+                template,
+                is_matrix,
+                clock,
+            });
         }
         Ok(webhooks)
     }
@@ -111,22 +137,40 @@ pub(super) fn stored(
     clock: &SharedClock,
 ) -> Result<WebhookClient, FieldError> {
     let (prefix, url) = split_service(url);
-    if prefix.zip(service).is_some_and(|(prefix, service)| prefix != service) {
-        return Err(FieldError::new("service", "the URL begins with another service"));
+    if prefix
+        .zip(service)
+        .is_some_and(|(prefix, service)| prefix != service)
+    {
+        return Err(FieldError::new(
+            "service",
+            "the URL begins with another service",
+        ));
     }
     let url = parse_url(url)
         .ok_or_else(|| FieldError::new("url", "write a URL with http:// or https://"))?;
-    let (service, known) =
-        (service.or(prefix).unwrap_or_else(|| detect_service(&url)), SERVICES.map(|it| it.name));
+    let (service, known) = (
+        service.or(prefix).unwrap_or_else(|| detect_service(&url)),
+        SERVICES.map(|it| it.name),
+    );
     if !known.contains(&service) {
-        return Err(FieldError::new("service", format!("write one of {}", known.join(", "))));
+        return Err(FieldError::new(
+            "service",
+            format!("write one of {}", known.join(", ")),
+        ));
     }
     let template =
         WebhookTemplate::load(service, &url).map_err(|error| FieldError::new("url", error))?;
     let http = build_client(url.as_str(), policy)
         .map_err(|error| FieldError::new("url", with_causes(&error)))?;
     let (name, is_matrix, clock) = (name.to_owned(), service == "matrix", clock.clone());
-    Ok(WebhookClient { http, name, url, template, is_matrix, clock })
+    Ok(WebhookClient {
+        http,
+        name,
+        url,
+        template,
+        is_matrix,
+        clock,
+    })
 }
 
 #[derive(Clone)]
@@ -153,8 +197,10 @@ impl WebhookClient {
         outgoing: OutgoingMessage<'_>,
     ) -> Result<DeliveryReceipt, DeliveryError> {
         let permanent = |reason: String| DeliveryError::Permanent { reason };
-        let RenderedRequest { text, headers } =
-            self.template.render(outgoing).map_err(|error| permanent(error.to_string()))?;
+        let RenderedRequest { text, headers } = self
+            .template
+            .render(outgoing)
+            .map_err(|error| permanent(error.to_string()))?;
         let key = outgoing.reference.trim_matches(['[', ']']);
         let key = HeaderValue::from_bytes(key.as_bytes())
             .map_err(|_| permanent("the consumer's id is not valid in a header".to_owned()))?;
@@ -176,19 +222,28 @@ impl WebhookClient {
         let response = response.map_err(|error| classify_error(&error))?;
         let status = response.status();
         if status.is_success() {
-            return Ok(DeliveryReceipt { sid: None, confirmed: true });
+            return Ok(DeliveryReceipt {
+                sid: None,
+                confirmed: true,
+            });
         }
         let retry_after = parse_retry_after(response.headers(), self.clock.wall_ms());
         let reason = format!("the webhook returned {}", status.as_u16());
         Err(match status {
-            StatusCode::TOO_MANY_REQUESTS => {
-                DeliveryError::Transient { reason, retry_after, is_outage: false }
-            }
+            StatusCode::TOO_MANY_REQUESTS => DeliveryError::Transient {
+                reason,
+                retry_after,
+                is_outage: false,
+            },
             // A gateway in front of the webhook stopped waiting for the response, so the webhook may have accepted the
             // notification.
             StatusCode::GATEWAY_TIMEOUT => DeliveryError::Unknown { reason },
             status if status == StatusCode::REQUEST_TIMEOUT || status.is_server_error() => {
-                DeliveryError::Transient { reason, retry_after, is_outage: true }
+                DeliveryError::Transient {
+                    reason,
+                    retry_after,
+                    is_outage: true,
+                }
             }
             status if status.is_redirection() => DeliveryError::Permanent {
                 reason: format!(
@@ -203,7 +258,9 @@ impl WebhookClient {
     fn matrix_request(&self, reference: &str) -> RequestBuilder {
         let mut url = self.url.clone();
         let token = url.query_pairs().find(|(name, _)| name == "access_token");
-        let token = token.map(|(_, token)| token.into_owned()).unwrap_or_default();
+        let token = token
+            .map(|(_, token)| token.into_owned())
+            .unwrap_or_default();
         url.set_query(None);
         if let Ok(mut path) = url.path_segments_mut() {
             path.push(reference.trim_matches(['[', ']']));
@@ -219,11 +276,20 @@ fn classify_error(error: &reqwest::Error) -> DeliveryError {
         DeliveryError::Permanent { reason }
     } else if error.is_connect() {
         let reason = format!("the webhook cannot be reached ({})", root_cause(error));
-        DeliveryError::Transient { reason, retry_after: None, is_outage: true }
+        DeliveryError::Transient {
+            reason,
+            retry_after: None,
+            is_outage: true,
+        }
     } else if error.is_timeout() {
-        DeliveryError::Unknown { reason: "the webhook does not respond in time".to_owned() }
+        DeliveryError::Unknown {
+            reason: "the webhook does not respond in time".to_owned(),
+        }
     } else {
-        let reason = format!("the connection to the webhook broke ({})", root_cause(error));
+        let reason = format!(
+            "the connection to the webhook broke ({})",
+            root_cause(error)
+        );
         DeliveryError::Unknown { reason }
     }
 }

@@ -94,14 +94,20 @@ pub fn detect_service(url: &Url) -> &'static str {
     let services = [
         ("ntfy", is_in_domain("ntfy.sh") || host.starts_with("ntfy.")),
         ("slack", is_in_domain("slack.com")),
-        ("discord", is_in_domain("discord.com") || is_in_domain("discordapp.com")),
+        (
+            "discord",
+            is_in_domain("discord.com") || is_in_domain("discordapp.com"),
+        ),
         ("telegram", is_in_domain("telegram.org")),
         ("pushover", is_in_domain("pushover.net")),
         ("matrix", path.starts_with("/_matrix/")),
         ("gotify", host.starts_with("gotify.")),
         ("teams", teams_domains.into_iter().any(is_in_domain)),
     ];
-    services.into_iter().find(|(_, matches)| *matches).map_or("json", |(name, _)| name)
+    services
+        .into_iter()
+        .find(|(_, matches)| *matches)
+        .map_or("json", |(name, _)| name)
 }
 
 #[cfg(test)]
@@ -117,7 +123,10 @@ mod tests {
             assert!(service.required_params.iter().all(is_present), "{url}");
         }
         let teams = "https://prod-1.westeurope.logic.azure.com/workflows/x/triggers/manual";
-        assert_eq!(detect_service(&Url::parse(teams).expect("an address")), "teams");
+        assert_eq!(
+            detect_service(&Url::parse(teams).expect("an address")),
+            "teams"
+        );
         let other = Url::parse("https://notslack.com/hook").expect("an address");
         assert_eq!(detect_service(&other), "json");
     }

@@ -58,10 +58,17 @@ pub struct RenderedRequest {
 #[derive(Debug, thiserror::Error)]
 pub enum TemplateError {
     #[error("the webhook's template '{}' is neither one of {} nor a file that can be read", path.display(), service_names())]
-    File { path: PathBuf, source: std::io::Error },
+    File {
+        path: PathBuf,
+        source: std::io::Error,
+    },
     /// The URL lacks a parameter that the service needs.
     #[error("the URL of a {name} webhook needs {missing}=… in its query string: write {example}")]
-    Parameter { name: &'static str, missing: &'static str, example: &'static str },
+    Parameter {
+        name: &'static str,
+        missing: &'static str,
+        example: &'static str,
+    },
     #[error("the webhook's template is invalid: {0:#}")]
     Render(#[source] minijinja::Error),
 }
@@ -73,28 +80,54 @@ impl WebhookTemplate {
         let parameters: BTreeMap<_, _> = url.query_pairs().into_owned().collect();
         let text = match SERVICES.iter().find(|service| service.name == name) {
             Some(service) => {
-                if let Some(missing) =
-                    service.required_params.iter().find(|it| !parameters.contains_key(**it))
+                if let Some(missing) = service
+                    .required_params
+                    .iter()
+                    .find(|it| !parameters.contains_key(**it))
                 {
                     let (missing, example) = (*missing, service.example);
-                    return Err(TemplateError::Parameter { name: service.name, missing, example });
+                    return Err(TemplateError::Parameter {
+                        name: service.name,
+                        missing,
+                        example,
+                    });
                 }
                 service.template.to_owned()
             }
-            None => crate::user_files::load_template(name.as_ref())
-                .map_err(|source| TemplateError::File { path: name.into(), source })?,
+            None => crate::user_files::load_template(name.as_ref()).map_err(|source| {
+                TemplateError::File {
+                    path: name.into(),
+                    source,
+                }
+            })?,
         };
-        let template = Self { text, is_ntfy: name == "ntfy", parameters };
+        let template = Self {
+            text,
+            is_ntfy: name == "ntfy",
+            parameters,
+        };
         let notification = PendingNotification::new(1, Destination::Console, Alert::example());
         let (notification, consumer, reference) = (&notification, "consumer1", "[consumer1-1]");
-        template.render(OutgoingMessage { notification, consumer, reference, link: None })?;
+        template.render(OutgoingMessage {
+            notification,
+            consumer,
+            reference,
+            link: None,
+        })?;
         Ok(template)
     }
 
     pub fn render(&self, outgoing: OutgoingMessage<'_>) -> Result<RenderedRequest, TemplateError> {
-        let OutgoingMessage { notification, consumer, reference, link } = outgoing;
-        let alerts: Vec<Value> =
-            sorted_by_severity(notification).into_iter().map(alert_json).collect();
+        let OutgoingMessage {
+            notification,
+            consumer,
+            reference,
+            link,
+        } = outgoing;
+        let alerts: Vec<Value> = sorted_by_severity(notification)
+            .into_iter()
+            .map(alert_json)
+            .collect();
         let values = minijinja::value::Serde(json!({
             "title": format_title(notification),
             "text": format_lines(notification),
@@ -114,8 +147,14 @@ impl WebhookTemplate {
         environment.add_filter("fit", fit_lines);
         environment.add_filter("slack", |text: &str| escape_slack(text));
         environment.add_filter("discord", |text: &str| escape_discord(text));
-        let text = environment.render_str(&self.text, values).map_err(TemplateError::Render)?;
-        let headers = if self.is_ntfy { ntfy_headers(notification, link) } else { Vec::new() };
+        let text = environment
+            .render_str(&self.text, values)
+            .map_err(TemplateError::Render)?;
+        let headers = if self.is_ntfy {
+            ntfy_headers(notification, link)
+        } else {
+            Vec::new()
+        };
         Ok(RenderedRequest { text, headers })
     }
 }
@@ -205,12 +244,20 @@ mod tests {
     const LINK: &str = "https://mon.example.org/#/alerts";
 
     fn outgoing(notification: &PendingNotification) -> OutgoingMessage<'_> {
-        OutgoingMessage { notification, consumer: "c1", reference: "[c1-7 now]", link: Some(LINK) }
+        OutgoingMessage {
+            notification,
+            consumer: "c1",
+            reference: "[c1-7 now]",
+            link: Some(LINK),
+        }
     }
 
     /// Returns the built-in template of the service `name`, created for that service's example URL.
     fn built_in(name: &str) -> WebhookTemplate {
-        let service = SERVICES.iter().find(|service| service.name == name).expect(name);
+        let service = SERVICES
+            .iter()
+            .find(|service| service.name == name)
+            .expect(name);
         let url = service.example.parse().unwrap_or_else(|_| any_url());
         WebhookTemplate::load(name, &url).expect(name)
     }
@@ -220,7 +267,10 @@ mod tests {
     }
 
     fn rendered(name: &str) -> RenderedRequest {
-        let quoted = Alert { rule: "quote \" and é".to_owned(), ..alert(ChangeKind::Resolved) };
+        let quoted = Alert {
+            rule: "quote \" and é".to_owned(),
+            ..alert(ChangeKind::Resolved)
+        };
         let notification = notification_of([alert(ChangeKind::Fired), quoted]);
         built_in(name).render(outgoing(&notification)).expect(name)
     }
@@ -231,11 +281,18 @@ mod tests {
             let body = rendered(service.name);
             let json: Value = serde_json::from_str(&body.text).expect(&body.text);
             let text = json.to_string();
-            assert!(text.contains("quote") && text.contains(LINK), "{}: {json}", service.name);
+            assert!(
+                text.contains("quote") && text.contains(LINK),
+                "{}: {json}",
+                service.name
+            );
         }
         let json: Value = serde_json::from_str(&rendered("json").text).expect("JSON");
         assert_eq!(json["reference"], "c1-7 now");
-        assert_eq!((&json["state"], &json["severity"]), (&json!("firing"), &json!("critical")));
+        assert_eq!(
+            (&json["state"], &json["severity"]),
+            (&json!("firing"), &json!("critical"))
+        );
         assert_eq!(
             (&json["alerts"][0]["rule"], &json["alerts"][1]["state"]),
             (&json!("cpu-high"), &json!("ok"))
@@ -248,7 +305,10 @@ mod tests {
             |name: &str| -> Value { serde_json::from_str(&rendered(name).text).expect("JSON") };
         assert_eq!(body_of("telegram")["chat_id"], "ID");
         let pushover = body_of("pushover");
-        assert_eq!((&pushover["user"], &pushover["priority"]), (&json!("KEY"), &json!(1)));
+        assert_eq!(
+            (&pushover["user"], &pushover["priority"]),
+            (&json!("KEY"), &json!(1))
+        );
         let error = WebhookTemplate::load("telegram", &any_url()).expect_err("no chat id");
         assert!(error.to_string().contains("needs chat_id=…"), "{error}");
     }
@@ -257,7 +317,10 @@ mod tests {
     fn ntfy_gets_text_and_ascii_headers() {
         let body = rendered("ntfy");
         assert_eq!(body.text.lines().count(), 2, "{}", body.text);
-        for header in [("Priority", "urgent".to_owned()), ("Click", LINK.to_owned())] {
+        for header in [
+            ("Priority", "urgent".to_owned()),
+            ("Click", LINK.to_owned()),
+        ] {
             assert!(body.headers.contains(&header), "{header:?}");
         }
         assert!(body.headers.iter().all(|(_, value)| value.is_ascii()));
@@ -270,11 +333,22 @@ mod tests {
             ..alert(ChangeKind::Fired)
         };
         let notification = notification_of((0..30).map(one));
-        let headers = built_in("ntfy").render(outgoing(&notification)).expect("valid").headers;
-        let word = headers[0].1.strip_prefix("=?UTF-8?B?").and_then(|it| it.strip_suffix("?="));
-        let decoded = BASE64_STANDARD.decode(word.expect(&headers[0].1)).expect("base64");
+        let headers = built_in("ntfy")
+            .render(outgoing(&notification))
+            .expect("valid")
+            .headers;
+        let word = headers[0]
+            .1
+            .strip_prefix("=?UTF-8?B?")
+            .and_then(|it| it.strip_suffix("?="));
+        let decoded = BASE64_STANDARD
+            .decode(word.expect(&headers[0].1))
+            .expect("base64");
         let decoded = String::from_utf8(decoded).expect("text");
-        assert!(decoded.contains("café0 on vm, ") && decoded.contains(", … and "), "{decoded}");
+        assert!(
+            decoded.contains("café0 on vm, ") && decoded.contains(", … and "),
+            "{decoded}"
+        );
     }
 
     #[test]
@@ -287,7 +361,10 @@ mod tests {
         assert!(error.to_string().contains("is invalid"), "{error}");
         std::fs::write(&path, "{{ title }}: {{ alerts|length }}").expect("written");
         let notification = notification_of([alert(ChangeKind::Fired)]);
-        let body = read().expect("valid").render(outgoing(&notification)).expect("rendered");
+        let body = read()
+            .expect("valid")
+            .render(outgoing(&notification))
+            .expect("rendered");
         assert!(body.text.ends_with(": 1"));
         let error = WebhookTemplate::load("slakc", &any_url()).expect_err("no such service");
         assert!(error.to_string().contains("telegram"), "{error}");
@@ -301,12 +378,19 @@ mod tests {
             ..alert(ChangeKind::Fired)
         };
         let notification = notification_of((1..=alerts).map(one));
-        let outgoing = OutgoingMessage { link: None, ..outgoing(&notification) };
+        let outgoing = OutgoingMessage {
+            link: None,
+            ..outgoing(&notification)
+        };
         template.render(outgoing).expect("valid").text
     }
 
     fn custom(text: &str) -> WebhookTemplate {
-        WebhookTemplate { text: text.to_owned(), is_ntfy: false, parameters: BTreeMap::new() }
+        WebhookTemplate {
+            text: text.to_owned(),
+            is_ntfy: false,
+            parameters: BTreeMap::new(),
+        }
     }
 
     #[test]
@@ -324,20 +408,36 @@ mod tests {
             let text = body[field].as_str().expect("a text");
             let kept = text.matches(": CPU use is").count();
             assert!(text.chars().count() <= max && kept > 5, "{text}");
-            let lines = text.lines().filter(|line| line.ends_with(" 80, for 5s")).count();
+            let lines = text
+                .lines()
+                .filter(|line| line.ends_with(" 80, for 5s"))
+                .count();
             assert_eq!(lines, kept, "whole lines: {text}");
-            let omitted = text.rsplit("… and ").next().and_then(|rest| rest.strip_suffix(" more"));
+            let omitted = text
+                .rsplit("… and ")
+                .next()
+                .and_then(|rest| rest.strip_suffix(" more"));
             let omitted: usize = omitted.expect(text).parse().expect("a number");
-            assert!(omitted >= 99 - kept && omitted <= 100 - kept, "{kept} and {omitted}: {text}");
+            assert!(
+                omitted >= 99 - kept && omitted <= 100 - kept,
+                "{kept} and {omitted}: {text}"
+            );
         }
     }
 
     #[test]
     fn record_content_cannot_mention_users() {
         let mentions = "<!channel> @everyone";
-        for name in SERVICES.iter().map(|service| service.name).filter(|name| *name != "json") {
+        for name in SERVICES
+            .iter()
+            .map(|service| service.name)
+            .filter(|name| *name != "json")
+        {
             let text = render_many(&built_in(name), 2, mentions);
-            assert!(!text.contains("<!") && !text.contains("@e"), "{name}: {text}");
+            assert!(
+                !text.contains("<!") && !text.contains("@e"),
+                "{name}: {text}"
+            );
         }
         let custom = render_many(&custom("{{ title }} {{ text }}"), 2, mentions);
         assert!(!custom.contains("<!") && !custom.contains("@e"), "{custom}");
@@ -349,11 +449,20 @@ mod tests {
     #[test]
     fn an_ntfy_body_stays_within_its_size_limit() {
         let notification = notification_of(vec![alert(ChangeKind::Fired); 80]);
-        let text = built_in("ntfy").render(outgoing(&notification)).expect("valid").text;
+        let text = built_in("ntfy")
+            .render(outgoing(&notification))
+            .expect("valid")
+            .text;
         let kept = text.matches("FIRING").count();
         assert!(text.len() <= 4096 && kept > 30, "{} bytes", text.len());
-        assert!(text.ends_with(&format!("\n… and {} more", 80 - kept)), "{text}");
-        let json_body = built_in("json").render(outgoing(&notification)).expect("valid").text;
+        assert!(
+            text.ends_with(&format!("\n… and {} more", 80 - kept)),
+            "{text}"
+        );
+        let json_body = built_in("json")
+            .render(outgoing(&notification))
+            .expect("valid")
+            .text;
         assert!(!json_body.contains(" more"), "{json_body}");
     }
 }

@@ -110,7 +110,11 @@ impl TwilioClient {
     ) -> Result<Self, TwilioSettingsError> {
         // The client follows no redirects, so that the token is never sent to another server. Twilio uses none.
         let http = build_client(&settings.base_url, policy)?;
-        Ok(Self { http, settings, clock })
+        Ok(Self {
+            http,
+            settings,
+            clock,
+        })
     }
 
     pub fn settings(&self) -> &TwilioSettings {
@@ -126,7 +130,10 @@ impl TwilioClient {
         match content {
             MessageContent::Body(body) => form.push(("Body", body)),
             MessageContent::Template { sid, variables } => {
-                form.extend([("ContentSid", sid.as_str()), ("ContentVariables", variables)]);
+                form.extend([
+                    ("ContentSid", sid.as_str()),
+                    ("ContentVariables", variables),
+                ]);
             }
         }
         let request = self.http.post(self.url("Messages.json", &[])).form(&form);
@@ -134,7 +141,10 @@ impl TwilioClient {
         // Twilio has accepted the message, even if the body of the reply cannot be read.
         match read_json::<MessageJson>(response).await {
             Ok(message) => delivery_status(&message),
-            Err(_) => Ok(DeliveryReceipt { sid: None, confirmed: false }),
+            Err(_) => Ok(DeliveryReceipt {
+                sid: None,
+                confirmed: false,
+            }),
         }
     }
 
@@ -154,27 +164,40 @@ impl TwilioClient {
             ("DateSent>", day),
             ("PageSize", LOOKUP_PAGE_SIZE),
         ];
-        let response = self.execute(self.http.get(self.url("Messages.json", &query))).await?;
+        let response = self
+            .execute(self.http.get(self.url("Messages.json", &query)))
+            .await?;
         let list: ListJson = read_json(response).await.map_err(unreadable_response)?;
         let has_reference = |message: &&MessageJson| {
-            message.body.as_ref().is_some_and(|body| body.contains(reference))
+            message
+                .body
+                .as_ref()
+                .is_some_and(|body| body.contains(reference))
         };
-        Ok(list.messages.iter().find(has_reference).map(delivery_status))
+        Ok(list
+            .messages
+            .iter()
+            .find(has_reference)
+            .map(delivery_status))
     }
 
     /// Returns the newest messages that the recipients have sent, the newest first. Those of other numbers are left out.
     /// Source: <https://www.twilio.com/docs/messaging/api/message-resource#read-multiple-message-resources>.
     pub async fn inbound_messages(&self) -> Result<Vec<InboundMessage>, DeliveryError> {
         let page_size = InboundMessage::LISTED_MAX.to_string();
-        let url =
-            self.url("Messages.json", &[("To", &self.settings.from), ("PageSize", &page_size)]);
+        let url = self.url(
+            "Messages.json",
+            &[("To", &self.settings.from), ("PageSize", &page_size)],
+        );
         let list: ListJson = read_json(self.execute(self.http.get(url)).await?)
             .await
             .map_err(unreadable_response)?;
         let inbound = |message: MessageJson| {
             message.direction.filter(|it| it == "inbound")?;
             let from = message.from.filter(|it| self.settings.to.contains(it))?;
-            let sent = message.date_created.and_then(|it| jiff::fmt::rfc2822::parse(&it).ok());
+            let sent = message
+                .date_created
+                .and_then(|it| jiff::fmt::rfc2822::parse(&it).ok());
             let sent_ms = sent
                 .and_then(|it| it.timestamp().as_millisecond().try_into().ok())
                 .unwrap_or_default();
@@ -185,7 +208,12 @@ impl TwilioClient {
                 sent_ms,
             })
         };
-        Ok(list.messages.into_iter().take(InboundMessage::LISTED_MAX).filter_map(inbound).collect())
+        Ok(list
+            .messages
+            .into_iter()
+            .take(InboundMessage::LISTED_MAX)
+            .filter_map(inbound)
+            .collect())
     }
 
     /// Requests the status of a message. An error in the outer `Result` means that the request failed. An
@@ -201,7 +229,11 @@ impl TwilioClient {
     }
 
     fn url(&self, resource: &str, query: &[(&str, &str)]) -> Url {
-        let TwilioSettings { base_url, account_sid, .. } = &self.settings;
+        let TwilioSettings {
+            base_url,
+            account_sid,
+            ..
+        } = &self.settings;
         let text = format!("{base_url}/2010-04-01/Accounts/{account_sid}/{resource}");
         let mut url = Url::parse(&text)
             .unwrap_or_else(|error| unreachable!("the base was checked when it was read: {error}"));
@@ -212,16 +244,25 @@ impl TwilioClient {
     }
 
     async fn execute(&self, request: reqwest::RequestBuilder) -> Result<Response, DeliveryError> {
-        let TwilioSettings { account_sid, auth_token, .. } = &self.settings;
+        let TwilioSettings {
+            account_sid,
+            auth_token,
+            ..
+        } = &self.settings;
         let request = request.basic_auth(account_sid, Some(auth_token.expose()));
-        let response = request.send().await.map_err(|error| classify_error(&error))?;
+        let response = request
+            .send()
+            .await
+            .map_err(|error| classify_error(&error))?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
         let retry_after = parse_retry_after(response.headers(), self.clock.wall_ms());
         let ErrorJson { code, message } = read_json(response).await.unwrap_or_default();
-        let code_text = code.map(|code| format!(", code {code}")).unwrap_or_default();
+        let code_text = code
+            .map(|code| format!(", code {code}"))
+            .unwrap_or_default();
         let message = message.unwrap_or_default();
         let reason = format!("Twilio returned {}{code_text}: {message}", status.as_u16());
         Err(match status {
@@ -229,12 +270,16 @@ impl TwilioClient {
             StatusCode::REQUEST_TIMEOUT | StatusCode::GATEWAY_TIMEOUT => {
                 DeliveryError::Unknown { reason }
             }
-            status if status.is_server_error() => {
-                DeliveryError::Transient { reason, retry_after, is_outage: true }
-            }
-            StatusCode::TOO_MANY_REQUESTS => {
-                DeliveryError::Transient { reason, retry_after, is_outage: false }
-            }
+            status if status.is_server_error() => DeliveryError::Transient {
+                reason,
+                retry_after,
+                is_outage: true,
+            },
+            StatusCode::TOO_MANY_REQUESTS => DeliveryError::Transient {
+                reason,
+                retry_after,
+                is_outage: false,
+            },
             _ => classify_code(code, reason, retry_after),
         })
     }
@@ -247,9 +292,11 @@ fn classify_code(
 ) -> DeliveryError {
     match code {
         Some(code::OUTSIDE_WINDOW) => DeliveryError::OutsideWindow { reason },
-        Some(code::CHANNEL_LIMIT | code::TOO_MANY_REQUESTS) => {
-            DeliveryError::Transient { reason, retry_after, is_outage: false }
-        }
+        Some(code::CHANNEL_LIMIT | code::TOO_MANY_REQUESTS) => DeliveryError::Transient {
+            reason,
+            retry_after,
+            is_outage: false,
+        },
         _ => DeliveryError::Permanent { reason },
     }
 }
@@ -260,13 +307,18 @@ fn delivery_status(message: &MessageJson) -> Result<DeliveryReceipt, DeliveryErr
     let failed = matches!(status, "failed" | "undelivered" | "canceled");
     if failed || message.error_code.is_some() {
         let code = message.error_code;
-        let code_text =
-            code.map_or_else(|| "without a code".to_owned(), |code| format!("code {code}"));
+        let code_text = code.map_or_else(
+            || "without a code".to_owned(),
+            |code| format!("code {code}"),
+        );
         let reason = format!("Twilio accepted the message but reports '{status}', {code_text}");
         return Err(classify_code(code, reason, None));
     }
     let confirmed = matches!(status, "delivered" | "read");
-    Ok(DeliveryReceipt { sid: message.sid.clone(), confirmed })
+    Ok(DeliveryReceipt {
+        sid: message.sid.clone(),
+        confirmed,
+    })
 }
 
 fn classify_error(error: &reqwest::Error) -> DeliveryError {
@@ -276,19 +328,31 @@ fn classify_error(error: &reqwest::Error) -> DeliveryError {
     if let Some(reason) = describe_certificate_error("Twilio", &root_cause(error)) {
         DeliveryError::Permanent { reason }
     } else if error.is_builder() {
-        DeliveryError::Permanent { reason: reason("the request cannot be made") }
+        DeliveryError::Permanent {
+            reason: reason("the request cannot be made"),
+        }
     } else if error.is_connect() {
         let reason = reason("Twilio cannot be reached");
-        DeliveryError::Transient { reason, retry_after: None, is_outage: true }
+        DeliveryError::Transient {
+            reason,
+            retry_after: None,
+            is_outage: true,
+        }
     } else if error.is_timeout() {
-        DeliveryError::Unknown { reason: "Twilio does not respond in time".to_owned() }
+        DeliveryError::Unknown {
+            reason: "Twilio does not respond in time".to_owned(),
+        }
     } else {
-        DeliveryError::Unknown { reason: reason("the connection to Twilio broke") }
+        DeliveryError::Unknown {
+            reason: reason("the connection to Twilio broke"),
+        }
     }
 }
 
 fn unreadable_response(cause: String) -> DeliveryError {
-    DeliveryError::Unknown { reason: format!("Twilio's response cannot be read ({cause})") }
+    DeliveryError::Unknown {
+        reason: format!("Twilio's response cannot be read ({cause})"),
+    }
 }
 
 #[cfg(test)]
@@ -299,13 +363,30 @@ mod tests {
     fn an_accepted_message_may_still_fail() {
         let check = |status: &str, error_code: Option<u32>| {
             let (sid, status) = (Some("SM1".to_owned()), Some(status.to_owned()));
-            delivery_status(&MessageJson { sid, status, error_code, ..MessageJson::default() })
+            delivery_status(&MessageJson {
+                sid,
+                status,
+                error_code,
+                ..MessageJson::default()
+            })
         };
-        let receipt = |confirmed| DeliveryReceipt { sid: Some("SM1".to_owned()), confirmed };
+        let receipt = |confirmed| DeliveryReceipt {
+            sid: Some("SM1".to_owned()),
+            confirmed,
+        };
         assert_eq!(check("queued", None), Ok(receipt(false)));
         assert_eq!(check("read", None), Ok(receipt(true)));
-        assert!(matches!(check("failed", Some(63016)), Err(DeliveryError::OutsideWindow { .. })));
-        assert!(matches!(check("undelivered", Some(63018)), Err(DeliveryError::Transient { .. })));
-        assert!(matches!(check("failed", None), Err(DeliveryError::Permanent { .. })));
+        assert!(matches!(
+            check("failed", Some(63016)),
+            Err(DeliveryError::OutsideWindow { .. })
+        ));
+        assert!(matches!(
+            check("undelivered", Some(63018)),
+            Err(DeliveryError::Transient { .. })
+        ));
+        assert!(matches!(
+            check("failed", None),
+            Err(DeliveryError::Permanent { .. })
+        ));
     }
 }

@@ -9,26 +9,51 @@ use crate::notify::secret::{RedactedString, SecretFileError, all_or_none, non_em
 #[command(next_help_heading = "WhatsApp, by Twilio")]
 pub struct TwilioArgs {
     /// The account; WhatsApp is off if this, the token and the numbers are not set
-    #[arg(long, env = "TWILIO_ACCOUNT_SID", hide_env_values = true, value_name = "AC…")]
+    #[arg(
+        long,
+        env = "TWILIO_ACCOUNT_SID",
+        hide_env_values = true,
+        value_name = "AC…"
+    )]
     pub twilio_account_sid: Option<String>,
     /// The account's token. Pass it in the environment or a file, because other users can see the command line
-    #[arg(long, env = "TWILIO_AUTH_TOKEN", value_name = "TOKEN", hide_env_values = true)]
+    #[arg(
+        long,
+        env = "TWILIO_AUTH_TOKEN",
+        value_name = "TOKEN",
+        hide_env_values = true
+    )]
     pub twilio_auth_token: Option<RedactedString>,
     /// A file that holds the token; takes precedence over --twilio-auth-token
     #[arg(long, env = "TWILIO_AUTH_TOKEN_FILE", value_name = "FILE")]
     pub twilio_auth_token_file: Option<String>,
     /// The number to send from
-    #[arg(long, env = "TWILIO_FROM_NUMBER", hide_env_values = true, value_name = "+NUMBER")]
+    #[arg(
+        long,
+        env = "TWILIO_FROM_NUMBER",
+        hide_env_values = true,
+        value_name = "+NUMBER"
+    )]
     pub twilio_from_number: Option<String>,
     /// The numbers to send to, separated by commas
-    #[arg(long, env = "TWILIO_TO_NUMBER", hide_env_values = true, value_name = "+NUMBER,…")]
+    #[arg(
+        long,
+        env = "TWILIO_TO_NUMBER",
+        hide_env_values = true,
+        value_name = "+NUMBER,…"
+    )]
     pub twilio_to_number: Option<String>,
     /// The approved template to use outside WhatsApp's 24-hour window. Its variables: 1 FIRING or
     /// RESOLVED, 2 rule, 3 severity, 4 what happened, 5 reference
     #[arg(long, env = "TWILIO_CONTENT_SID", value_name = "HX…")]
     pub twilio_content_sid: Option<String>,
     /// The address of Twilio, if not api.twilio.com; for tests with your own server
-    #[arg(long, env = "TWILIO_BASE_URL", value_name = "URL", hide_env_values = true)]
+    #[arg(
+        long,
+        env = "TWILIO_BASE_URL",
+        value_name = "URL",
+        hide_env_values = true
+    )]
     pub twilio_base_url: Option<String>,
     /// Maximum number of messages per minute
     // The default is the limit of Twilio's sandbox: one message in three seconds. Nobody would read more messages.
@@ -65,7 +90,10 @@ pub enum TwilioSettingsError {
     #[error("WhatsApp is only partly set up: set {0} too, or none of the TWILIO_ variables")]
     Missing(String),
     #[error("{variable} holds '{masked}', which is not a phone number: write +34600000000")]
-    Number { variable: &'static str, masked: String },
+    Number {
+        variable: &'static str,
+        masked: String,
+    },
     #[error(transparent)]
     SecretFile(#[from] SecretFileError),
     /// The base URL is not an HTTP or HTTPS URL. It is not shown, because it may contain a password.
@@ -78,16 +106,24 @@ pub enum TwilioSettingsError {
 impl TwilioArgs {
     /// Returns the checked settings, or `None` if no required variable is set.
     pub fn resolve(&self) -> Result<Option<TwilioSettings>, TwilioSettingsError> {
-        let token =
-            read_secret("the Twilio token", &self.twilio_auth_token, &self.twilio_auth_token_file)?;
+        let token = read_secret(
+            "the Twilio token",
+            &self.twilio_auth_token,
+            &self.twilio_auth_token_file,
+        )?;
         let required = [
             ("TWILIO_ACCOUNT_SID", non_empty(&self.twilio_account_sid)),
-            ("TWILIO_AUTH_TOKEN", token.map(|secret| secret.expose().to_owned())),
+            (
+                "TWILIO_AUTH_TOKEN",
+                token.map(|secret| secret.expose().to_owned()),
+            ),
             ("TWILIO_FROM_NUMBER", non_empty(&self.twilio_from_number)),
             ("TWILIO_TO_NUMBER", non_empty(&self.twilio_to_number)),
         ];
         let required = all_or_none(required).map_err(TwilioSettingsError::Missing)?;
-        let Some([account_sid, token, from, to]) = required else { return Ok(None) };
+        let Some([account_sid, token, from, to]) = required else {
+            return Ok(None);
+        };
         let base_url =
             non_empty(&self.twilio_base_url).unwrap_or_else(|| BASE_URL_DEFAULT.to_owned());
         parse_url(&base_url).ok_or(TwilioSettingsError::Url)?;
@@ -112,7 +148,10 @@ fn parse_number(variable: &'static str, text: &str) -> Result<String, TwilioSett
     let number = number.strip_prefix("whatsapp:").unwrap_or(number);
     let digits = number.strip_prefix('+').unwrap_or_default();
     if !(7..=15).contains(&digits.len()) || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return Err(TwilioSettingsError::Number { variable, masked: mask_number(number) });
+        return Err(TwilioSettingsError::Number {
+            variable,
+            masked: mask_number(number),
+        });
     }
     Ok(format!("whatsapp:{number}"))
 }
@@ -129,7 +168,11 @@ pub fn mask_number(address: &str) -> String {
     let length = number.chars().count();
     let mask = |(n, c): (usize, char)| {
         let is_unmasked = n < UNMASKED_PREFIX || n + UNMASKED_SUFFIX >= length;
-        if is_unmasked && length > UNMASKED_PREFIX + UNMASKED_SUFFIX { c } else { '*' }
+        if is_unmasked && length > UNMASKED_PREFIX + UNMASKED_SUFFIX {
+            c
+        } else {
+            '*'
+        }
     };
     channel + &number.chars().enumerate().map(mask).collect::<String>()
 }
@@ -151,21 +194,38 @@ mod tests {
 
     #[test]
     fn recipients_are_parsed_and_the_token_is_redacted() {
-        let settings = args("AC1", "s3cret", "+14155238886", "+34600000001, whatsapp:+34600000002")
-            .resolve()
-            .expect("valid")
-            .expect("set");
+        let settings = args(
+            "AC1",
+            "s3cret",
+            "+14155238886",
+            "+34600000001, whatsapp:+34600000002",
+        )
+        .resolve()
+        .expect("valid")
+        .expect("set");
         assert_eq!(settings.from, "whatsapp:+14155238886");
-        assert_eq!(settings.to, ["whatsapp:+34600000001", "whatsapp:+34600000002"]);
+        assert_eq!(
+            settings.to,
+            ["whatsapp:+34600000001", "whatsapp:+34600000002"]
+        );
         assert!(!format!("{settings:?}").contains("s3cret"));
     }
 
     #[test]
     fn no_settings_disable_whatsapp_and_partial_settings_are_an_error() {
         assert!(args("", "", "", "").resolve().expect("off").is_none());
-        let error = args("AC1", "", "+14155238886", "").resolve().expect_err("a part");
-        assert!(error.to_string().contains("TWILIO_AUTH_TOKEN and TWILIO_TO_NUMBER"), "{error}");
-        let error = args("AC1", "t", "+14155238886", "600000001").resolve().expect_err("no +");
+        let error = args("AC1", "", "+14155238886", "")
+            .resolve()
+            .expect_err("a part");
+        assert!(
+            error
+                .to_string()
+                .contains("TWILIO_AUTH_TOKEN and TWILIO_TO_NUMBER"),
+            "{error}"
+        );
+        let error = args("AC1", "t", "+14155238886", "600000001")
+            .resolve()
+            .expect_err("no +");
         assert!(error.to_string().contains("TWILIO_TO_NUMBER"), "{error}");
         assert!(!error.to_string().contains("600000001"), "{error}");
     }
@@ -181,15 +241,26 @@ mod tests {
         assert_eq!(settings.auth_token.expose(), "from-file");
         std::fs::write(&path, "\n").expect("written");
         assert!(
-            args.resolve().expect_err("empty").to_string().contains("set TWILIO_AUTH_TOKEN too")
+            args.resolve()
+                .expect_err("empty")
+                .to_string()
+                .contains("set TWILIO_AUTH_TOKEN too")
         );
         args.twilio_auth_token_file = Some("/nowhere".to_owned());
-        assert!(args.resolve().expect_err("no file").to_string().contains("/nowhere"));
+        assert!(
+            args.resolve()
+                .expect_err("no file")
+                .to_string()
+                .contains("/nowhere")
+        );
     }
 
     #[test]
     fn numbers_are_masked() {
-        assert_eq!(mask_number("whatsapp:+34600000089"), "whatsapp:+34*******89");
+        assert_eq!(
+            mask_number("whatsapp:+34600000089"),
+            "whatsapp:+34*******89"
+        );
         assert_eq!(mask_number("+123"), "****");
     }
 }

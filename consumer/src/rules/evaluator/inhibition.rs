@@ -24,24 +24,32 @@ impl RuleEvaluator {
     /// Restricts the changes of inhibited alerts to the console, and marks their notifications as not sent.
     pub(super) fn inhibit(&mut self, transitions: &mut Vec<AlertTransition>) {
         let failure_resolution =
-            transitions.iter().find(|AlertTransition { rule, change, .. }| {
-                is_failure(rule)
-                    && change.kind == ChangeKind::Resolved
-                    && change.scope != NotifyScope::ConsoleOnly
-            });
+            transitions
+                .iter()
+                .find(|AlertTransition { rule, change, .. }| {
+                    is_failure(rule)
+                        && change.kind == ChangeKind::Resolved
+                        && change.scope != NotifyScope::ConsoleOnly
+                });
         if let Some(AlertTransition { topic, change, .. }) = failure_resolution.cloned() {
             self.release_resolutions(&topic, change.at_ms, transitions);
         }
-        transitions.retain_mut(|AlertTransition { rule, topic, change }| {
-            let notifies = matches!(change.kind, ChangeKind::Fired | ChangeKind::Resolved)
-                && change.scope != NotifyScope::ConsoleOnly;
-            if !notifies || !self.is_inhibited(rule, topic) {
-                return true;
-            }
-            self.mark_suppressed(&rule.name, topic);
-            std::mem::replace(&mut change.scope, NotifyScope::ConsoleOnly)
-                == NotifyScope::AllChannels
-        });
+        transitions.retain_mut(
+            |AlertTransition {
+                 rule,
+                 topic,
+                 change,
+             }| {
+                let notifies = matches!(change.kind, ChangeKind::Fired | ChangeKind::Resolved)
+                    && change.scope != NotifyScope::ConsoleOnly;
+                if !notifies || !self.is_inhibited(rule, topic) {
+                    return true;
+                }
+                self.mark_suppressed(&rule.name, topic);
+                std::mem::replace(&mut change.scope, NotifyScope::ConsoleOnly)
+                    == NotifyScope::AllChannels
+            },
+        );
     }
 
     /// Adds the inhibited resolutions of the alerts of the container whose `state` topic is given.
@@ -66,7 +74,10 @@ impl RuleEvaluator {
                     && let Some(change) = end_alert(state, "", now_ms)
                 {
                     state.firing_notified = false;
-                    let change = StateChange { reason: None, ..change };
+                    let change = StateChange {
+                        reason: None,
+                        ..change
+                    };
                     transitions.push(AlertTransition::new(rule, topic, change));
                 }
             }
@@ -80,8 +91,11 @@ impl RuleEvaluator {
         if !is_symptom(rule, topic) {
             return false;
         }
-        let mut states =
-            self.topics.get(container.topic_of("state").as_str()).into_iter().flatten();
+        let mut states = self
+            .topics
+            .get(container.topic_of("state").as_str())
+            .into_iter()
+            .flatten();
         states.any(|(failure, state)| {
             let mut channels = Channel::BY_NAME.into_iter().map(|(_, channel)| channel);
             is_failure(failure)

@@ -23,21 +23,33 @@ impl RuleEvaluator {
         evaluation: &RuleEvaluation,
         now_ms: u64,
     ) -> Result<Vec<AlertTransition>, String> {
-        let new: Vec<_> =
-            evaluation.active.keys().filter(|topic| !self.topics.contains_key(*topic)).collect();
+        let new: Vec<_> = evaluation
+            .active
+            .keys()
+            .filter(|topic| !self.topics.contains_key(*topic))
+            .collect();
         if !new.is_empty() && self.topics.len() + new.len() > TOPICS_MAX {
-            return Err(format!("the consumer has the maximum of {TOPICS_MAX} topics and alerts"));
+            return Err(format!(
+                "the consumer has the maximum of {TOPICS_MAX} topics and alerts"
+            ));
         }
         for topic in new {
             self.topics.insert(topic.clone(), self.new_states(topic));
         }
         let prefix = format!("{ALERT_TOPIC_PREFIX}{}/", evaluation.rule_id);
         let (mut transitions, mut ended) = (Vec::new(), Vec::<Topic>::new());
-        let topics = self.topics.range_mut::<str, _>((Bound::Included(&*prefix), Bound::Unbounded));
+        let topics = self
+            .topics
+            .range_mut::<str, _>((Bound::Included(&*prefix), Bound::Unbounded));
         for (topic, states) in topics.take_while(|(topic, _)| topic.as_str().starts_with(&prefix)) {
             states.retain_mut(|(rule, state)| {
-                let (after, change) =
-                    on_query_result(rule, state, evaluation, evaluation.active.get(topic), now_ms);
+                let (after, change) = on_query_result(
+                    rule,
+                    state,
+                    evaluation,
+                    evaluation.active.get(topic),
+                    now_ms,
+                );
                 *state = after;
                 transitions.extend(change.map(|it| AlertTransition::new(rule, topic, it)));
                 let is_recent = u64::from(state.missed).saturating_mul(evaluation.interval_ms)
@@ -46,7 +58,9 @@ impl RuleEvaluator {
             });
             ended.extend(states.is_empty().then(|| topic.clone()));
         }
-        ended.iter().for_each(|topic| drop(self.topics.remove(topic)));
+        ended
+            .iter()
+            .for_each(|topic| drop(self.topics.remove(topic)));
         Ok(transitions)
     }
 }

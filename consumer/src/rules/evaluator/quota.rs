@@ -46,14 +46,24 @@ impl<'a> SampleSource<'a> {
             let instance = rest.split('/').nth(1).unwrap_or_default();
             let address = instance.rsplit('@').next().unwrap_or_default();
             let host = address.split(':').next().unwrap_or_default();
-            return Self { prefix: prefix(3).unwrap_or(topic), host };
+            return Self {
+                prefix: prefix(3).unwrap_or(topic),
+                host,
+            };
         }
-        Self { prefix: prefix(2).or_else(|| prefix(1)).unwrap_or(topic), host: "" }
+        Self {
+            prefix: prefix(2).or_else(|| prefix(1)).unwrap_or(topic),
+            host: "",
+        }
     }
 
     /// Returns the name of the host, or else that of the tree of topics.
     pub(crate) fn name(self) -> &'a str {
-        if self.host.is_empty() { self.prefix_name() } else { self.host }
+        if self.host.is_empty() {
+            self.prefix_name()
+        } else {
+            self.host
+        }
     }
 
     fn prefix_name(self) -> &'a str {
@@ -80,7 +90,11 @@ impl EntryCounts {
     /// Returns the number of entries that count against a new one of a part.
     fn charged_to(&self, part: &str) -> u64 {
         let own = self.parts.get(part).copied().unwrap_or_default();
-        if own == self.largest_part { self.total } else { self.total - self.largest_part }
+        if own == self.largest_part {
+            self.total
+        } else {
+            self.total - self.largest_part
+        }
     }
 }
 
@@ -104,20 +118,34 @@ impl SourceQuota {
         existing: impl Iterator<Item = SampleSource<'a>>,
         now_ms: u64,
     ) -> bool {
-        let has_capacity =
-            |own| QuotaUsage { own, used: used as u64, limit: limit as u64 }.remaining() > 0;
+        let has_capacity = |own| {
+            QuotaUsage {
+                own,
+                used: used as u64,
+                limit: limit as u64,
+            }
+            .remaining()
+                > 0
+        };
         if has_capacity(used as u64) {
             return true;
         }
         if self.by_prefix.is_empty() && self.by_host.is_empty() {
             let mut counts = HashMap::<SampleSource<'_>, u64>::new();
             existing.for_each(|source| *counts.entry(source).or_default() += 1);
-            counts.into_iter().for_each(|(source, count)| self.add(source, count));
+            counts
+                .into_iter()
+                .for_each(|(source, count)| self.add(source, count));
         }
 
-        let of_prefix =
-            self.by_prefix.get(source.prefix).map(|counts| counts.charged_to(source.host));
-        let of_host = self.by_host.get(source.host).map(|counts| counts.charged_to(source.prefix));
+        let of_prefix = self
+            .by_prefix
+            .get(source.prefix)
+            .map(|counts| counts.charged_to(source.host));
+        let of_host = self
+            .by_host
+            .get(source.host)
+            .map(|counts| counts.charged_to(source.prefix));
         let refused = if of_prefix.is_some_and(|own| !has_capacity(own)) {
             source.prefix_name()
         } else if !has_capacity(of_host.unwrap_or_default()) {
@@ -136,10 +164,16 @@ impl SourceQuota {
 
     fn add(&mut self, SampleSource { prefix, host }: SampleSource<'_>, count: u64) {
         if !prefix.is_empty() {
-            self.by_prefix.entry(prefix.to_owned()).or_default().add(host, count);
+            self.by_prefix
+                .entry(prefix.to_owned())
+                .or_default()
+                .add(host, count);
         }
         if !host.is_empty() {
-            self.by_host.entry(host.to_owned()).or_default().add(prefix, count);
+            self.by_host
+                .entry(host.to_owned())
+                .or_default()
+                .add(prefix, count);
         }
     }
 }
@@ -147,8 +181,14 @@ impl SourceQuota {
 impl RuleEvaluator {
     /// Returns each source that was recently refused, with the number of its refusals.
     pub(super) fn refused_sources(&self) -> BTreeMap<&str, u64> {
-        let refusals = self.label_quota.refusals.iter().chain(&self.topic_quota.refusals);
-        refusals.map(|(source, (count, _))| (source.as_str(), *count)).collect()
+        let refusals = self
+            .label_quota
+            .refusals
+            .iter()
+            .chain(&self.topic_quota.refusals);
+        refusals
+            .map(|(source, (count, _))| (source.as_str(), *count))
+            .collect()
     }
 
     /// Evaluates a sample for each source that is over its quota, or was before.
@@ -156,7 +196,9 @@ impl RuleEvaluator {
         for quota in [&mut self.topic_quota, &mut self.label_quota] {
             quota.by_prefix.clear();
             quota.by_host.clear();
-            quota.refusals.retain(|_, (_, at_ms)| now_ms.saturating_sub(*at_ms) < REFUSAL_TTL_MS);
+            quota
+                .refusals
+                .retain(|_, (_, at_ms)| now_ms.saturating_sub(*at_ms) < REFUSAL_TTL_MS);
         }
         let reported = with_prefix(&self.topics, REPORT_PREFIX);
         let firing =
@@ -204,12 +246,18 @@ mod tests {
         };
         let flooded = (0..LIMIT).filter(|number| admit(flood(*number))).count();
         assert!((600..=601).contains(&flooded), "{flooded}");
-        victims.iter().filter(|topic| admit((**topic).to_owned())).count()
+        victims
+            .iter()
+            .filter(|topic| admit((**topic).to_owned()))
+            .count()
     }
 
     #[test]
     fn a_source_cannot_use_up_the_quota_of_another_by_naming_it() {
-        let victims = ["metrics/docker/db1/app/state", "metrics/series/node/db1:9100/up/0"];
+        let victims = [
+            "metrics/docker/db1/app/state",
+            "metrics/series/node/db1:9100/up/0",
+        ];
         for flood in [
             "metrics/series/shop/db1:N/up/0",
             "metrics/series/shop/hostN/up/0",

@@ -32,7 +32,9 @@ impl RuleEvaluator {
         self.containers.remove(container);
         let mut transitions = Vec::new();
         for topic in self.topics_of(container) {
-            let Some(states) = self.topics.get_mut(&topic) else { continue };
+            let Some(states) = self.topics.get_mut(&topic) else {
+                continue;
+            };
             for (rule, state) in states.iter_mut() {
                 if clear_for_ms(rule) > 0 && (state.is_firing() || state.ended_ms > 0) {
                     state.removed_ms = now_ms;
@@ -74,7 +76,11 @@ pub(super) fn end_after_grace(
             && let Some(change) = end_alert(state, REMOVED, now_ms)
         {
             transitions.push(AlertTransition::new(rule, topic, change));
-            let AlertInstanceState { removed_ms, sample_ms, .. } = *state;
+            let AlertInstanceState {
+                removed_ms,
+                sample_ms,
+                ..
+            } = *state;
             *state = AlertInstanceState {
                 removed_ms,
                 ended_ms: sample_ms,

@@ -48,8 +48,11 @@ impl RuleEvaluator {
         transitions: &mut Vec<AlertTransition>,
     ) {
         let is_stale = |state: &mut AlertInstanceState| {
-            let after_ms =
-                if state.irregular { RARE_SERIES_STALE_AFTER_MS } else { SERIES_STALE_AFTER_MS };
+            let after_ms = if state.irregular {
+                RARE_SERIES_STALE_AFTER_MS
+            } else {
+                SERIES_STALE_AFTER_MS
+            };
             state.is_absent(after_ms, now_ms, receiving_since_ms)
         };
         self.resolve_thresholds(series::PREFIX, |_| true, is_stale, now_ms, transitions);
@@ -64,16 +67,21 @@ impl RuleEvaluator {
         transitions: &mut Vec<AlertTransition>,
     ) {
         let firing = self.topics.iter().filter(|(_, states)| {
-            states.iter().any(|(rule, state)| rule.is_absence() && state.is_firing())
+            states
+                .iter()
+                .any(|(rule, state)| rule.is_absence() && state.is_firing())
         });
-        let absent_sources: BTreeSet<_> =
-            firing.map(|(topic, _)| source_prefix(topic).to_owned()).collect();
+        let absent_sources: BTreeSet<_> = firing
+            .map(|(topic, _)| source_prefix(topic).to_owned())
+            .collect();
         if absent_sources.is_empty() {
             return;
         }
         let is_absent = |topic: &Topic| {
-            let mut levels =
-                topic.as_str().match_indices('/').map(|(index, _)| &topic.as_str()[..index]);
+            let mut levels = topic
+                .as_str()
+                .match_indices('/')
+                .map(|(index, _)| &topic.as_str()[..index]);
             absent_sources.contains(topic.as_str())
                 || levels.any(|prefix| absent_sources.contains(prefix))
         };
@@ -108,7 +116,9 @@ impl RuleEvaluator {
         now_ms: u64,
         transitions: &mut Vec<AlertTransition>,
     ) {
-        let topics = self.topics.range_mut::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let topics = self
+            .topics
+            .range_mut::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let topics = topics.take_while(|(topic, _)| topic.as_str().starts_with(prefix));
         for (topic, states) in topics.filter(|(topic, _)| filter(topic)) {
             for (rule, state) in states.iter_mut().filter(|(rule, _)| !rule.is_absence()) {

@@ -14,8 +14,13 @@ use super::RuleEvaluator;
 use crate::rules::{Condition, Predicate, Rule, defaults};
 
 /// The topics to which no rule applies: the consumer's own output, and the descriptions and events of containers.
-const EXCLUDED: [&str; 5] =
-    ["alerts/#", "deliveries/#", "actions/#", "info/docker/#", "events/docker/#"];
+const EXCLUDED: [&str; 5] = [
+    "alerts/#",
+    "deliveries/#",
+    "actions/#",
+    "info/docker/#",
+    "events/docker/#",
+];
 
 /// A topic that a rule could evaluate before is reported after this many consecutive samples without the rule's field.
 /// Some devices alternate between payloads with different fields.
@@ -38,7 +43,10 @@ pub struct RuleWarning {
 
 impl RuleWarning {
     pub(crate) fn new(text: &str, is_error: bool) -> Self {
-        Self { text: shorten(text, TEXT_CHARS_MAX, |_| 1).into_owned(), is_error }
+        Self {
+            text: shorten(text, TEXT_CHARS_MAX, |_| 1).into_owned(),
+            is_error,
+        }
     }
 }
 
@@ -64,14 +72,20 @@ impl Rule {
     /// Whether a built-in rule has the same pattern.
     #[must_use]
     pub fn has_built_in_pattern(&self) -> bool {
-        BUILT_IN.iter().any(|built_in| built_in.pattern == self.pattern)
+        BUILT_IN
+            .iter()
+            .any(|built_in| built_in.pattern == self.pattern)
     }
 }
 
 impl RuleEvaluator {
     /// Returns the warnings about the rules in effect, errors first.
     pub(crate) fn warnings(&self) -> Vec<RuleWarning> {
-        let unmatched = |rule| RuleMatches { rule, count: 0, skipped: Vec::new() };
+        let unmatched = |rule| RuleMatches {
+            rule,
+            count: 0,
+            skipped: Vec::new(),
+        };
         let mut by_name: BTreeMap<_, _> = self
             .rules
             .iter()
@@ -80,7 +94,9 @@ impl RuleEvaluator {
             .collect();
         for (topic, states) in &self.topics {
             for (rule, state) in states.iter().filter(|(rule, _)| !rule.is_query()) {
-                let matches = by_name.entry(&rule.name).or_insert_with(|| unmatched(&**rule));
+                let matches = by_name
+                    .entry(&rule.name)
+                    .or_insert_with(|| unmatched(&**rule));
                 matches.count += 1;
                 if state.skipped >= if state.sample_ms == 0 { 1 } else { SKIPPED_MAX } {
                     matches.skipped.push(topic);
@@ -103,8 +119,17 @@ impl RuleEvaluator {
 impl RuleMatches<'_> {
     /// Built-in patterns and fields cause no warning. A host may have no containers, or a file system no inodes.
     fn warning(&self) -> Option<RuleWarning> {
-        let Self { rule, count, skipped } = self;
-        let Rule { name, pattern, condition, .. } = rule;
+        let Self {
+            rule,
+            count,
+            skipped,
+        } = self;
+        let Rule {
+            name,
+            pattern,
+            condition,
+            ..
+        } = rule;
         let (text, is_error) = if *count == 0 {
             if rule.has_built_in_pattern() {
                 return None;
@@ -120,7 +145,10 @@ impl RuleMatches<'_> {
             else {
                 return None;
             };
-            if BUILT_IN.iter().any(|it| it.pattern == *pattern && it.field() == rule.field()) {
+            if BUILT_IN
+                .iter()
+                .any(|it| it.pattern == *pattern && it.field() == rule.field())
+            {
                 return None;
             }
             let kind = if matches!(value_condition.fire, Predicate::Number(_)) {

@@ -19,16 +19,25 @@ fn a_label_rule_applies_only_to_its_container_while_it_exists() {
     harness.sample(WEB, 45.0);
     harness.feed(WEB, 99.0);
     assert!(
-        harness.take_requests().iter().all(|request| request.maybe_sent),
+        harness
+            .take_requests()
+            .iter()
+            .all(|request| request.maybe_sent),
         "only messages of the last run"
     );
     harness.remove_web();
     harness.engine.commit(NOW_MS);
     let file = state_file(harness.setup.dir.path());
-    let listed: Vec<_> = file.lines().filter(|line| line.starts_with("topic|")).collect();
+    let listed: Vec<_> = file
+        .lines()
+        .filter(|line| line.starts_with("topic|"))
+        .collect();
     assert_eq!(listed, ["topic|metrics/docker/p/db/memory|0|2"]);
     let requests = harness.expect_requests(1);
-    assert_eq!(requests[0].notification.alert.reason, "the container was removed");
+    assert_eq!(
+        requests[0].notification.alert.reason,
+        "the container was removed"
+    );
     // A new container reuses the name but has no label, so the rule from the rules file applies to
     // it.
     harness.payload("info/docker/p/web", &info(""));
@@ -101,7 +110,11 @@ fn severity_and_channel_labels_apply_to_general_rules() {
         .into_iter()
         .map(|SendRequest { notification, .. }| {
             let severity = notification.alert.severity.as_str();
-            (notification.alert.topic, severity, notification.destination.channel())
+            (
+                notification.alert.topic,
+                severity,
+                notification.destination.channel(),
+            )
         })
         .collect();
     let topic = |container: &str| format!("metrics/docker/p/{container}/memory");
@@ -122,7 +135,10 @@ fn severity_and_channel_labels_apply_to_general_rules() {
 #[test]
 fn an_off_label_disables_the_general_rule_and_an_invalid_one_does_not() {
     let mut harness = TestEngine::new(MEMORY_RULE);
-    harness.payload("info/docker/p/web", &info(r#","aklight.alert.memory":"off""#));
+    harness.payload(
+        "info/docker/p/web",
+        &info(r#","aklight.alert.memory":"off""#),
+    );
     harness.payload("info/docker/p/db", &info(r#","aklight.alert.memory":"90""#));
     harness.sample(WEB, 99.0);
     harness.feed("metrics/docker/p/db/memory", 99.0);
@@ -137,7 +153,11 @@ fn an_off_label_disables_the_general_rule_and_an_invalid_one_does_not() {
 
 #[test]
 fn an_oom_kill_fires_with_restarts_and_recent_usage() {
-    let rules = &rule("container-failed", "+/+/state", "field = 'failed'\nfire = '== 1'");
+    let rules = &rule(
+        "container-failed",
+        "+/+/state",
+        "field = 'failed'\nfire = '== 1'",
+    );
     let mut harness = TestEngine::new(rules);
     let die = r#"{"ts":1795229527000,"value":1,"unit":"event","event":"die","image":"x","restarts":2,
         "exit_code":137,"oom_killed":1,"failed":1,"last_cpu":[1,50,99],"last_memory":[20,60,99.6],"last_ts":1795229526000}"#;
@@ -149,18 +169,28 @@ fn an_oom_kill_fires_with_restarts_and_recent_usage() {
     harness.assert_printed(expect);
     assert_eq!(harness.take_events("alerts/")[0]["text"], expect);
     assert_eq!(
-        harness.take_requests()[0].notification.alert.context.split(';').next(),
+        harness.take_requests()[0]
+            .notification
+            .alert
+            .context
+            .split(';')
+            .next(),
         Some("2 restarts")
     );
 }
 
 #[test]
 fn an_absence_label_counts_from_the_last_sample() {
-    let general = MEMORY_RULE.replace("/memory", "/state").replace("> 95", "== 5");
+    let general = MEMORY_RULE
+        .replace("/memory", "/state")
+        .replace("> 95", "== 5");
     let mut harness = TestEngine::new(&general);
     harness.engine.set_receiving_since(Some(NOW_MS - 600_000));
     harness.sample("metrics/docker/p/web/state", 1.0);
-    harness.payload("info/docker/p/web", &info(r#","aklight.alert.absent":"5s""#));
+    harness.payload(
+        "info/docker/p/web",
+        &info(r#","aklight.alert.absent":"5s""#),
+    );
     harness.tick(NOW_MS + 500);
     assert_eq!(harness.printed(), "");
     harness.tick(NOW_MS + 5_000);
@@ -171,8 +201,9 @@ fn an_absence_label_counts_from_the_last_sample() {
 /// the details, such as the exit code, from the container's `state` sample instead.
 #[test]
 fn a_container_that_failed_earlier_fires_with_its_exit_reason() {
-    let rules =
-        MEMORY_RULE.replace("/memory", "/state").replace("> 95\"", "== 1\"\nfield = \"failed\"");
+    let rules = MEMORY_RULE
+        .replace("/memory", "/state")
+        .replace("> 95\"", "== 1\"\nfield = \"failed\"");
     let mut harness = TestEngine::new(&rules);
     let state = r#"{"ts":1795229527000,"value":0,"unit":"state","state":"exited","health":"none","exit_code":137,"oom_killed":1,"failed":1}"#;
     harness.payload("metrics/docker/p/web/state", state);
@@ -182,9 +213,14 @@ fn a_container_that_failed_earlier_fires_with_its_exit_reason() {
     harness.assert_printed(expect);
     let records = harness.take_events("alerts/");
     let mentions_oom = |record: &Value| {
-        record["text"].as_str().is_some_and(|text| text.contains("was OOM-killed"))
+        record["text"]
+            .as_str()
+            .is_some_and(|text| text.contains("was OOM-killed"))
     };
-    assert!(records.len() > 1 && records.iter().all(mentions_oom), "{records:?}");
+    assert!(
+        records.len() > 1 && records.iter().all(mentions_oom),
+        "{records:?}"
+    );
 }
 
 /// A host stops sending samples while its CPU use is 95 percent. The alert about the CPU ends when the absence alert
@@ -195,14 +231,21 @@ fn a_hosts_alerts_resolve_when_its_absence_alert_fires() {
     harness.sample(CPU, 95.0);
     harness.sample("metrics/docker/web/db/memory", 95.0);
     harness.feed("metrics/docker/other/cpu", 95.0);
-    assert_eq!(harness.deliver(NOW_MS), 6, "three alerts by WhatsApp and e-mail");
+    assert_eq!(
+        harness.deliver(NOW_MS),
+        6,
+        "three alerts by WhatsApp and e-mail"
+    );
     // Another host still sends samples, so its alert does not end.
     harness.sample_at("metrics/docker/other/cpu", NOW_MS + 29_000, 95.0);
     harness.tick(NOW_MS + 30_000);
     let stale_reason =
         "it sends no more samples, so it is not known whether this still holds, after 30s";
     let expect = [
-        ("silent", "web has sent nothing for 30 s, limit 30s".to_owned()),
+        (
+            "silent",
+            "web has sent nothing for 30 s, limit 30s".to_owned(),
+        ),
         ("hot", format!("web: {stale_reason}")),
         ("full", format!("db on web: {stale_reason}")),
     ];
@@ -213,7 +256,11 @@ fn a_hosts_alerts_resolve_when_its_absence_alert_fires() {
     // The absent host sends samples again, and its CPU use is as high as before. So the alert `hot` must fire again,
     // and the alert `silent` must end.
     harness.feed_at(CPU, NOW_MS + 40_000, 95.0);
-    let rules: Vec<_> = harness.take_emails().into_iter().map(|(rule, _)| rule).collect();
+    let rules: Vec<_> = harness
+        .take_emails()
+        .into_iter()
+        .map(|(rule, _)| rule)
+        .collect();
     assert_eq!(rules, ["hot", "silent"]);
 }
 
@@ -222,8 +269,14 @@ fn a_hosts_alerts_resolve_when_its_absence_alert_fires() {
 #[test]
 fn alerts_of_stale_containers_and_file_systems_resolve() {
     let mut harness = TestEngine::new(&rule("full", "#", "fire = '> 80'"));
-    let dependents = ["metrics/docker/web/db/memory", "metrics/docker/web/disk/fs/%2Fdata"];
-    let others = ["metrics/docker/web/memory", "metrics/docker/web/db-2/memory"];
+    let dependents = [
+        "metrics/docker/web/db/memory",
+        "metrics/docker/web/disk/fs/%2Fdata",
+    ];
+    let others = [
+        "metrics/docker/web/memory",
+        "metrics/docker/web/db-2/memory",
+    ];
     let reporting = ["metrics/docker/web/db/state", "metrics/docker/web/disk"];
     let send = |harness: &mut TestEngine, topics: [&str; 2], second: u64, value: f64| {
         for topic in topics {
@@ -267,7 +320,9 @@ fn the_alert_of_a_time_series_ends_five_minutes_after_its_last_sample() {
         let texts = harness.take_emails();
         assert_eq!(texts.len(), resolved, "after {seconds} s: {texts:?}");
         assert!(
-            texts.iter().all(|(_, text)| text.contains("it sends no more samples")),
+            texts
+                .iter()
+                .all(|(_, text)| text.contains("it sends no more samples")),
             "{texts:?}"
         );
     }
@@ -276,7 +331,11 @@ fn the_alert_of_a_time_series_ends_five_minutes_after_its_last_sample() {
 #[test]
 fn a_removed_host_has_no_alerts_until_it_reports_again() {
     let mut harness = TestEngine::new(STALENESS_RULES).connected();
-    for topic in [CPU, "metrics/docker/web/db/memory", "metrics/docker/web2/cpu"] {
+    for topic in [
+        CPU,
+        "metrics/docker/web/db/memory",
+        "metrics/docker/web2/cpu",
+    ] {
         harness.sample(topic, 95.0);
     }
     harness.engine.commit(NOW_MS);
@@ -287,7 +346,9 @@ fn a_removed_host_has_no_alerts_until_it_reports_again() {
     let notified = harness.take_emails();
     assert!(
         notified.len() == 2
-            && notified.iter().all(|(_, text)| text.contains("the host was removed")),
+            && notified
+                .iter()
+                .all(|(_, text)| text.contains("the host was removed")),
         "{notified:?}"
     );
     // A host that a user has removed from monitoring causes no alert about missing samples, not even after the consumer
@@ -299,7 +360,13 @@ fn a_removed_host_has_no_alerts_until_it_reports_again() {
             harness.engine.set_receiving_since(Some(NOW_MS));
         }
         harness.tick(NOW_MS + 60_000);
-        assert!(harness.take_emails().iter().all(|(_, text)| text.contains("web2")), "{restarted}");
+        assert!(
+            harness
+                .take_emails()
+                .iter()
+                .all(|(_, text)| text.contains("web2")),
+            "{restarted}"
+        );
     }
     harness.feed_at(CPU, NOW_MS + 70_000, 95.0);
     assert_eq!(harness.take_emails().len(), 1);
@@ -338,9 +405,10 @@ fn earlier_samples_of_a_removed_host_are_ignored() {
 fn a_sample_that_arrives_after_the_removal_of_its_container_leaves_no_alert() {
     let mut harness = TestEngine::new(MEMORY_RULE);
     harness.remove_web();
-    for (offset, at_ms, expected) in
-        [(0, NOW_MS - 1, &["firing", "ok"][..]), (1, NOW_MS + 1, &["firing"][..])]
-    {
+    for (offset, at_ms, expected) in [
+        (0, NOW_MS - 1, &["firing", "ok"][..]),
+        (1, NOW_MS + 1, &["firing"][..]),
+    ] {
         let mut sample = message(WEB, &format!(r#"{{"ts":{at_ms},"value":99}}"#));
         (sample.partition, sample.offset) = (PartitionId(4), Offset(offset));
         harness.engine.on_message(&sample, NOW_MS);
@@ -354,7 +422,10 @@ fn an_alert_ends_when_another_container_takes_its_name() {
     let mut harness = TestEngine::new(MEMORY_RULE);
     harness.feed(WEB, 99.0);
     harness.feed("metrics/docker/p/new/memory", 5.0);
-    harness.payload("info/docker/p/new", r#"{"value":0,"id":"abc","renamed":"web"}"#);
+    harness.payload(
+        "info/docker/p/new",
+        r#"{"value":0,"id":"abc","renamed":"web"}"#,
+    );
     harness.engine.commit(NOW_MS);
     assert_eq!(harness.take_statuses("alerts/"), ["firing", "ok"]);
 }

@@ -29,7 +29,9 @@ fn a_successor_detects_absence_of_topics_seen_by_its_predecessor() {
             message("info/docker/host2/db", &info("")),
             message("info/docker/host2/old", &removal),
         ],
-        last_samples: topics.map(|topic| message(topic, r#"{"value":1}"#)).to_vec(),
+        last_samples: topics
+            .map(|topic| message(topic, r#"{"value":1}"#))
+            .to_vec(),
         alerts: vec![firing_record("metrics/docker/host3/cpu")],
         ..PredecessorState::default()
     };
@@ -39,10 +41,16 @@ fn a_successor_detects_absence_of_topics_seen_by_its_predecessor() {
     assert_eq!(harness.take_statuses("alerts/"), [""; 0]);
     harness.tick(NOW_MS + 31_000);
     let recorded = harness.take_events("alerts/");
-    let absent_topics: Vec<_> = recorded.iter().map(|record| record["topic"].as_str()).collect();
+    let absent_topics: Vec<_> = recorded
+        .iter()
+        .map(|record| record["topic"].as_str())
+        .collect();
     assert_eq!(
         absent_topics,
-        [Some("metrics/docker/host2/cpu"), Some("metrics/docker/host2/web/state")]
+        [
+            Some("metrics/docker/host2/cpu"),
+            Some("metrics/docker/host2/web/state")
+        ]
     );
 }
 
@@ -71,7 +79,10 @@ fn a_successor_sends_only_suppressed_notifications() {
     );
     harness.feed_at(CPU, later_ms, 90.0);
     assert_eq!(harness.deliver(later_ms), 2, "sent after the quiet hours");
-    assert!(!notifies_after_takeover(&mut harness, &quiet, later_ms), "sent only once");
+    assert!(
+        !notifies_after_takeover(&mut harness, &quiet, later_ms),
+        "sent only once"
+    );
 
     let mut harness = TestEngine::new(RULES);
     harness.feed(CPU, 90.0);
@@ -79,7 +90,10 @@ fn a_successor_sends_only_suppressed_notifications() {
     harness.send_action("mute", "+", "#", until);
     harness.engine.commit(NOW_MS);
     assert_eq!(harness.deliver(NOW_MS), 2, "sent before the mute");
-    assert!(!notifies_after_takeover(&mut harness, RULES, later_ms), "already sent");
+    assert!(
+        !notifies_after_takeover(&mut harness, RULES, later_ms),
+        "already sent"
+    );
 }
 
 /// A consumer's host is lost, together with all notifications that were waiting on it. Another consumer with the same
@@ -104,10 +118,19 @@ fn a_successor_resends_unconfirmed_notifications() {
     let requests = second.take_requests();
     let notified: Vec<_> = requests
         .iter()
-        .map(|SendRequest { notification, maybe_sent }| {
-            let alerts = notification.alerts().map(|a| (a.topic.as_str(), a.state()));
-            (notification.destination.channel(), *maybe_sent, alerts.collect::<Vec<_>>())
-        })
+        .map(
+            |SendRequest {
+                 notification,
+                 maybe_sent,
+             }| {
+                let alerts = notification.alerts().map(|a| (a.topic.as_str(), a.state()));
+                (
+                    notification.destination.channel(),
+                    *maybe_sent,
+                    alerts.collect::<Vec<_>>(),
+                )
+            },
+        )
         .collect();
     let (resolved, firing) = ((CPU, "ok"), ("metrics/docker/db/cpu", "firing"));
     let expect = [
@@ -117,18 +140,27 @@ fn a_successor_resends_unconfirmed_notifications() {
     ];
     assert_eq!(notified, expect, "the e-mail about `db` was already sent");
     let resent = &requests[0].notification;
-    assert_eq!((resent.id, resent.reference("c1")), (whatsapp.id, whatsapp.reference("c1")));
+    assert_eq!(
+        (resent.id, resent.reference("c1")),
+        (whatsapp.id, whatsapp.reference("c1"))
+    );
     let text = describe(&resent.alert);
     assert_eq!(text, "db: CPU use is 90.0 %, limit > 80");
     // The ids of new notifications continue after those of the first consumer, so that a new notification is not
     // mistaken for one that was already sent.
     second.sample_at("metrics/docker/new/cpu", NOW_MS + 30_000, 90.0);
     second.engine.commit(NOW_MS + 35_000);
-    let used_ids: Vec<_> =
-        lost.iter().chain(&requests).map(|request| request.notification.id).collect();
+    let used_ids: Vec<_> = lost
+        .iter()
+        .chain(&requests)
+        .map(|request| request.notification.id)
+        .collect();
     let new = second.take_requests();
     assert!(
-        new.len() == 2 && new.iter().all(|request| !used_ids.contains(&request.notification.id)),
+        new.len() == 2
+            && new
+                .iter()
+                .all(|request| !used_ids.contains(&request.notification.id)),
         "{new:?}"
     );
     // A third consumer, which takes over from the second, finds that all notifications were sent.
@@ -157,8 +189,14 @@ fn a_successor_resolves_without_the_value_of_the_next_alert() {
     let mut second = TestEngine::new(&rules);
     second.take_over(&first.take_records(), NOW_MS + 30_000);
     let notified = second.take_alerts(|alert| describe(&alert));
-    assert_eq!(notified.first().map(String::as_str), Some("web: the previous alert is over"));
-    assert!(notified.iter().all(|text| !text.contains("93")), "{notified:?}");
+    assert_eq!(
+        notified.first().map(String::as_str),
+        Some("web: the previous alert is over")
+    );
+    assert!(
+        notified.iter().all(|text| !text.contains("93")),
+        "{notified:?}"
+    );
 }
 
 /// A consumer dies before it has sent its e-mails and before it has stored all its records at the broker. A second
@@ -198,7 +236,10 @@ fn a_returning_consumer_does_not_repeat_its_successors_notifications() {
     let mut returned = stopped.standby(NOW_MS);
     returned.engine.commit(NOW_MS + 60_000);
     assert_eq!(
-        (returned.take_requests().len(), returned.take_statuses("").len()),
+        (
+            returned.take_requests().len(),
+            returned.take_statuses("").len()
+        ),
         (0, 0),
         "it is the standby"
     );
@@ -227,7 +268,13 @@ fn samples_redelivered_after_a_takeover_do_not_notify_again() {
         second.sample(CPU, value);
     }
     second.engine.commit(NOW_MS);
-    assert_eq!((second.take_requests().len(), second.take_statuses("alerts/").len()), (0, 0));
+    assert_eq!(
+        (
+            second.take_requests().len(),
+            second.take_statuses("alerts/").len()
+        ),
+        (0, 0)
+    );
 }
 
 /// A notification fails permanently, and the consumer dies before the fallback channel has delivered the alert. The
@@ -263,7 +310,10 @@ fn a_successor_retries_a_delayed_notification_without_a_second_fallback() {
     let mut second = TestEngine::new(&rules);
     second.take_over(&first.take_records(), NOW_MS + 30_000);
     let requests = second.expect_requests(1);
-    assert_eq!(requests[0].notification.destination.channel(), Channel::WhatsApp);
+    assert_eq!(
+        requests[0].notification.destination.channel(),
+        Channel::WhatsApp
+    );
     second.delay(requests[0].notification.id, "429", NOW_MS + 90_000);
     second.engine.commit(NOW_MS + 90_001);
     assert_eq!(second.take_requests().len(), 0);
@@ -352,19 +402,35 @@ fn a_successor_restores_rules_and_mutes_from_the_status_and_repeats_no_notificat
     first.feed("metrics/docker/db/cpu", 90.0);
     let before = first.engine.status();
     assert_eq!((before.runtime_rules.len(), before.mutes.len()), (1, 1));
-    let status = Some(message("consumers/c1", &serde_json::to_string(&before).expect("JSON")));
-    let predecessor = PredecessorState { status, deliveries: Vec::new(), ..first.take_records() };
+    let status = Some(message(
+        "consumers/c1",
+        &serde_json::to_string(&before).expect("JSON"),
+    ));
+    let predecessor = PredecessorState {
+        status,
+        deliveries: Vec::new(),
+        ..first.take_records()
+    };
 
     let mut second = TestEngine::new(RULES);
     let removed = r#"{"action":"add_rule","rule":"removed","match":"a","fire":"> 2"}"#;
     second.payload("actions/alerts", removed);
     second.take_over(&predecessor, NOW_MS);
     let after = second.engine.status();
-    assert_eq!((&after.runtime_rules, &after.mutes), (&before.runtime_rules, &before.mutes));
+    assert_eq!(
+        (&after.runtime_rules, &after.mutes),
+        (&before.runtime_rules, &before.mutes)
+    );
     assert_eq!(
         second.take_alerts(|alert| alert.topic),
         ["metrics/docker/db/cpu"; 2],
         "only unsent ones"
     );
-    assert!(after.notifications.pending.iter().all(|id| *id >= before.notifications.next));
+    assert!(
+        after
+            .notifications
+            .pending
+            .iter()
+            .all(|id| *id >= before.notifications.next)
+    );
 }

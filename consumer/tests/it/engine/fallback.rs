@@ -11,12 +11,23 @@ fn an_undeliverable_notification_is_dead_lettered_and_falls_back() {
     harness.fail(id, "code 63016");
     harness.engine.commit(NOW_MS);
     let printed = harness.printed();
-    assert!(printed.contains("63016") && printed.contains("aklight alerts retry"), "{printed}");
+    assert!(
+        printed.contains("63016") && printed.contains("aklight alerts retry"),
+        "{printed}"
+    );
     assert!(printed.contains("whatsapp:+34*******89"), "{printed}");
     assert_eq!(printed.matches(FIRED).count(), 1, "{printed}");
-    let dead_letters = DeadLetterFile::new(harness.setup.dir.path()).take().expect("dead letters");
-    assert_eq!((dead_letters.len(), dead_letters[0].reason.as_str()), (1, "code 63016"));
-    assert!(harness.restart().take_requests().is_empty(), "a dead letter is not sent again");
+    let dead_letters = DeadLetterFile::new(harness.setup.dir.path())
+        .take()
+        .expect("dead letters");
+    assert_eq!(
+        (dead_letters.len(), dead_letters[0].reason.as_str()),
+        (1, "code 63016")
+    );
+    assert!(
+        harness.restart().take_requests().is_empty(),
+        "a dead letter is not sent again"
+    );
 }
 
 #[test]
@@ -57,7 +68,10 @@ fn a_delayed_channel_falls_back_once_and_is_retried() {
     harness.flush_fallbacks();
     let requests = harness.expect_requests(1);
     let whatsapp = requests[0].notification.id;
-    assert_eq!(requests[0].notification.destination.channel(), Channel::WhatsApp);
+    assert_eq!(
+        requests[0].notification.destination.channel(),
+        Channel::WhatsApp
+    );
     harness.confirm(whatsapp, NOW_MS);
     // After a restart, the consumer still knows that WhatsApp reported the alert in place of the delayed e-mail.
     harness.engine.commit(NOW_MS + 2);
@@ -74,8 +88,14 @@ fn a_delayed_channel_falls_back_once_and_is_retried() {
     let statuses_to = |to: &str| statuses(records.iter().filter(|record| record["to"] == to));
     // After the restart, the consumer resends all records that the broker had not confirmed. So
     // this test ignores repeated records.
-    assert_eq!(dedup(statuses_to("anna@example.org")), ["queued", "delayed", "failed"]);
-    assert_eq!(dedup(statuses_to("ben@example.org")), ["queued", "delayed", "sent"]);
+    assert_eq!(
+        dedup(statuses_to("anna@example.org")),
+        ["queued", "delayed", "failed"]
+    );
+    assert_eq!(
+        dedup(statuses_to("ben@example.org")),
+        ["queued", "delayed", "sent"]
+    );
 }
 
 fn dedup(mut statuses: Vec<String>) -> Vec<String> {
@@ -104,10 +124,15 @@ fn a_fallback_channel_also_gets_the_resolution() {
     harness.feed(CPU, 10.0);
     let requests = harness.take_requests();
     let sent = requests.iter().map(|request| &request.notification);
-    let notified: Vec<_> = sent.map(|it| (it.destination.channel(), it.alert.kind)).collect();
+    let notified: Vec<_> = sent
+        .map(|it| (it.destination.channel(), it.alert.kind))
+        .collect();
     assert_eq!(
         notified,
-        [(Channel::Email, ChangeKind::Resolved), (Channel::WhatsApp, ChangeKind::Resolved)]
+        [
+            (Channel::Email, ChangeKind::Resolved),
+            (Channel::WhatsApp, ChangeKind::Resolved)
+        ]
     );
     harness.confirm(requests[1].notification.id, NOW_MS);
     harness.delay(requests[0].notification.id, "refused", NOW_MS);
@@ -118,7 +143,11 @@ fn a_fallback_channel_also_gets_the_resolution() {
     harness.feed(CPU, 90.0);
     harness.feed(CPU, 10.0);
     let requests = harness.take_requests();
-    assert!(requests.iter().all(|it| it.notification.destination.channel() == Channel::Email));
+    assert!(
+        requests
+            .iter()
+            .all(|it| it.notification.destination.channel() == Channel::Email)
+    );
 }
 
 /// An alert ends before the e-mail about it is known to be delayed, so the fallback channel reports
@@ -210,8 +239,11 @@ fn a_fallback_notifies_no_channel_twice() {
 
 #[test]
 fn a_full_channel_queue_does_not_block_other_channels() {
-    let mut harness =
-        EngineSetup { is_persistent: false, ..EngineSetup::new(EMAIL_RULE) }.start(NOW_MS);
+    let mut harness = EngineSetup {
+        is_persistent: false,
+        ..EngineSetup::new(EMAIL_RULE)
+    }
+    .start(NOW_MS);
     // Fill the queue of the e-mail channel to its limit, with one notification for each alert. The full queue must not
     // block the notification that the fallback channel, WhatsApp, sends below.
     for n in 0..256 {
@@ -222,5 +254,10 @@ fn a_full_channel_queue_does_not_block_other_channels() {
     let id = requests[0].notification.id;
     harness.delay(id, "refused", NOW_MS);
     harness.engine.commit(NOW_MS + 1);
-    assert_eq!(harness.take_requests().len(), 1, "one message by WhatsApp: {}", harness.printed());
+    assert_eq!(
+        harness.take_requests().len(),
+        1,
+        "one message by WhatsApp: {}",
+        harness.printed()
+    );
 }

@@ -48,7 +48,14 @@ impl EngineSetup {
     pub fn new(rules: &str) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let (rules, recipients) = (rules.to_owned(), vec![anna()]);
-        Self { dir, is_persistent: true, rules, group_wait_ms: 0, recipients, next_offset: 0 }
+        Self {
+            dir,
+            is_persistent: true,
+            rules,
+            group_wait_ms: 0,
+            recipients,
+            next_offset: 0,
+        }
     }
 
     /// Changes the state file.
@@ -74,9 +81,13 @@ impl EngineSetup {
         let plain = anstream::StripStream::new(Box::new(out.clone()) as Box<dyn Write + Send>);
         let (requests_tx, requests) = mpsc::channel(256);
         let (alert_events_tx, alert_events) = mpsc::channel(1024);
-        let phone = Destination::WhatsApp { to: "whatsapp:+34600000089".to_owned() };
-        let notifiers =
-            [(Channel::WhatsApp, vec![phone]), (Channel::Email, self.recipients.clone())];
+        let phone = Destination::WhatsApp {
+            to: "whatsapp:+34600000089".to_owned(),
+        };
+        let notifiers = [
+            (Channel::WhatsApp, vec![phone]),
+            (Channel::Email, self.recipients.clone()),
+        ];
         let notifiers = notifiers.map(|(channel, destinations)| NotifierHandle {
             name: channel.as_str().to_owned(),
             channel,
@@ -94,7 +105,13 @@ impl EngineSetup {
             notifiers: notifiers.into(),
             alert_events: alert_events_tx,
         };
-        TestEngine { engine: Engine::new(parts, now_ms), setup: self, out, requests, alert_events }
+        TestEngine {
+            engine: Engine::new(parts, now_ms),
+            setup: self,
+            out,
+            requests,
+            alert_events,
+        }
     }
 }
 
@@ -114,11 +131,19 @@ impl TestEngine {
     }
 
     pub fn grouping(rules: &str, group_wait_ms: u64) -> Self {
-        EngineSetup { group_wait_ms, ..EngineSetup::new(rules) }.start(NOW_MS)
+        EngineSetup {
+            group_wait_ms,
+            ..EngineSetup::new(rules)
+        }
+        .start(NOW_MS)
     }
 
     pub fn with_two_recipients(rules: &str) -> Self {
-        EngineSetup { recipients: vec![anna(), ben()], ..EngineSetup::new(rules) }.start(NOW_MS)
+        EngineSetup {
+            recipients: vec![anna(), ben()],
+            ..EngineSetup::new(rules)
+        }
+        .start(NOW_MS)
     }
 
     pub fn connected(mut self) -> Self {
@@ -142,7 +167,13 @@ impl TestEngine {
     pub fn payload_at(&mut self, topic: &str, payload: &str, now_ms: u64) {
         let offset = Offset(self.setup.next_offset);
         self.setup.next_offset += 1;
-        self.engine.on_message(&Message { offset, ..message(topic, payload) }, now_ms);
+        self.engine.on_message(
+            &Message {
+                offset,
+                ..message(topic, payload)
+            },
+            now_ms,
+        );
     }
 
     pub fn sample(&mut self, topic: &str, value: f64) {
@@ -173,7 +204,10 @@ impl TestEngine {
 
     /// Announces that the container `web` was removed.
     pub fn remove_web(&mut self) {
-        self.payload("info/docker/p/web", &format!(r#"{{"ts":{NOW_MS},"value":0}}"#));
+        self.payload(
+            "info/docker/p/web",
+            &format!(r#"{{"ts":{NOW_MS},"value":0}}"#),
+        );
     }
 
     /// Advances the clock to `now_ms`, and commits.
@@ -209,7 +243,11 @@ impl TestEngine {
 
     #[track_caller]
     pub fn assert_printed(&self, text: &str) {
-        assert!(self.printed().contains(text), "{text} in:\n{}", self.printed());
+        assert!(
+            self.printed().contains(text),
+            "{text} in:\n{}",
+            self.printed()
+        );
     }
 
     pub fn take_requests(&mut self) -> Vec<SendRequest> {
@@ -229,12 +267,18 @@ impl TestEngine {
     }
 
     pub fn take_ids(&mut self) -> Vec<u64> {
-        self.take_requests().iter().map(|request| request.notification.id).collect()
+        self.take_requests()
+            .iter()
+            .map(|request| request.notification.id)
+            .collect()
     }
 
     /// Returns a property of the first alert of each notification that was sent since the last call.
     pub fn take_alerts<T>(&mut self, property: impl Fn(Alert) -> T) -> Vec<T> {
-        self.take_requests().into_iter().map(|it| property(it.notification.alert)).collect()
+        self.take_requests()
+            .into_iter()
+            .map(|it| property(it.notification.alert))
+            .collect()
     }
 
     pub fn take_emails(&mut self) -> Vec<(String, String)> {
@@ -245,7 +289,10 @@ impl TestEngine {
         let requests = self.take_requests();
         let sent = requests.iter().map(|request| &request.notification);
         let whatsapp = sent.filter(|it| it.destination.channel() == Channel::WhatsApp);
-        whatsapp.flat_map(|it| it.alerts()).map(|alert| alert.kind).collect()
+        whatsapp
+            .flat_map(|it| it.alerts())
+            .map(|alert| alert.kind)
+            .collect()
     }
 
     /// Reports all notifications that were sent since the last call as delivered. Returns their number.
@@ -258,27 +305,51 @@ impl TestEngine {
 
     /// Reports that a notification has arrived.
     pub fn confirm(&mut self, id: u64, now_ms: u64) {
-        self.engine.on_delivery_event(DeliveryEvent::Delivered { id, confirmed: true }, now_ms);
+        self.engine.on_delivery_event(
+            DeliveryEvent::Delivered {
+                id,
+                confirmed: true,
+            },
+            now_ms,
+        );
     }
 
     /// Reports that the delivery service has accepted a notification, and that nothing more will be known.
     pub fn accept(&mut self, id: u64, now_ms: u64) {
-        self.engine.on_delivery_event(DeliveryEvent::Delivered { id, confirmed: false }, now_ms);
+        self.engine.on_delivery_event(
+            DeliveryEvent::Delivered {
+                id,
+                confirmed: false,
+            },
+            now_ms,
+        );
     }
 
     pub fn delay(&mut self, id: u64, reason: &str, now_ms: u64) {
-        self.engine
-            .on_delivery_event(DeliveryEvent::Delayed { id, reason: reason.to_owned() }, now_ms);
+        self.engine.on_delivery_event(
+            DeliveryEvent::Delayed {
+                id,
+                reason: reason.to_owned(),
+            },
+            now_ms,
+        );
     }
 
     pub fn fail(&mut self, id: u64, reason: &str) {
-        self.engine
-            .on_delivery_event(DeliveryEvent::Failed { id, reason: reason.to_owned() }, NOW_MS);
+        self.engine.on_delivery_event(
+            DeliveryEvent::Failed {
+                id,
+                reason: reason.to_owned(),
+            },
+            NOW_MS,
+        );
     }
 
     /// Returns the sequence numbers of the alert events that were sent to the broker since the last call.
     pub fn take_sequences(&mut self) -> Vec<u64> {
-        std::iter::from_fn(|| self.alert_events.try_recv().ok()).map(|a| a.sequence).collect()
+        std::iter::from_fn(|| self.alert_events.try_recv().ok())
+            .map(|a| a.sequence)
+            .collect()
     }
 
     pub fn take_statuses(&mut self, prefix: &str) -> Vec<String> {
@@ -294,7 +365,9 @@ impl TestEngine {
             if alert_event.topic.starts_with("deliveries/") {
                 predecessor.deliveries.push(message);
             } else {
-                predecessor.alerts.retain(|existing| existing.topic != message.topic);
+                predecessor
+                    .alerts
+                    .retain(|existing| existing.topic != message.topic);
                 predecessor.alerts.push(message);
             }
         }
@@ -311,24 +384,34 @@ impl TestEngine {
 }
 
 pub fn anna() -> Destination {
-    Destination::Email { to: "anna@example.org".to_owned() }
+    Destination::Email {
+        to: "anna@example.org".to_owned(),
+    }
 }
 
 pub fn ben() -> Destination {
-    Destination::Email { to: "ben@example.org".to_owned() }
+    Destination::Email {
+        to: "ben@example.org".to_owned(),
+    }
 }
 
 /// Returns the rule and the text of each alert that was sent to Anna.
 pub fn emailed_texts(requests: &[SendRequest]) -> Vec<(String, String)> {
-    let emails = requests.iter().filter(|request| request.notification.destination == anna());
+    let emails = requests
+        .iter()
+        .filter(|request| request.notification.destination == anna());
     let alerts = emails.flat_map(|request| request.notification.alerts());
-    alerts.map(|alert| (alert.rule.clone(), describe(alert))).collect()
+    alerts
+        .map(|alert| (alert.rule.clone(), describe(alert)))
+        .collect()
 }
 
 /// Returns one word for each record: the state of an alert, or the delivery status of a notification.
 pub fn statuses<'a>(records: impl Iterator<Item = &'a Value>) -> Vec<String> {
     let statuses = records.map(|record| record.get("status").unwrap_or(&record["state"]));
-    statuses.map(|status| status.as_str().expect("text").to_owned()).collect()
+    statuses
+        .map(|status| status.as_str().expect("text").to_owned())
+        .collect()
 }
 
 pub fn parse_rules(rules: &str) -> RuleSet {

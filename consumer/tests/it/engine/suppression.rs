@@ -18,13 +18,22 @@ fn an_acknowledged_alert_sends_no_reminders() {
     // and the next alert causes reminders again.
     let mut harness = harness.restart().connected();
     harness.tick(NOW_MS + 80_000);
-    assert!(harness.take_requests().iter().all(|request| request.maybe_sent), "no reminder");
+    assert!(
+        harness
+            .take_requests()
+            .iter()
+            .all(|request| request.maybe_sent),
+        "no reminder"
+    );
     for value in [10.0, 90.0] {
         harness.sample(CPU, value);
         harness.engine.commit(NOW_MS + 80_000);
     }
     harness.tick(NOW_MS + 120_000);
-    harness.assert_sent(6, "a resolution, an alert and a reminder, each by two channels");
+    harness.assert_sent(
+        6,
+        "a resolution, an alert and a reminder, each by two channels",
+    );
 }
 
 #[test]
@@ -38,7 +47,11 @@ fn a_muted_alert_notifies_after_the_mute_if_still_firing() {
     harness.sample(CPU, 90.0);
     harness.feed("metrics/docker/other/cpu", 90.0);
     assert!(harness.take_requests().is_empty());
-    assert_eq!(harness.printed().lines().count(), 2, "the console shows muted alerts too");
+    assert_eq!(
+        harness.printed().lines().count(),
+        2,
+        "the console shows muted alerts too"
+    );
     assert_eq!(harness.take_events("alerts/")[0]["muted_until"], until);
     harness.sample("metrics/docker/other/cpu", 10.0);
     let mut harness = harness.restart();
@@ -81,7 +94,12 @@ fn an_unmute_releases_a_deferred_resolution_and_reminder() {
         harness.tick(NOW_MS + second * 1000);
     }
     harness.assert_sent(0, "muted");
-    assert_eq!(harness.printed().matches("for 30s now").count(), 1, "{}", harness.printed());
+    assert_eq!(
+        harness.printed().matches("for 30s now").count(),
+        1,
+        "{}",
+        harness.printed()
+    );
     // The notifications that wait for the end of the mute survive a restart.
     let now_ms = NOW_MS + 33_000;
     let mut harness = harness.stop().start(now_ms);
@@ -121,7 +139,11 @@ fn quiet_hours_defer_and_group_all_but_exempt_severities() {
     let rules = &[
         "[quiet]\nfrom = '02:00'\nto = '02:53'\nzone = 'UTC'\nexcept = ['critical']\n".to_owned(),
         rule("bad", "+/cpu", "fire = '> 80'\nnotify = ['whatsapp']"),
-        rule("worst", "+/memory", "fire = '> 80'\nseverity = 'critical'\nnotify = ['whatsapp']"),
+        rule(
+            "worst",
+            "+/memory",
+            "fire = '> 80'\nseverity = 'critical'\nnotify = ['whatsapp']",
+        ),
     ]
     .concat();
     let mut harness = TestEngine::grouping(rules, 5_000);
@@ -130,13 +152,19 @@ fn quiet_hours_defer_and_group_all_but_exempt_severities() {
     harness.feed("metrics/docker/a/memory", 90.0);
     harness.engine.commit(NOW_MS + 5_000);
     let requests = harness.take_requests();
-    assert_eq!((requests.len(), requests[0].notification.alert.rule.as_str()), (1, "worst"));
+    assert_eq!(
+        (requests.len(), requests[0].notification.alert.rule.as_str()),
+        (1, "worst")
+    );
     let morning = NOW_MS + 60_000;
     harness.sample_at("metrics/docker/a/cpu", morning, 91.0);
     harness.feed_at("metrics/docker/b/cpu", morning, 91.0);
     harness.engine.commit(morning + 5_000);
     let requests = harness.take_requests();
-    assert_eq!((requests.len(), requests[0].notification.alerts().count()), (1, 2));
+    assert_eq!(
+        (requests.len(), requests[0].notification.alerts().count()),
+        (1, 2)
+    );
 }
 
 /// A test notification is sent at once, even in quiet hours or while everything is muted, because the user who
@@ -150,7 +178,9 @@ fn a_test_notification_uses_every_channel_at_once_despite_mutes() {
     harness.engine.commit(NOW_MS);
     let requests = harness.take_requests();
     assert_eq!(requests.len(), 2, "by WhatsApp and e-mail");
-    let mut texts = requests.iter().map(|request| &request.notification.alert.custom_text);
+    let mut texts = requests
+        .iter()
+        .map(|request| &request.notification.alert.custom_text);
     assert!(texts.all(|text| text.contains("requested by anna")));
     harness.assert_printed("requested by anna");
     assert_eq!(harness.take_events("deliveries/").len(), 2);

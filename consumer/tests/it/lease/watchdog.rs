@@ -43,8 +43,10 @@ struct WatchdogFixture {
 
 impl WatchdogFixture {
     async fn new() -> Self {
-        let (server, received) =
-            (MockServer::start().await, Arc::<Mutex<ReceivedRequests>>::default());
+        let (server, received) = (
+            MockServer::start().await,
+            Arc::<Mutex<ReceivedRequests>>::default(),
+        );
         let shared = Arc::clone(&received);
         let respond = move |request: &Request| {
             let mut received = shared.lock().unwrap();
@@ -55,10 +57,20 @@ impl WatchdogFixture {
             }
             ResponseTemplate::new(200)
         };
-        Mock::given(wiremock::matchers::any()).respond_with(respond).mount(&server).await;
+        Mock::given(wiremock::matchers::any())
+            .respond_with(respond)
+            .mount(&server)
+            .await;
         // On a busy disk, one fsync of the state file can take as long as the watchdog's timeout.
-        let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        let fixture = Self { broker: FakeBroker::start_ordered(), server, received, directory };
+        let directory = tempfile::tempdir_in("/dev/shm")
+            .or_else(|_| tempfile::tempdir())
+            .unwrap();
+        let fixture = Self {
+            broker: FakeBroker::start_ordered(),
+            server,
+            received,
+            directory,
+        };
         std::fs::write(fixture.path("rules.toml"), RULES).unwrap();
         fixture
     }
@@ -77,7 +89,12 @@ impl WatchdogFixture {
             ("AKLIGHT_RULES", rules.to_str().unwrap()),
             ("AKLIGHT_GROUP_WAIT", "0s"),
         ];
-        ConsumerProcess::start(&self.broker, &self.path(offsets), &[], &[&common_env, env].concat())
+        ConsumerProcess::start(
+            &self.broker,
+            &self.path(offsets),
+            &[],
+            &[&common_env, env].concat(),
+        )
     }
 
     fn start(&self) -> ConsumerProcess {
@@ -100,14 +117,27 @@ impl WatchdogFixture {
     }
 
     async fn until_firing(&self, cause: &str) {
-        until(&format!("a notification: {cause}"), || !self.notifications().is_empty()).await;
+        until(&format!("a notification: {cause}"), || {
+            !self.notifications().is_empty()
+        })
+        .await;
         let text = self.notifications()[0]["text"].to_string();
-        assert!(text.contains("FIRING") && text.contains(cause), "{cause}: {text}");
+        assert!(
+            text.contains("FIRING") && text.contains(cause),
+            "{cause}: {text}"
+        );
     }
 
     async fn until_resolved(&self, what: &str) {
-        until(&format!("the recovery: {what}"), || self.notifications().len() > 1).await;
-        let states: Vec<_> = self.notifications().iter().map(|it| it["state"].clone()).collect();
+        until(&format!("the recovery: {what}"), || {
+            self.notifications().len() > 1
+        })
+        .await;
+        let states: Vec<_> = self
+            .notifications()
+            .iter()
+            .map(|it| it["state"].clone())
+            .collect();
         assert_eq!(states, ["firing", "resolved"], "{what}");
     }
 }
@@ -117,7 +147,11 @@ async fn fault_from_the_start(fault: Fault, cause: &str) {
     let fixture = WatchdogFixture::new().await;
     fixture.broker.set_fault(Some(fault));
     // An attempt to store the lease takes 8 s to fail.
-    let env: &[_] = if fault == Fault::DiskFull { &[LONG_WATCHDOG_TIMEOUT] } else { &[] };
+    let env: &[_] = if fault == Fault::DiskFull {
+        &[LONG_WATCHDOG_TIMEOUT]
+    } else {
+        &[]
+    };
     let consumer = fixture.start_with("offsets", env);
     fixture.until_firing(cause).await;
     consumer.until_line(cause).await;
@@ -136,7 +170,9 @@ async fn fault_while_muted(fault: Fault, cause: &str) {
     let mute = serde_json::json!({
         "action": "mute", "rule": "+", "match": "#", "by": "anna", "until": now_ms() + 3_600_000,
     });
-    fixture.broker.append("actions/alerts", &mute.to_string(), 0);
+    fixture
+        .broker
+        .append("actions/alerts", &mute.to_string(), 0);
     until("the first heartbeat", || fixture.heartbeats() > 0).await;
     fixture.broker.set_fault(Some(fault));
     let renewals = fixture.broker.lock().leases().len();
@@ -155,7 +191,13 @@ async fn blocked_main_loop() {
     let consumer = fixture.start_evaluating().await;
     let rules = fixture.path("rules.toml");
     std::fs::remove_file(&rules).unwrap();
-    assert!(std::process::Command::new("mkfifo").arg(&rules).status().unwrap().success());
+    assert!(
+        std::process::Command::new("mkfifo")
+            .arg(&rules)
+            .status()
+            .unwrap()
+            .success()
+    );
     consumer.signal(Signal::SIGHUP);
     fixture.until_firing("is blocked").await;
     std::fs::write(&rules, RULES).unwrap();
@@ -187,7 +229,10 @@ async fn invalid_settings_and_a_restart() {
     let first = fixture.start_with("offsets", &[("TWILIO_ACCOUNT_SID", "AC1")]);
     fixture.until_firing("only partly set up").await;
     let saved = || std::fs::read_to_string(fixture.path("offsets/c1.offsets.watchdog"));
-    until("the delivery is saved", || saved().is_ok_and(|text| !text.contains("webhook"))).await;
+    until("the delivery is saved", || {
+        saved().is_ok_and(|text| !text.contains("webhook"))
+    })
+    .await;
     first.signal(Signal::SIGTERM);
     assert_eq!(first.wait().0.code(), Some(0));
     let _second = fixture.start();
@@ -199,8 +244,14 @@ async fn invalid_settings_and_a_restart() {
 async fn files_of_another_version() {
     let fixture = WatchdogFixture::new().await;
     let files = [
-        ("offsets/c1.offsets", "AKLIGHT-CONSUMER|2\nconsumer|c1\nend|edited\n"),
-        ("offsets/c1.offsets.watchdog", r#"{"firing":null,"pending":[],"last_id":1}"#),
+        (
+            "offsets/c1.offsets",
+            "AKLIGHT-CONSUMER|2\nconsumer|c1\nend|edited\n",
+        ),
+        (
+            "offsets/c1.offsets.watchdog",
+            r#"{"firing":null,"pending":[],"last_id":1}"#,
+        ),
     ];
     std::fs::create_dir(fixture.path("offsets")).unwrap();
     for (name, content) in files {
@@ -209,10 +260,16 @@ async fn files_of_another_version() {
 
     let consumer = fixture.start();
     fixture.until_firing("another version").await;
-    until("the watchdog's error", || consumer.log().contains("does not save its state")).await;
+    until("the watchdog's error", || {
+        consumer.log().contains("does not save its state")
+    })
+    .await;
 
     for (name, content) in files {
-        assert_eq!(std::fs::read_to_string(fixture.path(name)).unwrap(), content);
+        assert_eq!(
+            std::fs::read_to_string(fixture.path(name)).unwrap(),
+            content
+        );
     }
 }
 
@@ -234,16 +291,35 @@ async fn idle_system() {
     let fixture = WatchdogFixture::new().await;
     let active = fixture.start_with("offsets", &[LONG_WATCHDOG_TIMEOUT]);
     until("registered", || fixture.broker.lock().registrations > 0).await;
-    let standby =
-        fixture.start_with("standby", &[LONG_WATCHDOG_TIMEOUT, ("AKLIGHT_HEARTBEAT_URL", "")]);
-    let stateless =
-        fixture.start_with("none", &[LONG_WATCHDOG_TIMEOUT, ("AKLIGHT_PERSISTENT", "false")]);
+    let standby = fixture.start_with(
+        "standby",
+        &[LONG_WATCHDOG_TIMEOUT, ("AKLIGHT_HEARTBEAT_URL", "")],
+    );
+    let stateless = fixture.start_with(
+        "none",
+        &[LONG_WATCHDOG_TIMEOUT, ("AKLIGHT_PERSISTENT", "false")],
+    );
     // Five renewals take longer than the timeout.
     let renewals = fixture.broker.lock().leases().len();
-    until("five renewals", || fixture.broker.lock().leases().len() >= renewals + 5).await;
-    assert!(fixture.notifications().is_empty(), "{:?}", fixture.notifications());
-    assert!(standby.log().contains("waiting as standby"), "{}", standby.log());
-    assert!([active, standby, stateless].iter().all(|consumer| consumer.lines().is_empty()));
+    until("five renewals", || {
+        fixture.broker.lock().leases().len() >= renewals + 5
+    })
+    .await;
+    assert!(
+        fixture.notifications().is_empty(),
+        "{:?}",
+        fixture.notifications()
+    );
+    assert!(
+        standby.log().contains("waiting as standby"),
+        "{}",
+        standby.log()
+    );
+    assert!(
+        [active, standby, stateless]
+            .iter()
+            .all(|consumer| consumer.lines().is_empty())
+    );
 }
 
 /// A broker dies, and is later removed from the cluster.
@@ -254,7 +330,10 @@ async fn dead_broker() {
     fixture.until_firing("broker 3 is dead").await;
     fixture.broker.lock().peers.pop();
     fixture.until_resolved("a removed broker").await;
-    until("recorded", || fixture.broker.alert_states("broker-down") == ["firing", "ok"]).await;
+    until("recorded", || {
+        fixture.broker.alert_states("broker-down") == ["firing", "ok"]
+    })
+    .await;
 }
 
 async fn lost_majority() {
@@ -294,5 +373,9 @@ async fn each_failure_of_alerting_sends_one_notification_and_one_on_recovery() {
     // A scenario that fails does not stop the others, so that one run shows all failures.
     let results =
         join_all(scenarios.map(|it| std::panic::AssertUnwindSafe(it).catch_unwind())).await;
-    assert_eq!(results.iter().filter(|result| result.is_err()).count(), 0, "failed scenarios");
+    assert_eq!(
+        results.iter().filter(|result| result.is_err()).count(),
+        0,
+        "failed scenarios"
+    );
 }

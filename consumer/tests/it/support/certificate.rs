@@ -24,7 +24,11 @@ pub fn certificate() -> Certificate {
     let key = EcdsaKeyPair::from_pkcs8(algorithm, pkcs8.as_ref()).expect("the key");
     let content = tbs_certificate(key.public_key().as_ref());
     let signature = key.sign(&random, &content).expect("signed");
-    let der = sequence(&[&content, &ecdsa_with_sha256(), &bit_string(signature.as_ref())]);
+    let der = sequence(&[
+        &content,
+        &ecdsa_with_sha256(),
+        &bit_string(signature.as_ref()),
+    ]);
     let pem = format!(
         "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
         STANDARD.encode(&der)
@@ -37,7 +41,10 @@ pub fn certificate() -> Certificate {
         .with_no_client_auth()
         .with_single_cert(vec![CertificateDer::from(der)], key)
         .expect("a certificate");
-    Certificate { config: Arc::new(config), pem }
+    Certificate {
+        config: Arc::new(config),
+        pem,
+    }
 }
 
 /// Returns the part of the certificate that is signed. Source: RFC 5280, 4.1.
@@ -46,15 +53,19 @@ fn tbs_certificate(public_key: &[u8]) -> Vec<u8> {
         let common_name = sequence(&[&[0x06, 3, 0x55, 4, 3], &encode_der(0x0c, b"AKLight's test")]);
         sequence(&[&encode_der(0x31, &common_name)])
     };
-    let validity =
-        sequence(&[&encode_der(0x17, b"200101000000Z"), &encode_der(0x17, b"491231235959Z")]);
+    let validity = sequence(&[
+        &encode_der(0x17, b"200101000000Z"),
+        &encode_der(0x17, b"491231235959Z"),
+    ]);
     let p256 = sequence(&[
         &[0x06, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1],
         &[0x06, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7],
     ]);
     let alternative_names = {
-        let names =
-            sequence(&[&encode_der(0x82, b"localhost"), &encode_der(0x87, &[127, 0, 0, 1])]);
+        let names = sequence(&[
+            &encode_der(0x82, b"localhost"),
+            &encode_der(0x87, &[127, 0, 0, 1]),
+        ]);
         sequence(&[&[0x06, 3, 0x55, 0x1d, 17], &encode_der(0x04, &names)])
     };
     sequence(&[

@@ -41,7 +41,10 @@ impl MailServer {
     pub fn start(mut behavior: MailServerConfig) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address");
-        let server = Self { address, mails: Arc::default() };
+        let server = Self {
+            address,
+            mails: Arc::default(),
+        };
         behavior.responses.reverse();
         let responses = Arc::new(Mutex::new(std::mem::take(&mut behavior.responses)));
         let (behavior, mails) = (Arc::new(behavior), Arc::clone(&server.mails));
@@ -70,7 +73,10 @@ impl<T: Read + Write> ReadWrite for T {}
 
 fn wrap_tls(tcp: &TcpStream, config: &Arc<ServerConfig>) -> Option<Box<dyn ReadWrite>> {
     let connection = ServerConnection::new(Arc::clone(config)).ok()?;
-    Some(Box::new(StreamOwned::new(connection, tcp.try_clone().ok()?)))
+    Some(Box::new(StreamOwned::new(
+        connection,
+        tcp.try_clone().ok()?,
+    )))
 }
 
 /// Serves a connection until the client closes it.
@@ -104,7 +110,9 @@ fn serve_connection(
             }
             "STAR" => {
                 session.reply("220 go on")?;
-                let TlsMode::StartTls(config) = &behavior.tls_mode else { return None };
+                let TlsMode::StartTls(config) = &behavior.tls_mode else {
+                    return None;
+                };
                 session = SmtpSession(BufReader::new(wrap_tls(&tcp, config)?));
                 requires_tls = false;
             }
@@ -142,7 +150,10 @@ struct SmtpSession(BufReader<Box<dyn ReadWrite>>);
 
 impl SmtpSession {
     fn reply(&mut self, line: &str) -> Option<()> {
-        self.0.get_mut().write_all(format!("{line}\r\n").as_bytes()).ok()
+        self.0
+            .get_mut()
+            .write_all(format!("{line}\r\n").as_bytes())
+            .ok()
     }
 
     fn read_line(&mut self) -> Option<String> {

@@ -23,7 +23,10 @@ pub fn now_ms() -> u64 {
 }
 
 pub fn broker_and_dir() -> (FakeBroker, TempDir) {
-    (FakeBroker::start_ordered(), tempfile::tempdir().expect("a directory"))
+    (
+        FakeBroker::start_ordered(),
+        tempfile::tempdir().expect("a directory"),
+    )
 }
 
 /// Writes a rules file into `dir`, and returns its path.
@@ -68,13 +71,21 @@ impl ConsumerProcess {
     }
 
     pub fn count(&self, text: &str) -> usize {
-        self.lines().iter().filter(|line| line.contains(text)).count()
+        self.lines()
+            .iter()
+            .filter(|line| line.contains(text))
+            .count()
     }
 
     pub async fn until_line(&self, text: &str) {
-        until(&format!("a line with '{text}' in {:#?}\n{}", self.lines(), self.log()), || {
-            self.count(text) > 0
-        })
+        until(
+            &format!(
+                "a line with '{text}' in {:#?}\n{}",
+                self.lines(),
+                self.log()
+            ),
+            || self.count(text) > 0,
+        )
         .await;
     }
 

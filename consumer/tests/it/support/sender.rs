@@ -33,7 +33,11 @@ pub fn fast_policy() -> RetryPolicy {
 /// Returns the policy for tests that let a request time out. The next request must succeed, even on a busy host.
 pub fn timeout_policy() -> RetryPolicy {
     let timeout = Duration::from_secs(2);
-    RetryPolicy { connect_timeout: timeout, request_timeout: timeout, ..fast_policy() }
+    RetryPolicy {
+        connect_timeout: timeout,
+        request_timeout: timeout,
+        ..fast_policy()
+    }
 }
 
 pub fn build_notifiers(args: &ChannelArgs, policy: &RetryPolicy) -> Vec<Notifier> {
@@ -52,7 +56,13 @@ pub async fn send_all(
     let sender = NotificationSender::new("c1", notifier, policy, SystemClock::shared());
     tokio::spawn(sender.run(queue, events_tx));
     for notification in notifications {
-        requests_tx.send(SendRequest { notification, maybe_sent }).await.expect("taken");
+        requests_tx
+            .send(SendRequest {
+                notification,
+                maybe_sent,
+            })
+            .await
+            .expect("taken");
     }
     drop(requests_tx);
     let mut received = Vec::new();
@@ -61,7 +71,9 @@ pub async fn send_all(
             received.push(event);
         }
     };
-    tokio::time::timeout(LONG_TIMEOUT, collect_events).await.expect("the sender finishes");
+    tokio::time::timeout(LONG_TIMEOUT, collect_events)
+        .await
+        .expect("the sender finishes");
     received
 }
 
@@ -76,7 +88,12 @@ pub fn failure_reason(events: &[DeliveryEvent], id: u64) -> &str {
 
 pub fn dead_letter(notification: PendingNotification) -> DeadLetter {
     let (at, consumer) = ("2026-11-21T02:52:07Z".to_owned(), "c1".to_owned());
-    DeadLetter { at, consumer, reason: "503".to_owned(), notification }
+    DeadLetter {
+        at,
+        consumer,
+        reason: "503".to_owned(),
+        notification,
+    }
 }
 
 /// Lets `server` send `responses` to the first POSTs, one each. With `only_path`, other paths do not count.
@@ -90,6 +107,10 @@ pub async fn respond_first(
         if let Some(only_path) = only_path {
             post = post.and(path(only_path));
         }
-        post.respond_with(response).up_to_n_times(1).with_priority(priority).mount(server).await;
+        post.respond_with(response)
+            .up_to_n_times(1)
+            .with_priority(priority)
+            .mount(server)
+            .await;
     }
 }

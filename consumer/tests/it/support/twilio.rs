@@ -20,7 +20,12 @@ impl MessageBodies {
     }
 
     pub fn count_containing(&self, text: &str) -> usize {
-        self.0.lock().expect("a lock").iter().filter(|body| body.contains(text)).count()
+        self.0
+            .lock()
+            .expect("a lock")
+            .iter()
+            .filter(|body| body.contains(text))
+            .count()
     }
 }
 
@@ -49,16 +54,30 @@ pub async fn twilio(first_delay: Duration, other_delay: Duration) -> (MockServer
         let mut bodies = created.0.lock().expect("a lock");
         bodies.push(form(request).remove("Body").expect("a body"));
         let message = json!({"sid": format!("SM{}", bodies.len()), "status": "queued"});
-        let delay = if bodies.len() == 1 { first_delay } else { other_delay };
-        ResponseTemplate::new(201).set_body_json(message).set_delay(delay)
+        let delay = if bodies.len() == 1 {
+            first_delay
+        } else {
+            other_delay
+        };
+        ResponseTemplate::new(201)
+            .set_body_json(message)
+            .set_delay(delay)
     };
     let list = move |_: &Request| {
         let message = |body: String| json!({"sid": "SM1", "status": "sent", "body": body});
         let messages: Vec<_> = listed.all().into_iter().map(message).collect();
         ResponseTemplate::new(200).set_body_json(json!({ "messages": messages }))
     };
-    Mock::given(method("POST")).and(path(MESSAGES)).respond_with(create).mount(&server).await;
-    Mock::given(method("GET")).and(path(MESSAGES)).respond_with(list).mount(&server).await;
+    Mock::given(method("POST"))
+        .and(path(MESSAGES))
+        .respond_with(create)
+        .mount(&server)
+        .await;
+    Mock::given(method("GET"))
+        .and(path(MESSAGES))
+        .respond_with(list)
+        .mount(&server)
+        .await;
     let delivered =
         ResponseTemplate::new(200).set_body_json(json!({"sid": "SM1", "status": "delivered"}));
     let status = Mock::given(method("GET")).and(path_regex("Messages/SM"));

@@ -5,7 +5,11 @@ const UNIT_FACTOR: f64 = 1024.0;
 
 /// Formats a percentage with about three digits: `0.4`, `12.5`, `250`.
 pub fn percent(value: f64) -> String {
-    if value < 99.95 { format!("{value:.1}") } else { format!("{value:.0}") }
+    if value < 99.95 {
+        format!("{value:.1}")
+    } else {
+        format!("{value:.0}")
+    }
 }
 
 /// Formats a number without a trailing `.0`: `0`, `2.5`, `100`.
@@ -74,14 +78,20 @@ pub fn in_unit(value: f64, unit: &str) -> String {
 /// Formats any number with three or four significant digits, as in `0.0123`, `12.3` or `12.3M`.
 pub fn si_prefixed(value: f64) -> String {
     let prefixes = [(1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")];
-    let (factor, prefix) =
-        prefixes.into_iter().find(|(factor, _)| value.abs() >= factor * 10.0).unwrap_or((1.0, ""));
+    let (factor, prefix) = prefixes
+        .into_iter()
+        .find(|(factor, _)| value.abs() >= factor * 10.0)
+        .unwrap_or((1.0, ""));
     if value != 0.0 && !(1e-4..1e16).contains(&value.abs()) {
         return format!("{value:.1e}");
     }
     let decimals = (2.0 - (value / factor).abs().log10().floor()).clamp(0.0, 6.0) as usize;
     let text = format!("{:.decimals$}", value / factor);
-    let text = if decimals > 0 { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
+    let text = if decimals > 0 {
+        text.trim_end_matches('0').trim_end_matches('.')
+    } else {
+        &text
+    };
     format!("{text}{prefix}")
 }
 
@@ -92,14 +102,31 @@ mod tests {
     #[test]
     fn percentages_bytes_and_durations_are_compact() {
         let format_all = |values: &[f64], formatter: fn(f64) -> String| {
-            values.iter().map(|value| formatter(*value)).collect::<Vec<_>>().join(" ")
+            values
+                .iter()
+                .map(|value| formatter(*value))
+                .collect::<Vec<_>>()
+                .join(" ")
         };
-        assert_eq!(format_all(&[0.0, 0.44, 12.5, 99.97, 250.4], percent), "0.0 0.4 12.5 100 250");
         assert_eq!(
-            format_all(&[0.0, 999.0, 1000.0, 1536.0, 402_653_184.0, 16_750_372_454.0], bytes),
+            format_all(&[0.0, 0.44, 12.5, 99.97, 250.4], percent),
+            "0.0 0.4 12.5 100 250"
+        );
+        assert_eq!(
+            format_all(
+                &[0.0, 999.0, 1000.0, 1536.0, 402_653_184.0, 16_750_372_454.0],
+                bytes
+            ),
             "0B 999B 1.0K 1.5K 384M 15.6G"
         );
-        let times = [900, 45_000, 720_000, 11_100_000, 1_040_000_000, 9_000_000_000];
+        let times = [
+            900,
+            45_000,
+            720_000,
+            11_100_000,
+            1_040_000_000,
+            9_000_000_000,
+        ];
         let times: Vec<String> = times.into_iter().map(duration).collect();
         assert_eq!(times, ["0s", "45s", "12m", "3h05m", "12d00h", "104d"]);
     }

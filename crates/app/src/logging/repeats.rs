@@ -51,7 +51,11 @@ impl RepeatLimiter {
             } else {
                 (&*entry.last, entry.suppressed)
             };
-            out += &match last.trim_end().strip_suffix('}').filter(|_| last.starts_with('{')) {
+            out += &match last
+                .trim_end()
+                .strip_suffix('}')
+                .filter(|_| last.starts_with('{'))
+            {
                 Some(fields) => format!("{fields},\"repeated\":{count}}}\n"),
                 None => format!("{} repeated={count}\n", last.trim_end()),
             };
@@ -90,13 +94,26 @@ mod tests {
     fn a_repeated_problem_is_written_once_and_then_counted() {
         let mut limiter = RepeatLimiter::new();
         let mut log = |text: &str, s: u64| {
-            limiter.filter(&format!("{s}Z {text}\n"), "m", text.starts_with("WARN"), s * 1000)
+            limiter.filter(
+                &format!("{s}Z {text}\n"),
+                "m",
+                text.starts_with("WARN"),
+                s * 1000,
+            )
         };
         let written: String = (0..65).map(|s| log("WARN full", s)).collect();
-        assert_eq!(written, "0Z WARN full\n30Z WARN full repeated=30\n60Z WARN full repeated=30\n");
-        assert_eq!(log("INFO free", 65), "64Z WARN full repeated=4\n65Z INFO free\n");
+        assert_eq!(
+            written,
+            "0Z WARN full\n30Z WARN full repeated=30\n60Z WARN full repeated=30\n"
+        );
+        assert_eq!(
+            log("INFO free", 65),
+            "64Z WARN full repeated=4\n65Z INFO free\n"
+        );
         assert_eq!(log("WARN full", 66), "66Z WARN full\n");
-        let ports: String = (0..50).map(|port| log(&format!("WARN port {port}"), 67)).collect();
+        let ports: String = (0..50)
+            .map(|port| log(&format!("WARN port {port}"), 67))
+            .collect();
         assert_eq!(ports.lines().count(), VARIANTS_MAX);
     }
 }

@@ -41,13 +41,18 @@ struct BrokerFlags {
 }
 
 fn with_file(content: &str, extra_args: &[&str]) -> Result<BrokerFlags, String> {
-    let mut file = tempfile::Builder::new().suffix(".toml").tempfile().expect("a file");
+    let mut file = tempfile::Builder::new()
+        .suffix(".toml")
+        .tempfile()
+        .expect("a file");
     file.write_all(content.as_bytes()).expect("written");
     let path = file.path().to_str().expect("a name").to_owned();
     let mut args = vec!["ak", "broker", "--config", &path];
     args.extend(extra_args);
     match parse_from::<TestCli>(args) {
-        Ok(TestCli { command: TestCommand::Broker(flags) }) => Ok(flags),
+        Ok(TestCli {
+            command: TestCommand::Broker(flags),
+        }) => Ok(flags),
         Ok(other) => panic!("parsed as {other:?}"),
         Err(error) => {
             assert_eq!(error.exit_code(), i32::from(EXIT_USAGE));
@@ -66,33 +71,52 @@ fn assert_error(content: &str, fragments: &[&str]) {
 #[test]
 fn a_file_overrides_the_default_and_a_flag_the_file() {
     let flags = with_file("data_dir = '/d'\nport = 0x1b59\nquiet = true", &[]).expect("parsed");
-    assert_eq!((flags.data_dir, flags.port, flags.quiet), (PathBuf::from("/d"), 7001, true));
+    assert_eq!(
+        (flags.data_dir, flags.port, flags.quiet),
+        (PathBuf::from("/d"), 7001, true)
+    );
     let flags = with_file("data-dir = '/d'\nport = 7001", &["--port", "7002"]).expect("parsed");
-    assert_eq!((flags.port, flags.quiet, &*flags.brokers), (7002, false, "x"));
+    assert_eq!(
+        (flags.port, flags.quiet, &*flags.brokers),
+        (7002, false, "x")
+    );
 }
 
 /// Runs a test in another process, because all tests of a process share its environment.
 fn run_with_env(test: &str, variables: &[(&str, &str)]) {
     let test_binary = env::current_exe().expect("this test");
     let run = std::process::Command::new(test_binary)
-        .args(["--exact", &format!("settings::tests::{test}"), "--include-ignored"])
+        .args([
+            "--exact",
+            &format!("settings::tests::{test}"),
+            "--include-ignored",
+        ])
         .envs(variables.iter().copied())
         .output()
         .expect("ran");
     let text = String::from_utf8_lossy(&run.stdout);
-    assert!(run.status.success() && text.contains("1 passed"), "{variables:?}: {text}");
+    assert!(
+        run.status.success() && text.contains("1 passed"),
+        "{variables:?}: {text}"
+    );
 }
 
 #[test]
 fn a_variable_overrides_the_file_but_not_a_flag() {
     const VARIABLE: &str = "AKLIGHT_TEST_SETTINGS_PORT";
     if env::var_os(VARIABLE).is_none() {
-        return run_with_env("a_variable_overrides_the_file_but_not_a_flag", &[(VARIABLE, "7003")]);
+        return run_with_env(
+            "a_variable_overrides_the_file_but_not_a_flag",
+            &[(VARIABLE, "7003")],
+        );
     }
 
     let file = "data-dir = '/d'\nport = 7001";
     assert_eq!(with_file(file, &[]).expect("parsed").port, 7003);
-    assert_eq!(with_file(file, &["--port=7004"]).expect("parsed").port, 7004);
+    assert_eq!(
+        with_file(file, &["--port=7004"]).expect("parsed").port,
+        7004
+    );
 }
 
 #[test]
@@ -106,7 +130,10 @@ fn an_array_is_converted_to_the_list_form_of_its_flag() {
 
 #[test]
 fn an_unknown_key_is_reported_with_its_line_and_a_suggestion() {
-    assert_error("# settings\n\ndata_dri = '/d'", &["F:3:", "'data_dri'", "'data-dir'"]);
+    assert_error(
+        "# settings\n\ndata_dri = '/d'",
+        &["F:3:", "'data_dri'", "'data-dir'"],
+    );
     assert_error("zzzzzzzz = 1", &["F:1:", "the settings are data-dir, port"]);
 }
 
@@ -134,7 +161,10 @@ fn invalid_toml_names_its_line() {
 fn a_missing_file_is_named_in_the_error() {
     let error =
         parse_from::<TestCli>(["ak", "other", "--config=/no/such.toml"]).expect_err("missing");
-    assert!(error.to_string().contains("/no/such.toml cannot be read"), "{error}");
+    assert!(
+        error.to_string().contains("/no/such.toml cannot be read"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -152,8 +182,14 @@ fn help_shows_what_a_file_sets_but_no_secret() {
     let help =
         parse_from::<TestCli>(["ak", "broker", "--config", path, "--help"]).expect_err("help");
     let help = help.to_string();
-    assert!(help.contains("[default: 7007]") && !help.contains("s3cret"), "{help}");
-    assert_eq!(with_file(file, &[]).expect("parsed").token.as_deref(), Some("s3cret"));
+    assert!(
+        help.contains("[default: 7007]") && !help.contains("s3cret"),
+        "{help}"
+    );
+    assert_eq!(
+        with_file(file, &[]).expect("parsed").token.as_deref(),
+        Some("s3cret")
+    );
 }
 
 #[test]

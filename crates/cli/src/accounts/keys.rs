@@ -74,15 +74,24 @@ pub async fn run(args: &KeysArgs) -> anyhow::Result<()> {
     match &args.command {
         None => list(Key, &args.list).await,
         Some(KeysCommand::List(args)) => list(Key, args).await,
-        Some(KeysCommand::Add(AddArgs { key: args @ KeyArgs { key, .. }, grants })) => {
+        Some(KeysCommand::Add(AddArgs {
+            key: args @ KeyArgs { key, .. },
+            grants,
+        })) => {
             let mut fields = grants.to_request(Map::new());
             fields["id"] = key.name.clone().into();
             let http = key.common.http.any_broker();
-            print(args, &http.mutate(Method::POST, &collection_path(Key), Some(&fields)).await?)
+            print(
+                args,
+                &http
+                    .mutate(Method::POST, &collection_path(Key), Some(&fields))
+                    .await?,
+            )
         }
-        Some(KeysCommand::Show(args @ KeyArgs { key, .. })) => {
-            print(args, &key.common.http.any_broker().get(&key.path(Key)).await?)
-        }
+        Some(KeysCommand::Show(args @ KeyArgs { key, .. })) => print(
+            args,
+            &key.common.http.any_broker().get(&key.path(Key)).await?,
+        ),
         Some(KeysCommand::Set(args)) => set(Key, args).await,
         Some(KeysCommand::Renew(args @ KeyArgs { key, .. })) => {
             print(args, &key.patch(Key, &json!({ "renew": true })).await?)
@@ -94,8 +103,14 @@ pub async fn run(args: &KeysArgs) -> anyhow::Result<()> {
 fn print(args: &KeyArgs, account: &Value) -> anyhow::Result<()> {
     let key = account["key"].as_str().and_then(|key| key.rsplit_once('.'));
     let (id, secret) = key.context("the broker's response contains no key")?;
-    let secret = secret.get(..SHORT_SECRET_CHARS).filter(|_| args.short).unwrap_or(secret);
+    let secret = secret
+        .get(..SHORT_SECRET_CHARS)
+        .filter(|_| args.short)
+        .unwrap_or(secret);
     let (key, mut account) = (format!("{id}.{secret}"), account.clone());
     account["key"] = key.clone().into();
-    args.key.common.output.print(&account, &printable(key.as_bytes()))
+    args.key
+        .common
+        .output
+        .print(&account, &printable(key.as_bytes()))
 }

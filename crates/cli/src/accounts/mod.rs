@@ -81,7 +81,9 @@ struct SetAccountArgs {
 /// Parses a name. The broker checks the details. This check only makes sure that the name is one segment of a path.
 pub fn parse_name(text: &str) -> Result<String, String> {
     let is_valid = text.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
     is_valid.then(|| text.to_ascii_lowercase()).ok_or_else(|| {
         "a name must begin with a letter or digit, and contain only letters, digits and . _ - @"
             .to_owned()
@@ -89,7 +91,10 @@ pub fn parse_name(text: &str) -> Result<String, String> {
 }
 
 fn parse_rate(text: &str) -> Result<u32, String> {
-    parse_size_limit(text)?.0.try_into().map_err(|_| "write less than 4GiB".to_owned())
+    parse_size_limit(text)?
+        .0
+        .try_into()
+        .map_err(|_| "write less than 4GiB".to_owned())
 }
 
 fn parse_permission(text: &str) -> Result<String, String> {
@@ -134,7 +139,11 @@ impl NameArgs {
 
     /// Changes the account, and returns it.
     async fn patch(&self, kind: AccountKind, fields: &Value) -> anyhow::Result<Value> {
-        self.common.http.any_broker().mutate(Method::PATCH, &self.path(kind), Some(fields)).await
+        self.common
+            .http
+            .any_broker()
+            .mutate(Method::PATCH, &self.path(kind), Some(fields))
+            .await
     }
 }
 
@@ -159,7 +168,12 @@ fn print_table(
             AccountKind::Key => "-",
         };
         let name = printable_str(&account["name"]);
-        vec![name, format_permissions(account), join_or_dash(limits), note.to_owned()]
+        vec![
+            name,
+            format_permissions(account),
+            join_or_dash(limits),
+            note.to_owned(),
+        ]
     };
     let rows: Vec<_> = accounts.iter().map(row).collect();
     Ok(Output::new(&args.output).table(header, &rows, response)?)
@@ -175,25 +189,49 @@ async fn set(
     SetAccountArgs { account, grants }: &SetAccountArgs,
 ) -> anyhow::Result<()> {
     // The list is read instead of the one account, because the response for one key includes its secret.
-    let accounts = account.common.http.any_broker().get(&collection_path(kind)).await?;
-    let old =
-        elements(&accounts).iter().find(|old| old["name"] == account.name).with_context(|| {
+    let accounts = account
+        .common
+        .http
+        .any_broker()
+        .get(&collection_path(kind))
+        .await?;
+    let old = elements(&accounts)
+        .iter()
+        .find(|old| old["name"] == account.name)
+        .with_context(|| {
             let (kind, name) = (kind.name(), &account.name);
             format!("there is no {kind} {name} that you may change: see `aklight {kind}s`")
         })?;
     let fields = grants.to_request(old["limits"].as_object().cloned().unwrap_or_default());
     let changed = account.patch(kind, &fields).await?;
-    print_table(&account.common, kind, std::slice::from_ref(&changed), &changed)
+    print_table(
+        &account.common,
+        kind,
+        std::slice::from_ref(&changed),
+        &changed,
+    )
 }
 
 async fn remove(
     kind: AccountKind,
-    RemoveArgs { account: args, confirmation }: &RemoveArgs,
+    RemoveArgs {
+        account: args,
+        confirmation,
+    }: &RemoveArgs,
 ) -> anyhow::Result<()> {
-    confirmation.ask(async { Ok(format!("Delete the {} {}?", kind.name(), args.name)) }).await?;
-    let response =
-        args.common.http.any_broker().mutate(Method::DELETE, &args.path(kind), None).await?;
-    args.common.output.print(&response, &format!("The {} {} is removed.", kind.name(), args.name))
+    confirmation
+        .ask(async { Ok(format!("Delete the {} {}?", kind.name(), args.name)) })
+        .await?;
+    let response = args
+        .common
+        .http
+        .any_broker()
+        .mutate(Method::DELETE, &args.path(kind), None)
+        .await?;
+    args.common.output.print(
+        &response,
+        &format!("The {} {} is removed.", kind.name(), args.name),
+    )
 }
 
 fn format_permissions(account: &Value) -> String {

@@ -18,7 +18,10 @@ const CTRL_C: u8 = 0x03;
 pub fn read(name: &str) -> anyhow::Result<String> {
     if io::stdin().is_terminal() {
         let password = prompt(&format!("New password of {name}: "))?;
-        ensure!(password == prompt("Again: ")?, "the two passwords differ: nothing was changed");
+        ensure!(
+            password == prompt("Again: ")?,
+            "the two passwords differ: nothing was changed"
+        );
         return Ok(password);
     }
     let line = io::stdin().lock().take(INPUT_BYTES_MAX).lines().next();
@@ -40,11 +43,20 @@ fn prompt(text: &str) -> anyhow::Result<String> {
 
 /// Returns the edited line. It is rejected if rpassword has dropped a tab from it, or replaced invalid UTF-8.
 fn read_typed(input: impl Read) -> anyhow::Result<String> {
-    let mut reader = RecordingReader { input, bytes: Vec::new() };
-    let config = ConfigBuilder::new().input_reader(&mut reader).output_discard().build();
+    let mut reader = RecordingReader {
+        input,
+        bytes: Vec::new(),
+    };
+    let config = ConfigBuilder::new()
+        .input_reader(&mut reader)
+        .output_discard()
+        .build();
     let password = read_password_with_config(config).context("no password was entered")?;
     let typed = str::from_utf8(&reader.bytes).context("the password is not UTF-8")?;
-    ensure!(!typed.contains('\t'), "a typed password cannot contain a tab: nothing was changed");
+    ensure!(
+        !typed.contains('\t'),
+        "a typed password cannot contain a tab: nothing was changed"
+    );
     Ok(password)
 }
 
@@ -72,7 +84,10 @@ mod tests {
 
     #[test]
     fn a_typed_password_can_be_corrected_and_is_never_altered() {
-        assert_eq!(read_typed("wrong\x15naï\x7five\rmore".as_bytes()).expect("typed"), "naive");
+        assert_eq!(
+            read_typed("wrong\x15naï\x7five\rmore".as_bytes()).expect("typed"),
+            "naive"
+        );
         for keys in [&b"\x04"[..], b"no enter", b"a\tb\r", b"p\xe4ssword\r"] {
             assert!(read_typed(keys).is_err(), "{keys:?}");
         }

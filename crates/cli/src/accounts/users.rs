@@ -79,8 +79,12 @@ struct LogoutArgs {
 }
 
 fn parse_session_id(text: &str) -> Result<String, &'static str> {
-    let is_valid = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
-    is_valid.then(|| text.to_owned()).ok_or("an id must contain only letters, digits, _ and -")
+    let is_valid = text
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or("an id must contain only letters, digits, _ and -")
 }
 
 pub async fn run(args: &UsersArgs) -> anyhow::Result<()> {
@@ -92,7 +96,9 @@ pub async fn run(args: &UsersArgs) -> anyhow::Result<()> {
         Some(UsersCommand::Password(user)) => {
             let fields = json!({ "password": password::read(&user.name)? });
             let changed = user.patch(User, &fields).await?;
-            user.common.output.print(&changed, &format!("The password of {} is set.", user.name))
+            user.common
+                .output
+                .print(&changed, &format!("The password of {} is set.", user.name))
         }
         Some(UsersCommand::Remove(user)) => remove(User, user).await,
         Some(UsersCommand::Sessions(args)) => list_sessions(args).await,
@@ -101,7 +107,14 @@ pub async fn run(args: &UsersArgs) -> anyhow::Result<()> {
     }
 }
 
-async fn add(AddArgs { with_password, link, user, grants }: &AddArgs) -> anyhow::Result<()> {
+async fn add(
+    AddArgs {
+        with_password,
+        link,
+        user,
+        grants,
+    }: &AddArgs,
+) -> anyhow::Result<()> {
     let NameArgs { name, common } = user;
     let mut fields = grants.to_request(Map::new());
     fields["username"] = name.clone().into();
@@ -109,7 +122,9 @@ async fn add(AddArgs { with_password, link, user, grants }: &AddArgs) -> anyhow:
         fields["password"] = password::read(name)?.into();
     }
     let http = common.http.any_broker();
-    let mut account = http.mutate(Method::POST, "/auth/register", Some(&fields)).await?;
+    let mut account = http
+        .mutate(Method::POST, "/auth/register", Some(&fields))
+        .await?;
     let added = format!(
         "The user {name} is added, with the permissions: {}.",
         format_permissions(&account)
@@ -135,22 +150,33 @@ async fn list_sessions(args: &AdminArgs) -> anyhow::Result<()> {
     };
     let row = |session: &Value| {
         let texts = ["id", "name", "from"].map(|field| printable_str(&session[field]));
-        [&texts[..], &["since", "until"].map(|field| time(&session[field]))].concat()
+        [
+            &texts[..],
+            &["since", "until"].map(|field| time(&session[field])),
+        ]
+        .concat()
     };
     let rows: Vec<_> = elements(&sessions).iter().map(row).collect();
     let header = ["SESSION", "USER", "FROM", "SINCE", "UNTIL"];
     Ok(Output::new(&args.output).table(&header, &rows, &sessions)?)
 }
 
-async fn logout(LogoutArgs { name, session, common }: &LogoutArgs) -> anyhow::Result<()> {
+async fn logout(
+    LogoutArgs {
+        name,
+        session,
+        common,
+    }: &LogoutArgs,
+) -> anyhow::Result<()> {
     let mut http = common.http.any_broker();
     let mut ids: Vec<_> = session.iter().cloned().collect();
     match name.as_deref() {
         // The account `root` cannot be changed, so its sessions are ended one by one.
         Some(ROOT) => {
             let sessions = http.get(SESSIONS_PATH).await?;
-            let root_sessions =
-                elements(&sessions).iter().filter(|session| session["name"] == ROOT);
+            let root_sessions = elements(&sessions)
+                .iter()
+                .filter(|session| session["name"] == ROOT);
             ids.extend(root_sessions.map(|session| printable_str(&session["id"])));
             anyhow::ensure!(!ids.is_empty(), "root has no session that you may see");
         }
@@ -161,7 +187,8 @@ async fn logout(LogoutArgs { name, session, common }: &LogoutArgs) -> anyhow::Re
         None => {}
     }
     for id in ids {
-        http.mutate(Method::DELETE, &format!("{SESSIONS_PATH}/{id}"), None).await?;
+        http.mutate(Method::DELETE, &format!("{SESSIONS_PATH}/{id}"), None)
+            .await?;
     }
     let done = match name {
         Some(name) => format!("All sessions of {name} are ended."),

@@ -114,41 +114,57 @@ async fn submit(
     for (name, value) in extra.as_object().into_iter().flatten() {
         record[name] = value.clone();
     }
-    client.produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes()).await?;
+    client
+        .produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes())
+        .await?;
     client.quit().await?;
     let rule = match args.rule.as_str() {
         ALL_RULES => "every rule".to_owned(),
         rule => format!("the rule {rule}"),
     };
-    args.output.done(&format!("{confirmation}: {rule} for {pattern}"))
+    args.output
+        .done(&format!("{confirmation}: {rule} for {pattern}"))
 }
 
 /// Returns the pattern for the topics or the container that the user named. Fails if they do not exist.
 async fn resolve_pattern(client: &mut Client, args: &ActionArgs) -> anyhow::Result<Pattern> {
     let Some(name) = &args.container else {
         if fetch_topics(client, &args.pattern).await?.is_empty() {
-            bail!("no topic matches {}: `aklight topics` lists all topics", args.pattern);
+            bail!(
+                "no topic matches {}: `aklight topics` lists all topics",
+                args.pattern
+            );
         }
         return Ok(args.pattern.clone());
     };
     let names = fetch_container_names(client).await?;
     if !names.contains(name) {
         let escaped = printable(name.as_bytes());
-        bail!("no container is named '{escaped}'{}", suggestion(name, &names));
+        bail!(
+            "no container is named '{escaped}'{}",
+            suggestion(name, &names)
+        );
     }
     Ok(Pattern::new(&format!("metrics/docker/+/{name}/#"))?)
 }
 
 /// Returns the matching topics that have records or alerts. An alert outlives the samples of its topic.
 async fn fetch_topics(client: &mut Client, pattern: &Pattern) -> anyhow::Result<Vec<Topic>> {
-    let mut topics: Vec<_> = client.topics(pattern).await?.into_iter().map(|it| it.topic).collect();
+    let mut topics: Vec<_> = client
+        .topics(pattern)
+        .await?
+        .into_iter()
+        .map(|it| it.topic)
+        .collect();
     // If this pattern is too long, so is the topic of every such alert.
     if let Ok(alerts) = Pattern::new(&format!("alerts/+/{pattern}")) {
         let alerts = match client.topics(&alerts).await {
             Err(error) if error.code() == Some(ErrorCode::Forbidden) => Vec::new(),
             alerts => alerts?,
         };
-        let sample_topics = alerts.iter().filter_map(|it| it.topic.as_str().splitn(3, '/').nth(2));
+        let sample_topics = alerts
+            .iter()
+            .filter_map(|it| it.topic.as_str().splitn(3, '/').nth(2));
         topics.extend(sample_topics.filter_map(|topic| Topic::new(topic).ok()));
     }
     Ok(topics)
@@ -173,7 +189,9 @@ async fn check_rule(
     }
     let rule_names = |consumer: &ConsumerStatus| consumer.record["rule_names"].as_array().cloned();
     let listed = consumers.iter().filter_map(rule_names).flatten();
-    let mut rules: BTreeSet<_> = listed.filter_map(|it| it.as_str().map(str::to_owned)).collect();
+    let mut rules: BTreeSet<_> = listed
+        .filter_map(|it| it.as_str().map(str::to_owned))
+        .collect();
     for info in client.topics(&Pattern::new("alerts/#")?).await? {
         rules.extend(info.topic.as_str().split('/').nth(1).map(str::to_owned));
     }
@@ -189,7 +207,9 @@ async fn check_rule(
 
 /// Whether a matching alert is firing.
 async fn is_firing(client: &mut Client, rule: &str, pattern: &Pattern) -> anyhow::Result<bool> {
-    let alerts = client.last(&Pattern::new(&format!("alerts/{rule}/#"))?).await?;
+    let alerts = client
+        .last(&Pattern::new(&format!("alerts/{rule}/#"))?)
+        .await?;
     Ok(alerts.iter().any(|message| {
         let record: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
         let topic = record["topic"].as_str().unwrap_or_default();
@@ -204,7 +224,9 @@ async fn is_mute_stored(
     pattern: &Pattern,
 ) -> anyhow::Result<bool> {
     let messages = client.fetch_all(&Pattern::new(actions::TOPIC)?).await?;
-    let mut actions = messages.iter().flat_map(|it| serde_json::from_slice::<Value>(&it.payload));
+    let mut actions = messages
+        .iter()
+        .flat_map(|it| serde_json::from_slice::<Value>(&it.payload));
     let newest = actions.rfind(|it| {
         it["action"] != "acknowledge" && it["rule"] == rule && it["match"] == pattern.as_str()
     });
@@ -215,7 +237,10 @@ async fn is_mute_stored(
 /// Fails if no consumer lists a mute with exactly this rule and this pattern.
 fn check_mute(consumers: &[ConsumerStatus], rule: &str, pattern: &Pattern) -> anyhow::Result<()> {
     let mutes: Vec<_> = consumers.iter().flat_map(ConsumerStatus::mutes).collect();
-    if mutes.iter().any(|mute| mute["rule"] == rule && mute["match"] == pattern.as_str()) {
+    if mutes
+        .iter()
+        .any(|mute| mute["rule"] == rule && mute["match"] == pattern.as_str())
+    {
         return Ok(());
     }
     let commands = |mute: &&Value| {
@@ -224,7 +249,10 @@ fn check_mute(consumers: &[ConsumerStatus], rule: &str, pattern: &Pattern) -> an
     };
     let commands: BTreeSet<_> = mutes.iter().map(commands).collect();
     ensure!(!commands.is_empty(), "nothing is muted");
-    bail!("there is no such mute. To remove another one, use:{}", String::from_iter(commands))
+    bail!(
+        "there is no such mute. To remove another one, use:{}",
+        String::from_iter(commands)
+    )
 }
 
 fn suggestion(given: &str, candidates: &BTreeSet<String>) -> String {
@@ -232,6 +260,9 @@ fn suggestion(given: &str, candidates: &BTreeSet<String>) -> String {
     match nearest(given, &candidates) {
         Some(name) => format!(": did you mean '{}'?", printable(name.as_bytes())),
         None if candidates.is_empty() => String::new(),
-        None => format!(". The known names are: {}", printable(candidates.join(", ").as_bytes())),
+        None => format!(
+            ". The known names are: {}",
+            printable(candidates.join(", ").as_bytes())
+        ),
     }
 }

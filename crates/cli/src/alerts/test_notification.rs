@@ -60,18 +60,24 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
     })?;
     let has_consumer = |channel: Channel| {
         let name = channel.as_str();
-        consumers.iter().any(|it| it.channels().any(|configured| configured == name))
+        consumers
+            .iter()
+            .any(|it| it.channels().any(|configured| configured == name))
     };
     let local_results = test_channels(&args.channels, &args.by, |channel| !has_consumer(channel))?;
-    let channels_without_consumer: Vec<_> =
-        local_results.iter().map(|result| result.channel.as_str()).collect();
-    let local_json = local_results.iter().map(|ChannelTestResult { channel, to, error }| {
-        json!({
-            "consumer": "this command", "channel": channel.as_str(), "to": to,
-            "status": if error.is_none() { "sent" } else { "failed" },
-            "reason": error,
-        })
-    });
+    let channels_without_consumer: Vec<_> = local_results
+        .iter()
+        .map(|result| result.channel.as_str())
+        .collect();
+    let local_json = local_results
+        .iter()
+        .map(|ChannelTestResult { channel, to, error }| {
+            json!({
+                "consumer": "this command", "channel": channel.as_str(), "to": to,
+                "status": if error.is_none() { "sent" } else { "failed" },
+                "reason": error,
+            })
+        });
     results.extend(local_json);
     let fields = ["consumer", "channel", "to", "status", "reason"];
     let row = |result: &Value| fields.map(|field| printable_str(&result[field])).to_vec();
@@ -106,7 +112,11 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
             "The consumer only prints alerts: to get notifications, add a channel in the web UI or with `aklight channels add`"
         );
     }
-    Ok(if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_success {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Returns the consumers that are running. If there are none, or one is just starting, waits for a while.
@@ -132,7 +142,10 @@ async fn wait_for_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerS
 
 /// Counts a consumer's channels without `console`, to which no test notification is sent.
 fn external_channels(consumer: &ConsumerStatus) -> usize {
-    consumer.channels().filter(|name| *name != "console").count()
+    consumer
+        .channels()
+        .filter(|name| *name != "console")
+        .count()
 }
 
 /// Requests test notifications from the consumers, and waits for each result.
@@ -146,7 +159,9 @@ async fn request_tests(
     let record = json!({
         "ts": clock.wall_ms(), "action": "test", "rule": ALL_RULES, "match": "#", "by": by,
     });
-    client.produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes()).await?;
+    client
+        .produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes())
+        .await?;
     let expected: usize = consumers.iter().map(external_channels).sum();
     let start_ms = clock.monotonic_ms();
     loop {
@@ -157,7 +172,10 @@ async fn request_tests(
         let is_complete = deliveries.len() >= expected && deliveries.values().all(is_final);
         if is_complete || waited > DELIVERY_TIMEOUT {
             let mut results: Vec<_> = deliveries.into_values().collect();
-            for queued in results.iter_mut().filter(|result| result["status"] == "queued") {
+            for queued in results
+                .iter_mut()
+                .filter(|result| result["status"] == "queued")
+            {
                 queued["reason"] = json!("no response yet, still retrying: is the address right?");
             }
             return Ok(results);

@@ -41,10 +41,17 @@ impl TargetArgs {
         let id = BrokerId(self.node_id.unwrap_or(1));
         match &self.peers {
             _ if id.0 == 0 => bail!("--node-id must be at least 1"),
-            Some(text) => {
-                Ok((id, aklight_broker::config::parse_peers(text, id).map_err(anyhow::Error::msg)?))
-            }
-            None => Ok((id, vec![Peer { id, address: String::new() }])),
+            Some(text) => Ok((
+                id,
+                aklight_broker::config::parse_peers(text, id).map_err(anyhow::Error::msg)?,
+            )),
+            None => Ok((
+                id,
+                vec![Peer {
+                    id,
+                    address: String::new(),
+                }],
+            )),
         }
     }
 }
@@ -63,7 +70,9 @@ pub fn pack<W: Write>(http: &HttpArgs, writer: W) -> anyhow::Result<(BackupSumma
         let http = http.any_broker();
         let fetch = async |request: &BackupRequest| {
             let body = json!(request);
-            let part = http.call(|admin| admin.query_bytes("/cluster/backup", &body)).await;
+            let part = http
+                .call(|admin| admin.query_bytes("/cluster/backup", &body))
+                .await;
             part.map(Into::into).map_err(|error| {
                 // A partition is tried for minutes, and the user may want to start its brokers meanwhile.
                 anstream::eprintln!("warning: a request has failed: {error:#}");
@@ -74,7 +83,14 @@ pub fn pack<W: Write>(http: &HttpArgs, writer: W) -> anyhow::Result<(BackupSumma
     })?;
     let mut writer = archive.into_inner().and_then(GzEncoder::finish)?;
     writer.flush()?;
-    Ok((BackupSummary { logs: report.partitions + 1, bytes, missing: report.missing }, writer))
+    Ok((
+        BackupSummary {
+            logs: report.partitions + 1,
+            bytes,
+            missing: report.missing,
+        },
+        writer,
+    ))
 }
 
 /// Writes the data directory of one broker to `dir`.
@@ -84,8 +100,13 @@ pub fn unpack<'a, R: Read + 'a>(
     target: &TargetArgs,
 ) -> anyhow::Result<ClusterRestore> {
     let (broker, peers) = target.resolve()?;
-    let mut restore =
-        ClusterRestore::new(RealDisk::shared(), Arc::new(SystemClock::new()), dir, broker, peers);
+    let mut restore = ClusterRestore::new(
+        RealDisk::shared(),
+        Arc::new(SystemClock::new()),
+        dir,
+        broker,
+        peers,
+    );
     for entry in entries {
         let (mut entry, mut bytes) = (entry?, Vec::new());
         entry.read_to_end(&mut bytes)?;

@@ -80,7 +80,9 @@ pub fn entry_names(dir: &Path) -> io::Result<Vec<String>> {
         entries => entries?,
     };
     let names = entries.map(|entry| Ok(entry?.file_name().into_string().ok()));
-    let mut names: Vec<_> = names.filter_map(io::Result::transpose).collect::<io::Result<_>>()?;
+    let mut names: Vec<_> = names
+        .filter_map(io::Result::transpose)
+        .collect::<io::Result<_>>()?;
     names.sort();
     Ok(names)
 }

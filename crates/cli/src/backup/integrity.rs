@@ -35,19 +35,29 @@ pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<IntegrityRepor
         super::dirs::read_identity(&broker_dir)?;
         for name in missing_logs(&broker_dir) {
             report.has_corrupt_state = true;
-            report.corruption.add(format!("{} is missing", broker.join(name).display()));
+            report
+                .corruption
+                .add(format!("{} is missing", broker.join(name).display()));
         }
 
         for (_, log) in list_logs(&broker_dir, &read_inventory(&broker_dir))? {
-            let Some((verified, base)) = verify_log(&log)? else { continue };
+            let Some((verified, base)) = verify_log(&log)? else {
+                continue;
+            };
             report.logs += 1;
             report.records += verified.records + base.records;
             for (file, problem) in &base.problems {
                 let file = file.strip_prefix(dir).unwrap_or(file);
-                report.corruption.add(format!("{} {problem}", file.display()));
+                report
+                    .corruption
+                    .add(format!("{} {problem}", file.display()));
             }
             for mut problem in verified.problems {
-                problem.file = problem.file.strip_prefix(dir).unwrap_or(&problem.file).to_owned();
+                problem.file = problem
+                    .file
+                    .strip_prefix(dir)
+                    .unwrap_or(&problem.file)
+                    .to_owned();
                 report.has_corrupt_state |=
                     !matches!(problem.kind, Corrupt | Missing | MissingTail);
                 report.corruption.add(problem.to_string());
@@ -76,14 +86,19 @@ pub fn restored_access(restored: &AccountDirectory, replaced: &Path) -> BTreeSet
             RestoredAccess::Account(kind) => (kind, "exists", "remove"),
             RestoredAccess::Secret => (AccountKind::Key, "has its earlier secret", "renew"),
             RestoredAccess::Password => (AccountKind::User, "has the earlier password", "password"),
-            RestoredAccess::Sessions => {
-                (AccountKind::User, "has earlier sessions or tokens", "logout")
-            }
+            RestoredAccess::Sessions => (
+                AccountKind::User,
+                "has earlier sessions or tokens",
+                "logout",
+            ),
             RestoredAccess::Permissions(kind) => (kind, "has the earlier permissions", "set"),
         };
         let kind = kind.name();
-        let flags =
-            if matches!(access, RestoredAccess::Permissions(_)) { " --role …" } else { "" };
+        let flags = if matches!(access, RestoredAccess::Permissions(_)) {
+            " --role …"
+        } else {
+            ""
+        };
         format!("the {kind} {name} {change}: aklight {kind}s {command} {name}{flags}")
     };
     restored_access.into_iter().map(line).collect()

@@ -12,7 +12,10 @@
 //!
 //! The cluster's secret and the key files are not part of the backup either, so a stolen backup gives no access to
 //! the cluster. Users, their password hashes and the permissions of keys are in the metadata, and are restored.
-#![expect(clippy::disallowed_methods, reason = "copies and restores real directories")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "copies and restores real directories"
+)]
 
 mod cluster;
 pub mod dirs;
@@ -81,9 +84,14 @@ impl FromArgMatches for BackupSource {
             true => {
                 is_given(&"dir").then(|| "--cluster reads from the brokers: omit --dir".to_owned())
             }
-            false => ["brokers", "http", "context"].into_iter().find(is_given).map(|flag| {
-                format!("--{flag} needs --cluster: without it, the directories in --dir are copied")
-            }),
+            false => ["brokers", "http", "context"]
+                .into_iter()
+                .find(is_given)
+                .map(|flag| {
+                    format!(
+                        "--{flag} needs --cluster: without it, the directories in --dir are copied"
+                    )
+                }),
         };
         conflict.map_or(Ok(Self { is_cluster }), |text| {
             Err(clap::Error::raw(ErrorKind::ArgumentConflict, text))
@@ -158,28 +166,46 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
         if io::stdout().is_terminal() {
             bail!("a backup is not text: write it to a file (aklight backup FILE), or into a pipe");
         }
-        args.pack(progress.wrap_write(BufWriter::new(io::stdout().lock())))?.0
+        args.pack(progress.wrap_write(BufWriter::new(io::stdout().lock())))?
+            .0
     } else {
         write_to_file(args, &progress)?
     };
     progress.finish_and_clear();
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
-    let BackupSummary { logs, bytes, missing } = summary;
+    let BackupSummary {
+        logs,
+        bytes,
+        missing,
+    } = summary;
     // Printed to standard error, because the backup may go to standard output.
-    let source =
-        if args.source.is_cluster { "the cluster".to_owned() } else { dir.display().to_string() };
+    let source = if args.source.is_cluster {
+        "the cluster".to_owned()
+    } else {
+        dir.display().to_string()
+    };
     anstream::eprintln!("{logs} logs of {source} copied in {seconds:.1} s: {bytes} bytes");
     anstream::eprintln!(
         "The backup holds no secret and no key. If the broker has a {SECRET_FILE}, keep a copy of it in a safe place."
     );
     // The parts of a cluster are checked while they are read.
-    let brokers = if args.source.is_cluster { Vec::new() } else { dirs::broker_dirs(dir)? };
+    let brokers = if args.source.is_cluster {
+        Vec::new()
+    } else {
+        dirs::broker_dirs(dir)?
+    };
     let mut report = integrity::inspect(dir, &brokers)
         .context("the backup was written, but a restore would refuse it")?;
-    missing.into_iter().for_each(|partition| report.corruption.add(partition));
+    missing
+        .into_iter()
+        .for_each(|partition| report.corruption.add(partition));
     if args.output.output == Format::Json {
         let json = json!({ "logs": logs, "bytes": bytes, "seconds": seconds, "corruption": report.corruption.json() });
-        if is_stdout { anstream::eprintln!("{json:#}") } else { args.output.print(&json, "")? }
+        if is_stdout {
+            anstream::eprintln!("{json:#}")
+        } else {
+            args.output.print(&json, "")?
+        }
     }
     let heading = match report.has_corrupt_state {
         _ if args.source.is_cluster => {
@@ -201,7 +227,9 @@ fn report_corruption(corruption: &Findings, heading: &str) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     anstream::eprintln!("{heading}");
-    corruption.lines().for_each(|line| anstream::eprintln!("  {line}"));
+    corruption
+        .lines()
+        .for_each(|line| anstream::eprintln!("  {line}"));
     ExitCode::from(EXIT_INCOMPLETE)
 }
 
@@ -209,15 +237,22 @@ fn report_corruption(corruption: &Findings, heading: &str) -> ExitCode {
 fn write_to_file(args: &BackupArgs, progress: &ProgressBar) -> anyhow::Result<BackupSummary> {
     let path = &args.file;
     if path.is_dir() {
-        bail!("{0} is a directory: name a file in it, as {0}/aklight.tar.gz", path.display());
+        bail!(
+            "{0} is a directory: name a file in it, as {0}/aklight.tar.gz",
+            path.display()
+        );
     }
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".unfinished");
     let write_error = || format!("{} cannot be written", path.display());
     let file = File::create(&temp_path).with_context(write_error)?;
-    let written =
-        args.pack(progress.wrap_write(BufWriter::new(&file))).and_then(|(summary, mut buffer)| {
-            buffer.flush().and_then(|()| file.sync_all()).with_context(write_error)?;
+    let written = args
+        .pack(progress.wrap_write(BufWriter::new(&file)))
+        .and_then(|(summary, mut buffer)| {
+            buffer
+                .flush()
+                .and_then(|()| file.sync_all())
+                .with_context(write_error)?;
             fs::rename(&temp_path, path).with_context(write_error)?;
             Ok(summary)
         });
@@ -240,15 +275,19 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
         Box::new(open.with_context(|| format!("{} cannot be read", args.file.display()))?)
     };
     if args.replace {
-        block_on(
-            args.confirmation.ask(async {
-                Ok(format!("Replace all data in {} with the backup?", dir.display()))
-            }),
-        )?;
+        block_on(args.confirmation.ask(async {
+            Ok(format!(
+                "Replace all data in {} with the backup?",
+                dir.display()
+            ))
+        }))?;
     }
     let progress = progress::start("{spinner} {bytes} read  {elapsed}", 0)?;
-    let RestoreSummary { report, restored_access, reduced_streams } =
-        unpack::unpack(progress.wrap_read(file), args)?;
+    let RestoreSummary {
+        report,
+        restored_access,
+        reduced_streams,
+    } = unpack::unpack(progress.wrap_read(file), args)?;
     progress.finish_and_clear();
     for name in reduced_streams {
         anstream::eprintln!(
@@ -282,7 +321,9 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
             "WARNING: users and keys are now as they were at the time of the backup. If you revoked any of the \
              following since then, run its command as soon as AKLight has started:"
         )?;
-        restored_access.iter().try_for_each(|line| writeln!(out, "  {line}"))?;
+        restored_access
+            .iter()
+            .try_for_each(|line| writeln!(out, "  {line}"))?;
     }
     let heading = match report.has_corrupt_state {
         true => {

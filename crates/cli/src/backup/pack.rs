@@ -84,7 +84,11 @@ pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(BackupSummary, W
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
     // Fast compression is enough: sealed segments are already compressed, and the rest is mostly preallocated space.
     let archive = Builder::new(GzEncoder::new(writer, Compression::fast()));
-    let mut backup = BackupWriter { dir, archive, summary: BackupSummary::default() };
+    let mut backup = BackupWriter {
+        dir,
+        archive,
+        summary: BackupSummary::default(),
+    };
     // Consumer offsets are copied before the logs, so that no offset lies past the end of a log.
     backup.add_dir(Path::new(OFFSETS_DIR), |name| {
         !name.contains(aklight_consumer::CHANNELS_SUFFIX)
@@ -92,7 +96,9 @@ pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(BackupSummary, W
     for broker in brokers {
         backup.add_broker(&broker)?;
     }
-    let BackupWriter { archive, summary, .. } = backup;
+    let BackupWriter {
+        archive, summary, ..
+    } = backup;
     let mut writer = archive.into_inner().and_then(GzEncoder::finish)?;
     writer.flush()?;
     Ok((summary, writer))
@@ -149,11 +155,18 @@ impl<W: Write> BackupWriter<'_, W> {
     }
 
     fn add(&mut self, path: &Path, snapshot: FileSnapshot) -> anyhow::Result<()> {
-        let FileSnapshot { file, metadata, data_len } = snapshot;
+        let FileSnapshot {
+            file,
+            metadata,
+            data_len,
+        } = snapshot;
         let mut header = Header::new_gnu();
         header.set_metadata(&metadata);
         header.set_size(metadata.len());
-        let bytes = file.take(data_len).chain(io::repeat(0)).take(metadata.len());
+        let bytes = file
+            .take(data_len)
+            .chain(io::repeat(0))
+            .take(metadata.len());
         self.archive
             .append_data(&mut header, path, bytes)
             .with_context(|| format!("{} cannot be copied", path.display()))?;
@@ -176,7 +189,11 @@ impl FileSnapshot {
     fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let metadata = file.metadata()?;
-        Ok(Self { data_len: data_end(&file, metadata.len())?, file, metadata })
+        Ok(Self {
+            data_len: data_end(&file, metadata.len())?,
+            file,
+            metadata,
+        })
     }
 }
 
@@ -261,16 +278,23 @@ fn take_snapshot(log: &Path) -> io::Result<LogSnapshot> {
         for name in STATE_FILES {
             state_files.push((name, read(log, name)?));
         }
-        let Some(files) = open_segments(log)? else { continue };
+        let Some(files) = open_segments(log)? else {
+            continue;
+        };
         let mut is_stable = true;
-        for (name, bytes) in state_files.iter().filter(|(name, _)| *name != COMMITTED_FILE) {
+        for (name, bytes) in state_files
+            .iter()
+            .filter(|(name, _)| *name != COMMITTED_FILE)
+        {
             is_stable &= read(log, name)? == *bytes;
         }
         if is_stable {
             return Ok(LogSnapshot { state_files, files });
         }
     }
-    Err(io::Error::other("its files changed during each attempt to copy: run the command again"))
+    Err(io::Error::other(
+        "its files changed during each attempt to copy: run the command again",
+    ))
 }
 
 /// Reads a small file. Returns no bytes if the file does not exist.

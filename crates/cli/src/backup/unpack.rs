@@ -66,12 +66,17 @@ pub fn unpack(file: impl Read, args: &RestoreArgs) -> anyhow::Result<RestoreSumm
     for broker in &old {
         let broker_dir = dir.join(broker);
         let Ok(lock) = RealDisk.lock(&broker_dir.join("lock")) else {
-            bail!("a broker runs in {}: stop AKLight first", broker_dir.display());
+            bail!(
+                "a broker runs in {}: stop AKLight first",
+                broker_dir.display()
+            );
         };
         locks.push(lock);
     }
-    let is_empty =
-        old.is_empty() && entry_names(&dir.join(OFFSETS_DIR)).with_context(write_error)?.is_empty();
+    let is_empty = old.is_empty()
+        && entry_names(&dir.join(OFFSETS_DIR))
+            .with_context(write_error)?
+            .is_empty();
     if !is_empty && !args.replace {
         bail!(
             "{} already holds data: choose another directory with --dir, or replace the data with --replace",
@@ -105,7 +110,9 @@ pub fn unpack(file: impl Read, args: &RestoreArgs) -> anyhow::Result<RestoreSumm
 }
 
 fn format_brokers(brokers: &[PathBuf]) -> String {
-    let dirs = brokers.iter().map(|broker_dir| format!("{}/broker.json", broker_dir.display()));
+    let dirs = brokers
+        .iter()
+        .map(|broker_dir| format!("{}/broker.json", broker_dir.display()));
     dirs.collect::<Vec<_>>().join(", ").replace("//", "/")
 }
 
@@ -149,10 +156,9 @@ fn unpack_to_staging(
             );
         }
         for partition in cluster.missing {
-            summary
-                .report
-                .corruption
-                .add(format!("{partition} is not in the backup, and its readers get an error"));
+            summary.report.corruption.add(format!(
+                "{partition} is not in the backup, and its readers get an error"
+            ));
         }
     } else {
         for broker in &brokers {
@@ -163,9 +169,9 @@ fn unpack_to_staging(
         let broker_dir = staging.join(broker);
         ensure_no_live_peers(&broker_dir)?;
         match read_accounts(&broker_dir) {
-            Ok(restored) => {
-                summary.restored_access.extend(restored_access(&restored, &dir.join(broker)))
-            }
+            Ok(restored) => summary
+                .restored_access
+                .extend(restored_access(&restored, &dir.join(broker))),
             Err(error) => {
                 summary.report.has_corrupt_state = true;
                 summary.report.corruption.add(format!("{error:#}"));
@@ -261,7 +267,11 @@ fn swap_in(dir: &Path, staging: &Path, replaced: &Path, brokers: &[PathBuf]) -> 
 
 /// Moves files back to where they were, in reverse order. Returns the number of files that could not be moved.
 fn move_back(moved: &[(PathBuf, PathBuf)]) -> usize {
-    moved.iter().rev().filter(|(from, to)| fs::rename(to, from).is_err()).count()
+    moved
+        .iter()
+        .rev()
+        .filter(|(from, to)| fs::rename(to, from).is_err())
+        .count()
 }
 
 /// Creates a directory if it does not exist, with the same owner as `dir`.
@@ -289,7 +299,10 @@ fn move_all(
         moved.push((from, to));
         Ok::<_, io::Error>(())
     };
-    let dirs = brokers.iter().map(PathBuf::as_path).chain([Path::new(OFFSETS_DIR)]);
+    let dirs = brokers
+        .iter()
+        .map(PathBuf::as_path)
+        .chain([Path::new(OFFSETS_DIR)]);
     for broker_dir in dirs.filter(|broker_dir| staging.join(broker_dir).is_dir()) {
         let (target, old_dir) = (dir.join(broker_dir), replaced.join(broker_dir));
         create_dir_like(dir, &target)?;
@@ -308,11 +321,17 @@ fn move_all(
                             | aklight_auth::SETTINGS_SECRET_FILE
                     )
         };
-        for name in entry_names(&target)?.into_iter().filter(|name| is_replaced(name)) {
+        for name in entry_names(&target)?
+            .into_iter()
+            .filter(|name| is_replaced(name))
+        {
             move_file(target.join(&name), old_dir.join(&name))?;
         }
         let new = staging.join(broker_dir);
-        for name in entry_names(&new)?.into_iter().filter(|name| is_replaced(name)) {
+        for name in entry_names(&new)?
+            .into_iter()
+            .filter(|name| is_replaced(name))
+        {
             move_file(new.join(&name), target.join(&name))?;
         }
         File::open(&target)?.sync_all()?;
@@ -352,7 +371,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = |name: &str| dir.path().join(name);
         fs::write(path("aside"), "old").expect("a file");
-        let moved = [(path("here"), path("aside")), (path("other"), path("missing"))];
+        let moved = [
+            (path("here"), path("aside")),
+            (path("other"), path("missing")),
+        ];
         assert_eq!(move_back(&moved), 1);
         assert!(path("here").exists() && !path("aside").exists());
     }

@@ -43,7 +43,13 @@ pub struct DecommissionArgs {
 }
 
 pub async fn run(args: &DecommissionArgs) -> anyhow::Result<()> {
-    let DecommissionArgs { broker, no_wait, cancel, confirmation, common } = args;
+    let DecommissionArgs {
+        broker,
+        no_wait,
+        cancel,
+        confirmation,
+        common,
+    } = args;
     if !cancel {
         let prompt =
             format!("Move the replicas of broker {broker} away, and remove it permanently?");
@@ -51,13 +57,20 @@ pub async fn run(args: &DecommissionArgs) -> anyhow::Result<()> {
     }
     let mut http = common.http.any_broker();
     let (_, before) = fetch_status(&mut http).await?;
-    let started =
-        http.post("/cluster/decommission", &json!({ "id": broker, "cancel": cancel })).await?;
+    let started = http
+        .post(
+            "/cluster/decommission",
+            &json!({ "id": broker, "cancel": cancel }),
+        )
+        .await?;
     if *no_wait || *cancel {
         return common.output.done(&started);
     }
     // The removed broker stops by itself, and may be the only one that the user has named.
-    let others = before.brokers.into_iter().filter(|it| it.id != *broker && !it.http.is_empty());
+    let others = before
+        .brokers
+        .into_iter()
+        .filter(|it| it.id != *broker && !it.http.is_empty());
     let mut http = common.http.any_broker_or(others.map(|it| it.http));
     wait_until_removed(&mut http, &before.cluster, *broker).await?;
     wait_until_unused(&mut http, &before.cluster, *broker).await.with_context(|| {
@@ -65,9 +78,9 @@ pub async fn run(args: &DecommissionArgs) -> anyhow::Result<()> {
             "broker {broker} is removed, but groups may still depend on it: if it is running, keep it running until it stops by itself; to wait again, repeat this command and name another broker"
         )
     })?;
-    common
-        .output
-        .done(&format!("broker {broker} is decommissioned, and its --data-dir is no longer needed"))
+    common.output.done(&format!(
+        "broker {broker} is decommissioned, and its --data-dir is no longer needed"
+    ))
 }
 
 /// Shows the progress until the broker is no longer a member of the cluster.
@@ -118,7 +131,9 @@ async fn wait_until_unused(
     loop {
         let (_, view) = fetch_status(http).await?;
         check_cluster(http, &view, cluster)?;
-        let Some(group) = view.groups.iter().find(is_member) else { return Ok(()) };
+        let Some(group) = view.groups.iter().find(is_member) else {
+            return Ok(());
+        };
         ensure!(
             started.elapsed() < REMOVAL_TIMEOUT,
             "{} still has it as a member: check that a majority of the group's brokers is running",
@@ -139,7 +154,11 @@ fn check_cluster(http: &HttpSession, view: &ClusterView, cluster: &str) -> anyho
 }
 
 fn describe_progress(view: &ClusterView, broker: u64) -> String {
-    let held: Vec<_> = view.groups.iter().filter(|group| group.voters.contains(&broker)).collect();
+    let held: Vec<_> = view
+        .groups
+        .iter()
+        .filter(|group| group.voters.contains(&broker))
+        .collect();
     let moving: Vec<_> = held
         .iter()
         .filter_map(|it| Some(format!("{} ({} %)", it.group, it.reassignment_percent?)))

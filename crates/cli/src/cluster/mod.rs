@@ -84,24 +84,42 @@ pub async fn run(args: &ClusterArgs) -> anyhow::Result<()> {
         None => return status::run(&args.status).await,
         Some(ClusterCommand::Status(args)) => return status::run(args).await,
         Some(ClusterCommand::Decommission(args)) => return decommission::run(args).await,
-        Some(ClusterCommand::Add { broker, common }) => {
-            ("/cluster/add", json!({ "id": broker.id, "peer": broker.peer }), common)
-        }
-        Some(ClusterCommand::Remove { broker, confirmation, common }) => {
+        Some(ClusterCommand::Add { broker, common }) => (
+            "/cluster/add",
+            json!({ "id": broker.id, "peer": broker.peer }),
+            common,
+        ),
+        Some(ClusterCommand::Remove {
+            broker,
+            confirmation,
+            common,
+        }) => {
             confirmation
-                .ask(async { Ok(format!("Remove broker {broker} and its replicas permanently?")) })
+                .ask(async {
+                    Ok(format!(
+                        "Remove broker {broker} and its replicas permanently?"
+                    ))
+                })
                 .await?;
             ("/cluster/remove", json!({ "id": broker }), common)
         }
-        Some(ClusterCommand::Replace { dead, broker, common }) => {
+        Some(ClusterCommand::Replace {
+            dead,
+            broker,
+            common,
+        }) => {
             let request = json!({ "dead": dead, "id": broker.id, "peer": broker.peer });
             ("/cluster/replace", request, common)
         }
-        Some(ClusterCommand::TransferLeader { group, to, common }) => {
-            ("/cluster/transfer-leader", json!({ "group": group, "to": to }), common)
-        }
+        Some(ClusterCommand::TransferLeader { group, to, common }) => (
+            "/cluster/transfer-leader",
+            json!({ "group": group, "to": to }),
+            common,
+        ),
     };
-    common.output.done(&common.http.any_broker().post(path, &request).await?)
+    common
+        .output
+        .done(&common.http.any_broker().post(path, &request).await?)
 }
 
 /// Parses a broker id, written as `2` or as `broker2`. The second form is the broker's name in containers and in
@@ -123,11 +141,16 @@ fn parse_new_member(text: &str) -> Result<NewMember, String> {
     if host.is_empty() || port == 0 {
         return Err(invalid());
     }
-    Ok(NewMember { id: parse_broker_id(id)?, peer: peer.to_owned() })
+    Ok(NewMember {
+        id: parse_broker_id(id)?,
+        peer: peer.to_owned(),
+    })
 }
 
 fn parse_group(text: &str) -> Result<String, String> {
-    let number = text.strip_prefix("partition").map_or(text, |rest| rest.trim_matches([' ', '-']));
+    let number = text
+        .strip_prefix("partition")
+        .map_or(text, |rest| rest.trim_matches([' ', '-']));
     match (text, number.parse::<u32>()) {
         ("metadata", _) => Ok("metadata".to_owned()),
         (_, Ok(number)) => Ok(format!("partition {number}")),
@@ -141,16 +164,42 @@ mod tests {
 
     #[test]
     fn a_broker_id_may_have_the_broker_prefix() {
-        assert_eq!((parse_broker_id("2"), parse_broker_id("broker12")), (Ok(2), Ok(12)));
-        assert!(["0", "", "broker", "two", "-1"].iter().all(|text| parse_broker_id(text).is_err()));
+        assert_eq!(
+            (parse_broker_id("2"), parse_broker_id("broker12")),
+            (Ok(2), Ok(12))
+        );
+        assert!(
+            ["0", "", "broker", "two", "-1"]
+                .iter()
+                .all(|text| parse_broker_id(text).is_err())
+        );
     }
 
     #[test]
     fn a_new_member_is_an_id_and_an_address() {
-        let member = |id, peer: &str| Ok(NewMember { id, peer: peer.to_owned() });
-        assert_eq!(parse_new_member("4@broker4:7090"), member(4, "broker4:7090"));
-        assert_eq!(parse_new_member("broker4@[::1]:7090"), member(4, "[::1]:7090"));
-        for invalid in ["4", "4@", "4@host", "4@host:0", "4@host:x", "4@:7090", "0@host:7090"] {
+        let member = |id, peer: &str| {
+            Ok(NewMember {
+                id,
+                peer: peer.to_owned(),
+            })
+        };
+        assert_eq!(
+            parse_new_member("4@broker4:7090"),
+            member(4, "broker4:7090")
+        );
+        assert_eq!(
+            parse_new_member("broker4@[::1]:7090"),
+            member(4, "[::1]:7090")
+        );
+        for invalid in [
+            "4",
+            "4@",
+            "4@host",
+            "4@host:0",
+            "4@host:x",
+            "4@:7090",
+            "0@host:7090",
+        ] {
             assert!(parse_new_member(invalid).is_err(), "{invalid}");
         }
     }

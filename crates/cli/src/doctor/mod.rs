@@ -55,8 +55,14 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
             Err(error) => diagnose_unreachable(args, &error),
         })
     })?;
-    let is_success = findings.iter().all(|finding| finding.level != FindingLevel::Problem);
-    let line = |Finding { level, subject, text }: &Finding| {
+    let is_success = findings
+        .iter()
+        .all(|finding| finding.level != FindingLevel::Problem);
+    let line = |Finding {
+                    level,
+                    subject,
+                    text,
+                }: &Finding| {
         let label = match level {
             FindingLevel::Ok => "ok",
             FindingLevel::Note => "note",
@@ -66,7 +72,11 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
     };
     let lines: Vec<_> = findings.iter().map(line).collect();
     args.output.print(&json!(findings), &lines.join("\n"))?;
-    Ok(if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_success {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 async fn collect(http: &mut HttpSession) -> anyhow::Result<Vec<Finding>> {
@@ -79,7 +89,11 @@ async fn collect(http: &mut HttpSession) -> anyhow::Result<Vec<Finding>> {
         tokio::time::sleep(Duration::from_secs(1)).await;
         view = fetch_diagnostics(http).await?;
     }
-    Ok([readiness::check_other_brokers(&cluster).await, view.findings].concat())
+    Ok([
+        readiness::check_other_brokers(&cluster).await,
+        view.findings,
+    ]
+    .concat())
 }
 
 async fn fetch_diagnostics(http: &mut HttpSession) -> anyhow::Result<DiagnosticsView> {
@@ -94,8 +108,10 @@ async fn fetch_diagnostics(http: &mut HttpSession) -> anyhow::Result<Diagnostics
 /// Replaces a problem with the clock by a note if the request was slow, because the broker counts its delay as a difference.
 fn discount_latency(findings: &mut [Finding], latency: Duration) {
     let is_skew = |it: &&mut Finding| it.subject == "clock" && it.level == FindingLevel::Problem;
-    if let Some(finding) =
-        findings.iter_mut().find(is_skew).filter(|_| latency >= CLOCK_LATENCY_MAX)
+    if let Some(finding) = findings
+        .iter_mut()
+        .find(is_skew)
+        .filter(|_| latency >= CLOCK_LATENCY_MAX)
     {
         let seconds = latency.as_secs();
         let text = format!(
@@ -147,6 +163,9 @@ mod tests {
             discount_latency(&mut findings, Duration::from_secs(seconds));
             findings[0].level
         };
-        assert_eq!([0, 10].map(level), [FindingLevel::Problem, FindingLevel::Note]);
+        assert_eq!(
+            [0, 10].map(level),
+            [FindingLevel::Problem, FindingLevel::Note]
+        );
     }
 }

@@ -13,7 +13,10 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// `cluster`, which checks itself. The brokers are contacted at the addresses that they advertise.
 pub async fn check_other_brokers(cluster: &ClusterView) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let others = cluster.brokers.iter().filter(|broker| broker.id != cluster.reported_by);
+    let others = cluster
+        .brokers
+        .iter()
+        .filter(|broker| broker.id != cluster.reported_by);
     for broker in others.filter(|broker| broker.state == BrokerState::Alive) {
         let (id, address) = (broker.id, &broker.http);
         match fetch_reasons(address).await {
@@ -35,8 +38,15 @@ pub async fn check_other_brokers(cluster: &ClusterView) -> Vec<Finding> {
 /// Returns the reasons why a broker is not ready. The route needs neither a key nor TLS. Alerting is excluded, because
 /// the consumers' own records give a more precise finding.
 async fn fetch_reasons(address: &str) -> reqwest::Result<Vec<String>> {
-    let client = Client::builder().no_proxy().tls_certs_only([]).timeout(TIMEOUT).build()?;
-    let response = client.get(format!("http://{address}/readyz?exclude=alerting")).send().await?;
+    let client = Client::builder()
+        .no_proxy()
+        .tls_certs_only([])
+        .timeout(TIMEOUT)
+        .build()?;
+    let response = client
+        .get(format!("http://{address}/readyz?exclude=alerting"))
+        .send()
+        .await?;
     if response.status() != StatusCode::SERVICE_UNAVAILABLE {
         return response.error_for_status().map(|_| Vec::new());
     }
@@ -49,7 +59,10 @@ async fn fetch_reasons(address: &str) -> reqwest::Result<Vec<String>> {
     let similar = reasons.chunk_by(|one, next| one.split('(').next() == next.split('(').next());
     let describe = |lines: &[&str]| match lines.len() - 1 {
         0 => printable(lines[0].as_bytes()),
-        more => format!("{}, and {more} more of this kind", printable(lines[0].as_bytes())),
+        more => format!(
+            "{}, and {more} more of this kind",
+            printable(lines[0].as_bytes())
+        ),
     };
     Ok(similar.map(describe).collect())
 }

@@ -31,8 +31,16 @@ pub struct JobsClient<'a> {
 impl<'a> JobsClient<'a> {
     /// Creates the client. Connections are opened when they are first needed.
     pub fn new(config: ClientConfig, program: &'a JobsExecutableArgs) -> Self {
-        let journal = JobJournal { pool: ConnectionPool::new(config.clone()) };
-        Self { journal, needs_server: false, account: config.login.account(), config, program }
+        let journal = JobJournal {
+            pool: ConnectionPool::new(config.clone()),
+        };
+        Self {
+            journal,
+            needs_server: false,
+            account: config.login.account(),
+            config,
+            program,
+        }
     }
 
     /// Starts a child process that runs a job. `command` is the log offset and action of the command to execute. It is
@@ -44,7 +52,12 @@ impl<'a> JobsClient<'a> {
         output: Stdio,
     ) -> anyhow::Result<LocalJobProcess> {
         let (brokers, login) = (self.config.brokers.clone(), self.config.login.clone());
-        let input = LocalJobInput { brokers, login, job: job.clone(), command };
+        let input = LocalJobInput {
+            brokers,
+            login,
+            job: job.clone(),
+            command,
+        };
         LocalJobProcess::start(self.program, &input, output)
     }
 
@@ -77,11 +90,20 @@ impl<'a> JobsClient<'a> {
     pub async fn stop(&self, job: &Job) -> anyhow::Result<()> {
         let (_, command_offset) = self.journal.submit_command(JobAction::Stop, job).await?;
         if self.journal.active_lease().await?.is_none() {
-            let current = self.journal.jobs().await?.into_iter().find(|it| it.job.id == job.id);
+            let current = self
+                .journal
+                .jobs()
+                .await?
+                .into_iter()
+                .find(|it| it.job.id == job.id);
             let current = current.unwrap_or_else(|| JobStatus::new(job.clone(), command_offset));
             let current = self.journal.with_error(current).await;
             self.journal
-                .write_status(JobStatus { command_offset, state: JobState::Stopped, ..current })
+                .write_status(JobStatus {
+                    command_offset,
+                    state: JobState::Stopped,
+                    ..current
+                })
                 .await?;
         }
         Ok(())
@@ -146,7 +168,8 @@ impl<'a> JobsClient<'a> {
                 );
             });
         }
-        self.spawn_local(job, Some(command), Stdio::null()).map(Some)
+        self.spawn_local(job, Some(command), Stdio::null())
+            .map(Some)
     }
 }
 

@@ -41,19 +41,37 @@ pub fn read(path: &Path) -> anyhow::Result<Job> {
 fn parse(text: &str, path: &Path) -> anyhow::Result<Job> {
     let file: JobFile = toml::from_str(text)?;
     let dir = path.parent().unwrap_or(path).to_owned();
-    let stem = || path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+    let stem = || {
+        path.file_stem()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned()
+    };
     let name = file.name.clone().unwrap_or_else(stem);
     check_name(&name).map_err(|rule| anyhow!("{rule}; set it with name = \"…\""))?;
-    let every = file.every.as_deref().map(|text| parse_duration("every", text)).transpose()?;
-    ensure!(every.is_none_or(|it| it >= INTERVAL_MIN), "every must be at least {INTERVAL_MIN:?}");
-    let into = file.into.as_deref().map_or(OutputTarget::Client, OutputTarget::from_location);
+    let every = file
+        .every
+        .as_deref()
+        .map(|text| parse_duration("every", text))
+        .transpose()?;
+    ensure!(
+        every.is_none_or(|it| it >= INTERVAL_MIN),
+        "every must be at least {INTERVAL_MIN:?}"
+    );
+    let into = file
+        .into
+        .as_deref()
+        .map_or(OutputTarget::Client, OutputTarget::from_location);
     ensure!(
         every.is_none() || into != OutputTarget::Client,
         "a job with every needs into: a topic or a file"
     );
     if let OutputTarget::Topic(topic) = &into {
         Topic::new(topic).context("into")?;
-        ensure!(!topic.starts_with("jobs/"), "into: the topics below jobs/ are reserved");
+        ensure!(
+            !topic.starts_with("jobs/"),
+            "into: the topics below jobs/ are reserved"
+        );
     }
     Ok(Job {
         id: Job::new_id(Some(&name)),
@@ -73,7 +91,10 @@ impl JobFile {
         let (from, last, reduce) = (self.from.clone(), self.last.clone(), self.reduce.clone());
         match (&self.sql, &self.map) {
             (Some(sql), None) => {
-                ensure!(reduce.is_none() && self.timeout.is_none(), "reduce and timeout need map");
+                ensure!(
+                    reduce.is_none() && self.timeout.is_none(),
+                    "reduce and timeout need map"
+                );
                 ensure!(
                     self.every.is_some() || (from.is_none() && last.is_none()),
                     "with sql, from and last need every"
@@ -83,16 +104,35 @@ impl JobFile {
                     true => std::fs::read_to_string(dir.join(sql)).context(sql.clone())?,
                     false => sql.clone(),
                 };
-                Ok(Computation::Sql { sql, from, last, verify: false })
+                Ok(Computation::Sql {
+                    sql,
+                    from,
+                    last,
+                    verify: false,
+                })
             }
             (None, Some(map)) => {
-                ensure!(last.is_none() && self.format.is_none(), "last and format need sql");
+                ensure!(
+                    last.is_none() && self.format.is_none(),
+                    "last and format need sql"
+                );
                 let from = from.context("map needs from: a pattern of topics, or files")?;
                 let is_topic = matches!(OutputTarget::from_location(&from), OutputTarget::Topic(_));
-                ensure!(is_topic || self.every.is_none(), "with every, from must name topics");
-                let timeout = self.timeout.as_deref().map(|text| parse_duration("timeout", text));
+                ensure!(
+                    is_topic || self.every.is_none(),
+                    "with every, from must name topics"
+                );
+                let timeout = self
+                    .timeout
+                    .as_deref()
+                    .map(|text| parse_duration("timeout", text));
                 let timeout_ms = to_millis(timeout.transpose()?.unwrap_or(TIMEOUT_DEFAULT));
-                Ok(Computation::Programs { from, map: map.clone(), reduce, timeout_ms })
+                Ok(Computation::Programs {
+                    from,
+                    map: map.clone(),
+                    reduce,
+                    timeout_ms,
+                })
             }
             _ => bail!("a job must have either sql, or from and map"),
         }
@@ -133,9 +173,15 @@ mod tests {
     #[test]
     fn the_name_and_the_format_have_defaults() {
         let top = job("sql = 'select 1'\ninto = 'out.parquet'").expect("valid");
-        assert_eq!((top.name.as_deref(), top.format), (Some("top"), RowFormat::Parquet));
+        assert_eq!(
+            (top.name.as_deref(), top.format),
+            (Some("top"), RowFormat::Parquet)
+        );
         assert_eq!(top.dir, Path::new("/shop"));
-        assert_eq!(job("sql = 'select 1'\ninto = 'a/b'").expect("valid").format, RowFormat::Json);
+        assert_eq!(
+            job("sql = 'select 1'\ninto = 'a/b'").expect("valid").format,
+            RowFormat::Json
+        );
     }
 
     #[test]
@@ -151,7 +197,10 @@ mod tests {
             ("sql = 'a'\ninto = 'a'\nformat = 'parquet'", "csv or json"),
             ("sql = 'a'\nfrom = 't'", "need every"),
             ("sql = 'missing.sql'", "missing.sql"),
-            ("map = 'b'\nfrom = './x'\ninto = 'a'\nevery = '1s'", "must name topics"),
+            (
+                "map = 'b'\nfrom = './x'\ninto = 'a'\nevery = '1s'",
+                "must name topics",
+            ),
             ("sql = 'a'\nname = 'a b'", "not a valid name"),
             ("sqll = 'a'", "unknown field"),
         ] {

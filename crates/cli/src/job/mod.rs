@@ -117,7 +117,10 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
             DeadLetters { name, .. } => list_dead_letters(&jobs, name.as_deref(), output).await?,
             Stop { name, .. } => {
                 let status = find_by_name(&jobs, name).await?;
-                ensure!(status.state == JobState::Running, "the job {name} is not running");
+                ensure!(
+                    status.state == JobState::Running,
+                    "the job {name} is not running"
+                );
                 jobs.stop(&status.job).await?;
             }
         }
@@ -130,8 +133,18 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
 /// If an earlier job has the same definition, it is resumed in two cases: it is continuous, or it was interrupted
 /// while it published its output. Starting it from the beginning would write rows to the target twice.
 async fn prepare(jobs: &JobsClient<'_>, job: Job) -> anyhow::Result<Job> {
-    let (journal, mut job) = (&jobs.journal, Job { owner: jobs.account.clone(), ..job });
-    let old = journal.jobs().await?.into_iter().find(|old| old.job.name == job.name);
+    let (journal, mut job) = (
+        &jobs.journal,
+        Job {
+            owner: jobs.account.clone(),
+            ..job
+        },
+    );
+    let old = journal
+        .jobs()
+        .await?
+        .into_iter()
+        .find(|old| old.job.name == job.name);
     if let Some(old) = old.as_ref().filter(|old| old.job.owner != job.owner) {
         if has_same_definition(&old.job, &job) && job.every_ms.is_some() {
             // The job continues with its owner. The broker refuses that unless this user is an administrator.
@@ -150,9 +163,18 @@ async fn prepare(jobs: &JobsClient<'_>, job: Job) -> anyhow::Result<Job> {
         && let Some(commit) = journal.last_commit(&old.job).await?
         && (job.every_ms.is_some() || commit.run > old.runs)
     {
-        match journal.read_staged(&job, &[commit.output, commit.retained].concat()).await {
+        match journal
+            .read_staged(&job, &[commit.output, commit.retained].concat())
+            .await
+        {
             Err(JournalError::Deleted(_)) => {}
-            read => return Ok(read.map(|_| Job { id: old.job.id, ends, ..job })?),
+            read => {
+                return Ok(read.map(|_| Job {
+                    id: old.job.id,
+                    ends,
+                    ..job
+                })?);
+            }
         }
     }
     Ok(Job { ends, ..job })
@@ -160,8 +182,19 @@ async fn prepare(jobs: &JobsClient<'_>, job: Job) -> anyhow::Result<Job> {
 
 /// Whether two jobs compute the same output for the same target.
 fn has_same_definition(old: &Job, job: &Job) -> bool {
-    (&old.name, &old.work, &old.into, old.format, old.every_ms.is_some())
-        == (&job.name, &job.work, &job.into, job.format, job.every_ms.is_some())
+    (
+        &old.name,
+        &old.work,
+        &old.into,
+        old.format,
+        old.every_ms.is_some(),
+    ) == (
+        &job.name,
+        &job.work,
+        &job.into,
+        job.format,
+        job.every_ms.is_some(),
+    )
 }
 
 /// Returns the status of the job that a file describes. Of the job's definition, only the id, the owner and the end of the
@@ -201,9 +234,15 @@ async fn submit(
         }
         (_, Format::Json) => output.line(&json!(status).to_string())?,
         (OutputTarget::Topic(target) | OutputTarget::File(target), Format::Table) => {
-            let state = if status.state == JobState::Done { "is done" } else { "keeps running" };
-            output
-                .line(&format!("{name} {state}: {} rows were written to {target}", status.rows))?;
+            let state = if status.state == JobState::Done {
+                "is done"
+            } else {
+                "keeps running"
+            };
+            output.line(&format!(
+                "{name} {state}: {} rows were written to {target}",
+                status.rows
+            ))?;
         }
     }
     if status.dead > 0 {
@@ -238,11 +277,20 @@ async fn print_status(
     name: Option<&str>,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let (statuses, server) = (select_jobs(jobs, name).await?, jobs.journal.active_lease().await?);
-    let mut queries = if name.is_none() { jobs.journal.queries().await? } else { Vec::new() };
+    let (statuses, server) = (
+        select_jobs(jobs, name).await?,
+        jobs.journal.active_lease().await?,
+    );
+    let mut queries = if name.is_none() {
+        jobs.journal.queries().await?
+    } else {
+        Vec::new()
+    };
     queries.retain(|query| {
-        let has_crashed =
-            query.error.as_ref().is_some_and(|it| it.starts_with(JobStatus::SERVERS_DIED));
+        let has_crashed = query
+            .error
+            .as_ref()
+            .is_some_and(|it| it.starts_with(JobStatus::SERVERS_DIED));
         query.state == JobState::Running || has_crashed
     });
     let row = |status: &JobStatus| {
@@ -250,13 +298,36 @@ async fn print_status(
         let completed_at = status.result_ts.and_then(format_local_time);
         let counts = [status.runs, status.rows, status.retries, status.dead].map(|n| n.to_string());
         let name = status.job.name.as_ref().unwrap_or(&status.job.id).clone();
-        let cells = [name, status.state.as_str().to_owned(), format!("{done}/{tasks}")];
+        let cells = [
+            name,
+            status.state.as_str().to_owned(),
+            format!("{done}/{tasks}"),
+        ];
         let last_cells = [completed_at, status.error.clone()].map(Option::unwrap_or_default);
-        cells.iter().chain(&counts).chain(&last_cells).map(|it| printable(it.as_bytes())).collect()
+        cells
+            .iter()
+            .chain(&counts)
+            .chain(&last_cells)
+            .map(|it| printable(it.as_bytes()))
+            .collect()
     };
-    let header = ["JOB", "STATE", "TASKS", "RUNS", "ROWS", "RETRIES", "DEAD", "COMPLETED", "ERROR"];
+    let header = [
+        "JOB",
+        "STATE",
+        "TASKS",
+        "RUNS",
+        "ROWS",
+        "RETRIES",
+        "DEAD",
+        "COMPLETED",
+        "ERROR",
+    ];
     let json = json!({"jobs": statuses, "queries": queries, "server": server});
-    output.table(&header, &statuses.iter().chain(&queries).map(row).collect::<Vec<_>>(), &json)?;
+    output.table(
+        &header,
+        &statuses.iter().chain(&queries).map(row).collect::<Vec<_>>(),
+        &json,
+    )?;
     if output.format() == Format::Json {
         return Ok(());
     }
@@ -266,8 +337,17 @@ async fn print_status(
     let (name, workers) = (printable(server.server.as_bytes()), server.workers);
     output.line(&format!("\nServer: {name}. Workers: {}.", workers.len()))?;
     let rows = workers.iter().map(|it| {
-        let (name, busy) = (printable(it.name.as_bytes()), format!("{}/{}", it.busy, it.slots));
-        vec![name, it.score.to_string(), busy, it.done.to_string(), it.failed.to_string()]
+        let (name, busy) = (
+            printable(it.name.as_bytes()),
+            format!("{}/{}", it.busy, it.slots),
+        );
+        vec![
+            name,
+            it.score.to_string(),
+            busy,
+            it.done.to_string(),
+            it.failed.to_string(),
+        ]
     });
     if !workers.is_empty() {
         let header = ["WORKER", "SCORE", "BUSY", "DONE", "FAILED"];
@@ -282,7 +362,10 @@ async fn list_dead_letters(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let (mut rows, mut dead_letters) = (Vec::new(), Vec::new());
-    for JobStatus { job, .. } in select_jobs(jobs, name).await?.into_iter().filter(|it| it.dead > 0)
+    for JobStatus { job, .. } in select_jobs(jobs, name)
+        .await?
+        .into_iter()
+        .filter(|it| it.dead > 0)
     {
         let commits = match jobs.journal.commits(&job).await {
             // A list of all jobs has the dead letters that the user may see.
@@ -295,8 +378,9 @@ async fn list_dead_letters(
         };
         for dead_letter in commits.into_iter().flat_map(|commit| commit.dead) {
             let name = job.name.clone().unwrap_or_default();
-            let code =
-                dead_letter.exit_code.map_or_else(|| "-".to_owned(), |code| code.to_string());
+            let code = dead_letter
+                .exit_code
+                .map_or_else(|| "-".to_owned(), |code| code.to_string());
             let location = dead_letter.location.as_ref();
             let location = location.map_or_else(
                 || "-".to_owned(),

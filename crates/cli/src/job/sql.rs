@@ -122,8 +122,13 @@ async fn execute(args: &SqlArgs, mut job: Job, file: Option<File>) -> anyhow::Re
             Err(error) => return Err(error),
         }
     }
-    let to_output =
-        || if std::io::stdout().is_terminal() { Stdio::piped() } else { Stdio::inherit() };
+    let to_output = || {
+        if std::io::stdout().is_terminal() {
+            Stdio::piped()
+        } else {
+            Stdio::inherit()
+        }
+    };
     let mut child = jobs.spawn_local(&job, None, file.map_or_else(to_output, Stdio::from))?;
     if let Some(rows) = child.0.stdout.take() {
         print_rows(std::io::BufReader::new(rows))?;
@@ -134,7 +139,11 @@ async fn execute(args: &SqlArgs, mut job: Job, file: Option<File>) -> anyhow::Re
         exit_status.code().is_some(),
         "aklight-jobs exited before the end of the query: {exit_status}"
     );
-    Ok(if exit_status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if exit_status.success() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn is_forbidden(error: &anyhow::Error) -> bool {
@@ -151,8 +160,13 @@ impl SqlArgs {
             return std::fs::read_to_string(file).with_context(|| file.display().to_string());
         }
         let (mut input, mut sql) = (std::io::stdin(), String::new());
-        ensure!(!input.is_terminal(), "give a query, as in: aklight sql \"show tables\"");
-        input.read_to_string(&mut sql).context("standard input cannot be read")?;
+        ensure!(
+            !input.is_terminal(),
+            "give a query, as in: aklight sql \"show tables\""
+        );
+        input
+            .read_to_string(&mut sql)
+            .context("standard input cannot be read")?;
         Ok(sql)
     }
 

@@ -146,25 +146,39 @@ pub async fn run(args: &QueueArgs) -> anyhow::Result<()> {
         QueueCommand::Redrive(args) => redrive(args).await,
         QueueCommand::Purge(DeleteArgs { name, confirmation }) => {
             confirmation.ask(name.prompt("all messages of")).await?;
-            let response = name.request(Method::POST, "/purge", Some(&json!({}))).await?;
+            let response = name
+                .request(Method::POST, "/purge", Some(&json!({})))
+                .await?;
             name.output.print(
                 &response,
-                &format!("Messages deleted from {}: {}", name.queue, response["deleted"]),
+                &format!(
+                    "Messages deleted from {}: {}",
+                    name.queue, response["deleted"]
+                ),
             )
         }
         QueueCommand::Delete(DeleteArgs { name, confirmation }) => {
             confirmation.ask(name.prompt("the queue")).await?;
             let response = name.request(Method::DELETE, "", None).await?;
-            name.output.print(&response, &format!("The queue {} is deleted.", name.queue))
+            name.output
+                .print(&response, &format!("The queue {} is deleted.", name.queue))
         }
     }
 }
 
 impl NameArgs {
     async fn prompt(&self, what: &str) -> anyhow::Result<String> {
-        let view = self.http.any_broker().get(&format!("{QUEUES_PATH}/{}", self.queue)).await?;
+        let view = self
+            .http
+            .any_broker()
+            .get(&format!("{QUEUES_PATH}/{}", self.queue))
+            .await?;
         let QueueCounts { sent, done, .. } = QueueView::deserialize(view)?.counts;
-        Ok(format!("Delete {what} {} (messages: {})?", self.queue, sent.saturating_sub(done)))
+        Ok(format!(
+            "Delete {what} {} (messages: {})?",
+            self.queue,
+            sent.saturating_sub(done)
+        ))
     }
 
     async fn request(
@@ -175,26 +189,49 @@ impl NameArgs {
     ) -> anyhow::Result<Value> {
         self.http
             .any_broker()
-            .mutate(method, &format!("{QUEUES_PATH}/{}{action}", self.queue), body)
+            .mutate(
+                method,
+                &format!("{QUEUES_PATH}/{}{action}", self.queue),
+                body,
+            )
             .await
     }
 }
 
 async fn create(args: &CreateArgs) -> anyhow::Result<()> {
-    let CreateArgs { name, visibility_timeout, delay, ttl, attempts, dead_letter_queue } = args;
+    let CreateArgs {
+        name,
+        visibility_timeout,
+        delay,
+        ttl,
+        attempts,
+        dead_letter_queue,
+    } = args;
     let fields = [
         ("name", Some(json!(name.queue))),
         ("visibility_timeout_ms", visibility_timeout.map(Value::from)),
         ("delay_ms", delay.map(Value::from)),
         ("ttl_ms", ttl.map(Value::from)),
-        ("max_attempts", attempts.map(|n| json!((n > 0).then_some(n)))),
-        ("dead_letter_queue", dead_letter_queue.as_ref().map(|queue| json!(queue))),
+        (
+            "max_attempts",
+            attempts.map(|n| json!((n > 0).then_some(n))),
+        ),
+        (
+            "dead_letter_queue",
+            dead_letter_queue.as_ref().map(|queue| json!(queue)),
+        ),
     ];
-    let fields: Map<_, _> =
-        fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect();
-    let response =
-        name.http.any_broker().mutate(Method::POST, QUEUES_PATH, Some(&fields.into())).await?;
-    name.output.print(&response, &format!("The queue {} is created.", name.queue))
+    let fields: Map<_, _> = fields
+        .into_iter()
+        .filter_map(|(field, value)| Some((field.to_owned(), value?)))
+        .collect();
+    let response = name
+        .http
+        .any_broker()
+        .mutate(Method::POST, QUEUES_PATH, Some(&fields.into()))
+        .await?;
+    name.output
+        .print(&response, &format!("The queue {} is created.", name.queue))
 }
 
 async fn redrive(RedriveArgs { name, to, id }: &RedriveArgs) -> anyhow::Result<()> {
@@ -203,14 +240,26 @@ async fn redrive(RedriveArgs { name, to, id }: &RedriveArgs) -> anyhow::Result<(
     if let Some(id) = id {
         request["id"] = (*id).into();
     }
-    let response = name.request(Method::POST, "/redrive", Some(&request)).await?;
+    let response = name
+        .request(Method::POST, "/redrive", Some(&request))
+        .await?;
     let mut text = format!("Messages moved from {queue}: {}", response["moved"]);
     // An error in reading the counts is ignored, because the redrive has already succeeded.
-    let view = name.http.any_broker().get(&format!("{QUEUES_PATH}/{queue}")).await;
+    let view = name
+        .http
+        .any_broker()
+        .get(&format!("{QUEUES_PATH}/{queue}"))
+        .await;
     let view = view.ok().and_then(|view| QueueView::deserialize(view).ok());
-    if let Some(QueueView { counts, settings, .. }) = view.filter(|_| id.is_none()) {
+    if let Some(QueueView {
+        counts, settings, ..
+    }) = view.filter(|_| id.is_none())
+    {
         if counts.in_flight > 0 {
-            text += &format!("\nNot moved, because they are in flight: {}", counts.in_flight);
+            text += &format!(
+                "\nNot moved, because they are in flight: {}",
+                counts.in_flight
+            );
         } else if response["moved"] == 0
             && let Some(dead) = settings.dead_letter_queue_for(queue)
         {
@@ -221,12 +270,18 @@ async fn redrive(RedriveArgs { name, to, id }: &RedriveArgs) -> anyhow::Result<(
 }
 
 async fn peek(PeekArgs { name, max, from }: &PeekArgs) -> anyhow::Result<()> {
-    let path = format!("{QUEUES_PATH}/{}/messages?from={from}&limit={max}", name.queue);
+    let path = format!(
+        "{QUEUES_PATH}/{}/messages?from={from}&limit={max}",
+        name.queue
+    );
     let page = name.http.any_broker().get(&path).await?;
     let row = |message: &Value| {
         vec![
             message["id"].to_string(),
-            message["sent_ms"].as_u64().and_then(format_local_time).unwrap_or_default(),
+            message["sent_ms"]
+                .as_u64()
+                .and_then(format_local_time)
+                .unwrap_or_default(),
             message["attempts"].to_string(),
             printable_str(&message["attributes"][header::REASON]),
             printable_str(&message["data"]),
@@ -255,8 +310,15 @@ async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
         }
     }
     let row = |view: &QueueView| {
-        let QueueCounts { sent, ready, delayed, in_flight, moving, done, dead_lettered } =
-            view.counts;
+        let QueueCounts {
+            sent,
+            ready,
+            delayed,
+            in_flight,
+            moving,
+            done,
+            dead_lettered,
+        } = view.counts;
         let counts = [
             ready,
             delayed,
@@ -270,7 +332,15 @@ async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
         [view.name.to_string()].into_iter().chain(counts).collect()
     };
     let rows: Vec<_> = views.iter().map(row).collect();
-    let header =
-        ["QUEUE", "READY", "DELAYED", "IN FLIGHT", "MOVING", "DONE", "DEAD-LETTERED", "SENT"];
+    let header = [
+        "QUEUE",
+        "READY",
+        "DELAYED",
+        "IN FLIGHT",
+        "MOVING",
+        "DONE",
+        "DEAD-LETTERED",
+        "SENT",
+    ];
     Ok(Output::new(&args.output).table(&header, &rows, &json!(views))?)
 }

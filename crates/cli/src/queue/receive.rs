@@ -45,12 +45,17 @@ pub(super) struct ReceiveArgs {
 
 /// Receives and prints the messages. It prints nothing if no message arrives, and fails if there is no such queue.
 pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
-    let (queue, max, wait_ms) =
-        (args.queue.as_str(), args.max, u32::try_from(args.wait.as_millis())?);
+    let (queue, max, wait_ms) = (
+        args.queue.as_str(),
+        args.max,
+        u32::try_from(args.wait.as_millis())?,
+    );
     let mut output = Output::new(&args.output);
     if args.no_ack {
-        let timeout_param =
-            args.visibility_timeout.map(|ms| format!("&hold={ms}ms")).unwrap_or_default();
+        let timeout_param = args
+            .visibility_timeout
+            .map(|ms| format!("&hold={ms}ms"))
+            .unwrap_or_default();
         let path =
             format!("/messages/messages/queue/{queue}?max={max}&wait={wait_ms}ms{timeout_param}");
         let response = args.http.any_broker().receive(&path, args.wait).await?;
@@ -60,7 +65,9 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
         if messages.is_empty() {
             check_exists(args).await?;
         }
-        return messages.iter().try_for_each(|message| print(&mut output, message));
+        return messages
+            .iter()
+            .try_for_each(|message| print(&mut output, message));
     }
     let connect =
         || async { Ok(QueueClient::connect(args.http.brokers.config().await?, queue).await?) };
@@ -69,16 +76,25 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
     if messages.is_empty() {
         return check_exists(args).await;
     }
-    messages.iter().try_for_each(|message| print(&mut output, &message_json(message)))?;
+    messages
+        .iter()
+        .try_for_each(|message| print(&mut output, &message_json(message)))?;
     let receipts: Vec<_> = messages.iter().map(|message| message.receipt).collect();
-    client.ack(&receipts).await.context("the messages may be redelivered")
+    client
+        .ack(&receipts)
+        .await
+        .context("the messages may be redelivered")
 }
 
 /// Fails if the broker says that the queue does not exist. Its HTTP port need not be reachable for this command.
 async fn check_exists(args: &ReceiveArgs) -> anyhow::Result<()> {
-    let Ok(response) = args.http.polling().get(super::QUEUES_PATH).await else { return Ok(()) };
-    let names: Vec<_> =
-        elements(&response["queues"]).iter().filter_map(|it| it["name"].as_str()).collect();
+    let Ok(response) = args.http.polling().get(super::QUEUES_PATH).await else {
+        return Ok(());
+    };
+    let names: Vec<_> = elements(&response["queues"])
+        .iter()
+        .filter_map(|it| it["name"].as_str())
+        .collect();
     let queue = args.queue.as_str();
     let hint = nearest(queue, &names).map_or_else(
         || "its first message creates it".to_owned(),
@@ -91,8 +107,9 @@ async fn check_exists(args: &ReceiveArgs) -> anyhow::Result<()> {
 /// Converts a queue message to JSON, with the same field names as the broker's HTTP API uses.
 fn message_json(message: &QueueMessage) -> Value {
     let attributes = message.attributes.get().headers();
-    let attributes: Map<_, _> =
-        attributes.map(|(name, value)| (name.to_owned(), bytes_json(value))).collect();
+    let attributes: Map<_, _> = attributes
+        .map(|(name, value)| (name.to_owned(), bytes_json(value)))
+        .collect();
     json!({
         "id": message.receipt.id,
         "receipt": message.receipt,
@@ -107,9 +124,19 @@ fn print(output: &mut Output, message: &Value) -> anyhow::Result<()> {
     if output.format() == Format::Json {
         return Ok(output.line(&message.to_string())?);
     }
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let mut cells = ["receipt", "group", "data"].map(|field| text(&message[field])).to_vec();
-    cells.extend(message.get("encoding").map(|encoding| format!("({})", text(encoding))));
+    let text = |value: &Value| {
+        value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned)
+    };
+    let mut cells = ["receipt", "group", "data"]
+        .map(|field| text(&message[field]))
+        .to_vec();
+    cells.extend(
+        message
+            .get("encoding")
+            .map(|encoding| format!("({})", text(encoding))),
+    );
     // The history attribute is left out, because it is too long for one line. The JSON output includes it.
     let attributes = message["attributes"].as_object().into_iter().flatten();
     let attributes = attributes.filter(|(name, _)| *name != header::HISTORY);

@@ -61,7 +61,9 @@ impl SendArgs {
                 attributes.push(name, value.as_bytes());
             }
         }
-        self.header.iter().for_each(|(name, value)| attributes.push(name, value.as_bytes()));
+        self.header
+            .iter()
+            .for_each(|(name, value)| attributes.push(name, value.as_bytes()));
         attributes
     }
 }
@@ -73,14 +75,20 @@ pub(super) async fn run(args: &SendArgs) -> anyhow::Result<()> {
         bail!("--dedup would drop every line but the first: give the message as an argument");
     }
     let producer = Producer::connect(args.brokers.config().await?).await?;
-    let mut sender =
-        MessageSender { args, producer, output: Output::new(&args.output), refused: 0 };
+    let mut sender = MessageSender {
+        args,
+        producer,
+        output: Output::new(&args.output),
+        refused: 0,
+    };
     if let Some(message) = message {
         sender.send(&[message.into()]).await?;
     } else {
         let (mut lines, mut batch) = (produce::stdin_lines()?, Vec::new());
         while lines.recv_many(&mut batch, BATCH_LINES_MAX).await > 0 {
-            sender.send(&batch.drain(..).collect::<Result<Vec<_>, _>>()?).await?;
+            sender
+                .send(&batch.drain(..).collect::<Result<Vec<_>, _>>()?)
+                .await?;
         }
     }
     let (refused, sent) = (sender.refused, sender.producer.next_sequence() - 1);
@@ -109,11 +117,19 @@ impl MessageSender<'_> {
         let mut receipts = Vec::new();
         for message in messages {
             let receipt =
-                self.producer.enqueue_with_attributes(attributes.get(), &topic, group, message);
-            receipts.push(timeout(SEND_TIMEOUT, receipt).await.map_err(|_| timeout_error(first))?);
+                self.producer
+                    .enqueue_with_attributes(attributes.get(), &topic, group, message);
+            receipts.push(
+                timeout(SEND_TIMEOUT, receipt)
+                    .await
+                    .map_err(|_| timeout_error(first))?,
+            );
         }
         for (number, receipt) in (first..).zip(receipts) {
-            match timeout(SEND_TIMEOUT, receipt.wait()).await.map_err(|_| timeout_error(number))? {
+            match timeout(SEND_TIMEOUT, receipt.wait())
+                .await
+                .map_err(|_| timeout_error(number))?
+            {
                 Ok(metadata) => self.output.line(&match self.output.format() {
                     Format::Json => {
                         json!({ "queue": queue, "id": metadata.offset.get() }).to_string()

@@ -152,24 +152,40 @@ fn run_backtest(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
         .list
         .iter()
         .all(|it| docker.covers(&it.pattern) || it.has_built_in_pattern() || it.is_query());
-    let pattern =
-        args.pattern.clone().unwrap_or(if is_default_scope { docker } else { Pattern::all() });
+    let pattern = args.pattern.clone().unwrap_or(if is_default_scope {
+        docker
+    } else {
+        Pattern::all()
+    });
     let report = block_on(async {
-        let (client, pool) =
-            (args.brokers.connect().await?, ConnectionPool::new(args.brokers.config().await?));
+        let (client, pool) = (
+            args.brokers.connect().await?,
+            ConnectionPool::new(args.brokers.config().await?),
+        );
         replay::replay(client, &pool, rules, args.from, &pattern).await
     })?;
     let mut output = Output::new(&args.output);
-    report.alerts.iter().try_for_each(|alert| print(&mut output, alert))?;
+    report
+        .alerts
+        .iter()
+        .try_for_each(|alert| print(&mut output, alert))?;
     for error in report.label_errors.iter().chain(&report.rule_errors) {
         anstream::eprintln!("{}", printable(error.as_bytes()));
     }
     if output.format() == Format::Table {
-        let resolved = report.alerts.iter().filter(|it| it.alert.state() == "ok").count();
+        let resolved = report
+            .alerts
+            .iter()
+            .filter(|it| it.alert.state() == "ok")
+            .count();
         let (records, fired) = (report.records, report.alerts.len() - resolved);
         anstream::eprintln!("{records} records: {fired} alerts fired and {resolved} ended");
     }
-    Ok(if report.rule_errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if report.rule_errors.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn print(output: &mut Output, event: &BacktestAlert) -> anyhow::Result<()> {
@@ -177,7 +193,11 @@ fn print(output: &mut Output, event: &BacktestAlert) -> anyhow::Result<()> {
     let time = format_time(alert.at_ms);
     match output.format() {
         Format::Table => {
-            let suffix = if *is_sent { "" } else { " (nobody is notified)" };
+            let suffix = if *is_sent {
+                ""
+            } else {
+                " (nobody is notified)"
+            };
             let line = printable(format_line(alert).as_bytes());
             output.line(&format!("{time}  {line}{suffix}"))?;
         }

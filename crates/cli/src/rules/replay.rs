@@ -64,7 +64,11 @@ pub async fn replay(
     let patterns = row_patterns(&rules, scope)?;
     // Users' topics may have texts and nested fields that only the log keeps, so rows are used only before its records.
     let mut first_in_log = HashMap::<Topic, u64>::new();
-    let windows: Vec<_> = days.iter().flat_map(|day| split(day, WINDOW_MS)).map(Some).collect();
+    let windows: Vec<_> = days
+        .iter()
+        .flat_map(|day| split(day, WINDOW_MS))
+        .map(Some)
+        .collect();
     let length = windows.len() + 1 + rules.groups.iter().map(|it| it.rules.len()).sum::<usize>();
     let progress =
         crate::progress::start("{spinner} {bar:30} {percent}%  {elapsed}", length as u64)?;
@@ -74,7 +78,10 @@ pub async fn replay(
         while let Some((at_ms, message)) =
             next.take_if(|(ms, _)| window.as_ref().is_none_or(|it| *ms <= *it.end()))
         {
-            if !STORED_PREFIXES.iter().any(|prefix| message.topic.as_str().starts_with(prefix)) {
+            if !STORED_PREFIXES
+                .iter()
+                .any(|prefix| message.topic.as_str().starts_with(prefix))
+            {
                 first_in_log.entry(message.topic.clone()).or_insert(at_ms);
                 records.push((at_ms, message.topic, message.payload.to_vec()));
             }
@@ -95,7 +102,10 @@ pub async fn replay(
             );
         }
         rows.retain(|(ms, topic), _| first_in_log.get(topic).is_none_or(|first_ms| ms < first_ms));
-        records.extend(rows.into_iter().map(|((ms, topic), payload)| (ms, topic, payload)));
+        records.extend(
+            rows.into_iter()
+                .map(|((ms, topic), payload)| (ms, topic, payload)),
+        );
         records.sort_by_key(|record| record.0);
         report.records += records.len() as u64;
         report.alerts.extend(
@@ -107,15 +117,18 @@ pub async fn replay(
     report.label_errors = backtest.label_errors().to_vec();
 
     let times = days.first().map_or(now_ms, |day| *day.start())..=now_ms;
-    for (group, rule) in
-        rules.groups.iter().flat_map(|group| group.rules.iter().map(move |rule| (group, rule)))
+    for (group, rule) in rules
+        .groups
+        .iter()
+        .flat_map(|group| group.rules.iter().map(move |rule| (group, rule)))
     {
         progress.inc(1);
         match replay_query(pool, &rules, group, rule, &times).await {
             Ok(alerts) => report.alerts.extend(alerts),
-            Err(error) => report
-                .rule_errors
-                .push(format!("rule {} was not tested: {error}", rule.definition.name)),
+            Err(error) => report.rule_errors.push(format!(
+                "rule {} was not tested: {error}",
+                rule.definition.name
+            )),
         }
     }
     report.alerts.sort_by_key(|it| it.alert.at_ms);
@@ -129,7 +142,9 @@ fn row_patterns(rules: &RuleSet, scope: &Pattern) -> anyhow::Result<Vec<Pattern>
         .into_iter()
         .chain(rules.list.iter().map(|rule| &rule.pattern))
     {
-        let needed = pattern.intersection(&metrics).and_then(|it| it.intersection(scope));
+        let needed = pattern
+            .intersection(&metrics)
+            .and_then(|it| it.intersection(scope));
         patterns.extend(needed.filter(|needed| !patterns.iter().any(|it| it.covers(needed))));
     }
     Ok(patterns)
@@ -157,10 +172,19 @@ async fn replay_query(
         return Ok(Vec::new());
     };
     for (other, index) in recording_dependencies(&rules.groups, rule) {
-        let (other, length_ms) =
-            (&rules.groups[other].rules[index].definition, times.end() - times.start() + 1);
-        let stored = format!("count_over_time({{__name__={:?}}}[{length_ms}ms])", other.name);
-        if pool.query(&stored, *times.end()..=*times.end(), 1).await?.is_empty() {
+        let (other, length_ms) = (
+            &rules.groups[other].rules[index].definition,
+            times.end() - times.start() + 1,
+        );
+        let stored = format!(
+            "count_over_time({{__name__={:?}}}[{length_ms}ms])",
+            other.name
+        );
+        if pool
+            .query(&stored, *times.end()..=*times.end(), 1)
+            .await?
+            .is_empty()
+        {
             bail!(
                 "it reads {}, for which its recording rule has stored nothing in this time",
                 other.name
@@ -177,7 +201,9 @@ async fn replay_query(
         &(times.start().next_multiple_of(step_ms)..=*times.end()),
         step_ms.saturating_mul(STEPS_PER_QUERY),
     ) {
-        let samples = pool.query(&rule.definition.expr, part.clone(), step_ms).await?;
+        let samples = pool
+            .query(&rule.definition.expr, part.clone(), step_ms)
+            .await?;
         let times = split(&part, step_ms).map(|step| *step.start());
         alerts.extend(
             backtest

@@ -114,7 +114,9 @@ pub async fn run(args: ChannelsArgs) -> anyhow::Result<()> {
             });
             let result: Value = test.await?;
             let row = |it: &Value| {
-                ["to", "status", "reason"].map(|field| printable_str(&it[field])).to_vec()
+                ["to", "status", "reason"]
+                    .map(|field| printable_str(&it[field]))
+                    .to_vec()
             };
             let rows: Vec<_> = elements(&result["deliveries"]).iter().map(row).collect();
             Output::new(&common.output).table(&["TO", "STATUS", "REASON"], &rows, &result)?;

@@ -42,8 +42,14 @@ impl NameArgs {
 
     /// Deletes the setting.
     pub async fn remove(&self, kind: SettingKind) -> anyhow::Result<()> {
-        self.common.http.any_broker().mutate(Method::DELETE, &self.path(kind), None).await?;
-        self.common.output.done(&format!("The {} {} is removed.", kind.noun(), self.name))
+        self.common
+            .http
+            .any_broker()
+            .mutate(Method::DELETE, &self.path(kind), None)
+            .await?;
+        self.common
+            .output
+            .done(&format!("The {} {} is removed.", kind.noun(), self.name))
     }
 }
 
@@ -52,13 +58,23 @@ impl NewNameArgs {
     pub async fn add(&self, kind: SettingKind, fields: &Value) -> anyhow::Result<()> {
         let NameArgs { name, common } = &self.name;
         let path = self.name.path(kind) + if self.replace { "" } else { "?revision=0" };
-        common.http.any_broker().mutate(Method::PUT, &path, Some(fields)).await?;
-        common.output.done(&format!("The {} {name} is saved.", kind.noun()))
+        common
+            .http
+            .any_broker()
+            .mutate(Method::PUT, &path, Some(fields))
+            .await?;
+        common
+            .output
+            .done(&format!("The {} {name} is saved.", kind.noun()))
     }
 }
 
 async fn fetch(args: &AdminArgs, kind: SettingKind) -> anyhow::Result<Vec<SettingView>> {
-    let response = args.http.any_broker().get(&format!("/settings/{}", kind.as_str())).await?;
+    let response = args
+        .http
+        .any_broker()
+        .get(&format!("/settings/{}", kind.as_str()))
+        .await?;
     Vec::deserialize(&response["settings"]).context("the broker's response contains no settings")
 }
 
@@ -69,11 +85,20 @@ pub async fn list(args: &AdminArgs, kind: SettingKind) -> anyhow::Result<()> {
 
 fn print(args: &AdminArgs, views: &[SettingView]) -> anyhow::Result<()> {
     let row = |view: &SettingView| {
-        let fields =
-            view.value.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-        let fields: Vec<_> = fields.map(|(name, value)| format!("{name}={value}")).collect();
-        let error =
-            view.error.as_ref().map(|error| format!("ERROR: {error}; ")).unwrap_or_default();
+        let fields = view
+            .value
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter(|(_, value)| !value.is_null());
+        let fields: Vec<_> = fields
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
+        let error = view
+            .error
+            .as_ref()
+            .map(|error| format!("ERROR: {error}; "))
+            .unwrap_or_default();
         [&view.name, &view.source, &(error + &fields.join(" "))]
             .map(|cell| printable(cell.as_bytes()))
             .to_vec()
@@ -83,7 +108,10 @@ fn print(args: &AdminArgs, views: &[SettingView]) -> anyhow::Result<()> {
 }
 
 /// Returns the secret in a file, if one is named.
-#[expect(clippy::disallowed_methods, reason = "reads a file that the user names")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "reads a file that the user names"
+)]
 fn read_secret(file: Option<&Path>) -> anyhow::Result<Option<String>> {
     let read = |file: &Path| {
         let text = std::fs::read_to_string(file)

@@ -57,7 +57,9 @@ pub async fn run(args: &RetentionArgs) -> anyhow::Result<()> {
 }
 
 async fn set(args: &SetArgs) -> anyhow::Result<()> {
-    let stored = super::fetch(&args.common, SettingKind::Retention).await?.pop();
+    let stored = super::fetch(&args.common, SettingKind::Retention)
+        .await?
+        .pop();
     let (revision, mut fields) =
         stored.map_or_else(|| (0, json!({})), |it| (it.revision, it.value));
     let changes = [
@@ -66,16 +68,24 @@ async fn set(args: &SetArgs) -> anyhow::Result<()> {
         ("log_ms", &args.records),
         ("log_bytes", &args.records_size),
     ];
-    for (name, value) in
-        changes.into_iter().filter_map(|(name, value)| Some((name, value.clone()?)))
+    for (name, value) in changes
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, value.clone()?)))
     {
         fields[name] = value;
     }
     args.confirmation
         .ask(async { Ok("Data beyond the new limits will be deleted. Continue?".to_owned()) })
         .await?;
-    let path = format!("/settings/retention/{}?revision={revision}", RetentionSetting::NAME);
-    args.common.http.any_broker().mutate(Method::PUT, &path, Some(&fields)).await?;
+    let path = format!(
+        "/settings/retention/{}?revision={revision}",
+        RetentionSetting::NAME
+    );
+    args.common
+        .http
+        .any_broker()
+        .mutate(Method::PUT, &path, Some(&fields))
+        .await?;
     args.common.output.done("The retention is changed.")
 }
 
@@ -86,14 +96,26 @@ async fn show(args: &AdminArgs) -> anyhow::Result<()> {
     let size = |bytes: Option<u64>| bytes.map(|bytes| ByteSize(bytes).to_string());
     let rows = [
         ("metrics", age(view.retention.series_ms), "unlimited"),
-        ("metrics-size", size(view.retention.series_bytes), "unlimited"),
+        (
+            "metrics-size",
+            size(view.retention.series_bytes),
+            "unlimited",
+        ),
         ("records", age(view.retention.log_ms), "unlimited"),
         ("records-size", size(view.retention.log_bytes), "unlimited"),
         ("metrics on disk", size(Some(view.series_bytes)), ""),
         ("records on disk", size(Some(view.log_bytes)), ""),
         ("free space", size(Some(view.free_bytes)), ""),
-        ("metrics per day", size(view.series_bytes_per_day), "not known yet"),
-        ("days that fit", view.days_that_fit.map(|days| days.to_string()), "not known yet"),
+        (
+            "metrics per day",
+            size(view.series_bytes_per_day),
+            "not known yet",
+        ),
+        (
+            "days that fit",
+            view.days_that_fit.map(|days| days.to_string()),
+            "not known yet",
+        ),
     ];
     let rows = rows.map(|(name, value, absent)| {
         vec![name.to_owned(), value.unwrap_or_else(|| absent.to_owned())]

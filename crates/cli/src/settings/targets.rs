@@ -57,9 +57,26 @@ pub async fn run(args: TargetsArgs) -> anyhow::Result<()> {
     match args.command {
         TargetsCommand::List(args) => list(&args, Targets).await,
         TargetsCommand::Add(args) => {
-            let AddArgs { name, host, url, job, username, password_file } = *args;
+            let AddArgs {
+                name,
+                host,
+                url,
+                job,
+                username,
+                password_file,
+            } = *args;
             let password = read_secret(password_file.as_deref())?;
-            name.add(Targets, &json!(TargetSetting { host, url, job, username, password })).await
+            name.add(
+                Targets,
+                &json!(TargetSetting {
+                    host,
+                    url,
+                    job,
+                    username,
+                    password
+                }),
+            )
+            .await
         }
         TargetsCommand::Remove(name) => name.remove(Targets).await,
     }

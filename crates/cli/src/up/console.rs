@@ -32,7 +32,11 @@ pub struct PrefixedOutput {
 impl PrefixedOutput {
     /// Creates a console for names of at most `width` characters.
     pub fn new(width: usize) -> Self {
-        Self { stream: anstream::stdout(), width, closed: false }
+        Self {
+            stream: anstream::stdout(),
+            width,
+            closed: false,
+        }
     }
 
     /// Prints a line with `name` as its prefix. `n` selects the colour of the prefix.
@@ -45,7 +49,10 @@ impl PrefixedOutput {
         let prefix = format!("{style}{name:<width$} | {style:#}", width = self.width);
         let bytes = [prefix.as_bytes(), line, b"\n"].concat();
         // A closed terminal or pipe stays closed, but a full disk may get space again.
-        let written = self.stream.write_all(&bytes).and_then(|()| self.stream.flush());
+        let written = self
+            .stream
+            .write_all(&bytes)
+            .and_then(|()| self.stream.flush());
         self.closed = written.is_err_and(|error| error.kind() != std::io::ErrorKind::StorageFull);
     }
 
@@ -102,7 +109,10 @@ mod tests {
 
     #[test]
     fn lines_are_reassembled_from_chunks() {
-        assert_eq!(split(&[b"a\nb", b"c\r\n", b"\n", b"d"]), ["a", "bc", "", "d"]);
+        assert_eq!(
+            split(&[b"a\nb", b"c\r\n", b"\n", b"d"]),
+            ["a", "bc", "", "d"]
+        );
     }
 
     #[test]

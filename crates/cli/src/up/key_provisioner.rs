@@ -29,7 +29,13 @@ impl KeyProvisioner {
     /// Prepares to write the keys into the directory `keys` below `dir`. Nothing is read or written yet.
     pub fn new(secret_file: PathBuf, dir: &Path) -> Self {
         let keys = ClientKeyDir(dir.join("keys"));
-        Self { secret_file, keys, has_jobs: false, written: None, last_error: None }
+        Self {
+            secret_file,
+            keys,
+            has_jobs: false,
+            written: None,
+            last_error: None,
+        }
     }
 
     /// Returns the flag with which a broker or a command finds the secret.
@@ -39,13 +45,19 @@ impl KeyProvisioner {
 
     /// Returns the flags with which a broker finds the secret, and the key files that it must keep valid.
     pub fn broker_flags(&self) -> [String; 2] {
-        [self.secret_flag(), format!("--client-keys-dir={}", path_arg(&self.keys.0))]
+        [
+            self.secret_flag(),
+            format!("--client-keys-dir={}", path_arg(&self.keys.0)),
+        ]
     }
 
     /// Returns the flags with which a client logs in with a built-in key.
     pub fn client_flags(&self, id: &str) -> [String; 2] {
         let (key, ca) = (self.keys.key_file(id), self.keys.ca_file(id));
-        [format!("--key-file={}", path_arg(&key)), format!("--ca={}", path_arg(&ca))]
+        [
+            format!("--key-file={}", path_arg(&key)),
+            format!("--ca={}", path_arg(&ca)),
+        ]
     }
 
     /// Writes the keys if the secret has changed since the last call. Returns messages for the user.
@@ -58,8 +70,10 @@ impl KeyProvisioner {
             Err(error) => {
                 let message =
                     format!("the keys of the producer and the consumer are not written: {error:#}");
-                let is_new =
-                    self.last_error.replace(message.clone()).is_none_or(|old| old != message);
+                let is_new = self
+                    .last_error
+                    .replace(message.clone())
+                    .is_none_or(|old| old != message);
                 is_new.then_some(message).into_iter().collect()
             }
         }
@@ -71,7 +85,9 @@ impl KeyProvisioner {
         if self.written.as_ref() == Some(&secrets) {
             return Ok(Vec::new());
         }
-        let warnings = self.keys.write(&secrets, if self.has_jobs { &[ROOT] } else { &[] })?;
+        let warnings = self
+            .keys
+            .write(&secrets, if self.has_jobs { &[ROOT] } else { &[] })?;
         self.written = Some(secrets);
         Ok(warnings)
     }

@@ -77,8 +77,9 @@ impl ClusterLayout {
             );
         }
         let broker_dir = |id: usize| data.join(format!("broker{id}"));
-        let highest_id =
-            (1..=BROKERS_MAX).rev().find(|id| broker_dir(*id).join(IDENTITY_FILE).exists());
+        let highest_id = (1..=BROKERS_MAX)
+            .rev()
+            .find(|id| broker_dir(*id).join(IDENTITY_FILE).exists());
         let count = match highest_id {
             // A cluster has an odd number of brokers. So if the last directory is `broker2`, then `broker3` is missing.
             // It is started without its data anyway, because it then reports an error with instructions.
@@ -89,14 +90,29 @@ impl ClusterLayout {
             }
             None => requested.unwrap_or(BROKERS_DEFAULT),
         };
-        let brokers = (1..=count).map(|id| BrokerSpec::new(id, port, broker_dir(id))).collect();
-        Ok(Self { brokers, ..Self::default() })
+        let brokers = (1..=count)
+            .map(|id| BrokerSpec::new(id, port, broker_dir(id)))
+            .collect();
+        Ok(Self {
+            brokers,
+            ..Self::default()
+        })
     }
 
     /// Returns the layout of `aklight serve`, which has one broker.
     pub fn single_broker(line: SocketAddr, http: SocketAddr, data: PathBuf) -> Self {
-        let broker = BrokerSpec { id: 1, line, http, peer: line, data, listener_flags: Vec::new() };
-        Self { brokers: vec![broker], ..Self::default() }
+        let broker = BrokerSpec {
+            id: 1,
+            line,
+            http,
+            peer: line,
+            data,
+            listener_flags: Vec::new(),
+        };
+        Self {
+            brokers: vec![broker],
+            ..Self::default()
+        }
     }
 
     /// Checks that all ports are free. This happens before the brokers start, because another process that listens on a
@@ -129,7 +145,10 @@ impl ClusterLayout {
         let flag = protocol.to_lowercase();
         let addresses = (first..).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
         let addresses: Vec<_> = addresses.take(self.brokers.len()).collect();
-        if let Some(in_use) = addresses.iter().find(|address| TcpListener::bind(address).is_err()) {
+        if let Some(in_use) = addresses
+            .iter()
+            .find(|address| TcpListener::bind(address).is_err())
+        {
             let port = in_use.port();
             self.listener_notes.push(format!(
                 "{protocol} is not served, because port {port} is in use: see --{flag}-port"
@@ -137,10 +156,13 @@ impl ClusterLayout {
             return;
         }
         for (broker, address) in self.brokers.iter_mut().zip(&addresses) {
-            broker.listener_flags.push(format!("--listen-{flag}={address}"));
+            broker
+                .listener_flags
+                .push(format!("--listen-{flag}={address}"));
         }
         let addresses = join(addresses.iter().map(ToString::to_string));
-        self.listener_notes.push(format!("{protocol} clients: {addresses}"));
+        self.listener_notes
+            .push(format!("{protocol} clients: {addresses}"));
     }
 
     /// Returns the addresses of all brokers for clients, in the format of `--brokers`.
@@ -150,7 +172,11 @@ impl ClusterLayout {
 
     /// Returns the address of the first broker's web UI.
     pub fn web_url(&self) -> String {
-        let first = || self.brokers.first().map(|broker| format!("http://{}/", broker.http));
+        let first = || {
+            self.brokers
+                .first()
+                .map(|broker| format!("http://{}/", broker.http))
+        };
         self.public_url.clone().or_else(first).unwrap_or_default()
     }
 
@@ -165,7 +191,10 @@ impl ClusterLayout {
         ];
         command.extend(broker.listener_flags.iter().cloned());
         if !self.is_single_broker() {
-            let peers = self.brokers.iter().map(|peer| format!("{}@{}", peer.id, peer.peer));
+            let peers = self
+                .brokers
+                .iter()
+                .map(|peer| format!("{}@{}", peer.id, peer.peer));
             command.push(format!("--listen-peer={}", broker.peer));
             command.push(format!("--peers={}", join(peers)));
         }
@@ -186,13 +215,25 @@ impl BrokerSpec {
                 port.saturating_add(index).saturating_add(offset),
             ))
         };
-        let (line, http, peer) =
-            (address_at(0), address_at(HTTP_PORT_OFFSET), address_at(PEER_PORT_OFFSET));
-        Self { id, line, http, peer, data, listener_flags: Vec::new() }
+        let (line, http, peer) = (
+            address_at(0),
+            address_at(HTTP_PORT_OFFSET),
+            address_at(PEER_PORT_OFFSET),
+        );
+        Self {
+            id,
+            line,
+            http,
+            peer,
+            data,
+            listener_flags: Vec::new(),
+        }
     }
 
     fn listen_addresses(&self, is_single_broker: bool) -> impl Iterator<Item = SocketAddr> {
-        [self.line, self.http].into_iter().chain((!is_single_broker).then_some(self.peer))
+        [self.line, self.http]
+            .into_iter()
+            .chain((!is_single_broker).then_some(self.peer))
     }
 }
 
@@ -237,16 +278,31 @@ mod tests {
     fn an_empty_directory_gets_three_brokers_or_the_requested_count() {
         assert_eq!((brokers(&[], None), brokers(&[], Some(1))), (Ok(3), Ok(1)));
         assert_eq!(brokers(&[], Some(5)), Ok(5));
-        assert!(["0", "2", "4", "7", "x"].iter().all(|text| parse_count(text).is_err()));
+        assert!(
+            ["0", "2", "4", "7", "x"]
+                .iter()
+                .all(|text| parse_count(text).is_err())
+        );
         assert_eq!(parse_count("3"), Ok(3));
     }
 
     #[test]
     fn an_existing_directory_keeps_its_broker_count() {
         let three = ["broker1", "broker2", "broker3"];
-        assert_eq!((brokers(&three, None), brokers(&three, Some(3))), (Ok(3), Ok(3)));
-        assert!(brokers(&three, Some(5)).expect_err("refused").contains("--brokers 3"));
-        assert_eq!(brokers(&["broker1", "broker2"], None), Ok(3), "the third directory is lost");
+        assert_eq!(
+            (brokers(&three, None), brokers(&three, Some(3))),
+            (Ok(3), Ok(3))
+        );
+        assert!(
+            brokers(&three, Some(5))
+                .expect_err("refused")
+                .contains("--brokers 3")
+        );
+        assert_eq!(
+            brokers(&["broker1", "broker2"], None),
+            Ok(3),
+            "the third directory is lost"
+        );
         assert_eq!(brokers(&["broker1"], None), Ok(1));
     }
 
@@ -259,7 +315,10 @@ mod tests {
     #[test]
     fn each_broker_has_its_own_ports_and_directory() {
         let layout = ClusterLayout::new(Path::new("/x"), 7000, Some(3)).expect("a layout");
-        assert_eq!(layout.client_addresses(), "127.0.0.1:7000,127.0.0.1:7001,127.0.0.1:7002");
+        assert_eq!(
+            layout.client_addresses(),
+            "127.0.0.1:7000,127.0.0.1:7001,127.0.0.1:7002"
+        );
         let command = layout.command_for(&layout.brokers[1]).join(" ");
         assert_eq!(
             command,

@@ -122,15 +122,21 @@ pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     services.extend(job_services(args, &layout)?);
     add_log_flags(&mut services, log);
     let settings_secret = path_arg(&args.dir.join(aklight_auth::SETTINGS_SECRET_FILE));
-    for broker in services.iter_mut().filter(|service| service.stage == STAGE_BROKERS) {
+    for broker in services
+        .iter_mut()
+        .filter(|service| service.stage == STAGE_BROKERS)
+    {
         broker.add_args([format!("--settings-secret-file={settings_secret}")]);
     }
     let secret_file = args.dir.join(SECRET_FILE);
     if args.require_auth {
         ClusterSecrets::read_or_create(&secret_file)?;
     }
-    let mut keys = args.require_auth.then(|| KeyProvisioner::new(secret_file, &args.dir));
-    keys.iter_mut().for_each(|keys| keys.has_jobs = args.workers.is_some());
+    let mut keys = args
+        .require_auth
+        .then(|| KeyProvisioner::new(secret_file, &args.dir));
+    keys.iter_mut()
+        .for_each(|keys| keys.has_jobs = args.workers.is_some());
     add_auth_flags(&mut services, keys.as_ref());
     Supervisor::new(services, layout, keys, &args.dir)?.run()
 }
@@ -155,7 +161,11 @@ fn core_services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Chi
         let mut command = layout.command_for(broker);
         command.extend(args.allow_faults.then(|| "--allow-faults".to_owned()));
         command.extend(args.require_auth.then(|| "--require-auth".to_owned()));
-        services.push(ChildService::new(&format!("broker{}", broker.id), STAGE_BROKERS, command));
+        services.push(ChildService::new(
+            &format!("broker{}", broker.id),
+            STAGE_BROKERS,
+            command,
+        ));
     }
     for id in ["producer1", "producer2"] {
         let mut command = vec!["producer".to_owned(), format!("--id={id}")];
@@ -169,7 +179,9 @@ fn core_services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Chi
         // A URL may contain a password, so it is not put on the command line.
         let scrape = (is_first && !args.scrape.is_empty()).then(|| args.scrape.join(","));
         service.env.push(("AKLIGHT_SCRAPE", scrape));
-        service.env.extend((!is_first).then_some(("AKLIGHT_STATSD", None)));
+        service
+            .env
+            .extend((!is_first).then_some(("AKLIGHT_STATSD", None)));
         services.push(service);
     }
     let mut command = vec!["consumer".to_owned(), "--id=consumer1".to_owned()];
@@ -183,13 +195,19 @@ fn core_services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Chi
 
 /// Returns the jobs server and its workers, if `--workers` is given.
 fn job_services(args: &UpArgs, layout: &ClusterLayout) -> anyhow::Result<Vec<ChildService>> {
-    let Some(workers) = args.workers else { return Ok(Vec::new()) };
+    let Some(workers) = args.workers else {
+        return Ok(Vec::new());
+    };
     let program = args.program.find()?;
     let mut common_args = vec![format!("--brokers={}", layout.client_addresses())];
     for dir in args.programs.iter().chain(&args.files) {
         anyhow::ensure!(dir.is_dir(), "{} is not a directory", dir.display());
     }
-    common_args.extend(args.programs.iter().map(|dir| format!("--programs={}", path_arg(dir))));
+    common_args.extend(
+        args.programs
+            .iter()
+            .map(|dir| format!("--programs={}", path_arg(dir))),
+    );
     let service = |role: &str, name: &str| {
         let command = vec![role.to_owned(), format!("--id={name}")];
         let mut service = ChildService::new(name, STAGE_CONSUMERS, command);
@@ -199,7 +217,11 @@ fn job_services(args: &UpArgs, layout: &ClusterLayout) -> anyhow::Result<Vec<Chi
     };
     let mut server = service("server", "jobs1");
     server.add_args((workers > 0).then(|| "--listen=127.0.0.1:0".to_owned()));
-    server.add_args(args.files.iter().map(|dir| format!("--files={}", path_arg(dir))));
+    server.add_args(
+        args.files
+            .iter()
+            .map(|dir| format!("--files={}", path_arg(dir))),
+    );
     let workers = (1..=workers).map(|number| {
         let mut worker = service("worker", &format!("worker{number}"));
         worker.add_args([format!("--work-dir={}", path_arg(&args.dir.join("jobs")))]);
@@ -224,7 +246,11 @@ fn add_auth_flags(services: &mut [ChildService], keys: Option<&KeyProvisioner>) 
 /// Passes the log settings of this command to all processes.
 fn add_log_flags(services: &mut [ChildService], log: &LogArgs) {
     for service in services {
-        service.add_args(log.log_level.iter().map(|level| format!("--log-level={level}")));
+        service.add_args(
+            log.log_level
+                .iter()
+                .map(|level| format!("--log-level={level}")),
+        );
         if log.log_format == LogFormat::Json {
             service.add_args(["--log-format=json".to_owned()]);
         }

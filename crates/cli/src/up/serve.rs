@@ -36,7 +36,12 @@ pub struct ServeArgs {
     dir: PathBuf,
     /// Where clients, and producers on other hosts, connect. With 0.0.0.0:7000, other hosts can connect, and all
     /// clients need a key or a login
-    #[arg(long, env = "AKLIGHT_LISTEN", default_value = "127.0.0.1:7000", value_name = "IP:PORT")]
+    #[arg(
+        long,
+        env = "AKLIGHT_LISTEN",
+        default_value = "127.0.0.1:7000",
+        value_name = "IP:PORT"
+    )]
     listen: SocketAddr,
     /// Where the web UI is served
     #[arg(
@@ -51,7 +56,10 @@ pub struct ServeArgs {
     without_producer: bool,
     #[command(flatten)]
     listeners: ListenerArgs,
-    #[command(flatten, next_help_heading = "Security of the broker, whose --data-dir is DIR/data")]
+    #[command(
+        flatten,
+        next_help_heading = "Security of the broker, whose --data-dir is DIR/data"
+    )]
     security: SecurityArgs,
 }
 
@@ -59,14 +67,26 @@ impl ServeArgs {
     /// Returns a `KeyProvisioner`, which writes the clients' key files, if the broker will require a login or TLS.
     /// `listeners` are the addresses at which the broker listens for Kafka and MQTT.
     fn key_provisioner(&self, listeners: &[SocketAddr]) -> Option<KeyProvisioner> {
-        let SecurityArgs { cluster_secret_file, require_auth, insecure, tls, .. } = &self.security;
+        let SecurityArgs {
+            cluster_secret_file,
+            require_auth,
+            insecure,
+            tls,
+            ..
+        } = &self.security;
         let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();
-        let is_reachable =
-            ![self.listen, self.listen_http].iter().chain(listeners).copied().all(is_loopback);
+        let is_reachable = ![self.listen, self.listen_http]
+            .iter()
+            .chain(listeners)
+            .copied()
+            .all(is_loopback);
         let requires_auth = !insecure && (*require_auth || is_reachable);
         (requires_auth || *tls == TlsMode::Required).then(|| {
             let default = || self.dir.join("data").join(SECRET_FILE);
-            KeyProvisioner::new(cluster_secret_file.clone().unwrap_or_else(default), &self.dir)
+            KeyProvisioner::new(
+                cluster_secret_file.clone().unwrap_or_else(default),
+                &self.dir,
+            )
         })
     }
 
@@ -109,9 +129,16 @@ impl ServeArgs {
         } = &self.security;
         let file =
             |flag: &str, path: Option<&PathBuf>| Some(format!("--{flag}={}", path_arg(path?)));
-        let tls = if *tls == TlsMode::Required { "required" } else { "optional" };
+        let tls = if *tls == TlsMode::Required {
+            "required"
+        } else {
+            "optional"
+        };
         let flags = [
-            file("cluster-secret-file", cluster_secret_file.as_ref().filter(|_| !has_provisioner)),
+            file(
+                "cluster-secret-file",
+                cluster_secret_file.as_ref().filter(|_| !has_provisioner),
+            ),
             require_auth.then(|| "--require-auth".to_owned()),
             insecure.then(|| "--insecure".to_owned()),
             Some(format!("--tls={tls}")),
@@ -133,7 +160,10 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
         local_address(args.listen_http),
         args.dir.join("data"),
     );
-    let layout = ClusterLayout { public_url: args.security.public_url.clone(), ..layout };
+    let layout = ClusterLayout {
+        public_url: args.security.public_url.clone(),
+        ..layout
+    };
     file_mode::set_private_umask();
     let brokers = format!("--brokers={}", layout.client_addresses());
     let broker = vec![
@@ -144,7 +174,11 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
         format!("--listen-http={}", args.listen_http),
     ];
     let (spool, offsets) = (in_dir("spool"), in_dir("offsets"));
-    let producer = vec!["producer".to_owned(), format!("--spool-dir={spool}"), brokers.clone()];
+    let producer = vec![
+        "producer".to_owned(),
+        format!("--spool-dir={spool}"),
+        brokers.clone(),
+    ];
     let mut consumer = vec!["consumer".to_owned(), "--id=consumer1".to_owned()];
     consumer.extend([format!("--offsets-dir={offsets}"), brokers]);
     let mut services = vec![
@@ -158,7 +192,12 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     let keys = args.key_provisioner(&[listeners.kafka, listeners.mqtt].concat());
     services[0].add_args(args.listener_flags());
     services[0].add_args(args.security_flags(keys.is_some()));
-    services[2].add_args(args.security.public_url.iter().map(|url| format!("--public-url={url}")));
+    services[2].add_args(
+        args.security
+            .public_url
+            .iter()
+            .map(|url| format!("--public-url={url}")),
+    );
     services.retain(|service| service.stage != STAGE_PRODUCERS || !args.without_producer);
     add_auth_flags(&mut services, keys.as_ref());
     add_log_flags(&mut services, log);
@@ -173,7 +212,9 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
 fn has_channel() -> bool {
     let command = ChannelArgs::augment_args(clap::Command::new("consumer"));
     let matches = command.try_get_matches_from(["consumer"]);
-    matches.and_then(|it| ChannelArgs::from_arg_matches(&it)).is_ok_and(|it| it.is_any_configured())
+    matches
+        .and_then(|it| ChannelArgs::from_arg_matches(&it))
+        .is_ok_and(|it| it.is_any_configured())
 }
 
 /// Returns the address that local processes must connect to in order to reach a server that listens on

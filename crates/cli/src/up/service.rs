@@ -101,7 +101,9 @@ impl ChildService {
 
     /// Returns for how long the current process has run, or 0 if none runs.
     pub fn uptime_ms(&self, now_ms: u64) -> u64 {
-        self.running.as_ref().map_or(0, |running| now_ms.saturating_sub(running.started_ms))
+        self.running
+            .as_ref()
+            .map_or(0, |running| now_ms.saturating_sub(running.started_ms))
     }
 
     pub fn start(&mut self, now_ms: u64) -> io::Result<()> {
@@ -131,7 +133,12 @@ impl ChildService {
             .spawn()?;
         let stdout = Pipe::new(child.stdout.take())?;
         let stderr = Pipe::new(child.stderr.take())?;
-        self.running = Some(RunningProcess { child, started_ms: now_ms, stdout, stderr });
+        self.running = Some(RunningProcess {
+            child,
+            started_ms: now_ms,
+            stdout,
+            stderr,
+        });
         Ok(())
     }
 
@@ -146,9 +153,15 @@ impl ChildService {
     /// Returns the file descriptors that become readable when the process writes.
     pub fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         let (stdout, stderr) = self.running.as_ref().map_or((None, None), |running| {
-            (running.stdout.reader.as_ref(), running.stderr.reader.as_ref())
+            (
+                running.stdout.reader.as_ref(),
+                running.stderr.reader.as_ref(),
+            )
         });
-        stdout.map(AsFd::as_fd).into_iter().chain(stderr.map(AsFd::as_fd))
+        stdout
+            .map(AsFd::as_fd)
+            .into_iter()
+            .chain(stderr.map(AsFd::as_fd))
     }
 
     /// Returns the exit reason, if the process has exited. Its last lines are passed to `on_line` first.
@@ -159,7 +172,10 @@ impl ChildService {
         let mut running = self.running.take()?;
         running.stdout.lines.finish(&mut on_line);
         running.stderr.lines.finish(&mut on_line);
-        Some(ExitReason { status, started_ms: running.started_ms })
+        Some(ExitReason {
+            status,
+            started_ms: running.started_ms,
+        })
     }
 
     /// Schedules a restart after the process has ended. Returns the delay until the restart.
@@ -226,7 +242,10 @@ impl<R: Read + AsFd> Pipe<R> {
             let flags = OFlag::from_bits_retain(fcntl(reader, FcntlArg::F_GETFL)?);
             fcntl(reader, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
         }
-        Ok(Self { reader, lines: LineSplitter::default() })
+        Ok(Self {
+            reader,
+            lines: LineSplitter::default(),
+        })
     }
 
     /// Reads the bytes that are available, without waiting for more.
@@ -251,18 +270,32 @@ mod tests {
     #[test]
     fn backoff_grows_and_resets_after_a_healthy_run() {
         let mut service = ChildService::new("x", 0, Vec::new());
-        let exit_reason = ExitReason { status: ExitStatus::from_raw(9), started_ms: 0 };
-        let delays: Vec<u128> =
-            (0..6).map(|_| service.schedule_restart(&exit_reason, 100).as_millis()).collect();
+        let exit_reason = ExitReason {
+            status: ExitStatus::from_raw(9),
+            started_ms: 0,
+        };
+        let delays: Vec<u128> = (0..6)
+            .map(|_| service.schedule_restart(&exit_reason, 100).as_millis())
+            .collect();
         assert_eq!(delays, [500, 1000, 2000, 4000, 8000, 10_000]);
-        assert_eq!(service.schedule_restart(&exit_reason, HEALTHY_AFTER_MS).as_millis(), 500);
+        assert_eq!(
+            service
+                .schedule_restart(&exit_reason, HEALTHY_AFTER_MS)
+                .as_millis(),
+            500
+        );
         assert_eq!(service.start_at_ms(), Some(HEALTHY_AFTER_MS + 500));
     }
 
     #[test]
     fn an_exit_reason_is_displayed_as_text() {
-        let display =
-            |raw| ExitReason { status: ExitStatus::from_raw(raw), started_ms: 0 }.to_string();
+        let display = |raw| {
+            ExitReason {
+                status: ExitStatus::from_raw(raw),
+                started_ms: 0,
+            }
+            .to_string()
+        };
         assert_eq!(display(9), "was killed by SIGKILL");
         assert_eq!(display(1 << 8), "ended with exit code 1");
     }

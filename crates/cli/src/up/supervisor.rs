@@ -78,9 +78,15 @@ const STARTED_AFTER_MS: u64 = 5_000;
 const SLEEP_MS_MAX: u64 = 1_000;
 
 enum SupervisorPhase {
-    Starting { next_probe_ms: u64, next_log_ms: u64 },
+    Starting {
+        next_probe_ms: u64,
+        next_log_ms: u64,
+    },
     Running,
-    Stopping { stage: u8, deadline_ms: u64 },
+    Stopping {
+        stage: u8,
+        deadline_ms: u64,
+    },
 }
 
 pub struct Supervisor {
@@ -116,14 +122,23 @@ impl Supervisor {
         keys: Option<KeyProvisioner>,
         dir: &Path,
     ) -> anyhow::Result<Self> {
-        let handled = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGCHLD];
+        let handled = [
+            Signal::SIGINT,
+            Signal::SIGTERM,
+            Signal::SIGHUP,
+            Signal::SIGCHLD,
+        ];
         let mask: SigSet = handled.into_iter().collect();
         mask.thread_block().context("signals cannot be blocked")?;
         let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
             .context("signals cannot be waited for")?;
         // Its threads must inherit the blocked signals.
         let watchdog = start_watchdog(&mut services).context("the watchdog cannot be started")?;
-        let width = services.iter().map(|service| service.name.len()).max().unwrap_or(0);
+        let width = services
+            .iter()
+            .map(|service| service.name.len())
+            .max()
+            .unwrap_or(0);
         Ok(Self {
             services,
             layout,
@@ -148,7 +163,8 @@ impl Supervisor {
     /// Runs until all processes have ended.
     pub fn run(mut self) -> anyhow::Result<ExitCode> {
         let now_ms = self.clock.monotonic_ms();
-        self.in_stage(STAGE_BROKERS).for_each(|broker| broker.schedule_start(now_ms));
+        self.in_stage(STAGE_BROKERS)
+            .for_each(|broker| broker.schedule_start(now_ms));
         loop {
             let now_ms = self.clock.monotonic_ms();
             self.handle_signals(now_ms);
@@ -170,16 +186,20 @@ impl Supervisor {
     }
 
     fn log(&mut self, text: &str) {
-        self.console.line(self.services.len(), SUPERVISOR_NAME, text.as_bytes());
+        self.console
+            .line(self.services.len(), SUPERVISOR_NAME, text.as_bytes());
     }
 
     fn handle_signals(&mut self, now_ms: u64) {
         while let Ok(Some(info)) = self.signals.read_signal() {
-            let signal = i32::try_from(info.ssi_signo).ok().and_then(|n| Signal::try_from(n).ok());
+            let signal = i32::try_from(info.ssi_signo)
+                .ok()
+                .and_then(|n| Signal::try_from(n).ok());
             let exit_code = match signal {
                 Some(Signal::SIGINT) => EXIT_INTERRUPTED,
                 Some(Signal::SIGHUP) if self.reloads_on_hangup => {
-                    self.in_stage(STAGE_CONSUMERS).for_each(|it| it.signal(Signal::SIGHUP));
+                    self.in_stage(STAGE_CONSUMERS)
+                        .for_each(|it| it.signal(Signal::SIGHUP));
                     continue;
                 }
                 Some(Signal::SIGTERM | Signal::SIGHUP) => EXIT_SUCCESS,
@@ -192,7 +212,9 @@ impl Supervisor {
             }
             if self.is_stopping() {
                 self.log("second signal: killing all processes now");
-                self.services.iter_mut().for_each(|service| service.signal_stop(Signal::SIGKILL));
+                self.services
+                    .iter_mut()
+                    .for_each(|service| service.signal_stop(Signal::SIGKILL));
             } else {
                 self.log("stopping the consumer, the producers, the brokers (second signal: kill)");
                 self.stop(exit_code, now_ms);
@@ -206,8 +228,9 @@ impl Supervisor {
             service.drain_output(|line| {
                 // An empty line is printed before and after a login link, so that it stands out among the startup
                 // messages.
-                let has_link =
-                    line.windows(LOGIN_LINK_MARKER.len()).any(|part| part == LOGIN_LINK_MARKER);
+                let has_link = line
+                    .windows(LOGIN_LINK_MARKER.len())
+                    .any(|part| part == LOGIN_LINK_MARKER);
                 let lines: &[&[u8]] = if has_link { &[b"", line, b""] } else { &[line] };
                 for line in lines {
                     self.console.line(n, &name, line);
@@ -235,11 +258,15 @@ impl Supervisor {
         if self.is_stopping() {
             self.log(&format!("{name} {exit_reason}"));
         } else if is_starting && !self.keeps_consumer && !self.can_start_without(n) {
-            self.log(&format!("{name} {exit_reason} before it was ready: see its last lines"));
+            self.log(&format!(
+                "{name} {exit_reason} before it was ready: see its last lines"
+            ));
             self.stop(EXIT_FAILED, now_ms);
         } else if may_stop && exit_reason.code() == Some(i32::from(EXIT_USAGE)) {
             // The settings of the process are wrong, so it would fail again after a restart.
-            self.log(&format!("{name} {exit_reason}: its settings are wrong, see its last lines"));
+            self.log(&format!(
+                "{name} {exit_reason}: its settings are wrong, see its last lines"
+            ));
             self.stop(EXIT_FAILED, now_ms);
         } else {
             // One kill of a process that was working is no outage, because it is restarted at once.
@@ -268,7 +295,11 @@ impl Supervisor {
 
     /// Prints why service `n` does not run, and passes that to the watchdog if the service is the consumer.
     fn report_failure(&mut self, n: usize, text: &str) {
-        if let Some((_, watchdog)) = self.watchdog.as_ref().filter(|(consumer, _)| *consumer == n) {
+        if let Some((_, watchdog)) = self
+            .watchdog
+            .as_ref()
+            .filter(|(consumer, _)| *consumer == n)
+        {
             watchdog.set_process_error(text.to_owned());
         }
         self.log(text);
@@ -287,7 +318,9 @@ impl Supervisor {
     fn start_scheduled(&mut self, now_ms: u64) {
         for n in 0..self.services.len() {
             let service = &mut self.services[n];
-            if service.start_at_ms().is_some_and(|start_at_ms| start_at_ms <= now_ms)
+            if service
+                .start_at_ms()
+                .is_some_and(|start_at_ms| start_at_ms <= now_ms)
                 && let Err(error) = service.start(now_ms)
             {
                 let text = format!("{} cannot be started ({error}); trying again", service.name);
@@ -302,25 +335,38 @@ impl Supervisor {
     fn stop(&mut self, exit_code: u8, now_ms: u64) {
         self.exit_code = exit_code;
         self.force_kill_from_ms = now_ms + SIGNAL_DEBOUNCE_MS;
-        for service in self.services.iter_mut().filter(|service| !service.is_running()) {
+        for service in self
+            .services
+            .iter_mut()
+            .filter(|service| !service.is_running())
+        {
             service.signal_stop(Signal::SIGTERM);
         }
         self.begin_stage(0, now_ms);
     }
 
     fn begin_stage(&mut self, stage: u8, now_ms: u64) {
-        self.phase = SupervisorPhase::Stopping { stage, deadline_ms: now_ms + GRACE_PERIOD_MS };
-        self.in_stage(stage).for_each(|service| service.signal_stop(Signal::SIGTERM));
+        self.phase = SupervisorPhase::Stopping {
+            stage,
+            deadline_ms: now_ms + GRACE_PERIOD_MS,
+        };
+        self.in_stage(stage)
+            .for_each(|service| service.signal_stop(Signal::SIGTERM));
     }
 
     fn in_stage(&mut self, stage: u8) -> impl Iterator<Item = &mut ChildService> {
-        self.services.iter_mut().filter(move |service| service.stage == stage)
+        self.services
+            .iter_mut()
+            .filter(move |service| service.stage == stage)
     }
 
     /// Advances to the next phase when the current one is finished. Returns true when all processes have ended.
     fn advance(&mut self, now_ms: u64) -> bool {
         match self.phase {
-            SupervisorPhase::Starting { next_probe_ms, next_log_ms } => {
+            SupervisorPhase::Starting {
+                next_probe_ms,
+                next_log_ms,
+            } => {
                 if now_ms >= next_probe_ms {
                     self.probe(now_ms, next_log_ms);
                 }
@@ -328,8 +374,10 @@ impl Supervisor {
             }
             SupervisorPhase::Running => {
                 self.refresh_keys();
-                let mut dependencies =
-                    self.services.iter().filter(|service| self.is_dependency(service));
+                let mut dependencies = self
+                    .services
+                    .iter()
+                    .filter(|service| self.is_dependency(service));
                 if dependencies.all(|service| service.uptime_ms(now_ms) >= STARTED_AFTER_MS)
                     && let Some((_, watchdog)) = &self.watchdog
                 {
@@ -345,9 +393,12 @@ impl Supervisor {
                     self.begin_stage(stage + 1, now_ms);
                 } else if now_ms >= deadline_ms {
                     self.log("some processes did not stop in time: killing them");
-                    self.phase =
-                        SupervisorPhase::Stopping { stage, deadline_ms: now_ms + GRACE_PERIOD_MS };
-                    self.in_stage(stage).for_each(|service| service.signal_stop(Signal::SIGKILL));
+                    self.phase = SupervisorPhase::Stopping {
+                        stage,
+                        deadline_ms: now_ms + GRACE_PERIOD_MS,
+                    };
+                    self.in_stage(stage)
+                        .for_each(|service| service.signal_stop(Signal::SIGKILL));
                 }
                 false
             }
@@ -364,9 +415,14 @@ impl Supervisor {
             let (web_url, dir) = (self.layout.web_url(), std::mem::take(&mut self.dir));
             self.log(&format!("ready. Web UI: {web_url}   Data: {dir}"));
             let brokers = self.layout.client_addresses();
-            let secret = self.keys.as_ref().map(|keys| format!(" {}", keys.secret_flag()));
+            let secret = self
+                .keys
+                .as_ref()
+                .map(|keys| format!(" {}", keys.secret_flag()));
             let secret = secret.unwrap_or_default();
-            self.log(&format!("in another terminal: aklight top --brokers {brokers}{secret}"));
+            self.log(&format!(
+                "in another terminal: aklight top --brokers {brokers}{secret}"
+            ));
             for note in std::mem::take(&mut self.layout.listener_notes) {
                 self.log(&note);
             }
@@ -386,12 +442,19 @@ impl Supervisor {
                 stopped.for_each(|consumer| consumer.schedule_start(now_ms));
             }
         }
-        self.phase =
-            SupervisorPhase::Starting { next_probe_ms: now_ms + PROBE_INTERVAL_MS, next_log_ms };
+        self.phase = SupervisorPhase::Starting {
+            next_probe_ms: now_ms + PROBE_INTERVAL_MS,
+            next_log_ms,
+        };
     }
 
     fn refresh_keys(&mut self) {
-        for note in self.keys.as_mut().map(KeyProvisioner::refresh).unwrap_or_default() {
+        for note in self
+            .keys
+            .as_mut()
+            .map(KeyProvisioner::refresh)
+            .unwrap_or_default()
+        {
             self.log(&note);
         }
     }
@@ -403,8 +466,11 @@ impl Supervisor {
             SupervisorPhase::Running => now_ms + SLEEP_MS_MAX,
             SupervisorPhase::Stopping { deadline_ms, .. } => deadline_ms,
         };
-        let wake_ms =
-            self.services.iter().filter_map(ChildService::start_at_ms).fold(phase_ms, u64::min);
+        let wake_ms = self
+            .services
+            .iter()
+            .filter_map(ChildService::start_at_ms)
+            .fold(phase_ms, u64::min);
         let sleep_ms = wake_ms.saturating_sub(now_ms).min(SLEEP_MS_MAX);
         let fds = [self.signals.as_fd()]
             .into_iter()
@@ -424,11 +490,18 @@ fn start_watchdog(
     let parse = |service: &ChildService| {
         let args = Some(service.args()).filter(|args| args[0] == "consumer")?;
         let command = ConsumerArgs::augment_args(clap::Command::new("consumer"));
-        let matches = LogArgs::augment_args(command).try_get_matches_from(args).ok()?;
+        let matches = LogArgs::augment_args(command)
+            .try_get_matches_from(args)
+            .ok()?;
         ConsumerArgs::from_arg_matches(&matches).ok()
     };
-    let consumer = services.iter().enumerate().find_map(|(n, it)| Some((n, parse(it)?)));
-    let Some((n, args)) = consumer else { return Ok(None) };
+    let consumer = services
+        .iter()
+        .enumerate()
+        .find_map(|(n, it)| Some((n, parse(it)?)));
+    let Some((n, args)) = consumer else {
+        return Ok(None);
+    };
     let watchdog = SupervisorWatchdog::start(&args)?;
     services[n].stdin = Some(watchdog.consumer_stdin()?);
     services[n].add_args(["--supervised".to_owned()]);
@@ -438,8 +511,11 @@ fn start_watchdog(
 /// Whether a broker responds at this address. A broker that requires authentication would refuse a PING and record that
 /// in its audit log, so it is sent QUIT, which needs no key. A broker that accepts only TLS responds with an error.
 fn broker_responds(broker: SocketAddr, auth_disabled: bool) -> bool {
-    let (request, expected): (&str, &[&str]) =
-        if auth_disabled { ("PING|up\n", &["PONG|up\n"]) } else { ("QUIT\n", &["BYE\n", "ERR|"]) };
+    let (request, expected): (&str, &[&str]) = if auth_disabled {
+        ("PING|up\n", &["PONG|up\n"])
+    } else {
+        ("QUIT\n", &["BYE\n", "ERR|"])
+    };
     let probe = || -> std::io::Result<bool> {
         let mut stream = TcpStream::connect_timeout(&broker, PROBE_TIMEOUT)?;
         stream.set_read_timeout(Some(PROBE_TIMEOUT))?;

@@ -57,7 +57,10 @@ pub async fn verify(
     findings: &mut Findings,
 ) -> anyhow::Result<CompareStats> {
     let compared = compare(config, findings).await;
-    match AdminClient::new(config.clone()).get::<ClusterView>("/cluster").await {
+    match AdminClient::new(config.clone())
+        .get::<ClusterView>("/cluster")
+        .await
+    {
         Ok(cluster) => match cluster.describe_under_replicated() {
             // The broker that lacks a replica is usually the one that does not respond.
             Some(text) if compared.is_err() => return compared.context(text),
@@ -74,14 +77,20 @@ pub async fn verify(
 async fn compare(config: &ClientConfig, findings: &mut Findings) -> anyhow::Result<CompareStats> {
     let mut clients = Vec::new();
     for broker in &config.brokers {
-        let config = ClientConfig { brokers: vec![broker.clone()], ..config.clone() };
+        let config = ClientConfig {
+            brokers: vec![broker.clone()],
+            ..config.clone()
+        };
         let mut client = Client::connect(config).await?;
         let cluster = client.cluster().await.with_context(|| broker.clone())?;
         clients.push((client, cluster));
     }
     let (mut stats, mut missing) = (CompareStats::default(), MissingRecords::new());
-    let mut partitions: Vec<PartitionId> =
-        clients.iter().flat_map(|(_, cluster)| &cluster.partitions).map(|p| p.id).collect();
+    let mut partitions: Vec<PartitionId> = clients
+        .iter()
+        .flat_map(|(_, cluster)| &cluster.partitions)
+        .map(|p| p.id)
+        .collect();
     partitions.sort_unstable();
     partitions.dedup();
     for partition in partitions {
@@ -124,16 +133,23 @@ async fn compare_samples(clients: &mut [Client], findings: &mut Findings) -> any
         for _ in 0..DIGEST_ATTEMPTS {
             digests.clear();
             for client in &mut *clients {
-                digests.push(match client.digest(first_ms..=last_ms.min(until_ms)).await {
-                    Err(ClientError::Rejected(error)) => Err(error.text),
-                    digest => Ok(digest.context(client.broker().to_owned())?),
-                });
+                digests.push(
+                    match client.digest(first_ms..=last_ms.min(until_ms)).await {
+                        Err(ClientError::Rejected(error)) => Err(error.text),
+                        digest => Ok(digest.context(client.broker().to_owned())?),
+                    },
+                );
             }
             if digests.iter().all(|it| *it == digests[0]) {
                 break;
             }
         }
-        samples += digests.iter().flatten().map(|digest| digest.0).max().unwrap_or_default();
+        samples += digests
+            .iter()
+            .flatten()
+            .map(|digest| digest.0)
+            .max()
+            .unwrap_or_default();
         if digests.iter().any(|it| it.is_err() || *it != digests[0]) {
             let describe = |(client, digest): (&Client, &Result<(u64, u64), String>)| match digest {
                 Ok((count, checksum)) => {
@@ -144,7 +160,12 @@ async fn compare_samples(clients: &mut [Client], findings: &mut Findings) -> any
             let date = jiff::Timestamp::from_millisecond(first_ms.cast_signed())?.strftime("%F");
             findings.add(format!(
                 "the samples of {date}: {}",
-                clients.iter().zip(&digests).map(describe).collect::<Vec<_>>().join("; ")
+                clients
+                    .iter()
+                    .zip(&digests)
+                    .map(describe)
+                    .collect::<Vec<_>>()
+                    .join("; ")
             ));
         }
     }
@@ -174,12 +195,18 @@ async fn report_missing(
         )),
     }
     for (first, others) in missing.into_values() {
-        findings.add(format!("{first}; {others} more records are missing in this partition"));
+        findings.add(format!(
+            "{first}; {others} more records are missing in this partition"
+        ));
     }
 }
 
 fn partition_info(cluster: &ClusterInfo, partition: PartitionId) -> Option<PartitionInfo> {
-    cluster.partitions.iter().find(|found| found.id == partition).copied()
+    cluster
+        .partitions
+        .iter()
+        .find(|found| found.id == partition)
+        .copied()
 }
 
 async fn compare_partition(
@@ -188,8 +215,14 @@ async fn compare_partition(
     missing: &mut MissingRecords,
     stats: &mut CompareStats,
 ) -> anyhow::Result<()> {
-    let Some(mut from) = readers.iter().map(|(info, _)| info.start).max() else { return Ok(()) };
-    let until = readers.iter().map(|(info, _)| info.end).min().unwrap_or(from);
+    let Some(mut from) = readers.iter().map(|(info, _)| info.start).max() else {
+        return Ok(());
+    };
+    let until = readers
+        .iter()
+        .map(|(info, _)| info.end)
+        .min()
+        .unwrap_or(from);
     let mut readers: Vec<_> = readers.into_iter().map(|(_, reader)| reader).collect();
     while from < until {
         let before = from;
@@ -200,8 +233,11 @@ async fn compare_partition(
             // Retention deleted records during the comparison. All readers continue after the deleted records.
             continue;
         }
-        let lowest =
-            readers.iter().filter_map(PartitionReader::first).map(|message| message.offset).min();
+        let lowest = readers
+            .iter()
+            .filter_map(PartitionReader::first)
+            .map(|message| message.offset)
+            .min();
         let offset = lowest.unwrap_or(until);
         if offset < until {
             compare_at(offset, &readers, findings, missing, stats);
@@ -219,9 +255,14 @@ fn compare_at(
     missing: &mut MissingRecords,
     stats: &mut CompareStats,
 ) {
-    let records: Vec<_> =
-        readers.iter().map(|r| (r, r.first().filter(|m| m.offset == offset))).collect();
-    let Some((one, first)) = records.iter().find_map(|(r, message)| Some((r, (*message)?))) else {
+    let records: Vec<_> = readers
+        .iter()
+        .map(|r| (r, r.first().filter(|m| m.offset == offset)))
+        .collect();
+    let Some((one, first)) = records
+        .iter()
+        .find_map(|(r, message)| Some((r, (*message)?)))
+    else {
         return;
     };
     stats.records += 1;
@@ -285,7 +326,8 @@ impl<'a> PartitionReader<'a> {
     }
 
     fn is_corrupt_at(&self, offset: Offset) -> bool {
-        self.corrupt_range.is_some_and(|(from, resume)| (from..resume).contains(&offset))
+        self.corrupt_range
+            .is_some_and(|(from, resume)| (from..resume).contains(&offset))
     }
 
     /// Discards the buffered records before `from`. Then fetches records until the buffer holds at least
@@ -313,7 +355,9 @@ impl<'a> PartitionReader<'a> {
             let response = match self.client.fetch(&request).await {
                 Ok(response) => response,
                 Err(ClientError::Rejected(error)) => {
-                    let Some(start) = self.fetch_start_offset().await? else { return Ok(until) };
+                    let Some(start) = self.fetch_start_offset().await? else {
+                        return Ok(until);
+                    };
                     if error.code != ErrorCode::OffsetOutOfRange {
                         return Err(ClientError::Rejected(error)).context(self.name().to_owned());
                     }
@@ -327,7 +371,10 @@ impl<'a> PartitionReader<'a> {
                 Err(error) => return Err(error).context(self.name().to_owned()),
             };
             self.page.extend(response.messages);
-            let next = response.next.iter().find(|(partition, _)| *partition == self.partition);
+            let next = response
+                .next
+                .iter()
+                .find(|(partition, _)| *partition == self.partition);
             self.fetch_offset = next
                 .map(|(_, next)| *next)
                 .filter(|next| *next > self.fetch_offset)
@@ -338,7 +385,11 @@ impl<'a> PartitionReader<'a> {
 
     /// Returns the log start offset, or `None` if the partition no longer exists.
     async fn fetch_start_offset(&mut self) -> anyhow::Result<Option<Offset>> {
-        let cluster = self.client.cluster().await.context(self.client.broker().to_owned())?;
+        let cluster = self
+            .client
+            .cluster()
+            .await
+            .context(self.client.broker().to_owned())?;
         Ok(partition_info(&cluster, self.partition).map(|info| info.start))
     }
 
@@ -346,9 +397,20 @@ impl<'a> PartitionReader<'a> {
     /// text contains the first offset after the range. AKLight's brokers put this offset at the end of the
     /// text.
     fn skip_corruption(&mut self, text: &str, until: Offset, findings: &mut Findings) {
-        findings.add(format!("{}: partition {}: {text}", self.name(), self.partition));
-        let last = text.rsplit(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
-        let resume = last.parse().map(Offset).ok().filter(|resume| *resume > self.fetch_offset);
+        findings.add(format!(
+            "{}: partition {}: {text}",
+            self.name(),
+            self.partition
+        ));
+        let last = text
+            .rsplit(|c: char| !c.is_ascii_digit())
+            .next()
+            .unwrap_or_default();
+        let resume = last
+            .parse()
+            .map(Offset)
+            .ok()
+            .filter(|resume| *resume > self.fetch_offset);
         let resume = resume.unwrap_or(until);
         self.corrupt_range = Some((self.fetch_offset, resume));
         self.fetch_offset = resume;

@@ -47,9 +47,16 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     report["checked"] = counts;
     report["seconds"] = json!(seconds);
     let mut lines: Vec<_> = findings.lines().collect();
-    lines.push(format!("{summary} in {seconds:.1} s: {} findings", findings.count()));
+    lines.push(format!(
+        "{summary} in {seconds:.1} s: {} findings",
+        findings.count()
+    ));
     args.output.print(&report, &lines.join("\n"))?;
-    Ok(if findings.count() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if findings.count() == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// A summary of how much data was checked, once as JSON and once as text.
@@ -60,7 +67,12 @@ fn verify_brokers(
     login: &CommandLoginArgs,
     findings: &mut Findings,
 ) -> anyhow::Result<CheckSummary> {
-    let brokers::CompareStats { partitions, records, bytes, samples } = block_on(async {
+    let brokers::CompareStats {
+        partitions,
+        records,
+        bytes,
+        samples,
+    } = block_on(async {
         brokers::verify(&connect::config(brokers, login).await?, findings).await
     })?;
     let count = brokers.len();
@@ -75,8 +87,14 @@ fn verify_brokers(
 }
 
 fn verify_dirs(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckSummary> {
-    let log_check::CheckStats { logs, batches, records, samples, bytes, compared } =
-        log_check::check(dirs, findings)?;
+    let log_check::CheckStats {
+        logs,
+        batches,
+        records,
+        samples,
+        bytes,
+        compared,
+    } = log_check::check(dirs, findings)?;
     let count = dirs.len();
     let summary = format!(
         "{count} directories, {logs} logs, {batches} batches, {records} records, {samples} samples ({bytes} bytes) \

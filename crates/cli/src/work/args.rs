@@ -45,7 +45,12 @@ pub struct WorkArgs {
           value_parser = |text: &str| parse_ms(text, 1, u32::MAX).map(|ms| Duration::from_millis(ms.into())))]
     pub timeout: Option<Duration>,
     /// Open the circuit breaker, which pauses receiving, after this many consecutive failures; 0 disables it
-    #[arg(long, env = "AKLIGHT_BREAKER_FAILURES", default_value = "5", value_name = "N")]
+    #[arg(
+        long,
+        env = "AKLIGHT_BREAKER_FAILURES",
+        default_value = "5",
+        value_name = "N"
+    )]
     pub breaker_failures: u32,
     /// How long the circuit breaker stays open
     #[arg(long = "breaker-pause", env = "AKLIGHT_BREAKER_PAUSE", default_value = "60s", value_name = "DURATION",
@@ -66,12 +71,19 @@ pub struct WorkArgs {
 fn parse_ms(text: &str, min: u32, max: u32) -> Result<u32, String> {
     let time = humantime::parse_duration(text);
     let time = time.map_err(|error| format!("{error}: write 500ms, 30s or 2h"))?;
-    u32::try_from(time.as_millis()).ok().filter(|ms| (min..=max).contains(ms)).ok_or_else(|| {
-        let format_ms = |ms: u32| humantime::format_duration(Duration::from_millis(ms.into()));
-        format!("must be from {} to {}", format_ms(min), format_ms(max))
-    })
+    u32::try_from(time.as_millis())
+        .ok()
+        .filter(|ms| (min..=max).contains(ms))
+        .ok_or_else(|| {
+            let format_ms = |ms: u32| humantime::format_duration(Duration::from_millis(ms.into()));
+            format!("must be from {} to {}", format_ms(min), format_ms(max))
+        })
 }
 
 fn parse_name(text: &str) -> Result<String, &'static str> {
-    if text.contains('/') { Err("a name must not contain '/'") } else { Ok(text.to_owned()) }
+    if text.contains('/') {
+        Err("a name must not contain '/'")
+    } else {
+        Ok(text.to_owned())
+    }
 }

@@ -3,7 +3,10 @@
 //! A sender chooses the attributes, so their names get a prefix and cannot replace a variable such as `PATH`. The
 //! command inherits none of the worker's `AKLIGHT_…` variables except those in [`INHERITED`], because many of them hold
 //! a secret or say where to find one.
-#![expect(clippy::disallowed_methods, reason = "finds a command in PATH, and hides keys from it")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "finds a command in PATH, and hides keys from it"
+)]
 
 use std::collections::BTreeMap;
 use std::env;
@@ -26,8 +29,12 @@ const INHERITED: [&str; 3] = ["AKLIGHT_BROKERS", "AKLIGHT_HTTP", "AKLIGHT_CA"];
 const ENV_BYTES_MAX: usize = 64 << 10;
 
 /// The headers that the broker sets on a dead letter.
-const DEAD_LETTER_HEADERS: [&str; 4] =
-    [header::FROM, header::REASON, header::ATTEMPTS, header::HISTORY];
+const DEAD_LETTER_HEADERS: [&str; 4] = [
+    header::FROM,
+    header::REASON,
+    header::ATTEMPTS,
+    header::HISTORY,
+];
 
 /// The directories that the C library searches if `PATH` is not set.
 const PATH_DEFAULT: &str = "/bin:/usr/bin";
@@ -51,8 +58,14 @@ impl MessageEnv {
     ) -> Self {
         let mut variables = Self::default();
         variables.set("AKLIGHT_QUEUE".to_owned(), queue.as_str().as_bytes());
-        variables.set("AKLIGHT_MESSAGE_ID".to_owned(), receipt.id.to_string().as_bytes());
-        variables.set("AKLIGHT_ATTEMPT".to_owned(), receipt.attempt.to_string().as_bytes());
+        variables.set(
+            "AKLIGHT_MESSAGE_ID".to_owned(),
+            receipt.id.to_string().as_bytes(),
+        );
+        variables.set(
+            "AKLIGHT_ATTEMPT".to_owned(),
+            receipt.attempt.to_string().as_bytes(),
+        );
         variables.set("AKLIGHT_GROUP".to_owned(), group);
         for (name, value) in attributes.headers() {
             match name.strip_prefix('$') {
@@ -71,7 +84,8 @@ impl MessageEnv {
         if value.contains(&0) || bytes > ENV_BYTES_MAX || self.values.contains_key(&name) {
             self.omitted.push(name);
         } else {
-            self.values.insert(name, OsStr::from_bytes(value).to_owned());
+            self.values
+                .insert(name, OsStr::from_bytes(value).to_owned());
             self.bytes = bytes;
         }
     }
@@ -79,7 +93,13 @@ impl MessageEnv {
 
 /// Converts a header name to a variable name that every shell accepts: capital letters, digits and `_`.
 fn to_variable_name(name: &str) -> String {
-    let normalize = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+    let normalize = |c: char| {
+        if c.is_ascii_alphanumeric() {
+            c.to_ascii_uppercase()
+        } else {
+            '_'
+        }
+    };
     name.chars().map(normalize).collect()
 }
 
@@ -89,7 +109,10 @@ pub fn withheld_variables() -> Vec<OsString> {
         name.as_bytes().starts_with(b"AKLIGHT_")
             && !INHERITED.iter().any(|inherited| name == inherited)
     };
-    env::vars_os().map(|(name, _)| name).filter(is_withheld).collect()
+    env::vars_os()
+        .map(|(name, _)| name)
+        .filter(is_withheld)
+        .collect()
 }
 
 /// Checks that a program exists and may be run. A name without `/` is searched in `PATH`.
@@ -97,8 +120,14 @@ pub fn check_program(program: &OsStr) -> anyhow::Result<()> {
     let is_executable = |path: &Path| path.is_file() && access(path, AccessFlags::X_OK).is_ok();
     let (path, name) = (PathBuf::from(program), program.display());
     if program.as_bytes().contains(&b'/') {
-        ensure!(path.is_file(), "the command {name} is not a file: check its path");
-        ensure!(is_executable(&path), "the command {name} may not be run: try `chmod +x {name}`");
+        ensure!(
+            path.is_file(),
+            "the command {name} is not a file: check its path"
+        );
+        ensure!(
+            is_executable(&path),
+            "the command {name} may not be run: try `chmod +x {name}`"
+        );
         return Ok(());
     }
     let search_path = env::var_os("PATH").unwrap_or_else(|| PATH_DEFAULT.into());
@@ -127,8 +156,10 @@ mod tests {
         attributes.push("$reason", b"no disk");
         let queue = "jobs".parse().expect("a name");
         let variables = MessageEnv::new(&queue, Receipt::new(17, 2), b"ada", attributes.get());
-        let set =
-            variables.values.iter().map(|(name, value)| format!("{name}={}", value.display()));
+        let set = variables
+            .values
+            .iter()
+            .map(|(name, value)| format!("{name}={}", value.display()));
         let expected = [
             "AKLIGHT_ATTEMPT=2",
             "AKLIGHT_ATTR_A__=\u{fffd}\n",
@@ -139,7 +170,11 @@ mod tests {
             "AKLIGHT_QUEUE=jobs",
         ];
         assert_eq!(set.collect::<Vec<_>>(), expected);
-        let omitted = ["AKLIGHT_ATTR_TRACE_ID", "AKLIGHT_ATTR_BINARY", "AKLIGHT_ATTR_LARGE"];
+        let omitted = [
+            "AKLIGHT_ATTR_TRACE_ID",
+            "AKLIGHT_ATTR_BINARY",
+            "AKLIGHT_ATTR_LARGE",
+        ];
         assert_eq!(variables.omitted, omitted);
     }
 }

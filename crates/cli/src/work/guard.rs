@@ -24,7 +24,12 @@ impl ProcessGuard {
         let args = ["work", "--guard", &format!("guard-of-{queue}"), "--", "-"].map(str::to_owned);
         // The parent-death signal is the harmless SIGCONT, because the guard must outlive the worker.
         let mut command = child::command(&args, Signal::SIGCONT);
-        command.env_clear().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().map(Self)
+        command
+            .env_clear()
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .spawn()
+            .map(Self)
     }
 
     /// Notifies the guard that a process group has started.

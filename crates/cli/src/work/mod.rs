@@ -57,7 +57,9 @@ pub fn run(args: &WorkArgs) -> anyhow::Result<ExitCode> {
         // A test connection reports a wrong address or key at once. After this point, the worker retries failed
         // connections.
         Client::connect(config.clone()).await?.quit().await?;
-        work(args, &config, &guard, &reports).await.map(ExitCode::from)
+        work(args, &config, &guard, &reports)
+            .await
+            .map(ExitCode::from)
     })
 }
 
@@ -65,7 +67,10 @@ pub fn run(args: &WorkArgs) -> anyhow::Result<ExitCode> {
 /// replace the key file.
 fn is_transient(error: &ClientError) -> bool {
     error.is_retryable()
-        || matches!(error, ClientError::Login { .. } | ClientError::NotABroker { .. })
+        || matches!(
+            error,
+            ClientError::Login { .. } | ClientError::NotABroker { .. }
+        )
 }
 
 /// Runs the worker loops and sends the reports. Returns the exit code.
@@ -76,18 +81,27 @@ async fn work(
     reports: &StatusReporter,
 ) -> anyhow::Result<u8> {
     let state = WorkerState::new(SystemClock::shared(), args);
-    let worker_loop = WorkerLoop { args, state: &state, guard };
+    let worker_loop = WorkerLoop {
+        args,
+        state: &state,
+        guard,
+    };
     let (code, failure) = (Cell::new(EXIT_SUCCESS), RefCell::new(None));
     let signals = handle_signals(&state, &code)?;
     tracing::info!(queue = %args.queue, jobs = args.jobs, reports = %reports.topic, "waiting for messages");
     let loops = (0..args.jobs).map(|_| async {
-        if let Err(error) =
-            worker_loop.work(QueueClient::new(config.clone(), args.queue.clone())).await
+        if let Err(error) = worker_loop
+            .work(QueueClient::new(config.clone(), args.queue.clone()))
+            .await
         {
             state.enter(WorkerPhase::Finishing);
             // A `ClientError` is reduced to its text. That text already contains the cause, which would otherwise be
             // printed twice.
-            let error = if error.is::<ClientError>() { anyhow!("{error}") } else { error };
+            let error = if error.is::<ClientError>() {
+                anyhow!("{error}")
+            } else {
+                error
+            };
             failure.borrow_mut().get_or_insert(error);
         }
     });
@@ -98,9 +112,16 @@ async fn work(
         }
         state.enter(WorkerPhase::Ended);
     };
-    tokio::join!(working, reports.send(FailoverConnection::new(config.clone()), &state));
+    tokio::join!(
+        working,
+        reports.send(FailoverConnection::new(config.clone()), &state)
+    );
     let report = state.report();
-    tracing::info!(done = report.done, failed = report.failed, "the worker has stopped");
+    tracing::info!(
+        done = report.done,
+        failed = report.failed,
+        "the worker has stopped"
+    );
     failure.take().map_or(Ok(code.get()), Err)
 }
 

@@ -56,7 +56,11 @@ impl<'a> CommandProcess<'a> {
         command.args(args).envs(&variables.values).process_group(0);
         command.stdin(Stdio::piped()).stderr(Stdio::piped());
         child::set_parent_death_signal(&mut command, Signal::SIGKILL);
-        let process = Self { child: command.spawn()?, guard, sigchld };
+        let process = Self {
+            child: command.spawn()?,
+            guard,
+            sigchld,
+        };
         guard.register(process.id());
         Ok(process)
     }
@@ -94,7 +98,9 @@ impl<'a> CommandProcess<'a> {
         // Read what is left of standard error, but do not wait for end-of-file. A process that has left the command's
         // process group may keep the pipe open.
         for _ in 0..DRAIN_READS_MAX {
-            let Ok(count @ 1..) = read(&stderr, &mut chunk) else { break };
+            let Ok(count @ 1..) = read(&stderr, &mut chunk) else {
+                break;
+            };
             forward_stderr(&chunk[..count], &mut last_line).await;
         }
         Ok(match (exit, last_line.text()) {
@@ -186,15 +192,26 @@ mod tests {
 
     fn last_of(parts: &[&str]) -> Option<String> {
         let mut last_line = LastLine::default();
-        parts.iter().for_each(|part| last_line.push(part.as_bytes()));
+        parts
+            .iter()
+            .for_each(|part| last_line.push(part.as_bytes()));
         last_line.text()
     }
 
     #[test]
     fn the_reason_is_the_last_line_that_is_not_blank() {
-        assert_eq!(last_of(&["first\n  no ", "disk \r\n", " \n\n"]).as_deref(), Some("no disk"));
-        assert_eq!(last_of(&["10 %\r20 %\u{1b}"]).as_deref(), Some("20 %\u{fffd}"));
+        assert_eq!(
+            last_of(&["first\n  no ", "disk \r\n", " \n\n"]).as_deref(),
+            Some("no disk")
+        );
+        assert_eq!(
+            last_of(&["10 %\r20 %\u{1b}"]).as_deref(),
+            Some("20 %\u{fffd}")
+        );
         assert_eq!(last_of(&[" \n"]), None);
-        assert_eq!(last_of(&[&"x".repeat(9000)]), Some("x".repeat(REASON_BYTES_MAX)));
+        assert_eq!(
+            last_of(&[&"x".repeat(9000)]),
+            Some("x".repeat(REASON_BYTES_MAX))
+        );
     }
 }

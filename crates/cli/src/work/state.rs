@@ -71,7 +71,11 @@ impl WorkerState {
 
     pub fn report(&self) -> WorkerReport {
         let ended = self.phase() == WorkerPhase::Ended;
-        WorkerReport { ts: self.clock.wall_ms(), ended, ..self.report.borrow().clone() }
+        WorkerReport {
+            ts: self.clock.wall_ms(),
+            ended,
+            ..self.report.borrow().clone()
+        }
     }
 
     pub fn phase(&self) -> WorkerPhase {
@@ -80,25 +84,35 @@ impl WorkerState {
 
     /// Advances to a phase. Does nothing if the worker is already in a later phase.
     pub fn enter(&self, phase: WorkerPhase) {
-        self.phase.send_modify(|current| *current = phase.max(*current));
+        self.phase
+            .send_modify(|current| *current = phase.max(*current));
     }
 
     /// Waits until this phase or a later one is reached.
     pub async fn wait_for_phase(&self, phase: WorkerPhase) {
         // This cannot fail, because `self` holds the sender.
-        let _ = self.phase.subscribe().wait_for(|current| *current >= phase).await;
+        let _ = self
+            .phase
+            .subscribe()
+            .wait_for(|current| *current >= phase)
+            .await;
     }
 
     /// Returns a permit if the breaker allows receiving a message.
     pub fn try_acquire(&self) -> Option<BreakerPermit> {
-        let permit = self.breaker.borrow_mut().try_acquire(self.clock.monotonic_ms());
+        let permit = self
+            .breaker
+            .borrow_mut()
+            .try_acquire(self.clock.monotonic_ms());
         self.report_breaker_change();
         permit
     }
 
     /// Returns a permit to the circuit breaker, with the outcome of the command.
     pub fn record(&self, permit: BreakerPermit, outcome: AttemptOutcome) {
-        self.breaker.borrow_mut().record(permit, outcome, self.clock.monotonic_ms());
+        self.breaker
+            .borrow_mut()
+            .record(permit, outcome, self.clock.monotonic_ms());
         self.report_breaker_change();
     }
 
@@ -111,7 +125,10 @@ impl WorkerState {
     /// Logs when requests to the brokers begin to fail, and when they succeed again. `transient_error` is the transient
     /// error of the latest request, if it had one.
     pub fn log_connection_change(&self, transient_error: Option<&ClientError>) {
-        match (self.is_disconnected.replace(transient_error.is_some()), transient_error) {
+        match (
+            self.is_disconnected.replace(transient_error.is_some()),
+            transient_error,
+        ) {
             (false, Some(error)) => {
                 tracing::warn!(%error, "a request failed, and is retried until a broker responds");
             }

@@ -40,17 +40,29 @@ impl StatusReporter {
     /// Finds the first free topic for a worker of this name.
     pub fn claim(queue: &QueueName, name: &str) -> anyhow::Result<Self> {
         for number in 1..=SAME_NAME_WORKERS_MAX {
-            let suffix = if number == 1 { String::new() } else { format!("-{number}") };
+            let suffix = if number == 1 {
+                String::new()
+            } else {
+                format!("-{number}")
+            };
             let topic = Topic::new(&format!("{WORKERS_PREFIX}{queue}/{name}{suffix}"))
                 .context("the worker's name does not fit into a topic: give another --name")?;
             // The address contains a checksum of the topic, because the topic itself may be too long for a socket
             // address.
-            let address = format!("aklight-work-{:08x}", crc32c::crc32c(topic.as_str().as_bytes()));
+            let address = format!(
+                "aklight-work-{:08x}",
+                crc32c::crc32c(topic.as_str().as_bytes())
+            );
             let address = SocketAddr::from_abstract_name(address)?;
             match UnixDatagram::bind_addr(&address) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
                 // If the system does not allow abstract sockets, the name is used without being reserved.
-                bound => return Ok(Self { topic, _claim: bound.ok() }),
+                bound => {
+                    return Ok(Self {
+                        topic,
+                        _claim: bound.ok(),
+                    });
+                }
             }
         }
         bail!("{SAME_NAME_WORKERS_MAX} workers of this queue are named {name}: give another --name")

@@ -71,14 +71,20 @@ impl WorkerLoop<'_> {
                 sleep(PERMIT_POLL_INTERVAL).await;
                 continue;
             };
-            let received = conn.receive(1, RECEIVE_WAIT, Some(self.visibility_timeout())).await;
+            let received = conn
+                .receive(1, RECEIVE_WAIT, Some(self.visibility_timeout()))
+                .await;
             let received = self.unless_transient(received);
-            let Some(message) = received.transpose()?.and_then(|mut messages| messages.pop())
+            let Some(message) = received
+                .transpose()?
+                .and_then(|mut messages| messages.pop())
             else {
                 self.state.record(permit, AttemptOutcome::Unknown);
-                let _ =
-                    timeout(conn.retry_delay(), self.state.wait_for_phase(WorkerPhase::Finishing))
-                        .await;
+                let _ = timeout(
+                    conn.retry_delay(),
+                    self.state.wait_for_phase(WorkerPhase::Finishing),
+                )
+                .await;
                 continue;
             };
             self.state.update_report(|report| report.running += 1);
@@ -125,8 +131,9 @@ impl WorkerLoop<'_> {
             let interval = self.visibility_timeout() / EXTENSIONS_PER_TIMEOUT;
             let mut pause = interval;
             while timeout(pause, ended.notified()).await.is_err() {
-                let extended =
-                    conn.change_visibility(message.receipt, self.visibility_timeout()).await;
+                let extended = conn
+                    .change_visibility(message.receipt, self.visibility_timeout())
+                    .await;
                 pause = match self.unless_transient(extended) {
                     Some(Ok(())) => interval,
                     None => conn.retry_delay().min(interval),
@@ -144,8 +151,12 @@ impl WorkerLoop<'_> {
     /// Runs the command for one message. Dropping the future kills the command.
     async fn run(&self, message: &QueueMessage) -> CommandResult {
         let WorkArgs { queue, command, .. } = self.args;
-        let variables =
-            MessageEnv::new(queue, message.receipt, &message.group, message.attributes.get());
+        let variables = MessageEnv::new(
+            queue,
+            message.receipt,
+            &message.group,
+            message.attributes.get(),
+        );
         if !variables.omitted.is_empty() {
             let (id, names) = (message.receipt.id, variables.omitted.join(" "));
             tracing::warn!(
@@ -217,17 +228,20 @@ impl WorkerLoop<'_> {
             CommandResult::Failed(reason) => {
                 let delay_ms = delay_ms(self.args.backoff_ms, attempt, rand::random());
                 tracing::warn!(id, attempt, delay_ms, reason, "the command failed");
-                self.ack_or_nack(receipt, Some((delay_ms, &reason)), conn).await
+                self.ack_or_nack(receipt, Some((delay_ms, &reason)), conn)
+                    .await
             }
             CommandResult::Killed => {
-                self.ack_or_nack(receipt, Some((0, "the worker was stopped")), conn).await
+                self.ack_or_nack(receipt, Some((0, "the worker was stopped")), conn)
+                    .await
             }
             CommandResult::Stale => Ok(()),
             CommandResult::Unstartable(error) => {
                 // The other loops must not receive this message, or any other.
                 self.state.enter(WorkerPhase::Finishing);
                 let reason = format!("the command was not started: {error}");
-                self.ack_or_nack(receipt, Some((self.args.backoff_ms, &reason)), conn).await?;
+                self.ack_or_nack(receipt, Some((self.args.backoff_ms, &reason)), conn)
+                    .await?;
                 Err(error).context(
                     "the command cannot be started: does it exist, and the program in its #! line?",
                 )
@@ -271,8 +285,10 @@ impl WorkerLoop<'_> {
 /// Whether an error in starting the command would be the same for every message. A lack of memory does not count,
 /// because it may be temporary.
 fn is_permanent(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied)
-        || error.raw_os_error() == Some(nix::libc::ENOEXEC)
+    matches!(
+        error.kind(),
+        ErrorKind::NotFound | ErrorKind::PermissionDenied
+    ) || error.raw_os_error() == Some(nix::libc::ENOEXEC)
 }
 
 /// Truncates a failure reason to the length that the broker stores.
@@ -289,7 +305,10 @@ fn delay_ms(base_ms: u32, attempt: u32, random: f64) -> u32 {
         .with_max_delay(Duration::from_millis(DELAY_MS_MAX.into()))
         .without_max_times();
     // After 32 doublings, every delay has reached the maximum.
-    let delay = delays.build().nth(attempt.clamp(1, 33) as usize - 1).unwrap_or_default();
+    let delay = delays
+        .build()
+        .nth(attempt.clamp(1, 33) as usize - 1)
+        .unwrap_or_default();
     (delay.as_secs_f64() * (800.0 + 400.0 * random)).round() as u32
 }
 
@@ -300,12 +319,20 @@ mod tests {
     #[test]
     fn the_delay_doubles_up_to_an_hour() {
         let delays = [1, 2, 3, 4, 12, 13, 33, u32::MAX].map(|attempt| delay_ms(1000, attempt, 0.5));
-        assert_eq!(delays, [1000, 2000, 4000, 8000, 2_048_000, 3_600_000, 3_600_000, 3_600_000]);
+        assert_eq!(
+            delays,
+            [
+                1000, 2000, 4000, 8000, 2_048_000, 3_600_000, 3_600_000, 3_600_000
+            ]
+        );
         assert_eq!(delay_ms(0, 40, 1.0), 0);
     }
 
     #[test]
     fn the_jitter_is_a_fifth_in_each_direction() {
-        assert_eq!([0.0, 0.25, 1.0].map(|random| delay_ms(1000, 3, random)), [3200, 3600, 4800]);
+        assert_eq!(
+            [0.0, 0.25, 1.0].map(|random| delay_ms(1000, 3, random)),
+            [3200, 3600, 4800]
+        );
     }
 }

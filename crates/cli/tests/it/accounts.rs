@@ -33,11 +33,17 @@ impl TestServer {
 
     fn start_in(dir: TempDir, host: &str, flags: &[&str], variables: &[(&str, &Path)]) -> Self {
         let port = free_port();
-        let (line, http) =
-            (format!("--listen={host}:{port}"), format!("--listen-http={host}:{}", port + 70));
+        let (line, http) = (
+            format!("--listen={host}:{port}"),
+            format!("--listen-http={host}:{}", port + 70),
+        );
         let mut command = aklight(&[&["serve", &line, &http], flags].concat());
-        command.env("AKLIGHT_DIR", dir.path()).env("AKLIGHT_DOCKER", "off");
-        command.env("AKLIGHT_SAMPLES", "true").envs(variables.iter().copied());
+        command
+            .env("AKLIGHT_DIR", dir.path())
+            .env("AKLIGHT_DOCKER", "off");
+        command
+            .env("AKLIGHT_SAMPLES", "true")
+            .envs(variables.iter().copied());
         let mut serve = RunningProcess::start(command);
         serve.wait_for(&["consumer | ", "metrics/docker/", "/cpu "]);
         Self { serve, dir, port }
@@ -66,22 +72,35 @@ impl TestServer {
 
     fn may_write(&self, key: &str, topic: &str) -> bool {
         let mut command = self.command(&["produce", topic, "k", "1"]);
-        command.env("AKLIGHT_KEY", key).output().expect("ran").status.success()
+        command
+            .env("AKLIGHT_KEY", key)
+            .output()
+            .expect("ran")
+            .status
+            .success()
     }
 
     /// Sends a POST request without a credential, and returns the status.
     fn post(&self, path: &str, body: &Value) -> u16 {
         let head = format!("POST {path} HTTP/1.1\r\nContent-Type: application/json\r\n");
         let address = ([127, 0, 0, 1], self.port + 70).into();
-        try_http(address, &head, &body.to_string()).expect("a response").0
+        try_http(address, &head, &body.to_string())
+            .expect("a response")
+            .0
     }
 
     fn open_link(&self, link: &str) -> u16 {
-        self.post("/auth/link", &json!({ "token": link.split_once("/#login=").expect("a link").1 }))
+        self.post(
+            "/auth/link",
+            &json!({ "token": link.split_once("/#login=").expect("a link").1 }),
+        )
     }
 
     fn log_in(&self, name: &str, password: &str) -> u16 {
-        self.post("/auth/login", &json!({ "username": name, "password": password }))
+        self.post(
+            "/auth/login",
+            &json!({ "username": name, "password": password }),
+        )
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -90,12 +109,21 @@ impl TestServer {
 }
 
 fn stdout_text(output: &Output) -> String {
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8_lossy(&output.stdout)
+        .trim_end()
+        .to_owned()
 }
 
 fn read(path: &Path) -> String {
-    fs::read_to_string(path).expect("a file").trim_end().to_owned()
+    fs::read_to_string(path)
+        .expect("a file")
+        .trim_end()
+        .to_owned()
 }
 
 fn mode(path: &Path) -> u32 {
@@ -104,19 +132,33 @@ fn mode(path: &Path) -> u32 {
 
 /// Extracts the words of the next command from the output of one step of a secret rotation.
 fn next_step(text: &str) -> Vec<&str> {
-    text.split_once("Run: aklight ").expect("a next step").1.split_whitespace().collect()
+    text.split_once("Run: aklight ")
+        .expect("a next step")
+        .1
+        .split_whitespace()
+        .collect()
 }
 
 #[test]
 fn a_reachable_service_requires_authentication_and_prints_a_login_link() {
     let mut server = TestServer::start("0.0.0.0", &["--public-url=http://mon.lan:8080"]);
-    assert!(!run(&["topics", &format!("--brokers=127.0.0.1:{}", server.port)]).status.success());
+    assert!(
+        !run(&["topics", &format!("--brokers=127.0.0.1:{}", server.port)])
+            .status
+            .success()
+    );
     assert!(server.stdout(&["topics"]).contains("/cpu"));
 
-    let printed =
-        server.serve.stdout_lines.iter().find(|line| line.contains("http://mon.lan:8080/#login="));
+    let printed = server
+        .serve
+        .stdout_lines
+        .iter()
+        .find(|line| line.contains("http://mon.lan:8080/#login="));
     let printed = printed.expect("a link");
-    assert_eq!((server.open_link(printed), server.open_link(printed)), (200, 401));
+    assert_eq!(
+        (server.open_link(printed), server.open_link(printed)),
+        (200, 401)
+    );
     let link = server.stdout(&["users", "login-link", "--wait"]);
     assert!(link.starts_with("http://mon.lan:8080/#login="), "{link}");
     assert_eq!(server.open_link(&link), 200);
@@ -144,32 +186,64 @@ fn a_reachable_service_requires_authentication_and_prints_a_login_link() {
 
     server.serve.signal(Signal::SIGTERM);
     assert_eq!(server.serve.wait().code(), Some(0));
-    assert!(!server.stdout(&["restore", "--replace", backup]).contains("cluster.secret"));
+    assert!(
+        !server
+            .stdout(&["restore", "--replace", backup])
+            .contains("cluster.secret")
+    );
     assert_eq!(read(&secret_file), secret);
     let elsewhere = format!("--dir={}", server.file("elsewhere").display());
-    assert!(server.stdout(&["restore", backup, &elsewhere]).contains("holds no cluster.secret"));
+    assert!(
+        server
+            .stdout(&["restore", backup, &elsewhere])
+            .contains("holds no cluster.secret")
+    );
 
     let flag = format!("--cluster-secret-file={}", secret_file.display());
-    let offline = server.stdout(&["users", "login-link", &flag, "--public-url=https://a.example/"]);
-    assert!(offline.starts_with("https://a.example/#login="), "{offline}");
+    let offline = server.stdout(&[
+        "users",
+        "login-link",
+        &flag,
+        "--public-url=https://a.example/",
+    ]);
+    assert!(
+        offline.starts_with("https://a.example/#login="),
+        "{offline}"
+    );
 }
 
 #[test]
 fn keys_are_added_changed_renewed_and_removed() {
     let server = TestServer::start("127.0.0.1", &["--require-auth"]);
-    let key =
-        server.stdout(&["keys", "add", "shop", "--permission=write shop/#", "--connections=5"]);
-    assert!(key.starts_with("shop.") && key == server.stdout(&["keys", "show", "shop"]), "{key}");
+    let key = server.stdout(&[
+        "keys",
+        "add",
+        "shop",
+        "--permission=write shop/#",
+        "--connections=5",
+    ]);
+    assert!(
+        key.starts_with("shop.") && key == server.stdout(&["keys", "show", "shop"]),
+        "{key}"
+    );
     assert!(server.may_write(&key, "shop/a") && !server.may_write(&key, "other/a"));
     let listed = server.stdout(&["keys"]);
     assert!(listed.contains("write shop/#") && listed.contains("5 connections"));
     assert!(!listed.contains(&key));
 
     let changed = server.json(&["keys", "set", "shop", "--requests-per-second=100"]);
-    assert_eq!(changed["limits"], json!({ "connections": 5, "requests_per_second": 100 }));
+    assert_eq!(
+        changed["limits"],
+        json!({ "connections": 5, "requests_per_second": 100 })
+    );
     assert_eq!(changed["permissions"], json!(["write shop/#"]));
-    let changed =
-        server.json(&["keys", "set", "shop", "--permission=write other/#", "--connections=0"]);
+    let changed = server.json(&[
+        "keys",
+        "set",
+        "shop",
+        "--permission=write other/#",
+        "--connections=0",
+    ]);
     assert_eq!(changed["limits"], json!({ "requests_per_second": 100 }));
     assert!(!server.may_write(&key, "shop/a") && server.may_write(&key, "other/a"));
 
@@ -184,7 +258,11 @@ fn keys_are_added_changed_renewed_and_removed() {
         &["set", "a"],
         &["show", "../users"],
     ] {
-        assert_eq!(run(&[&["keys"], invalid].concat()).status.code(), Some(2), "{invalid:?}");
+        assert_eq!(
+            run(&[&["keys"], invalid].concat()).status.code(),
+            Some(2),
+            "{invalid:?}"
+        );
     }
 }
 
@@ -193,27 +271,55 @@ fn users_log_in_with_a_link_or_a_password_and_are_logged_out() {
     let server = TestServer::start("127.0.0.1", &["--require-auth"]);
     let link = server.stdout(&["users", "add", "Ada", "--role=admin"]);
     // The command has used TLS, but a browser does not trust the cluster's own certificate.
-    assert!(link.starts_with(&format!("http://127.0.0.1:{}/#", server.port + 70)), "{link}");
+    assert!(
+        link.starts_with(&format!("http://127.0.0.1:{}/#", server.port + 70)),
+        "{link}"
+    );
     assert_eq!(server.open_link(&link), 200);
-    assert_eq!(server.open_link(&server.stdout(&["users", "login-link", "--user=ada"])), 200);
-    assert_eq!(server.open_link(&server.stdout(&["users", "login-link"])), 200);
+    assert_eq!(
+        server.open_link(&server.stdout(&["users", "login-link", "--user=ada"])),
+        200
+    );
+    assert_eq!(
+        server.open_link(&server.stdout(&["users", "login-link"])),
+        200
+    );
 
-    let sessions = || server.json(&["users", "sessions"]).as_array().expect("a list").clone();
-    let of_ada =
-        sessions().into_iter().find(|session| session["name"] == "ada").expect("a session");
-    server.stdout(&["users", "logout", "--session", of_ada["id"].as_str().expect("an id")]);
+    let sessions = || {
+        server
+            .json(&["users", "sessions"])
+            .as_array()
+            .expect("a list")
+            .clone()
+    };
+    let of_ada = sessions()
+        .into_iter()
+        .find(|session| session["name"] == "ada")
+        .expect("a session");
+    server.stdout(&[
+        "users",
+        "logout",
+        "--session",
+        of_ada["id"].as_str().expect("an id"),
+    ]);
     assert_eq!(sessions().len(), 2);
     server.stdout(&["users", "logout", "ada"]);
     assert!(server.stdout(&["users", "sessions"]).contains(" root "));
     server.stdout(&["users", "logout", "root"]);
     assert!(sessions().is_empty());
 
-    server.with_input(&["users", "add", "bob", "--with-password"], "first password\n");
+    server.with_input(
+        &["users", "add", "bob", "--with-password"],
+        "first password\n",
+    );
     assert_eq!(server.log_in("bob", "first password"), 200);
     server.with_input(&["users", "password", "bob"], "second password");
     assert_eq!(server.log_in("bob", "first password"), 401);
     assert_eq!(server.log_in("bob", "second password"), 200);
-    assert_eq!(server.json(&["users", "list"])[1]["permissions"], json!(["viewer"]));
+    assert_eq!(
+        server.json(&["users", "list"])[1]["permissions"],
+        json!(["viewer"])
+    );
     server.stdout(&["users", "remove", "bob"]);
     assert_eq!(server.log_in("bob", "second password"), 401);
 }
@@ -221,22 +327,35 @@ fn users_log_in_with_a_link_or_a_password_and_are_logged_out() {
 #[test]
 fn the_secret_of_a_service_is_replaced_while_it_runs() {
     let mut server = TestServer::start("127.0.0.1", &["--require-auth", "--tls=required"]);
-    let (key_file, ca_file) =
-        (server.file("keys/producer/producer.key"), server.file("keys/producer/ca.pem"));
+    let (key_file, ca_file) = (
+        server.file("keys/producer/producer.key"),
+        server.file("keys/producer/ca.pem"),
+    );
     let old_key = read(&key_file);
     let added = server.stdout(&["secret", "add"]);
-    wait_until("both certificates are written", || read(&ca_file).matches("BEGIN").count() == 2);
+    wait_until("both certificates are written", || {
+        read(&ca_file).matches("BEGIN").count() == 2
+    });
     let used = server.stdout(&next_step(&added));
     wait_until("the new key is written", || read(&key_file) != old_key);
     server.stdout(&next_step(&used));
     wait_until("the old key is refused", || {
         let mut topics = server.command(&["produce", "metrics/a", "k", "1"]);
-        topics.env("AKLIGHT_KEY", &old_key).env("AKLIGHT_CA", &ca_file);
+        topics
+            .env("AKLIGHT_KEY", &old_key)
+            .env("AKLIGHT_CA", &ca_file);
         String::from_utf8_lossy(&topics.output().expect("ran").stderr).contains("unauthorized")
     });
     // The producer and the consumer have lost their connections, because these were made with the old keys.
-    server.stdout(&["produce", "metrics/docker/marker/cpu", "k", r#"{"value":1}"#]);
-    server.serve.wait_for(&["consumer | ", "metrics/docker/marker/cpu"]);
+    server.stdout(&[
+        "produce",
+        "metrics/docker/marker/cpu",
+        "k",
+        r#"{"value":1}"#,
+    ]);
+    server
+        .serve
+        .wait_for(&["consumer | ", "metrics/docker/marker/cpu"]);
     for _ in 0..2 {
         server.serve.wait_for(&["consumer | ", "/memory "]);
     }
@@ -246,8 +365,10 @@ fn the_secret_of_a_service_is_replaced_while_it_runs() {
 fn a_repeated_or_skipped_rotation_step_loses_no_secret() {
     let dir = temp_dir();
     let file = dir.path().join("cluster.secret");
-    let (name, flag) =
-        (file.to_str().expect("text"), format!("--cluster-secret-file={}", file.display()));
+    let (name, flag) = (
+        file.to_str().expect("text"),
+        format!("--cluster-secret-file={}", file.display()),
+    );
     let fails = |line: &[&str]| run(line).status.code() == Some(1);
     stdout_of(&["secret", "new", name]);
     let (old, root) = (read(&file), stdout_of(&["secret", "root-key", &flag]));
@@ -255,8 +376,16 @@ fn a_repeated_or_skipped_rotation_step_loses_no_secret() {
 
     let added = stdout_of(&["secret", "add", &flag]);
     assert!(fails(&["secret", "add", &flag]));
-    let new = read(&file).strip_prefix(&format!("{old}\n")).expect("the old one first").to_owned();
-    assert_eq!(stdout_of(&["secret", "ca", &flag]).matches("BEGIN CERTIFICATE").count(), 2);
+    let new = read(&file)
+        .strip_prefix(&format!("{old}\n"))
+        .expect("the old one first")
+        .to_owned();
+    assert_eq!(
+        stdout_of(&["secret", "ca", &flag])
+            .matches("BEGIN CERTIFICATE")
+            .count(),
+        2
+    );
     let used = stdout_of(&next_step(&added));
     assert_eq!(stdout_of(&next_step(&added)), used);
     assert_eq!(read(&file), format!("{new}\n{old}"));
@@ -264,7 +393,11 @@ fn a_repeated_or_skipped_rotation_step_loses_no_secret() {
     let removed = stdout_of(&next_step(&used));
     assert!(fails(&next_step(&used)));
     assert_eq!((read(&file), mode(&file)), (new.clone(), 0o600));
-    assert!([added, used, removed].iter().all(|text| !text.contains(&old) && !text.contains(&new)));
+    assert!(
+        [added, used, removed]
+            .iter()
+            .all(|text| !text.contains(&old) && !text.contains(&new))
+    );
     assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 1);
 }
 
@@ -273,14 +406,23 @@ fn client_keys_are_rederived_unless_modified_externally() {
     let dir = temp_dir();
     let path = |name: &str| dir.path().join(name);
     let flag = format!("--cluster-secret-file={}", path("secret").display());
-    let write =
-        || stdout_of(&["secret", "client-keys", path("keys").to_str().expect("text"), &flag]);
+    let write = || {
+        stdout_of(&[
+            "secret",
+            "client-keys",
+            path("keys").to_str().expect("text"),
+            &flag,
+        ])
+    };
     let files = ["producer/producer.key", "consumer/consumer.key"];
     let texts = || files.map(|name| read(&path("keys").join(name)));
     write();
     let first = texts();
     write();
-    assert_eq!((texts(), mode(&path("keys/consumer"))), (first.clone(), 0o700));
+    assert_eq!(
+        (texts(), mode(&path("keys/consumer"))),
+        (first.clone(), 0o700)
+    );
 
     fs::write(path("keys/producer/producer.key"), "producer.renewed\n").expect("written");
     fs::remove_file(path("secret")).expect("removed");
@@ -301,7 +443,12 @@ fn an_insecure_service_has_no_secret_and_doctor_reports_it() {
 #[test]
 fn up_can_require_authentication() {
     let (dir, port) = (temp_dir(), free_ports(3));
-    let mut command = aklight(&["up", "--require-auth", "--samples", &format!("--port={port}")]);
+    let mut command = aklight(&[
+        "up",
+        "--require-auth",
+        "--samples",
+        &format!("--port={port}"),
+    ]);
     command.env("AKLIGHT_UP_DIR", dir.path());
     let mut up = RunningProcess::start(command);
     up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);
@@ -318,7 +465,10 @@ fn a_restore_names_the_credentials_that_it_makes_valid_again() {
         server.stdout(&["keys", "add", key, "--role=admin"]);
     }
     for user in ["ada", "bob", "eve"] {
-        server.with_input(&["users", "add", user, "--with-password"], "the first password\n");
+        server.with_input(
+            &["users", "add", user, "--with-password"],
+            "the first password\n",
+        );
     }
     assert_eq!(server.log_in("bob", "the first password"), 200);
     let file = server.file("backup.tar.gz").display().to_string();
@@ -334,8 +484,10 @@ fn a_restore_names_the_credentials_that_it_makes_valid_again() {
     server.serve.wait();
 
     let restored = server.stdout(&["restore", &file, "--replace"]);
-    let commands: Vec<_> =
-        restored.lines().filter_map(|line| Some(line.split_once(": aklight ")?.1)).collect();
+    let commands: Vec<_> = restored
+        .lines()
+        .filter_map(|line| Some(line.split_once(": aklight ")?.1))
+        .collect();
     let expected = [
         "keys remove leaked",
         "keys set reduced --role …",
@@ -347,7 +499,11 @@ fn a_restore_names_the_credentials_that_it_makes_valid_again() {
     assert_eq!(commands, expected, "{restored}");
     // A new host knows nothing about revocations.
     let elsewhere = format!("--dir={}", server.file("new").display());
-    assert!(server.stdout(&["restore", &file, &elsewhere]).contains("keys remove untouched"));
+    assert!(
+        server
+            .stdout(&["restore", &file, &elsewhere])
+            .contains("keys remove untouched")
+    );
 }
 
 #[test]

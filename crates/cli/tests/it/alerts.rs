@@ -62,7 +62,9 @@ impl TestBroker {
     fn wait_until_registered(&self, consumer: &mut RunningProcess) {
         wait_until("the consumer is registered", || {
             self.produce_sample("seen", now_ms(), 1.0);
-            consumer.poll().is_some_and(|line| line.contains("seen/cpu 1.0 %"))
+            consumer
+                .poll()
+                .is_some_and(|line| line.contains("seen/cpu 1.0 %"))
         });
     }
 
@@ -83,46 +85,93 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
     broker.produce_sample("web", now_ms(), 90.0);
     wait_until("it is listed", || broker.list().len() == 1);
     let table = broker.cli(&["alerts", "list"]);
-    for part in ["firing", "critical", "hot", "metrics/docker/p/web/cpu", "90.0 %", "> 80"] {
+    for part in [
+        "firing",
+        "critical",
+        "hot",
+        "metrics/docker/p/web/cpu",
+        "90.0 %",
+        "> 80",
+    ] {
         assert!(table.contains(part), "{part}: {table}");
     }
-    broker.cli(&["alerts", "ack", "hot", "metrics/docker/p/web/#", "--by=anna"]);
-    wait_until("it is acknowledged", || broker.list()[0]["acknowledged_by"] == "anna");
+    broker.cli(&[
+        "alerts",
+        "ack",
+        "hot",
+        "metrics/docker/p/web/#",
+        "--by=anna",
+    ]);
+    wait_until("it is acknowledged", || {
+        broker.list()[0]["acknowledged_by"] == "anna"
+    });
     broker.cli(&["alerts", "mute", "+", "--for=1h", "--by=anna"]);
     wait_until("it is muted", || broker.list()[0]["muted_until"].is_u64());
     broker.cli(&["alerts", "unmute", "+"]);
-    wait_until("it is unmuted", || broker.list()[0]["muted_until"].is_null());
+    wait_until("it is unmuted", || {
+        broker.list()[0]["muted_until"].is_null()
+    });
     let refused = |args: &[&str]| error_of(&[&["alerts"], args, &[&*broker.brokers]].concat());
     for (args, text) in [
         (&["mute", "web"][..], "write --container web"),
         (&["mute", "hott"], "did you mean 'hot'?"),
         (&["mute", "--container=wep"], "did you mean 'web'?"),
         (&["mute", "hot", "metrics/x/#"], "no topic matches"),
-        (&["ack", "hot", "metrics/docker/p/seen/#"], "no matching alert is firing"),
+        (
+            &["ack", "hot", "metrics/docker/p/seen/#"],
+            "no matching alert is firing",
+        ),
         (&["unmute", "hot"], "nothing is muted"),
     ] {
         let error = refused(args);
         assert!(error.contains(text), "{args:?}: {error}");
     }
     broker.cli(&["alerts", "mute", "--container=web", "--reason=deploy"]);
-    wait_until("it is muted again", || broker.list()[0]["muted_until"].is_u64());
+    wait_until("it is muted again", || {
+        broker.list()[0]["muted_until"].is_u64()
+    });
     let listed = || broker.cli(&["alerts", "list"]);
-    wait_until("the mute is listed", || listed().contains("metrics/docker/+/web/# (deploy)"));
-    assert!(listed().contains("Alerting active: c1, 2 containers on 1 host,"), "{}", listed());
+    wait_until("the mute is listed", || {
+        listed().contains("metrics/docker/+/web/# (deploy)")
+    });
+    assert!(
+        listed().contains("Alerting active: c1, 2 containers on 1 host,"),
+        "{}",
+        listed()
+    );
     let error = refused(&["unmute", "hot"]);
-    assert!(error.contains("aklight alerts unmute + 'metrics/docker/+/web/#'"), "{error}");
+    assert!(
+        error.contains("aklight alerts unmute + 'metrics/docker/+/web/#'"),
+        "{error}"
+    );
     broker.cli(&["alerts", "unmute", "--container=web"]);
     let tested = broker.cli(&["alerts", "test", "--by=anna"]);
-    assert!(tested.contains("webhook") && tested.contains("delivered"), "{tested}");
+    assert!(
+        tested.contains("webhook") && tested.contains("delivered"),
+        "{tested}"
+    );
     let deliveries = || broker.cli(&["alerts", "deliveries"]);
-    wait_until("the message is delivered", || deliveries().contains("delivered"));
+    wait_until("the message is delivered", || {
+        deliveries().contains("delivered")
+    });
     let lines = deliveries();
-    assert!(lines.contains("queued") && lines.contains("c1        webhook"), "{lines}");
+    assert!(
+        lines.contains("queued") && lines.contains("c1        webhook"),
+        "{lines}"
+    );
     let mail =
         r#"{"ts":1,"id":"c1-0","status":"failed","to":"ben@example.org","reason":"unknown"}"#;
-    broker.cli(&["produce", "deliveries/c1/email", "deliveries/c1/email", mail]);
+    broker.cli(&[
+        "produce",
+        "deliveries/c1/email",
+        "deliveries/c1/email",
+        mail,
+    ]);
     let lines = deliveries();
-    assert!(lines.contains("email    ben@example.org  c1-0     failed"), "{lines}");
+    assert!(
+        lines.contains("email    ben@example.org  c1-0     failed"),
+        "{lines}"
+    );
     broker.produce_sample("web", now_ms(), 50.0);
     wait_until("it is resolved", || broker.list().is_empty());
     assert!(broker.cli(&["alerts", "list", "--all"]).contains("ok"));
@@ -147,7 +196,10 @@ fn inactive_alerting_is_reported_and_a_stopped_consumer_can_be_forgotten() {
     let output = test.env("AKLIGHT_WEBHOOK_URL", url).output().expect("run");
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1));
-    assert!(text.contains("No consumer has this channel: webhook. Restart c1"), "{text}");
+    assert!(
+        text.contains("No consumer has this channel: webhook. Restart c1"),
+        "{text}"
+    );
     assert!(String::from_utf8_lossy(&output.stdout).contains("sent"));
     assert!(error_of(&["forget", "c1", &broker.brokers]).contains("stop it first"));
     consumer.signal(Signal::SIGTERM);
@@ -155,23 +207,45 @@ fn inactive_alerting_is_reported_and_a_stopped_consumer_can_be_forgotten() {
     let listed = list();
     assert!(listed.starts_with("No consumer is running"), "{listed}");
     assert!(listed.contains("c1 has not run"), "{listed}");
-    assert!(listed.contains("c1 is down: this may be out of date"), "{listed}");
+    assert!(
+        listed.contains("c1 is down: this may be out of date"),
+        "{listed}"
+    );
     broker.cli(&["forget", "c1"]);
-    assert!(!list().contains("c1") && broker.list().is_empty(), "{}", list());
+    assert!(
+        !list().contains("c1") && broker.list().is_empty(),
+        "{}",
+        list()
+    );
     // Otherwise the alert would come back when retention deletes the record that hides the consumer.
     let alerts = broker.process.connect().listing("LAST|alerts/#");
-    assert!(alerts.len() == 2 && alerts[0].ends_with("/web/cpu|"), "{alerts:?}");
+    assert!(
+        alerts.len() == 2 && alerts[0].ends_with("/web/cpu|"),
+        "{alerts:?}"
+    );
 }
 
 /// Stores one CPU sample for each of `containers` containers, all in one batch.
 async fn produce_burst(broker: &TestBroker, containers: usize, value: f64) {
-    let payload = format!("{{\"ts\":{},\"value\":{value},\"unit\":\"percent\"}}", now_ms());
+    let payload = format!(
+        "{{\"ts\":{},\"value\":{value},\"unit\":\"percent\"}}",
+        now_ms()
+    );
     let names: Vec<_> = (0..containers).map(|n| format!("p/web{n}")).collect();
-    let topics: Vec<_> = names.iter().map(|name| format!("metrics/docker/{name}/cpu")).collect();
+    let topics: Vec<_> = names
+        .iter()
+        .map(|name| format!("metrics/docker/{name}/cpu"))
+        .collect();
     let pairs = topics.iter().zip(&names);
-    let records: Vec<_> =
-        pairs.map(|(topic, name)| (topic.as_str(), name.as_bytes(), payload.as_bytes())).collect();
-    let responses = broker.client().await.produce_all(&records).await.expect("responses");
+    let records: Vec<_> = pairs
+        .map(|(topic, name)| (topic.as_str(), name.as_bytes(), payload.as_bytes()))
+        .collect();
+    let responses = broker
+        .client()
+        .await
+        .produce_all(&records)
+        .await
+        .expect("responses");
     assert!(responses.iter().all(Result::is_ok));
 }
 
@@ -179,10 +253,19 @@ async fn produce_burst(broker: &TestBroker, containers: usize, value: f64) {
 async fn recorded_states(broker: &TestBroker) -> BTreeMap<String, Vec<String>> {
     let pattern = Pattern::new("alerts/hot/#").expect("a pattern");
     let mut states: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for message in broker.client().await.fetch_all(&pattern).await.expect("records") {
+    for message in broker
+        .client()
+        .await
+        .fetch_all(&pattern)
+        .await
+        .expect("records")
+    {
         let record: Value = serde_json::from_slice(&message.payload).expect("JSON");
         let state = record["state"].as_str().expect("a state").to_owned();
-        states.entry(message.topic.to_string()).or_default().push(state);
+        states
+            .entry(message.topic.to_string())
+            .or_default()
+            .push(state);
     }
     states
 }
@@ -192,7 +275,9 @@ fn wait_until_recorded(broker: &TestBroker, alerts: usize, records: u64) {
     let mut client = broker.process.connect();
     let mut count_recorded = || {
         let lines = client.listing("TOPICS|alerts/hot/#");
-        let counts = lines.iter().filter_map(|line| line.split('|').nth(2)?.parse::<u64>().ok());
+        let counts = lines
+            .iter()
+            .filter_map(|line| line.split('|').nth(2)?.parse::<u64>().ok());
         counts.filter(|count| *count >= records).count()
     };
 
@@ -218,7 +303,9 @@ async fn a_burst_of_alerts_is_recorded_exactly_once_and_in_order() {
     wait_until("the first are recorded", || !broker.list().is_empty());
     broker.kill();
     broker.restart();
-    wait_until("the broker responds", || run(&["topics", "#", &broker.brokers]).status.success());
+    wait_until("the broker responds", || {
+        run(&["topics", "#", &broker.brokers]).status.success()
+    });
     wait_until_recorded(&broker, CONTAINERS, 1);
     produce_burst(&broker, CONTAINERS, 50.0).await;
     wait_until_recorded(&broker, CONTAINERS, 2);
@@ -252,7 +339,13 @@ fn a_stopped_host_fires_an_absence_alert_until_it_is_forgotten() {
     broker.wait_until_registered(&mut consumer);
     let producer = || {
         let spool = format!("--spool-dir={}", broker.path("spool").display());
-        let args = ["producer", "--id=old", "--docker=off", "--interval=1500ms", &spool];
+        let args = [
+            "producer",
+            "--id=old",
+            "--docker=off",
+            "--interval=1500ms",
+            &spool,
+        ];
         RunningProcess::start(aklight(&[&args[..], &[&broker.brokers]].concat()))
     };
     let firing = || -> Vec<String> {
@@ -265,7 +358,12 @@ fn a_stopped_host_fires_an_absence_alert_until_it_is_forgotten() {
             !firing().contains(&"silent".to_owned()),
             "no absence alert while the producer runs"
         );
-        consumer.lines().iter().filter(|line| line.contains("old/cpu")).count() >= 5
+        consumer
+            .lines()
+            .iter()
+            .filter(|line| line.contains("old/cpu"))
+            .count()
+            >= 5
     });
     assert_eq!(firing(), ["used"]);
     running.kill();
@@ -316,10 +414,20 @@ fn rules_are_replayed_from_an_offset_or_a_time() {
     let rules = broker.path("rules.toml").display().to_string();
     let test = |from: &str| broker.cli(&["rules", "test", &rules, "--from", from]);
     let all = test("0");
-    let marks: Vec<_> = all.lines().filter_map(|line| line.split_whitespace().nth(1)).collect();
+    let marks: Vec<_> = all
+        .lines()
+        .filter_map(|line| line.split_whitespace().nth(1))
+        .collect();
     assert_eq!(marks, ["FIRING", "RESOLVED", "FIRING", "RESOLVED"], "{all}");
-    assert!(all.contains("[critical] hot: web on p: CPU use is 90.0 %, limit > 80"), "{all}");
-    assert_eq!(test("6m").lines().count(), 2, "the first five minutes are left out");
+    assert!(
+        all.contains("[critical] hot: web on p: CPU use is 90.0 %, limit > 80"),
+        "{all}"
+    );
+    assert_eq!(
+        test("6m").lines().count(),
+        2,
+        "the first five minutes are left out"
+    );
     assert_eq!(test("1").lines().count(), 2, "without the first record");
     assert!(stdout_of(&["rules", "check", &rules]).contains("no errors"));
     assert!(stdout_of(&["rules", "check", &rules]).contains("no errors"));

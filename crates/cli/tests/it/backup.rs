@@ -18,7 +18,10 @@ struct ServeBroker {
 impl ServeBroker {
     fn start(dir: &Path) -> Self {
         let process = BrokerProcess::start_on(free_port(), &dir.join("data"), &[]);
-        Self { brokers: format!("--brokers={}", process.address), process }
+        Self {
+            brokers: format!("--brokers={}", process.address),
+            process,
+        }
     }
 
     fn stop(self) {
@@ -30,8 +33,13 @@ impl ServeBroker {
     }
 
     fn fetch_all(&self) -> Vec<String> {
-        let output =
-            stdout_of(&["fetch", "a/b", "--from=2020-01-01T00:00", "--output=json", &self.brokers]);
+        let output = stdout_of(&[
+            "fetch",
+            "a/b",
+            "--from=2020-01-01T00:00",
+            "--output=json",
+            &self.brokers,
+        ]);
         output.lines().map(str::to_owned).collect()
     }
 }
@@ -73,7 +81,11 @@ fn an_online_backup_restores_all_earlier_records() {
             }
         });
         for _ in 0..3 {
-            stdout_of(&["backup", &file.display().to_string(), &dir_flag(from.path())]);
+            stdout_of(&[
+                "backup",
+                &file.display().to_string(),
+                &dir_flag(from.path()),
+            ]);
         }
         is_done.store(true, Ordering::Relaxed);
     });
@@ -89,7 +101,12 @@ fn an_online_backup_restores_all_earlier_records() {
     assert_eq!(after[..2_000], before[..]);
     broker.produce("one more");
     assert_eq!(broker.fetch_all().len(), after.len() + 1);
-    let in_use = ["restore", &file.display().to_string(), &dir_flag(&target), "--replace"];
+    let in_use = [
+        "restore",
+        &file.display().to_string(),
+        &dir_flag(&target),
+        "--replace",
+    ];
     assert!(stderr_of(&in_use).contains("stop AKLight first"));
     broker.stop();
 }
@@ -133,7 +150,10 @@ fn a_refused_restore_changes_nothing() {
     broker.stop();
 
     stdout_of(&["restore", &name, &flag, "--replace"]);
-    assert_eq!(fs::read(other.join("data/unrelated")).expect("kept"), b"somebody else's");
+    assert_eq!(
+        fs::read(other.join("data/unrelated")).expect("kept"),
+        b"somebody else's"
+    );
     assert!(!other.join("replaced").exists() && !other.join("restoring").exists());
     let broker = ServeBroker::start(&other);
     assert!(broker.fetch_all()[0].contains("first"));
@@ -161,18 +181,26 @@ fn a_corrupt_record_is_reported_and_all_others_are_restored() {
     let (dir, file) = (root.path().join("one"), root.path().join("backup.tar.gz"));
     let (name, flag) = (file.display().to_string(), dir_flag(&dir));
     let broker = ServeBroker::start(&dir);
-    ["first", "second", "third"].iter().for_each(|line| broker.produce(line));
+    ["first", "second", "third"]
+        .iter()
+        .for_each(|line| broker.produce(line));
     broker.stop();
     for partition in [0, 1] {
         if let Some((segment, position)) = find_payload(&dir.join("data"), partition, "second") {
             flip_bit(&segment, position);
         }
     }
-    for command in [&["backup", &name, &flag][..], &["restore", &name, &flag, "--replace"]] {
+    for command in [
+        &["backup", &name, &flag][..],
+        &["restore", &name, &flag, "--replace"],
+    ] {
         let output = run(command);
         let errors = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(3), "{errors}");
-        assert!(errors.contains("is corrupt at byte") && errors.contains("offset 1 "), "{errors}");
+        assert!(
+            errors.contains("is corrupt at byte") && errors.contains("offset 1 "),
+            "{errors}"
+        );
     }
     let broker = ServeBroker::start(&dir);
     for (offset, value) in [("--offset=0", "first"), ("--offset=2", "third")] {

@@ -27,7 +27,9 @@ impl FakeHttpServer {
         let shared = Arc::clone(&requests);
         std::thread::spawn(move || {
             let last = responses.last().expect("a response");
-            for (stream, response) in listener.incoming().zip(responses.iter().chain(repeat(last)))
+            for (stream, response) in listener
+                .incoming()
+                .zip(responses.iter().chain(repeat(last)))
             {
                 let stream = stream.expect("a connection");
                 let request = read_request(&stream);
@@ -48,13 +50,20 @@ impl FakeHttpServer {
 /// Reads a request. Returns its method and path, and its body.
 fn read_request(stream: &TcpStream) -> (String, Value) {
     let mut reader = BufReader::new(stream);
-    let lines = (&mut reader).lines().map(|line| line.expect("a line").trim().to_lowercase());
+    let lines = (&mut reader)
+        .lines()
+        .map(|line| line.expect("a line").trim().to_lowercase());
     let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
-    let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
+    let length = head
+        .iter()
+        .find_map(|line| line.strip_prefix("content-length: "));
     let mut body = vec![0; length.map_or(0, |length| length.parse().expect("a length"))];
     reader.read_exact(&mut body).expect("a body");
     if head[0].starts_with("post") {
-        assert!(head.contains(&"content-type: application/json".to_owned()), "{head:?}");
+        assert!(
+            head.contains(&"content-type: application/json".to_owned()),
+            "{head:?}"
+        );
     }
     let target = head[0].trim_end_matches(" http/1.1").to_owned();
     (target, serde_json::from_slice(&body).unwrap_or_default())
@@ -66,17 +75,24 @@ fn respond(mut stream: &TcpStream, status: u16, body: &str) {
          Connection: close\r\n\r\n",
         body.len()
     );
-    stream.write_all(format!("{head}{body}").as_bytes()).expect("written");
+    stream
+        .write_all(format!("{head}{body}").as_bytes())
+        .expect("written");
 }
 
 fn view(leader: Option<u64>, term: u64) -> Value {
     let broker = |id: u64| {
-        let state = if leader.is_some() || id != 1 { "alive" } else { "dead" };
+        let state = if leader.is_some() || id != 1 {
+            "alive"
+        } else {
+            "dead"
+        };
         json!({ "id": id, "address": format!("broker{id}:7000"), "peer": format!("broker{id}:7090"),
                 "http": format!("broker{id}:7070"), "state": state, "voter": true, "fault": null })
     };
-    let replicas: Vec<_> =
-        (1..=3).map(|id| json!({ "broker": id, "last": 90 + id, "lag": 3 - id })).collect();
+    let replicas: Vec<_> = (1..=3)
+        .map(|id| json!({ "broker": id, "last": 90 + id, "lag": 3 - id }))
+        .collect();
     json!({
         "cluster": "c-1", "reported_by": 1, "version": "0.1.0",
         "brokers": [broker(1), broker(2), broker(3)],
@@ -95,23 +111,39 @@ fn the_status_is_shown_as_tables_and_as_json() {
     let flag = format!("--http={}", http.address);
     for args in [&["cluster"][..], &["cluster", "status"]] {
         let shown = stdout_of(&[args, &[&flag]].concat());
-        let lines: Vec<Vec<&str>> =
-            shown.lines().map(|line| line.split_whitespace().collect()).collect();
+        let lines: Vec<Vec<&str>> = shown
+            .lines()
+            .map(|line| line.split_whitespace().collect())
+            .collect();
         assert_eq!(
             lines[1],
             ["1", "broker1:7000", "alive", "voter", "-", "0", "-", "-"],
             "{shown}"
         );
-        assert_eq!(lines[5], ["metadata", "-", "3", "7", "93", "2", "1", "leader"], "{shown}");
+        assert_eq!(
+            lines[5],
+            ["metadata", "-", "3", "7", "93", "2", "1", "leader"],
+            "{shown}"
+        );
         let json_output = stdout_of(&[args, &[&flag, "--output=json"]].concat());
-        assert_eq!(serde_json::from_str::<Value>(&json_output).expect("json"), view(Some(3), 7));
+        assert_eq!(
+            serde_json::from_str::<Value>(&json_output).expect("json"),
+            view(Some(3), 7)
+        );
     }
-    assert!(http.requests().iter().all(|(target, _)| target == "get /cluster"));
+    assert!(
+        http.requests()
+            .iter()
+            .all(|(target, _)| target == "get /cluster")
+    );
 }
 
 #[test]
 fn a_query_fails_over_to_a_broker_that_responds() {
-    let unformed = Some((503, json!({ "error": "not formed yet: broker 3 is missing" })));
+    let unformed = Some((
+        503,
+        json!({ "error": "not formed yet: broker 3 is missing" }),
+    ));
     let first = FakeHttpServer::start(vec![unformed]);
     let second = FakeHttpServer::start(vec![ok(view(Some(1), 1))]);
     let unreachable = unused_address();
@@ -119,9 +151,15 @@ fn a_query_fails_over_to_a_broker_that_responds() {
     assert!(stdout_of(&["cluster", &all_brokers]).contains("broker2:7000"));
     let failing_brokers = format!("--http={unreachable},{}", first.address);
     let text = error_of(&["cluster", &failing_brokers]);
-    assert!(text.contains("refuses: not formed yet: broker 3 is missing"), "{text}");
+    assert!(
+        text.contains("refuses: not formed yet: broker 3 is missing"),
+        "{text}"
+    );
     let text = error_of(&["cluster", &format!("--http={unreachable}")]);
-    assert!(text.contains("no broker responds") && text.contains("connection refused"), "{text}");
+    assert!(
+        text.contains("no broker responds") && text.contains("connection refused"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -131,18 +169,40 @@ fn mutations_are_posted_with_the_right_body() {
     let check = |args: &[&str], path: &str, body: Value| {
         assert_eq!(stdout_of(&[args, &[&flag]].concat()), "accepted\n");
         let (target, received) = http.requests().pop().expect("a request");
-        assert_eq!((target, received), (format!("post {path}"), body), "{args:?}");
+        assert_eq!(
+            (target, received),
+            (format!("post {path}"), body),
+            "{args:?}"
+        );
     };
     let member = json!({ "id": 4, "peer": "broker4:7090" });
-    check(&["cluster", "add", "4@broker4:7090"], "/cluster/add", member);
-    check(&["cluster", "remove", "broker2"], "/cluster/remove", json!({ "id": 2 }));
+    check(
+        &["cluster", "add", "4@broker4:7090"],
+        "/cluster/add",
+        member,
+    );
+    check(
+        &["cluster", "remove", "broker2"],
+        "/cluster/remove",
+        json!({ "id": 2 }),
+    );
     let replacement = json!({ "dead": 2, "id": 4, "peer": "broker4:7090" });
-    check(&["cluster", "replace", "2", "4@broker4:7090"], "/cluster/replace", replacement);
-    for (group, name) in
-        [("metadata", "metadata"), ("1", "partition 1"), ("partition 1", "partition 1")]
-    {
+    check(
+        &["cluster", "replace", "2", "4@broker4:7090"],
+        "/cluster/replace",
+        replacement,
+    );
+    for (group, name) in [
+        ("metadata", "metadata"),
+        ("1", "partition 1"),
+        ("partition 1", "partition 1"),
+    ] {
         let body = json!({ "group": name, "to": 3 });
-        check(&["cluster", "transfer-leader", group, "3"], "/cluster/transfer-leader", body);
+        check(
+            &["cluster", "transfer-leader", group, "3"],
+            "/cluster/transfer-leader",
+            body,
+        );
     }
     for fault in ["dead", "alive", "isolate"] {
         let body = json!({ "broker": 2, "fault": fault });
@@ -158,9 +218,15 @@ fn the_brokers_error_message_is_shown() {
     let http = FakeHttpServer::start(vec![Some((403, refusal)), Some((404, json!("what?")))]);
     let flag = format!("--http={}", http.address);
     let text = error_of(&["debug", "fault", "2", "dead", &flag]);
-    assert!(text.contains("refuses: start broker 2 with --allow-faults"), "{text}");
+    assert!(
+        text.contains("refuses: start broker 2 with --allow-faults"),
+        "{text}"
+    );
     let text = error_of(&["debug", "fault", "2", "dead", &flag]);
-    assert!(text.contains("is this the HTTP port of a broker?"), "{text}");
+    assert!(
+        text.contains("is this the HTTP port of a broker?"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -169,7 +235,10 @@ fn a_mutation_that_may_have_arrived_is_not_retried() {
     let second = FakeHttpServer::start(vec![ok(json!({ "done": "twice" }))]);
     let flag = format!("--http={},{}", first.address, second.address);
     let text = error_of(&["cluster", "remove", "2", &flag]);
-    assert!(text.contains("received the request but did not respond"), "{text}");
+    assert!(
+        text.contains("received the request but did not respond"),
+        "{text}"
+    );
     assert_eq!((first.requests().len(), second.requests().len()), (1, 0));
     let flag = format!("--http={},{}", unused_address(), second.address);
     let result = stdout_of(&["cluster", "remove", "2", &flag]);

@@ -29,11 +29,18 @@ fn pages() -> Vec<(PathBuf, String)> {
 
 /// Returns the headings of a page, in the form that links use.
 fn anchors(text: &str) -> BTreeSet<String> {
-    let heading =
-        |line: &str| Some(line.strip_prefix('#')?.trim_start_matches('#').trim().to_lowercase());
+    let heading = |line: &str| {
+        Some(
+            line.strip_prefix('#')?
+                .trim_start_matches('#')
+                .trim()
+                .to_lowercase(),
+        )
+    };
     let anchor = |heading: String| {
-        let allowed =
-            heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
+        let allowed = heading
+            .chars()
+            .filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
         allowed.collect::<String>().replace(' ', "-")
     };
     text.lines().filter_map(heading).map(anchor).collect()
@@ -82,10 +89,19 @@ fn every_documented_command_is_valid() {
     let mut count = 0;
     let mut help_texts = std::collections::HashMap::new();
     for (page, text) in pages() {
-        let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
-        let in_text = text.split("`aklight ").skip(1).filter_map(|rest| rest.split('`').next());
+        let blocks = text
+            .split("```sh\n")
+            .skip(1)
+            .filter_map(|rest| rest.split("```").next());
+        let in_text = text
+            .split("`aklight ")
+            .skip(1)
+            .filter_map(|rest| rest.split('`').next());
         let in_text = in_text.map(|command| format!("aklight {command}"));
-        let lines = blocks.flat_map(str::lines).map(str::to_owned).chain(in_text);
+        let lines = blocks
+            .flat_map(str::lines)
+            .map(str::to_owned)
+            .chain(in_text);
         for line in lines {
             let line = line.trim_start().trim_start_matches("sudo ");
             // Commands that run in a container or with cargo are checked too.
@@ -95,22 +111,31 @@ fn every_documented_command_is_valid() {
                 "cargo run --release -- ",
                 "cargo run -- ",
             ];
-            let inner = wrappers.iter().find_map(|before| Some(line.split_once(before)?.1));
-            let Some(command) = inner.or_else(|| line.strip_prefix("aklight ")) else { continue };
+            let inner = wrappers
+                .iter()
+                .find_map(|before| Some(line.split_once(before)?.1));
+            let Some(command) = inner.or_else(|| line.strip_prefix("aklight ")) else {
+                continue;
+            };
             let words = words(command);
             let plain = words.iter().take_while(|word| !word.starts_with('-'));
             let flags = words.iter().filter(|word| word.starts_with("--"));
             // The first words are subcommands, and the rest are arguments. To find the innermost subcommand, `--help`
             // is run with one more word each time, until it prints nothing.
-            let help = plain.clone().scan(Vec::new(), |path: &mut Vec<&str>, word| {
-                path.push(word);
-                let help = help_texts.entry(path.join(" ")).or_insert_with(|| {
-                    let output = run(&[&path[..], &["--help"]].concat());
-                    String::from_utf8_lossy(&output.stdout).into_owned()
+            let help = plain
+                .clone()
+                .scan(Vec::new(), |path: &mut Vec<&str>, word| {
+                    path.push(word);
+                    let help = help_texts.entry(path.join(" ")).or_insert_with(|| {
+                        let output = run(&[&path[..], &["--help"]].concat());
+                        String::from_utf8_lossy(&output.stdout).into_owned()
+                    });
+                    Some(help.clone())
                 });
-                Some(help.clone())
-            });
-            let help = help.take_while(|help| !help.is_empty()).last().unwrap_or_default();
+            let help = help
+                .take_while(|help| !help.is_empty())
+                .last()
+                .unwrap_or_default();
             let unknown: Vec<_> = flags
                 .map(|flag| flag.split('=').next().unwrap_or_default())
                 .filter(|flag| !help.contains(flag))
@@ -122,5 +147,9 @@ fn every_documented_command_is_valid() {
         }
     }
     assert!(count > 60, "{count} commands");
-    assert!(invalid.is_empty(), "these are not valid commands:\n{}", invalid.join("\n"));
+    assert!(
+        invalid.is_empty(),
+        "these are not valid commands:\n{}",
+        invalid.join("\n")
+    );
 }

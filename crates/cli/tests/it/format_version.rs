@@ -12,7 +12,10 @@ use crate::support::{
     RunningProcess, TestBroker, aklight, free_port, serve_command, stdout_of, temp_dir,
 };
 
-const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/older-format");
+const FIXTURES: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../tests/fixtures/older-format"
+);
 
 const OLDER_ADVICE: &str = "use the release that wrote it, or start a new cluster";
 
@@ -57,7 +60,9 @@ fn assert_refused(dir: &Path, mut command: Command, advice: &str) {
 fn older_directory() -> TempDir {
     let dir = temp_dir();
     let file = File::open(format!("{FIXTURES}/directory.tar.gz")).expect("opened");
-    tar::Archive::new(flate2::read::GzDecoder::new(file)).unpack(&dir).expect("unpacked");
+    tar::Archive::new(flate2::read::GzDecoder::new(file))
+        .unpack(&dir)
+        .expect("unpacked");
     dir
 }
 
@@ -71,7 +76,11 @@ fn assert_refused_by_all_commands(dir: &Path, advice: &str) {
     let mut current = TestBroker::start();
     current.kill();
     let backup = current.path("backup.tar.gz").display().to_string();
-    stdout_of(&["backup", &backup, &format!("--dir={}", current.dir.path().display())]);
+    stdout_of(&[
+        "backup",
+        &backup,
+        &format!("--dir={}", current.dir.path().display()),
+    ]);
 
     for command in [
         broker_command(),
@@ -93,7 +102,11 @@ fn an_older_directory_is_refused_and_not_changed() {
 #[test]
 fn a_newer_directory_is_refused_and_not_changed() {
     let dir = older_directory();
-    fs::write(dir.path().join("data/broker.json"), r#"{"format_version":999}"#).expect("written");
+    fs::write(
+        dir.path().join("data/broker.json"),
+        r#"{"format_version":999}"#,
+    )
+    .expect("written");
 
     assert_refused_by_all_commands(dir.path(), "use that release or a later one");
 }

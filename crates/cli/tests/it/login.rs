@@ -43,8 +43,13 @@ impl SecuredBroker {
         let data = dir.path().join("data");
         let secrets = ClusterSecrets::read_or_create(&data.join(SECRET_FILE)).expect("a secret");
         let broker = BrokerProcess::start_on(port, &data, &["--require-auth"]);
-        let fixture =
-            Self { broker, port, brokers: format!("--brokers=127.0.0.1:{port}"), secrets, dir };
+        let fixture = Self {
+            broker,
+            port,
+            brokers: format!("--brokers=127.0.0.1:{port}"),
+            secrets,
+            dir,
+        };
         fixture.write("ca.pem", &fixture.secrets.ca_certificates_pem());
         fixture.write("rules.toml", RULES);
         fixture
@@ -68,7 +73,10 @@ impl SecuredBroker {
 
     /// Returns the flags for TLS and for the key in the file `ID.key`.
     fn login(&self, id: &str) -> [String; 2] {
-        [self.flag("ca", "ca.pem"), self.flag("key-file", &format!("{id}.key"))]
+        [
+            self.flag("ca", "ca.pem"),
+            self.flag("key-file", &format!("{id}.key")),
+        ]
     }
 
     fn config(&self, id: &str) -> ClientConfig {
@@ -92,12 +100,23 @@ impl SecuredBroker {
 
     fn producer(&self, id: &str) -> RunningProcess {
         let spool = self.flag("spool-dir", "spool");
-        self.start(id, &["producer", "--id=web1", "--interval=100ms", "--docker=off", &spool])
+        self.start(
+            id,
+            &[
+                "producer",
+                "--id=web1",
+                "--interval=100ms",
+                "--docker=off",
+                &spool,
+            ],
+        )
     }
 
     fn consumer(&self, id: &str) -> RunningProcess {
-        let (rules, offsets) =
-            (self.flag("rules", "rules.toml"), self.flag("offsets-dir", "offsets"));
+        let (rules, offsets) = (
+            self.flag("rules", "rules.toml"),
+            self.flag("offsets-dir", "offsets"),
+        );
         self.start(id, &["consumer", "--group-wait=0s", &rules, &offsets])
     }
 
@@ -111,26 +130,40 @@ impl SecuredBroker {
 
     fn wait_until_stored(&self, pattern: &str) {
         wait_until(pattern, || {
-            stdout_of(&["topics", pattern, "--output=json", &self.brokers, &self.secret_flag()])
-                .contains('/')
+            stdout_of(&[
+                "topics",
+                pattern,
+                "--output=json",
+                &self.brokers,
+                &self.secret_flag(),
+            ])
+            .contains('/')
         });
     }
 
     /// Creates or changes a key as `root`. Returns the key if it has a new secret.
     fn change_key(&self, method: Method, path: &str, body: &Value) -> String {
         let url = format!("http://127.0.0.1:{}/auth/keys{path}", self.port + 70);
-        let client =
-            reqwest::Client::builder().no_proxy().tls_certs_only([]).build().expect("built");
-        let request =
-            client.request(method, url).bearer_auth(self.secrets.key("root", 0)).json(body);
+        let client = reqwest::Client::builder()
+            .no_proxy()
+            .tls_certs_only([])
+            .build()
+            .expect("built");
+        let request = client
+            .request(method, url)
+            .bearer_auth(self.secrets.key("root", 0))
+            .json(body);
         let response: Value = block_on(async { request.send().await?.json().await }).expect("JSON");
         assert!(response["error"].is_null(), "{response}");
         response["key"].as_str().unwrap_or_default().to_owned()
     }
 
     fn add_key(&self, id: &str, permissions: &[&str]) {
-        let key =
-            self.change_key(Method::POST, "", &json!({ "id": id, "permissions": permissions }));
+        let key = self.change_key(
+            Method::POST,
+            "",
+            &json!({ "id": id, "permissions": permissions }),
+        );
         self.write(&format!("{id}.key"), &key);
     }
 
@@ -161,12 +194,19 @@ fn drive(
         }
         // The timeout is long on purpose: if the link waits for the wrong event, it stalls and the test fails.
         link.wait(u64::try_from(TEST_TIMEOUT.as_millis()).expect("short"));
-        assert!(started.elapsed() < TEST_TIMEOUT, "the link stalls after {:?}", events.last());
+        assert!(
+            started.elapsed() < TEST_TIMEOUT,
+            "the link stalls after {:?}",
+            events.last()
+        );
     }
 }
 
 fn stored(events: &[ProducerEvent]) -> usize {
-    events.iter().filter(|event| matches!(event, ProducerEvent::Stored { .. })).count()
+    events
+        .iter()
+        .filter(|event| matches!(event, ProducerEvent::Stored { .. }))
+        .count()
 }
 
 #[test]
@@ -180,11 +220,21 @@ fn a_sample_becomes_an_alert_over_tls_when_the_keys_appear_late() {
     fixture.wait_until_stored("alerts/any/metrics/docker/web1/memory");
     // A consumer with a channel records each message under `deliveries/`. Its role must allow that.
     let mut delivery = aklight(&["produce", "deliveries/c/email", "k", "{}", &fixture.brokers]);
-    assert!(delivery.args(fixture.login("consumer")).output().expect("ran").status.success());
+    assert!(
+        delivery
+            .args(fixture.login("consumer"))
+            .output()
+            .expect("ran")
+            .status
+            .success()
+    );
     assert_eq!(fixture.log("producer").matches("cannot be read").count(), 1);
     for id in ["producer", "consumer"] {
         let log = fixture.log(id);
-        assert!(!log.contains("forbidden") && !log.contains(&fixture.secrets.key(id, 0)), "{log}");
+        assert!(
+            !log.contains("forbidden") && !log.contains(&fixture.secrets.key(id, 0)),
+            "{log}"
+        );
     }
 }
 
@@ -192,7 +242,8 @@ fn a_sample_becomes_an_alert_over_tls_when_the_keys_appear_late() {
 fn services_continue_with_a_renewed_key() {
     let fixture = SecuredBroker::start_broker();
     let ids = ["producer", "consumer"];
-    ids.iter().for_each(|id| fixture.write(&format!("{id}.key"), &fixture.secrets.key(id, 0)));
+    ids.iter()
+        .for_each(|id| fixture.write(&format!("{id}.key"), &fixture.secrets.key(id, 0)));
     let _running = (fixture.producer("producer"), fixture.consumer("consumer"));
     fixture.wait_until_stored("alerts/any/metrics/docker/web1/memory");
     let keys = ids.map(|id| fixture.renew(id));
@@ -201,12 +252,24 @@ fn services_continue_with_a_renewed_key() {
     });
     let sample = json!({ "ts": now_ms(), "value": 1, "unit": "percent" }).to_string();
     let topic = "metrics/docker/web2/memory";
-    stdout_of(&["produce", topic, "web2", &sample, &fixture.brokers, &fixture.secret_flag()]);
-    ids.iter().zip(keys).for_each(|(id, key)| fixture.write(&format!("{id}.key"), &key));
+    stdout_of(&[
+        "produce",
+        topic,
+        "web2",
+        &sample,
+        &fixture.brokers,
+        &fixture.secret_flag(),
+    ]);
+    ids.iter()
+        .zip(keys)
+        .for_each(|(id, key)| fixture.write(&format!("{id}.key"), &key));
     fixture.wait_until_stored("alerts/any/metrics/docker/web2/memory");
     fixture.wait_until_logged("producer", "connected again");
     let log = fixture.log("producer");
-    assert!(!log.contains("permanently rejected") && !log.contains("lost"), "{log}");
+    assert!(
+        !log.contains("permanently rejected") && !log.contains("lost"),
+        "{log}"
+    );
 }
 
 #[test]
@@ -215,13 +278,23 @@ fn services_wait_for_a_missing_permission() {
     let writes = ["write +/docker/web1/#"];
     let others = ["write alerts/#", "write consumers/#", "consumer consumer1"];
     fixture.add_key("web1", &writes);
-    fixture.add_key("watch", &[&others[..], &["read consumers/#", "read metrics/#"]].concat());
+    fixture.add_key(
+        "watch",
+        &[&others[..], &["read consumers/#", "read metrics/#"]].concat(),
+    );
     let _running = (fixture.producer("web1"), fixture.consumer("watch"));
     // The producer may be refused before it has measured anything. The permission is granted only after the first
     // sample.
     wait_until("a sample is spooled", || {
-        let mut files = fs::read_dir(fixture.path("spool")).into_iter().flatten().flatten();
-        files.any(|file| file.path().extension().is_some_and(|extension| extension == "spool"))
+        let mut files = fs::read_dir(fixture.path("spool"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        files.any(|file| {
+            file.path()
+                .extension()
+                .is_some_and(|extension| extension == "spool")
+        })
     });
     for (id, permissions) in [
         ("web1", [&writes[..], &["producer web1.*"]].concat()),
@@ -236,7 +309,10 @@ fn services_wait_for_a_missing_permission() {
     }
     fixture.wait_until_stored("alerts/any/#");
     let log = fixture.log("web1");
-    assert!(log.contains("late samples to send") && !log.contains("permanently rejected"), "{log}");
+    assert!(
+        log.contains("late samples to send") && !log.contains("permanently rejected"),
+        "{log}"
+    );
 }
 
 #[test]
@@ -248,7 +324,8 @@ fn a_key_that_is_revoked_and_replaced_loses_no_record() {
     let mut events = Vec::new();
     let send = |link: &mut ProducerLink, numbers: std::ops::Range<usize>| {
         for n in numbers {
-            link.send("shop/a", b"k", n.to_string().as_bytes()).expect("capacity");
+            link.send("shop/a", b"k", n.to_string().as_bytes())
+                .expect("capacity");
         }
     };
     send(&mut link, 0..RECORDS / 2);
@@ -262,7 +339,9 @@ fn a_key_that_is_revoked_and_replaced_loses_no_record() {
         ProducerEvent::Disconnected { reason, .. } => reason.contains("unauthorized"),
         _ => false,
     };
-    drive(&mut link, &mut events, |events| events.iter().filter(is_refusal).count() >= 2);
+    drive(&mut link, &mut events, |events| {
+        events.iter().filter(is_refusal).count() >= 2
+    });
     assert_eq!(tail.wait().code(), Some(1));
     fixture.wait_until_logged("shop", "unauthorized");
     assert!(link.unacked() >= RECORDS / 2);
@@ -271,9 +350,15 @@ fn a_key_that_is_revoked_and_replaced_loses_no_record() {
     drive(&mut link, &mut events, |events| stored(events) == RECORDS);
     let pattern = Pattern::new("shop/#").expect("a pattern");
     let messages = block_on(async {
-        Client::connect(fixture.config("shop")).await?.fetch_all(&pattern).await
+        Client::connect(fixture.config("shop"))
+            .await?
+            .fetch_all(&pattern)
+            .await
     });
-    let payloads = messages.expect("fetched").into_iter().map(|message| message.payload);
+    let payloads = messages
+        .expect("fetched")
+        .into_iter()
+        .map(|message| message.payload);
     assert!(payloads.eq((0..RECORDS).map(|n| n.to_string())));
 }
 
@@ -300,10 +385,23 @@ fn large_records_do_not_stall_in_tls() {
     let records = [("large/b", &b"k"[..], payload.as_slice()); RECORDS];
     let last = block_on(async {
         let mut client = Client::connect(fixture.config("root")).await?;
-        assert!(client.produce_all(&records).await?.iter().all(Result::is_ok));
-        client.last(&Pattern::new("large/+").expect("a pattern")).await
+        assert!(
+            client
+                .produce_all(&records)
+                .await?
+                .iter()
+                .all(Result::is_ok)
+        );
+        client
+            .last(&Pattern::new("large/+").expect("a pattern"))
+            .await
     });
-    assert!(last.expect("read").iter().map(|message| message.payload.len()).eq([payload.len(); 2]));
+    assert!(
+        last.expect("read")
+            .iter()
+            .map(|message| message.payload.len())
+            .eq([payload.len(); 2])
+    );
 }
 
 #[test]
@@ -313,8 +411,11 @@ fn a_broker_of_another_cluster_gets_no_key() {
     fixture.write("root.key", &fixture.secrets.key("root", 0));
     let _producer = fixture.producer("root");
     for command in [&["topics", "#"], &["cluster", "status"]] {
-        let text =
-            failure_output(aklight(command).arg(&fixture.brokers).args(fixture.login("root")));
+        let text = failure_output(
+            aklight(command)
+                .arg(&fixture.brokers)
+                .args(fixture.login("root")),
+        );
         assert!(text.contains("another cluster"), "{text}");
     }
     fixture.wait_until_logged("root", "another cluster");
@@ -327,7 +428,9 @@ fn a_broker_of_another_cluster_gets_no_key() {
 fn a_key_is_not_sent_in_clear_text_beyond_loopback() {
     // Connecting a UDP socket sends nothing, but makes the kernel choose this host's outgoing IP address.
     let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
-    socket.connect("192.0.2.1:9").expect("this host has a default route");
+    socket
+        .connect("192.0.2.1:9")
+        .expect("this host has a default route");
     let external = socket.local_addr().expect("an address");
     let dir = temp_dir();
     let spool = format!("--spool-dir={}", dir.path().display());
@@ -335,7 +438,10 @@ fn a_key_is_not_sent_in_clear_text_beyond_loopback() {
     let sent = |args: &[&str], flag: &str| {
         let listener = TcpListener::bind((external.ip(), 0)).expect("a port");
         let mut command = aklight(args);
-        command.arg(format!("--{flag}={}", listener.local_addr().expect("an address")));
+        command.arg(format!(
+            "--{flag}={}",
+            listener.local_addr().expect("an address")
+        ));
         command.env("AKLIGHT_KEY", "shop.canary");
         let _running = RunningProcess::start(command);
         let (mut stream, _) = listener.accept().expect("a connection");
@@ -355,9 +461,14 @@ fn a_key_is_not_sent_in_clear_text_beyond_loopback() {
     let http = format!("--http={}:9", external.ip());
     let text =
         failure_output(aklight(&["cluster", "status", &http]).env("AKLIGHT_KEY", "shop.canary"));
-    assert!(text.contains("--ca") && text.contains("--allow-plaintext-auth"), "{text}");
-    let help =
-        aklight(&["topics", "--help"]).env("AKLIGHT_KEY", "shop.canary").output().expect("ran");
+    assert!(
+        text.contains("--ca") && text.contains("--allow-plaintext-auth"),
+        "{text}"
+    );
+    let help = aklight(&["topics", "--help"])
+        .env("AKLIGHT_KEY", "shop.canary")
+        .output()
+        .expect("ran");
     assert!(!(text + &String::from_utf8_lossy(&help.stdout)).contains("canary"));
 }
 
@@ -383,14 +494,23 @@ fn every_command_explains_how_to_give_a_key() {
         "rules test rules.toml",
     ] {
         let words: Vec<_> = command.split(' ').collect();
-        let text =
-            failure_output(aklight(&words).arg(&fixture.brokers).current_dir(fixture.dir.path()));
-        assert!(text.contains("cannot log in") && text.contains("Give a key"), "{command}: {text}");
+        let text = failure_output(
+            aklight(&words)
+                .arg(&fixture.brokers)
+                .current_dir(fixture.dir.path()),
+        );
+        assert!(
+            text.contains("cannot log in") && text.contains("Give a key"),
+            "{command}: {text}"
+        );
     }
     let text = failure_output(
         aklight(&["topics", "#", &fixture.brokers]).env("AKLIGHT_KEY", "root.wrong"),
     );
-    assert!(text.contains("unauthorized") && text.contains("Give a key"), "{text}");
+    assert!(
+        text.contains("unauthorized") && text.contains("Give a key"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -405,7 +525,11 @@ fn a_command_finds_the_local_secret_and_ignores_a_stale_one() {
                 .env("AKLIGHT_DATA_DIR", fixture.path("stale"))
                 .env("AKLIGHT_DIR", fixture.dir.path());
             let output = command.arg(brokers).output().expect("ran");
-            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+            assert!(
+                output.status.success(),
+                "{}",
+                String::from_utf8_lossy(&output.stderr)
+            );
         }
     }
 }
@@ -413,20 +537,34 @@ fn a_command_finds_the_local_secret_and_ignores_a_stale_one() {
 #[test]
 fn a_host_key_serves_its_producer_and_a_wrong_id_is_reported() {
     let fixture = SecuredBroker::start_broker();
-    let add =
-        ["keys", "add", "machine2", "--host", "machine2", &fixture.brokers, &fixture.secret_flag()];
+    let add = [
+        "keys",
+        "add",
+        "machine2",
+        "--host",
+        "machine2",
+        &fixture.brokers,
+        &fixture.secret_flag(),
+    ];
     fixture.write("machine2.key", &stdout_of(&add));
-    let (spool, statsd) =
-        (fixture.flag("spool-dir", "spool"), format!("127.0.0.1:{}", free_port()));
+    let (spool, statsd) = (
+        fixture.flag("spool-dir", "spool"),
+        format!("127.0.0.1:{}", free_port()),
+    );
     let scrape = format!("--scrape=http://127.0.0.1:{}/livez", fixture.port + 70);
     let flags = ["producer", "--interval=100ms", "--docker=off", &spool];
 
     let misconfigured = fixture.start("machine2", &[&flags[..], &["--id=nas"]].concat());
     fixture.wait_until_logged("machine2", "start the producer with --id machine2");
     wait_until("a sample is spooled", || {
-        let mut files = fs::read_dir(fixture.path("spool")).into_iter().flatten().flatten();
+        let mut files = fs::read_dir(fixture.path("spool"))
+            .into_iter()
+            .flatten()
+            .flatten();
         files.any(|file| {
-            file.path().extension().is_some_and(|extension| extension == "spool")
+            file.path()
+                .extension()
+                .is_some_and(|extension| extension == "spool")
                 && fs::read(file.path()).is_ok_and(|it| it.windows(5).any(|it| it == b"/nas/"))
         })
     });
@@ -448,11 +586,19 @@ fn a_password_is_not_sent_in_clear_text_beyond_loopback() {
     let dir = temp_dir();
     let file = dir.path().join("password");
     fs::write(&file, "correct horse\n").expect("written");
-    for words in [&["users", "add", "ada", "--with-password"][..], &["users", "password", "ada"]] {
+    for words in [
+        &["users", "add", "ada", "--with-password"][..],
+        &["users", "password", "ada"],
+    ] {
         let mut command = aklight(words);
-        command.arg("--http=192.0.2.1:9").stdin(fs::File::open(&file).expect("opened"));
+        command
+            .arg("--http=192.0.2.1:9")
+            .stdin(fs::File::open(&file).expect("opened"));
         let text = failure_output(&mut command);
-        assert!(text.contains("the password is not sent to 192.0.2.1 in clear text"), "{text}");
+        assert!(
+            text.contains("the password is not sent to 192.0.2.1 in clear text"),
+            "{text}"
+        );
     }
 }
 
@@ -460,6 +606,9 @@ fn a_password_is_not_sent_in_clear_text_beyond_loopback() {
 fn the_error_for_an_invalid_scrape_url_omits_its_password() {
     let output = run(&["producer", "--scrape=http://ada:canary@db:port/metrics"]);
     let text = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && text.contains("--scrape"), "{text}");
+    assert!(
+        !output.status.success() && text.contains("--scrape"),
+        "{text}"
+    );
     assert!(!text.contains("canary"), "{text}");
 }

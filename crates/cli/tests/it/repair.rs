@@ -11,29 +11,48 @@ use crate::support::{
 };
 
 fn addresses(cluster: &Cluster) -> String {
-    cluster.clients().iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+    cluster
+        .clients()
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// Stores ten records, alternately in both partitions. Each call adds new batches to both.
 fn produce(cluster: &Cluster, round: u32) {
     let brokers = format!("--brokers={}", addresses(cluster));
     let lines: String = (0..10).map(|n| format!("payload {round}.{n}\n")).collect();
-    stdout_with_input(aklight(&["produce", "repair/me", "", "-", &brokers]), &lines);
+    stdout_with_input(
+        aklight(&["produce", "repair/me", "", "-", &brokers]),
+        &lines,
+    );
 }
 
 fn verify(args: &[&str]) -> (Option<i32>, String) {
     let output = run(&[&["debug", "verify"], args].concat());
-    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
+    (
+        output.status.code(),
+        String::from_utf8_lossy(&output.stdout).into_owned(),
+    )
 }
 
 #[test]
 fn a_missing_replica_is_reported_whether_or_not_its_broker_is_named() {
     let mut cluster = Cluster::start(3, &[]);
-    let (all, live) = (addresses(&cluster), format!("{},{}", cluster.client(1), cluster.client(2)));
+    let (all, live) = (
+        addresses(&cluster),
+        format!("{},{}", cluster.client(1), cluster.client(2)),
+    );
     cluster.kill(3);
-    wait_until("a finding", || verify(&["--brokers", &live]).1.contains("under-replicated"));
+    wait_until("a finding", || {
+        verify(&["--brokers", &live]).1.contains("under-replicated")
+    });
     let error = error_of(&["debug", "verify", "--brokers", &all]);
-    assert!(error.contains("under-replicated") && error.contains("connection refused"), "{error}");
+    assert!(
+        error.contains("under-replicated") && error.contains("connection refused"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -61,11 +80,17 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_and_repaired() {
 
     cluster.start_one(2);
     let restarted = format!("--brokers={}", cluster.client(2));
-    wait_until("it serves", || run(&["topics", "#", &restarted]).status.success());
+    wait_until("it serves", || {
+        run(&["topics", "#", &restarted]).status.success()
+    });
     let output = cluster.process(2).log();
     for segment in [&flipped, &truncated] {
         let name = segment.display().to_string();
-        let is_logged = |what: &str| output.lines().any(|l| l.contains(&name) && l.contains(what));
+        let is_logged = |what: &str| {
+            output
+                .lines()
+                .any(|l| l.contains(&name) && l.contains(what))
+        };
         assert!(
             is_logged("is corrupt at byte") || is_logged("corrupt"),
             "{name} is named: {output}"
@@ -75,7 +100,10 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_and_repaired() {
     let siblings = fs::read_dir(flipped.parent().expect("a directory")).expect("listed");
     let is_quarantined = |name: String| name.contains(".log.damaged-");
     let mut names = siblings.map(|entry| entry.expect("listed").file_name().into_string());
-    assert!(names.any(|name| name.is_ok_and(is_quarantined)), "the corrupt bytes are kept");
+    assert!(
+        names.any(|name| name.is_ok_and(is_quarantined)),
+        "the corrupt bytes are kept"
+    );
 
     let brokers = addresses(&cluster);
     wait_until("all replicas are equal", || {

@@ -22,7 +22,14 @@ struct Cli {
 fn start_broker(data_dir: &Path) -> (BrokerProcess, Cli) {
     let port = free_port();
     let broker = BrokerProcess::start_on(port, data_dir, &["--require-auth"]);
-    (broker, Cli { data_dir: data_dir.to_owned(), port, key: None })
+    (
+        broker,
+        Cli {
+            data_dir: data_dir.to_owned(),
+            port,
+            key: None,
+        },
+    )
 }
 
 impl Cli {
@@ -38,7 +45,11 @@ impl Cli {
     #[track_caller]
     fn text(&self, line: &str) -> String {
         let output = self.command(line).output().expect("ran");
-        assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{line}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         let text = String::from_utf8(output.stdout).expect("text");
         text.lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") + "\n")
@@ -54,7 +65,10 @@ impl Cli {
     fn assert_refused(&self, line: &str, reason: &str) {
         let output = self.command(line).output().expect("ran");
         let error = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(1) && error.contains(reason), "{line}: {error}");
+        assert!(
+            output.status.code() == Some(1) && error.contains(reason),
+            "{line}: {error}"
+        );
     }
 
     /// Returns the records of a topic, each as in `p4@17 payload`.
@@ -73,18 +87,32 @@ impl Cli {
     fn stream_names(&self) -> Vec<String> {
         let streams = self.json("stream list");
         let name = |stream: &Value| stream["name"].as_str().expect("a name").to_owned();
-        streams.as_array().expect("a list").iter().map(name).collect()
+        streams
+            .as_array()
+            .expect("a list")
+            .iter()
+            .map(name)
+            .collect()
     }
 
     fn with_new_key(&self, id: &str, permission: &str) -> Self {
         let mut command = self.command(&format!("keys add {id} --permission"));
         let key =
             String::from_utf8(command.arg(permission).output().expect("ran").stdout).expect("text");
-        Self { data_dir: self.data_dir.clone(), port: self.port, key: Some(key.trim().to_owned()) }
+        Self {
+            data_dir: self.data_dir.clone(),
+            port: self.port,
+            key: Some(key.trim().to_owned()),
+        }
     }
 
     fn back_up(&self, file: &Path) {
-        stdout_of(&["backup", path_text(file), "--dir", path_text(&self.data_dir)]);
+        stdout_of(&[
+            "backup",
+            path_text(file),
+            "--dir",
+            path_text(&self.data_dir),
+        ]);
     }
 }
 
@@ -93,8 +121,12 @@ fn path_text(path: &Path) -> &str {
 }
 
 fn files_with_extension(dir: &Path, extension: &str) -> Vec<PathBuf> {
-    let paths = fs::read_dir(dir).expect("listed").map(|entry| entry.expect("listed").path());
-    paths.filter(|path| path.extension().is_some_and(|it| it == extension)).collect()
+    let paths = fs::read_dir(dir)
+        .expect("listed")
+        .map(|entry| entry.expect("listed").path());
+    paths
+        .filter(|path| path.extension().is_some_and(|it| it == extension))
+        .collect()
 }
 
 #[test]
@@ -102,10 +134,19 @@ fn a_stream_is_added_changed_emptied_and_removed() {
     let dir = temp_dir();
     let (_broker, cli) = start_broker(dir.path());
     cli.text("stream add logs logs/# traces/+ --retention=1d --retention-size=2GiB --replicas=1");
-    assert_eq!(cli.stream_names(), ["default", "audit", "state", "series", "logs"]);
+    assert_eq!(
+        cli.stream_names(),
+        ["default", "audit", "state", "series", "logs"]
+    );
     let listed = cli.text("streams");
-    assert!(listed.contains("\ndefault # 0-1 delete 7 days 4.0 GiB "), "{listed}");
-    assert!(listed.contains("\nlogs logs/# traces/+ 5 delete 1 day 2.0 GiB "), "{listed}");
+    assert!(
+        listed.contains("\ndefault # 0-1 delete 7 days 4.0 GiB "),
+        "{listed}"
+    );
+    assert!(
+        listed.contains("\nlogs logs/# traces/+ 5 delete 1 day 2.0 GiB "),
+        "{listed}"
+    );
     let status = cli.text("cluster");
     assert!(status.contains("\npartition 5 logs "), "{status}");
 
@@ -115,21 +156,35 @@ fn a_stream_is_added_changed_emptied_and_removed() {
         json!({ "cleanup": "compact,delete", "replicas": 1, "retention_bytes": 2_u64 << 30 })
     );
     let shown = cli.text("stream show logs");
-    assert!(shown.contains("\nretention 7 days (default)\nretention-size 2.0 GiB\n"), "{shown}");
-    assert_eq!(cli.json("stream set logs --cleanup=default")["settings"]["cleanup"], "delete");
+    assert!(
+        shown.contains("\nretention 7 days (default)\nretention-size 2.0 GiB\n"),
+        "{shown}"
+    );
+    assert_eq!(
+        cli.json("stream set logs --cleanup=default")["settings"]["cleanup"],
+        "delete"
+    );
 
     for payload in ["one", "two", "three"] {
         cli.text(&format!("produce logs/web k {payload}"));
     }
     let shortened = cli.json("stream delete-records logs --partition=5 --before=2");
     assert_eq!(shortened["partitions"][0]["start"], 2);
-    assert_eq!(cli.fetch("logs/web --partition=5 --offset=2"), ["p5@2 three"]);
-    assert_eq!(cli.json("stream set logs --partitions=3")["partitions"][2]["id"], 7);
+    assert_eq!(
+        cli.fetch("logs/web --partition=5 --offset=2"),
+        ["p5@2 three"]
+    );
+    assert_eq!(
+        cli.json("stream set logs --partitions=3")["partitions"][2]["id"],
+        7
+    );
     assert_eq!(cli.json("stream purge logs")["partitions"][0]["start"], 3);
 
     cli.text("stream remove logs");
     cli.assert_refused("stream show logs", "there is no stream logs");
-    wait_until("the disk space is free", || !dir.path().join("partition_5.log").exists());
+    wait_until("the disk space is free", || {
+        !dir.path().join("partition_5.log").exists()
+    });
     assert!(
         cli.text("produce logs/web key four").starts_with("p0@0 "),
         "default has the topic again"
@@ -143,9 +198,15 @@ fn a_refused_change_names_its_cause_and_changes_nothing() {
     let before = cli.json("stream add web logs/web/+ --partitions=2");
     for (line, reason) in [
         ("add web other", "the stream web exists"),
-        ("add debug logs/+/debug", "overlaps logs/web/+ of the stream web"),
+        (
+            "add debug logs/+/debug",
+            "overlaps logs/web/+ of the stream web",
+        ),
         ("add safe safe --replicas=3", "the number of brokers"),
-        ("set web --retention=1h --segment-size=1KiB", "the segment size must be at least"),
+        (
+            "set web --retention=1h --segment-size=1KiB",
+            "the segment size must be at least",
+        ),
         ("set web --partitions=1", "can only be raised"),
         ("delete-records web --partition=0", "has no partition 0"),
         ("remove audit", "is built in"),
@@ -153,8 +214,14 @@ fn a_refused_change_names_its_cause_and_changes_nothing() {
     ] {
         cli.assert_refused(&format!("stream {line}"), reason);
     }
-    assert_eq!(cli.stream_names(), ["default", "audit", "state", "series", "web"]);
-    assert_eq!(cli.json("stream show web")["effective"], before["effective"]);
+    assert_eq!(
+        cli.stream_names(),
+        ["default", "audit", "state", "series", "web"]
+    );
+    assert_eq!(
+        cli.json("stream show web")["effective"],
+        before["effective"]
+    );
 }
 
 #[test]
@@ -178,8 +245,10 @@ fn a_value_that_would_be_rounded_or_ignored_is_a_usage_error() {
 fn a_key_manages_only_the_streams_of_its_own_topics() {
     let dir = temp_dir();
     let (_broker, root) = start_broker(dir.path());
-    let (shop, reader) =
-        (root.with_new_key("shop", "write shop/#"), root.with_new_key("reader", "read shop/#"));
+    let (shop, reader) = (
+        root.with_new_key("shop", "write shop/#"),
+        root.with_new_key("reader", "read shop/#"),
+    );
     root.text("stream add logs logs/#");
     assert_eq!(shop.json("stream add orders shop/orders")["owner"], "shop");
     assert_eq!(shop.stream_names(), ["default", "orders"]);
@@ -187,7 +256,8 @@ fn a_key_manages_only_the_streams_of_its_own_topics() {
     shop.assert_refused("stream remove logs", "there is no stream logs");
     reader.assert_refused("stream remove orders", "reader may not DELETE");
     shop.assert_refused("stream remove orders", "read shop/orders");
-    root.with_new_key("manager", "admin shop/#").text("stream remove orders");
+    root.with_new_key("manager", "admin shop/#")
+        .text("stream remove orders");
 }
 
 #[test]
@@ -224,7 +294,10 @@ fn a_compacted_stream_is_backed_up_restored_and_verified() {
         restored.json("stream show prices")["settings"],
         cli.json("stream show prices")["settings"]
     );
-    assert_eq!(restored.json("stream add next next")["partitions"][0]["id"], 7);
+    assert_eq!(
+        restored.json("stream add next next")["partitions"][0]["id"],
+        7
+    );
     assert_eq!(broker.terminate().code(), Some(0));
 
     let verify = ["debug", "verify", path_text(&new)];
@@ -232,8 +305,16 @@ fn a_compacted_stream_is_backed_up_restored_and_verified() {
     let base = files_with_extension(&log, "base").pop().expect("a file");
     flip_bit(&base, 10);
     let findings = String::from_utf8(run(&verify).stdout).expect("text");
-    assert!(findings.contains(&format!("{} is corrupt", base.display())), "{findings}");
-    assert_eq!(run(&["backup", path_text(&file), "--dir", path_text(&new)]).status.code(), Some(3));
+    assert!(
+        findings.contains(&format!("{} is corrupt", base.display())),
+        "{findings}"
+    );
+    assert_eq!(
+        run(&["backup", path_text(&file), "--dir", path_text(&new)])
+            .status
+            .code(),
+        Some(3)
+    );
     fs::remove_file(&base).expect("removed");
     error_of(&verify);
 }
@@ -260,8 +341,13 @@ fn a_backup_is_consistent_while_streams_are_created_and_deleted() {
         for topic in ["brief", "unclaimed"] {
             // The restored broker may first have to finish creating the stream.
             let mut produce = restored.command(&format!("produce {topic} k new"));
-            wait_until("a record is accepted", || produce.output().expect("ran").status.success());
+            wait_until("a record is accepted", || {
+                produce.output().expect("ran").status.success()
+            });
         }
-        assert_eq!(restored.json("stream add next next")["partitions"][0]["end"], 0);
+        assert_eq!(
+            restored.json("stream add next next")["partitions"][0]["end"],
+            0
+        );
     }
 }

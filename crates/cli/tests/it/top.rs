@@ -55,12 +55,18 @@ fn container(name: &str, cpu: f64, bytes: u64) -> Vec<(String, Value)> {
             format!("info/docker/web/{name}"),
             json!({ "value": 1, "image": format!("{name}:1"), "limit_bytes": limit, "limit_cpus": 2 }),
         ),
-        (topic("cpu"), json!({ "value": cpu, "cpus": 4, "limit_cpus": 2 })),
+        (
+            topic("cpu"),
+            json!({ "value": cpu, "cpus": 4, "limit_cpus": 2 }),
+        ),
         (
             topic("memory"),
             json!({ "value": bytes * 100 / limit, "bytes": bytes, "limit_bytes": limit }),
         ),
-        (topic("state"), json!({ "value": 1, "state": "running", "health": "healthy" })),
+        (
+            topic("state"),
+            json!({ "value": 1, "state": "running", "health": "healthy" }),
+        ),
     ]
 }
 
@@ -88,15 +94,24 @@ fn top_via(broker: &TestBroker, wrapper: &str) -> Terminal {
 fn assert_exit(broker: &TestBroker, terminal: &Terminal, code: i32) {
     terminal.wait_for_log("done");
     let screen = terminal.screen();
-    assert!(screen.log.contains(&format!("ended with {code}")), "{}", screen.log);
-    assert!(!screen.is_alternate && !screen.is_cursor_hidden, "the terminal was not restored");
+    assert!(
+        screen.log.contains(&format!("ended with {code}")),
+        "{}",
+        screen.log
+    );
+    assert!(
+        !screen.is_alternate && !screen.is_cursor_hidden,
+        "the terminal was not restored"
+    );
     let modes = |name: &str| fs::read_to_string(broker.dir.path().join(name)).expect("modes");
     assert_eq!(modes("before"), modes("after"));
 }
 
 /// Returns the number of the first line that contains `part`.
 fn line_of(text: &str, part: &str) -> usize {
-    text.lines().position(|line| line.contains(part)).unwrap_or(usize::MAX)
+    text.lines()
+        .position(|line| line.contains(part))
+        .unwrap_or(usize::MAX)
 }
 
 #[test]
@@ -130,7 +145,12 @@ fn it_shows_sorts_filters_opens_and_acknowledges() {
         line_of(&text, "49.9") < line_of(&text, "12.5") && text.contains("NAME▲")
     });
     terminal.press("\x1b[B\r");
-    terminal.wait_for(&["web/db", "limit 2 CPUs", "limit 256M", "exit code 137, OOM-killed"]);
+    terminal.wait_for(&[
+        "web/db",
+        "limit 2 CPUs",
+        "limit 256M",
+        "exit code 137, OOM-killed",
+    ]);
     terminal.wait_for(&["the last minute before die", "99.0%"]);
     broker.store(&container("db", 77.7, 1));
     terminal.wait_for(&["77.7%"]);
@@ -147,10 +167,20 @@ fn it_shows_sorts_filters_opens_and_acknowledges() {
     let payload: Value = serde_json::from_str(payload).expect("json");
     assert_eq!(payload["action"], "acknowledge");
     assert_eq!(payload["match"], "metrics/docker/web/db/memory");
-    assert_eq!((&stored["key"], payload["rule"].as_str()), (&json!("alerts"), Some("memory-high")));
+    assert_eq!(
+        (&stored["key"], payload["rule"].as_str()),
+        (&json!("alerts"), Some("memory-high"))
+    );
 
     terminal.press("3");
-    terminal.wait_for(&["Brokers", "alive", "voter", "partition 0", "LAG OF 1", "leader"]);
+    terminal.wait_for(&[
+        "Brokers",
+        "alive",
+        "voter",
+        "partition 0",
+        "LAG OF 1",
+        "leader",
+    ]);
     terminal.press("?");
     terminal.wait_for(&["Everywhere"]);
     terminal.press("q");
@@ -176,7 +206,11 @@ fn it_survives_a_broker_that_is_killed_and_started_again() {
 #[test]
 fn it_restores_the_terminal_when_a_signal_terminates_it() {
     let broker = seeded_broker();
-    let ends = [(Signal::SIGTERM, 0), (Signal::SIGINT, 130), (Signal::SIGHUP, 0)];
+    let ends = [
+        (Signal::SIGTERM, 0),
+        (Signal::SIGINT, 130),
+        (Signal::SIGHUP, 0),
+    ];
     for (signal, code) in ends {
         let terminal = top(&broker);
         terminal.wait_for(&["Containers 2"]);
@@ -247,7 +281,14 @@ fn it_follows_the_size_of_its_terminal() {
     let pty = fs::read_link(format!("/proc/{}/fd/0", terminal.process("aklight"))).expect("a pty");
     let resize = |rows: &str, columns: &str| {
         let status = std::process::Command::new("stty")
-            .args(["-F", pty.to_str().expect("text"), "rows", rows, "cols", columns])
+            .args([
+                "-F",
+                pty.to_str().expect("text"),
+                "rows",
+                rows,
+                "cols",
+                columns,
+            ])
             .status();
         assert!(status.expect("stty").success());
     };
@@ -263,7 +304,10 @@ fn without_a_terminal_it_prints_once_or_suggests_alternatives() {
     let output = run(&["top", &broker.brokers]);
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{text}");
-    assert!(text.contains("aklight tail") && text.contains("--once"), "{text}");
+    assert!(
+        text.contains("aklight tail") && text.contains("--once"),
+        "{text}"
+    );
 
     broker.seed();
     let text = stdout_of(&["top", "--once", &broker.brokers]);
@@ -273,11 +317,27 @@ fn without_a_terminal_it_prints_once_or_suggests_alternatives() {
         .collect();
     assert_eq!(lines.len(), 3, "{text}");
     let start: Vec<&str> = lines[2][..6].iter().map(|cell| cell.trim()).collect();
-    assert_eq!(start, ["db", "web", "healthy", "12.5%", "200M / 256M", "78.0%"], "{text}");
+    assert_eq!(
+        start,
+        ["db", "web", "healthy", "12.5%", "200M / 256M", "78.0%"],
+        "{text}"
+    );
     broker.seed();
-    let one = ["top", "--once", "--match=+/api", "--output=json", &broker.brokers];
+    let one = [
+        "top",
+        "--once",
+        "--match=+/api",
+        "--output=json",
+        &broker.brokers,
+    ];
     let json: Value = serde_json::from_str(&stdout_of(&one)).expect("json");
     assert_eq!(json.as_array().map(Vec::len), Some(1));
-    assert_eq!((&json[0]["name"], &json[0]["cpu_percent"]), (&json!("api"), &json!(49.9)));
-    assert_eq!((&json[0]["pids"], &json[0]["silent"]), (&Value::Null, &json!(false)));
+    assert_eq!(
+        (&json[0]["name"], &json[0]["cpu_percent"]),
+        (&json!("api"), &json!(49.9))
+    );
+    assert_eq!(
+        (&json[0]["pids"], &json[0]["silent"]),
+        (&Value::Null, &json!(false))
+    );
 }

@@ -17,7 +17,11 @@ use crate::support::{
 fn up(port: u16, dir: &Path, extra_args: &[&str]) -> RunningProcess {
     let dir = dir.to_str().expect("text");
     let port = port.to_string();
-    let args = [&["up", "--samples", "--port", &port, "--dir", dir], extra_args].concat();
+    let args = [
+        &["up", "--samples", "--port", &port, "--dir", dir],
+        extra_args,
+    ]
+    .concat();
     RunningProcess::start(aklight(&args))
 }
 
@@ -46,8 +50,12 @@ fn walk_dir(dir: &Path) -> Vec<PathBuf> {
 
 fn child_of(up: &RunningProcess, word: &str) -> u32 {
     let all = children(up.child.id());
-    let found = all.iter().find(|(_, line)| line.split(' ').any(|part| part == word));
-    found.unwrap_or_else(|| panic!("no child with {word}: {all:?}")).0
+    let found = all
+        .iter()
+        .find(|(_, line)| line.split(' ').any(|part| part == word));
+    found
+        .unwrap_or_else(|| panic!("no child with {word}: {all:?}"))
+        .0
 }
 
 /// Returns the partitions and offsets that consumer1 has printed. It prints them as in "(p0@12)".
@@ -56,8 +64,11 @@ fn positions(lines: &[String]) -> Vec<(String, u64)> {
         .iter()
         .filter(|line| line.starts_with("consumer1"))
         .filter_map(|line| {
-            let (partition, offset) =
-                line.rsplit_once("(p")?.1.strip_suffix(')')?.split_once('@')?;
+            let (partition, offset) = line
+                .rsplit_once("(p")?
+                .1
+                .strip_suffix(')')?
+                .split_once('@')?;
             Some((partition.to_owned(), offset.parse().ok()?))
         })
         .collect()
@@ -84,15 +95,23 @@ fn all_services_run_and_sigint_stops_them_in_order() {
     assert_eq!(processes.len(), 6, "{processes:?}");
     up.signal(Signal::SIGINT);
     assert_eq!(up.wait().code(), Some(130));
-    assert!(processes.iter().all(|(pid, _)| !is_alive(*pid)), "{processes:?}");
+    assert!(
+        processes.iter().all(|(pid, _)| !is_alive(*pid)),
+        "{processes:?}"
+    );
     let ended = |name: &str| {
         let text = format!("{name} ended with exit code 0");
-        let found =
-            up.stdout_lines.iter().position(|line| line.starts_with("up ") && line.contains(&text));
+        let found = up
+            .stdout_lines
+            .iter()
+            .position(|line| line.starts_with("up ") && line.contains(&text));
         found.unwrap_or_else(|| panic!("no {text:?} in:\n{}", up.stdout_lines.join("\n")))
     };
     assert!(ended("consumer1") < ended("producer1").min(ended("producer2")));
-    let first_broker = (1..=3).map(|n| ended(&format!("broker{n}"))).min().expect("three");
+    let first_broker = (1..=3)
+        .map(|n| ended(&format!("broker{n}")))
+        .min()
+        .expect("three");
     assert!(ended("producer1").max(ended("producer2")) < first_broker);
 }
 
@@ -118,15 +137,26 @@ fn the_consumer_resumes_after_a_restart() {
     let mut up = up(port, dir.path(), &[]);
     up.wait_for(&["up ", "ready"]);
     let brokers = format!("--brokers=127.0.0.1:{port}");
-    let stored =
-        stdout_of(&["fetch", "metrics/docker/#", "--max", "10000", "--output=json", &brokers]);
+    let stored = stdout_of(&[
+        "fetch",
+        "metrics/docker/#",
+        "--max",
+        "10000",
+        "--output=json",
+        &brokers,
+    ]);
     let mut compared = 0;
     for line in stored.lines() {
         let record: serde_json::Value = serde_json::from_str(line).expect("json");
-        let position =
-            (record["partition"].to_string(), record["offset"].as_u64().expect("offset"));
-        let last =
-            printed.iter().filter(|(p, _)| *p == position.0).map(|(_, offset)| *offset).max();
+        let position = (
+            record["partition"].to_string(),
+            record["offset"].as_u64().expect("offset"),
+        );
+        let last = printed
+            .iter()
+            .filter(|(p, _)| *p == position.0)
+            .map(|(_, offset)| *offset)
+            .max();
         if last.is_some_and(|last| position.1 <= last) {
             compared += 1;
             assert!(distinct.contains(&position), "never printed: {position:?}");
@@ -147,12 +177,16 @@ fn a_dead_process_is_reported_and_restarted() {
     // A sample that is printed now may still be one of the killed process.
     wait_until("the producer runs again", || {
         let all = children(up.child.id());
-        all.iter().any(|(pid, line)| *pid != producer && line.contains("--id=producer1"))
+        all.iter()
+            .any(|(pid, line)| *pid != producer && line.contains("--id=producer1"))
     });
     up.wait_for(&["consumer1 | ", "metrics/docker/producer1/cpu"]);
 
     for broker in 1..=3 {
-        send(child_of(&up, &format!("--node-id={broker}")), Signal::SIGKILL);
+        send(
+            child_of(&up, &format!("--node-id={broker}")),
+            Signal::SIGKILL,
+        );
         let output = format!("broker{broker} was killed by SIGKILL");
         up.wait_for(&["up ", &output, "started again"]);
         up.wait_for(&[&format!("broker{broker}"), "serves clients"]);
@@ -161,7 +195,12 @@ fn a_dead_process_is_reported_and_restarted() {
     }
     let printed = positions(&up.stdout_lines);
     let distinct: BTreeSet<_> = printed.iter().collect();
-    assert_eq!(distinct.len(), printed.len(), "printed twice:\n{}", up.stdout_lines.join("\n"));
+    assert_eq!(
+        distinct.len(),
+        printed.len(),
+        "printed twice:\n{}",
+        up.stdout_lines.join("\n")
+    );
 }
 
 #[test]
@@ -178,15 +217,32 @@ fn a_cluster_keeps_its_broker_count_across_restarts() {
         let mut up = up(port, dir.path(), extra_args);
         up.wait_for(&["up ", "ready", &format!("http://127.0.0.1:{}/", port + 70)]);
         let processes = children(up.child.id());
-        assert_eq!(processes.iter().filter(|(_, line)| line.contains("--peers")).count(), 3);
+        assert_eq!(
+            processes
+                .iter()
+                .filter(|(_, line)| line.contains("--peers"))
+                .count(),
+            3
+        );
         up.signal(Signal::SIGTERM);
         assert_eq!(up.wait().code(), Some(0));
         let paths = walk_dir(dir.path());
         let mode = |path: &Path| std::fs::metadata(path).expect("there").permissions().mode();
-        let open: Vec<_> = paths.iter().filter(|path| mode(path) & 0o077 != 0).collect();
-        assert!(paths.len() > 20 && open.is_empty(), "others can read {open:?}");
+        let open: Vec<_> = paths
+            .iter()
+            .filter(|path| mode(path) & 0o077 != 0)
+            .collect();
+        assert!(
+            paths.len() > 20 && open.is_empty(),
+            "others can read {open:?}"
+        );
     }
-    let text = error_of(&["up", "--brokers=5", "--dir", dir.path().to_str().expect("text")]);
+    let text = error_of(&[
+        "up",
+        "--brokers=5",
+        "--dir",
+        dir.path().to_str().expect("text"),
+    ]);
     assert!(text.contains("--brokers 3"), "{text}");
 }
 
@@ -211,9 +267,14 @@ fn serve_monitors_a_host_and_resumes_after_a_kill() {
     let processes = children(first.child.id());
     assert_eq!(processes.len(), 3, "{processes:?}");
     let name = |pid: u32| std::fs::read_to_string(format!("/proc/{pid}/comm")).expect("a name");
-    assert!(processes.iter().all(|(pid, _)| name(*pid) != "exe\n"), "{processes:?}");
+    assert!(
+        processes.iter().all(|(pid, _)| name(*pid) != "exe\n"),
+        "{processes:?}"
+    );
     first.kill();
-    wait_until("all children have exited", || processes.iter().all(|(pid, _)| !is_alive(*pid)));
+    wait_until("all children have exited", || {
+        processes.iter().all(|(pid, _)| !is_alive(*pid))
+    });
     let mut second = serve();
     second.wait_for(&["up ", "ready"]);
     assert!(stdout_of(&["topics", "metrics/docker/+/cpu", &brokers]).contains("/cpu"));
@@ -248,12 +309,16 @@ fn a_service_reports_a_process_that_is_suspended_or_killed_repeatedly() {
         let dir = temp_dir();
         let port = free_port();
         let mut command = serve_command(dir.path(), port, &["--require-auth"]);
-        command.env("AKLIGHT_DOCKER", "off").env("AKLIGHT_WATCHDOG_TIMEOUT", "20s");
+        command
+            .env("AKLIGHT_DOCKER", "off")
+            .env("AKLIGHT_WATCHDOG_TIMEOUT", "20s");
         let mut serve = RunningProcess::start(command);
         serve.wait_for(&["consumer ", "subscribing to"]);
         let count = |serve: &RunningProcess, mark: &str| {
             let lines = serve.stdout_lines.iter();
-            lines.filter(|line| line.contains(mark) && line.contains("alerting-down")).count()
+            lines
+                .filter(|line| line.contains(mark) && line.contains("alerting-down"))
+                .count()
         };
         let signal_role = |serve: &RunningProcess, signal| {
             for (pid, line) in children(serve.child.id()) {
@@ -275,7 +340,11 @@ fn a_service_reports_a_process_that_is_suspended_or_killed_repeatedly() {
     std::thread::scope(|scope| {
         scope.spawn(|| scenario("consumer", Signal::SIGSTOP, "was suspended"));
         scope.spawn(|| scenario("broker", Signal::SIGKILL, "broker was killed by SIGKILL"));
-        scenario("consumer", Signal::SIGKILL, "consumer was killed by SIGKILL");
+        scenario(
+            "consumer",
+            Signal::SIGKILL,
+            "consumer was killed by SIGKILL",
+        );
     });
 }
 
@@ -296,12 +365,21 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
     let dir = temp_dir();
     let rules = dir.path().join("own.toml");
     let mut built_in = include_str!("../../../../config/rules.toml").split("[[rule]]");
-    let rule = built_in.find(|rule| rule.contains("\"broker-down\"")).expect("built in");
-    std::fs::write(&rules, format!("[[rule]]{}", rule.replace("\nfor = ", "\n#")))
-        .expect("written");
+    let rule = built_in
+        .find(|rule| rule.contains("\"broker-down\""))
+        .expect("built in");
+    std::fs::write(
+        &rules,
+        format!("[[rule]]{}", rule.replace("\nfor = ", "\n#")),
+    )
+    .expect("written");
     let port = free_ports(3);
     let mut command = aklight(&["up", "--allow-faults", &format!("--port={port}")]);
-    command.arg("--dir").arg(dir.path()).arg("--rules").arg(&rules);
+    command
+        .arg("--dir")
+        .arg(dir.path())
+        .arg("--rules")
+        .arg(&rules);
     // The consumer must know the cause by then. A leader takes seconds to step down, and the probes to time out.
     command.env("AKLIGHT_WATCHDOG_TIMEOUT", "35s");
     let mut up = RunningProcess::start(command);
@@ -309,18 +387,32 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
     let brokers = children(up.child.id());
     let signal = |port: u16, signal| {
         let listens = |line: &str| line.contains(&format!("--listen=127.0.0.1:{port} "));
-        send(brokers.iter().find(|(_, line)| listens(line)).expect("a broker").0, signal);
+        send(
+            brokers
+                .iter()
+                .find(|(_, line)| listens(line))
+                .expect("a broker")
+                .0,
+            signal,
+        );
     };
     signal(port + 2, Signal::SIGSTOP);
     up.wait_for(&["THRESHOLD", "broker-down: broker 3 is dead"]);
     let list = ["alerts", "list", &format!("--brokers=127.0.0.1:{port}")];
-    wait_until("the alert is listed", || stdout_of(&list).contains("broker-down"));
+    wait_until("the alert is listed", || {
+        stdout_of(&list).contains("broker-down")
+    });
     signal(port + 1, Signal::SIGSTOP);
     up.wait_for(&["THRESHOLD", "majority-lost", "dead: broker 2, broker 3"]);
     let doctor = run(&["doctor", &format!("--brokers=127.0.0.1:{port}")]);
     let findings = String::from_utf8_lossy(&doctor.stdout);
-    assert!(findings.contains("no majority of the brokers is alive"), "{findings}");
-    [port + 1, port + 2].into_iter().for_each(|port| signal(port, Signal::SIGCONT));
+    assert!(
+        findings.contains("no majority of the brokers is alive"),
+        "{findings}"
+    );
+    [port + 1, port + 2]
+        .into_iter()
+        .for_each(|port| signal(port, Signal::SIGCONT));
     up.wait_for(&["RESOLVED", "majority-lost"]);
     let fired = |rule: &str| {
         up.stdout_lines
@@ -328,7 +420,12 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
             .filter(|line| line.contains("THRESHOLD") && line.contains(rule))
             .count()
     };
-    assert_eq!((fired("majority-lost"), fired("alerting-down")), (1, 0), "{:#?}", up.stdout_lines);
+    assert_eq!(
+        (fired("majority-lost"), fired("alerting-down")),
+        (1, 0),
+        "{:#?}",
+        up.stdout_lines
+    );
 }
 
 #[test]
@@ -337,15 +434,23 @@ fn no_process_outlives_up() {
     let dir = temp_dir();
     let mut up = up(free_ports(3), dir.path(), &[]);
     up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);
-    let mut processes: Vec<u32> = children(up.child.id()).iter().map(|(pid, _)| *pid).collect();
-    let collectors: Vec<u32> =
-        processes.iter().flat_map(|pid| children(*pid)).map(|(pid, _)| pid).collect();
+    let mut processes: Vec<u32> = children(up.child.id())
+        .iter()
+        .map(|(pid, _)| *pid)
+        .collect();
+    let collectors: Vec<u32> = processes
+        .iter()
+        .flat_map(|pid| children(*pid))
+        .map(|(pid, _)| pid)
+        .collect();
     // Each producer has five child processes that take measurements. The first producer has a sixth one,
     // which watches containers.
     assert_eq!((processes.len(), collectors.len()), (6, 11));
     processes.extend(collectors);
     up.signal(Signal::SIGKILL);
-    wait_until("all children have exited", || processes.iter().all(|pid| !is_alive(*pid)));
+    wait_until("all children have exited", || {
+        processes.iter().all(|pid| !is_alive(*pid))
+    });
 }
 
 #[test]
@@ -356,7 +461,10 @@ fn up_exits_with_the_reason_if_brokers_cannot_start() {
         let mut up = up(free_ports(3), dir.path(), &[brokers]);
         assert_eq!(up.wait().code(), Some(1));
         let output = up.stdout_lines.join("\n");
-        assert!(output.starts_with("broker") && output.contains("/data"), "{output}");
+        assert!(
+            output.starts_with("broker") && output.contains("/data"),
+            "{output}"
+        );
         assert!(output.contains("before it was ready"), "{output}");
         assert!(!output.contains("producer1 | "), "{output}");
     }
@@ -385,5 +493,8 @@ fn invalid_rules_are_reported_before_anything_starts() {
     let output = run(&["up", "--port", &port, "--dir", "/nonexistent", &rules]);
     assert_eq!(output.status.code(), Some(1));
     let text = String::from_utf8_lossy(&output.stderr);
-    assert!(text.contains("rules.toml:2") && output.stdout.is_empty(), "{text}");
+    assert!(
+        text.contains("rules.toml:2") && output.stdout.is_empty(),
+        "{text}"
+    );
 }

@@ -14,10 +14,15 @@ fn produce(broker: &TestBroker, payload: &str) {
 
 /// Compares brokers. Returns the exit code and the standard output.
 fn verify(brokers: &[&TestBroker]) -> (Option<i32>, String) {
-    let addresses: Vec<_> =
-        brokers.iter().map(|broker| broker.process.address.to_string()).collect();
+    let addresses: Vec<_> = brokers
+        .iter()
+        .map(|broker| broker.process.address.to_string())
+        .collect();
     let output = run(&["debug", "verify", "--brokers", &addresses.join(",")]);
-    (output.status.code(), String::from_utf8(output.stdout).expect("text"))
+    (
+        output.status.code(),
+        String::from_utf8(output.stdout).expect("text"),
+    )
 }
 
 #[test]
@@ -31,7 +36,10 @@ fn equal_brokers_pass_and_the_first_difference_is_reported() {
     }
     let (code, text) = verify(&[&one, &other]);
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.contains("2 partitions, 20 records") && text.contains(": 0 findings"), "{text}");
+    assert!(
+        text.contains("2 partitions, 20 records") && text.contains(": 0 findings"),
+        "{text}"
+    );
 
     produce(&one, "mine");
     let (code, text) = verify(&[&one, &other]);
@@ -43,10 +51,19 @@ fn equal_brokers_pass_and_the_first_difference_is_reported() {
     assert_eq!(code, Some(1), "{text}");
     let line = text.lines().next().expect("a finding");
     assert!(line.starts_with("offset 20 of partition "), "{text}");
-    assert!(line.contains(&one_address) && line.contains(&other_address), "{text}");
+    assert!(
+        line.contains(&one_address) && line.contains(&other_address),
+        "{text}"
+    );
     assert!(text.contains(": 1 findings"), "{text}");
 
-    let output = run(&["debug", "verify", "--output=json", "--brokers", &one_address]);
+    let output = run(&[
+        "debug",
+        "verify",
+        "--output=json",
+        "--brokers",
+        &one_address,
+    ]);
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("json");
     assert_eq!(
         (&report["checked"]["records"], &report["more"]),
@@ -55,9 +72,16 @@ fn equal_brokers_pass_and_the_first_difference_is_reported() {
     );
 
     other.process.kill();
-    let error =
-        error_of(&["debug", "verify", "--brokers", &format!("{one_address},{other_address}")]);
-    assert!(error.contains(&other_address), "the unreachable broker is named");
+    let error = error_of(&[
+        "debug",
+        "verify",
+        "--brokers",
+        &format!("{one_address},{other_address}"),
+    ]);
+    assert!(
+        error.contains(&other_address),
+        "the unreachable broker is named"
+    );
 }
 
 #[test]
@@ -87,7 +111,10 @@ fn data_dir_with(payloads: &[&str]) -> tempfile::TempDir {
 
 fn verify_dirs(dirs: &[&Path]) -> (Option<i32>, String) {
     let data_dirs = dirs.iter().map(|dir| dir.join("data"));
-    let output = aklight(&["debug", "verify"]).args(data_dirs).output().expect("ran");
+    let output = aklight(&["debug", "verify"])
+        .args(data_dirs)
+        .output()
+        .expect("ran");
     let text = [output.stdout, output.stderr].concat();
     (output.status.code(), String::from_utf8(text).expect("text"))
 }
@@ -114,22 +141,39 @@ fn find(dir: &Path, payload: &str) -> (PathBuf, usize) {
 
 #[test]
 fn a_flipped_bit_and_a_truncated_segment_are_reported_with_file_and_position() {
-    let intact = data_dir_with(&["payload one", "payload two", "payload three", "payload four"]);
+    let intact = data_dir_with(&[
+        "payload one",
+        "payload two",
+        "payload three",
+        "payload four",
+    ]);
     let parent = temp_dir();
     let (flipped, truncated) = (parent.path().join("flipped"), parent.path().join("cut"));
     copy(intact.path(), &flipped);
     copy(intact.path(), &truncated);
     let (code, text) = verify_dirs(&[intact.path(), &flipped, &truncated]);
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.contains("3 directories, 18 logs") && text.contains("12 records"), "{text}");
-    assert!(!text.contains(" 0 entries compared") && text.contains(": 0 findings"), "{text}");
+    assert!(
+        text.contains("3 directories, 18 logs") && text.contains("12 records"),
+        "{text}"
+    );
+    assert!(
+        !text.contains(" 0 entries compared") && text.contains(": 0 findings"),
+        "{text}"
+    );
 
     let (path, position) = find(&flipped, "payload two");
     flip_bit(&path, position);
     let (code, text) = verify_dirs(&[intact.path(), &flipped]);
     assert_eq!(code, Some(1), "{text}");
-    assert!(text.contains(&format!("{} is corrupt at byte ", path.display())), "{text}");
-    assert!(text.contains("offset 1 up to") && text.contains(": 1 findings"), "{text}");
+    assert!(
+        text.contains(&format!("{} is corrupt at byte ", path.display())),
+        "{text}"
+    );
+    assert!(
+        text.contains("offset 1 up to") && text.contains(": 1 findings"),
+        "{text}"
+    );
 
     let (path, position) = find(&truncated, "payload three");
     fs::OpenOptions::new()
@@ -140,7 +184,10 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_with_file_and_position() {
         .expect("cut");
     let (code, text) = verify_dirs(&[&truncated]);
     assert_eq!(code, Some(1), "{text}");
-    assert!(text.contains(&path.display().to_string()) && text.contains("offset 2"), "{text}");
+    assert!(
+        text.contains(&path.display().to_string()) && text.contains("offset 2"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -148,7 +195,9 @@ fn a_lost_log_is_reported_but_not_one_that_is_being_created_or_deleted() {
     let broker = TestBroker::start();
     broker.cli(&["stream", "add", "gone", "gone"]);
     broker.cli(&["stream", "remove", "gone"]);
-    wait_until("its log is deleted", || !broker.path("data/partition_5.log").exists());
+    wait_until("its log is deleted", || {
+        !broker.path("data/partition_5.log").exists()
+    });
     assert_eq!(broker.process.terminate().code(), Some(0));
     let (intact, other) = (broker.dir, temp_dir());
     copy(intact.path(), other.path());
@@ -162,18 +211,32 @@ fn a_lost_log_is_reported_but_not_one_that_is_being_created_or_deleted() {
 
     fs::remove_dir_all(other.path().join("data/partition_3.log")).expect("removed");
     let (_, text) = verify_dirs(&[intact.path(), other.path()]);
-    assert!(text.contains("has no partition_3.log") && text.contains(": 1 findings"), "{text}");
+    assert!(
+        text.contains("has no partition_3.log") && text.contains(": 1 findings"),
+        "{text}"
+    );
 }
 
 #[test]
 fn only_a_compacted_stream_may_lack_a_record_on_one_broker() {
     let (compacted, complete) = (TestBroker::start(), TestBroker::start());
-    compacted.cli(&["stream", "add", "a", "a/b", "--cleanup=compact", "--max-compaction-lag=1ms"]);
+    compacted.cli(&[
+        "stream",
+        "add",
+        "a",
+        "a/b",
+        "--cleanup=compact",
+        "--max-compaction-lag=1ms",
+    ]);
     complete.cli(&["stream", "add", "a", "a/b"]);
     for broker in [&compacted, &complete] {
-        ["one", "two", "three"].iter().for_each(|payload| produce(broker, payload));
+        ["one", "two", "three"]
+            .iter()
+            .for_each(|payload| produce(broker, payload));
     }
-    wait_until("it is compacted", || !compacted.cli(&["fetch", "a/b"]).contains("two"));
+    wait_until("it is compacted", || {
+        !compacted.cli(&["fetch", "a/b"]).contains("two")
+    });
     // The first broker says which streams are compacted.
     let (code, text) = verify(&[&compacted, &complete]);
     assert_eq!(code, Some(0), "{text}");
@@ -211,8 +274,14 @@ fn diverging_intact_directories_are_detected() {
     }
     let (code, text) = verify_dirs(&[one.path(), other.path()]);
     assert_eq!(code, Some(1), "{text}");
-    let line = text.lines().find(|line| line.contains("partition_")).expect("a finding");
-    assert!(line.starts_with("entry ") && line.contains("offsets 1 to 2"), "{text}");
+    let line = text
+        .lines()
+        .find(|line| line.contains("partition_"))
+        .expect("a finding");
+    assert!(
+        line.starts_with("entry ") && line.contains("offsets 1 to 2"),
+        "{text}"
+    );
     for dir in [one, other] {
         assert!(line.contains(dir.path().to_str().expect("text")), "{text}");
     }

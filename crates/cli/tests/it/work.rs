@@ -29,8 +29,13 @@ impl TestBroker {
     fn worker(&self, flags: &[&str], command: &[&str]) -> Command {
         let mut worker =
             aklight(&[&["work", "jobs", &self.brokers], flags, &["--"], command].concat());
-        let log = File::options().create(true).append(true).open(self.path("log"));
-        worker.current_dir(self.dir.path()).stderr(log.expect("a file"));
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.path("log"));
+        worker
+            .current_dir(self.dir.path())
+            .stderr(log.expect("a file"));
         worker
     }
 
@@ -52,7 +57,9 @@ impl TestBroker {
     }
 
     fn metrics(&self) -> String {
-        try_http(self.process.http, "GET /metrics HTTP/1.0\r\n", "").expect("a response").1
+        try_http(self.process.http, "GET /metrics HTTP/1.0\r\n", "")
+            .expect("a response")
+            .1
     }
 
     fn wait_for_metric(&self, line: &str) {
@@ -60,14 +67,19 @@ impl TestBroker {
     }
 
     fn wait_for_done(&self, count: u32) {
-        self.wait_for_metric(&format!("aklight_queue_done_total{{queue=\"jobs\"}} {count}"));
+        self.wait_for_metric(&format!(
+            "aklight_queue_done_total{{queue=\"jobs\"}} {count}"
+        ));
     }
 }
 
 /// Waits until [`BLOCKING_SCRIPT`] runs for this attempt, and returns the id of the process that it has started.
 fn wait_for_start(worker: &mut RunningProcess, attempt: u32) -> u32 {
     let line = worker.wait_for(&[&format!("started {attempt} ")]);
-    line.rsplit(' ').next().and_then(|id| id.parse().ok()).expect("an id")
+    line.rsplit(' ')
+        .next()
+        .and_then(|id| id.parse().ok())
+        .expect("an id")
 }
 
 #[test]
@@ -79,8 +91,18 @@ fn a_command_gets_its_message_and_not_the_key() {
     // This broker requires no key, and an empty `AKLIGHT_KEY` counts as unset.
     command.env("AKLIGHT_KEY", "");
     let mut worker = RunningProcess::start(command);
-    broker.cli(&["produce", "$queue/jobs", "ada", "resize 17.png", "--header", "trace-id=4bf9"]);
-    assert_eq!(worker.wait_for(&["resize"]), "resize 17.png|jobs|ada|4bf9|none");
+    broker.cli(&[
+        "produce",
+        "$queue/jobs",
+        "ada",
+        "resize 17.png",
+        "--header",
+        "trace-id=4bf9",
+    ]);
+    assert_eq!(
+        worker.wait_for(&["resize"]),
+        "resize 17.png|jobs|ada|4bf9|none"
+    );
     broker.wait_for_done(1);
 }
 
@@ -92,7 +114,11 @@ fn a_message_that_keeps_failing_becomes_a_dead_letter_with_its_last_stderr_line(
     let _worker = broker.work(&["--backoff=10ms"], script);
     broker.wait_for_metric(r#"aklight_queue_messages{queue="jobs.dead",state="ready"} 1"#);
     let dead = broker.cli(&["fetch", "$queue/jobs.dead", "--output=json"]);
-    assert!(dead.contains(r#"["$reason","no disk 5"]"#), "{}", dead.replace('x', ""));
+    assert!(
+        dead.contains(r#"["$reason","no disk 5"]"#),
+        "{}",
+        dead.replace('x', "")
+    );
 }
 
 #[test]
@@ -109,7 +135,12 @@ fn the_breaker_opens_and_closes_and_is_reported() {
     breaker(&name, "open");
     broker.wait_for_metric(r#"aklight_queue_messages{queue="jobs",state="delayed"} 5"#);
     broker.wait_for_metric(r#"aklight_queue_messages{queue="jobs",state="ready"} 3"#);
-    let flags = [&named, "--backoff=0s", "--breaker-failures=1", "--breaker-pause=100ms"];
+    let flags = [
+        &named,
+        "--backoff=0s",
+        "--breaker-failures=1",
+        "--breaker-pause=100ms",
+    ];
     let _healthy = broker.work(&flags, "[ -e failed ] || { touch failed; exit 1; }");
     broker.wait_for_done(3);
     broker.wait_for_log("the breaker is half-open");
@@ -126,7 +157,12 @@ fn the_breaker_opens_and_closes_and_is_reported() {
 fn a_command_that_cannot_be_started_costs_one_attempt_at_most() {
     let broker = start_with_jobs(&["1", "2"]);
     let fails = |program: &str, text: &str| {
-        assert_eq!(RunningProcess::start(broker.worker(&[], &[program])).wait().code(), Some(1));
+        assert_eq!(
+            RunningProcess::start(broker.worker(&[], &[program]))
+                .wait()
+                .code(),
+            Some(1)
+        );
         broker.wait_for_log(text);
     };
     fails("no-such-program", "is not in PATH");
@@ -167,7 +203,9 @@ fn no_process_outlives_a_second_signal_or_a_killed_worker_or_a_timeout() {
     broker.wait_for_log("stopping");
     worker.signal(Signal::SIGINT);
     assert_eq!(worker.wait().code(), Some(130));
-    wait_until("the process ends after a second signal", || !is_alive(process));
+    wait_until("the process ends after a second signal", || {
+        !is_alive(process)
+    });
 
     let mut worker = broker.work(&["--visibility-timeout=1h"], BLOCKING_SCRIPT);
     let process = wait_for_start(&mut worker, 2);
@@ -175,7 +213,9 @@ fn no_process_outlives_a_second_signal_or_a_killed_worker_or_a_timeout() {
     wait_until("the process ends with its worker", || !is_alive(process));
 
     let _worker = broker.work(&["--timeout=100ms", "--backoff=1h"], BLOCKING_SCRIPT);
-    wait_until("the reason is stored", || broker.queue_events().contains("timed out after 100ms"));
+    wait_until("the reason is stored", || {
+        broker.queue_events().contains("timed out after 100ms")
+    });
 }
 
 #[test]
@@ -184,11 +224,18 @@ fn the_visibility_timeout_is_extended_and_the_command_is_killed_on_redelivery() 
     let mut worker = broker.work(&["--visibility-timeout=1s"], BLOCKING_SCRIPT);
     let process = wait_for_start(&mut worker, 1);
     wait_until("the timeout is extended", || {
-        broker.queue_events().matches("\"change_visibility\"").count() >= 2
+        broker
+            .queue_events()
+            .matches("\"change_visibility\"")
+            .count()
+            >= 2
     });
     worker.signal(Signal::SIGSTOP);
     let mut other_worker = broker.process.connect();
-    other_worker.socket.set_read_timeout(Some(TEST_TIMEOUT)).expect("set");
+    other_worker
+        .socket
+        .set_read_timeout(Some(TEST_TIMEOUT))
+        .expect("set");
     let task = other_worker.request("RECEIVE|jobs|1|90000|3600000");
     assert!(task.starts_with("TASK|"), "{task}");
     worker.signal(Signal::SIGCONT);

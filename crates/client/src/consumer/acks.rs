@@ -40,7 +40,9 @@ impl AckTracker {
     /// Also returns false if the record may have arrived ahead of older records (see `early_offsets`). Acknowledging it
     /// would acknowledge those older records too, before the caller has seen them.
     pub(super) fn ack(&mut self, topic: &Topic, offset: Offset, partition: PartitionId) -> bool {
-        let covered = self.highest(partition).max(self.early_offsets.get(&partition).copied());
+        let covered = self
+            .highest(partition)
+            .max(self.early_offsets.get(&partition).copied());
         if covered.is_some_and(|covered| covered >= offset) {
             return false;
         }
@@ -58,7 +60,9 @@ impl AckTracker {
     fn highest(&self, partition: PartitionId) -> Option<Offset> {
         let queued = self.queued.get(&partition).map(|(_, offset)| *offset);
         let in_flight = self.in_flight.get(&partition).map(|(_, offset)| *offset);
-        queued.or(in_flight).or(self.durable.get(&partition).copied())
+        queued
+            .or(in_flight)
+            .or(self.durable.get(&partition).copied())
     }
 
     /// Returns the batch of acknowledgements to send next. The batch is empty if the broker has not yet confirmed the

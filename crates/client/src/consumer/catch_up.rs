@@ -41,7 +41,9 @@ impl ConsumerTask {
         connected: ConsumerEvent,
     ) -> Result<(), String> {
         if self.connected_before {
-            self.catch_up(broker).await.map_err(|error| error.to_string())?;
+            self.catch_up(broker)
+                .await
+                .map_err(|error| error.to_string())?;
         }
         for pattern in &self.patterns {
             connection.subscribe(pattern.as_str());
@@ -66,7 +68,9 @@ impl ConsumerTask {
             }
         }
         if self.connected_before {
-            self.catch_up(broker).await.map_err(|error| error.to_string())?;
+            self.catch_up(broker)
+                .await
+                .map_err(|error| error.to_string())?;
         }
         self.pending.push_back(connected);
         for message in buffered {
@@ -84,7 +88,8 @@ impl ConsumerTask {
         for (pattern_index, pattern) in self.patterns.clone().into_iter().enumerate() {
             // The partitions are listed each time, because a stream may have been created since the registration.
             for partition in client.partitions_for(&pattern).await? {
-                self.fetch_missed(&mut client, pattern_index, &pattern, partition.id).await?;
+                self.fetch_missed(&mut client, pattern_index, &pattern, partition.id)
+                    .await?;
             }
         }
         // An error does not matter here, because all records have been fetched.
@@ -101,7 +106,9 @@ impl ConsumerTask {
     ) -> Result<(), ClientError> {
         while let DeliveryProgress::Live(live) = &mut self.progress {
             let from = live.position(pattern_index, partition);
-            let page = client.fetch_page(pattern, partition, from, CATCH_UP_RECORDS).await;
+            let page = client
+                .fetch_page(pattern, partition, from, CATCH_UP_RECORDS)
+                .await;
             let (messages, next) = match page {
                 // A corrupt record is skipped, as the broker does for a subscription.
                 Err(error) if error.code() == Some(ErrorCode::OffsetOutOfRange) => {

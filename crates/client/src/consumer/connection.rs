@@ -76,7 +76,13 @@ pub(super) struct ConsumerConnection {
 impl ConsumerConnection {
     pub(super) fn new(stream: MaybeTlsStream, reply_timeout: Duration) -> Self {
         let decoder = LineDecoder::new(crate::config::REPLY_BYTES_MAX);
-        Self { stream, decoder, out: BytesMut::new(), pending: VecDeque::new(), reply_timeout }
+        Self {
+            stream,
+            decoder,
+            out: BytesMut::new(),
+            pending: VecDeque::new(),
+            reply_timeout,
+        }
     }
 
     /// Sets the reply timeout, which is also the idle time before a health check.
@@ -87,7 +93,8 @@ impl ConsumerConnection {
     /// Sends the `AUTH` line, unless it is empty.
     pub(super) fn log_in(&mut self, auth: &[u8]) {
         self.out.extend_from_slice(auth);
-        self.pending.extend((!auth.is_empty()).then_some(PendingRequest::Auth));
+        self.pending
+            .extend((!auth.is_empty()).then_some(PendingRequest::Auth));
     }
 
     /// Requests the headers of records.
@@ -96,20 +103,36 @@ impl ConsumerConnection {
     }
 
     pub(super) fn register(&mut self, id: &str, persistent: bool) {
-        self.send(&Command::RegisterConsumer { id, persistent }, Some(PendingRequest::Register));
+        self.send(
+            &Command::RegisterConsumer { id, persistent },
+            Some(PendingRequest::Register),
+        );
     }
 
     pub(super) fn subscribe(&mut self, pattern: &str) {
-        self.send(&Command::Subscribe { pattern }, Some(PendingRequest::Subscribe));
+        self.send(
+            &Command::Subscribe { pattern },
+            Some(PendingRequest::Subscribe),
+        );
     }
 
     /// Sends a batch of ACKs, followed by a PING.
     pub(super) fn acknowledge(&mut self, batch: &AckBatch) {
         for (partition, (topic, offset)) in batch {
             let (topic, offset, partition) = (topic.as_str(), *offset, *partition);
-            self.send(&Command::Ack { topic, offset, partition }, None);
+            self.send(
+                &Command::Ack {
+                    topic,
+                    offset,
+                    partition,
+                },
+                None,
+            );
         }
-        self.send(&Command::Ping { token: TOKEN }, Some(PendingRequest::Barrier));
+        self.send(
+            &Command::Ping { token: TOKEN },
+            Some(PendingRequest::Barrier),
+        );
     }
 
     pub(super) fn quit(&mut self) {
@@ -141,7 +164,12 @@ impl ConsumerConnection {
             };
             let reply = Reply::decode(&line).map_err(|error| error.to_string())?;
             match (self.pending.front(), &reply) {
-                (Some(PendingRequest::HealthCheck), Reply::Partition { id, leader: None, .. }) => {
+                (
+                    Some(PendingRequest::HealthCheck),
+                    Reply::Partition {
+                        id, leader: None, ..
+                    },
+                ) => {
                     return Err(format!("the broker knows no leader of partition {id}"));
                 }
                 (
@@ -218,7 +246,10 @@ impl ConsumerConnection {
                 self.send(&Command::Cluster, Some(PendingRequest::HealthCheck));
                 Ok(())
             }
-            Err(_) => Err(format!("the broker did not respond within {:?}", self.reply_timeout)),
+            Err(_) => Err(format!(
+                "the broker did not respond within {:?}",
+                self.reply_timeout
+            )),
         }
     }
 }

@@ -128,7 +128,10 @@ impl Consumer {
         persistent: bool,
         patterns: &[&str],
     ) -> Result<Self, ClientError> {
-        let patterns = patterns.iter().map(|it| Pattern::new(it)).collect::<Result<Vec<_>, _>>()?;
+        let patterns = patterns
+            .iter()
+            .map(|it| Pattern::new(it))
+            .collect::<Result<Vec<_>, _>>()?;
         if patterns.is_empty() {
             let text = "a consumer needs at least one pattern";
             return Err(ClientError::InvalidInput(text.to_owned()));
@@ -148,7 +151,9 @@ impl Consumer {
                 None => return Err(ClientError::Closed),
             }
         }
-        Err(ClientError::NoBroker { tried: format!("any address ({})", failures.join("; ")) })
+        Err(ClientError::NoBroker {
+            tried: format!("any address ({})", failures.join("; ")),
+        })
     }
 
     /// Starts the background task, without waiting for a broker. Call it within a tokio runtime.
@@ -161,7 +166,14 @@ impl Consumer {
         let close_timeout = config.request_timeout;
         let task = ConsumerTask::new(config, persistent, patterns, shared.clone(), sender, closed);
         let task = tokio::spawn(task.run());
-        Self { shared, persistent, close_timeout, events, closing, task }
+        Self {
+            shared,
+            persistent,
+            close_timeout,
+            events,
+            closing,
+            task,
+        }
     }
 
     /// Returns the next record. It waits without a limit, also while no broker is available. Cancel safe.
@@ -212,7 +224,10 @@ impl Consumer {
         self.events.close();
         // An error means that the task has already ended.
         let _ = self.closing.send(true);
-        matches!(timeout(self.close_timeout, &mut self.task).await, Ok(Ok(true)))
+        matches!(
+            timeout(self.close_timeout, &mut self.task).await,
+            Ok(Ok(true))
+        )
     }
 }
 

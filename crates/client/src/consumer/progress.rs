@@ -73,7 +73,10 @@ pub(super) struct LivePositions {
 impl LivePositions {
     pub(super) fn new(patterns: &[Pattern]) -> Self {
         Self {
-            patterns: patterns.iter().map(|p| (p.clone(), PartitionOffsets::default())).collect(),
+            patterns: patterns
+                .iter()
+                .map(|p| (p.clone(), PartitionOffsets::default()))
+                .collect(),
         }
     }
 
@@ -167,8 +170,9 @@ mod tests {
         }
         delivered.on_acknowledged(P, Offset(5));
         assert_eq!(delivered.count, 1);
-        let newly_delivered: Vec<_> =
-            (6..12).filter(|offset| delivered.mark_delivered(&message("a", *offset))).collect();
+        let newly_delivered: Vec<_> = (6..12)
+            .filter(|offset| delivered.mark_delivered(&message("a", *offset)))
+            .collect();
         assert_eq!(newly_delivered, [6, 7, 8, 10, 11]);
     }
 
@@ -184,10 +188,16 @@ mod tests {
         assert!(positions.mark_fetched(0, &message("a/x", 12)));
         assert!(positions.mark_fetched(0, &message("a/y", 13)));
         positions.advance_to(0, P, Offset(14));
-        assert!(positions.mark_fetched(1, &message("b/x", 11)), "12 must not hide it");
+        assert!(
+            positions.mark_fetched(1, &message("b/x", 11)),
+            "12 must not hide it"
+        );
         assert!(!positions.mark_fetched(1, &message("a/x", 12)));
         positions.advance_to(1, P, Offset(14));
-        assert_eq!([0, 1].map(|pattern| positions.position(pattern, P)), [Offset(14); 2]);
+        assert_eq!(
+            [0, 1].map(|pattern| positions.position(pattern, P)),
+            [Offset(14); 2]
+        );
         assert!(!positions.mark_pushed(&message("a/y", 13)));
         assert!(positions.mark_pushed(&message("b/x", 14)));
     }
@@ -197,6 +207,9 @@ mod tests {
         let mut positions = LivePositions::new(&[Pattern::all()]);
         positions.on_registered(&[(P, Offset(3))], true);
         positions.on_registered(&[(P, Offset(8)), (PartitionId(7), Offset(5))], false);
-        assert_eq!([P, PartitionId(7)].map(|id| positions.position(0, id)), [Offset(3), Offset(0)]);
+        assert_eq!(
+            [P, PartitionId(7)].map(|id| positions.position(0, id)),
+            [Offset(3), Offset(0)]
+        );
     }
 }

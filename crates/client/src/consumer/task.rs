@@ -85,7 +85,8 @@ impl ConsumerTask {
             };
             self.shared.acks.lock().requeue();
             let retry_in = Duration::from_millis(self.dialer.on_failure(&reason));
-            self.pending.push_back(ConsumerEvent::Disconnected { reason, retry_in });
+            self.pending
+                .push_back(ConsumerEvent::Disconnected { reason, retry_in });
             let mut closing = self.closing.clone();
             let backoff = async {
                 self.deliver_pending().await;
@@ -115,7 +116,11 @@ impl ConsumerTask {
 
     /// Connects to a broker, registers and subscribes.
     async fn open(&mut self) -> Result<ConsumerConnection, String> {
-        let broker = self.dialer.broker().ok_or("no broker was given")?.to_owned();
+        let broker = self
+            .dialer
+            .broker()
+            .ok_or("no broker was given")?
+            .to_owned();
         let (stream, handshake) = dial(&self.config, &broker).await?;
         let id = prefixed(&handshake.id_prefix, &self.config.id);
         check_client_id(id.as_bytes())?;
@@ -128,7 +133,10 @@ impl ConsumerTask {
         let positions = self.await_registration(&mut connection).await?;
         connection.set_reply_timeout(self.config.request_timeout);
         self.dialer.on_connected();
-        let connected = ConsumerEvent::Connected { broker: broker.clone(), positions };
+        let connected = ConsumerEvent::Connected {
+            broker: broker.clone(),
+            positions,
+        };
         if self.persistent {
             self.begin_persistent(&mut connection).await?;
             self.pending.push_back(connected);
@@ -157,7 +165,9 @@ impl ConsumerTask {
                 Err(reason)
             }
             ServerMessage::Denied(error) => Err(self.report_denial(error)),
-            other => Err(format!("the broker replied to the registration with {other:?}")),
+            other => Err(format!(
+                "the broker replied to the registration with {other:?}"
+            )),
         }
     }
 
@@ -239,7 +249,10 @@ impl ConsumerTask {
         match server_message {
             ServerMessage::Message(message) => {
                 if self.pending_subscribes > 0 {
-                    self.shared.acks.lock().mark_early(message.offset, message.partition);
+                    self.shared
+                        .acks
+                        .lock()
+                        .mark_early(message.offset, message.partition);
                 } else {
                     self.dialer.on_progress();
                 }
@@ -257,7 +270,9 @@ impl ConsumerTask {
             // The rejection is temporary, so the connection is ended. The task reconnects after a backoff and sends the
             // acknowledgements again.
             ServerMessage::AckRejected(error) if error.code.is_retryable() => {
-                return Err(format!("the broker could not store an acknowledgement: {error}"));
+                return Err(format!(
+                    "the broker could not store an acknowledgement: {error}"
+                ));
             }
             ServerMessage::AckRejected(error) => {
                 self.shared.acks.lock().discard();
@@ -311,7 +326,9 @@ impl ConsumerTask {
     /// Moves events to the caller's queue until it is full.
     fn try_deliver_pending(&mut self) {
         while !self.pending.is_empty() {
-            let Ok(permit) = self.events.try_reserve() else { return };
+            let Ok(permit) = self.events.try_reserve() else {
+                return;
+            };
             send_next(&mut self.pending, permit);
         }
     }

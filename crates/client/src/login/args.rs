@@ -52,14 +52,25 @@ impl LoginArgs {
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         let allow_plaintext_auth = self.allow_plaintext_auth || other.allow_plaintext_auth;
-        let ca = if self.login().ca_source.is_some() { self.ca.clone() } else { other.ca.clone() };
-        Self { ca, allow_plaintext_auth, ..if self.has_key() { self } else { other } }
+        let ca = if self.login().ca_source.is_some() {
+            self.ca.clone()
+        } else {
+            other.ca.clone()
+        };
+        Self {
+            ca,
+            allow_plaintext_auth,
+            ..if self.has_key() { self } else { other }
+        }
     }
 
     /// Returns the paths of the files that the flags name.
     pub fn paths_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let ca = self.ca.iter_mut().filter(|path| *path != Path::new(SYSTEM));
-        self.key_file.iter_mut().chain(ca).filter(|path| !path.as_os_str().is_empty())
+        self.key_file
+            .iter_mut()
+            .chain(ca)
+            .filter(|path| !path.as_os_str().is_empty())
     }
 
     /// Returns the login that the flags describe. No file is read yet.
@@ -67,13 +78,23 @@ impl LoginArgs {
     pub fn login(&self) -> Login {
         let non_empty =
             |path: &Option<PathBuf>| path.clone().filter(|it| !it.as_os_str().is_empty());
-        let inline_key = self.key.clone().filter(|key| !key.0.is_empty()).map(KeySource::Given);
+        let inline_key = self
+            .key
+            .clone()
+            .filter(|key| !key.0.is_empty())
+            .map(KeySource::Given);
         let ca_source = non_empty(&self.ca).map(|path| match path == Path::new(SYSTEM) {
             true => CaSource::System,
             false => CaSource::File(path),
         });
-        let key = non_empty(&self.key_file).map(KeySource::File).or(inline_key);
-        Login { key, ca_source, allows_plaintext_auth: self.allow_plaintext_auth }
+        let key = non_empty(&self.key_file)
+            .map(KeySource::File)
+            .or(inline_key);
+        Login {
+            key,
+            ca_source,
+            allows_plaintext_auth: self.allow_plaintext_auth,
+        }
     }
 }
 

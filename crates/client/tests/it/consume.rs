@@ -56,16 +56,31 @@ async fn wait_connected(consumer: &mut Consumer) -> (String, Vec<(PartitionId, O
 
 #[tokio::test]
 async fn every_request_returns_owned_values() {
-    let faults = FaultPlan { chunk: Some(3), ..FaultPlan::default() };
+    let faults = FaultPlan {
+        chunk: Some(3),
+        ..FaultPlan::default()
+    };
     let broker = FakeBroker::start(vec![faults]);
-    let mut client = Client::connect(config(&[broker.name()])).await.expect("connected");
+    let mut client = Client::connect(config(&[broker.name()]))
+        .await
+        .expect("connected");
     assert_eq!(client.broker(), broker.name());
-    let stored = client.produce("metrics/a", b"k", b"one|\n").await.expect("stored");
-    assert_eq!((stored.partition, stored.offset), (PartitionId(0), Offset(0)));
-    let records: Vec<(&str, &[u8], &[u8])> =
-        (0..500).map(|_| ("metrics/a", &b""[..], &b"x"[..])).collect();
+    let stored = client
+        .produce("metrics/a", b"k", b"one|\n")
+        .await
+        .expect("stored");
+    assert_eq!(
+        (stored.partition, stored.offset),
+        (PartitionId(0), Offset(0))
+    );
+    let records: Vec<(&str, &[u8], &[u8])> = (0..500)
+        .map(|_| ("metrics/a", &b""[..], &b"x"[..]))
+        .collect();
     let results = client.produce_all(&records).await.expect("replied");
-    let offsets: Vec<u64> = results.iter().map(|a| a.as_ref().expect("stored").offset.0).collect();
+    let offsets: Vec<u64> = results
+        .iter()
+        .map(|a| a.as_ref().expect("stored").offset.0)
+        .collect();
     assert_eq!(offsets, (1..=500).collect::<Vec<_>>());
     let request = FetchRequest {
         pattern: pattern("metrics/+"),
@@ -79,9 +94,15 @@ async fn every_request_returns_owned_values() {
     assert_eq!(&*fetched.messages[0].payload, b"one|\n");
     assert_eq!(&*fetched.messages[0].key, b"k");
     assert_eq!(fetched.next, [(PartitionId(0), Offset(2))]);
-    assert_eq!(client.last(&pattern("#")).await.expect("last")[0].offset, Offset(500));
+    assert_eq!(
+        client.last(&pattern("#")).await.expect("last")[0].offset,
+        Offset(500)
+    );
     let topics = client.topics(&pattern("#")).await.expect("topics");
-    assert_eq!((topics[0].topic.as_str(), topics[0].records), ("metrics/a", 3));
+    assert_eq!(
+        (topics[0].topic.as_str(), topics[0].records),
+        ("metrics/a", 3)
+    );
     let cluster = client.cluster().await.expect("cluster");
     assert_eq!((cluster.brokers.len(), cluster.partitions.len()), (1, 2));
     assert_eq!(cluster.partitions[0].end, Offset(501));
@@ -92,7 +113,9 @@ async fn every_request_returns_owned_values() {
 #[tokio::test]
 async fn a_rejection_leaves_the_connection_usable() {
     let broker = FakeBroker::start(vec![]);
-    let mut client = Client::connect(config(&[broker.name()])).await.expect("connected");
+    let mut client = Client::connect(config(&[broker.name()]))
+        .await
+        .expect("connected");
     match client.produce("a//b", b"", b"x").await {
         Err(ClientError::Rejected(error)) => assert_eq!(error.code, ErrorCode::BadTopic),
         other => panic!("{other:?}"),
@@ -105,7 +128,9 @@ async fn without_a_broker_the_error_suggests_a_remedy() {
     let stopped = FakeBroker::start(vec![]);
     let name = stopped.name();
     stopped.stop();
-    let error = Client::connect(config(std::slice::from_ref(&name))).await.expect_err("no broker");
+    let error = Client::connect(config(std::slice::from_ref(&name)))
+        .await
+        .expect_err("no broker");
     assert_eq!(
         error.to_string(),
         format!(
@@ -113,31 +138,44 @@ async fn without_a_broker_the_error_suggests_a_remedy() {
         )
     );
     let second = FakeBroker::start(vec![]);
-    let client = Client::connect(config(&[name, second.name()])).await.expect("the second");
+    let client = Client::connect(config(&[name, second.name()]))
+        .await
+        .expect("the second");
     assert_eq!(client.broker(), second.name());
 }
 
 #[tokio::test]
 async fn an_unresponsive_broker_times_out() {
-    let unresponsive =
-        FakeBroker::start(vec![FaultPlan { unresponsive: true, ..FaultPlan::default() }]);
+    let unresponsive = FakeBroker::start(vec![FaultPlan {
+        unresponsive: true,
+        ..FaultPlan::default()
+    }]);
     let mut config = config(&[unresponsive.name()]);
     config.handshake_timeout = Duration::from_millis(80);
     let error = Client::connect(config).await.expect_err("silent");
-    assert!(error.to_string().contains("did not respond within 80ms"), "{error}");
+    assert!(
+        error.to_string().contains("did not respond within 80ms"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn a_producer_loses_and_duplicates_nothing_over_many_connections() {
     for drop_last_reply in [false, true] {
-        let faults = |n| FaultPlan { drop_after: Some(n), drop_last_reply, ..FaultPlan::default() };
+        let faults = |n| FaultPlan {
+            drop_after: Some(n),
+            drop_last_reply,
+            ..FaultPlan::default()
+        };
         let broker = FakeBroker::start([1, 30, 400, 2, 999].map(faults).to_vec());
         let producer = Producer::open(config(&[broker.name()]), 1, SystemClock::shared());
         let mut handles = Vec::new();
         // The test sends more records than may be unacknowledged at a time (`SEQUENCE_WINDOW`), to check that `enqueue`
         // waits instead of exceeding this limit.
         for n in 1..=SEQUENCE_WINDOW + 1000 {
-            let handle = producer.enqueue("metrics/a", b"", n.to_string().as_bytes()).await;
+            let handle = producer
+                .enqueue("metrics/a", b"", n.to_string().as_bytes())
+                .await;
             assert_eq!(handle.sequence(), n);
             assert!(producer.unacked() as u64 <= SEQUENCE_WINDOW);
             handles.push(handle);
@@ -162,18 +200,30 @@ async fn a_producer_loses_and_duplicates_nothing_over_many_connections() {
 #[tokio::test]
 async fn a_producer_reports_rejections_and_its_shutdown() {
     let rejections = vec![(1, ErrorCode::Busy), (2, ErrorCode::Forbidden)];
-    let broker = FakeBroker::start(vec![FaultPlan { rejections, ..FaultPlan::default() }]);
+    let broker = FakeBroker::start(vec![FaultPlan {
+        rejections,
+        ..FaultPlan::default()
+    }]);
     let producer = Producer::open(config(&[broker.name()]), 1, SystemClock::shared());
-    producer.send("a", b"", b"busy, then stored").await.expect("stored");
+    producer
+        .send("a", b"", b"busy, then stored")
+        .await
+        .expect("stored");
     let error = producer.send("a", b"", b"x").await.expect_err("refused");
-    assert_eq!((error.code(), error.is_retryable()), (Some(ErrorCode::Forbidden), false));
+    assert_eq!(
+        (error.code(), error.is_retryable()),
+        (Some(ErrorCode::Forbidden), false)
+    );
     let error = producer.send("a/+", b"", b"x").await.expect_err("no topic");
     assert_eq!(error.code(), Some(ErrorCode::BadTopic));
     broker.stop();
     let handle = producer.enqueue("a", b"", b"x").await;
     drop(producer);
     let error = handle.wait().await.expect_err("closed");
-    assert!(matches!(error, ClientError::Closed) && error.is_retryable(), "{error}");
+    assert!(
+        matches!(error, ClientError::Closed) && error.is_retryable(),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -186,12 +236,17 @@ async fn a_persistent_consumer_resumes_after_its_last_ack() {
         broker.append("metrics/a", &format!("r{n}"), 0);
         broker.append("other", "unmatched", 0);
     }
-    assert_eq!(next_payloads(&mut first, 5).await, ["r0", "r1", "r2", "r3", "r4"]);
+    assert_eq!(
+        next_payloads(&mut first, 5).await,
+        ["r0", "r1", "r2", "r3", "r4"]
+    );
     let topic = Topic::new("metrics/a").expect("a topic");
     first.ack(&topic, Offset(4), PartitionId(0));
     first.ack(&topic, Offset(8), PartitionId(0));
-    until("the ack is durable", || first.acknowledged().get(&PartitionId(0)) == Some(&Offset(8)))
-        .await;
+    until("the ack is durable", || {
+        first.acknowledged().get(&PartitionId(0)) == Some(&Offset(8))
+    })
+    .await;
     // This record is acknowledged just before closing, and `close` must still send the
     // acknowledgement.
     first.ack(&topic, Offset(10), PartitionId(0));
@@ -201,12 +256,18 @@ async fn a_persistent_consumer_resumes_after_its_last_ack() {
     let mut second = open();
     let (_, positions) = wait_connected(&mut second).await;
     assert_eq!(positions[0], (PartitionId(0), Offset(11)));
-    assert_eq!(next_payloads(&mut second, 4).await, ["r6", "r7", "r8", "r9"]);
+    assert_eq!(
+        next_payloads(&mut second, 4).await,
+        ["r6", "r7", "r8", "r9"]
+    );
 }
 
 #[tokio::test]
 async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
-    let broker = FakeBroker::start(vec![FaultPlan { chunk: Some(5), ..FaultPlan::default() }]);
+    let broker = FakeBroker::start(vec![FaultPlan {
+        chunk: Some(5),
+        ..FaultPlan::default()
+    }]);
     let patterns = vec![pattern("metrics/a"), pattern("metrics/#")];
     let mut consumer = Consumer::open(config(&[broker.name()]), true, patterns);
     wait_connected(&mut consumer).await;
@@ -214,10 +275,17 @@ async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
     let mut expected = Vec::new();
     let mut actual = Vec::new();
     for round in 0..6 {
-        until("the consumer reconnects", || broker.lock().connections as u64 > round).await;
+        until("the consumer reconnects", || {
+            broker.lock().connections as u64 > round
+        })
+        .await;
         for n in 0..20 {
             let payload = format!("{round}.{n}");
-            broker.append(if n % 2 == 0 { "metrics/a" } else { "metrics/b" }, &payload, n % 2);
+            broker.append(
+                if n % 2 == 0 { "metrics/a" } else { "metrics/b" },
+                &payload,
+                n % 2,
+            );
             expected.push(payload);
         }
         broker.disconnect_all(false);
@@ -230,7 +298,11 @@ async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
         }
     }
     broker.append("metrics/a", "last", 0);
-    assert_eq!(next_payloads(&mut consumer, 1).await, ["last"], "no duplicates");
+    assert_eq!(
+        next_payloads(&mut consumer, 1).await,
+        ["last"],
+        "no duplicates"
+    );
     actual.sort_unstable();
     expected.sort_unstable();
     assert_eq!(actual, expected);
@@ -239,7 +311,10 @@ async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
 
 #[tokio::test]
 async fn an_acknowledgement_lost_with_its_connection_is_sent_again_before_anything_else() {
-    let broker = FakeBroker::start(vec![FaultPlan { lose_ack: true, ..FaultPlan::default() }]);
+    let broker = FakeBroker::start(vec![FaultPlan {
+        lose_ack: true,
+        ..FaultPlan::default()
+    }]);
     let mut consumer = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
     wait_connected(&mut consumer).await;
     broker.append("a", "0", 0);
@@ -252,7 +327,10 @@ async fn an_acknowledgement_lost_with_its_connection_is_sent_again_before_anythi
     // The broker sends record "1" again, because it is not acknowledged. The subscription drops it,
     // because the caller already has it.
     assert_eq!(next_payloads(&mut consumer, 1).await, ["2"]);
-    assert_eq!(consumer.acknowledged().get(&PartitionId(0)), Some(&Offset(0)));
+    assert_eq!(
+        consumer.acknowledged().get(&PartitionId(0)),
+        Some(&Offset(0))
+    );
     let state = broker.lock();
     let position_of = |start: &str| state.lines.iter().rposition(|line| line.starts_with(start));
     assert!(
@@ -264,17 +342,26 @@ async fn an_acknowledgement_lost_with_its_connection_is_sent_again_before_anythi
 #[tokio::test]
 async fn an_early_record_does_not_acknowledge_another_pattern() {
     let broker = FakeBroker::start(vec![]);
-    broker.lock().positions.insert("client1".to_owned(), [(0, 0), (1, 0)].into());
+    broker
+        .lock()
+        .positions
+        .insert("client1".to_owned(), [(0, 0), (1, 0)].into());
     broker.append("b", "older", 0);
     broker.append("a", "early", 0);
     let patterns = vec![pattern("a"), pattern("b")];
     let mut consumer = Consumer::open(config(&[broker.name()]), true, patterns);
     let first = next_message(&mut consumer).await;
-    assert_eq!(&*first.payload, b"early", "the patterns are subscribed in order");
+    assert_eq!(
+        &*first.payload, b"early",
+        "the patterns are subscribed in order"
+    );
     consumer.ack(&first.topic, first.offset, first.partition);
     // Wait until the fake broker has received the subscription to `b`. Otherwise it would send the
     // record "later" before the record "older".
-    until("b is subscribed", || broker.lock().lines.iter().any(|it| it == "SUBSCRIBE|b")).await;
+    until("b is subscribed", || {
+        broker.lock().lines.iter().any(|it| it == "SUBSCRIBE|b")
+    })
+    .await;
     broker.append("a", "later", 0);
     assert_eq!(next_payloads(&mut consumer, 1).await, ["older"]);
     let last = next_message(&mut consumer).await;
@@ -282,7 +369,11 @@ async fn an_early_record_does_not_acknowledge_another_pattern() {
     consumer.ack(&last.topic, last.offset, last.partition);
     assert!(consumer.close().await);
     let state = broker.lock();
-    let acks: Vec<&String> = state.lines.iter().filter(|l| l.starts_with("ACK")).collect();
+    let acks: Vec<&String> = state
+        .lines
+        .iter()
+        .filter(|l| l.starts_with("ACK"))
+        .collect();
     assert_eq!(acks, ["ACK|a|2|0"]);
 }
 
@@ -333,13 +424,23 @@ async fn a_live_subscription_follows_the_streams_that_changed_while_it_was_disco
     broker.append("a", "in a known partition", 4);
     broker.append("a", "in a new partition", 9);
     broker.lock().closed = false;
-    assert_eq!(next_payloads(&mut live, 2).await, ["in a known partition", "in a new partition"]);
+    assert_eq!(
+        next_payloads(&mut live, 2).await,
+        ["in a known partition", "in a new partition"]
+    );
     broker.append("a", "pushed", 9);
     assert_eq!(next_payloads(&mut live, 1).await, ["pushed"]);
 
-    let mut client = Client::connect(config(&[broker.name()])).await.expect("connected");
-    let page = client.fetch_page(&pattern("a"), PartitionId(5), Offset(0), 1).await;
-    assert_eq!(page.expect("a deleted partition has ended"), (Vec::new(), Offset(u64::MAX)));
+    let mut client = Client::connect(config(&[broker.name()]))
+        .await
+        .expect("connected");
+    let page = client
+        .fetch_page(&pattern("a"), PartitionId(5), Offset(0), 1)
+        .await;
+    assert_eq!(
+        page.expect("a deleted partition has ended"),
+        (Vec::new(), Offset(u64::MAX))
+    );
 }
 
 #[tokio::test]
@@ -366,7 +467,10 @@ async fn a_live_subscription_under_load_misses_and_duplicates_nothing() {
         })
     };
     let received = next_payloads(&mut live, RECORDS).await;
-    let mut actual: Vec<usize> = received.iter().map(|it| it.parse().expect("a number")).collect();
+    let mut actual: Vec<usize> = received
+        .iter()
+        .map(|it| it.parse().expect("a number"))
+        .collect();
     writer.join().expect("written");
     broker.append("metrics/a", "last", 0);
     assert_eq!(next_payloads(&mut live, 1).await, ["last"], "no duplicates");
@@ -384,7 +488,10 @@ async fn a_subscription_fails_over_and_reports_it() {
     first.stop();
     match live.next().await {
         Some(ConsumerEvent::Disconnected { reason, .. }) => {
-            assert!(reason.contains("closed") || reason.contains("reset"), "{reason}");
+            assert!(
+                reason.contains("closed") || reason.contains("reset"),
+                "{reason}"
+            );
         }
         other => panic!("{other:?}"),
     }
@@ -396,21 +503,30 @@ async fn a_rejected_ack_is_reported_and_is_not_durable() {
     let broker = FakeBroker::start(vec![]);
     let mut consumer = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
     wait_connected(&mut consumer).await;
-    consumer.ack(&Topic::new("a").expect("a topic"), Offset(1), PartitionId(99));
+    consumer.ack(
+        &Topic::new("a").expect("a topic"),
+        Offset(1),
+        PartitionId(99),
+    );
     match timeout(TIMEOUT, consumer.next()).await.expect("in time") {
         Some(ConsumerEvent::Rejected(error)) => assert_eq!(error.code, ErrorCode::BadNumber),
         other => panic!("{other:?}"),
     }
     assert!(consumer.acknowledged().is_empty());
     broker.append("a", "after the rejection", 0);
-    assert_eq!(next_payloads(&mut consumer, 1).await, ["after the rejection"]);
+    assert_eq!(
+        next_payloads(&mut consumer, 1).await,
+        ["after the rejection"]
+    );
 }
 
 #[tokio::test]
 async fn an_idle_connection_is_kept_while_health_checks_succeed() {
     let broker = FakeBroker::start(vec![]);
-    let unresponsive =
-        FakeBroker::start(vec![FaultPlan { unresponsive: true, ..FaultPlan::default() }]);
+    let unresponsive = FakeBroker::start(vec![FaultPlan {
+        unresponsive: true,
+        ..FaultPlan::default()
+    }]);
     let mut config = config(&[unresponsive.name(), broker.name()]);
     config.handshake_timeout = SHORT_TIMEOUT;
     config.request_timeout = SHORT_TIMEOUT;
@@ -419,10 +535,24 @@ async fn an_idle_connection_is_kept_while_health_checks_succeed() {
     // On an idle connection, the client sends CLUSTER to check that the broker is alive. This broker responds, so the
     // client must keep the connection and not subscribe again.
     until("a health check on an idle connection", || {
-        broker.lock().lines.iter().filter(|line| *line == "CLUSTER").count() > 2
+        broker
+            .lock()
+            .lines
+            .iter()
+            .filter(|line| *line == "CLUSTER")
+            .count()
+            > 2
     })
     .await;
-    assert_eq!(broker.lock().lines.iter().filter(|l| l.starts_with("SUBSCRIBE")).count(), 1);
+    assert_eq!(
+        broker
+            .lock()
+            .lines
+            .iter()
+            .filter(|l| l.starts_with("SUBSCRIBE"))
+            .count(),
+        1
+    );
     broker.append("a", "after idling", 0);
     assert_eq!(next_payloads(&mut live, 1).await, ["after idling"]);
 }
@@ -473,7 +603,14 @@ async fn a_slow_consumer_applies_backpressure_and_still_acknowledges() {
     // The queue of events is full and the caller does not read it. The acknowledgement must still
     // reach the broker.
     consumer.ack(&first.topic, first.offset, first.partition);
-    until("the ack arrives", || broker.lock().positions["client1"].get(&0) == Some(&1)).await;
+    until("the ack arrives", || {
+        broker.lock().positions["client1"].get(&0) == Some(&1)
+    })
+    .await;
     let rest = next_payloads(&mut consumer, 299).await;
-    assert!(rest.iter().enumerate().all(|(n, p)| p.starts_with(&format!("{} ", n + 1))));
+    assert!(
+        rest.iter()
+            .enumerate()
+            .all(|(n, p)| p.starts_with(&format!("{} ", n + 1)))
+    );
 }

@@ -31,7 +31,10 @@ fn drive_until(
         if condition(events, link) {
             return;
         }
-        assert!(Instant::now() < deadline, "not in time: {link:?} {events:?}");
+        assert!(
+            Instant::now() < deadline,
+            "not in time: {link:?} {events:?}"
+        );
         link.wait(100);
     }
 }
@@ -39,7 +42,12 @@ fn drive_until(
 fn stored(events: &[ProducerEvent]) -> BTreeMap<u64, (u32, u64)> {
     let mut positions = BTreeMap::new();
     for event in events {
-        if let ProducerEvent::Stored { sequence, offset, partition } = event {
+        if let ProducerEvent::Stored {
+            sequence,
+            offset,
+            partition,
+        } = event
+        {
             let before = positions.insert(*sequence, (partition.0, offset.0));
             assert_eq!(before, None, "sequence {sequence} was acknowledged twice");
         }
@@ -60,13 +68,20 @@ fn rejected(events: &[ProducerEvent]) -> Vec<(u64, ErrorCode)> {
 fn send_all(broker: &FakeBroker, link: &mut ProducerLink, count: u64) -> Vec<ProducerEvent> {
     let mut events = Vec::new();
     for n in 1..=count {
-        assert_eq!(link.send("metrics/a", b"", format!("r{n}").as_bytes()), Ok(n));
+        assert_eq!(
+            link.send("metrics/a", b"", format!("r{n}").as_bytes()),
+            Ok(n)
+        );
     }
     drive_until(link, &mut events, |_, link| link.unacked() == 0);
     let payloads = broker.payloads();
     for (sequence, (partition, offset)) in stored(&events) {
         let payload = &payloads[partition as usize][usize::try_from(offset).expect("small")];
-        assert_eq!(*payload, format!("r{sequence}"), "the ACK names the record's position");
+        assert_eq!(
+            *payload,
+            format!("r{sequence}"),
+            "the ACK names the record's position"
+        );
     }
     events
 }
@@ -87,8 +102,11 @@ fn assert_stored_once_in_order(broker: &FakeBroker, count: u64) {
 fn a_dropped_connection_loses_and_duplicates_nothing() {
     for drop_last_reply in [false, true] {
         for drop_after in [1, 2, 7, 99, 100] {
-            let faults =
-                FaultPlan { drop_after: Some(drop_after), drop_last_reply, ..FaultPlan::default() };
+            let faults = FaultPlan {
+                drop_after: Some(drop_after),
+                drop_last_reply,
+                ..FaultPlan::default()
+            };
             let broker = FakeBroker::start(vec![faults.clone(), faults]);
             let mut link = link(&[broker.name()]);
             let events = send_all(&broker, &mut link, 100);
@@ -100,7 +118,11 @@ fn a_dropped_connection_loses_and_duplicates_nothing() {
 
 #[test]
 fn unacked_sequences_are_resent_in_order_after_a_disconnect() {
-    let faults = FaultPlan { drop_after: Some(3), drop_last_reply: true, ..FaultPlan::default() };
+    let faults = FaultPlan {
+        drop_after: Some(3),
+        drop_last_reply: true,
+        ..FaultPlan::default()
+    };
     let broker = FakeBroker::start(vec![faults]);
     let mut link = link(&[broker.name()]);
     let events = send_all(&broker, &mut link, 10);
@@ -123,18 +145,28 @@ fn unacked_sequences_are_resent_in_order_after_a_disconnect() {
 
 #[test]
 fn a_partial_reply_is_discarded_with_its_connection() {
-    let faults =
-        FaultPlan { drop_after: Some(3), truncate_last_reply: true, ..FaultPlan::default() };
+    let faults = FaultPlan {
+        drop_after: Some(3),
+        truncate_last_reply: true,
+        ..FaultPlan::default()
+    };
     let broker = FakeBroker::start(vec![faults]);
     let mut link = link(&[broker.name()]);
     assert_eq!(stored(&send_all(&broker, &mut link, 3)).len(), 3);
-    assert_eq!(broker.lock().connections, 2, "the client connected once again");
+    assert_eq!(
+        broker.lock().connections,
+        2,
+        "the client connected once again"
+    );
 }
 
 #[test]
 fn replies_may_be_split_at_any_byte() {
     for chunk in 1..8 {
-        let faults = FaultPlan { chunk: Some(chunk), ..FaultPlan::default() };
+        let faults = FaultPlan {
+            chunk: Some(chunk),
+            ..FaultPlan::default()
+        };
         let broker = FakeBroker::start(vec![faults]);
         let mut link = link(&[broker.name()]);
         assert_eq!(stored(&send_all(&broker, &mut link, 20)).len(), 20);
@@ -149,12 +181,18 @@ fn retryable_errors_are_retried_and_permanent_ones_reported() {
         (5, ErrorCode::TooLarge),
         (9, ErrorCode::Forbidden),
     ];
-    let broker = FakeBroker::start(vec![FaultPlan { rejections, ..FaultPlan::default() }]);
+    let broker = FakeBroker::start(vec![FaultPlan {
+        rejections,
+        ..FaultPlan::default()
+    }]);
     let mut link = link(&[broker.name()]);
     let events = send_all(&broker, &mut link, 10);
     let stored_sequences: Vec<u64> = stored(&events).into_keys().collect();
     assert_eq!(stored_sequences, [1, 2, 3, 4, 6, 7, 8, 10]);
-    assert_eq!(rejected(&events), [(5, ErrorCode::TooLarge), (9, ErrorCode::Forbidden)]);
+    assert_eq!(
+        rejected(&events),
+        [(5, ErrorCode::TooLarge), (9, ErrorCode::Forbidden)]
+    );
     assert_eq!(broker.lock().connections, 1, "an error ends no connection");
 }
 
@@ -169,7 +207,10 @@ fn an_invalid_record_is_rejected_locally() {
     drive_until(&mut link, &mut events, |events, link| {
         link.unacked() == 0 && !stored(events).is_empty()
     });
-    assert_eq!(rejected(&events), [(1, ErrorCode::BadTopic), (2, ErrorCode::TooLarge)]);
+    assert_eq!(
+        rejected(&events),
+        [(1, ErrorCode::BadTopic), (2, ErrorCode::TooLarge)]
+    );
     let state = broker.lock();
     let record = state.partitions.iter().flatten().next().expect("the third");
     assert_eq!(
@@ -197,13 +238,19 @@ fn the_link_fails_over_when_a_broker_stops() {
         })
         .collect();
     assert_eq!(brokers, [first.name(), second.name()]);
-    assert_eq!(second.lock().received_sequences, [(1, 2)], "only what was unacknowledged");
+    assert_eq!(
+        second.lock().received_sequences,
+        [(1, 2)],
+        "only what was unacknowledged"
+    );
 }
 
 #[test]
 fn the_link_fails_over_after_the_request_timeout() {
-    let unresponsive =
-        FakeBroker::start(vec![FaultPlan { ignores_records: true, ..FaultPlan::default() }]);
+    let unresponsive = FakeBroker::start(vec![FaultPlan {
+        ignores_records: true,
+        ..FaultPlan::default()
+    }]);
     let other = FakeBroker::start(vec![]);
     let mut config = config(&[unresponsive.name(), other.name()]);
     config.request_timeout = SHORT_TIMEOUT;
@@ -221,8 +268,10 @@ fn the_link_fails_over_after_the_request_timeout() {
 
 #[test]
 fn the_link_fails_over_after_the_handshake_timeout() {
-    let unresponsive =
-        FakeBroker::start(vec![FaultPlan { unresponsive: true, ..FaultPlan::default() }]);
+    let unresponsive = FakeBroker::start(vec![FaultPlan {
+        unresponsive: true,
+        ..FaultPlan::default()
+    }]);
     let other = FakeBroker::start(vec![]);
     let mut config = config(&[unresponsive.name(), other.name()]);
     config.handshake_timeout = SHORT_TIMEOUT;
@@ -243,7 +292,10 @@ fn advance_until(
     let deadline = Instant::now() + Duration::from_secs(20);
     let mut events = Vec::new();
     while !condition(link) {
-        assert!(Instant::now() < deadline, "not in time: {link:?} {events:?}");
+        assert!(
+            Instant::now() < deadline,
+            "not in time: {link:?} {events:?}"
+        );
         clock.advance_us(10_000);
         events.extend(link.drive());
         link.wait(1);
@@ -253,8 +305,10 @@ fn advance_until(
 
 #[test]
 fn a_leaderless_broker_is_retried_before_failover() {
-    let partitioned =
-        FakeBroker::start(vec![FaultPlan { leaderless: true, ..FaultPlan::default() }]);
+    let partitioned = FakeBroker::start(vec![FaultPlan {
+        leaderless: true,
+        ..FaultPlan::default()
+    }]);
     let other = FakeBroker::start(vec![]);
     let clock = ManualClock::at(0);
     let config = config(&[partitioned.name(), other.name()]);
@@ -269,8 +323,12 @@ fn a_leaderless_broker_is_retried_before_failover() {
     });
     let reason = reason.expect("a disconnect");
     assert!(reason.contains("unavailable: no leader"), "{reason}");
-    let first =
-        partitioned.lock().received_sequences.iter().filter(|(_, sequence)| *sequence == 1).count();
+    let first = partitioned
+        .lock()
+        .received_sequences
+        .iter()
+        .filter(|(_, sequence)| *sequence == 1)
+        .count();
     assert!(first > 5, "retried meanwhile, {first} times");
     assert!(clock.monotonic_ms() >= 3000, "an election has enough time");
     assert_stored_once_in_order(&other, 20);
@@ -334,7 +392,9 @@ fn failover_outage_and_recovery_log_one_line_each() {
         send(&mut link);
     });
     brokers.clear();
-    let [a, b, c] = names.as_slice() else { panic!("three") };
+    let [a, b, c] = names.as_slice() else {
+        panic!("three")
+    };
     assert_eq!(lines[0], format!("INFO connected to {a}"));
     assert!(
         lines[1].starts_with(&format!("WARN connected to {b}, because {a} failed: ")),
@@ -345,8 +405,15 @@ fn failover_outage_and_recovery_log_one_line_each() {
         outage.starts_with("WARN no broker is available (") && outage.contains("no leader"),
         "{lines:?}"
     );
-    assert!([a, b, c].iter().all(|name| outage.contains(*name)), "{lines:?}");
-    assert_eq!(lines[3..], [format!("INFO connected again to {b}")], "{lines:?}");
+    assert!(
+        [a, b, c].iter().all(|name| outage.contains(*name)),
+        "{lines:?}"
+    );
+    assert_eq!(
+        lines[3..],
+        [format!("INFO connected again to {b}")],
+        "{lines:?}"
+    );
 }
 
 #[test]
@@ -356,19 +423,28 @@ fn unacked_records_never_exceed_the_window() {
         assert_eq!(link.send("a", b"", b"x"), Ok(n + 1));
     }
     assert_eq!(link.send("a", b"", b"x"), Err(WindowFull));
-    assert_eq!(link.send_with_sequence(7, "a", b"", b"x"), Ok(()), "record 7 is in flight already");
+    assert_eq!(
+        link.send_with_sequence(7, "a", b"", b"x"),
+        Ok(()),
+        "record 7 is in flight already"
+    );
     assert_eq!(link.unacked() as u64, SEQUENCE_WINDOW);
     assert_eq!(link.next_sequence(), SEQUENCE_WINDOW + 1);
     // Unacknowledged records are limited both in total size and in number. With long records, the size
     // limit is reached first.
     let mut link = self::link(&["127.0.0.1:1".to_owned()]);
-    let sent = (0..200).take_while(|_| link.send("a", b"", &vec![b'x'; 1 << 19]).is_ok()).count();
+    let sent = (0..200)
+        .take_while(|_| link.send("a", b"", &vec![b'x'; 1 << 19]).is_ok())
+        .count();
     assert!((100..=128).contains(&sent), "{sent}");
 }
 
 #[test]
 fn a_full_window_drains_despite_repeated_disconnects() {
-    let faults = |n: usize| FaultPlan { drop_after: Some(n * 300), ..FaultPlan::default() };
+    let faults = |n: usize| FaultPlan {
+        drop_after: Some(n * 300),
+        ..FaultPlan::default()
+    };
     let broker = FakeBroker::start((1..6).map(faults).collect());
     let mut link = link(&[broker.name()]);
     send_all(&broker, &mut link, SEQUENCE_WINDOW);
@@ -381,7 +457,8 @@ fn spooled_records_go_first_and_keep_their_sequences() {
     let mut link = ProducerLink::new(config(&[broker.name()]), 8, SystemClock::shared());
     assert_eq!(link.send("a", b"", b"new"), Ok(8));
     for sequence in [5, 7] {
-        link.send_with_sequence(sequence, "a", b"", b"old").expect("capacity");
+        link.send_with_sequence(sequence, "a", b"", b"old")
+            .expect("capacity");
     }
     let mut events = Vec::new();
     drive_until(&mut link, &mut events, |_, link| link.unacked() == 0);
@@ -400,7 +477,9 @@ fn reconnect_backoff_grows_and_uses_the_injected_clock() {
     let mut link = ProducerLink::new(config, 1, clock.clone());
     let mut waits = Vec::new();
     while waits.len() < 40 {
-        let wake_ms = link.next_wake_ms().expect("an idle link has a time to dial");
+        let wake_ms = link
+            .next_wake_ms()
+            .expect("an idle link has a time to dial");
         let early = wake_ms.saturating_sub(clock.monotonic_ms() + 1);
         clock.advance_us(early * 1000);
         assert!(
@@ -422,7 +501,10 @@ fn reconnect_backoff_grows_and_uses_the_injected_clock() {
     assert!(waits[0] <= 100, "{waits:?}");
     assert!(waits.iter().all(|w| *w <= 5000), "{waits:?}");
     let late: Vec<u64> = waits[10..].to_vec();
-    assert!(late.iter().any(|w| *w > 1000) && late.iter().max() != late.iter().min(), "{waits:?}");
+    assert!(
+        late.iter().any(|w| *w > 1000) && late.iter().max() != late.iter().min(),
+        "{waits:?}"
+    );
 }
 
 #[test]
@@ -437,8 +519,13 @@ fn a_server_of_another_protocol_is_recognized() {
     let mut link = link(&[address]);
     let mut events = Vec::new();
     drive_until(&mut link, &mut events, |events, _| !events.is_empty());
-    let ProducerEvent::Disconnected { reason, .. } = &events[0] else { panic!("{events:?}") };
-    assert!(reason.contains("not a line of the AKLight protocol"), "{reason}");
+    let ProducerEvent::Disconnected { reason, .. } = &events[0] else {
+        panic!("{events:?}")
+    };
+    assert!(
+        reason.contains("not a line of the AKLight protocol"),
+        "{reason}"
+    );
     server.join().expect("the server responded");
 }
 
@@ -448,5 +535,8 @@ async fn the_pool_rejects_the_sequence_number_zero() {
     let broker = FakeBroker::start(vec![]);
     let pool = aklight_client::ConnectionPool::new(config(&[broker.name()]));
     let result = pool.produce_once("p", 0, ("a/b", b""), &[b"1"]).await;
-    assert!(matches!(result, Err(aklight_client::ClientError::InvalidInput(_))), "{result:?}");
+    assert!(
+        matches!(result, Err(aklight_client::ClientError::InvalidInput(_))),
+        "{result:?}"
+    );
 }

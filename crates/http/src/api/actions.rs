@@ -93,7 +93,14 @@ impl Action {
     /// Validates the fields of an alert rule from a form. Otherwise the user would not see the errors, because
     /// consumers only log them.
     fn check_rule(&self) -> Result<(), String> {
-        let Self { action, rule, fire, r#for, severity, .. } = self;
+        let Self {
+            action,
+            rule,
+            fire,
+            r#for,
+            severity,
+            ..
+        } = self;
         let Some(fire) = fire else {
             return match (action, r#for, severity) {
                 (AlertAction::AddRule, ..) => {
@@ -135,16 +142,25 @@ impl Action {
             AlertAction::AddRule => "added",
             AlertAction::RemoveRule => "removed",
         };
-        let rule = if self.rule == "+" { "every rule" } else { &self.rule };
+        let rule = if self.rule == "+" {
+            "every rule"
+        } else {
+            &self.rule
+        };
         format!("{verb}: {rule} for {}", self.r#match)
     }
 }
 
 /// Stores an action that applies to all topics. `fields` is a JSON object.
 pub(crate) async fn write(store: &StoreHandle, mut fields: Value) -> Result<(), Problem> {
-    (fields["ts"], fields["match"], fields["by"]) =
-        ((store.now_us() / 1000).into(), "#".into(), default_user().into());
-    store.write(TOPIC, KEY, fields.to_string().as_bytes()).await?;
+    (fields["ts"], fields["match"], fields["by"]) = (
+        (store.now_us() / 1000).into(),
+        "#".into(),
+        default_user().into(),
+    );
+    store
+        .write(TOPIC, KEY, fields.to_string().as_bytes())
+        .await?;
     Ok(())
 }
 
@@ -185,24 +201,75 @@ mod tests {
             assert_eq!(check(valid), Ok(()), "{valid}");
         }
         for (invalid, expected) in [
-            (r#"{"action":"add_rule","rule":"a","match":"a"}"#, "set fire"),
-            (r#"{"action":"add_rule","rule":"+","match":"a","fire":"> 1"}"#, "needs a name"),
-            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"80"}"#, "comparison"),
-            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"> many"}"#, "comparison"),
-            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","for":"x"}"#, "duration"),
-            (r#"{"action":"mute","rule":"a","match":"a","until":2000,"fire":"> 1"}"#, "only for"),
-            (r#"{"action":"unmute","rule":"a","match":"a","for":"5m"}"#, "only for"),
-            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"=> 1"}"#, "comparison"),
-            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","for":"0s"}"#, "above 0"),
-            (r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","severity":"x"}"#, "info"),
-            (r#"{"action":"shout","rule":"a","match":"a"}"#, "unknown variant"),
+            (
+                r#"{"action":"add_rule","rule":"a","match":"a"}"#,
+                "set fire",
+            ),
+            (
+                r#"{"action":"add_rule","rule":"+","match":"a","fire":"> 1"}"#,
+                "needs a name",
+            ),
+            (
+                r#"{"action":"add_rule","rule":"a","match":"a","fire":"80"}"#,
+                "comparison",
+            ),
+            (
+                r#"{"action":"add_rule","rule":"a","match":"a","fire":"> many"}"#,
+                "comparison",
+            ),
+            (
+                r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","for":"x"}"#,
+                "duration",
+            ),
+            (
+                r#"{"action":"mute","rule":"a","match":"a","until":2000,"fire":"> 1"}"#,
+                "only for",
+            ),
+            (
+                r#"{"action":"unmute","rule":"a","match":"a","for":"5m"}"#,
+                "only for",
+            ),
+            (
+                r#"{"action":"add_rule","rule":"a","match":"a","fire":"=> 1"}"#,
+                "comparison",
+            ),
+            (
+                r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","for":"0s"}"#,
+                "above 0",
+            ),
+            (
+                r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","severity":"x"}"#,
+                "info",
+            ),
+            (
+                r#"{"action":"shout","rule":"a","match":"a"}"#,
+                "unknown variant",
+            ),
             (r#"{"action":"mute","rule":"a","match":"a"}"#, "set until"),
-            (r#"{"action":"mute","rule":"a","match":"a","until":1000}"#, "in the past"),
-            (r#"{"action":"mute","rule":"a","match":"a","until":18446744073709551615}"#, "9999"),
-            (r#"{"action":"unmute","rule":"a","match":"a","until":2000}"#, "only for mutes"),
-            (r#"{"action":"unmute","rule":"a/b","match":"a"}"#, "rule must be"),
-            (r#"{"action":"unmute","rule":"a","match":"a#"}"#, "not a pattern"),
-            (r#"{"action":"unmute","rule":"a","match":"a","what":1}"#, "unknown field"),
+            (
+                r#"{"action":"mute","rule":"a","match":"a","until":1000}"#,
+                "in the past",
+            ),
+            (
+                r#"{"action":"mute","rule":"a","match":"a","until":18446744073709551615}"#,
+                "9999",
+            ),
+            (
+                r#"{"action":"unmute","rule":"a","match":"a","until":2000}"#,
+                "only for mutes",
+            ),
+            (
+                r#"{"action":"unmute","rule":"a/b","match":"a"}"#,
+                "rule must be",
+            ),
+            (
+                r#"{"action":"unmute","rule":"a","match":"a#"}"#,
+                "not a pattern",
+            ),
+            (
+                r#"{"action":"unmute","rule":"a","match":"a","what":1}"#,
+                "unknown field",
+            ),
         ] {
             let error = check(invalid).expect_err(invalid);
             assert!(error.contains(expected), "{invalid}: {error}");

@@ -39,7 +39,9 @@ pub(crate) async fn handler(
     if let Some(ms) = stated_ms {
         store.check_sample_conflict(&topic, ms, value).await?;
     }
-    store.write(&topic, topic.as_bytes(), payload.as_bytes()).await?;
+    store
+        .write(&topic, topic.as_bytes(), payload.as_bytes())
+        .await?;
     // The response ends with a line break, because users read it in a terminal.
     let done = json!(*DoneResponse::json(format!("stored: {topic} is {value}")));
     Ok(([(CONTENT_TYPE, "application/json")], format!("{done}\n")).into_response())
@@ -66,7 +68,11 @@ fn parse_sample(body: &[u8], now_ms: i64) -> Option<ParsedSample> {
     let ts = stated_ms.unwrap_or(now_ms);
     let other_fields = serde_json::to_string(&fields).ok()?;
     let payload = format!("{{\"ts\":{ts},{}", &other_fields[1..]);
-    Some(ParsedSample { payload, value, stated_ms })
+    Some(ParsedSample {
+        payload,
+        value,
+        stated_ms,
+    })
 }
 
 /// Returns a time in Unix milliseconds that the series store accepts. The magnitude of a number shows its unit.
@@ -98,7 +104,10 @@ mod tests {
         };
         assert_eq!(read(" 42\n"), Some(json!({ "ts": 7, "value": 42 })));
         let input = r#"{"value":1.5,"unit":"orders","ts":3}"#;
-        assert_eq!(read(input), Some(json!({ "ts": 3, "value": 1.5, "unit": "orders" })));
+        assert_eq!(
+            read(input),
+            Some(json!({ "ts": 3, "value": 1.5, "unit": "orders" }))
+        );
         assert_eq!(
             read(r#"{"value":1,"ts":"1970-01-01T00:00:02Z"}"#),
             Some(json!({ "ts": 2000, "value": 1 }))

@@ -58,7 +58,10 @@ pub(crate) async fn handler(
     // Write permission is checked first. Otherwise a consumer could lose its positions and still be shown.
     store.authorize_write(&topic)?;
     if let ForgetRequest::Consumer(name) = &forget {
-        match store.change_cluster(ClusterChange::DeleteConsumer(name.clone())).await {
+        match store
+            .change_cluster(ClusterChange::DeleteConsumer(name.clone()))
+            .await
+        {
             // It is not an error if the consumer has no stored positions.
             Ok(_) | Err(StoreError::NoConsumer(_)) => {}
             Err(error) => return Err(error.into()),
@@ -67,7 +70,14 @@ pub(crate) async fn handler(
     // The tombstone must come after the sender's last record.
     // Records are ordered only within a partition, so `write_after` puts it in the same partition as that record.
     let pattern = Pattern::new(&pattern).map_err(Problem::bad_request)?;
-    store.write_after(&pattern, &topic, key.as_bytes(), tombstone.to_string().as_bytes()).await?;
+    store
+        .write_after(
+            &pattern,
+            &topic,
+            key.as_bytes(),
+            tombstone.to_string().as_bytes(),
+        )
+        .await?;
     if let ForgetRequest::Consumer(name) = &forget {
         clear_alerts(&store, name).await?;
     }
@@ -80,8 +90,14 @@ async fn clear_alerts(store: &StoreHandle, consumer: &str) -> Result<(), Problem
     if !store.may_read_any(&alerts) {
         return Ok(());
     }
-    store.read_barrier(ReadScope::Patterns(std::slice::from_ref(&alerts))).await?;
-    let latest: Vec<_> = store.latest(std::slice::from_ref(&alerts)).await?.into_iter().collect();
+    store
+        .read_barrier(ReadScope::Patterns(std::slice::from_ref(&alerts)))
+        .await?;
+    let latest: Vec<_> = store
+        .latest(std::slice::from_ref(&alerts))
+        .await?
+        .into_iter()
+        .collect();
     let mut topics = Vec::new();
     store.blocking_read_latest(&latest, &mut |_, _, record| {
         let field = |name| aklight_common::json::text_field(record.payload, name);
@@ -92,7 +108,9 @@ async fn clear_alerts(store: &StoreHandle, consumer: &str) -> Result<(), Problem
     })?;
     for topic in topics {
         let earlier = Pattern::new(&topic).map_err(Problem::bad_request)?;
-        store.write_after(&earlier, &topic, topic.as_bytes(), b"").await?;
+        store
+            .write_after(&earlier, &topic, topic.as_bytes(), b"")
+            .await?;
     }
     Ok(())
 }

@@ -71,9 +71,13 @@ pub(crate) async fn handler(
 ) -> Result<Response, Problem> {
     let now_ms = context.store.now_us() / 1000;
     let to = query.to.map_or(now_ms, |UnixMillis(ms)| ms);
-    let from = query.from.map_or(to.saturating_sub(DEFAULT_RANGE_MS), |UnixMillis(ms)| ms);
+    let from = query
+        .from
+        .map_or(to.saturating_sub(DEFAULT_RANGE_MS), |UnixMillis(ms)| ms);
     if from >= to {
-        return Err(Problem::bad_request(format!("from ({from}) must be before to ({to})")));
+        return Err(Problem::bad_request(format!(
+            "from ({from}) must be before to ({to})"
+        )));
     }
     let points = query.points.unwrap_or(POINTS_DEFAULT);
     if !(1..=POINTS_MAX).contains(&points) {
@@ -84,24 +88,40 @@ pub(crate) async fn handler(
     let fields = query.fields.as_deref().unwrap_or("value");
     let fields: Vec<_> = fields.split(',').map(str::to_owned).collect();
     if fields.len() > FIELDS_MAX {
-        return Err(Problem::bad_request(format!("fields must list at most {FIELDS_MAX} fields")));
+        return Err(Problem::bad_request(format!(
+            "fields must list at most {FIELDS_MAX} fields"
+        )));
     }
     let Patterns(patterns) = query.r#match;
     let metrics = Pattern::new("metrics/+/#").map_err(Problem::internal)?;
-    if let Some(pattern) = patterns.iter().find(|pattern| pattern.intersection(&metrics).is_none())
+    if let Some(pattern) = patterns
+        .iter()
+        .find(|pattern| pattern.intersection(&metrics).is_none())
     {
         return Err(Problem::bad_request(format!(
             "{pattern} has no history: only topics below metrics/ do; /api/records returns records"
         )));
     }
     context.authorize_series(&patterns)?;
-    let (range, points, clock_offset_ms) =
-        (from.cast_signed()..to.cast_signed(), points as usize, query.behind.unwrap_or_default());
-    let request = ChartRequest { patterns, fields, range, points, clock_offset_ms };
+    let (range, points, clock_offset_ms) = (
+        from.cast_signed()..to.cast_signed(),
+        points as usize,
+        query.behind.unwrap_or_default(),
+    );
+    let request = ChartRequest {
+        patterns,
+        fields,
+        range,
+        points,
+        clock_offset_ms,
+    };
     context
         .query(move |reader| {
-            serde_json::to_vec(&HistoryResponse { now: now_ms, chart: reader.chart(&request)? })
-                .map_err(Problem::internal)
+            serde_json::to_vec(&HistoryResponse {
+                now: now_ms,
+                chart: reader.chart(&request)?,
+            })
+            .map_err(Problem::internal)
         })
         .await
 }

@@ -60,11 +60,17 @@ impl TryFrom<String> for FieldFilter {
     type Error = &'static str;
 
     fn try_from(condition: String) -> Result<Self, Self::Error> {
-        let (field, text) =
-            condition.split_once('=').ok_or("where must have the form FIELD=TEXT")?;
-        let (field, is_negated) =
-            field.strip_suffix('!').map_or((field, false), |field| (field, true));
-        Ok(Self { field: field.to_owned(), text: text.to_owned(), is_negated })
+        let (field, text) = condition
+            .split_once('=')
+            .ok_or("where must have the form FIELD=TEXT")?;
+        let (field, is_negated) = field
+            .strip_suffix('!')
+            .map_or((field, false), |field| (field, true));
+        Ok(Self {
+            field: field.to_owned(),
+            text: text.to_owned(),
+            is_negated,
+        })
     }
 }
 
@@ -78,8 +84,12 @@ impl FieldFilter {
 /// Whether each of the lowercase `words` occurs in the topic or the payload.
 fn contains_words(record: &Record<'_>, words: &[String]) -> bool {
     words.is_empty() || {
-        let text =
-            format!("{} {}", record.topic, String::from_utf8_lossy(record.payload)).to_lowercase();
+        let text = format!(
+            "{} {}",
+            record.topic,
+            String::from_utf8_lossy(record.payload)
+        )
+        .to_lowercase();
         words.iter().all(|word| text.contains(word))
     }
 }
@@ -91,7 +101,14 @@ pub(crate) async fn handler(
     context: ReadContext,
     Query(query): Query<LastQuery>,
 ) -> Result<Response, Problem> {
-    let LastQuery { r#match: Patterns(patterns), from, limit, r#where, search, except } = query;
+    let LastQuery {
+        r#match: Patterns(patterns),
+        from,
+        limit,
+        r#where,
+        search,
+        except,
+    } = query;
     let words = super::search_words(search.as_deref())?;
     let from_us = from.map_or(0, |UnixMillis(ms)| ms * 1000);
     let read = context.read(patterns.clone(), move |store, cancelled| {
@@ -106,13 +123,19 @@ pub(crate) async fn handler(
         let is_filtered = r#where.is_some() || !words.is_empty();
         // The key of a record is the index of its topic in `latest`.
         let (mut page, mut matching) = (RecordPage::new(limit.unwrap_or(usize::MAX)), 0);
-        for (start, chunk) in (0..).step_by(TOPICS_PER_READ).zip(latest.chunks(TOPICS_PER_READ)) {
+        for (start, chunk) in (0..)
+            .step_by(TOPICS_PER_READ)
+            .zip(latest.chunks(TOPICS_PER_READ))
+        {
             if cancelled.is_cancelled() || (page.is_full() && !is_filtered) {
                 matching += chunk.len();
                 continue;
             }
-            let indexes: HashMap<_, usize> =
-                chunk.iter().map(|it| it.topic.as_str()).zip(start..).collect();
+            let indexes: HashMap<_, usize> = chunk
+                .iter()
+                .map(|it| it.topic.as_str())
+                .zip(start..)
+                .collect();
             let mut add = |_, _, record: &Record<'_>| {
                 if let Some(index) = indexes.get(record.topic)
                     && !cancelled.is_cancelled()
@@ -125,11 +148,15 @@ pub(crate) async fn handler(
             };
             store.blocking_read_latest(chunk, &mut add)?;
         }
-        let (mut list, mut records) =
-            (RecordList::default(), page.into_json(matching, PayloadFormat::Json));
+        let (mut list, mut records) = (
+            RecordList::default(),
+            page.into_json(matching, PayloadFormat::Json),
+        );
         list.omitted += matching - records.len();
         records.sort_unstable_by_key(|(index, _)| &latest[*index].topic);
-        records.into_iter().for_each(|(_, json)| list.push_json(&json));
+        records
+            .into_iter()
+            .for_each(|(_, json)| list.push_json(&json));
         Ok(list.into_response_body(store.now_us() / 1000))
     });
     read.await

@@ -43,13 +43,25 @@ impl JsonRecord {
 }
 
 pub(crate) fn parse_patterns(patterns: &[&str]) -> Result<Vec<Pattern>, Problem> {
-    patterns.iter().map(|text| Pattern::new(text).map_err(Problem::bad_request)).collect()
+    patterns
+        .iter()
+        .map(|text| Pattern::new(text).map_err(Problem::bad_request))
+        .collect()
 }
 
 /// Returns the name of the host or the consumer that has written a topic.
 fn source_of(topic: &str) -> Option<&str> {
-    let prefixes = ["metrics/docker/", "info/docker/", "consumers/", "deliveries/"];
-    prefixes.iter().find_map(|prefix| topic.strip_prefix(prefix))?.split('/').next()
+    let prefixes = [
+        "metrics/docker/",
+        "info/docker/",
+        "consumers/",
+        "deliveries/",
+    ];
+    prefixes
+        .iter()
+        .find_map(|prefix| topic.strip_prefix(prefix))?
+        .split('/')
+        .next()
 }
 
 /// Reads records, and leaves out those that are not a JSON object of at most `bytes_max` bytes, and those of a source that

@@ -76,9 +76,15 @@ pub(crate) async fn handler(
     let Patterns(patterns) = query.r#match;
     store.authorize_read(&patterns)?;
     let quota = store.principal().open_event_stream(STREAMS_MAX)?;
-    let permit = state.api.streams.try_acquire(conn.peer_ip()).ok_or_else(|| {
-        Problem::unavailable(format!("{STREAMS_MAX} streams are open already: try again later"))
-    })?;
+    let permit = state
+        .api
+        .streams
+        .try_acquire(conn.peer_ip())
+        .ok_or_else(|| {
+            Problem::unavailable(format!(
+                "{STREAMS_MAX} streams are open already: try again later"
+            ))
+        })?;
     conn.move_to_stream_pool();
     store.read_barrier(ReadScope::Patterns(&patterns)).await?;
     let ends = store.ends(&patterns);
@@ -155,7 +161,11 @@ impl SseSession {
     }
 
     fn read(&mut self) -> Option<Event> {
-        let SseWaiter { store, subscriptions, .. } = &mut self.waiter;
+        let SseWaiter {
+            store,
+            subscriptions,
+            ..
+        } = &mut self.waiter;
         let lag = store.lag(subscriptions);
         if lag > LAG_MAX {
             return self.close(&format!(

@@ -78,7 +78,11 @@ impl ApiLimits {
     pub(super) fn new(clock: SharedClock) -> Self {
         let streams = ConnectionLimiter::new(STREAMS_MAX, Duration::ZERO, clock);
         let reads = AccountSemaphore::new(CONCURRENT_READS_MAX, ACCOUNT_READS_MAX);
-        Self { reads, response_budget: Arc::default(), streams }
+        Self {
+            reads,
+            response_budget: Arc::default(),
+            streams,
+        }
     }
 
     /// Waits for one of the few permits with which a request may hold many records in memory.
@@ -102,7 +106,11 @@ impl FromRequestParts<SharedState> for ReadContext {
             AuthenticatedStore::from_request_parts(parts, state).await?;
         let conn = ConnectInfo::<ConnectionContext>::from_request_parts(parts, state).await;
         let ConnectInfo(conn) = conn.map_err(Problem::internal)?;
-        Ok(Self { state: state.clone(), store, conn })
+        Ok(Self {
+            state: state.clone(),
+            store,
+            conn,
+        })
     }
 }
 
@@ -149,7 +157,11 @@ impl ReadContext {
     }
 
     fn respond(&self, json: Vec<u8>) -> Response {
-        let body = self.state.api.response_budget.track(json.into(), self.conn.permit());
+        let body = self
+            .state
+            .api
+            .response_budget
+            .track(json.into(), self.conn.permit());
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()
     }
 }
@@ -159,8 +171,11 @@ const SEARCH_WORDS_MAX: usize = 16;
 
 /// Returns the words of the parameter `search` in lowercase.
 pub(crate) fn search_words(search: Option<&str>) -> Result<Vec<String>, Problem> {
-    let words: Vec<_> =
-        search.unwrap_or_default().split_whitespace().map(str::to_lowercase).collect();
+    let words: Vec<_> = search
+        .unwrap_or_default()
+        .split_whitespace()
+        .map(str::to_lowercase)
+        .collect();
     if words.len() > SEARCH_WORDS_MAX {
         let text = format!("a search must have at most {SEARCH_WORDS_MAX} words");
         return Err(Problem::bad_request(text));
@@ -170,7 +185,9 @@ pub(crate) fn search_words(search: Option<&str>) -> Result<Vec<String>, Problem>
 
 /// Returns the parsed pattern if the ACL allows reading at least one of its topics.
 pub(super) fn readable_pattern(acl: &Acl, pattern: &str) -> Option<Pattern> {
-    Pattern::new(pattern).ok().filter(|pattern| !acl.readable(pattern).is_empty())
+    Pattern::new(pattern)
+        .ok()
+        .filter(|pattern| !acl.readable(pattern).is_empty())
 }
 
 /// A time in a request, in Unix milliseconds.
@@ -209,7 +226,9 @@ impl TryFrom<String> for Patterns {
         });
         let patterns: Vec<_> = patterns.take(PATTERNS_MAX + 1).collect::<Result<_, _>>()?;
         if patterns.len() > PATTERNS_MAX {
-            return Err(format!("a parameter must list at most {PATTERNS_MAX} patterns"));
+            return Err(format!(
+                "a parameter must list at most {PATTERNS_MAX} patterns"
+            ));
         }
         Ok(Self(patterns))
     }

@@ -115,7 +115,12 @@ impl OwnedRecord {
 
 impl<K: Ord> RecordPage<K> {
     pub(super) const fn new(limit: usize) -> Self {
-        Self { records: BTreeMap::new(), limit, bytes: 0, end: None }
+        Self {
+            records: BTreeMap::new(),
+            limit,
+            bytes: 0,
+            end: None,
+        }
     }
 
     /// Adds a record, and removes those with the greatest keys if the page is full. Keys must be unique.
@@ -152,15 +157,28 @@ impl<K: Ord> RecordPage<K> {
     /// it.
     pub(super) fn into_json(self, count: usize, format: PayloadFormat) -> Vec<(K, Vec<u8>)> {
         let (mut encoded, mut bytes) = (Vec::new(), 0);
-        for (key, OwnedRecord { topic, location, key: record_key, time_us, payload, attributes }) in
-            self.records.into_iter().take(count)
+        for (
+            key,
+            OwnedRecord {
+                topic,
+                location,
+                key: record_key,
+                time_us,
+                payload,
+                attributes,
+            },
+        ) in self.records.into_iter().take(count)
         {
             let mut json = Vec::new();
             let record = Record::new(&topic, &record_key, &payload);
             put_record(
                 &mut json,
                 location,
-                &Record { time_us, attributes: attributes.get(), ..record },
+                &Record {
+                    time_us,
+                    attributes: attributes.get(),
+                    ..record
+                },
                 format,
             );
             // A comma follows each record.
@@ -196,12 +214,19 @@ fn put_record(
         put_json(out, &text(record.key));
         if std::str::from_utf8(record.payload).is_err() {
             out.extend_from_slice(
-                format!(",\"payload_base64\":\"{}\"", STANDARD.encode(record.payload)).as_bytes(),
+                format!(
+                    ",\"payload_base64\":\"{}\"",
+                    STANDARD.encode(record.payload)
+                )
+                .as_bytes(),
             );
         }
     }
-    let headers: Vec<_> =
-        record.attributes.headers().map(|(name, value)| json!([name, text(value)])).collect();
+    let headers: Vec<_> = record
+        .attributes
+        .headers()
+        .map(|(name, value)| json!([name, text(value)]))
+        .collect();
     if !headers.is_empty() {
         out.extend_from_slice(b",\"headers\":");
         put_json(out, &Value::from(headers));
@@ -235,7 +260,10 @@ mod tests {
     use super::*;
 
     fn to_json(payload: &[u8]) -> String {
-        let record = Record { time_us: 7_000, ..Record::new("a/\"b", b"", payload) };
+        let record = Record {
+            time_us: 7_000,
+            ..Record::new("a/\"b", b"", payload)
+        };
         let mut out = Vec::new();
         put_record(&mut out, None, &record, PayloadFormat::Json);
         String::from_utf8(out).expect("text")

@@ -93,7 +93,11 @@ impl TryFrom<String> for RecordPosition {
             let time_us = numbers.next()??;
             let partition = u32::try_from(numbers.next()??).ok()?;
             let offset = numbers.next()??;
-            numbers.next().is_none().then_some(Self { time_us, partition, offset })
+            numbers.next().is_none().then_some(Self {
+                time_us,
+                partition,
+                offset,
+            })
         };
         read(&text).ok_or("before must be the value of next from an earlier response")
     }
@@ -106,14 +110,23 @@ pub(crate) async fn handler(
     context: ReadContext,
     Query(query): Query<RecordsQuery>,
 ) -> Result<Response, Problem> {
-    if !query.limit.is_none_or(|limit| (1..=LIMIT_MAX).contains(&limit)) {
-        return Err(Problem::bad_request(format!("limit must be a number from 1 to {LIMIT_MAX}")));
+    if !query
+        .limit
+        .is_none_or(|limit| (1..=LIMIT_MAX).contains(&limit))
+    {
+        return Err(Problem::bad_request(format!(
+            "limit must be a number from 1 to {LIMIT_MAX}"
+        )));
     }
     let topics = query.r#match.0.clone();
     let has_times = query.from.is_some() || query.to.is_some() || query.before.is_some();
     match (query.partition, query.offset) {
         (None, None) => {
-            context.read(topics, move |store, cancelled| read(store, &query, cancelled)).await
+            context
+                .read(topics, move |store, cancelled| {
+                    read(store, &query, cancelled)
+                })
+                .await
         }
         (Some(partition), Some(offset)) if !has_times => {
             context
@@ -133,10 +146,16 @@ fn read_from(
     query: &RecordsQuery,
     start: (PartitionId, Offset),
 ) -> Result<Vec<u8>, Problem> {
-    let (mut list, mut left, mut bytes) =
-        (RecordList::default(), query.limit.unwrap_or(LIMIT_DEFAULT), 0);
-    let next =
-        store.read_forward(&query.r#match.0, start, READ_BYTES_MAX, &mut |offset, record| {
+    let (mut list, mut left, mut bytes) = (
+        RecordList::default(),
+        query.limit.unwrap_or(LIMIT_DEFAULT),
+        0,
+    );
+    let next = store.read_forward(
+        &query.r#match.0,
+        start,
+        READ_BYTES_MAX,
+        &mut |offset, record| {
             list.push(Some((start.0, offset)), record, query.payload);
             // JSON takes at most eight bytes for one of a payload, so that no record is omitted.
             (left, bytes) = (
@@ -144,12 +163,17 @@ fn read_from(
                 bytes + 8 * (record.payload.len() + record.key.len() + record.attributes.size()),
             );
             left > 0 && bytes < RESPONSE_BYTES_MAX / 2
-        })?;
+        },
+    )?;
     let next = Some(next).filter(|next| store.partition(start.0).is_some_and(|it| *next < it.end));
     let mut response = list.into_response_body(store.now_us() / 1000);
     response.pop();
     response.extend_from_slice(
-        format!(",\"next\":{}}}", serde_json::json!(next.map(|it| it.to_string()))).as_bytes(),
+        format!(
+            ",\"next\":{}}}",
+            serde_json::json!(next.map(|it| it.to_string()))
+        )
+        .as_bytes(),
     );
     Ok(response)
 }
@@ -174,10 +198,18 @@ fn read(
         let start = end.min(now_us).saturating_sub(window_us).max(from);
         let mut in_window = 0;
         let mut add = |PartitionId(partition), Offset(offset), record: &Record<'_>| {
-            let position = RecordPosition { time_us: record.time_us, partition, offset };
+            let position = RecordPosition {
+                time_us: record.time_us,
+                partition,
+                offset,
+            };
             if before.is_none_or(|before| position < before) && !cancelled.is_cancelled() {
                 in_window += 1;
-                page.add(Reverse(position), Some((PartitionId(partition), Offset(offset))), record);
+                page.add(
+                    Reverse(position),
+                    Some((PartitionId(partition), Offset(offset))),
+                    record,
+                );
             }
         };
         is_complete &= reader.read(&(start..end), &mut add)?;
@@ -188,7 +220,10 @@ fn read(
         (end, window_us) = (start, window_us.saturating_mul(WINDOW_GROWTH));
     }
     // The records of an incomplete window are the oldest ones, and `record_count` does not count them.
-    let (mut list, records) = (RecordList::default(), page.into_json(record_count, query.payload));
+    let (mut list, records) = (
+        RecordList::default(),
+        page.into_json(record_count, query.payload),
+    );
     records.iter().for_each(|(_, json)| list.push_json(json));
     list.omitted += record_count - records.len();
     let has_more = !is_complete || record_count == limit || list.omitted > 0;
@@ -196,7 +231,10 @@ fn read(
     response.pop();
     let last = records.last().filter(|_| has_more);
     let next = last.map_or("null".to_owned(), |(Reverse(position), _)| {
-        format!("\"{}-{}-{}\"", position.time_us, position.partition, position.offset)
+        format!(
+            "\"{}-{}-{}\"",
+            position.time_us, position.partition, position.offset
+        )
     });
     response.extend_from_slice(format!(",\"whole\":{is_complete},\"next\":{next}}}").as_bytes());
     Ok(response)

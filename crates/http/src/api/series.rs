@@ -48,7 +48,13 @@ pub(crate) async fn list(
     context: ReadContext,
     Query(query): Query<SeriesQuery>,
 ) -> Result<Response, Problem> {
-    let SeriesQuery { r#match, from, limit, search, except } = query;
+    let SeriesQuery {
+        r#match,
+        from,
+        limit,
+        search,
+        except,
+    } = query;
     let pattern = Pattern::new(&r#match)
         .map_err(|error| Problem::bad_request(format!("'{match}' is not a pattern: {error}")))?;
     context.authorize_series(std::slice::from_ref(&pattern))?;
@@ -57,10 +63,15 @@ pub(crate) async fn list(
     let from_ms = from.map_or(now_ms.saturating_sub(DEFAULT_RANGE_MS), |UnixMillis(ms)| ms);
     let is_listed = move |topic: &str, labels: Option<&Labels>| {
         let has_words = || {
-            let text = format!("{topic} {}", labels.map(Labels::to_string).unwrap_or_default())
-                .to_lowercase()
-                .replace('"', "");
-            words.iter().all(|word| text.contains(&word.replace('"', "")))
+            let text = format!(
+                "{topic} {}",
+                labels.map(Labels::to_string).unwrap_or_default()
+            )
+            .to_lowercase()
+            .replace('"', "");
+            words
+                .iter()
+                .all(|word| text.contains(&word.replace('"', "")))
         };
         except.as_ref().is_none_or(|except| !except.matches(topic))
             && (words.is_empty() || has_words())
@@ -106,6 +117,10 @@ pub(crate) async fn flush(
     AuthenticatedStore(store): AuthenticatedStore,
     Query(query): Query<FlushQuery>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    store.flush_series(query.compact.unwrap_or_default()).await?;
-    Ok(DoneResponse::json("the samples of this broker are in blocks"))
+    store
+        .flush_series(query.compact.unwrap_or_default())
+        .await?;
+    Ok(DoneResponse::json(
+        "the samples of this broker are in blocks",
+    ))
 }

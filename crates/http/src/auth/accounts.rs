@@ -118,11 +118,24 @@ pub(crate) async fn register(
     body: Bytes,
 ) -> Result<(StatusCode, Json<AccountResponse>), Problem> {
     let fields = "username, and optionally password, permissions and limits";
-    let CreateUserRequest { username, password, permissions, limits } =
-        read_secret_json(&headers, &body, fields)?;
-    let grants = Some(parse_grants(&permissions.unwrap_or_else(|| vec![DEFAULT_ROLE.to_owned()]))?);
-    let edit = AccountEdit { grants, limits, password, rotate_credentials: false };
-    let user = store.create_account(AccountKind::User, &username, edit).await?;
+    let CreateUserRequest {
+        username,
+        password,
+        permissions,
+        limits,
+    } = read_secret_json(&headers, &body, fields)?;
+    let grants = Some(parse_grants(
+        &permissions.unwrap_or_else(|| vec![DEFAULT_ROLE.to_owned()]),
+    )?);
+    let edit = AccountEdit {
+        grants,
+        limits,
+        password,
+        rotate_credentials: false,
+    };
+    let user = store
+        .create_account(AccountKind::User, &username, edit)
+        .await?;
     Ok((StatusCode::CREATED, Json(account_response(&user))))
 }
 
@@ -132,9 +145,17 @@ pub(crate) async fn register(
         (status = 409, description = "The name is taken, or no account can be created now"))))]
 pub(crate) async fn create_key(
     AuthenticatedStore(store): AuthenticatedStore,
-    JsonBody(CreateKeyRequest { id, permissions, limits }): JsonBody<CreateKeyRequest>,
+    JsonBody(CreateKeyRequest {
+        id,
+        permissions,
+        limits,
+    }): JsonBody<CreateKeyRequest>,
 ) -> Result<(StatusCode, Json<AccountResponse>), Problem> {
-    let edit = AccountEdit { grants: Some(permissions), limits, ..AccountEdit::default() };
+    let edit = AccountEdit {
+        grants: Some(permissions),
+        limits,
+        ..AccountEdit::default()
+    };
     store.create_account(AccountKind::Key, &id, edit).await?;
     let (account, key) = store.reveal_key(&id).await?;
     Ok((StatusCode::CREATED, with_secret(&account, key)))
@@ -162,7 +183,14 @@ async fn list(
     store: &StoreHandle,
     kind: AccountKind,
 ) -> Result<Json<Vec<AccountResponse>>, Problem> {
-    Ok(Json(store.accounts(kind).await?.iter().map(|account| account_response(account)).collect()))
+    Ok(Json(
+        store
+            .accounts(kind)
+            .await?
+            .iter()
+            .map(|account| account_response(account))
+            .collect(),
+    ))
 }
 
 /// Shows a key with its secret. The audit log records this.
@@ -212,15 +240,30 @@ async fn edit(
     headers: &HeaderMap,
     body: &[u8],
 ) -> Result<Json<AccountResponse>, Problem> {
-    let AccountUpdate { password, permissions, limits, renew } =
-        read_secret_json(headers, body, "any of password, permissions, limits and renew")?;
+    let AccountUpdate {
+        password,
+        permissions,
+        limits,
+        renew,
+    } = read_secret_json(
+        headers,
+        body,
+        "any of password, permissions, limits and renew",
+    )?;
     let permissions = permissions.as_deref().map(parse_grants).transpose()?;
-    let edit = AccountEdit { grants: permissions, limits, password, rotate_credentials: renew };
+    let edit = AccountEdit {
+        grants: permissions,
+        limits,
+        password,
+        rotate_credentials: renew,
+    };
     if renew && kind == AccountKind::Key {
         let (account, key) = store.rotate_key(name, edit).await?;
         return Ok(with_secret(&account, key));
     }
-    Ok(Json(account_response(&store.edit_account(kind, name, edit).await?)))
+    Ok(Json(account_response(
+        &store.edit_account(kind, name, edit).await?,
+    )))
 }
 
 /// Deletes a user.
@@ -259,27 +302,43 @@ pub(crate) async fn link(
     headers: HeaderMap,
     JsonBody(CreateLoginLinkRequest { username }): JsonBody<CreateLoginLinkRequest>,
 ) -> Result<Json<LoginLink>, Problem> {
-    let name = username.as_deref().or(store.principal().account_name()).unwrap_or(ROOT);
+    let name = username
+        .as_deref()
+        .or(store.principal().account_name())
+        .unwrap_or(ROOT);
     let url = state.config.public_url.clone().unwrap_or_else(|| {
         let host = header_text(&headers, header::HOST);
         // The link uses https only if TLS is required or the user has supplied a certificate. This request may use TLS
         // in other cases too, but a browser does not trust the cluster's own certificate authority.
         let is_for_browsers = state.config.requires_tls || state.config.has_own_certificate;
-        let scheme = if conn.is_tls && is_for_browsers { "https" } else { "http" };
+        let scheme = if conn.is_tls && is_for_browsers {
+            "https"
+        } else {
+            "http"
+        };
         format!("{scheme}://{}", host.unwrap_or("localhost"))
     });
-    Ok(Json(LoginLink { link: store.login_link(name, &url).await?, expires_in: LINK_SECONDS }))
+    Ok(Json(LoginLink {
+        link: store.login_link(name, &url).await?,
+        expires_in: LINK_SECONDS,
+    }))
 }
 
 /// Parses the permissions in a request. They are parsed separately from the JSON, so that the error can name the
 /// invalid one.
 fn parse_grants(permissions: &[String]) -> Result<Vec<PermissionGrant>, Problem> {
-    let grants = permissions.iter().map(|permission| permission.parse()).collect::<Result<_, _>>();
+    let grants = permissions
+        .iter()
+        .map(|permission| permission.parse())
+        .collect::<Result<_, _>>();
     grants.map_err(|error| Problem::from(error).with_field("permissions"))
 }
 
 fn with_secret(account: &Account, key: String) -> Json<AccountResponse> {
-    Json(AccountResponse { key: Some(key), ..account_response(account) })
+    Json(AccountResponse {
+        key: Some(key),
+        ..account_response(account)
+    })
 }
 
 fn account_response(account: &Account) -> AccountResponse {

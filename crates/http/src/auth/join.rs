@@ -47,7 +47,8 @@ pub(crate) async fn create(
 ) -> Result<Json<JoinTokenResponse>, Problem> {
     // The token is pasted into a shell.
     let is_address = |text: &str| {
-        text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte))
+        text.bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte))
             && text
                 .parse()
                 .is_ok_and(|it: Authority| it.port_u16() > Some(0) && !it.host().is_empty())
@@ -63,6 +64,15 @@ pub(crate) async fn create(
         error => error.into(),
     })?;
     let ca_pem = state.authenticator.secrets().ca_certificates_pem();
-    let token = JoinToken { host, brokers, ca_pem, secret }.to_string();
-    Ok(Json(JoinTokenResponse { token, expires_in: JOIN_SECONDS }))
+    let token = JoinToken {
+        host,
+        brokers,
+        ca_pem,
+        secret,
+    }
+    .to_string();
+    Ok(Json(JoinTokenResponse {
+        token,
+        expires_in: JOIN_SECONDS,
+    }))
 }

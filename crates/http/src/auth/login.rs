@@ -56,8 +56,15 @@ pub(crate) async fn password_login(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response, Problem> {
-    let LoginRequest { username, password, session } =
-        read_secret_json(&headers, &body, "username, password, and optionally session")?;
+    let LoginRequest {
+        username,
+        password,
+        session,
+    } = read_secret_json(
+        &headers,
+        &body,
+        "username, password, and optionally session",
+    )?;
     let store = state.store()?;
     let principal = store.log_in(conn.peer_ip(), &username, &password).await?;
     let response = token_for(&principal)?;
@@ -76,9 +83,21 @@ fn with_session(
     session: &NewSession,
     Json(token): Json<Token>,
 ) -> Result<Response, Problem> {
-    let cookie = set_cookie(state.store()?, headers, Some(&session.token), state.is_https(conn));
+    let cookie = set_cookie(
+        state.store()?,
+        headers,
+        Some(&session.token),
+        state.is_https(conn),
+    );
     let session_secret = Some(session_header(headers, &session.secret));
-    Ok((cookie, Json(Token { session_secret, ..token })).into_response())
+    Ok((
+        cookie,
+        Json(Token {
+            session_secret,
+            ..token
+        }),
+    )
+        .into_response())
 }
 
 /// Redeems a login link.
@@ -106,10 +125,18 @@ pub(crate) async fn change_password(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<DoneResponse>, Problem> {
-    let ChangePasswordRequest { username, password, new_password } =
-        read_secret_json(&headers, &body, "username, password and new_password")?;
+    let ChangePasswordRequest {
+        username,
+        password,
+        new_password,
+    } = read_secret_json(&headers, &body, "username, password and new_password")?;
     let store = state.store()?;
     let principal = store.log_in(conn.peer_ip(), &username, &password).await?;
-    store.handle(principal).set_own_password(new_password).await?;
-    Ok(DoneResponse::json("the password is changed, and all sessions are ended: log in again"))
+    store
+        .handle(principal)
+        .set_own_password(new_password)
+        .await?;
+    Ok(DoneResponse::json(
+        "the password is changed, and all sessions are ended: log in again",
+    ))
 }

@@ -39,7 +39,12 @@ struct Token {
 
 fn token_for(principal: &Principal) -> Result<Json<Token>, AuthError> {
     let (access_token, expires_in) = (principal.access_token()?, ACCESS_SECONDS);
-    Ok(Json(Token { access_token, token_type: "Bearer", expires_in, session_secret: None }))
+    Ok(Json(Token {
+        access_token,
+        token_type: "Bearer",
+        expires_in,
+        session_secret: None,
+    }))
 }
 
 /// Returns the public keys that verify access tokens.

@@ -50,7 +50,9 @@ pub(crate) async fn token(
     let form = String::from_utf8_lossy(&body);
     let field = |name: &str| {
         let mut pairs = form.split('&').filter_map(|field| field.split_once('='));
-        pairs.find(|(key, _)| *key == name).map(|(_, value)| form_decode(value))
+        pairs
+            .find(|(key, _)| *key == name)
+            .map(|(_, value)| form_decode(value))
     };
     let (key, is_basic) = match Authorization::from_headers(&headers) {
         // Unlike plain HTTP Basic, OAuth URL-encodes the id and the secret (RFC 6749, section 2.3.1).
@@ -59,10 +61,17 @@ pub(crate) async fn token(
         }
         _ => (field("client_id").zip(field("client_secret")), false),
     };
-    let credential =
-        key.as_ref().map_or(Credential::None, |(id, secret)| Credential::Key { id, secret });
-    let auth_request =
-        AuthRequest { credential, from: conn.peer_ip(), action: "POST /oauth/token" };
+    let credential = key
+        .as_ref()
+        .map_or(Credential::None, |(id, secret)| Credential::Key {
+            id,
+            secret,
+        });
+    let auth_request = AuthRequest {
+        credential,
+        from: conn.peer_ip(),
+        action: "POST /oauth/token",
+    };
     let principal = match state.authenticate(&auth_request).await {
         Ok(principal) => principal,
         Err(auth_error) => return auth_error_response(auth_error, is_basic),
@@ -73,7 +82,10 @@ pub(crate) async fn token(
         Some(_) => return error_response("unsupported_grant_type", &invalid),
         None => return error_response("invalid_request", &invalid),
     }
-    match principal.try_request(body.len() as u64).and_then(|()| token_for(&principal)) {
+    match principal
+        .try_request(body.len() as u64)
+        .and_then(|()| token_for(&principal))
+    {
         Ok(token) => token.into_response(),
         Err(auth_error) => auth_error_response(auth_error, is_basic),
     }
@@ -87,15 +99,22 @@ fn auth_error_response(auth_error: AuthError, is_basic: bool) -> Response {
     if is_basic {
         // RFC 6749, section 5.2, requires `WWW-Authenticate` to name the scheme that the client has used.
         let scheme = HeaderValue::from_static("Basic realm=\"aklight\"");
-        response.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
+        response
+            .headers_mut()
+            .insert(header::WWW_AUTHENTICATE, scheme);
     }
     response
 }
 
 fn error_response(code: &'static str, problem: &Problem) -> Response {
-    problem.with_body(Json(OAuthError { error: code, error_description: problem.text.clone() }))
+    problem.with_body(Json(OAuthError {
+        error: code,
+        error_description: problem.text.clone(),
+    }))
 }
 
 fn form_decode(value: &str) -> String {
-    percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned()
+    percent_decode_str(&value.replace('+', " "))
+        .decode_utf8_lossy()
+        .into_owned()
 }

@@ -38,7 +38,10 @@ pub(crate) async fn me(
     State(state): State<SharedState>,
     Extension(principal): Extension<Principal>,
 ) -> Result<Json<CurrentAccount>, Problem> {
-    let grants = principal.account()?.map(|account| account.grants.clone()).unwrap_or_default();
+    let grants = principal
+        .account()?
+        .map(|account| account.grants.clone())
+        .unwrap_or_default();
     let allows_anonymous = state.authenticator.allows_anonymous();
     Ok(Json(CurrentAccount {
         name: principal.name().to_owned(),

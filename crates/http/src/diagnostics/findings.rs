@@ -51,7 +51,10 @@ pub fn examine(diagnostics: &Diagnostics, version: &str) -> Vec<Finding> {
     findings.extend(check_disks(&diagnostics.disks));
     findings.extend(check_consumers(&diagnostics.consumers));
     findings.extend(check_rules(&diagnostics.consumers));
-    findings.extend(check_deliveries(&diagnostics.deliveries, &diagnostics.consumers));
+    findings.extend(check_deliveries(
+        &diagnostics.deliveries,
+        &diagnostics.consumers,
+    ));
     findings
 }
 
@@ -59,14 +62,24 @@ pub fn examine(diagnostics: &Diagnostics, version: &str) -> Vec<Finding> {
 pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
     let brokers = &cluster.brokers;
     let mut findings = Vec::new();
-    for broker in brokers.iter().filter(|broker| broker.state != BrokerState::Alive) {
+    for broker in brokers
+        .iter()
+        .filter(|broker| broker.state != BrokerState::Alive)
+    {
         let (id, address) = (broker.id, &broker.address);
         let text = format!("broker {id} ({address}) does not respond: restart it");
         findings.push(Finding::problem("broker", text));
     }
-    let leaderless: Vec<_> = cluster.groups.iter().filter(|group| group.leader.is_none()).collect();
+    let leaderless: Vec<_> = cluster
+        .groups
+        .iter()
+        .filter(|group| group.leader.is_none())
+        .collect();
     if let [first, others @ ..] = leaderless.as_slice() {
-        let stream = first.stream.as_ref().map(|name| format!(" of the stream {name}"));
+        let stream = first
+            .stream
+            .as_ref()
+            .map(|name| format!(" of the stream {name}"));
         let name = format!("{}{}", first.group, stream.unwrap_or_default());
         let problem = match others.len() {
             0 => "has no leader and accepts no records".to_owned(),
@@ -77,11 +90,18 @@ pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
     }
     if findings.is_empty() {
         let count = brokers.len();
-        let text = if count == 1 { "responding".into() } else { format!("all {count} responding") };
+        let text = if count == 1 {
+            "responding".into()
+        } else {
+            format!("all {count} responding")
+        };
         findings.push(Finding::ok("broker", text));
     }
     findings.extend(cluster.describe_under_replicated().map(|text| {
-        let advice = match cluster.under_replicated().all(|it| !it.target_replicas.is_empty()) {
+        let advice = match cluster
+            .under_replicated()
+            .all(|it| !it.target_replicas.is_empty())
+        {
             true => "wait until the new replicas are complete",
             false => "start the brokers that do not respond, or add a broker",
         };
@@ -125,7 +145,11 @@ fn check_clock(diagnostics: &Diagnostics) -> Option<Finding> {
     Some(if skew_ms < CLOCK_SKEW_MAX_MS {
         Finding::ok("clock", "this host and the broker agree".to_owned())
     } else {
-        let direction = if Some(remote) > diagnostics.requested_ms { "behind" } else { "ahead of" };
+        let direction = if Some(remote) > diagnostics.requested_ms {
+            "behind"
+        } else {
+            "ahead of"
+        };
         let text = format!(
             "this host's clock is {} s {direction} the broker's: set the wrong one (timedatectl set-ntp true)",
             skew_ms / 1000
@@ -141,8 +165,10 @@ fn check_hosts(usage: &Value, host_infos: &Value) -> Vec<Finding> {
         let mut matching = host_infos.filter(|info| topic_level(info, 2) == topic_level(record, 2));
         matching.any(|info| info["time"].as_u64() >= record["time"].as_u64())
     };
-    let records: Vec<_> =
-        elements(&usage["records"]).iter().filter(|record| !is_forgotten(record)).collect();
+    let records: Vec<_> = elements(&usage["records"])
+        .iter()
+        .filter(|record| !is_forgotten(record))
+        .collect();
     if records.is_empty() {
         let text =
             "no host is reporting: start `aklight producer` on each (`aklight serve` has one)";
@@ -173,9 +199,19 @@ fn check_hosts(usage: &Value, host_infos: &Value) -> Vec<Finding> {
             findings.push(Finding::problem("containers", text));
         }
     }
-    if !findings.iter().any(|finding| finding.level == FindingLevel::Problem) {
-        let names: Vec<_> = records.iter().map(|record| topic_level(record, 2)).collect();
-        let verb = if names.len() == 1 { "is reporting" } else { "are reporting" };
+    if !findings
+        .iter()
+        .any(|finding| finding.level == FindingLevel::Problem)
+    {
+        let names: Vec<_> = records
+            .iter()
+            .map(|record| topic_level(record, 2))
+            .collect();
+        let verb = if names.len() == 1 {
+            "is reporting"
+        } else {
+            "are reporting"
+        };
         findings.push(Finding::ok("hosts", format!("{} {verb}", names.join(", "))));
     }
     findings
@@ -191,8 +227,9 @@ fn check_disks(disks: &Value) -> Vec<Finding> {
         let text = if sample["fs_read_only"] == 1 {
             format!("{mount} of {name} has become read-only: look for disk errors with dmesg")
         } else {
-            let percent =
-                sample["fs_used_percent"].as_f64().filter(|it| *it >= DISK_FULL_PERCENT)?;
+            let percent = sample["fs_used_percent"]
+                .as_f64()
+                .filter(|it| *it >= DISK_FULL_PERCENT)?;
             format!("{mount} of {name} is {percent:.0} % full: delete or move something")
         };
         Some(Finding::problem("disk", text))
@@ -238,7 +275,10 @@ fn check_consumers(consumers: &Value) -> Vec<Finding> {
             );
             return Finding::note("alerts", text);
         }
-        Finding::ok("alerts", format!("{name} sends alerts to: {}", channels.join(", ")))
+        Finding::ok(
+            "alerts",
+            format!("{name} sends alerts to: {}", channels.join(", ")),
+        )
     };
     active.into_iter().map(finding).collect()
 }
@@ -246,12 +286,17 @@ fn check_consumers(consumers: &Value) -> Vec<Finding> {
 /// Returns the warnings of the active consumers about rules that cannot fire.
 fn check_rules(consumers: &Value) -> Vec<Finding> {
     let findings = active_consumers(consumers).flat_map(|record| {
-        elements(&record["payload"]["rule_warnings"]).iter().map(move |warning| {
-            let finding =
-                if warning["is_error"] == true { Finding::problem } else { Finding::note };
-            let text = text_of(&warning["text"]);
-            finding("rules", format!("{}: {text}", topic_level(record, 1)))
-        })
+        elements(&record["payload"]["rule_warnings"])
+            .iter()
+            .map(move |warning| {
+                let finding = if warning["is_error"] == true {
+                    Finding::problem
+                } else {
+                    Finding::note
+                };
+                let text = text_of(&warning["text"]);
+                finding("rules", format!("{}: {text}", topic_level(record, 1)))
+            })
     });
     findings.collect()
 }
@@ -262,7 +307,9 @@ fn check_deliveries(deliveries: &Value, consumers: &Value) -> Vec<Finding> {
         elements(&consumers["records"]).iter().any(|consumer| {
             let channels = elements(&consumer["payload"]["channels"]);
             topic_level(consumer, 1) == topic_level(record, 1)
-                && channels.iter().any(|channel| text_of(channel) == topic_level(record, 2))
+                && channels
+                    .iter()
+                    .any(|channel| text_of(channel) == topic_level(record, 2))
         })
     };
     let failed = elements(&deliveries["records"]).iter().filter(is_used).filter_map(|record| {
@@ -324,12 +371,18 @@ mod tests {
             requested_ms: Some(NOW - 5),
             usage: record("metrics/docker/nas/cost", json!({ "ts": NOW - 950 })),
             host_infos: json!({ "now": NOW, "records": [] }),
-            disks: record("metrics/docker/nas/disk", json!({ "fs_used_percent": 41.5 })),
+            disks: record(
+                "metrics/docker/nas/disk",
+                json!({ "fs_used_percent": 41.5 }),
+            ),
             consumers: record(
                 "consumers/consumer1",
                 json!({ "state": "working", "channels": ["console", "webhook"] }),
             ),
-            deliveries: record("deliveries/consumer1/webhook", json!({ "status": "delivered" })),
+            deliveries: record(
+                "deliveries/consumer1/webhook",
+                json!({ "status": "delivered" }),
+            ),
         }
     }
 
@@ -337,7 +390,9 @@ mod tests {
     fn problems(diagnostics: &Diagnostics) -> Vec<String> {
         let findings = examine(diagnostics, "1.2.3").into_iter();
         let findings = findings.filter(|finding| finding.level != FindingLevel::Ok);
-        findings.map(|finding| format!("{} {}", finding.subject, finding.text)).collect()
+        findings
+            .map(|finding| format!("{} {}", finding.subject, finding.text))
+            .collect()
     }
 
     #[test]
@@ -350,8 +405,14 @@ mod tests {
     fn each_problem_is_reported_with_a_fix() {
         type Change = fn(&mut Diagnostics);
         let cases: [(Change, &str); 16] = [
-            (|it| it.cluster.brokers[0].state = BrokerState::Dead, "does not respond: restart it"),
-            (|it| it.cluster.groups[0].leader = None, "partition 0 has no leader"),
+            (
+                |it| it.cluster.brokers[0].state = BrokerState::Dead,
+                "does not respond: restart it",
+            ),
+            (
+                |it| it.cluster.groups[0].leader = None,
+                "partition 0 has no leader",
+            ),
             (
                 |it| {
                     it.cluster.groups[0].leader = None;
@@ -360,8 +421,14 @@ mod tests {
                 },
                 "partition 0 of the stream logs and 999 more partitions have no leader",
             ),
-            (|it| it.cluster.version = "1.3.0".into(), "the broker is 1.3.0, this program 1.2.3"),
-            (|it| it.requested_ms = Some(NOW + 180_000), "180 s ahead of the broker's"),
+            (
+                |it| it.cluster.version = "1.3.0".into(),
+                "the broker is 1.3.0, this program 1.2.3",
+            ),
+            (
+                |it| it.requested_ms = Some(NOW + 180_000),
+                "180 s ahead of the broker's",
+            ),
             (|it| it.usage["records"] = json!([]), "no host is reporting"),
             (
                 |it| {
@@ -377,8 +444,14 @@ mod tests {
                 |it| it.usage["records"][0]["payload"]["engine_error"] = json!("no"),
                 "reports no containers",
             ),
-            (|it| it.disks["records"][0]["payload"]["fs_used_percent"] = json!(99), "is 99 % full"),
-            (|it| it.disks["records"][0]["payload"]["fs_read_only"] = json!(1), "read-only"),
+            (
+                |it| it.disks["records"][0]["payload"]["fs_used_percent"] = json!(99),
+                "is 99 % full",
+            ),
+            (
+                |it| it.disks["records"][0]["payload"]["fs_read_only"] = json!(1),
+                "read-only",
+            ),
             (
                 |it| it.consumers["records"][0]["time"] = json!(NOW - 30_000),
                 "consumer1 has not evaluated rules since",

@@ -24,8 +24,13 @@ pub(super) fn check_stores(metrics: &[(String, String, f64)]) -> Vec<Finding> {
             .insert(name.replace("aklight_series_", ""), *value);
     }
     let finding = |(broker, values): (String, BTreeMap<String, f64>)| {
-        let names =
-            ["active", "history_seconds", "block_bytes", "block_limit_bytes", "corrupt_blocks"];
+        let names = [
+            "active",
+            "history_seconds",
+            "block_bytes",
+            "block_limit_bytes",
+            "corrupt_blocks",
+        ];
         let [active, seconds, bytes, limit, corrupt] =
             names.map(|name| values.get(name).copied().unwrap_or_default());
         let days = seconds / 86_400.0;
@@ -108,7 +113,9 @@ mod tests {
         ];
         let findings = check_stores(&result);
         assert!(
-            findings[0].text.contains("10.0 MiB of blocks for 11 days; about 100 days fit"),
+            findings[0]
+                .text
+                .contains("10.0 MiB of blocks for 11 days; about 100 days fit"),
             "{findings:?}"
         );
     }

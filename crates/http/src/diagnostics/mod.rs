@@ -45,17 +45,25 @@ pub(crate) async fn handler(
 ) -> Result<Json<DiagnosticsView>, Problem> {
     let now = store.now_us() / 1000;
     let cluster = store.cluster();
-    let version = query.client_version.unwrap_or_else(|| cluster.version.clone());
+    let version = query
+        .client_version
+        .unwrap_or_else(|| cluster.version.clone());
     let failures = state.store()?.readiness_failures(AlertingCheck::Skip).await;
-    let mut findings =
-        check_writes(cluster.reported_by, &failures, state.authenticator.allows_anonymous());
+    let mut findings = check_writes(
+        cluster.reported_by,
+        &failures,
+        state.authenticator.allows_anonymous(),
+    );
 
     // Each further read would wait for a leader, and the client would give up before the response.
     if !cluster.has_majority() {
         findings.extend(check_brokers(&cluster, &version));
         let text = "hosts and alerts are not checked until most brokers respond";
         findings.push(Finding::note("hosts", text.to_owned()));
-        return Ok(Json(DiagnosticsView { is_consumer_starting: false, findings }));
+        return Ok(Json(DiagnosticsView {
+            is_consumer_starting: false,
+            findings,
+        }));
     }
 
     let permit = state.api.acquire_read(&store).await;
@@ -84,20 +92,31 @@ pub(crate) async fn handler(
     // A request that fails gives no finding, because the account may lack the permission for it.
     let mut metrics = series_metrics(&store).await.unwrap_or_default();
     // The last samples of a broker outlive it by some minutes.
-    let alive = cluster.brokers.iter().filter(|it| it.state == BrokerState::Alive);
+    let alive = cluster
+        .brokers
+        .iter()
+        .filter(|it| it.state == BrokerState::Alive);
     metrics.retain(|(broker, ..)| alive.clone().any(|it| it.id.to_string() == *broker));
     findings.extend(history::check_stores(&metrics));
     findings.extend(irregular_samples(&store).await.unwrap_or_default());
     findings.extend(check_transactions(&store.transactions()?));
-    if store.principal().acl()?.has_any(aklight_auth::Permission::Admin) {
+    if store
+        .principal()
+        .acl()?
+        .has_any(aklight_auth::Permission::Admin)
+    {
         for kind in [AccountKind::Key, AccountKind::User] {
             let accounts = store.accounts(kind).await.unwrap_or_default();
-            let accounts =
-                accounts.iter().map(|it| json!({ "name": it.name, "permissions": it.grants }));
+            let accounts = accounts
+                .iter()
+                .map(|it| json!({ "name": it.name, "permissions": it.grants }));
             findings.extend(history::check_permissions(&accounts.collect()));
         }
     }
-    Ok(Json(DiagnosticsView { is_consumer_starting, findings }))
+    Ok(Json(DiagnosticsView {
+        is_consumer_starting,
+        findings,
+    }))
 }
 
 /// Returns a finding for each kind of reason why this broker accepts no writes. As in `/readyz`, the details are shown
@@ -105,7 +124,11 @@ pub(crate) async fn handler(
 fn check_writes(broker: u64, failures: &[ReadinessFailure], has_details: bool) -> Vec<Finding> {
     let finding = |similar: &[ReadinessFailure]| {
         let ReadinessFailure { summary, detail } = &similar[0];
-        let detail = if has_details { format!(" ({detail})") } else { String::new() };
+        let detail = if has_details {
+            format!(" ({detail})")
+        } else {
+            String::new()
+        };
         let more = if similar.len() > 1 {
             format!(", and {} more of this kind", similar.len() - 1)
         } else {
@@ -116,13 +139,18 @@ fn check_writes(broker: u64, failures: &[ReadinessFailure], has_details: bool) -
             format!("broker {broker}: {summary}{detail}{more}; see the broker's log"),
         )
     };
-    failures.chunk_by(|one, next| one.summary == next.summary).map(finding).collect()
+    failures
+        .chunk_by(|one, next| one.summary == next.summary)
+        .map(finding)
+        .collect()
 }
 
 /// Returns a finding if a transaction has held back the readers of its topics for long.
 fn check_transactions(transactions: &[TransactionView]) -> Option<Finding> {
-    let oldest =
-        transactions.iter().filter(|it| !it.topics.is_empty()).max_by_key(|it| it.age_ms)?;
+    let oldest = transactions
+        .iter()
+        .filter(|it| !it.topics.is_empty())
+        .max_by_key(|it| it.age_ms)?;
     let text = format!(
         "the transaction of '{}' began {} s ago, and readers get no later records of {}: see `aklight transactions list`",
         oldest.id.escape_debug(),
@@ -142,7 +170,9 @@ async fn series_metrics(store: &StoreHandle) -> Result<Vec<(String, String, f64)
         )?;
         let series = query.range_query(steps, reader, &mut Annotations::default())?;
         let metrics = series.iter().filter_map(|series| {
-            let Some(Some(SampleValue::Float(value))) = series.values.first() else { return None };
+            let Some(Some(SampleValue::Float(value))) = series.values.first() else {
+                return None;
+            };
             Some((
                 series.labels.get("instance").to_owned(),
                 series.labels.get(NAME).to_owned(),

@@ -58,8 +58,11 @@ async fn store(
     store: StoreHandle,
     decode: impl Fn(&mut SampleBatch) -> Result<(), Problem> + Send + 'static,
 ) -> Result<RejectedPoints, Problem> {
-    let permit =
-        timeout(QUEUE_TIMEOUT, state.ingest.permits.acquire(store.principal().name())).await;
+    let permit = timeout(
+        QUEUE_TIMEOUT,
+        state.ingest.permits.acquire(store.principal().name()),
+    )
+    .await;
     let permit = permit
         .map_err(|_| Problem::unavailable("too many concurrent ingest requests: try again"))?;
     // The decoder notices only after a moment that the client has left, so it holds the permit too.
@@ -74,7 +77,10 @@ async fn store(
 
 /// Fails unless the budget has this many bytes left for a message that is freed before the next one is decoded.
 fn check_memory(budget: &Budget, bytes: usize) -> Result<(), Problem> {
-    budget.child(usize::MAX).charge(bytes).map_err(|_| too_large())
+    budget
+        .child(usize::MAX)
+        .charge(bytes)
+        .map_err(|_| too_large())
 }
 
 /// Adds the points of one series to a batch.
@@ -84,11 +90,18 @@ fn add<'a>(
     points: &[Point],
 ) -> Result<(), Problem> {
     batch.add(labels, points)?;
-    if batch.is_too_large() { Err(too_large()) } else { Ok(()) }
+    if batch.is_too_large() {
+        Err(too_large())
+    } else {
+        Ok(())
+    }
 }
 
 fn too_large() -> Problem {
-    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large: send smaller batches")
+    Problem::new(
+        StatusCode::PAYLOAD_TOO_LARGE,
+        "the request is too large: send smaller batches",
+    )
 }
 
 /// Fails if a protobuf request would take too much memory when it is decoded.
@@ -130,7 +143,10 @@ fn next_long_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> 
         WireType::StartGroup | WireType::EndGroup => 0,
     };
     let content = bytes.split_off(..length.try_into().ok()?)?;
-    Some((number, Some(content).filter(|_| kind == WireType::LengthDelimited)))
+    Some((
+        number,
+        Some(content).filter(|_| kind == WireType::LengthDelimited),
+    ))
 }
 
 /// Returns an upper bound for the number of messages and strings in Protocol Buffers data. The encoding does not

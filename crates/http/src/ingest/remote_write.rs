@@ -85,7 +85,9 @@ pub(crate) async fn write(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response, Problem> {
-    let content_type = header_text(&headers, CONTENT_TYPE).unwrap_or("").replace([' ', '"'], "");
+    let content_type = header_text(&headers, CONTENT_TYPE)
+        .unwrap_or("")
+        .replace([' ', '"'], "");
     let is_version_2 = match content_type.strip_prefix("application/x-protobuf") {
         Some("" | ";proto=prometheus.WriteRequest") => false,
         Some(";proto=io.prometheus.write.v2.Request") => true,
@@ -125,7 +127,9 @@ fn add_samples(
     if snap::raw::decompress_len(body).map_err(invalid)? > DECODED_BYTES_MAX {
         return Err(too_large());
     }
-    let request = snap::raw::Decoder::new().decompress_vec(body).map_err(invalid)?;
+    let request = snap::raw::Decoder::new()
+        .decompress_vec(body)
+        .map_err(invalid)?;
     check_size(&request)?;
     let mut decoder = RequestDecoder {
         batch,
@@ -151,12 +155,19 @@ fn add_samples(
     })?;
     if is_version_2 {
         for_each_field(&request, |number, content| {
-            if number == 5 { decoder.add_series_2(content, &symbols) } else { Ok(()) }
+            if number == 5 {
+                decoder.add_series_2(content, &symbols)
+            } else {
+                Ok(())
+            }
         })?;
     }
     let rejections = &decoder.batch.rejections;
-    let histograms =
-        decoder.histograms.iter().filter(|ordinal| !rejections.contains(**ordinal)).count();
+    let histograms = decoder
+        .histograms
+        .iter()
+        .filter(|ordinal| !rejections.contains(**ordinal))
+        .count();
     Ok([decoder.count - rejections.count() - histograms, histograms])
 }
 
@@ -198,7 +209,9 @@ impl<'a> RequestDecoder<'a, '_> {
         check_memory(&self.batch.budget, series.len() * 2 * size_of::<u32>())?;
         let SeriesReferences { labels, metadata } = decode(series)?;
         let (pairs, []) = labels.as_chunks() else {
-            return Err(Problem::bad_request("a series has an odd number of label references"));
+            return Err(Problem::bad_request(
+                "a series has an odd number of label references",
+            ));
         };
         let symbol = |index: u32| {
             symbols
@@ -210,9 +223,15 @@ impl<'a> RequestDecoder<'a, '_> {
             self.push_label([symbol(name)?, symbol(value)?]);
         }
         for_each_field(series, |number, content| {
-            if matches!(number, 2 | 3) { self.push_point(content, number == 3) } else { Ok(()) }
+            if matches!(number, 2 | 3) {
+                self.push_point(content, number == 3)
+            } else {
+                Ok(())
+            }
         })?;
-        let Some((name, metadata)) = self.finish_series()?.zip(metadata) else { return Ok(()) };
+        let Some((name, metadata)) = self.finish_series()?.zip(metadata) else {
+            return Ok(());
+        };
         let kind = match metadata.r#type {
             1 => MetricType::Counter,
             2 | 6 | 7 => MetricType::Gauge,
@@ -226,7 +245,8 @@ impl<'a> RequestDecoder<'a, '_> {
             matches!(kind, MetricType::Histogram | MetricType::Summary) && !name.ends_with("_total")
         });
         if kind != MetricType::Unknown || !unit.is_empty() || !help.is_empty() {
-            self.batch.describe(family.unwrap_or(name), kind, unit, help);
+            self.batch
+                .describe(family.unwrap_or(name), kind, unit, help);
         }
         Ok(())
     }
@@ -235,10 +255,16 @@ impl<'a> RequestDecoder<'a, '_> {
     fn push_label(&mut self, label: [Option<&'a str>; 2]) {
         match label {
             _ if self.labels.len() > LABELS_BYTES_MAX => {
-                _ = self.error.get_or_insert_with(|| SeriesError::TooLong.to_string())
+                _ = self
+                    .error
+                    .get_or_insert_with(|| SeriesError::TooLong.to_string())
             }
             [Some(name), Some(value)] => self.labels.push((name, value)),
-            _ => _ = self.error.get_or_insert_with(|| "a label is not valid UTF-8".to_owned()),
+            _ => {
+                _ = self
+                    .error
+                    .get_or_insert_with(|| "a label is not valid UTF-8".to_owned())
+            }
         }
     }
 
@@ -257,7 +283,12 @@ impl<'a> RequestDecoder<'a, '_> {
         } else {
             decode(content).map(|Sample { value, ms }| (ms, value.into()))?
         };
-        self.points.push(Point { ms, value, ordinal: self.count, delta: None });
+        self.points.push(Point {
+            ms,
+            value,
+            ordinal: self.count,
+            delta: None,
+        });
         self.count += 1;
         Ok(())
     }
@@ -265,7 +296,11 @@ impl<'a> RequestDecoder<'a, '_> {
     /// Adds the current series to the batch. Returns its name if any of its points is accepted.
     fn finish_series(&mut self) -> Result<Option<&'a str>, Problem> {
         let (name, rejected) = (
-            self.labels.iter().find(|label| label.0 == NAME).unwrap_or(&("", "")).1,
+            self.labels
+                .iter()
+                .find(|label| label.0 == NAME)
+                .unwrap_or(&("", ""))
+                .1,
             self.batch.rejections.count(),
         );
         match self.error.take() {

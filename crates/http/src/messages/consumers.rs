@@ -57,7 +57,9 @@ pub(crate) async fn list(
 ) -> Result<Json<Consumers>, Problem> {
     // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
     drop(store.refresh_states().await);
-    Ok(Json(Consumers { consumers: store.consumers().await? }))
+    Ok(Json(Consumers {
+        consumers: store.consumers().await?,
+    }))
 }
 
 /// Returns a consumer, with its position and lag in each partition.
@@ -86,7 +88,11 @@ pub(crate) async fn reset(
     Query(query): Query<ConsumerQuery>,
     body: Bytes,
 ) -> Result<Json<ConsumerView>, Problem> {
-    let ConsumerReset { to, offsets, pattern } = parse_object(&body)?;
+    let ConsumerReset {
+        to,
+        offsets,
+        pattern,
+    } = parse_object(&body)?;
     let target = match (to.as_deref(), offsets.is_empty()) {
         (Some("earliest"), true) => StartPosition::Offset(Offset(0)),
         (Some("latest"), true) => StartPosition::End,
@@ -98,12 +104,23 @@ pub(crate) async fn reset(
             StartPosition::Time(time.unix_us(store.now_us()))
         }
         (None, false) => StartPosition::Positions(
-            offsets.into_iter().map(|(id, offset)| (PartitionId(id), Offset(offset))).collect(),
+            offsets
+                .into_iter()
+                .map(|(id, offset)| (PartitionId(id), Offset(offset)))
+                .collect(),
         ),
         _ => return Err(Problem::bad_request("give either 'to' or 'offsets'")),
     };
-    let pattern = pattern.as_deref().map(Pattern::new).transpose().map_err(Problem::bad_request)?;
-    Ok(Json(store.reset_consumer(&selector(path, query), &target, pattern.as_ref()).await?))
+    let pattern = pattern
+        .as_deref()
+        .map(Pattern::new)
+        .transpose()
+        .map_err(Problem::bad_request)?;
+    Ok(Json(
+        store
+            .reset_consumer(&selector(path, query), &target, pattern.as_ref())
+            .await?,
+    ))
 }
 
 /// Deletes a consumer with its positions.
@@ -118,7 +135,9 @@ pub(crate) async fn delete(
     Path(path): Path<ConsumerPath>,
     Query(query): Query<ConsumerQuery>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    Ok(DoneResponse::json(store.delete_consumer(&selector(path, query)).await?))
+    Ok(DoneResponse::json(
+        store.delete_consumer(&selector(path, query)).await?,
+    ))
 }
 
 #[derive(Deserialize)]

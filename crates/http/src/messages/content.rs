@@ -109,7 +109,11 @@ impl MessageContent {
                 "the message has {bytes} bytes, but the limit is {LINE_BYTES_MAX}"
             )));
         }
-        Ok(Self { key, payload, attributes })
+        Ok(Self {
+            key,
+            payload,
+            attributes,
+        })
     }
 }
 
@@ -119,7 +123,9 @@ pub(super) fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<T, Proble
         b"" => parse(b"{}"),
         // The opening brace is checked here, because serde would also accept an array for a struct.
         body if body.starts_with(b"{") => parse(body),
-        _ => Err(Problem::bad_request("send a JSON object: /docs lists its fields")),
+        _ => Err(Problem::bad_request(
+            "send a JSON object: /docs lists its fields",
+        )),
     }
 }
 
@@ -133,12 +139,16 @@ pub(super) fn one_or_many<T: DeserializeOwned>(
     }
     let items: Vec<&RawValue> = parse(body)?;
     if !(1..=MESSAGES_MAX).contains(&items.len()) {
-        return Err(Problem::bad_request(format!("send 1 to {MESSAGES_MAX} messages at once")));
+        return Err(Problem::bad_request(format!(
+            "send 1 to {MESSAGES_MAX} messages at once"
+        )));
     }
     let read = |(index, item): (usize, &&RawValue)| {
-        parse_object(item.get().as_bytes()).and_then(&convert).map_err(|problem| {
-            Problem::bad_request(format!("the message at index {index}: {}", problem.text))
-        })
+        parse_object(item.get().as_bytes())
+            .and_then(&convert)
+            .map_err(|problem| {
+                Problem::bad_request(format!("the message at index {index}: {}", problem.text))
+            })
     };
     items.iter().enumerate().map(read).collect()
 }

@@ -61,7 +61,13 @@ fn put_data<T>(
     topic: &[u8],
     record: &RawRecord<'_, T>,
 ) -> usize {
-    let RawRecord { key, payload, attributes, time_us, .. } = *record;
+    let RawRecord {
+        key,
+        payload,
+        attributes,
+        time_us,
+        ..
+    } = *record;
     let encoding = Encoding::for_message(key, payload, attributes);
     let event = RecordEvent {
         topic: String::from_utf8_lossy(topic),
@@ -70,7 +76,10 @@ fn put_data<T>(
         time: time_us / 1000,
         key: (!attributes.has_null_key()).then(|| encoding.encode(key)),
         data: (!attributes.has_null_payload()).then(|| encoding.encode(payload)),
-        headers: attributes.headers().map(|(name, value)| (name, encoding.encode(value))).collect(),
+        headers: attributes
+            .headers()
+            .map(|(name, value)| (name, encoding.encode(value)))
+            .collect(),
         encoding,
     };
     let start = out.len();
@@ -123,7 +132,13 @@ impl SseBuffer {
     pub(super) fn new(mut positions: PartitionOffsets, hidden: PartitionOffsets) -> Self {
         positions.retain(|id, _| !hidden.contains(id));
         let budget = ReadBudget::default();
-        Self { positions, hidden, budget, chunks: VecDeque::new(), tail: Vec::new() }
+        Self {
+            positions,
+            hidden,
+            budget,
+            chunks: VecDeque::new(),
+            tail: Vec::new(),
+        }
     }
 
     /// Returns the next bytes to send.
@@ -156,7 +171,8 @@ impl SseBuffer {
             self.tail.extend_from_slice(&lines.text()[start..end]);
         } else {
             let buffered = std::mem::take(&mut self.tail).into();
-            self.chunks.extend([buffered, lines.text().slice(start..end)]);
+            self.chunks
+                .extend([buffered, lines.text().slice(start..end)]);
         }
         end - start
     }
@@ -164,7 +180,11 @@ impl SseBuffer {
     /// Prepares for a read of the log.
     pub(super) fn begin_read(&mut self) {
         let first = self.budget.next_first.unwrap_or_default();
-        self.budget = ReadBudget { bytes: READ_BYTES, first, ..ReadBudget::default() };
+        self.budget = ReadBudget {
+            bytes: READ_BYTES,
+            first,
+            ..ReadBudget::default()
+        };
     }
 
     /// Updates the positions after a successful read of the log, so that they also pass the records of other topics.
@@ -192,8 +212,9 @@ impl SseBuffer {
     ) -> Result<(u64, Offset), StoreError> {
         let (partition, base) = (pending.partition, batch.header.base_offset);
         let filter = |topic| {
-            let subscribed =
-                std::str::from_utf8(topic).ok().filter(|topic| pending.is_subscribed(topic));
+            let subscribed = std::str::from_utf8(topic)
+                .ok()
+                .filter(|topic| pending.is_subscribed(topic));
             let from = subscribed.map(|name| store.deleted_before(name, partition));
             Some(from.map(|from| (topic, from.max(pending.from))))
         };
@@ -210,9 +231,11 @@ impl SseBuffer {
                 continue;
             };
             if lines.is_none() {
-                lines = Some(fanout.sse_lines(pending, batch, |out, offset, topic, record| {
-                    put_data(out, (partition, offset), topic, record);
-                })?);
+                lines = Some(
+                    fanout.sse_lines(pending, batch, |out, offset, topic, record| {
+                        put_data(out, (partition, offset), topic, record);
+                    })?,
+                );
             }
             self.positions.set(partition, next);
             let mut bytes = self.put_id();

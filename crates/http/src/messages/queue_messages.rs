@@ -63,7 +63,10 @@ struct NewMessage {
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(untagged)]
-#[expect(dead_code, reason = "only describes the body, which `one_or_many` reads")]
+#[expect(
+    dead_code,
+    reason = "only describes the body, which `one_or_many` reads"
+)]
 enum NewMessages {
     One(NewMessage),
     Many(Vec<NewMessage>),
@@ -71,7 +74,15 @@ enum NewMessages {
 
 impl NewMessage {
     fn into_content(self) -> Result<MessageContent, Problem> {
-        let Self { data, group, delay, ttl, dedup, attributes, encoding } = self;
+        let Self {
+            data,
+            group,
+            delay,
+            ttl,
+            dedup,
+            attributes,
+            encoding,
+        } = self;
         if attributes.len() > ATTRIBUTES_MAX || attributes.keys().any(|name| name.starts_with('$'))
         {
             return Err(Problem::bad_request(format!(
@@ -81,7 +92,11 @@ impl NewMessage {
         let mut content = MessageContent::read(encoding, group, &data, attributes)?;
         let [delay, ttl] =
             [delay, ttl].map(|duration| duration.map(|DurationMillis(ms)| ms.to_string()));
-        for (name, value) in [(header::DELAY, delay), (header::TTL, ttl), (header::DEDUP, dedup)] {
+        for (name, value) in [
+            (header::DELAY, delay),
+            (header::TTL, ttl),
+            (header::DEDUP, dedup),
+        ] {
             if let Some(value) = value {
                 content.attributes.push(name, value.as_bytes());
             }
@@ -110,11 +125,23 @@ pub(crate) async fn send(
 ) -> Result<Json<SendResponse>, Problem> {
     store.authorize_write(&name.topic())?;
     let contents = one_or_many(&body, NewMessage::into_content)?;
-    let messages = contents.iter().map(|MessageContent { key, payload, attributes }| {
-        OutgoingMessage { group: key, payload, attributes: attributes.get() }
-    });
+    let messages = contents.iter().map(
+        |MessageContent {
+             key,
+             payload,
+             attributes,
+         }| {
+            OutgoingMessage {
+                group: key,
+                payload,
+                attributes: attributes.get(),
+            }
+        },
+    );
     let messages: Vec<_> = messages.collect();
-    Ok(Json(SendResponse { ids: store.queue(name).send(&messages).await? }))
+    Ok(Json(SendResponse {
+        ids: store.queue(name).send(&messages).await?,
+    }))
 }
 
 #[derive(Deserialize)]
@@ -174,8 +201,10 @@ impl From<DeliveredMessage<'_>> for ReceivedMessage {
     fn from(delivery: DeliveredMessage<'_>) -> Self {
         let encoding = Encoding::for_message(delivery.group, delivery.payload, delivery.attributes);
         let encode = |bytes| encoding.encode(bytes).into_owned();
-        let attributes =
-            delivery.attributes.headers().map(|(name, value)| (name.to_owned(), encode(value)));
+        let attributes = delivery
+            .attributes
+            .headers()
+            .map(|(name, value)| (name.to_owned(), encode(value)));
         Self {
             id: delivery.receipt.id,
             receipt: delivery.receipt.to_string(),
@@ -206,11 +235,17 @@ pub(crate) async fn receive(
     Query(params): Query<ReceiveQuery>,
 ) -> Result<Response, Problem> {
     if method != Method::GET {
-        let rejection = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "only GET receives a message");
+        let rejection = Problem::new(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "only GET receives a message",
+        );
         return Ok(([(ALLOW, "GET,POST")], rejection).into_response());
     }
     csrf::check_receive(&headers).map_err(|text| {
-        store.principal().deny("take a message in a browser", AuthError::Forbidden(text.to_owned()))
+        store.principal().deny(
+            "take a message in a browser",
+            AuthError::Forbidden(text.to_owned()),
+        )
     })?;
     let request = ReceiveRequest {
         max: params.max.unwrap_or(1),
@@ -219,16 +254,26 @@ pub(crate) async fn receive(
         whole_groups: false,
     };
     let queue = store.queue(name);
-    let (deliveries, budget_permit) =
-        state.response_budget.receive(&queue, request, conn.permit()).await?;
+    let (deliveries, budget_permit) = state
+        .response_budget
+        .receive(&queue, request, conn.permit())
+        .await?;
     if params.ack == Some(AckMode::Auto) && !deliveries.is_empty() {
         let mut receipts = Vec::new();
-        deliveries.iter().for_each(|delivery| delivery.receipt.add_to(&mut receipts));
+        deliveries
+            .iter()
+            .for_each(|delivery| delivery.receipt.add_to(&mut receipts));
         queue.ack(&receipts).await?;
     }
-    let response = ReceiveResponse { messages: deliveries.iter().map(Into::into).collect() };
+    let response = ReceiveResponse {
+        messages: deliveries.iter().map(Into::into).collect(),
+    };
     let json = serde_json::to_vec(&response).map_err(Problem::internal)?;
-    Ok(([(CONTENT_TYPE, "application/json")], budget_permit.attach(json.into())).into_response())
+    Ok((
+        [(CONTENT_TYPE, "application/json")],
+        budget_permit.attach(json.into()),
+    )
+        .into_response())
 }
 
 #[derive(Deserialize)]
@@ -263,7 +308,11 @@ pub(crate) async fn ack(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(ReceiptPath { name, receipt }): Path<ReceiptPath>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    respond(&store.queue(name).ack(&[receipt]).await?, receipt, "finished")
+    respond(
+        &store.queue(name).ack(&[receipt]).await?,
+        receipt,
+        "finished",
+    )
 }
 
 #[derive(Deserialize)]
@@ -296,7 +345,14 @@ pub(crate) async fn nack(
 ) -> Result<Json<DoneResponse>, Problem> {
     let NackRequest { delay, reason } = parse_object(&body)?;
     let delay_ms = delay.map_or(0, DurationMillis::saturating_ms);
-    respond(&store.queue(name).nack(&[receipt], delay_ms, &reason).await?, receipt, "returned")
+    respond(
+        &store
+            .queue(name)
+            .nack(&[receipt], delay_ms, &reason)
+            .await?,
+        receipt,
+        "returned",
+    )
 }
 
 #[derive(Deserialize)]
@@ -322,7 +378,17 @@ pub(crate) async fn extend(
     let (ExtendRequest { hold: timeout }, queue) = (parse_object(&body)?, store.queue(name));
     let timeout_ms = match timeout {
         Some(duration) => duration.saturating_ms(),
-        None => queue.settings().await?.unwrap_or_default().visibility_timeout_ms,
+        None => {
+            queue
+                .settings()
+                .await?
+                .unwrap_or_default()
+                .visibility_timeout_ms
+        }
     };
-    respond(&queue.set_visibility_timeout(&[receipt], timeout_ms).await?, receipt, "held")
+    respond(
+        &queue.set_visibility_timeout(&[receipt], timeout_ms).await?,
+        receipt,
+        "held",
+    )
 }

@@ -62,15 +62,18 @@ fn deserialize_present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
 
 impl QueueChange {
     fn apply(&self, name: &QueueName, settings: &mut QueueSettings) -> Result<(), StoreError> {
-        settings.visibility_timeout_ms =
-            self.visibility_timeout_ms.unwrap_or(settings.visibility_timeout_ms);
+        settings.visibility_timeout_ms = self
+            .visibility_timeout_ms
+            .unwrap_or(settings.visibility_timeout_ms);
         settings.delay_ms = self.delay_ms.unwrap_or(settings.delay_ms);
         settings.ttl_ms = self.ttl_ms.unwrap_or(settings.ttl_ms);
         settings.max_attempts = self.max_attempts.unwrap_or(settings.max_attempts);
         if let Some(queue) = &self.dead_letter_queue {
             settings.dead_letter_queue.clone_from(queue);
         }
-        settings.check(name).map_err(|error| StoreError::Invalid(error.0))
+        settings
+            .check(name)
+            .map_err(|error| StoreError::Invalid(error.0))
     }
 }
 
@@ -161,7 +164,9 @@ async fn view_response(queue: &aklight_store::QueueHandle) -> Result<Json<QueueV
 pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<Queues>, Problem> {
-    Ok(Json(Queues { queues: store.queues().await? }))
+    Ok(Json(Queues {
+        queues: store.queues().await?,
+    }))
 }
 
 /// Creates a queue.
@@ -209,10 +214,14 @@ pub(crate) async fn update(
 ) -> Result<Json<QueueView>, Problem> {
     let change: QueueChange = parse_object(&body)?;
     if change.name.as_ref().is_some_and(|new| *new != name) {
-        return Err(Problem::bad_request("a queue cannot be renamed: leave the name out"));
+        return Err(Problem::bad_request(
+            "a queue cannot be renamed: leave the name out",
+        ));
     }
     let queue = store.queue(name.clone());
-    queue.configure(|settings| change.apply(&name, settings)).await?;
+    queue
+        .configure(|settings| change.apply(&name, settings))
+        .await?;
     view_response(&queue).await
 }
 
@@ -235,7 +244,10 @@ pub(crate) async fn purge(
     Path(QueuePath { name }): Path<QueuePath>,
 ) -> Result<Json<PurgeResponse>, Problem> {
     let deleted = store.queue(name.clone()).purge().await?;
-    Ok(Json(PurgeResponse { done: format!("the messages of '{name}' are deleted"), deleted }))
+    Ok(Json(PurgeResponse {
+        done: format!("the messages of '{name}' are deleted"),
+        deleted,
+    }))
 }
 
 /// Shows the oldest messages of a queue, without receiving them.
@@ -254,29 +266,32 @@ pub(crate) async fn peek(
     })?;
     let (mut page, mut bytes, queue) = (PeekedMessages::default(), 0, store.queue(name));
     // One more message is read, to learn whether there is a next page.
-    let peek = queue.peek((from.unwrap_or_default(), limit + 1), |receipt, in_flight, record| {
-        if page.messages.len() == limit || bytes > PEEK_BYTES_MAX {
-            page.next.get_or_insert(receipt.id);
-            return;
-        }
-        bytes += record.payload.len() + record.attributes.size();
-        let encoding = Encoding::for_message(record.key, record.payload, record.attributes);
-        let text = |bytes| encoding.encode(bytes).into_owned();
-        page.messages.push(PeekedMessage {
-            id: receipt.id,
-            attempts: receipt.attempt,
-            in_flight,
-            sent_ms: record.time_us / 1000,
-            group: text(record.key),
-            data: text(record.payload),
-            attributes: record
-                .attributes
-                .headers()
-                .map(|(name, value)| (name.to_owned(), text(value)))
-                .collect(),
-            encoding,
-        });
-    });
+    let peek = queue.peek(
+        (from.unwrap_or_default(), limit + 1),
+        |receipt, in_flight, record| {
+            if page.messages.len() == limit || bytes > PEEK_BYTES_MAX {
+                page.next.get_or_insert(receipt.id);
+                return;
+            }
+            bytes += record.payload.len() + record.attributes.size();
+            let encoding = Encoding::for_message(record.key, record.payload, record.attributes);
+            let text = |bytes| encoding.encode(bytes).into_owned();
+            page.messages.push(PeekedMessage {
+                id: receipt.id,
+                attempts: receipt.attempt,
+                in_flight,
+                sent_ms: record.time_us / 1000,
+                group: text(record.key),
+                data: text(record.payload),
+                attributes: record
+                    .attributes
+                    .headers()
+                    .map(|(name, value)| (name.to_owned(), text(value)))
+                    .collect(),
+                encoding,
+            });
+        },
+    );
     peek.await?;
     Ok(Json(page))
 }
@@ -291,5 +306,7 @@ pub(crate) async fn redrive(
     body: Bytes,
 ) -> Result<Json<RedriveResponse>, Problem> {
     let RedriveRequest { to, id } = parse_object(&body)?;
-    Ok(Json(RedriveResponse { moved: store.queue(name).redrive(to, id).await? }))
+    Ok(Json(RedriveResponse {
+        moved: store.queue(name).redrive(to, id).await?,
+    }))
 }

@@ -57,7 +57,10 @@ pub(crate) struct SseState {
 
 impl Default for SseState {
     fn default() -> Self {
-        Self { fanout: Arc::default(), run_permits: Semaphore::new(RUNNABLE_STREAMS_MAX) }
+        Self {
+            fanout: Arc::default(),
+            run_permits: Semaphore::new(RUNNABLE_STREAMS_MAX),
+        }
     }
 }
 
@@ -79,9 +82,15 @@ pub(crate) struct StreamQuery {
 fn parse_positions(text: &str) -> Option<StartPosition> {
     let read = |pair: &str| {
         let (partition, offset) = pair.split_once(':')?;
-        Some((PartitionId(partition.parse().ok()?), Offset(offset.parse().ok()?)))
+        Some((
+            PartitionId(partition.parse().ok()?),
+            Offset(offset.parse().ok()?),
+        ))
     };
-    text.split(',').map(read).collect::<Option<_>>().map(StartPosition::Positions)
+    text.split(',')
+        .map(read)
+        .collect::<Option<_>>()
+        .map(StartPosition::Positions)
 }
 
 /// Decides where a stream begins. `Last-Event-ID` takes precedence over the query, because a browser repeats its
@@ -99,13 +108,20 @@ fn parse_start(
         }
         let invalid =
             || Problem::bad_request("Last-Event-ID must be the id of an event, as in 0:46,1:49");
-        return id.to_str().ok().and_then(parse_positions).ok_or_else(invalid);
+        return id
+            .to_str()
+            .ok()
+            .and_then(parse_positions)
+            .ok_or_else(invalid);
     }
     match (params.from, params.offset.as_deref()) {
         (None, None) => Ok(StartPosition::End),
         (Some(since), None) => Ok(StartPosition::Time(since.unix_us(now_us))),
         (None, Some(text)) => {
-            let single = text.parse().ok().map(|offset| StartPosition::Offset(Offset(offset)));
+            let single = text
+                .parse()
+                .ok()
+                .map(|offset| StartPosition::Offset(Offset(offset)));
             let invalid =
                 || Problem::bad_request("offset must be a number, or a list as in 0:46,1:49");
             single.or_else(|| parse_positions(text)).ok_or_else(invalid)
@@ -210,8 +226,18 @@ impl SseSession {
     }
 
     fn read(&mut self) {
-        let Self { waiter: SseWaiter { store, subscriptions, .. }, watch, events, state, .. } =
-            self;
+        let Self {
+            waiter:
+                SseWaiter {
+                    store,
+                    subscriptions,
+                    ..
+                },
+            watch,
+            events,
+            state,
+            ..
+        } = self;
         events.begin_read();
         let fanout = &state.streams.fanout;
         let mut deliver = |pending: &PendingRecords<'_>, batch: &Batch| {
@@ -234,7 +260,8 @@ impl SseSession {
 
     fn push_time_event(&mut self, name: &str) {
         if !self.has_ended {
-            self.events.push_status(name, &json!({ "now": self.waiter.store.now_us() / 1000 }));
+            self.events
+                .push_status(name, &json!({ "now": self.waiter.store.now_us() / 1000 }));
         }
     }
 

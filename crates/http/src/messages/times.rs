@@ -7,7 +7,10 @@ const DURATION_BYTES_MAX: usize = 20;
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-#[serde(untagged, expecting = "a duration or a time must be a number or a string")]
+#[serde(
+    untagged,
+    expecting = "a duration or a time must be a number or a string"
+)]
 pub(super) enum NumberOrText {
     Number(f64),
     Text(String),
@@ -36,7 +39,12 @@ impl DurationMillis {
 
     fn parse_with_unit(text: &str) -> Option<Self> {
         let text = Some(text).filter(|text| text.len() <= DURATION_BYTES_MAX)?;
-        humantime::parse_duration(text).ok()?.as_millis().try_into().ok().map(Self)
+        humantime::parse_duration(text)
+            .ok()?
+            .as_millis()
+            .try_into()
+            .ok()
+            .map(Self)
     }
 }
 
@@ -95,18 +103,45 @@ mod tests {
 
     #[test]
     fn a_bare_duration_is_seconds() {
-        for (input, ms) in [(json!("20"), 20_000), (json!(0.5), 500), (json!("1m 500ms"), 60_500)] {
-            assert_eq!(from_value::<DurationMillis>(input).ok(), Some(DurationMillis(ms)));
+        for (input, ms) in [
+            (json!("20"), 20_000),
+            (json!(0.5), 500),
+            (json!("1m 500ms"), 60_500),
+        ] {
+            assert_eq!(
+                from_value::<DurationMillis>(input).ok(),
+                Some(DurationMillis(ms))
+            );
         }
-        for invalid in ["", "-1", "NaN", "inf", "soon", "18446744073709551615s1000ms"] {
-            assert!(from_value::<DurationMillis>(json!(invalid)).is_err(), "{invalid}");
+        for invalid in [
+            "",
+            "-1",
+            "NaN",
+            "inf",
+            "soon",
+            "18446744073709551615s1000ms",
+        ] {
+            assert!(
+                from_value::<DurationMillis>(json!(invalid)).is_err(),
+                "{invalid}"
+            );
         }
     }
 
     #[test]
     fn a_bare_time_is_unix_milliseconds() {
-        let us = |input| from_value::<StartTime>(input).expect("a time").unix_us(5_000_000);
-        assert_eq!([us(json!(7)), us(json!("7")), us(json!("start"))], [7000, 7000, 0]);
-        assert_eq!([us(json!("2s")), us(json!("1970-01-01T00:00:01Z"))], [3_000_000, 1_000_000]);
+        let us = |input| {
+            from_value::<StartTime>(input)
+                .expect("a time")
+                .unix_us(5_000_000)
+        };
+        assert_eq!(
+            [us(json!(7)), us(json!("7")), us(json!("start"))],
+            [7000, 7000, 0]
+        );
+        assert_eq!(
+            [us(json!("2s")), us(json!("1970-01-01T00:00:01Z"))],
+            [3_000_000, 1_000_000]
+        );
     }
 }

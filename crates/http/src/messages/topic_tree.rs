@@ -54,14 +54,19 @@ pub(crate) async fn handler(
     AuthenticatedStore(store): AuthenticatedStore,
     Query(TreeQuery { parent, search }): Query<TreeQuery>,
 ) -> Result<Json<TopicNodes>, Problem> {
-    let prefix = parent.filter(|it| !it.is_empty()).map(|parent| parent + "/").unwrap_or_default();
+    let prefix = parent
+        .filter(|it| !it.is_empty())
+        .map(|parent| parent + "/")
+        .unwrap_or_default();
     if prefix.contains('+') {
         return Err(Problem::bad_request("parent must have no wildcard"));
     }
     let words = search_words(search.as_deref())?;
 
     let permit = state.api.acquire_read(&store).await;
-    let topics = store.listed_topics(&parse_pattern(&format!("{prefix}#"))?).await?;
+    let topics = store
+        .listed_topics(&parse_pattern(&format!("{prefix}#"))?)
+        .await?;
     let group = move || {
         // The permit is held until the work has ended, even if the client no longer waits for the response.
         let _permit = permit;
@@ -71,7 +76,9 @@ pub(crate) async fn handler(
         };
         let mut nodes = BTreeMap::<&str, TopicNode>::new();
         for (topic, records) in &topics {
-            let Some(rest) = topic.strip_prefix(&prefix) else { continue };
+            let Some(rest) = topic.strip_prefix(&prefix) else {
+                continue;
+            };
             let name = match rest.find('/') {
                 Some(end) if words.is_empty() => &topic[..prefix.len() + end],
                 _ if has_words(topic) => topic,
@@ -86,8 +93,17 @@ pub(crate) async fn handler(
         let nodes = nodes
             .into_iter()
             .take(NODES_MAX)
-            .map(|(name, node)| TopicNode { name: name.to_owned(), ..node });
-        TopicNodes { nodes: nodes.collect(), omitted }
+            .map(|(name, node)| TopicNode {
+                name: name.to_owned(),
+                ..node
+            });
+        TopicNodes {
+            nodes: nodes.collect(),
+            omitted,
+        }
     };
-    aklight_store::spawn_blocking(group).await.map(Json).map_err(|_| Problem::shutting_down())
+    aklight_store::spawn_blocking(group)
+        .await
+        .map(Json)
+        .map_err(|_| Problem::shutting_down())
 }

@@ -79,11 +79,17 @@ pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
     Query(params): Query<TopicsQuery>,
 ) -> Result<Json<Topics>, Problem> {
-    let listed =
-        store.listed_topics(&parse_pattern(params.r#match.as_deref().unwrap_or("#"))?).await?;
+    let listed = store
+        .listed_topics(&parse_pattern(params.r#match.as_deref().unwrap_or("#"))?)
+        .await?;
     let omitted = listed.len().saturating_sub(LISTED_MAX);
-    let topics = listed.into_iter().map(|(name, records)| ListedTopic { name, records });
-    Ok(Json(Topics { topics: topics.take(LISTED_MAX).collect(), omitted }))
+    let topics = listed
+        .into_iter()
+        .map(|(name, records)| ListedTopic { name, records });
+    Ok(Json(Topics {
+        topics: topics.take(LISTED_MAX).collect(),
+        omitted,
+    }))
 }
 
 #[derive(Deserialize)]
@@ -106,8 +112,10 @@ pub(crate) async fn create(
 ) -> Result<(StatusCode, Json<ListedTopic>), Problem> {
     let NewTopic { name } = parse_object(&body)?;
     let topic = parse_topic(&name)?;
-    let stream =
-        NewStream { partitions: Some(store.default_partition_count()), ..NewStream::default() };
+    let stream = NewStream {
+        partitions: Some(store.default_partition_count()),
+        ..NewStream::default()
+    };
     if !store.create_topic(&topic, stream, false).await? {
         let text = format!("the topic '{name}' exists already");
         return Err(Problem::new(StatusCode::CONFLICT, text));
@@ -127,7 +135,10 @@ pub(crate) async fn delete(
     Path(TopicPath { name }): Path<TopicPath>,
 ) -> Result<Json<DoneResponse>, Problem> {
     if !store.delete_topic(&parse_topic(&name)?).await? {
-        return Err(Problem::new(StatusCode::NOT_FOUND, format!("there is no topic '{name}'")));
+        return Err(Problem::new(
+            StatusCode::NOT_FOUND,
+            format!("there is no topic '{name}'"),
+        ));
     }
     Ok(DoneResponse::json(format!(
         "the topic '{name}' is deleted; any records of it in a shared stream stay there until retention removes them"
@@ -153,7 +164,10 @@ struct NewRecord {
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(untagged)]
-#[expect(dead_code, reason = "only describes the body, which `one_or_many` reads")]
+#[expect(
+    dead_code,
+    reason = "only describes the body, which `one_or_many` reads"
+)]
 enum NewRecords {
     One(NewRecord),
     Many(Vec<NewRecord>),
@@ -168,7 +182,14 @@ impl NewRecord {
         }
         let has_key = self.key.is_some();
         let content = MessageContent::read(self.encoding, self.key, &self.data, self.headers)?;
-        Ok(if has_key { content } else { MessageContent { key: topic.as_str().into(), ..content } })
+        Ok(if has_key {
+            content
+        } else {
+            MessageContent {
+                key: topic.as_str().into(),
+                ..content
+            }
+        })
     }
 }
 
@@ -201,13 +222,23 @@ pub(crate) async fn publish(
     let topic = parse_topic(&name)?;
     store.authorize_write(&name)?;
     let contents = one_or_many(&body, |record: NewRecord| record.into_content(&topic))?;
-    let records = contents.iter().map(|MessageContent { key, payload, attributes }| Record {
-        attributes: attributes.get(),
-        ..Record::new(&name, key, payload)
-    });
+    let records = contents.iter().map(
+        |MessageContent {
+             key,
+             payload,
+             attributes,
+         }| Record {
+            attributes: attributes.get(),
+            ..Record::new(&name, key, payload)
+        },
+    );
     let records: Vec<_> = records.collect();
     let stored = store.write_all(&records).await?.into_iter();
-    let records = stored
-        .map(|(partition, offset)| RecordLocation { partition: partition.0, offset: offset.0 });
-    Ok(Json(PublishResponse { records: records.collect() }))
+    let records = stored.map(|(partition, offset)| RecordLocation {
+        partition: partition.0,
+        offset: offset.0,
+    });
+    Ok(Json(PublishResponse {
+        records: records.collect(),
+    }))
 }

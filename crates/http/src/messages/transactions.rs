@@ -27,7 +27,9 @@ pub(crate) async fn list(
 ) -> Result<Json<TransactionList>, Problem> {
     // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
     drop(store.refresh_states().await);
-    Ok(Json(TransactionList { transactions: store.transactions()? }))
+    Ok(Json(TransactionList {
+        transactions: store.transactions()?,
+    }))
 }
 
 /// Aborts the open transaction of a transactional id, and fences its producer.
@@ -48,5 +50,7 @@ pub(crate) async fn abort(
             format!("'{shown}' has no open transaction: `aklight transactions list` shows all");
         return Err(Problem::new(StatusCode::NOT_FOUND, text));
     }
-    Ok(DoneResponse::json(format!("The transaction of '{shown}' is aborted.")))
+    Ok(DoneResponse::json(format!(
+        "The transaction of '{shown}' is aborted."
+    )))
 }

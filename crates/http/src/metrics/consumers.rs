@@ -4,12 +4,18 @@ use aklight_protocol::api::ConsumerView;
 
 use super::snapshot::{Family, Labels, ScrapeSnapshot};
 
-const LAG: Family =
-    ("aklight_consumer_lag", "The consumer's own messages that it has not acknowledged.");
-const PATTERN_LAG: Family =
-    ("aklight_consumer_pattern_lag", "The lag of a consumer in one topic or pattern.");
-const CONNECTED: Family =
-    ("aklight_consumer_connected", "1 if the consumer is connected, or the group has members.");
+const LAG: Family = (
+    "aklight_consumer_lag",
+    "The consumer's own messages that it has not acknowledged.",
+);
+const PATTERN_LAG: Family = (
+    "aklight_consumer_pattern_lag",
+    "The lag of a consumer in one topic or pattern.",
+);
+const CONNECTED: Family = (
+    "aklight_consumer_connected",
+    "1 if the consumer is connected, or the group has members.",
+);
 
 /// A consumer with more subscriptions has only its total lag. Clients choose their subscriptions, and could otherwise
 /// create millions of series.
@@ -18,7 +24,11 @@ const PATTERNS_MAX: usize = 100;
 pub(super) fn collect(consumers: &[ConsumerView], snapshot: &mut ScrapeSnapshot) {
     for consumer in consumers {
         // The account of the other kinds can change, which would begin a new series.
-        let account = if consumer.kind.is_per_account() { consumer.account.as_str() } else { "" };
+        let account = if consumer.kind.is_per_account() {
+            consumer.account.as_str()
+        } else {
+            ""
+        };
         let names = [
             ("kind", consumer.kind.as_str()),
             ("consumer", consumer.id.as_str()),
@@ -26,11 +36,21 @@ pub(super) fn collect(consumers: &[ConsumerView], snapshot: &mut ScrapeSnapshot)
         ];
         let labels = Labels::new(names);
         snapshot.add(LAG, &labels, consumer.lag.map(|lag| lag as f64));
-        snapshot.add(CONNECTED, &labels, consumer.connected.map(|it| f64::from(u8::from(it))));
+        snapshot.add(
+            CONNECTED,
+            &labels,
+            consumer.connected.map(|it| f64::from(u8::from(it))),
+        );
         if consumer.subscriptions.len() <= PATTERNS_MAX {
             for subscription in &consumer.subscriptions {
-                let labels = names.into_iter().chain([("pattern", subscription.pattern.as_str())]);
-                snapshot.add(PATTERN_LAG, &Labels::new(labels), Some(subscription.lag as f64));
+                let labels = names
+                    .into_iter()
+                    .chain([("pattern", subscription.pattern.as_str())]);
+                snapshot.add(
+                    PATTERN_LAG,
+                    &Labels::new(labels),
+                    Some(subscription.lag as f64),
+                );
             }
         }
     }

@@ -57,7 +57,10 @@ pub(super) fn collect(
     let mut selected = find(SAMPLES_PATTERN)?;
     selected.retain(|sample| sample.time_us + MAX_AGE_US > now_us);
     let key_of = |topic: &str| container_of(topic).map(|(key, _)| key);
-    let active: BTreeSet<_> = selected.iter().filter_map(|sample| key_of(&sample.topic)).collect();
+    let active: BTreeSet<_> = selected
+        .iter()
+        .filter_map(|sample| key_of(&sample.topic))
+        .collect();
     let mut infos = find("info/docker/+/+")?;
     infos.retain(|info| key_of(&info.topic).is_some_and(|key| active.contains(&key)));
     selected.append(&mut infos);
@@ -71,7 +74,10 @@ pub(super) fn collect(
             bytes += if is_selected { record.payload.len() } else { 0 };
             if is_selected && bytes <= PAYLOADS_BYTES_MAX {
                 let newest = (record.time_us, record.payload.to_vec());
-                containers.entry(key).or_default().insert(source.to_owned(), newest);
+                containers
+                    .entry(key)
+                    .or_default()
+                    .insert(source.to_owned(), newest);
             }
         } else if let Some(producer) = record.topic.strip_prefix("info/docker/")
             && number(record.payload, "value") == Some(0.0)
@@ -116,10 +122,13 @@ fn add_container(
     }
     let info: ContainerInfo = serde_json::from_slice(info).unwrap_or_default();
     let labels = Labels::new(labels(scheme, key, &info));
-    for metric in
-        CONTAINER_METRICS.iter().filter(|metric| metric.scheme.is_none_or(|own| own == scheme))
+    for metric in CONTAINER_METRICS
+        .iter()
+        .filter(|metric| metric.scheme.is_none_or(|own| own == scheme))
     {
-        let Some((_, payload)) = container.get(metric.source) else { continue };
+        let Some((_, payload)) = container.get(metric.source) else {
+            continue;
+        };
         snapshot.add(
             (metric.name, metric.help),
             &labels.with(metric.label),

@@ -14,7 +14,10 @@ use super::snapshot::{Family, Labels, ScrapeSnapshot};
 use crate::api::readable_pattern;
 
 const STATE: Family = ("aklight_job_state", "1 for the state that the job is in.");
-const TASKS: Family = ("aklight_job_tasks", "Tasks of the current run, or of the last one.");
+const TASKS: Family = (
+    "aklight_job_tasks",
+    "Tasks of the current run, or of the last one.",
+);
 const FINISHED: Family = ("aklight_job_finished_tasks", "Finished tasks of that run.");
 const RUNS: Family = ("aklight_job_runs_total", "Runs whose output is published.");
 const ROWS: Family = ("aklight_job_rows_total", "Rows that the job has published.");
@@ -22,22 +25,39 @@ const RETRIES: Family = (
     "aklight_job_retries_total",
     "Runs, tasks and programs that were started again after a failure.",
 );
-const DEAD: Family =
-    ("aklight_job_dead_letters", "Inputs for which a program has failed in every attempt.");
+const DEAD: Family = (
+    "aklight_job_dead_letters",
+    "Inputs for which a program has failed in every attempt.",
+);
 const RESULT_TIMESTAMP: Family = (
     "aklight_job_result_timestamp_seconds",
     "When the input of the last published run was frozen, in Unix time.",
 );
 const PRESENT: Family = ("aklight_jobs_server_present", "1 if a jobs server runs.");
-const QUERIES: Family = ("aklight_jobs_running_queries", "Queries that the server runs.");
+const QUERIES: Family = (
+    "aklight_jobs_running_queries",
+    "Queries that the server runs.",
+);
 const SCORE: Family = (
     "aklight_jobs_worker_score_ratio",
     "The worker's score from 0 to 1. The worker with the highest one gets the next task.",
 );
-const SLOTS: Family = ("aklight_jobs_worker_slots", "Tasks that the worker can run at a time.");
-const BUSY: Family = ("aklight_jobs_worker_busy_slots", "Tasks that the worker runs now.");
-const DONE: Family = ("aklight_jobs_worker_tasks_done_total", "Tasks that have succeeded.");
-const FAILED: Family = ("aklight_jobs_worker_tasks_failed_total", "Tasks that have failed.");
+const SLOTS: Family = (
+    "aklight_jobs_worker_slots",
+    "Tasks that the worker can run at a time.",
+);
+const BUSY: Family = (
+    "aklight_jobs_worker_busy_slots",
+    "Tasks that the worker runs now.",
+);
+const DONE: Family = (
+    "aklight_jobs_worker_tasks_done_total",
+    "Tasks that have succeeded.",
+);
+const FAILED: Family = (
+    "aklight_jobs_worker_tasks_failed_total",
+    "Tasks that have failed.",
+);
 
 /// Whether the permissions allow reading the status of any job, or the job server's lease.
 pub(super) fn can_read_any(acl: &Acl) -> bool {
@@ -70,7 +90,10 @@ pub(super) fn collect(
         )?;
         // The metrics of the jobs server are left out if jobs were never used. Otherwise it would be reported as down.
         if has_jobs || lease.is_some() {
-            add_server(snapshot, lease.filter(|lease| lease.is_live(store.now_us() / 1000)));
+            add_server(
+                snapshot,
+                lease.filter(|lease| lease.is_live(store.now_us() / 1000)),
+            );
         }
     }
     Ok(())
@@ -79,7 +102,9 @@ pub(super) fn collect(
 fn add_job(snapshot: &mut ScrapeSnapshot, record: &Record<'_>) {
     let status = serde_json::from_slice::<JobStatus>(record.payload).ok();
     // The job's name is taken from the topic. A name in the payload could duplicate the series of another job.
-    let Some((status, (_, name))) = status.zip(record.topic.rsplit_once('/')) else { return };
+    let Some((status, (_, name))) = status.zip(record.topic.rsplit_once('/')) else {
+        return;
+    };
     let labels = Labels::new([("job_name", name)]);
     for state in JobState::ALL {
         let value = f64::from(u8::from(state == status.state));
@@ -87,19 +112,36 @@ fn add_job(snapshot: &mut ScrapeSnapshot, record: &Record<'_>) {
     }
     // The counts are added as floats, because huge counts in a record could overflow an integer sum.
     let sum = |count: fn(&StageProgress) -> u64| {
-        status.stages.iter().fold(0.0, |sum, it| sum + count(it) as f64)
+        status
+            .stages
+            .iter()
+            .fold(0.0, |sum, it| sum + count(it) as f64)
     };
     snapshot.add(TASKS, &labels, Some(sum(|stage| stage.tasks)));
     snapshot.add(FINISHED, &labels, Some(sum(|stage| stage.done)));
-    let JobStatus { runs, rows, retries, dead, .. } = status;
+    let JobStatus {
+        runs,
+        rows,
+        retries,
+        dead,
+        ..
+    } = status;
     for (family, count) in [(RUNS, runs), (ROWS, rows), (RETRIES, retries), (DEAD, dead)] {
         snapshot.add(family, &labels, Some(count as f64));
     }
-    snapshot.add(RESULT_TIMESTAMP, &labels, status.result_ts.map(|ms| ms as f64 / 1000.0));
+    snapshot.add(
+        RESULT_TIMESTAMP,
+        &labels,
+        status.result_ts.map(|ms| ms as f64 / 1000.0),
+    );
 }
 
 fn add_server(snapshot: &mut ScrapeSnapshot, lease: Option<JobsServerLease>) {
-    snapshot.add(PRESENT, &Labels::default(), Some(f64::from(u8::from(lease.is_some()))));
+    snapshot.add(
+        PRESENT,
+        &Labels::default(),
+        Some(f64::from(u8::from(lease.is_some()))),
+    );
     let Some(lease) = lease else { return };
     snapshot.add(QUERIES, &Labels::default(), Some(lease.queries as f64));
     // A series must not appear twice, so only the last worker is reported if several have the same name.

@@ -60,7 +60,11 @@ impl MetricsState {
         let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
         registry.register("build", "The broker's version", build);
         let read_permits = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
-        Self { names, registry, read_permits }
+        Self {
+            names,
+            registry,
+            read_permits,
+        }
     }
 
     /// Returns the metrics of queues, jobs and consumers as text, and those that `collect_more` adds.
@@ -104,14 +108,20 @@ pub(super) async fn handler(
 ) -> Result<Response, Problem> {
     let metrics = &state.metrics;
     let consumers = store.consumers().await?;
-    let acl = store.principal().authorize("GET /metrics", "read metrics/docker/#", |acl| {
-        readable_pattern(acl, containers::SAMPLES_PATTERN).is_some()
-            || queues::can_read_any(acl)
-            || jobs::can_read_any(acl)
-            || !consumers.is_empty()
-    })?;
+    let acl = store
+        .principal()
+        .authorize("GET /metrics", "read metrics/docker/#", |acl| {
+            readable_pattern(acl, containers::SAMPLES_PATTERN).is_some()
+                || queues::can_read_any(acl)
+                || jobs::can_read_any(acl)
+                || !consumers.is_empty()
+        })?;
     let reads_all = acl.has(Permission::Read, &Pattern::all());
-    let broker_metrics = if reads_all { to_text(&metrics.registry)? } else { String::new() };
+    let broker_metrics = if reads_all {
+        to_text(&metrics.registry)?
+    } else {
+        String::new()
+    };
     let content_type = [(header::CONTENT_TYPE, TEXT_FORMAT)];
     let log_metrics = metrics.collect(store, consumers, move |store, names, snapshot| {
         if reads_all {
@@ -120,8 +130,10 @@ pub(super) async fn handler(
         containers::collect(store, names, snapshot)
     });
     let log_metrics = log_metrics.await?;
-    let body =
-        state.api.response_budget.track((broker_metrics + &log_metrics).into(), conn.permit());
+    let body = state
+        .api
+        .response_budget
+        .track((broker_metrics + &log_metrics).into(), conn.permit());
     Ok((content_type, body).into_response())
 }
 
@@ -148,8 +160,9 @@ fn to_text(registry: &Registry) -> Result<String, Problem> {
     for line in openmetrics.lines() {
         if let Some(rest) = line.strip_prefix("# HELP ") {
             help = rest.split_once(' ');
-        } else if let Some((name, kind)) =
-            line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' '))
+        } else if let Some((name, kind)) = line
+            .strip_prefix("# TYPE ")
+            .and_then(|rest| rest.split_once(' '))
         {
             let (suffix, kind) = match kind {
                 "counter" => ("_total", "counter"),
@@ -196,6 +209,9 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected}\n{text}");
         }
-        assert!(!text.contains("# EOF") && !text.contains("# UNIT"), "{text}");
+        assert!(
+            !text.contains("# EOF") && !text.contains("# UNIT"),
+            "{text}"
+        );
     }
 }

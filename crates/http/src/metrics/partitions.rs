@@ -16,8 +16,14 @@ const UNSTABLE: Family = (
     "Records that readers do not get yet, because they follow an open transaction.",
 );
 const START: Family = ("aklight_partition_start_offset", "The log start offset.");
-const SIZE: Family = ("aklight_partition_size_bytes", "Size of the partition's log on disk.");
-const INFO: Family = ("aklight_partition_info", "1 for the stream that the partition belongs to.");
+const SIZE: Family = (
+    "aklight_partition_size_bytes",
+    "Size of the partition's log on disk.",
+);
+const INFO: Family = (
+    "aklight_partition_info",
+    "1 for the stream that the partition belongs to.",
+);
 
 const LAG: Family = (
     "aklight_replica_lag_entries",
@@ -27,11 +33,18 @@ const UNDER_REPLICATED: Family = (
     "aklight_under_replicated_partitions",
     "Partitions of the cluster that have fewer replicas on live brokers than their replication factor.",
 );
-const REASSIGNING: Family =
-    ("aklight_reassigning_partitions", "Partitions of the cluster whose replicas are being moved.");
-const REMOTE: Family =
-    ("aklight_partition_remote_bytes", "Size of the partition's records in the object store.");
-const BYTES: Family = ("aklight_log_size_bytes", "Size of the logs of all partitions on disk.");
+const REASSIGNING: Family = (
+    "aklight_reassigning_partitions",
+    "Partitions of the cluster whose replicas are being moved.",
+);
+const REMOTE: Family = (
+    "aklight_partition_remote_bytes",
+    "Size of the partition's records in the object store.",
+);
+const BYTES: Family = (
+    "aklight_log_size_bytes",
+    "Size of the logs of all partitions on disk.",
+);
 
 const QUOTA: Family = (
     "aklight_quota_exceeded",
@@ -40,16 +53,26 @@ const QUOTA: Family = (
 
 /// Adds the metrics of all partitions. The caller checks the permissions.
 pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
-    let (me, mut lags) =
-        (store.broker_and_leader().0.get(), std::collections::BTreeMap::<_, u64>::new());
+    let (me, mut lags) = (
+        store.broker_and_leader().0.get(),
+        std::collections::BTreeMap::<_, u64>::new(),
+    );
     let cluster = store.cluster();
     snapshot.add(
         UNDER_REPLICATED,
         &Labels::default(),
         Some(cluster.under_replicated().count() as f64),
     );
-    snapshot.add(REASSIGNING, &Labels::default(), Some(cluster.reassigning().count() as f64));
-    for group in cluster.groups.iter().filter(|group| group.leader == Some(me)) {
+    snapshot.add(
+        REASSIGNING,
+        &Labels::default(),
+        Some(cluster.reassigning().count() as f64),
+    );
+    for group in cluster
+        .groups
+        .iter()
+        .filter(|group| group.leader == Some(me))
+    {
         group
             .replicas
             .iter()
@@ -64,19 +87,29 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
         );
     }
     for (follower, lag) in lags {
-        snapshot.add(LAG, &Labels::new([("follower", follower.to_string())]), Some(lag as f64));
+        snapshot.add(
+            LAG,
+            &Labels::new([("follower", follower.to_string())]),
+            Some(lag as f64),
+        );
     }
     let partitions = store.local_partitions();
     let bytes: u64 = partitions.iter().map(|it| it.bytes).sum();
     snapshot.add(BYTES, &Labels::default(), Some(bytes as f64));
     for partition in partitions {
         // A partition stays open for a moment after its stream was deleted.
-        let Some(stream) = store.stream_name(partition.id) else { continue };
+        let Some(stream) = store.stream_name(partition.id) else {
+            continue;
+        };
         let id = ("partition", partition.id.to_string());
         let labels = Labels::new([id.clone()]);
         snapshot.add(END, &labels, Some(partition.high_watermark.0 as f64));
         let unstable = partition.high_watermark.0.saturating_sub(partition.end.0);
-        snapshot.add(UNSTABLE, &labels, partition.has_transactions.then_some(unstable as f64));
+        snapshot.add(
+            UNSTABLE,
+            &labels,
+            partition.has_transactions.then_some(unstable as f64),
+        );
         snapshot.add(START, &labels, Some(partition.start.0 as f64));
         snapshot.add(SIZE, &labels, Some(partition.bytes as f64));
         snapshot.add(

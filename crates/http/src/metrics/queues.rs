@@ -15,20 +15,38 @@ use super::snapshot::{Family, Labels, ScrapeSnapshot};
 use crate::api::readable_pattern;
 
 const MESSAGES: Family = ("aklight_queue_messages", "Unfinished messages, by state.");
-const SENT: Family = ("aklight_queue_sent_total", "Messages that the queue has accepted.");
-const DONE: Family =
-    ("aklight_queue_done_total", "Messages that were finished, moved, expired or purged.");
-const SIZE: Family = ("aklight_queue_size_bytes", "Size of the unfinished messages.");
+const SENT: Family = (
+    "aklight_queue_sent_total",
+    "Messages that the queue has accepted.",
+);
+const DONE: Family = (
+    "aklight_queue_done_total",
+    "Messages that were finished, moved, expired or purged.",
+);
+const SIZE: Family = (
+    "aklight_queue_size_bytes",
+    "Size of the unfinished messages.",
+);
 const OLDEST: Family = (
     "aklight_queue_oldest_message_age_seconds",
     "Age of the oldest unfinished message, or 0 if there is none.",
 );
-const DEAD_LETTERS: Family =
-    ("aklight_queue_dead_letters", "Unfinished messages in a queue that receives dead letters.");
-const BREAKER: Family =
-    ("aklight_worker_breaker", "1 for the state that the worker's circuit breaker is in.");
-const JOBS: Family = ("aklight_worker_jobs", "Commands that the worker may run at a time.");
-const RUNNING: Family = ("aklight_worker_running", "Commands that the worker runs now.");
+const DEAD_LETTERS: Family = (
+    "aklight_queue_dead_letters",
+    "Unfinished messages in a queue that receives dead letters.",
+);
+const BREAKER: Family = (
+    "aklight_worker_breaker",
+    "1 for the state that the worker's circuit breaker is in.",
+);
+const JOBS: Family = (
+    "aklight_worker_jobs",
+    "Commands that the worker may run at a time.",
+);
+const RUNNING: Family = (
+    "aklight_worker_running",
+    "Commands that the worker runs now.",
+);
 const SUCCEEDED: Family = ("aklight_worker_done_total", "Commands that have succeeded.");
 const FAILED: Family = ("aklight_worker_failed_total", "Commands that have failed.");
 
@@ -47,15 +65,23 @@ pub(super) fn collect(
     snapshot: &mut ScrapeSnapshot,
 ) -> Result<(), StoreError> {
     let now_ms = store.now_us() / 1000;
-    queues.iter().for_each(|queue| add_queue(snapshot, queue, now_ms));
-    let targets: foldhash::HashSet<_> =
-        queues.iter().filter_map(|queue| queue.settings.dead_letter_queue.as_ref()).collect();
+    queues
+        .iter()
+        .for_each(|queue| add_queue(snapshot, queue, now_ms));
+    let targets: foldhash::HashSet<_> = queues
+        .iter()
+        .filter_map(|queue| queue.settings.dead_letter_queue.as_ref())
+        .collect();
     for QueueView { name, counts, .. } in queues
         .iter()
         .filter(|it| it.name.dead_letter_queue().is_none() || targets.contains(&it.name))
     {
         let count = counts.ready + counts.delayed + counts.in_flight + counts.moving;
-        snapshot.add(DEAD_LETTERS, &Labels::new([("queue", name.as_str())]), Some(count as f64));
+        snapshot.add(
+            DEAD_LETTERS,
+            &Labels::new([("queue", name.as_str())]),
+            Some(count as f64),
+        );
     }
     if let Some(pattern) = readable_pattern(&store.principal().acl()?, REPORTS_PATTERN) {
         let mut reports = store.blocking_latest(&[pattern])?;
@@ -69,9 +95,21 @@ pub(super) fn collect(
 
 fn add_queue(snapshot: &mut ScrapeSnapshot, queue: &QueueView, now_ms: u64) {
     let labels = Labels::new([("queue", queue.name.as_str())]);
-    let QueueCounts { sent, ready, delayed, in_flight, moving, done, .. } = queue.counts;
-    let states =
-        [("ready", ready), ("delayed", delayed), ("in_flight", in_flight), ("moving", moving)];
+    let QueueCounts {
+        sent,
+        ready,
+        delayed,
+        in_flight,
+        moving,
+        done,
+        ..
+    } = queue.counts;
+    let states = [
+        ("ready", ready),
+        ("delayed", delayed),
+        ("in_flight", in_flight),
+        ("moving", moving),
+    ];
     for (state, count) in states {
         snapshot.add(MESSAGES, &labels.with(("state", state)), Some(count as f64));
     }
@@ -83,12 +121,20 @@ fn add_queue(snapshot: &mut ScrapeSnapshot, queue: &QueueView, now_ms: u64) {
 }
 
 fn add_worker(snapshot: &mut ScrapeSnapshot, record: &Record<'_>) {
-    let report = serde_json::from_slice::<WorkerReport>(record.payload).ok().filter(|it| !it.ended);
-    let Some((report, (queue, worker))) = report.zip(parse_topic(record.topic)) else { return };
+    let report = serde_json::from_slice::<WorkerReport>(record.payload)
+        .ok()
+        .filter(|it| !it.ended);
+    let Some((report, (queue, worker))) = report.zip(parse_topic(record.topic)) else {
+        return;
+    };
     let labels = Labels::new([("queue", queue), ("worker", worker)]);
     for state in BreakerState::ALL {
         let value = f64::from(u8::from(state == report.breaker));
-        snapshot.add(BREAKER, &labels.with(("state", state.as_str())), Some(value));
+        snapshot.add(
+            BREAKER,
+            &labels.with(("state", state.as_str())),
+            Some(value),
+        );
     }
     snapshot.add(JOBS, &labels, Some(report.jobs.into()));
     snapshot.add(RUNNING, &labels, Some(report.running.into()));

@@ -48,19 +48,29 @@ impl ScrapeState {
     /// Returns the payloads of a scrape, and the state after they are stored.
     fn encode(&self, text: &str, ms: u64, interval_ms: u64) -> (Vec<Vec<u8>>, Self) {
         let hour = ms / METADATA_INTERVAL_MS;
-        let mut described =
-            if self.described.0 == hour { self.described.1.clone() } else { BTreeSet::new() };
+        let mut described = if self.described.0 == hour {
+            self.described.1.clone()
+        } else {
+            BTreeSet::new()
+        };
         let (mut metadata, mut samples, mut help) = (BTreeMap::new(), BTreeMap::new(), "");
         for line in text.lines() {
             let (mut labels, mut field) = (Vec::new(), String::new());
             match line.splitn(4, ' ').collect::<Vec<_>>()[..] {
                 ["#", "HELP", _, text] => help = text,
                 ["#", "TYPE", name, kind] if described.insert(name.to_owned()) => {
-                    let r#type =
-                        if kind == "counter" { MetricType::Counter } else { MetricType::Gauge };
+                    let r#type = if kind == "counter" {
+                        MetricType::Counter
+                    } else {
+                        MetricType::Gauge
+                    };
                     metadata.insert(
                         name.to_owned(),
-                        MetricMetadata { r#type, unit: String::new(), help: help.to_owned() },
+                        MetricMetadata {
+                            r#type,
+                            unit: String::new(),
+                            help: help.to_owned(),
+                        },
                     );
                 }
                 _ if let Some(Ok(value)) =
@@ -92,7 +102,10 @@ impl ScrapeState {
             .iter()
             .chain(ended)
             .for_each(|(field, value)| _ = writer.push(field, &(*value).into()));
-        let next = Self { fields: samples.into_keys().collect(), described: (hour, described) };
+        let next = Self {
+            fields: samples.into_keys().collect(),
+            described: (hour, described),
+        };
         (writer.finish().1, next)
     }
 }
@@ -108,10 +121,15 @@ impl HttpServer {
     /// dropped.
     #[boxed]
     pub async fn store_own_metrics(self, store: Arc<Store>, interval: Duration) {
-        let (metrics, handle) =
-            (&self.state.metrics, store.handle(store.authenticator().broker_principal()));
-        let (interval_ms, mut broker, mut cluster) =
-            (interval.as_millis() as u64, ScrapeState::default(), ScrapeState::default());
+        let (metrics, handle) = (
+            &self.state.metrics,
+            store.handle(store.authenticator().broker_principal()),
+        );
+        let (interval_ms, mut broker, mut cluster) = (
+            interval.as_millis() as u64,
+            ScrapeState::default(),
+            ScrapeState::default(),
+        );
         loop {
             let now_ms = handle.now_us() / 1000;
             let ms = (now_ms + 1).next_multiple_of(interval_ms);
@@ -120,7 +138,9 @@ impl HttpServer {
             let scrape = async {
                 // With thousands of partitions, this would delay heartbeats.
                 let text = run_blocking(|| broker_text(metrics, &handle))?;
-                broker.store(&store, &id.to_string(), &text, ms, interval_ms).await?;
+                broker
+                    .store(&store, &id.to_string(), &text, ms, interval_ms)
+                    .await?;
                 if leader != Some(id) {
                     cluster.fields.clear();
                     return Ok(());
@@ -128,11 +148,16 @@ impl HttpServer {
                 let text = metrics
                     .collect(handle.clone(), handle.consumers().await?, |_, _, _| Ok(()))
                     .await?;
-                cluster.store(&store, "cluster", &text, ms, interval_ms).await
+                cluster
+                    .store(&store, "cluster", &text, ms, interval_ms)
+                    .await
             };
             // The usual causes, such as a lost majority or a full disk, are reported elsewhere.
             if let Err(problem) = scrape.await {
-                tracing::debug!(error = problem.text, "the broker's own metrics cannot be stored");
+                tracing::debug!(
+                    error = problem.text,
+                    "the broker's own metrics cannot be stored"
+                );
             }
         }
     }

@@ -24,11 +24,17 @@ impl Labels {
     /// Omits the labels whose value is empty.
     pub(super) fn new(labels: impl IntoIterator<Item = (&'static str, impl Into<String>)>) -> Self {
         let labels = labels.into_iter().map(|(name, value)| (name, value.into()));
-        Self { shared: labels.filter(|(_, value)| !value.is_empty()).collect(), extra: None }
+        Self {
+            shared: labels.filter(|(_, value)| !value.is_empty()).collect(),
+            extra: None,
+        }
     }
 
     pub(super) fn with(&self, extra: impl Into<Option<(&'static str, &'static str)>>) -> Self {
-        Self { shared: self.shared.clone(), extra: extra.into() }
+        Self {
+            shared: self.shared.clone(),
+            extra: extra.into(),
+        }
     }
 }
 
@@ -42,7 +48,11 @@ impl ScrapeSnapshot {
     /// Adds a value, unless it is missing or not a finite number.
     pub(super) fn add(&mut self, (name, help): Family, labels: &Labels, value: Option<f64>) {
         if let Some(value) = value.filter(|value| value.is_finite()) {
-            self.0.entry(name).or_insert((help, Vec::new())).1.push((labels.clone(), value));
+            self.0
+                .entry(name)
+                .or_insert((help, Vec::new()))
+                .1
+                .push((labels.clone(), value));
         }
     }
 }

@@ -42,16 +42,24 @@ fn put_union<T: Ord + serde::Serialize, I: IntoIterator<Item = T>>(
 ) -> Result<(), Error> {
     // The bounds leave space for the margins that are added to a range.
     let [start, end] = [("start", i64::MIN), ("end", i64::MAX)].map(|(name, default)| {
-        params.time(name).map(|ms| ms.unwrap_or(default).clamp(0, i64::MAX / 2))
+        params
+            .time(name)
+            .map(|ms| ms.unwrap_or(default).clamp(0, i64::MAX / 2))
     });
-    let (range, mut selectors, mut found) =
-        (start?..=end?, params.selectors(reader.budget())?, BTreeSet::new());
+    let (range, mut selectors, mut found) = (
+        start?..=end?,
+        params.selectors(reader.budget())?,
+        BTreeSet::new(),
+    );
     selectors.resize_with(selectors.len().max(1), Vec::new);
     for matchers in &selectors {
         found.extend(find(matchers, range.clone())?);
     }
     let mut annotations = Annotations::default();
-    put(out, &truncated(Vec::from_iter(found), params.limit()?, &mut annotations));
+    put(
+        out,
+        &truncated(Vec::from_iter(found), params.limit()?, &mut annotations),
+    );
     put_annotations(out, &annotations);
     Ok(())
 }
@@ -62,11 +70,15 @@ fn put_series(
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
     required("match[]", params.get_all("match[]").next())?;
-    put_union(reader, params, out, |matchers, range| reader.series(matchers, range))
+    put_union(reader, params, out, |matchers, range| {
+        reader.series(matchers, range)
+    })
 }
 
 fn put_names(reader: &HistoryReader, params: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
-    put_union(reader, params, out, |matchers, range| reader.label_texts(None, matchers, range))
+    put_union(reader, params, out, |matchers, range| {
+        reader.label_texts(None, matchers, range)
+    })
 }
 
 fn put_values(

@@ -111,10 +111,17 @@ impl FromRequest<SharedState> for PrometheusRequest {
         let path = path.map_err(|error| Problem::bad_request(error.body_text()))?;
         let form = body::read_up_to(&mut body, body::QUERY_BYTES_MAX).await?;
         let texts = [&form[..], parts.uri.query().unwrap_or_default().as_bytes()];
-        let decoded = texts.into_iter().flat_map(|text| form_urlencoded::parse(text).into_owned());
-        let pairs =
-            path.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).chain(decoded);
-        Ok(Self { context, params: QueryParams(pairs.collect()) })
+        let decoded = texts
+            .into_iter()
+            .flat_map(|text| form_urlencoded::parse(text).into_owned());
+        let pairs = path
+            .iter()
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .chain(decoded);
+        Ok(Self {
+            context,
+            params: QueryParams(pairs.collect()),
+        })
     }
 }
 
@@ -122,14 +129,25 @@ impl PrometheusRequest {
     /// Responds with data from the series store.
     async fn respond_with_series(self, data: DataWriter<HistoryReader>) -> Response {
         let Self { context, params } = self;
-        to_response(context.query(move |reader| success_body(reader, &params, data)).await)
+        to_response(
+            context
+                .query(move |reader| success_body(reader, &params, data))
+                .await,
+        )
     }
 
     /// Responds with data from the records of alerts and consumers.
     async fn respond_with_records(self, data: DataWriter<StoreHandle>) -> Response {
         let Self { context, params } = self;
-        let topics = ["alerts/#", "consumers/#"].into_iter().flat_map(Pattern::new).collect();
-        to_response(context.read(topics, move |store, _| success_body(store, &params, data)).await)
+        let topics = ["alerts/#", "consumers/#"]
+            .into_iter()
+            .flat_map(Pattern::new)
+            .collect();
+        to_response(
+            context
+                .read(topics, move |store, _| success_body(store, &params, data))
+                .await,
+        )
     }
 }
 
@@ -159,7 +177,11 @@ fn to_response(result: Result<Response, Problem>) -> Response {
             _ => return problem.into_response(),
         };
         let (status, error) = ("error".to_owned(), problem.text.clone());
-        problem.with_body(Json(ErrorResponse { status, error_type: kind.to_owned(), error }))
+        problem.with_body(Json(ErrorResponse {
+            status,
+            error_type: kind.to_owned(),
+            error,
+        }))
     })
 }
 

@@ -11,7 +11,10 @@ pub(super) struct QueryParams(pub(super) Vec<(String, String)>);
 
 impl QueryParams {
     pub(super) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        let matching = self.0.iter().filter(move |(key, value)| key == name && !value.is_empty());
+        let matching = self
+            .0
+            .iter()
+            .filter(move |(key, value)| key == name && !value.is_empty());
         matching.map(|(_, value)| value.as_str())
     }
 
@@ -22,23 +25,35 @@ impl QueryParams {
         parse: fn(&str) -> Option<T>,
     ) -> Result<Option<T>, Error> {
         let invalid = || Error::Invalid(format!("the parameter {name} must be {expected}"));
-        self.get_all(name).next().map(|text| parse(text).ok_or_else(invalid)).transpose()
+        self.get_all(name)
+            .next()
+            .map(|text| parse(text).ok_or_else(invalid))
+            .transpose()
     }
 
     pub(super) fn query(&self, budget: &Budget) -> Result<Query, Error> {
-        self.parse_param("lookback_delta", "5m, because no other value is supported", |text| {
-            parse_seconds(text)
-                .or_else(|| duration_ms(text))
-                .filter(|ms| [0, LOOKBACK_MS].contains(ms))
-        })?;
+        self.parse_param(
+            "lookback_delta",
+            "5m, because no other value is supported",
+            |text| {
+                parse_seconds(text)
+                    .or_else(|| duration_ms(text))
+                    .filter(|ms| [0, LOOKBACK_MS].contains(ms))
+            },
+        )?;
         Query::parse(required("query", self.get_all("query").next())?, budget)
     }
 
     /// Returns a time in Unix milliseconds.
     pub(super) fn time(&self, name: &str) -> Result<Option<i64>, Error> {
-        self.parse_param(name, "Unix seconds or a time as in 2026-01-31T12:00:00Z", |text| {
-            parse_seconds(text).or_else(|| text.parse().ok().map(jiff::Timestamp::as_millisecond))
-        })
+        self.parse_param(
+            name,
+            "Unix seconds or a time as in 2026-01-31T12:00:00Z",
+            |text| {
+                parse_seconds(text)
+                    .or_else(|| text.parse().ok().map(jiff::Timestamp::as_millisecond))
+            },
+        )
     }
 
     /// Returns `step` in milliseconds.
@@ -65,7 +80,11 @@ impl QueryParams {
         let invalid =
             || Error::Invalid("match[] must be a selector, as in up{job=\"web\"}".to_owned());
         self.get_all("match[]")
-            .map(|text| Query::parse(text, budget)?.into_matchers().ok_or_else(invalid))
+            .map(|text| {
+                Query::parse(text, budget)?
+                    .into_matchers()
+                    .ok_or_else(invalid)
+            })
             .collect()
     }
 }
@@ -77,7 +96,9 @@ pub(super) fn required<T>(name: &str, value: Option<T>) -> Result<T, Error> {
 /// Parses seconds into milliseconds.
 fn parse_seconds(text: &str) -> Option<i64> {
     let seconds: f64 = text.parse().ok()?;
-    seconds.is_finite().then(|| (seconds * 1000.0).round() as i64)
+    seconds
+        .is_finite()
+        .then(|| (seconds * 1000.0).round() as i64)
 }
 
 /// Defines a struct that only documents request parameters for OpenAPI. `QueryParams` does the actual parsing.

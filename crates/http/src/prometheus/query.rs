@@ -41,9 +41,15 @@ fn instant_query(
     params: &QueryParams,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
-    let (ms, limit) = (params.time("time")?.unwrap_or(reader.now_ms()), params.limit()?);
+    let (ms, limit) = (
+        params.time("time")?.unwrap_or(reader.now_ms()),
+        params.limit()?,
+    );
     let mut annotations = Annotations::default();
-    match params.query(reader.budget())?.instant_query(ms, reader, &mut annotations)? {
+    match params
+        .query(reader.budget())?
+        .instant_query(ms, reader, &mut annotations)?
+    {
         QueryResult::Scalar(value) => {
             put_result(out, "scalar", |out| put_point(out, ms, &value.into()))
         }
@@ -51,17 +57,21 @@ fn instant_query(
             put_result(out, "string", |out| put(out, &(ms as f64 / 1000.0, text)))
         }
         QueryResult::Vector(series) => put_result(out, "vector", |out| {
-            put_list(out, truncated(series, limit, &mut annotations), |out, (labels, value)| {
-                out.extend_from_slice(b"{\"metric\":");
-                put(out, &labels);
-                out.extend_from_slice(if value.float().is_some() {
-                    b",\"value\":"
-                } else {
-                    b",\"histogram\":"
-                });
-                put_point(out, ms, &value);
-                out.push(b'}');
-            });
+            put_list(
+                out,
+                truncated(series, limit, &mut annotations),
+                |out, (labels, value)| {
+                    out.extend_from_slice(b"{\"metric\":");
+                    put(out, &labels);
+                    out.extend_from_slice(if value.float().is_some() {
+                        b",\"value\":"
+                    } else {
+                        b",\"histogram\":"
+                    });
+                    put_point(out, ms, &value);
+                    out.push(b'}');
+                },
+            );
         }),
         QueryResult::Range(series) => {
             let series = truncated(series, limit, &mut annotations);
@@ -84,9 +94,13 @@ fn range_query(
 ) -> Result<(), Error> {
     let [start_ms, end_ms] = ["start", "end"].map(|name| required(name, params.time(name)?));
     let (start_ms, step_ms) = (start_ms?, required("step", params.step()?)?);
-    let (steps, mut annotations) =
-        (EvalSteps::new(start_ms, end_ms?, step_ms)?, Annotations::default());
-    let series = params.query(reader.budget())?.range_query(steps, reader, &mut annotations)?;
+    let (steps, mut annotations) = (
+        EvalSteps::new(start_ms, end_ms?, step_ms)?,
+        Annotations::default(),
+    );
+    let series = params
+        .query(reader.budget())?
+        .range_query(steps, reader, &mut annotations)?;
     let series = truncated(series, params.limit()?, &mut annotations);
     let points = series.iter().map(|it| {
         (0..)
@@ -105,15 +119,18 @@ pub(super) fn truncated<T>(
     annotations: &mut Annotations,
 ) -> Vec<T> {
     if items.len() > limit {
-        annotations.warnings.insert("results truncated due to limit".to_owned());
+        annotations
+            .warnings
+            .insert("results truncated due to limit".to_owned());
         items.truncate(limit);
     }
     items
 }
 
 pub(super) fn put_annotations(out: &mut Vec<u8>, Annotations { warnings, infos }: &Annotations) {
-    for (name, texts) in
-        [("warnings", warnings), ("infos", infos)].into_iter().filter(|it| !it.1.is_empty())
+    for (name, texts) in [("warnings", warnings), ("infos", infos)]
+        .into_iter()
+        .filter(|it| !it.1.is_empty())
     {
         let _ = write!(out, r#","{name}":"#);
         put(out, texts);
@@ -191,8 +208,11 @@ fn put_point(out: &mut Vec<u8>, ms: i64, value: &Value) {
 
 /// Writes the buckets that have observations. The first number of each says which of its bounds it includes.
 fn put_histogram(out: &mut Vec<u8>, histogram: &Histogram) {
-    let buckets =
-        histogram.buckets().into_iter().filter(|bucket| bucket.count != 0.0).map(|bucket| {
+    let buckets = histogram
+        .buckets()
+        .into_iter()
+        .filter(|bucket| bucket.count != 0.0)
+        .map(|bucket| {
             let boundaries = match histogram.includes_bounds(bucket.lower, bucket.upper) {
                 [false, true] => 0,
                 [true, false] => 1,
@@ -207,5 +227,8 @@ fn put_histogram(out: &mut Vec<u8>, histogram: &Histogram) {
             )
         });
     let (count, sum) = (format_float(histogram.count), format_float(histogram.sum));
-    put(out, &json!({ "count": count, "sum": sum, "buckets": buckets.collect::<Vec<_>>() }));
+    put(
+        out,
+        &json!({ "count": count, "sum": sum, "buckets": buckets.collect::<Vec<_>>() }),
+    );
 }

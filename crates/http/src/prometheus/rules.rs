@@ -142,7 +142,9 @@ fn put_alerts(store: &StoreHandle, _: &QueryParams, out: &mut Vec<u8>) -> Result
 fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
     let kind = params.get_all("type").next();
     if kind.is_some_and(|kind| kind != "alert" && kind != "record") {
-        return Err(Error::Invalid("the parameter type must be alert or record".to_owned()));
+        return Err(Error::Invalid(
+            "the parameter type must be alert or record".to_owned(),
+        ));
     }
     let is_selected = |name, text: &str| {
         params.get_all(name).next().is_none() || params.get_all(name).any(|it| it == text)
@@ -161,7 +163,11 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
     let mut by_rule = BTreeMap::<_, Vec<_>>::new();
     for alert in &alerts {
         by_rule
-            .entry(alert.rule_id().map_or((&*alert.rule, ""), |id| (id, &*alert.consumer)))
+            .entry(
+                alert
+                    .rule_id()
+                    .map_or((&*alert.rule, ""), |id| (id, &*alert.consumer)),
+            )
             .or_default()
             .push(alert);
     }
@@ -189,8 +195,14 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
         .flat_map(|it| &it.rule_names)
         .filter(|name| !with_promql.contains(name))
         .map(String::as_str);
-    let names: std::collections::BTreeSet<_> =
-        names.chain(by_rule.keys().filter(|key| key.1.is_empty()).map(|key| key.0)).collect();
+    let names: std::collections::BTreeSet<_> = names
+        .chain(
+            by_rule
+                .keys()
+                .filter(|key| key.1.is_empty())
+                .map(|key| key.0),
+        )
+        .collect();
     let rules = names.into_iter().map(|name| RuleDefinition {
         name: name.to_owned(),
         alert_id: Some(name.to_owned()),
@@ -205,7 +217,10 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
         rules: rules.collect(),
         ..GroupDefinition::default()
     };
-    let status = GroupStatus { ts: store.now_us() / 1000, ..GroupStatus::default() };
+    let status = GroupStatus {
+        ts: store.now_us() / 1000,
+        ..GroupStatus::default()
+    };
     groups.insert(0, (String::new(), thresholds, &status));
 
     let groups = groups.iter().filter(|(_, group, _)| {
@@ -251,15 +266,22 @@ fn rule_json(
         let state = ["firing", "pending"]
             .into_iter()
             .find(|state| alerts.iter().any(|it| it.state == *state));
-        (json["type"], json["state"], json["annotations"]) =
-            (json!("alerting"), json!(state.unwrap_or("inactive")), json!(rule.annotations));
-        (json["duration"], json["keepFiringFor"]) =
-            (json!(rule.for_ms as f64 / 1000.0), json!(rule.keep_firing_for_ms as f64 / 1000.0));
+        (json["type"], json["state"], json["annotations"]) = (
+            json!("alerting"),
+            json!(state.unwrap_or("inactive")),
+            json!(rule.annotations),
+        );
+        (json["duration"], json["keepFiringFor"]) = (
+            json!(rule.for_ms as f64 / 1000.0),
+            json!(rule.keep_firing_for_ms as f64 / 1000.0),
+        );
         json["alerts"] = alerts.iter().map(|alert| alert.to_json()).collect();
     }
     json
 }
 
 fn format_time(ms: i64) -> String {
-    Timestamp::from_millisecond(ms).unwrap_or_default().to_string()
+    Timestamp::from_millisecond(ms)
+        .unwrap_or_default()
+        .to_string()
 }

@@ -33,7 +33,12 @@ const SECTIONS: [(&str, &[&str]); 8] = [
     ("Streams", &["streams"]),
     (
         "Monitoring",
-        &["api", "metrics", "v1", "opentelemetry.proto.collector.metrics.v1.MetricsService"],
+        &[
+            "api",
+            "metrics",
+            "v1",
+            "opentelemetry.proto.collector.metrics.v1.MetricsService",
+        ],
     ),
     ("Settings", &["settings"]),
     ("Jobs and SQL", &["jobs", "sql"]),
@@ -48,8 +53,11 @@ const OTHER_SECTION: &str = "SQS and web UI";
 fn the_openapi_document_is_up_to_date() {
     let generated = format!("{:#}\n", build_document());
     if std::env::var_os("UPDATE_SNAPSHOTS").is_some() {
-        std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json"), generated)
-            .expect("it is written");
+        std::fs::write(
+            concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json"),
+            generated,
+        )
+        .expect("it is written");
     } else {
         assert!(
             generated == crate::assets::OPENAPI_DOCUMENT,
@@ -64,17 +72,30 @@ fn build_document() -> Value {
         let (method, path) = (route.method.to_lowercase(), route.path.replace("{*", "{"));
         let mut route_doc = json!((route.describe)());
         let mut operation = route_doc["paths"][&path][&method].take();
-        assert!(operation.is_object(), "the handler of {method} {path} names another route");
+        assert!(
+            operation.is_object(),
+            "the handler of {method} {path} names another route"
+        );
         complete_operation(&mut operation, &route);
         paths[path][method] = operation;
-        for (name, schema) in route_doc["components"]["schemas"].as_object().into_iter().flatten() {
+        for (name, schema) in route_doc["components"]["schemas"]
+            .as_object()
+            .into_iter()
+            .flatten()
+        {
             let existing = &mut schemas[name];
-            assert!(existing.is_null() || existing == schema, "two schemas are named {name}");
+            assert!(
+                existing.is_null() || existing == schema,
+                "two schemas are named {name}"
+            );
             *existing = schema.clone();
         }
     }
     let schemes = security_schemes();
-    let names = schemes.as_object().into_iter().flat_map(|schemes| schemes.keys());
+    let names = schemes
+        .as_object()
+        .into_iter()
+        .flat_map(|schemes| schemes.keys());
     json!({
         "openapi": "3.1.0",
         "info": {
@@ -92,14 +113,22 @@ fn build_document() -> Value {
 
 /// Completes a handler's description with the details from its row in the route table.
 fn complete_operation(operation: &mut Value, route: &Route) {
-    let words = route.path.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
+    let words = route
+        .path
+        .split(|c: char| !c.is_alphanumeric())
+        .filter(|word| !word.is_empty());
     let id = words.fold(route.method.to_lowercase(), |id, word| id + "_" + word);
     operation["operationId"] = id.into();
     let segment = route.path.split('/').nth(1).unwrap_or_default();
-    let section = SECTIONS.iter().find(|(_, segments)| segments.contains(&segment));
+    let section = SECTIONS
+        .iter()
+        .find(|(_, segments)| segments.contains(&segment));
     operation["tags"] = json!([section.map_or(OTHER_SECTION, |(heading, _)| heading)]);
     // A summary is plain text, but a doc comment is Markdown.
-    operation["summary"] = operation["summary"].as_str().map(|text| text.replace('`', "")).into();
+    operation["summary"] = operation["summary"]
+        .as_str()
+        .map(|text| text.replace('`', ""))
+        .into();
     if matches!(route.policy, RoutePolicy::Public | RoutePolicy::Login) {
         operation["security"] = json!([]);
     }
@@ -129,7 +158,10 @@ fn common_errors(operation: &Value, route: &Route) -> Vec<(&'static str, String)
         }
         RoutePolicy::AnyTopic(permission) => Some(requires(format!("`{permission} PATTERN`"))),
         RoutePolicy::AnyPermission(permissions) => {
-            let names: Vec<_> = permissions.iter().map(|it| format!("`{it} PATTERN`")).collect();
+            let names: Vec<_> = permissions
+                .iter()
+                .map(|it| format!("`{it} PATTERN`"))
+                .collect();
             Some(requires(names.join(" or ")))
         }
         RoutePolicy::AllTopics(permission, topics) => {
@@ -141,21 +173,39 @@ fn common_errors(operation: &Value, route: &Route) -> Vec<(&'static str, String)
     let takes_json = operation["requestBody"]["content"]["application/json"].is_object()
         && !route.path.starts_with("/messages/");
     let errors = [
-        ("400", is_protected || has_path_param, "The request is not valid"),
-        ("401", is_protected, "The credential is missing or not valid"),
+        (
+            "400",
+            is_protected || has_path_param,
+            "The request is not valid",
+        ),
+        (
+            "401",
+            is_protected,
+            "The credential is missing or not valid",
+        ),
         ("404", has_path_param, "Not found"),
-        ("415", takes_json, "The body is not declared as `application/json`"),
+        (
+            "415",
+            takes_json,
+            "The body is not declared as `application/json`",
+        ),
         (
             "429",
             is_protected,
             "A rate or connection limit was reached. Retry after the time in `Retry-After`",
         ),
         ("500", is_protected, "Internal error or corrupt data"),
-        ("503", is_protected, "The request cannot be served now: try again"),
+        (
+            "503",
+            is_protected,
+            "The request cannot be served now: try again",
+        ),
     ];
     let errors = errors.into_iter().filter(|(_, can_occur, _)| *can_occur);
     let errors = errors.map(|(status, _, description)| (status, description.to_owned()));
-    errors.chain(forbidden.map(|description| ("403", description))).collect()
+    errors
+        .chain(forbidden.map(|description| ("403", description)))
+        .collect()
 }
 
 /// Describes for OpenAPI the kinds of credentials that `credential` parses. A route that needs a credential

@@ -96,17 +96,27 @@ pub(crate) async fn handler(
     JsonBody(ChannelTest { channel }): JsonBody<ChannelTest>,
 ) -> Result<Json<ChannelTestResponse>, Problem> {
     let consumers = wait_until_applied(&store, &channel).await?;
-    let (patterns, mut subscriptions) =
-        (parse_patterns(&["deliveries/#"])?, SubscriptionSet::default());
+    let (patterns, mut subscriptions) = (
+        parse_patterns(&["deliveries/#"])?,
+        SubscriptionSet::default(),
+    );
     store.read_barrier(ReadScope::Patterns(&patterns)).await?;
     store.subscribe(&mut subscriptions, &patterns[0], store.ends(&patterns))?;
-    actions::write(&store, json!({ "action": "test", "rule": "+", "channel": channel })).await?;
-    let (deadline, mut deliveries) =
-        (Instant::now() + DELIVERY_TIMEOUT, BTreeMap::<String, TestDelivery>::new());
+    actions::write(
+        &store,
+        json!({ "action": "test", "rule": "+", "channel": channel }),
+    )
+    .await?;
+    let (deadline, mut deliveries) = (
+        Instant::now() + DELIVERY_TIMEOUT,
+        BTreeMap::<String, TestDelivery>::new(),
+    );
     let is_accepted = |it: &TestDelivery| matches!(it.status.as_str(), "sent" | "delivered");
     while Instant::now() < deadline
         && (deliveries.len() < consumers
-            || !deliveries.values().all(|it| is_accepted(it) || it.reason.is_some()))
+            || !deliveries
+                .values()
+                .all(|it| is_accepted(it) || it.reason.is_some()))
     {
         sleep(POLL_INTERVAL).await;
         let mut add = |_, _, record: &Record<'_>| {
@@ -120,5 +130,8 @@ pub(crate) async fn handler(
         }
     }
     let is_success = !deliveries.is_empty() && deliveries.values().all(is_accepted);
-    Ok(Json(ChannelTestResponse { is_success, deliveries: deliveries.into_values().collect() }))
+    Ok(Json(ChannelTestResponse {
+        is_success,
+        deliveries: deliveries.into_values().collect(),
+    }))
 }

@@ -97,8 +97,9 @@ async fn reported(
             .iter()
             .find(|it| it.topic == topic)
             .and_then(|it| AppliedSettings::deserialize(&it.payload).ok());
-        let listed =
-            report.and_then(|mut it| it.settings.remove(kind.as_str())).unwrap_or_default();
+        let listed = report
+            .and_then(|mut it| it.settings.remove(kind.as_str()))
+            .unwrap_or_default();
         let added = status.payload["runtime_rules"]
             .as_array()
             .filter(|_| kind == SettingKind::Rules)
@@ -113,15 +114,24 @@ async fn reported(
                 .collect(),
             ..SettingView::default()
         });
-        views.extend(listed.into_iter().chain(added).map(|view| (id.to_owned(), view)));
+        views.extend(
+            listed
+                .into_iter()
+                .chain(added)
+                .map(|view| (id.to_owned(), view)),
+        );
     }
     Ok(views)
 }
 
 /// Returns the stored settings of a kind, and those that consumers have from elsewhere, ordered by name.
 async fn all_of_kind(store: &StoreHandle, kind: SettingKind) -> Result<Vec<SettingView>, Problem> {
-    let mut views: BTreeMap<_, _> =
-        store.settings(kind).await?.into_iter().map(|it| (it.name.clone(), it)).collect();
+    let mut views: BTreeMap<_, _> = store
+        .settings(kind)
+        .await?
+        .into_iter()
+        .map(|it| (it.name.clone(), it))
+        .collect();
     for (consumer, reported) in reported(store, kind).await? {
         match (views.get_mut(&reported.name), reported.source.as_str()) {
             (Some(view), SettingView::STORED) if view.revision == reported.revision => {
@@ -137,7 +147,10 @@ async fn all_of_kind(store: &StoreHandle, kind: SettingKind) -> Result<Vec<Setti
             }
             _ => drop(views.insert(
                 reported.name.clone(),
-                SettingView { applied_by: vec![consumer], ..reported },
+                SettingView {
+                    applied_by: vec![consumer],
+                    ..reported
+                },
             )),
         }
     }
@@ -156,7 +169,9 @@ pub(crate) async fn list(
     Path(KindPath { kind }): Path<KindPath>,
 ) -> Result<Json<Settings>, Problem> {
     let _permit = state.api.acquire_read(&store).await;
-    Ok(Json(Settings { settings: all_of_kind(&store, kind).await? }))
+    Ok(Json(Settings {
+        settings: all_of_kind(&store, kind).await?,
+    }))
 }
 
 /// Returns the revision that a change replaces.
@@ -225,7 +240,10 @@ pub(crate) async fn put(
     });
     check.await?;
     if kind == SettingKind::Targets {
-        let host = fields.get("host").and_then(Value::as_str).unwrap_or_default();
+        let host = fields
+            .get("host")
+            .and_then(Value::as_str)
+            .unwrap_or_default();
         let _permit = state.api.acquire_read(&store).await;
         let hosts = latest_json(&store, &["metrics/docker/+/cpu"], &store.request_budget()).await?;
         if !hosts.iter().any(|record| record.level(2) == host) {
@@ -237,9 +255,14 @@ pub(crate) async fn put(
         }
         validate::check_target_is_unique(&name, &fields, &store.settings(kind).await?)?;
     }
-    store.change_setting((kind, &name), replaces, Some(fields)).await?;
+    store
+        .change_setting((kind, &name), replaces, Some(fields))
+        .await?;
     remove_added_rule(&store, kind, &name).await?;
-    Ok(DoneResponse::json(format!("the {} {name} is saved", kind.noun())))
+    Ok(DoneResponse::json(format!(
+        "the {} {name} is saved",
+        kind.noun()
+    )))
 }
 
 /// Deletes a stored setting. A built-in rule or a flag that it has replaced applies again.
@@ -267,5 +290,8 @@ pub(crate) async fn delete(
             format!("there is no stored {} {name}", kind.noun()),
         ));
     }
-    Ok(DoneResponse::json(format!("the {} {name} is deleted", kind.noun())))
+    Ok(DoneResponse::json(format!(
+        "the {} {name} is deleted",
+        kind.noun()
+    )))
 }

@@ -86,19 +86,30 @@ pub(crate) async fn handler(
         rule.retain(|key, value| !value.is_null() && *value != "" && key != "enabled");
         let rules = stored::parse("preview", &rule.into())?;
 
-        let response =
-            PreviewResponse { from: to.saturating_sub(WEEK_MS), to, ..PreviewResponse::default() };
+        let response = PreviewResponse {
+            from: to.saturating_sub(WEEK_MS),
+            to,
+            ..PreviewResponse::default()
+        };
         let mut run = PreviewRun {
             preview: RulePreview::new(rules.clone(), reader.budget().clone()),
             response,
             deadline: Instant::now() + TIME_BUDGET,
         };
         run.replay(&handle, reader, &rules)?;
-        let PreviewRun { preview: RulePreview { mut periods, .. }, response, .. } = run;
+        let PreviewRun {
+            preview: RulePreview { mut periods, .. },
+            response,
+            ..
+        } = run;
         periods.sort_by_key(|period| std::cmp::Reverse(period.start_ms));
         let total = periods.len();
         periods.truncate(PERIODS_MAX);
-        Ok::<_, Problem>(PreviewResponse { periods, total, ..response })
+        Ok::<_, Problem>(PreviewResponse {
+            periods,
+            total,
+            ..response
+        })
     });
     Ok(Json(preview.await?))
 }
@@ -116,12 +127,16 @@ impl PreviewRun {
         reader: &HistoryReader,
         rules: &RuleSet,
     ) -> Result<(), Problem> {
-        if let Some((group, rule)) =
-            rules.groups.first().and_then(|group| Some((group, group.rules.first()?)))
+        if let Some((group, rule)) = rules
+            .groups
+            .first()
+            .and_then(|group| Some((group, group.rules.first()?)))
         {
             return self.replay_query(reader, &rule.definition.expr, group.interval_ms);
         }
-        let Some(pattern) = rules.list.first().map(|rule| &rule.pattern) else { return Ok(()) };
+        let Some(pattern) = rules.list.first().map(|rule| &rule.pattern) else {
+            return Ok(());
+        };
         // The series store has only the top-level fields of the topics below metrics/.
         let has_history = pattern.as_str().starts_with("metrics/")
             && !self.preview.field().is_some_and(|it| it.contains('.'));
@@ -139,14 +154,21 @@ impl PreviewRun {
         step_ms: u64,
     ) -> Result<(), Problem> {
         let (query, to) = (Query::parse(expr, reader.budget())?, self.response.to);
-        let first_day_ms =
-            reader.days()?.first().map_or(to, |day| day.max(&0).cast_unsigned() * 86_400_000);
-        let mut start_ms = self.response.from.max(first_day_ms).next_multiple_of(step_ms);
+        let first_day_ms = reader
+            .days()?
+            .first()
+            .map_or(to, |day| day.max(&0).cast_unsigned() * 86_400_000);
+        let mut start_ms = self
+            .response
+            .from
+            .max(first_day_ms)
+            .next_multiple_of(step_ms);
         while start_ms <= to {
             if Instant::now() >= self.deadline {
                 let end = aklight_app::format::format_time(start_ms);
-                self.response.incomplete =
-                    Some(format!("the query is slow, so the time after {end} was not examined"));
+                self.response.incomplete = Some(format!(
+                    "the query is slow, so the time after {end} was not examined"
+                ));
                 break;
             }
             let end_ms =
@@ -160,7 +182,9 @@ impl PreviewRun {
             let step_budget = reader.budget().child(usize::MAX);
             for series in query.range_query(steps, reader, &mut Annotations::default())? {
                 let bytes = series.values.iter().flatten().count() * 2 * size_of::<QuerySample>();
-                step_budget.charge(bytes).map_err(aklight_promql::Error::from)?;
+                step_budget
+                    .charge(bytes)
+                    .map_err(aklight_promql::Error::from)?;
                 let values = steps
                     .times()
                     .zip(series.values)
@@ -171,8 +195,9 @@ impl PreviewRun {
                     value,
                 }));
             }
-            let processed =
-                self.preview.process_results(steps.times().map(i64::cast_unsigned), samples);
+            let processed = self
+                .preview
+                .process_results(steps.times().map(i64::cast_unsigned), samples);
             processed
                 .map_err(|error| Problem::new(StatusCode::CONFLICT, error).with_field("expr"))?;
             start_ms = start_ms.saturating_add(step_ms.saturating_mul(STEPS_PER_QUERY));
@@ -181,15 +206,20 @@ impl PreviewRun {
     }
 
     fn replay_samples(&mut self, reader: &HistoryReader, pattern: &Pattern) -> Result<(), Problem> {
-        let (from, to) = (self.response.from.cast_signed(), self.response.to.cast_signed());
+        let (from, to) = (
+            self.response.from.cast_signed(),
+            self.response.to.cast_signed(),
+        );
         let (field, mut topics) = (self.preview.field().map(str::to_owned), Vec::new());
-        reader.last_rows(pattern, from..=to, &|_, _| true)?.read(&mut |topic, _, payload| {
-            let has_field = field
-                .as_ref()
-                .is_none_or(|field| aklight_common::metrics::field(payload, field).is_some());
-            topics.push((topic.to_owned(), has_field));
-            true
-        })?;
+        reader
+            .last_rows(pattern, from..=to, &|_, _| true)?
+            .read(&mut |topic, _, payload| {
+                let has_field = field
+                    .as_ref()
+                    .is_none_or(|field| aklight_common::metrics::field(payload, field).is_some());
+                topics.push((topic.to_owned(), has_field));
+                true
+            })?;
         let request = ChartRequest {
             patterns: vec![pattern.clone()],
             fields: Vec::from_iter(field),
@@ -198,7 +228,10 @@ impl PreviewRun {
             clock_offset_ms: 0,
         };
         // Without a chart, as for a text or too many lines, every topic is replayed.
-        let lines = reader.chart(&request).map(|chart| chart.series).unwrap_or_default();
+        let lines = reader
+            .chart(&request)
+            .map(|chart| chart.series)
+            .unwrap_or_default();
         let starts: HashMap<_, _> = lines
             .iter()
             .map(|line| (&line.topic, self.preview.first_relevant_ms(&line.points)))
@@ -211,19 +244,28 @@ impl PreviewRun {
         );
         let mut skipped = 0;
         for (name, _) in &topics {
-            let Some(start_ms) = starts.get(name).copied().unwrap_or(Some(from)) else { continue };
-            let (Ok(topic), Ok(pattern), true) =
-                (Topic::new(name), Pattern::new(name), Instant::now() < self.deadline)
-            else {
+            let Some(start_ms) = starts.get(name).copied().unwrap_or(Some(from)) else {
+                continue;
+            };
+            let (Ok(topic), Ok(pattern), true) = (
+                Topic::new(name),
+                Pattern::new(name),
+                Instant::now() < self.deadline,
+            ) else {
                 skipped += 1;
                 continue;
             };
-            reader.rows(&pattern, start_ms.max(from)..=to, &PartitionOffsets::default())?.read(
-                &mut |_, ms, payload| {
-                    self.preview.process_sample(&topic, ms.cast_unsigned(), payload);
+            reader
+                .rows(
+                    &pattern,
+                    start_ms.max(from)..=to,
+                    &PartitionOffsets::default(),
+                )?
+                .read(&mut |_, ms, payload| {
+                    self.preview
+                        .process_sample(&topic, ms.cast_unsigned(), payload);
                     reader.budget().check().is_ok()
-                },
-            )?;
+                })?;
             self.preview.end_topic(self.response.to);
         }
         self.response.incomplete = (skipped > 0).then(|| format!("{skipped} topics were not examined, because that takes too long: narrow the pattern"));

@@ -35,11 +35,14 @@ pub(super) fn complete(
 ) {
     fields.retain(|_, value| !value.is_null() && *value != "");
     let Some(old) = old else { return };
-    let mut recipient =
-        RECIPIENT_FIELDS.into_iter().filter(|name| !kind.secret_fields().contains(name));
+    let mut recipient = RECIPIENT_FIELDS
+        .into_iter()
+        .filter(|name| !kind.secret_fields().contains(name));
     if recipient.all(|name| fields.get(name) == old.value.get(name)) {
         for name in &old.secrets {
-            fields.entry(name).or_insert_with(|| old.value[name].clone());
+            fields
+                .entry(name)
+                .or_insert_with(|| old.value[name].clone());
         }
     }
 }
@@ -71,7 +74,9 @@ pub(super) fn check(
 ) -> Result<(), FieldError> {
     let is_plain = (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     match kind {
         // A stored rule may replace one of a Prometheus file, which may have any name.
         SettingKind::Rules => stored::parse(name, fields).map(drop),
@@ -93,7 +98,10 @@ pub(super) fn check(
             let query = aklight_promql::Query::parse(&expr, &Budget::from_bytes(RULE_BYTES_MAX))
                 .map_err(|error| FieldError::new("expr", error))?;
             if !query.has_values_over_time() {
-                Err(FieldError::new("expr", "the result must be a scalar or an instant vector"))
+                Err(FieldError::new(
+                    "expr",
+                    "the result must be a scalar or an instant vector",
+                ))
             } else if title.trim().is_empty() {
                 Err(FieldError::new("title", "a chart needs a title"))
             } else {
@@ -108,20 +116,39 @@ pub(super) fn check(
 }
 
 fn check_target(
-    TargetSetting { url, username, password, .. }: &TargetSetting,
+    TargetSetting {
+        url,
+        username,
+        password,
+        ..
+    }: &TargetSetting,
 ) -> Result<(), FieldError> {
-    let uri = url.parse().ok().filter(|it: &Uri| matches!(it.scheme_str(), Some("http" | "https")));
-    let authority = uri.as_ref().and_then(Uri::authority).filter(|it| !it.host().is_empty());
+    let uri = url
+        .parse()
+        .ok()
+        .filter(|it: &Uri| matches!(it.scheme_str(), Some("http" | "https")));
+    let authority = uri
+        .as_ref()
+        .and_then(Uri::authority)
+        .filter(|it| !it.host().is_empty());
     match authority {
-        Some(it) if it.as_str().contains('@') => {
-            Err(FieldError::new("url", "give the user and the password in their own fields"))
-        }
+        Some(it) if it.as_str().contains('@') => Err(FieldError::new(
+            "url",
+            "give the user and the password in their own fields",
+        )),
         Some(it) if it.port_u16().is_none() && it.as_str() != it.host() => {
             Err(FieldError::new("url", "the port is not valid"))
         }
-        None => Err(FieldError::new("url", "write a URL, as in http://localhost:9100/metrics")),
+        None => Err(FieldError::new(
+            "url",
+            "write a URL, as in http://localhost:9100/metrics",
+        )),
         _ if username.is_some() != password.is_some() => Err(FieldError::new(
-            if username.is_none() { "username" } else { "password" },
+            if username.is_none() {
+                "username"
+            } else {
+                "password"
+            },
             "give both a user and a password, or neither",
         )),
         _ => Ok(()),
@@ -135,18 +162,34 @@ pub(super) fn check_target_is_unique(
     stored: &[SettingView],
 ) -> Result<(), FieldError> {
     let labels = |name: &str, fields: &Value| {
-        let (host, url) = (fields["host"].as_str()?, fields["url"].as_str()?.parse::<Uri>().ok()?);
+        let (host, url) = (
+            fields["host"].as_str()?,
+            fields["url"].as_str()?.parse::<Uri>().ok()?,
+        );
         let address = url.host()?.to_ascii_lowercase();
         let ip = address.trim_matches(['[', ']']).parse::<IpAddr>();
         let is_local = matches!(&*address, "localhost" | "host.docker.internal")
             || ip.is_ok_and(|it| it.is_loopback());
-        let port =
-            url.port_u16().unwrap_or(if url.scheme_str() == Some("https") { 443 } else { 80 });
+        let port = url
+            .port_u16()
+            .unwrap_or(if url.scheme_str() == Some("https") {
+                443
+            } else {
+                80
+            });
         let job = fields["job"].as_str().unwrap_or(name).to_owned();
-        Some((job, host.to_owned(), if is_local { host.to_owned() } else { address }, port))
+        Some((
+            job,
+            host.to_owned(),
+            if is_local { host.to_owned() } else { address },
+            port,
+        ))
     };
     let own = labels(name, &Value::from(fields.clone()));
-    match stored.iter().find(|it| it.name != name && labels(&it.name, &it.value) == own) {
+    match stored
+        .iter()
+        .find(|it| it.name != name && labels(&it.name, &it.value) == own)
+    {
         Some(other) => Err(FieldError::new(
             "job",
             format!(
@@ -159,7 +202,12 @@ pub(super) fn check_target_is_unique(
 }
 
 fn check_retention(
-    RetentionSetting { series_ms, series_bytes, log_ms, log_bytes }: RetentionSetting,
+    RetentionSetting {
+        series_ms,
+        series_bytes,
+        log_ms,
+        log_bytes,
+    }: RetentionSetting,
 ) -> Result<(), FieldError> {
     let limits = [
         ("series_ms", series_ms, SERIES_MS_MIN, "one day"),
@@ -172,9 +220,10 @@ fn check_retention(
         .into_iter()
         .find(|(_, value, min, _)| value.is_some_and(|it| !(*min..1 << 53).contains(&it)))
     {
-        Some((field, _, _, min)) => {
-            Err(FieldError::new(field, format!("the limit must be at least {min}, and below 2^53")))
-        }
+        Some((field, _, _, min)) => Err(FieldError::new(
+            field,
+            format!("the limit must be at least {min}, and below 2^53"),
+        )),
         None => Ok(()),
     }
 }
@@ -189,8 +238,11 @@ mod tests {
     fn a_stored_secret_is_kept_only_for_the_same_server() {
         let value =
             json!({"type": "email", "server": "smtps://a", "username": "u", "password": "p"});
-        let old =
-            SettingView { value, secrets: vec!["password".to_owned()], ..SettingView::default() };
+        let old = SettingView {
+            value,
+            secrets: vec!["password".to_owned()],
+            ..SettingView::default()
+        };
         for (server, password) in [("smtps://a", Some(&json!("p"))), ("smtps://b", None)] {
             let change =
                 json!({"type": "email", "server": server, "username": "u", "password": ""});

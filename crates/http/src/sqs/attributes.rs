@@ -79,16 +79,24 @@ impl<'a> Attributes<'a> {
         record_attributes: RecordAttributes<'a>,
         is_selected: impl Fn(&str) -> bool,
     ) -> Self {
-        let types = record_attributes.headers().find(|(name, _)| *name == TYPES_HEADER);
+        let types = record_attributes
+            .headers()
+            .find(|(name, _)| *name == TYPES_HEADER);
         let types = types.and_then(|(_, json)| serde_json::from_slice(json).ok());
         let types: BTreeMap<String, String> = types.unwrap_or_default();
         let is_attribute =
             |name: &str| !name.starts_with('$') && !name.starts_with(RESERVED_PREFIX);
-        let headers =
-            record_attributes.headers().filter(|(name, _)| is_attribute(name) && is_selected(name));
+        let headers = record_attributes
+            .headers()
+            .filter(|(name, _)| is_attribute(name) && is_selected(name));
         let attributes = headers.map(|(name, value)| {
-            let kind = types.get(name).map_or(STRING.into(), |kind| kind.clone().into());
-            let mut attribute = Attribute { kind, value: value.into() };
+            let kind = types
+                .get(name)
+                .map_or(STRING.into(), |kind| kind.clone().into());
+            let mut attribute = Attribute {
+                kind,
+                value: value.into(),
+            };
             if !attribute.is_binary() && std::str::from_utf8(value).is_err() {
                 attribute.kind = BINARY.into();
             }
@@ -107,19 +115,30 @@ impl<'a> Attributes<'a> {
             }
         }
         if !types.is_empty() {
-            record_attributes
-                .push(TYPES_HEADER, serde_json::Value::Object(types).to_string().as_bytes());
+            record_attributes.push(
+                TYPES_HEADER,
+                serde_json::Value::Object(types).to_string().as_bytes(),
+            );
         }
     }
 
     /// Adds an attribute of the type `String`.
     pub(super) fn add(&mut self, name: &'a str, text: &'a str) {
-        self.0.insert(name, Attribute { kind: STRING.into(), value: text.as_bytes().into() });
+        self.0.insert(
+            name,
+            Attribute {
+                kind: STRING.into(),
+                value: text.as_bytes().into(),
+            },
+        );
     }
 
     /// Returns the value of an attribute, unless it is binary.
     pub(super) fn text(&self, name: &str) -> Option<&[u8]> {
-        self.0.get(name).filter(|found| !found.is_binary()).map(|found| &*found.value)
+        self.0
+            .get(name)
+            .filter(|found| !found.is_binary())
+            .map(|found| &*found.value)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -184,7 +203,10 @@ impl MessageAttributeValue {
     fn check(&self, name: &str) -> Result<Attribute<'_>, SqsError> {
         let invalid = |what| SqsError::invalid(format!("The message attribute '{name}' {what}."));
         let kind = self.data_type.as_str();
-        let text = self.string_value.as_deref().filter(|text| is_allowed_text(text));
+        let text = self
+            .string_value
+            .as_deref()
+            .filter(|text| is_allowed_text(text));
         let is_number = |text: &&str| text.parse::<f64>().is_ok_and(f64::is_finite);
         let (value, requirement): (Option<Cow<'_, [u8]>>, _) = match base_type(kind) {
             _ if kind.len() > TYPE_BYTES_MAX => return Err(invalid("has too long a type")),
@@ -208,21 +230,30 @@ impl MessageAttributeValue {
                 "has an invalid message attribute type, the set of supported type prefixes is Binary, Number, and String",
             ),
         };
-        let value = value.filter(|value| !value.is_empty()).ok_or_else(|| invalid(requirement))?;
-        Ok(Attribute { kind: kind.into(), value })
+        let value = value
+            .filter(|value| !value.is_empty())
+            .ok_or_else(|| invalid(requirement))?;
+        Ok(Attribute {
+            kind: kind.into(),
+            value,
+        })
     }
 }
 
 /// Returns a type without its custom label: `Number` for `Number.float`.
 fn base_type(kind: &str) -> &str {
-    kind.split_once('.').map_or(kind, |(base_type, _)| base_type)
+    kind.split_once('.')
+        .map_or(kind, |(base_type, _)| base_type)
 }
 
 fn check_name(name: &str) -> Result<(), SqsError> {
     let is_reserved = name.split_once('.').is_some_and(|(first, _)| {
         first.eq_ignore_ascii_case("aws") || first.eq_ignore_ascii_case("amazon")
     });
-    let rule = if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte)) {
+    let rule = if !name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte))
+    {
         "Attribute name can contain A-Z, a-z, 0-9, underscore (_), hyphen (-), and period (.) characters.".to_owned()
     } else if name.len() > HEADER_NAME_BYTES_MAX || name.split('.').any(str::is_empty) {
         format!(
@@ -233,12 +264,15 @@ fn check_name(name: &str) -> Result<(), SqsError> {
     } else {
         return Ok(());
     };
-    Err(SqsError::invalid(format!("The message attribute name '{name}' is invalid. {rule}")))
+    Err(SqsError::invalid(format!(
+        "The message attribute name '{name}' is invalid. {rule}"
+    )))
 }
 
 /// Whether SQS allows a text in a message. It allows the characters of XML 1.0.
 pub(super) fn is_allowed_text(text: &str) -> bool {
-    text.chars().all(|char| matches!(char, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..))
+    text.chars()
+        .all(|char| matches!(char, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..))
 }
 
 /// An MD5 digest, serialized as hexadecimal.
@@ -280,17 +314,30 @@ mod tests {
         let input = parse_attributes(&all_types());
         let md5 = Attributes::check(&input).expect("valid").md5();
         assert_eq!(json!(md5), "1c44ddea726929239c4168744e05dfdd");
-        assert_eq!(json!(Md5Digest::compute(b"a")), "0cc175b9c0f1b6a831c399e269772661");
+        assert_eq!(
+            json!(Md5Digest::compute(b"a")),
+            "0cc175b9c0f1b6a831c399e269772661"
+        );
     }
 
     #[test]
     fn attributes_are_received_as_they_were_sent_and_are_plain_headers() {
-        let (input, mut record_attributes) =
-            (parse_attributes(&all_types()), RecordAttributesBuf::default());
-        Attributes::check(&input).expect("valid").write(&mut record_attributes);
-        assert_eq!(json!(Attributes::read(record_attributes.get(), |_| true)), all_types());
+        let (input, mut record_attributes) = (
+            parse_attributes(&all_types()),
+            RecordAttributesBuf::default(),
+        );
+        Attributes::check(&input)
+            .expect("valid")
+            .write(&mut record_attributes);
+        assert_eq!(
+            json!(Attributes::read(record_attributes.get(), |_| true)),
+            all_types()
+        );
         assert!(
-            record_attributes.get().headers().any(|header| header == ("name", "Zoë".as_bytes()))
+            record_attributes
+                .get()
+                .headers()
+                .any(|header| header == ("name", "Zoë".as_bytes()))
         );
     }
 
@@ -305,7 +352,10 @@ mod tests {
             "text": {"DataType": "String", "StringValue": "a"},
             "bytes": {"DataType": "Binary", "BinaryValue": "/w=="},
         });
-        assert_eq!(json!(Attributes::read(record_attributes.get(), |_| true)), expected);
+        assert_eq!(
+            json!(Attributes::read(record_attributes.get(), |_| true)),
+            expected
+        );
     }
 
     #[test]

@@ -62,14 +62,20 @@ impl<T> BatchRequest<T> {
             let text = format!(
                 "Maximum number of entries per request are {ENTRIES_MAX}. You have sent {count}."
             );
-            return Err(SqsError::new(SqsErrorCode::TooManyEntriesInBatchRequest, text));
+            return Err(SqsError::new(
+                SqsErrorCode::TooManyEntriesInBatchRequest,
+                text,
+            ));
         }
         for (index, entry_id) in self.entries.iter().map(&id).enumerate() {
             if !names::is_identifier(entry_id) {
                 let text = "A batch entry id can only contain alphanumeric characters, hyphens and underscores. It can be at most 80 letters long.";
                 return Err(SqsError::new(SqsErrorCode::InvalidBatchEntryId, text));
             }
-            if self.entries[..index].iter().any(|earlier| id(earlier) == entry_id) {
+            if self.entries[..index]
+                .iter()
+                .any(|earlier| id(earlier) == entry_id)
+            {
                 let text = format!("Id {entry_id} repeated.");
                 return Err(SqsError::new(SqsErrorCode::BatchEntryIdsNotDistinct, text));
             }
@@ -97,7 +103,10 @@ struct BatchErrorEntry<'a> {
 
 impl<'a, T: Serialize> BatchResults<'a, T> {
     pub(super) fn new() -> Self {
-        Self { successful: Vec::with_capacity(ENTRIES_MAX as usize), failed: Vec::new() }
+        Self {
+            successful: Vec::with_capacity(ENTRIES_MAX as usize),
+            failed: Vec::new(),
+        }
     }
 
     pub(super) fn succeed(&mut self, result: T) {
@@ -108,6 +117,11 @@ impl<'a, T: Serialize> BatchResults<'a, T> {
     /// request, so that SDKs retry it.
     pub(super) fn fail(&mut self, id: &'a str, error: SqsError) {
         let (code, message) = (error.code.query_name(), error.text);
-        self.failed.push(BatchErrorEntry { id, sender_fault: true, code, message });
+        self.failed.push(BatchErrorEntry {
+            id,
+            sender_fault: true,
+            code,
+            message,
+        });
     }
 }

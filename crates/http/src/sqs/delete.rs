@@ -37,7 +37,10 @@ struct SuccessEntry<'a> {
 impl ReceiptEntry<'_> {
     /// Returns the queue and the receipt of a request that is not a batch.
     async fn resolve(&self, request: &SqsRequest<'_>) -> Result<(QueueHandle, Receipt), SqsError> {
-        let url = self.queue_url.as_deref().ok_or_else(|| SqsError::missing("QueueUrl"))?;
+        let url = self
+            .queue_url
+            .as_deref()
+            .ok_or_else(|| SqsError::missing("QueueUrl"))?;
         let (queue, _) = request.existing_queue(url).await?;
         let receipt = names::parse_receipt_handle(queue.name(), &self.receipt_handle);
         let text = "The input receipt handle is invalid.";
@@ -56,8 +59,9 @@ impl ReceiptEntry<'_> {
     }
 
     fn timeout_ms(&self) -> Result<u32, SqsError> {
-        let seconds =
-            self.visibility_timeout.ok_or_else(|| SqsError::missing("VisibilityTimeout"))?;
+        let seconds = self
+            .visibility_timeout
+            .ok_or_else(|| SqsError::missing("VisibilityTimeout"))?;
         Ok(check_range("VisibilityTimeout", seconds, VISIBILITY_TIMEOUT_SECONDS)? * 1000)
     }
 }
@@ -65,7 +69,11 @@ impl ReceiptEntry<'_> {
 pub(super) async fn delete(request: &SqsRequest<'_>) -> SqsResult {
     let entry: ReceiptEntry<'_> = request.read()?;
     let (queue, receipt) = entry.resolve(request).await?;
-    if queue.ack(&[receipt]).await? == [true] { empty_response() } else { Err(not_deleted()) }
+    if queue.ack(&[receipt]).await? == [true] {
+        empty_response()
+    } else {
+        Err(not_deleted())
+    }
 }
 
 pub(super) async fn delete_batch(request: &SqsRequest<'_>) -> SqsResult {
@@ -85,8 +93,14 @@ pub(super) async fn delete_batch(request: &SqsRequest<'_>) -> SqsResult {
 pub(super) async fn change_visibility(request: &SqsRequest<'_>) -> SqsResult {
     let entry: ReceiptEntry<'_> = request.read()?;
     let (queue, receipt) = entry.resolve(request).await?;
-    let changed = queue.set_visibility_timeout_any_attempt(&[receipt], entry.timeout_ms()?).await?;
-    if changed == [true] { empty_response() } else { Err(not_in_flight()) }
+    let changed = queue
+        .set_visibility_timeout_any_attempt(&[receipt], entry.timeout_ms()?)
+        .await?;
+    if changed == [true] {
+        empty_response()
+    } else {
+        Err(not_in_flight())
+    }
 }
 
 /// Handles `ChangeMessageVisibilityBatch`. Entries with the same timeout share a request to the store.
@@ -95,9 +109,16 @@ pub(super) async fn change_visibility_batch(request: &SqsRequest<'_>) -> SqsResu
     batch.check("ChangeMessageVisibilityBatch", |entry| &entry.id)?;
     let (queue, _) = request.existing_queue(&batch.queue_url).await?;
     let mut results = BatchResults::new();
-    let groups = group_entries(&batch.entries, &queue, &mut results, ReceiptEntry::timeout_ms);
+    let groups = group_entries(
+        &batch.entries,
+        &queue,
+        &mut results,
+        ReceiptEntry::timeout_ms,
+    );
     for (timeout_ms, (ids, receipts)) in groups {
-        let changed = queue.set_visibility_timeout_any_attempt(&receipts, timeout_ms).await?;
+        let changed = queue
+            .set_visibility_timeout_any_attempt(&receipts, timeout_ms)
+            .await?;
         record_results(&mut results, ids, changed, not_in_flight);
     }
     json_response(&results)
@@ -112,7 +133,10 @@ fn group_entries<'a, 'e, K: Ord>(
 ) -> BTreeMap<K, (Vec<&'a str>, Vec<Receipt>)> {
     let mut groups: BTreeMap<K, (Vec<&str>, Vec<Receipt>)> = BTreeMap::new();
     for entry in entries {
-        match entry.receipt(queue).and_then(|receipt| Ok((receipt, key(entry)?))) {
+        match entry
+            .receipt(queue)
+            .and_then(|receipt| Ok((receipt, key(entry)?)))
+        {
             Ok((receipt, key)) => {
                 let (ids, receipts) = groups.entry(key).or_default();
                 ids.push(&entry.id);
@@ -132,7 +156,11 @@ fn record_results<'a>(
     error: fn() -> SqsError,
 ) {
     for (id, had_effect) in ids.into_iter().zip(had_effect) {
-        if had_effect { results.succeed(SuccessEntry { id }) } else { results.fail(id, error()) }
+        if had_effect {
+            results.succeed(SuccessEntry { id })
+        } else {
+            results.fail(id, error())
+        }
     }
 }
 

@@ -88,7 +88,10 @@ pub(super) struct SqsError {
 
 impl SqsError {
     pub(super) fn new(code: SqsErrorCode, text: impl Into<String>) -> Self {
-        Self { code, text: text.into() }
+        Self {
+            code,
+            text: text.into(),
+        }
     }
 
     pub(super) fn invalid(text: impl Into<String>) -> Self {
@@ -112,7 +115,11 @@ impl SqsError {
 
     pub(super) fn into_xml_response(self) -> Response {
         let (status, code) = (self.code.status(), self.code.query_name());
-        let side = if status.is_server_error() { "Receiver" } else { "Sender" };
+        let side = if status.is_server_error() {
+            "Receiver"
+        } else {
+            "Sender"
+        };
         let text = super::query_protocol::escape(&self.text);
         let xml = format!(
             "<ErrorResponse><Error><Type>{side}</Type><Code>{code}</Code><Message>{text}</Message></Error></ErrorResponse>"
@@ -121,7 +128,10 @@ impl SqsError {
     }
 
     pub(super) fn no_queue() -> Self {
-        Self::new(SqsErrorCode::QueueDoesNotExist, "The specified queue does not exist.")
+        Self::new(
+            SqsErrorCode::QueueDoesNotExist,
+            "The specified queue does not exist.",
+        )
     }
 
     pub(super) fn policies_unsupported() -> Self {
@@ -137,11 +147,14 @@ pub(super) fn check_range(
     value: i64,
     range: RangeInclusive<u32>,
 ) -> Result<u32, SqsError> {
-    u32::try_from(value).ok().filter(|value| range.contains(value)).ok_or_else(|| {
-        let (min, max) = range.into_inner();
-        let reason = format!("{parameter} must be >= {min} and <= {max}");
-        SqsError::invalid_value(parameter, value, reason)
-    })
+    u32::try_from(value)
+        .ok()
+        .filter(|value| range.contains(value))
+        .ok_or_else(|| {
+            let (min, max) = range.into_inner();
+            let reason = format!("{parameter} must be >= {min} and <= {max}");
+            SqsError::invalid_value(parameter, value, reason)
+        })
 }
 
 impl From<Problem> for SqsError {
@@ -170,9 +183,19 @@ impl From<StoreError> for SqsError {
 impl IntoResponse for SqsError {
     fn into_response(self) -> Response {
         let Self { code, text } = self;
-        let side = if code.status().is_server_error() { "Receiver" } else { "Sender" };
+        let side = if code.status().is_server_error() {
+            "Receiver"
+        } else {
+            "Sender"
+        };
         let query = [(QUERY_ERROR, format!("{};{side}", code.query_name()))];
         let body = json!({"__type": format!("com.amazonaws.sqs#{code:?}"), "message": text});
-        (code.status(), [(header::CONTENT_TYPE, JSON)], query, body.to_string()).into_response()
+        (
+            code.status(),
+            [(header::CONTENT_TYPE, JSON)],
+            query,
+            body.to_string(),
+        )
+            .into_response()
     }
 }

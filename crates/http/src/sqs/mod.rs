@@ -80,17 +80,23 @@ pub(super) async fn handler(
     http_request: Request,
 ) -> Response {
     let (parts, body) = http_request.into_parts();
-    let (is_query, request_id) =
-        (!is_json_protocol(&parts), state.sqs.requests.fetch_add(1, Ordering::Relaxed));
+    let (is_query, request_id) = (
+        !is_json_protocol(&parts),
+        state.sqs.requests.fetch_add(1, Ordering::Relaxed),
+    );
     let response = async {
         let AuthenticatedStore(store) = authenticated?;
         // `auth_layer` has read the body, so this neither waits nor copies.
         let body = axum::body::to_bytes(body, MESSAGES_BYTES_MAX).await;
         let body = body.map_err(|error| SqsError::invalid(error.to_string()))?;
         let (action, body) = match header_text(&parts.headers, TARGET) {
-            Some(target) => {
-                (target.strip_prefix("AmazonSQS.").unwrap_or_default().to_owned(), body)
-            }
+            Some(target) => (
+                target
+                    .strip_prefix("AmazonSQS.")
+                    .unwrap_or_default()
+                    .to_owned(),
+                body,
+            ),
             None => {
                 let queue = Some(parts.uri.path()).filter(|path| *path != "/");
                 let (action, json) = query_protocol::to_json(&body, queue)?;
@@ -134,7 +140,9 @@ pub(super) async fn handler(
         Err(error) if is_query => error.into_xml_response(),
         Err(error) => error.into_response(),
     };
-    response.headers_mut().insert(REQUEST_ID, HeaderValue::from(request_id));
+    response
+        .headers_mut()
+        .insert(REQUEST_ID, HeaderValue::from(request_id));
     response
 }
 

@@ -39,22 +39,36 @@ impl MoveTask {
 /// Handles `StartMessageMoveTask`, which redrives the ready messages of a dead-letter queue to their source, or to
 /// another queue.
 pub(super) async fn start(request: &SqsRequest<'_>) -> SqsResult {
-    let MoveTaskRequest { source_arn, destination_arn } = request.read()?;
-    let source = request.store.queue(find_queue(request, "SourceArn", &source_arn).await?.name);
+    let MoveTaskRequest {
+        source_arn,
+        destination_arn,
+    } = request.read()?;
+    let source = request
+        .store
+        .queue(find_queue(request, "SourceArn", &source_arn).await?.name);
     let to = match destination_arn.filter(|arn| !arn.is_empty()) {
         Some(arn) => Some(find_queue(request, "DestinationArn", &arn).await?.name),
         None => None,
     };
     let started_ms = request.store.now_us() / 1000;
-    let task = MoveTask { started_ms, messages: source.redrive(to.clone(), None).await?, to };
+    let task = MoveTask {
+        started_ms,
+        messages: source.redrive(to.clone(), None).await?,
+        to,
+    };
     let save = |settings: &mut QueueSettings| {
-        settings.labels.insert(TASK_LABEL.to_owned(), json!(task).to_string());
+        settings
+            .labels
+            .insert(TASK_LABEL.to_owned(), json!(task).to_string());
         Ok(())
     };
     let mut saved = source.configure(save).await;
     // Saving the task is retried once if the leader of the queue's partition was unavailable or did not respond in
     // time.
-    if matches!(saved, Err(StoreError::Unavailable(_) | StoreError::Unknown(_))) {
+    if matches!(
+        saved,
+        Err(StoreError::Unavailable(_) | StoreError::Unknown(_))
+    ) {
         saved = source.configure(save).await;
     }
     // The failure is only logged. The messages move anyway, so an error response would mislead the client.
@@ -66,10 +80,17 @@ pub(super) async fn start(request: &SqsRequest<'_>) -> SqsResult {
 
 /// Handles `ListMessageMoveTasks`, which shows the progress of move tasks. Only the last task of a queue is known.
 pub(super) async fn list(request: &SqsRequest<'_>) -> SqsResult {
-    let source =
-        find_queue(request, "SourceArn", &request.read::<MoveTaskRequest>()?.source_arn).await?;
-    let task =
-        source.settings.labels.get(TASK_LABEL).and_then(|json| serde_json::from_str(json).ok());
+    let source = find_queue(
+        request,
+        "SourceArn",
+        &request.read::<MoveTaskRequest>()?.source_arn,
+    )
+    .await?;
+    let task = source
+        .settings
+        .labels
+        .get(TASK_LABEL)
+        .and_then(|json| serde_json::from_str(json).ok());
     let results = task.map(|task: MoveTask| {
         let remaining = source.counts.moving.min(task.messages);
         let mut result = json!({

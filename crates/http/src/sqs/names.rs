@@ -28,13 +28,17 @@ pub(super) fn is_fifo(name: &QueueName) -> bool {
 /// Whether a text has only letters, digits, `-` and `_`, and has a length that is valid for a queue's name.
 pub(super) fn is_identifier(text: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&text.len())
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
 /// Checks the name for a new queue. SQS allows a dot only in the suffix `.fifo`.
 pub(super) fn for_new_queue(name: &str) -> Result<QueueName, SqsError> {
-    let checked =
-        name.parse().ok().filter(|_| is_identifier(name.strip_suffix(FIFO_SUFFIX).unwrap_or(name)));
+    let checked = name
+        .parse()
+        .ok()
+        .filter(|_| is_identifier(name.strip_suffix(FIFO_SUFFIX).unwrap_or(name)));
     checked.ok_or_else(|| {
         SqsError::invalid(
             "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length",
@@ -58,7 +62,12 @@ pub(super) struct MessageId<'a>(pub(super) &'a QueueName, pub(super) u64);
 impl fmt::Display for MessageId<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (queue, id) = (crc32c::crc32c(self.0.as_str().as_bytes()), self.1);
-        write!(f, "{queue:08x}-{:04x}-8000-8000-{:012x}", id >> 48, id & 0xffff_ffff_ffff)
+        write!(
+            f,
+            "{queue:08x}-{:04x}-8000-8000-{:012x}",
+            id >> 48,
+            id & 0xffff_ffff_ffff
+        )
     }
 }
 
@@ -80,7 +89,10 @@ impl Serialize for ReceiptHandle<'_> {
 /// Returns the receipt in a handle, if the handle is for one message of this queue.
 pub(super) fn parse_receipt_handle(queue: &QueueName, handle: &str) -> Option<Receipt> {
     let receipt = handle.strip_prefix(queue.as_str())?.strip_prefix('/')?;
-    receipt.parse::<Receipt>().ok().filter(|receipt| receipt.count == 1)
+    receipt
+        .parse::<Receipt>()
+        .ok()
+        .filter(|receipt| receipt.count == 1)
 }
 
 /// Returns the sequence number of a message. All have the same length, so they can be compared as strings too.
@@ -100,7 +112,10 @@ mod tests {
     fn a_handle_is_valid_for_one_message_of_its_own_queue() {
         let (jobs, receipt) = (name("jobs"), Receipt::new(17, 2));
         let handle = serde_json::to_value(ReceiptHandle(&jobs, receipt)).expect("JSON");
-        assert_eq!(parse_receipt_handle(&jobs, handle.as_str().expect("a text")), Some(receipt));
+        assert_eq!(
+            parse_receipt_handle(&jobs, handle.as_str().expect("a text")),
+            Some(receipt)
+        );
         for invalid in ["17.2", "job/17.2", "jobs2/17.2", "jobs/17-26.2", "jobs/"] {
             assert_eq!(parse_receipt_handle(&jobs, invalid), None, "{invalid}");
         }
@@ -109,13 +124,23 @@ mod tests {
     #[test]
     fn the_id_of_a_message_differs_between_queues_and_can_name_a_batch_entry() {
         let [one, other] = ["a", "b"].map(|queue| MessageId(&name(queue), u64::MAX).to_string());
-        assert!(one != other && one.len() == 36 && is_identifier(&one), "{one} {other}");
+        assert!(
+            one != other && one.len() == 36 && is_identifier(&one),
+            "{one} {other}"
+        );
     }
 
     #[test]
     fn a_new_queue_name_allows_a_dot_only_in_the_fifo_suffix() {
         assert!(for_new_queue("a-b_c.fifo").is_ok() && for_new_queue(&"x".repeat(80)).is_ok());
-        for invalid in ["", ".fifo", "a.b", "a.dead", "a/b", &format!("{}.fifo", "x".repeat(76))] {
+        for invalid in [
+            "",
+            ".fifo",
+            "a.b",
+            "a.dead",
+            "a/b",
+            &format!("{}.fifo", "x".repeat(76)),
+        ] {
             assert!(for_new_queue(invalid).is_err(), "{invalid}");
         }
     }

@@ -39,19 +39,31 @@ pub(super) fn to_json(form: &[u8], queue: Option<&str>) -> Result<(String, Vec<u
         if count == PARAMETERS_MAX || name.split('.').nth(NAME_PARTS_MAX).is_some() {
             return Err(SqsError::invalid("The request has too many parameters."));
         }
-        let node = name
-            .split('.')
-            .fold(&mut root, |it, part| it.children.entry(part.to_owned()).or_default());
+        let node = name.split('.').fold(&mut root, |it, part| {
+            it.children.entry(part.to_owned()).or_default()
+        });
         node.value = value.into_owned();
     }
     // The parser has replaced invalid UTF-8, which would change a message.
-    if percent_encoding::percent_decode(form).decode_utf8().is_err() {
+    if percent_encoding::percent_decode(form)
+        .decode_utf8()
+        .is_err()
+    {
         return Err(SqsError::invalid("The parameters must be UTF-8."));
     }
-    let action = root.children.remove("Action").ok_or_else(|| SqsError::missing("Action"))?.value;
+    let action = root
+        .children
+        .remove("Action")
+        .ok_or_else(|| SqsError::missing("Action"))?
+        .value;
     if let Some(queue) = queue {
-        let from_path = || ParameterTree { value: queue.to_owned(), ..ParameterTree::default() };
-        root.children.entry("QueueUrl".to_owned()).or_insert_with(from_path);
+        let from_path = || ParameterTree {
+            value: queue.to_owned(),
+            ..ParameterTree::default()
+        };
+        root.children
+            .entry("QueueUrl".to_owned())
+            .or_insert_with(from_path);
     }
     let json = root.into_json("", &action).to_string();
     Ok((action, json.into_bytes()))
@@ -60,18 +72,32 @@ pub(super) fn to_json(form: &[u8], queue: Option<&str>) -> Result<(String, Vec<u
 impl ParameterTree {
     fn into_json(self, name: &str, action: &str) -> Value {
         if self.children.is_empty() && !name.is_empty() {
-            let number = self.value.parse::<i64>().ok().filter(|_| NUMBERS.contains(&name));
+            let number = self
+                .value
+                .parse::<i64>()
+                .ok()
+                .filter(|_| NUMBERS.contains(&name));
             return number.map_or(self.value.into(), Value::from);
         }
         let field = |(name, node): (String, Self)| match &*name {
             "Attribute" | "MessageAttribute" | "MessageSystemAttribute" | "Tag" => {
                 let entry = |mut it: Self| {
-                    let key = it.children.remove("Name").or_else(|| it.children.remove("Key"));
+                    let key = it
+                        .children
+                        .remove("Name")
+                        .or_else(|| it.children.remove("Key"));
                     let value = it.children.remove("Value").unwrap_or_default();
-                    (key.unwrap_or_default().value, value.into_json("Value", action))
+                    (
+                        key.unwrap_or_default().value,
+                        value.into_json("Value", action),
+                    )
                 };
                 let is_lower_case = name == "Tag" && action == "CreateQueue";
-                let name = if is_lower_case { "tags".to_owned() } else { name + "s" };
+                let name = if is_lower_case {
+                    "tags".to_owned()
+                } else {
+                    name + "s"
+                };
                 (name, Value::Object(node.into_items().map(entry).collect()))
             }
             "AttributeName" | "MessageAttributeName" | "MessageSystemAttributeName" | "TagKey" => {
@@ -79,7 +105,9 @@ impl ParameterTree {
             }
             _ if name.ends_with("BatchRequestEntry") => (
                 "Entries".to_owned(),
-                node.into_items().map(|it| it.into_json("", action)).collect(),
+                node.into_items()
+                    .map(|it| it.into_json("", action))
+                    .collect(),
             ),
             _ => (name.clone(), node.into_json(&name, action)),
         };
@@ -94,7 +122,11 @@ impl ParameterTree {
         }
         let mut items: Vec<_> = self.children.into_iter().collect();
         items.sort_by_key(|(number, _)| number.parse::<u32>().ok());
-        items.into_iter().map(|(_, item)| item).collect::<Vec<_>>().into_iter()
+        items
+            .into_iter()
+            .map(|(_, item)| item)
+            .collect::<Vec<_>>()
+            .into_iter()
     }
 }
 
@@ -103,7 +135,11 @@ pub(super) fn to_xml(action: &str, json: &[u8], request_id: u64) -> String {
     let mut out = format!(
         r#"<{action}Response xmlns="http://queue.amazonaws.com/doc/2012-11-05/"><{action}Result>"#
     );
-    put_fields(&mut out, &serde_json::from_slice(json).unwrap_or_default(), action);
+    put_fields(
+        &mut out,
+        &serde_json::from_slice(json).unwrap_or_default(),
+        action,
+    );
     let metadata =
         format!("<ResponseMetadata><RequestId>{request_id}</RequestId></ResponseMetadata>");
     out + &format!("</{action}Result>{metadata}</{action}Response>")
@@ -132,9 +168,9 @@ fn put_fields(out: &mut String, fields: &Map<String, Value>, action: &str) {
                     );
                 }
             }
-            (Value::Array(items), _) => {
-                items.iter().for_each(|it| put_element(out, element, it, action))
-            }
+            (Value::Array(items), _) => items
+                .iter()
+                .for_each(|it| put_element(out, element, it, action)),
             (Value::Null, _) => {}
             _ => put_element(out, element, value, action),
         }
@@ -158,6 +194,10 @@ pub(super) fn is_xml_char(c: char) -> bool {
 
 /// Escapes text. A parser would change a literal carriage return to a line feed.
 pub(super) fn escape(text: &str) -> String {
-    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    text.replace('\r', "&#xD;").replace(|c| !is_xml_char(c), "\u{fffd}")
+    let text = text
+        .replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;");
+    text.replace('\r', "&#xD;")
+        .replace(|c| !is_xml_char(c), "\u{fffd}")
 }

@@ -46,10 +46,16 @@ struct CreateQueueRequest {
 
 /// Handles `CreateQueue`. If the queue exists already, the request succeeds only if its attributes match the queue's.
 pub(super) async fn create(request: &SqsRequest<'_>) -> SqsResult {
-    let CreateQueueRequest { queue_name, attributes, tags } = request.read()?;
+    let CreateQueueRequest {
+        queue_name,
+        attributes,
+        tags,
+    } = request.read()?;
     let queue = request.store.queue(names::for_new_queue(&queue_name)?);
     let name = queue.name();
-    if attributes.get("FifoQueue").is_some_and(|value| settings::is_true(value))
+    if attributes
+        .get("FifoQueue")
+        .is_some_and(|value| settings::is_true(value))
         != names::is_fifo(name)
     {
         return Err(SqsError::invalid(
@@ -66,8 +72,9 @@ pub(super) async fn create(request: &SqsRequest<'_>) -> SqsResult {
         let current = settings::describe(&view, str::to_owned);
         settings::apply(name, &attributes, &mut view.settings)?;
         let requested = settings::describe(&view, str::to_owned);
-        if let Some(differing) =
-            attributes.keys().find(|key| current.get(*key) != requested.get(*key))
+        if let Some(differing) = attributes
+            .keys()
+            .find(|key| current.get(*key) != requested.get(*key))
         {
             let text =
                 format!("The queue exists, and has another value for the attribute {differing}.");
@@ -86,7 +93,12 @@ async fn validated_settings(
     let mut new = settings::initial();
     settings::apply(name, attributes, &mut new)?;
     if let Some(dead) = &new.dead_letter_queue
-        && request.store.queue(dead.clone()).settings().await?.is_none()
+        && request
+            .store
+            .queue(dead.clone())
+            .settings()
+            .await?
+            .is_none()
     {
         return Err(SqsError::invalid(format!(
             "The dead-letter queue {dead} does not exist. Create it."
@@ -103,7 +115,10 @@ struct SetAttributesRequest {
 }
 
 pub(super) async fn set_attributes(request: &SqsRequest<'_>) -> SqsResult {
-    let SetAttributesRequest { queue_url, attributes } = request.read()?;
+    let SetAttributesRequest {
+        queue_url,
+        attributes,
+    } = request.read()?;
     let (queue, _) = request.existing_queue(&queue_url).await?;
     validated_settings(request, queue.name(), &attributes).await?;
     let change = |settings: &mut QueueSettings| {
@@ -123,7 +138,10 @@ struct GetAttributesRequest {
 }
 
 pub(super) async fn get_attributes(request: &SqsRequest<'_>) -> SqsResult {
-    let GetAttributesRequest { queue_url, attribute_names: requested } = request.read()?;
+    let GetAttributesRequest {
+        queue_url,
+        attribute_names: requested,
+    } = request.read()?;
     let mut attributes =
         settings::describe(&request.view(&queue_url).await?, |name| request.arn(name));
     let is_known = |name: &str| {
@@ -135,7 +153,9 @@ pub(super) async fn get_attributes(request: &SqsRequest<'_>) -> SqsResult {
         return Err(settings::unknown_attribute(unknown));
     }
     attributes.retain(|name, _| {
-        requested.iter().any(|requested| requested == "All" || requested == name)
+        requested
+            .iter()
+            .any(|requested| requested == "All" || requested == name)
     });
     if attributes.is_empty() {
         empty_response()
@@ -168,7 +188,9 @@ pub(super) async fn delete(request: &SqsRequest<'_>, purges: &RecentPurges) -> S
 }
 
 pub(super) async fn purge(request: &SqsRequest<'_>, purges: &RecentPurges) -> SqsResult {
-    let (queue, _) = request.existing_queue(&request.read::<QueueParams>()?.queue_url).await?;
+    let (queue, _) = request
+        .existing_queue(&request.read::<QueueParams>()?.queue_url)
+        .await?;
     let (name, now_us) = (queue.name(), request.store.now_us());
     if purges.is_recent(name, now_us) {
         let text = format!(
@@ -195,12 +217,18 @@ struct ListQueuesRequest {
 pub(super) async fn list(request: &SqsRequest<'_>) -> SqsResult {
     let (urls, next) = list_page(request, |_| true).await?;
     // Amazon SQS omits an empty list.
-    if urls.is_empty() { empty_response() } else { page_response(json!({"QueueUrls": urls}), next) }
+    if urls.is_empty() {
+        empty_response()
+    } else {
+        page_response(json!({"QueueUrls": urls}), next)
+    }
 }
 
 /// Handles `ListDeadLetterSourceQueues`, which lists the queues that send their dead letters to a given queue.
 pub(super) async fn list_sources(request: &SqsRequest<'_>) -> SqsResult {
-    let (dead, _) = request.existing_queue(&request.read::<QueueParams>()?.queue_url).await?;
+    let (dead, _) = request
+        .existing_queue(&request.read::<QueueParams>()?.queue_url)
+        .await?;
     let is_source = |view: &QueueView| {
         view.settings.dead_letter_queue_for(&view.name).as_ref() == Some(dead.name())
     };
@@ -213,16 +241,25 @@ async fn list_page(
     request: &SqsRequest<'_>,
     include: impl Fn(&QueueView) -> bool,
 ) -> Result<(Vec<String>, Option<QueueName>), SqsError> {
-    let ListQueuesRequest { queue_name_prefix: prefix, max_results, next_token } =
-        request.read()?;
-    let max = check_range("MaxResults", max_results.unwrap_or(PAGE_MAX.into()), 1..=PAGE_MAX)?;
+    let ListQueuesRequest {
+        queue_name_prefix: prefix,
+        max_results,
+        next_token,
+    } = request.read()?;
+    let max = check_range(
+        "MaxResults",
+        max_results.unwrap_or(PAGE_MAX.into()),
+        1..=PAGE_MAX,
+    )?;
     let mut views = request.store.queues().await?;
     views.retain(|view| {
         let name = view.name.as_str();
         name.starts_with(&prefix) && name > next_token.as_str() && include(view)
     });
     let (page, rest) = views.split_at(views.len().min(max as usize));
-    let last = page.last().filter(|_| max_results.is_some() && !rest.is_empty());
+    let last = page
+        .last()
+        .filter(|_| max_results.is_some() && !rest.is_empty());
     Ok((
         page.iter().map(|view| request.url(&view.name)).collect(),
         last.map(|view| view.name.clone()),
@@ -255,17 +292,25 @@ struct TagRequest {
 }
 
 pub(super) async fn tag(request: &SqsRequest<'_>) -> SqsResult {
-    let TagRequest { queue_url, tags, .. } = request.read()?;
+    let TagRequest {
+        queue_url, tags, ..
+    } = request.read()?;
     let queue = request.queue(&queue_url)?;
     if tags.is_empty() {
         return Err(SqsError::missing("Tags"));
     }
-    queue.configure(|settings| apply_tags(queue.name(), &tags, settings)).await?;
+    queue
+        .configure(|settings| apply_tags(queue.name(), &tags, settings))
+        .await?;
     empty_response()
 }
 
 pub(super) async fn untag(request: &SqsRequest<'_>) -> SqsResult {
-    let TagRequest { queue_url, tag_keys, .. } = request.read()?;
+    let TagRequest {
+        queue_url,
+        tag_keys,
+        ..
+    } = request.read()?;
     let queue = request.queue(&queue_url)?;
     if tag_keys.is_empty() {
         return Err(invalid_key().into());
@@ -281,10 +326,17 @@ pub(super) async fn untag(request: &SqsRequest<'_>) -> SqsResult {
 }
 
 pub(super) async fn list_tags(request: &SqsRequest<'_>) -> SqsResult {
-    let view = request.view(&request.read::<QueueParams>()?.queue_url).await?;
-    let tags: StringMap =
-        tags_of(&view.settings).map(|(key, value)| (key.into(), value.into())).collect();
-    if tags.is_empty() { empty_response() } else { json_response(&json!({ "Tags": tags })) }
+    let view = request
+        .view(&request.read::<QueueParams>()?.queue_url)
+        .await?;
+    let tags: StringMap = tags_of(&view.settings)
+        .map(|(key, value)| (key.into(), value.into()))
+        .collect();
+    if tags.is_empty() {
+        empty_response()
+    } else {
+        json_response(&json!({ "Tags": tags }))
+    }
 }
 
 /// Checks tags, and adds them to the settings of `queue`.
@@ -302,10 +354,13 @@ fn apply_tags(
                 format!("The value of a tag must have at most {VALUE_CHARS_MAX} characters.");
             return Err(StoreError::Invalid(text));
         }
-        to.labels.insert(format!("{TAG_PREFIX}{key}"), value.clone());
+        to.labels
+            .insert(format!("{TAG_PREFIX}{key}"), value.clone());
     }
     if tags_of(to).count() > TAGS_MAX {
-        return Err(StoreError::Invalid(format!("Too many tags added for queue {queue}.")));
+        return Err(StoreError::Invalid(format!(
+            "Too many tags added for queue {queue}."
+        )));
     }
     Ok(())
 }

@@ -58,7 +58,10 @@ struct Message<'a> {
     body: Cow<'a, str>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     attributes: BTreeMap<&'static str, Cow<'a, str>>,
-    #[serde(rename = "MD5OfMessageAttributes", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        rename = "MD5OfMessageAttributes",
+        skip_serializing_if = "Option::is_none"
+    )]
     attributes_md5: Option<Md5Digest>,
     #[serde(skip_serializing_if = "Attributes::is_empty")]
     message_attributes: Attributes<'a>,
@@ -66,13 +69,19 @@ struct Message<'a> {
 
 pub(super) async fn handler(request: &SqsRequest<'_>) -> SqsResult {
     let mut params: ReceiveMessageRequest<'_> = request.read()?;
-    params.attribute_names.append(&mut params.message_system_attribute_names);
+    params
+        .attribute_names
+        .append(&mut params.message_system_attribute_names);
     if params.attribute_names.len() + params.message_attribute_names.len() > NAMES_MAX {
-        return Err(SqsError::invalid(format!("Name at most {NAMES_MAX} attributes, or All.")));
+        return Err(SqsError::invalid(format!(
+            "Name at most {NAMES_MAX} attributes, or All."
+        )));
     }
     let (queue, settings) = request.existing_queue(&params.queue_url).await?;
     let max = params.max_number_of_messages.unwrap_or(1);
-    let wait = params.wait_time_seconds.unwrap_or_else(|| settings::wait_seconds(&settings).into());
+    let wait = params
+        .wait_time_seconds
+        .unwrap_or_else(|| settings::wait_seconds(&settings).into());
     let timeout = params
         .visibility_timeout
         .map(|timeout| check_range("VisibilityTimeout", timeout, VISIBILITY_TIMEOUT_SECONDS));
@@ -82,8 +91,10 @@ pub(super) async fn handler(request: &SqsRequest<'_>) -> SqsResult {
         visibility_timeout_ms: timeout.transpose()?.map(|seconds| seconds * 1000),
         whole_groups: names::is_fifo(queue.name()),
     };
-    let (deliveries, budget_permit) =
-        request.response_budget.receive(&queue, receive_request, request.conn.permit()).await?;
+    let (deliveries, budget_permit) = request
+        .response_budget
+        .receive(&queue, receive_request, request.conn.permit())
+        .await?;
     if deliveries.is_empty() {
         return empty_response();
     }
@@ -104,7 +115,9 @@ impl ReceiveMessageRequest<'_> {
         let mut user_attributes = match self.message_attribute_names.as_slice() {
             [] => Attributes::default(),
             selectors => Attributes::read(delivery.attributes, |name| {
-                selectors.iter().any(|selector| selector_matches(selector, name))
+                selectors
+                    .iter()
+                    .any(|selector| selector_matches(selector, name))
             }),
         };
         let text = std::str::from_utf8(delivery.payload).ok();
@@ -117,13 +130,18 @@ impl ReceiveMessageRequest<'_> {
         if !self.attribute_names.is_empty() {
             system = system_attributes(request, queue, delivery);
             system.retain(|name, _| {
-                self.attribute_names.iter().any(|selector| selector_matches(selector, name))
+                self.attribute_names
+                    .iter()
+                    .any(|selector| selector_matches(selector, name))
             });
         }
-        let origin = delivery.attributes.header(header::ORIGIN).and_then(|origin| {
-            let (queue, id) = std::str::from_utf8(origin).ok()?.split_once('/')?;
-            Some(MessageId(&queue.parse().ok()?, id.parse().ok()?).to_string())
-        });
+        let origin = delivery
+            .attributes
+            .header(header::ORIGIN)
+            .and_then(|origin| {
+                let (queue, id) = std::str::from_utf8(origin).ok()?.split_once('/')?;
+                Some(MessageId(&queue.parse().ok()?, id.parse().ok()?).to_string())
+            });
         Message {
             message_id: origin.unwrap_or_else(|| MessageId(queue, delivery.receipt.id).to_string()),
             receipt_handle: ReceiptHandle(queue, delivery.receipt),
@@ -140,7 +158,9 @@ impl ReceiveMessageRequest<'_> {
 fn selector_matches(selector: &str, name: &str) -> bool {
     selector == name
         || matches!(selector, "All" | "*")
-        || selector.strip_suffix(".*").is_some_and(|prefix| name.starts_with(prefix))
+        || selector
+            .strip_suffix(".*")
+            .is_some_and(|prefix| name.starts_with(prefix))
 }
 
 fn system_attributes<'a>(
@@ -149,13 +169,21 @@ fn system_attributes<'a>(
     delivery: &DeliveredMessage<'a>,
 ) -> BTreeMap<&'static str, Cow<'a, str>> {
     let mut values = BTreeMap::new();
-    values
-        .insert("ApproximateFirstReceiveTimestamp", delivery.first_received_ms.to_string().into());
-    values.insert("ApproximateReceiveCount", delivery.receipt.attempt.to_string().into());
+    values.insert(
+        "ApproximateFirstReceiveTimestamp",
+        delivery.first_received_ms.to_string().into(),
+    );
+    values.insert(
+        "ApproximateReceiveCount",
+        delivery.receipt.attempt.to_string().into(),
+    );
     values.insert("SenderId", names::ACCOUNT.into());
     values.insert("SentTimestamp", delivery.sent_ms.to_string().into());
     if names::is_fifo(queue) {
-        values.insert("SequenceNumber", names::sequence_number(delivery.receipt.id).into());
+        values.insert(
+            "SequenceNumber",
+            names::sequence_number(delivery.receipt.id).into(),
+        );
     }
     let text = String::from_utf8_lossy;
     if !delivery.group.is_empty() {
@@ -169,8 +197,9 @@ fn system_attributes<'a>(
                 values.insert("DeadLetterQueueSourceArn", request.arn(&text(value)).into())
             }
             header::DEDUP => {
-                let in_group =
-                    value.strip_prefix(delivery.group).and_then(|id| id.strip_prefix(b" "));
+                let in_group = value
+                    .strip_prefix(delivery.group)
+                    .and_then(|id| id.strip_prefix(b" "));
                 values.insert("MessageDeduplicationId", text(in_group.unwrap_or(value)))
             }
             _ => None,

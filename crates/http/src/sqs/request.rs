@@ -45,7 +45,10 @@ impl<'a> SqsRequest<'a> {
     pub(super) fn read<T: Deserialize<'a>>(&self) -> Result<T, SqsError> {
         serde_json::from_slice(self.body).map_err(|error| {
             let text = error.to_string();
-            match text.strip_prefix("missing field `").and_then(|rest| rest.split_once('`')) {
+            match text
+                .strip_prefix("missing field `")
+                .and_then(|rest| rest.split_once('`'))
+            {
                 Some((name, _)) => SqsError::missing(name),
                 None => SqsError::invalid(format!("The body is not valid: {text}.")),
             }
@@ -54,7 +57,9 @@ impl<'a> SqsRequest<'a> {
 
     /// Returns the queue of a URL. The queue need not exist.
     pub(super) fn queue(&self, url: &str) -> Result<QueueHandle, SqsError> {
-        Ok(self.store.queue(names::parse_queue_url(url).ok_or_else(SqsError::no_queue)?))
+        Ok(self
+            .store
+            .queue(names::parse_queue_url(url).ok_or_else(SqsError::no_queue)?))
     }
 
     /// Returns the queue of a URL, with its settings from this broker's replica.
@@ -73,13 +78,17 @@ impl<'a> SqsRequest<'a> {
         &self,
         url: &str,
     ) -> Result<(QueueHandle, Arc<QueueSettings>), SqsError> {
-        self.store.authorize_write(&self.queue(url)?.name().topic())?;
+        self.store
+            .authorize_write(&self.queue(url)?.name().topic())?;
         self.existing_queue(url).await
     }
 
     /// Returns the leader's view of the queue of a URL.
     pub(super) async fn view(&self, url: &str) -> Result<QueueView, SqsError> {
-        self.queue(url)?.view().await?.ok_or_else(SqsError::no_queue)
+        self.queue(url)?
+            .view()
+            .await?
+            .ok_or_else(SqsError::no_queue)
     }
 
     /// Returns the URL of a queue. It has the host that the client used, because some SDKs send their requests there.
@@ -98,7 +107,10 @@ impl<'a> SqsRequest<'a> {
         let scope = header_text(self.headers, header::AUTHORIZATION)
             .and_then(|value| value.split_once("Credential="));
         let region = scope.and_then(|(_, scope)| scope.split('/').nth(2));
-        format!("arn:aws:sqs:{}:{ACCOUNT}:{name}", region.unwrap_or(REGION_DEFAULT))
+        format!(
+            "arn:aws:sqs:{}:{ACCOUNT}:{name}",
+            region.unwrap_or(REGION_DEFAULT)
+        )
     }
 }
 

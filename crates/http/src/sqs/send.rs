@@ -64,9 +64,15 @@ struct SendResult<'a> {
     message_id: MessageId<'a>,
     #[serde(rename = "MD5OfMessageBody")]
     body_md5: Md5Digest,
-    #[serde(rename = "MD5OfMessageAttributes", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        rename = "MD5OfMessageAttributes",
+        skip_serializing_if = "Option::is_none"
+    )]
     attributes_md5: Option<Md5Digest>,
-    #[serde(rename = "MD5OfMessageSystemAttributes", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        rename = "MD5OfMessageSystemAttributes",
+        skip_serializing_if = "Option::is_none"
+    )]
     system_md5: Option<Md5Digest>,
     #[serde(skip_serializing_if = "Option::is_none")]
     sequence_number: Option<String>,
@@ -103,7 +109,9 @@ pub(super) async fn send_batch(request: &SqsRequest<'_>) -> SqsResult {
         return Err(SqsError::new(SqsErrorCode::BatchRequestTooLong, text));
     }
     if !valid.is_empty() {
-        enqueue(&queue, &valid).await?.for_each(|sent| results.succeed(sent));
+        enqueue(&queue, &valid)
+            .await?
+            .for_each(|sent| results.succeed(sent));
     }
     json_response(&results)
 }
@@ -114,20 +122,27 @@ async fn enqueue<'a>(
 ) -> Result<impl Iterator<Item = SendResult<'a>>, SqsError> {
     let messages: Vec<_> = batch.iter().map(ValidatedMessage::message).collect();
     let (ids, name) = (queue.send(&messages).await?, queue.name());
-    Ok(batch.iter().zip(ids).map(move |(validated, id)| SendResult {
-        id: &validated.entry.id,
-        message_id: MessageId(name, id),
-        body_md5: Md5Digest::compute(validated.entry.message_body.as_bytes()),
-        attributes_md5: validated.attributes_md5,
-        system_md5: validated.system_md5,
-        sequence_number: names::is_fifo(name).then(|| names::sequence_number(id)),
-    }))
+    Ok(batch
+        .iter()
+        .zip(ids)
+        .map(move |(validated, id)| SendResult {
+            id: &validated.entry.id,
+            message_id: MessageId(name, id),
+            body_md5: Md5Digest::compute(validated.entry.message_body.as_bytes()),
+            attributes_md5: validated.attributes_md5,
+            system_md5: validated.system_md5,
+            sequence_number: names::is_fifo(name).then(|| names::sequence_number(id)),
+        }))
 }
 
 impl ValidatedMessage<'_> {
     fn message(&self) -> OutgoingMessage<'_> {
         let (group, payload) = (self.group.as_bytes(), self.entry.message_body.as_bytes());
-        OutgoingMessage { group, payload, attributes: self.record_attributes.get() }
+        OutgoingMessage {
+            group,
+            payload,
+            attributes: self.record_attributes.get(),
+        }
     }
 }
 
@@ -162,7 +177,10 @@ impl SendEntry<'_> {
     ) -> Result<ValidatedMessage<'_>, SqsError> {
         let user_attributes = Attributes::check(&self.message_attributes)?;
         *bytes += self.message_body.len() + user_attributes.bytes();
-        self.check_body(user_attributes.bytes(), settings::message_bytes_max(settings))?;
+        self.check_body(
+            user_attributes.bytes(),
+            settings::message_bytes_max(settings),
+        )?;
         let mut record_attributes = RecordAttributesBuf::default();
         user_attributes.write(&mut record_attributes);
         let system_md5 = self.write_trace(&mut record_attributes)?;
@@ -205,7 +223,10 @@ impl SendEntry<'_> {
         record_attributes: &mut RecordAttributesBuf,
     ) -> Result<Option<Md5Digest>, SqsError> {
         let system = Attributes::check(&self.message_system_attributes)?;
-        match (self.message_system_attributes.len(), system.text(TRACE_NAME)) {
+        match (
+            self.message_system_attributes.len(),
+            system.text(TRACE_NAME),
+        ) {
             (0, _) => {}
             (1, Some(trace)) if trace.len() <= TRACE_BYTES_MAX => {
                 record_attributes.push(attributes::TRACE_HEADER, trace)
@@ -246,8 +267,10 @@ impl SendEntry<'_> {
         settings: &QueueSettings,
         record_attributes: &mut RecordAttributesBuf,
     ) -> Result<(), SqsError> {
-        let explicit =
-            checked_id("MessageDeduplicationId", self.message_deduplication_id.as_deref())?;
+        let explicit = checked_id(
+            "MessageDeduplicationId",
+            self.message_deduplication_id.as_deref(),
+        )?;
         let mut id = match explicit {
             Some(id) => id.to_owned(),
             None if settings::deduplicates_by_content(settings) => sha256(&self.message_body),
@@ -289,8 +312,10 @@ mod tests {
     /// Returns the key and the headers of the record for a message.
     fn encode(queue: &str, attribute: Option<(&str, &str)>, json: &str) -> (String, Vec<String>) {
         let (queue, mut settings) = (queue.parse().expect("a name"), settings::initial());
-        let explicit =
-            attribute.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        let explicit = attribute
+            .into_iter()
+            .map(|(name, value)| (name.into(), value.into()))
+            .collect();
         settings::apply(&queue, &explicit, &mut settings).expect("valid");
         let entry: SendEntry<'_> = serde_json::from_str(json).expect("a message");
         let validated = entry.prepare(&queue, &settings, &mut 0).expect("valid");
@@ -302,7 +327,10 @@ mod tests {
     #[test]
     fn a_group_orders_messages_only_in_a_fifo_queue() {
         let message = r#"{"MessageBody": "a", "MessageGroupId": "g"}"#;
-        assert_eq!(encode("jobs", None, message), (String::new(), vec!["sqs:group=g".into()]));
+        assert_eq!(
+            encode("jobs", None, message),
+            (String::new(), vec!["sqs:group=g".into()])
+        );
         assert_eq!(encode("jobs.fifo", None, message), ("g".into(), vec![]));
     }
 
@@ -310,7 +338,12 @@ mod tests {
     fn the_deduplication_id_follows_the_attributes_of_the_queue() {
         let by_content = Some(("ContentBasedDeduplication", "true"));
         assert_eq!(
-            encode("jobs.fifo", by_content, r#"{"MessageBody": "abc", "MessageGroupId": "g"}"#).1,
+            encode(
+                "jobs.fifo",
+                by_content,
+                r#"{"MessageBody": "abc", "MessageGroupId": "g"}"#
+            )
+            .1,
             ["$dedup=ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"]
         );
         let named = r#"{"MessageBody": "a", "MessageGroupId": "g", "MessageDeduplicationId": "1"}"#;

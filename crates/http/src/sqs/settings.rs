@@ -54,7 +54,10 @@ pub(super) type StringMap = BTreeMap<String, String>;
 
 /// Returns the settings of a queue that is created without attributes.
 pub(super) fn initial() -> QueueSettings {
-    QueueSettings { max_attempts: None, ..QueueSettings::default() }
+    QueueSettings {
+        max_attempts: None,
+        ..QueueSettings::default()
+    }
 }
 
 pub(super) fn message_bytes_max(settings: &QueueSettings) -> u32 {
@@ -63,15 +66,23 @@ pub(super) fn message_bytes_max(settings: &QueueSettings) -> u32 {
 
 /// Returns how long `ReceiveMessage` waits for a message if the request does not set `WaitTimeSeconds`.
 pub(super) fn wait_seconds(settings: &QueueSettings) -> u32 {
-    parse_label(settings, "sqs:ReceiveMessageWaitTimeSeconds").unwrap_or(0).min(*WAIT_SECONDS.end())
+    parse_label(settings, "sqs:ReceiveMessageWaitTimeSeconds")
+        .unwrap_or(0)
+        .min(*WAIT_SECONDS.end())
 }
 
 pub(super) fn deduplicates_by_content(settings: &QueueSettings) -> bool {
-    settings.labels.get("sqs:ContentBasedDeduplication").is_some_and(|value| value == "true")
+    settings
+        .labels
+        .get("sqs:ContentBasedDeduplication")
+        .is_some_and(|value| value == "true")
 }
 
 pub(super) fn deduplicates_by_group(settings: &QueueSettings) -> bool {
-    settings.labels.get("sqs:DeduplicationScope").is_some_and(|value| value == "messageGroup")
+    settings
+        .labels
+        .get("sqs:DeduplicationScope")
+        .is_some_and(|value| value == "messageGroup")
 }
 
 fn parse_label(settings: &QueueSettings, label: &str) -> Option<u32> {
@@ -88,7 +99,9 @@ pub(super) fn apply(
     attributes: &StringMap,
     settings: &mut QueueSettings,
 ) -> Result<(), SqsError> {
-    attributes.iter().try_for_each(|(name, value)| apply_one(queue, name, value, settings))
+    attributes
+        .iter()
+        .try_for_each(|(name, value)| apply_one(queue, name, value, settings))
 }
 
 fn apply_one(
@@ -106,13 +119,19 @@ fn apply_one(
         number.ok_or_else(|| invalid(&format!("from {} to {}", range.start(), range.end())))
     };
     let one_of = |allowed: [&str; 2]| {
-        let found = allowed.into_iter().find(|allowed| allowed.eq_ignore_ascii_case(value));
-        found.map(str::to_owned).ok_or_else(|| invalid(&allowed.join(" or ")))
+        let found = allowed
+            .into_iter()
+            .find(|allowed| allowed.eq_ignore_ascii_case(value));
+        found
+            .map(str::to_owned)
+            .ok_or_else(|| invalid(&allowed.join(" or ")))
     };
     let mut set_label = |value: String| {
         match value.as_str() {
             "" => settings.labels.remove(&format!("{LABEL_PREFIX}{name}")),
-            _ => settings.labels.insert(format!("{LABEL_PREFIX}{name}"), value),
+            _ => settings
+                .labels
+                .insert(format!("{LABEL_PREFIX}{name}"), value),
         };
     };
     let is_fifo = names::is_fifo(queue);
@@ -148,7 +167,10 @@ fn apply_one(
 }
 
 pub(super) fn unknown_attribute(attribute: &str) -> SqsError {
-    SqsError::new(SqsErrorCode::InvalidAttributeName, format!("Unknown Attribute {attribute}."))
+    SqsError::new(
+        SqsErrorCode::InvalidAttributeName,
+        format!("Unknown Attribute {attribute}."),
+    )
 }
 
 /// The memory for a parsed redrive policy, in bytes. It has two fields.
@@ -166,13 +188,24 @@ fn parse_redrive_policy(
     if text.is_empty() || policy == json!({}) {
         return Ok(None);
     }
-    let dead = policy["deadLetterTargetArn"].as_str().and_then(names::parse_queue_arn);
+    let dead = policy["deadLetterTargetArn"]
+        .as_str()
+        .and_then(names::parse_queue_arn);
     let dead = dead.ok_or_else(|| invalid("deadLetterTargetArn must be the ARN of a queue"))?;
     let count = &policy["maxReceiveCount"];
-    let count = count.as_str().map_or_else(|| count.to_string(), str::to_owned).parse().ok();
-    let count = count.filter(|count| RECEIVE_COUNT.contains(count)).ok_or_else(|| {
-        invalid(&format!("maxReceiveCount must be from 1 to {}", RECEIVE_COUNT.end()))
-    })?;
+    let count = count
+        .as_str()
+        .map_or_else(|| count.to_string(), str::to_owned)
+        .parse()
+        .ok();
+    let count = count
+        .filter(|count| RECEIVE_COUNT.contains(count))
+        .ok_or_else(|| {
+            invalid(&format!(
+                "maxReceiveCount must be from 1 to {}",
+                RECEIVE_COUNT.end()
+            ))
+        })?;
     if names::is_fifo(&dead) != names::is_fifo(queue) {
         return Err(invalid("Both queues must be FIFO queues, or neither"));
     }
@@ -181,16 +214,29 @@ fn parse_redrive_policy(
 
 /// Returns all attributes of a queue. `arn` returns the ARN for a queue's name.
 pub(super) fn describe(view: &QueueView, arn: impl Fn(&str) -> String) -> StringMap {
-    let QueueView { name, settings, counts, .. } = view;
-    let retention = settings.ttl_ms.map_or(RETENTION_SECONDS_DEFAULT, |ms| ms.div_ceil(1000));
+    let QueueView {
+        name,
+        settings,
+        counts,
+        ..
+    } = view;
+    let retention = settings
+        .ttl_ms
+        .map_or(RETENTION_SECONDS_DEFAULT, |ms| ms.div_ceil(1000));
     let numbers = [
         ("ApproximateNumberOfMessages", counts.ready),
         ("ApproximateNumberOfMessagesDelayed", counts.delayed),
-        ("ApproximateNumberOfMessagesNotVisible", counts.in_flight + counts.moving),
+        (
+            "ApproximateNumberOfMessagesNotVisible",
+            counts.in_flight + counts.moving,
+        ),
         ("CreatedTimestamp", view.created_ms / 1000),
         ("LastModifiedTimestamp", view.changed_ms / 1000),
         ("DelaySeconds", settings.delay_ms.div_ceil(1000).into()),
-        ("VisibilityTimeout", settings.visibility_timeout_ms.div_ceil(1000).into()),
+        (
+            "VisibilityTimeout",
+            settings.visibility_timeout_ms.div_ceil(1000).into(),
+        ),
         ("MessageRetentionPeriod", retention),
         ("MaximumMessageSize", MESSAGE_BYTES_MAX.into()),
         ("ReceiveMessageWaitTimeSeconds", 0),
@@ -228,7 +274,9 @@ mod tests {
 
     fn applied(queue: &str, name: &str, value: &str) -> Result<QueueSettings, SqsErrorCode> {
         let (queue, mut settings) = (queue.parse().expect("a name"), initial());
-        apply_one(&queue, name, value, &mut settings).map(|()| settings).map_err(|error| error.code)
+        apply_one(&queue, name, value, &mut settings)
+            .map(|()| settings)
+            .map_err(|error| error.code)
     }
 
     #[test]
@@ -252,17 +300,31 @@ mod tests {
         let set = |name, value| applied("jobs.fifo", name, value).expect("valid");
         assert_eq!(message_bytes_max(&set("MaximumMessageSize", "2000")), 2000);
         assert_eq!(wait_seconds(&set("ReceiveMessageWaitTimeSeconds", "7")), 7);
-        assert!(deduplicates_by_content(&set("ContentBasedDeduplication", "True")));
-        assert!(deduplicates_by_group(&set("DeduplicationScope", "messageGroup")));
+        assert!(deduplicates_by_content(&set(
+            "ContentBasedDeduplication",
+            "True"
+        )));
+        assert!(deduplicates_by_group(&set(
+            "DeduplicationScope",
+            "messageGroup"
+        )));
     }
 
     #[test]
     fn invalid_attributes_are_rejected() {
         for (name, value, code) in [
-            ("VisibilityTimeout", "43201", SqsErrorCode::InvalidAttributeValue),
+            (
+                "VisibilityTimeout",
+                "43201",
+                SqsErrorCode::InvalidAttributeValue,
+            ),
             ("DelaySeconds", "-1", SqsErrorCode::InvalidAttributeValue),
             ("FifoQueue", "true", SqsErrorCode::InvalidAttributeValue),
-            ("ContentBasedDeduplication", "true", SqsErrorCode::InvalidAttributeName),
+            (
+                "ContentBasedDeduplication",
+                "true",
+                SqsErrorCode::InvalidAttributeName,
+            ),
             ("QueueArn", "arn:x", SqsErrorCode::InvalidAttributeName),
             ("RedrivePolicy", "[", SqsErrorCode::InvalidParameterValue),
             ("Policy", "{}", SqsErrorCode::UnsupportedOperation),

@@ -61,11 +61,16 @@ impl CsvOpener {
             .try_pushdown_projection(&ProjectionExprs::from_indices(columns, &texts))?
             .ok_or_else(|| internal_datafusion_err!("the columns of CSV cannot be selected"))?;
         let opener = |source: &dyn FileSource, rows| {
-            source.with_batch_size(rows).create_file_opener(store.clone(), config, task)
+            source
+                .with_batch_size(rows)
+                .create_file_opener(store.clone(), config, task)
         };
         Ok(Self {
             rows: opener(&*rows, batch_rows)?,
-            header: source.has_header().then(|| opener(&text_source(false), 1)).transpose()?,
+            header: source
+                .has_header()
+                .then(|| opener(&text_source(false), 1))
+                .transpose()?,
             schema: all_columns.project(columns)?.into(),
             all_columns,
         })
@@ -85,7 +90,10 @@ impl FileOpener for CsvOpener {
             {
                 check_header(&header, &all_columns, &path)?;
             }
-            Ok(rows.await?.map(move |texts| convert(&texts?, &schema)).boxed())
+            Ok(rows
+                .await?
+                .map(move |texts| convert(&texts?, &schema))
+                .boxed())
         }))
     }
 }
@@ -107,14 +115,24 @@ pub struct CsvRecordDecoder {
 impl CsvRecordDecoder {
     /// Creates a decoder for the columns with these indexes. It uses the options of `source`.
     pub fn new(source: &CsvSource, columns: &[usize], batch_rows: usize) -> Result<Self> {
-        let format =
-            Format::default().with_delimiter(source.delimiter()).with_quote(source.quote());
+        let format = Format::default()
+            .with_delimiter(source.delimiter())
+            .with_quote(source.quote());
         let format = format.with_truncated_rows(source.truncate_rows());
-        let format = source.escape().into_iter().fold(format, Format::with_escape);
-        let format = source.comment().into_iter().fold(format, Format::with_comment);
+        let format = source
+            .escape()
+            .into_iter()
+            .fold(format, Format::with_escape);
+        let format = source
+            .comment()
+            .into_iter()
+            .fold(format, Format::with_comment);
         let all_columns = source.table_schema().file_schema();
         Ok(Self {
-            format: source.terminator().into_iter().fold(format, Format::with_terminator),
+            format: source
+                .terminator()
+                .into_iter()
+                .fold(format, Format::with_terminator),
             plain_quoting: source
                 .escape()
                 .is_none()
@@ -153,7 +171,10 @@ impl CsvRecordDecoder {
 }
 
 fn as_texts(columns: &Schema) -> SchemaRef {
-    let texts = columns.fields().iter().map(|it| Field::new(it.name(), DataType::Utf8, true));
+    let texts = columns
+        .fields()
+        .iter()
+        .map(|it| Field::new(it.name(), DataType::Utf8, true));
     Arc::new(Schema::new(texts.collect::<Vec<_>>()))
 }
 
@@ -174,9 +195,19 @@ fn is_quote_open(csv: &[u8], delimiter: u8, quote: u8) -> bool {
 /// Rejects a file whose header has a column of the table at another position. Fields are matched by their position, so
 /// that column would get the values of another.
 fn check_header(header: &RecordBatch, table: &Schema, path: &str) -> Result<()> {
-    let first =
-        |column: &ArrayRef| column.as_string::<i32>().iter().flatten().next().map(str::to_owned);
-    let names: Vec<_> = header.columns().iter().map(|it| first(it).unwrap_or_default()).collect();
+    let first = |column: &ArrayRef| {
+        column
+            .as_string::<i32>()
+            .iter()
+            .flatten()
+            .next()
+            .map(str::to_owned)
+    };
+    let names: Vec<_> = header
+        .columns()
+        .iter()
+        .map(|it| first(it).unwrap_or_default())
+        .collect();
     for (position, (column, name)) in (1..).zip(table.fields().iter().zip(&names)) {
         let is_column = |name: &String| name.trim().eq_ignore_ascii_case(column.name().trim());
         if !is_column(name) && names.iter().any(is_column) {
@@ -197,7 +228,11 @@ fn convert(texts: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
     let columns = columns.collect::<Result<_>>()?;
     // A batch of `count(*)` has no columns.
     let options = RecordBatchOptions::new().with_row_count(Some(texts.num_rows()));
-    Ok(RecordBatch::try_new_with_options(schema.clone(), columns, &options)?)
+    Ok(RecordBatch::try_new_with_options(
+        schema.clone(),
+        columns,
+        &options,
+    )?)
 }
 
 fn convert_column(texts: &ArrayRef, column: &Field) -> Result<ArrayRef> {
@@ -206,7 +241,10 @@ fn convert_column(texts: &ArrayRef, column: &Field) -> Result<ArrayRef> {
     let lacks = |byte| memchr::memchr(byte, texts.value_data()).is_none();
     let lacks_exponents = || lacks(b'e') && lacks(b'E');
     let cast = |texts: &StringArray| {
-        let strict = CastOptions { safe: false, ..CastOptions::default() };
+        let strict = CastOptions {
+            safe: false,
+            ..CastOptions::default()
+        };
         cast_with_options(texts, column.data_type(), &strict)
             .map_err(|it| type_mismatch(column, it))
     };
@@ -221,17 +259,24 @@ fn convert_column(texts: &ArrayRef, column: &Field) -> Result<ArrayRef> {
                 let fits = is_plain
                     && text.len() > digits
                     && text.as_bytes()[text.len() - digits - 1] == b'.';
-                let text = if fits { text.into() } else { to_lossless(text, column)? };
+                let text = if fits {
+                    text.into()
+                } else {
+                    to_lossless(text, column)?
+                };
                 parse_decimal::<Decimal128Type>(&text, precision, scale)
                     .map_err(|it| type_mismatch(column, it))
             };
             let numbers = texts.iter().map(|text| text.map(parse).transpose());
             let numbers = numbers.collect::<Result<Decimal128Array>>()?;
-            Ok(Arc::new(numbers.with_precision_and_scale(precision, scale)?))
+            Ok(Arc::new(
+                numbers.with_precision_and_scale(precision, scale)?,
+            ))
         }
         _ => {
-            let values =
-                texts.iter().map(|text| text.map(|text| to_lossless(text, column)).transpose());
+            let values = texts
+                .iter()
+                .map(|text| text.map(|text| to_lossless(text, column)).transpose());
             cast(&values.collect::<Result<StringArray>>()?)
         }
     }

@@ -84,7 +84,8 @@ impl JsonColumns {
     /// Like [`Self::decode_samples`] for one record, with null in each field that does not fit its column.
     pub fn decode_valid_fields(&self, lines: &[u8]) -> Vec<RecordBatch> {
         let decode = |object: &JsonObject<'_>| {
-            self.decode_samples(std::iter::once(&serde_json::to_vec(object).ok()?[..])).ok()
+            self.decode_samples(std::iter::once(&serde_json::to_vec(object).ok()?[..]))
+                .ok()
         };
         let objects = serde_json::Deserializer::from_slice(lines).into_iter::<JsonObject<'_>>();
         let decode_valid = |mut object: JsonObject<'_>| {
@@ -94,7 +95,11 @@ impl JsonColumns {
             });
             decode(&object)
         };
-        objects.map_while(Result::ok).filter_map(decode_valid).flatten().collect()
+        objects
+            .map_while(Result::ok)
+            .filter_map(decode_valid)
+            .flatten()
+            .collect()
     }
 
     /// `count` is an estimate of the number of rows. The decoder allocates memory for a whole batch.
@@ -122,11 +127,15 @@ impl FileOpener for JsonOpener {
                 Some(range) => {
                     let (start, end) = (range.start.unsigned_abs(), range.end.unsigned_abs());
                     let size = file.object_meta.size;
-                    AlignedBoundaryStream::new(store, path, start, end, size, b'\n').await?.boxed()
+                    AlignedBoundaryStream::new(store, path, start, end, size, b'\n')
+                        .await?
+                        .boxed()
                 }
                 None => store.get(&path).await?.into_stream(),
             };
-            let chunks = opener.compression.convert_stream(chunks.err_into().boxed())?;
+            let chunks = opener
+                .compression
+                .convert_stream(chunks.err_into().boxed())?;
             let mut reader = JsonReader::new(opener.columns)?;
             let chunks = chunks.map_ok(Some).chain(stream::iter([Ok(None)]));
             let batches = chunks.map(move |chunk| reader.read(chunk?));
@@ -151,26 +160,41 @@ struct JsonReader {
 impl JsonReader {
     fn new(columns: JsonColumns) -> Result<Self> {
         let builder = ReaderBuilder::new(columns.schema.clone());
-        let decoder = builder.with_batch_size(columns.batch_rows).build_decoder()?;
-        Ok(Self { columns, decoder, input: Vec::new(), incomplete_bytes: 0 })
+        let decoder = builder
+            .with_batch_size(columns.batch_rows)
+            .build_decoder()?;
+        Ok(Self {
+            columns,
+            decoder,
+            input: Vec::new(),
+            incomplete_bytes: 0,
+        })
     }
 
     /// Consumes the next chunk, or `None` at the end of the file. Returns the batches that are complete.
     fn read(&mut self, chunk: Option<Bytes>) -> Result<Vec<RecordBatch>> {
         let (mut batches, mut rows) = (Vec::new(), Vec::new());
-        self.input.extend_from_slice(chunk.as_deref().unwrap_or_default());
+        self.input
+            .extend_from_slice(chunk.as_deref().unwrap_or_default());
         // A large value is parsed again only when it has doubled, so that the time stays linear.
         if chunk.is_some() && self.input.len() < 2 * self.incomplete_bytes {
             return Ok(batches);
         }
-        let JsonColumns { all_columns, schema, .. } = &self.columns;
+        let JsonColumns {
+            all_columns,
+            schema,
+            ..
+        } = &self.columns;
         // Only whole lines are parsed, because the first part of a number would be a syntax error.
         let end = match chunk {
             Some(_) => memchr::memrchr(b'\n', &self.input).unwrap_or(0),
             None => self.input.len(),
         };
         let lines = &self.input[..end];
-        let mut rest = lines.strip_prefix(BYTE_ORDER_MARK).unwrap_or(lines).trim_ascii_start();
+        let mut rest = lines
+            .strip_prefix(BYTE_ORDER_MARK)
+            .unwrap_or(lines)
+            .trim_ascii_start();
         while !rest.is_empty() {
             let parsed = match rest.starts_with(b"[") {
                 true => first_value::<Vec<JsonObject<'_>>>(rest),
@@ -205,7 +229,9 @@ impl JsonReader {
 /// Parses the first JSON value. Returns it and the bytes after it.
 fn first_value<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> serde_json::Result<(T, &'a [u8])> {
     let mut values = serde_json::Deserializer::from_slice(bytes).into_iter();
-    let value = values.next().unwrap_or_else(|| serde_json::from_slice(bytes))?;
+    let value = values
+        .next()
+        .unwrap_or_else(|| serde_json::from_slice(bytes))?;
     Ok((value, &bytes[values.byte_offset()..]))
 }
 
@@ -258,7 +284,12 @@ fn write_value(out: &mut Vec<u8>, json: &str, column: &Field) -> Result<()> {
         (b'n', _) | (b'"', Utf8 | LargeUtf8 | Utf8View) => out.extend_from_slice(json.as_bytes()),
         (_, Utf8 | LargeUtf8 | Utf8View) => write_string(out, json)?,
         (b'{', Struct(fields)) => {
-            write_object(out, &serde_json::from_str(json).map_err(invalid)?, fields, fields)?;
+            write_object(
+                out,
+                &serde_json::from_str(json).map_err(invalid)?,
+                fields,
+                fields,
+            )?;
         }
         (b'[', List(item) | LargeList(item) | FixedSizeList(item, _)) => {
             // An error names the column, because the items have no name of their own.
@@ -309,9 +340,19 @@ mod tests {
             };
             let mut reader = JsonReader::new(columns).expect("a reader");
             let mut numbers = Vec::<f64>::new();
-            for chunk in file.chunks(chunk_bytes).map(|it| Some(Bytes::from(it))).chain([None]) {
+            for chunk in file
+                .chunks(chunk_bytes)
+                .map(|it| Some(Bytes::from(it)))
+                .chain([None])
+            {
                 for batch in reader.read(chunk).expect("valid") {
-                    numbers.extend(batch.column(0).as_primitive::<Float64Type>().iter().flatten());
+                    numbers.extend(
+                        batch
+                            .column(0)
+                            .as_primitive::<Float64Type>()
+                            .iter()
+                            .flatten(),
+                    );
                 }
             }
             assert_eq!(numbers, [-1.5, 20.0, 3.0, 4.0, 5.0], "{chunk_bytes}");

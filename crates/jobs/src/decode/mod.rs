@@ -35,13 +35,20 @@ use records::{PayloadDecoder, RecordOpener};
 use crate::log::LOG_URL;
 
 /// The extension of each kind of compressed file, and its value for the option `format.compression`.
-const COMPRESSIONS: [(&str, &str); 4] =
-    [(".gz", "gzip"), (".zst", "zstd"), (".bz2", "bzip2"), (".xz", "xz")];
+const COMPRESSIONS: [(&str, &str); 4] = [
+    (".gz", "gzip"),
+    (".zst", "zstd"),
+    (".bz2", "bzip2"),
+    (".xz", "xz"),
+];
 
 /// Divides the name of a file into its name without compression, and the kind of compression.
 pub fn split_compression(name: &str) -> (&str, Option<&'static str>) {
     let split = |(extension, kind)| Some((name.strip_suffix(extension)?, Some(kind)));
-    COMPRESSIONS.into_iter().find_map(split).unwrap_or((name, None))
+    COMPRESSIONS
+        .into_iter()
+        .find_map(split)
+        .unwrap_or((name, None))
 }
 
 /// Replaces the readers of CSV and JSON in a plan that is ready to be executed. If `invalid` is given, it gets the invalid
@@ -57,7 +64,11 @@ pub fn with_exact_scans(
             return Ok(Transformed::no(node));
         };
         // DataFusion's encoding of a plan omits the compression, so a worker derives it from the name of a file.
-        let file = config.file_groups.iter().flat_map(|group| group.iter()).next();
+        let file = config
+            .file_groups
+            .iter()
+            .flat_map(|group| group.iter())
+            .next();
         if let Some(kind) = file.and_then(|it| split_compression(it.path().as_ref()).1)
             && !config.file_compression_type.is_compressed()
             && !is_log(&config)
@@ -69,7 +80,9 @@ pub fn with_exact_scans(
             batch_rows: 1,
             invalid: invalid.cloned(),
         });
-        Ok(Transformed::yes(DataSourceExec::from_data_source(config) as Arc<dyn ExecutionPlan>))
+        Ok(Transformed::yes(
+            DataSourceExec::from_data_source(config) as Arc<dyn ExecutionPlan>
+        ))
     };
     Ok(plan.transform_up(replace)?.data)
 }
@@ -115,14 +128,20 @@ impl FileSource for CustomDecoderSource {
             Some(source) if is_log => {
                 let decoder =
                     PayloadDecoder::Csv(csv::CsvRecordDecoder::new(source, columns, rows)?);
-                Arc::new(RecordOpener { store, decoder, invalid })
+                Arc::new(RecordOpener {
+                    store,
+                    decoder,
+                    invalid,
+                })
             }
-            None if is_log => {
-                Arc::new(RecordOpener { store, decoder: PayloadDecoder::Json(json), invalid })
-            }
-            Some(source) => {
-                Arc::new(csv::CsvOpener::new(source, columns, rows, store, config, task)?)
-            }
+            None if is_log => Arc::new(RecordOpener {
+                store,
+                decoder: PayloadDecoder::Json(json),
+                invalid,
+            }),
+            Some(source) => Arc::new(csv::CsvOpener::new(
+                source, columns, rows, store, config, task,
+            )?),
             None => Arc::new(json::JsonOpener {
                 store,
                 compression: config.file_compression_type,
@@ -137,7 +156,11 @@ impl FileSource for CustomDecoderSource {
     }
 
     fn with_batch_size(&self, batch_rows: usize) -> Arc<dyn FileSource> {
-        Arc::new(Self { inner: self.inner.clone(), batch_rows, invalid: self.invalid.clone() })
+        Arc::new(Self {
+            inner: self.inner.clone(),
+            batch_rows,
+            invalid: self.invalid.clone(),
+        })
     }
 
     fn projection(&self) -> Option<&ProjectionExprs> {

@@ -46,7 +46,10 @@ pub struct InvalidRecords {
 
 impl InvalidRecords {
     pub fn new(new_from: PartitionOffsets) -> Self {
-        Self { new_from, ..Self::default() }
+        Self {
+            new_from,
+            ..Self::default()
+        }
     }
 
     /// Returns the number of invalid records, and the dead letters of the first ones.
@@ -62,7 +65,10 @@ impl InvalidRecords {
         let mut found = self.found.lock();
         let dead_letter = (found.len() < LISTED_MAX).then(|| JobDeadLetter {
             command: "sql".to_owned(),
-            record: String::from_utf8_lossy(record.lines).chars().take(EXCERPT_CHARS_MAX).collect(),
+            record: String::from_utf8_lossy(record.lines)
+                .chars()
+                .take(EXCERPT_CHARS_MAX)
+                .collect(),
             exit_code: None,
             error,
             location: Some(RecordLocation {
@@ -71,7 +77,9 @@ impl InvalidRecords {
                 offset: record.offset.0,
             }),
         });
-        found.entry((partition, record.offset)).or_insert(dead_letter);
+        found
+            .entry((partition, record.offset))
+            .or_insert(dead_letter);
     }
 }
 
@@ -126,7 +134,14 @@ impl RecordOpener {
             (Err(_), [record], PayloadDecoder::Json(columns), LineFormat::Labelled) => {
                 out.extend(columns.decode_valid_fields(record.lines));
             }
-            (Err(_), [_], _, LineFormat::Records { skips_invalid: true }) => {}
+            (
+                Err(_),
+                [_],
+                _,
+                LineFormat::Records {
+                    skips_invalid: true,
+                },
+            ) => {}
             (Err(error), [record], ..) => self.reject(split, record, &error)?,
             (Err(error), [], ..) => return Err(error),
             (Err(_), ..) => {
@@ -145,7 +160,9 @@ impl RecordOpener {
         error: &DataFusionError,
     ) -> Result<()> {
         let reason: String = error.message().chars().take(EXCERPT_CHARS_MAX).collect();
-        let SplitRange::Offsets(partition, _) = split.range else { return exec_err!("{reason}") };
+        let SplitRange::Offsets(partition, _) = split.range else {
+            return exec_err!("{reason}");
+        };
         let Some(invalid) = &self.invalid else {
             let FramedRecord { topic, offset, .. } = record;
             return exec_err!(

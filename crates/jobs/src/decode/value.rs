@@ -33,7 +33,9 @@ pub fn to_lossless<'a>(text: &'a str, column: &Field) -> Result<Cow<'a, str>> {
         Float32 => unchanged(fits_float::<f32>(text.trim_ascii())),
         Float64 => unchanged(fits_float::<f64>(text.trim_ascii())),
         Date32 => {
-            let time = text.split_once(['T', 't', ' ']).map_or("", |(_, time)| time);
+            let time = text
+                .split_once(['T', 't', ' '])
+                .map_or("", |(_, time)| time);
             unchanged(!time.contains(|digit: char| ('1'..='9').contains(&digit)))
         }
         Timestamp(unit, _) | Time32(unit) | Time64(unit) => {
@@ -43,8 +45,16 @@ pub fn to_lossless<'a>(text: &'a str, column: &Field) -> Result<Cow<'a, str>> {
                 TimeUnit::Microsecond => 6,
                 TimeUnit::Nanosecond => 9,
             };
-            let fraction = text.split_once('.').map_or("", |(_, fraction)| fraction).bytes();
-            unchanged(fraction.take_while(u8::is_ascii_digit).skip(digits_max).all(|it| it == b'0'))
+            let fraction = text
+                .split_once('.')
+                .map_or("", |(_, fraction)| fraction)
+                .bytes();
+            unchanged(
+                fraction
+                    .take_while(u8::is_ascii_digit)
+                    .skip(digits_max)
+                    .all(|it| it == b'0'),
+            )
         }
         _ => unchanged(true),
     };
@@ -65,7 +75,10 @@ pub fn check_time_unit(number: &str, column: &Field) -> Result<()> {
         DataType::Date32 => (2_932_897.0..f64::INFINITY, "days"),
         _ => return Ok(()),
     };
-    if number.parse().is_ok_and(|number: f64| wrong_unit_range.contains(&number)) {
+    if number
+        .parse()
+        .is_ok_and(|number: f64| wrong_unit_range.contains(&number))
+    {
         return Err(exec_datafusion_err!(
             "the column {} reads a number as {unit} since 1970, but {number} has another unit. Declare the column as \
              TIMESTAMP(0) for Unix seconds, as TIMESTAMP(3) for milliseconds, or as BIGINT",
@@ -88,7 +101,11 @@ pub fn type_mismatch(column: &Field, reason: impl Display) -> DataFusionError {
 /// Returns a number without an exponent, or `None` if it needs more than `scale` digits after the point.
 fn fixed_point(text: &str, scale: usize) -> Option<Cow<'_, str>> {
     if text.bytes().any(|byte| matches!(byte, b'e' | b'E')) {
-        return Some(fixed_point(&without_exponent(text)?, scale)?.into_owned().into());
+        return Some(
+            fixed_point(&without_exponent(text)?, scale)?
+                .into_owned()
+                .into(),
+        );
     }
     let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
     let fits = fraction.bytes().skip(scale).all(|digit| digit == b'0');
@@ -109,13 +126,18 @@ fn without_exponent(text: &str) -> Option<String> {
     let (integer, fraction) =
         padded.split_at((zeros.len() + integer.len()).checked_add_signed(exponent)?);
     let integer = integer.trim_start_matches('0');
-    Some(format!("{sign}{}.{fraction}", if integer.is_empty() { "0" } else { integer }))
+    Some(format!(
+        "{sign}{}.{fraction}",
+        if integer.is_empty() { "0" } else { integer }
+    ))
 }
 
 /// Whether a floating-point type can hold a number. A fraction such as 0.1 is rounded to the nearest value, as in every
 /// program. An integer must keep its digits, because it may be an id.
 fn fits_float<F: FromStr + Display + Into<f64> + Copy>(text: &str) -> bool {
-    let Ok(number) = text.parse::<F>() else { return true };
+    let Ok(number) = text.parse::<F>() else {
+        return true;
+    };
     let digits = text.trim_start_matches(['-', '+', '0']);
     if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         let mantissa = text.split(['e', 'E']).next().unwrap_or_default();
@@ -144,7 +166,11 @@ mod tests {
             ("Date32", "19844", true),
         ] {
             let column = Field::new("c", kind.parse().expect("a type"), true);
-            assert_eq!(check_time_unit(number, &column).is_ok(), is_accepted, "{number} as {kind}");
+            assert_eq!(
+                check_time_unit(number, &column).is_ok(),
+                is_accepted,
+                "{number} as {kind}"
+            );
         }
     }
 
@@ -163,8 +189,16 @@ mod tests {
             ("Decimal128(10, 2)", "9.999", None),
             ("Float64", "0.1", Some("0.1")),
             ("Float64", "-inf", Some("-inf")),
-            ("Float64", "18446744073709551616", Some("18446744073709551616")),
-            ("Float64", "18446744073709552000", Some("18446744073709552000")),
+            (
+                "Float64",
+                "18446744073709551616",
+                Some("18446744073709551616"),
+            ),
+            (
+                "Float64",
+                "18446744073709552000",
+                Some("18446744073709552000"),
+            ),
             ("Float64", "9007199254740993", None),
             ("Float64", "1e999", None),
             ("Float32", "16777217", None),
@@ -172,11 +206,19 @@ mod tests {
             ("Float32", "0.0e-60", Some("0.0e-60")),
             ("Date32", "2024-05-01 00:00:00", Some("2024-05-01 00:00:00")),
             ("Date32", "2024-05-01T10:00:00", None),
-            ("Timestamp(ms)", "2024-05-01 10:00:00.1230+01", Some("2024-05-01 10:00:00.1230+01")),
+            (
+                "Timestamp(ms)",
+                "2024-05-01 10:00:00.1230+01",
+                Some("2024-05-01 10:00:00.1230+01"),
+            ),
             ("Timestamp(s)", "2024-05-01 10:00:00.5", None),
         ] {
             let column = Field::new("c", kind.parse().expect("a type"), true);
-            assert_eq!(to_lossless(text, &column).ok().as_deref(), expected, "{text} as {kind}");
+            assert_eq!(
+                to_lossless(text, &column).ok().as_deref(),
+                expected,
+                "{text} as {kind}"
+            );
         }
     }
 }

@@ -53,12 +53,19 @@ impl TableDefinition {
                 *depth = (*depth + usize::from(c == '(')).saturating_sub((c == ')').into());
                 Some(*depth)
             };
-            let is_shallow =
-                kind.chars().scan(0, track_depth).all(|it| it <= super::limits::NESTED_TYPES_MAX);
-            anyhow::ensure!(is_shallow, "the type of the column {name} is nested too deeply");
+            let is_shallow = kind
+                .chars()
+                .scan(0, track_depth)
+                .all(|it| it <= super::limits::NESTED_TYPES_MAX);
+            anyhow::ensure!(
+                is_shallow,
+                "the type of the column {name} is nested too deeply"
+            );
             Ok(Field::new(name, kind.parse::<DataType>()?, true))
         };
-        Ok(Schema::new(self.columns.iter().map(field).collect::<Result<Vec<_>>>()?))
+        Ok(Schema::new(
+            self.columns.iter().map(field).collect::<Result<Vec<_>>>()?,
+        ))
     }
 
     fn pattern(&self) -> Option<Result<Pattern>> {
@@ -70,7 +77,10 @@ impl TableDefinition {
 /// Parses `topics` as a topic pattern. A trailing slash matches the topic and all topics below it.
 pub fn pattern_of(topics: &str) -> Result<Pattern> {
     let is_prefix = topics.is_empty() || topics.ends_with('/');
-    Ok(Pattern::new(&format!("{topics}{}", if is_prefix { "#" } else { "" }))?)
+    Ok(Pattern::new(&format!(
+        "{topics}{}",
+        if is_prefix { "#" } else { "" }
+    ))?)
 }
 
 fn columns_of(schema: &Schema) -> Vec<(String, String)> {
@@ -79,7 +89,11 @@ fn columns_of(schema: &Schema) -> Vec<(String, String)> {
         DataType::Utf8View | DataType::Null => DataType::Utf8.to_string(),
         other => other.to_string(),
     };
-    schema.fields().iter().map(|field| (field.name().clone(), kind(field))).collect()
+    schema
+        .fields()
+        .iter()
+        .map(|field| (field.name().clone(), kind(field)))
+        .collect()
 }
 
 impl Session {
@@ -98,7 +112,11 @@ impl Session {
                     RowFormat::Parquet
                 });
                 let format = format!("{format:?}").to_uppercase();
-                TableDefinition { location: name.to_owned(), format, ..TableDefinition::default() }
+                TableDefinition {
+                    location: name.to_owned(),
+                    format,
+                    ..TableDefinition::default()
+                }
             }
             _ => {
                 let mut definition = self.definition(name).await?.with_context(|| {
@@ -106,10 +124,14 @@ impl Session {
                 })?;
                 match definition.pattern() {
                     Some(pattern) if definition.is_inferred => {
-                        self.widen_integers(&mut definition.columns, pattern?).await?;
+                        self.widen_integers(&mut definition.columns, pattern?)
+                            .await?;
                     }
                     Some(_) => {}
-                    None => self.engine.files.check_allowed(&self.dir, &definition.location)?,
+                    None => self
+                        .engine
+                        .files
+                        .check_allowed(&self.dir, &definition.location)?,
                 }
                 definition
             }
@@ -130,7 +152,9 @@ impl Session {
         }
         let objects = self.sample_objects(pattern).await?;
         for (name, kind) in columns.iter_mut().filter(|(_, kind)| *kind == integer) {
-            let mut numbers = objects.iter().filter_map(|object| object[name.as_str()].as_f64());
+            let mut numbers = objects
+                .iter()
+                .filter_map(|object| object[name.as_str()].as_f64());
             if numbers.any(|number| number.fract() != 0.0) {
                 kind.clone_from(&float);
             }
@@ -139,8 +163,14 @@ impl Session {
     }
 
     async fn definition(&self, name: &str) -> Result<Option<TableDefinition>> {
-        let Ok(name) = check_name(name) else { return Ok(None) };
-        let latest = self.engine.journal.latest(&format!("{TABLES}/{name}")).await?;
+        let Ok(name) = check_name(name) else {
+            return Ok(None);
+        };
+        let latest = self
+            .engine
+            .journal
+            .latest(&format!("{TABLES}/{name}"))
+            .await?;
         Ok(latest.into_iter().next().map(|(_, definition)| definition))
     }
 
@@ -148,20 +178,30 @@ impl Session {
         let schema = definition.schema()?;
         let Some(pattern) = definition.pattern() else {
             let location = self.locate(&definition.location)?;
-            let (name, schema) =
-                (TableReference::bare("files"), Arc::new(DFSchema::try_from(schema)?));
+            let (name, schema) = (
+                TableReference::bare("files"),
+                Arc::new(DFSchema::try_from(schema)?),
+            );
             let mut command =
                 CreateExternalTable::builder(name, location.clone(), &definition.format, schema)
                     .build();
-            command.table_partition_cols.clone_from(&definition.partitioned_by);
+            command
+                .table_partition_cols
+                .clone_from(&definition.partitioned_by);
             command.options.extend(definition.options.clone());
             let (context, format) = (&self.context, definition.format.as_str());
             dialect::complete_options(context, &location, format, &mut command.options).await?;
             let sample_rows = (format == "CSV" && definition.columns.is_empty())
                 .then(|| inference::take_sample_rows(&mut command.options))
                 .transpose()?;
-            let table = ListingTableFactory::new().create(&context.state(), &command).await?;
-            ensure!(!table.schema().fields().is_empty(), "{} has no files", definition.location);
+            let table = ListingTableFactory::new()
+                .create(&context.state(), &command)
+                .await?;
+            ensure!(
+                !table.schema().fields().is_empty(),
+                "{} has no files",
+                definition.location
+            );
             return match (table.downcast_ref::<ListingTable>(), sample_rows) {
                 (Some(table), Some(rows)) => {
                     inference::with_csv_columns(context, table, rows).await
@@ -173,8 +213,9 @@ impl Session {
             };
         };
         let mut given = definition.options.clone();
-        let skips_invalid =
-            given.remove("format.skip_invalid").map_or(Ok(false), |it| it.to_lowercase().parse());
+        let skips_invalid = given
+            .remove("format.skip_invalid")
+            .map_or(Ok(false), |it| it.to_lowercase().parse());
         let skips_invalid = skips_invalid.context("format.skip_invalid must be true or false")?;
         let encoding = match definition.format.as_str() {
             "JSON" if given.is_empty() => PayloadFormat::Json,
@@ -183,7 +224,10 @@ impl Session {
                 for (key, value) in &given {
                     options.set(key.strip_prefix("format.").unwrap_or(key), value)?;
                 }
-                ensure!(options.has_header != Some(true), "a topic has no header line");
+                ensure!(
+                    options.has_header != Some(true),
+                    "a topic has no header line"
+                );
                 PayloadFormat::Csv(Box::new(options.with_has_header(false)))
             }
             _ => bail!(
@@ -219,14 +263,21 @@ impl Session {
         }
         let is_topic = location.starts_with("aklight:///");
         let mut definition = TableDefinition {
-            location: if is_topic { location.clone() } else { self.locate(location)? },
+            location: if is_topic {
+                location.clone()
+            } else {
+                self.locate(location)?
+            },
             format: command.file_type.to_uppercase(),
             columns: columns_of(command.schema.as_arrow()),
             is_inferred: false,
             partitioned_by: command.table_partition_cols.clone(),
             options: command.options.clone().into_iter().collect(),
         };
-        if let Some(pattern) = definition.pattern().filter(|_| definition.columns.is_empty()) {
+        if let Some(pattern) = definition
+            .pattern()
+            .filter(|_| definition.columns.is_empty())
+        {
             ensure!(
                 definition.format == "JSON",
                 "name the columns, as in: {name} (id INT, text VARCHAR)"
@@ -238,7 +289,10 @@ impl Session {
         if matches!(definition.format.as_str(), "PARQUET" | "ARROW")
             && !definition.columns.is_empty()
         {
-            let undeclared = TableDefinition { columns: Vec::new(), ..definition.clone() };
+            let undeclared = TableDefinition {
+                columns: Vec::new(),
+                ..definition.clone()
+            };
             // A table may be declared before its files exist.
             if let Ok(files) = self.provider(&undeclared).await {
                 inference::check_declared(&definition.schema()?, &files.schema())?;
@@ -251,7 +305,10 @@ impl Session {
             }
             _ => {}
         }
-        self.engine.journal.write(&format!("{TABLES}/{name}"), &definition).await?;
+        self.engine
+            .journal
+            .write(&format!("{TABLES}/{name}"), &definition)
+            .await?;
         Ok(())
     }
 
@@ -261,9 +318,17 @@ impl Session {
         for (id, offsets) in self.snapshot.offsets(&pattern, false).await? {
             let (offset, partition) = (Offset(offsets.start), Some(id));
             let (pattern, max) = (pattern.clone(), SAMPLE_RECORDS);
-            let request = FetchRequest { pattern, offset, partition, max, wait_ms: 0 };
+            let request = FetchRequest {
+                pattern,
+                offset,
+                partition,
+                max,
+                wait_ms: 0,
+            };
             let records = self.snapshot.pool.fetch(&request).await?.messages;
-            let values = records.iter().filter_map(|it| serde_json::from_slice(&it.payload).ok());
+            let values = records
+                .iter()
+                .filter_map(|it| serde_json::from_slice(&it.payload).ok());
             objects.extend(values.filter(serde_json::Value::is_object));
         }
         Ok(objects)
@@ -271,14 +336,22 @@ impl Session {
 
     async fn infer_columns(&self, pattern: Pattern) -> Result<Vec<(String, String)>> {
         let objects = self.sample_objects(pattern.clone()).await?;
-        ensure!(!objects.is_empty(), "{pattern} has no JSON objects yet: name the columns");
-        Ok(columns_of(&infer_json_schema_from_iterator(objects.into_iter().map(Ok))?))
+        ensure!(
+            !objects.is_empty(),
+            "{pattern} has no JSON objects yet: name the columns"
+        );
+        Ok(columns_of(&infer_json_schema_from_iterator(
+            objects.into_iter().map(Ok),
+        )?))
     }
 
     /// Executes `DROP TABLE`. The records and files of the table stay.
     pub(super) async fn drop_table(&self, name: &str, if_exists: bool) -> Result<()> {
         if self.definition(name).await?.is_some() {
-            self.snapshot.pool.produce(&format!("{TABLES}/{name}"), KEY, b"").await?;
+            self.snapshot
+                .pool
+                .produce(&format!("{TABLES}/{name}"), KEY, b"")
+                .await?;
         } else {
             ensure!(if_exists, "the table {name} was not defined");
         }
@@ -287,20 +360,31 @@ impl Session {
 
     /// Returns the result of `SHOW TABLES`.
     pub(super) async fn list_tables(&self) -> Result<RecordBatch> {
-        let mut rows: Vec<_> =
-            builtin::names().map(|(name, it)| [name, "built in".into(), it]).collect();
-        for record in self.snapshot.pool.last(&Pattern::new(&format!("{TABLES}/+"))?).await? {
-            if let Ok(TableDefinition { location, format, .. }) =
-                serde_json::from_slice(&record.payload)
+        let mut rows: Vec<_> = builtin::names()
+            .map(|(name, it)| [name, "built in".into(), it])
+            .collect();
+        for record in self
+            .snapshot
+            .pool
+            .last(&Pattern::new(&format!("{TABLES}/+"))?)
+            .await?
+        {
+            if let Ok(TableDefinition {
+                location, format, ..
+            }) = serde_json::from_slice(&record.payload)
             {
                 let name = record.topic.levels().last().unwrap_or_default();
                 rows.push([name.into(), format, location]);
             }
         }
         let column = |index: usize| -> ArrayRef {
-            Arc::new(StringArray::from_iter_values(rows.iter().map(|row| &row[index])))
+            Arc::new(StringArray::from_iter_values(
+                rows.iter().map(|row| &row[index]),
+            ))
         };
         let names = ["name", "format", "location"].into_iter().enumerate();
-        Ok(RecordBatch::try_from_iter(names.map(|(index, name)| (name, column(index))))?)
+        Ok(RecordBatch::try_from_iter(
+            names.map(|(index, name)| (name, column(index))),
+        )?)
     }
 }

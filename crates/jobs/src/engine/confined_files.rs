@@ -25,7 +25,10 @@ pub struct ConfinedFiles {
 
 impl ConfinedFiles {
     pub fn new(root: PathBuf) -> Self {
-        Self { root, files: LocalFileSystem::new() }
+        Self {
+            root,
+            files: LocalFileSystem::new(),
+        }
     }
 
     fn check(&self, location: &Path) -> Result<()> {
@@ -37,7 +40,10 @@ impl ConfinedFiles {
             "it leads outside the directory of the jobs server (--files {})",
             self.root.display()
         );
-        Err(Error::PermissionDenied { path: path.display().to_string(), source: reason.into() })
+        Err(Error::PermissionDenied {
+            path: path.display().to_string(),
+            source: reason.into(),
+        })
     }
 }
 

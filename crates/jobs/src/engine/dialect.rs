@@ -29,7 +29,9 @@ pub async fn complete_options(
     let key = match format {
         "CSV" => {
             // A line break in a quoted field may come after any sample. With this option, one task reads a whole file.
-            options.entry("format.newlines_in_values".to_owned()).or_insert("true".to_owned());
+            options
+                .entry("format.newlines_in_values".to_owned())
+                .or_insert("true".to_owned());
             "format.delimiter"
         }
         "JSON" => "format.newline_delimited",
@@ -41,17 +43,28 @@ pub async fn complete_options(
     let files = files.try_filter(|file| std::future::ready(file.size > 0));
     // A table may be declared before its files exist. DataFusion reports any other failure when it lists them again.
     let files: Vec<_> = files.try_collect().await.unwrap_or_default();
-    let Some(file) = files.first() else { return Ok(()) };
+    let Some(file) = files.first() else {
+        return Ok(());
+    };
     check_same_compression(&files)?;
     if let (_, Some(kind)) = split_compression(file.location.as_ref()) {
-        options.entry("format.compression".to_owned()).or_insert(kind.to_owned());
+        options
+            .entry("format.compression".to_owned())
+            .or_insert(kind.to_owned());
     }
     if options.contains_key(key) {
         return Ok(());
     }
-    let compression: FileCompressionType =
-        options.get("format.compression").map_or("", String::as_str).parse()?;
-    let bytes = store.get(&file.location).await?.into_stream().err_into().boxed();
+    let compression: FileCompressionType = options
+        .get("format.compression")
+        .map_or("", String::as_str)
+        .parse()?;
+    let bytes = store
+        .get(&file.location)
+        .await?
+        .into_stream()
+        .err_into()
+        .boxed();
     let (mut chunks, mut sample) = (compression.convert_stream(bytes)?, Vec::new());
     while sample.len() < SAMPLE_BYTES
         && let Some(chunk) = chunks.try_next().await?
@@ -60,7 +73,10 @@ pub async fn complete_options(
     }
     let value = match format {
         "CSV" => detect_delimiter(&sample).map(|delimiter| char::from(delimiter).into()),
-        _ => sample.trim_ascii_start().starts_with(b"[").then(|| "false".to_owned()),
+        _ => sample
+            .trim_ascii_start()
+            .starts_with(b"[")
+            .then(|| "false".to_owned()),
     };
     options.extend(value.map(|value| (key.to_owned(), value)));
     Ok(())
@@ -85,7 +101,16 @@ fn check_same_compression(files: &[ObjectMeta]) -> Result<()> {
 fn detect_delimiter(sample: &[u8]) -> Option<u8> {
     let header = sample.split(|byte| *byte == b'\n').next()?;
     // A delimiter that the first line lacks is a part of the values, such as a decimal comma.
-    let mut candidates = DELIMITERS.iter().copied().filter(|delimiter| header.contains(delimiter));
-    let detected = Sniffer::new().sniff_bytes(sample).ok().map(|it| it.dialect.delimiter);
-    candidates.clone().find(|it| Some(*it) == detected).or_else(|| candidates.next())
+    let mut candidates = DELIMITERS
+        .iter()
+        .copied()
+        .filter(|delimiter| header.contains(delimiter));
+    let detected = Sniffer::new()
+        .sniff_bytes(sample)
+        .ok()
+        .map(|it| it.dialect.delimiter);
+    candidates
+        .clone()
+        .find(|it| Some(*it) == detected)
+        .or_else(|| candidates.next())
 }

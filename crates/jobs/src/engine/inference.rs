@@ -38,11 +38,16 @@ pub async fn with_csv_columns(
     let texts = with_columns(table, names.iter().map(|name| (name, DataType::Utf8)))?;
     let scan = texts.scan(&context.state(), None, &[], Some(rows)).await?;
     let batches = datafusion::physical_plan::collect(scan, context.task_ctx()).await?;
-    let mut writer = csv::WriterBuilder::new().with_header(false).build(Vec::new());
+    let mut writer = csv::WriterBuilder::new()
+        .with_header(false)
+        .build(Vec::new());
     batches.iter().try_for_each(|batch| writer.write(batch))?;
     let (sample, _) = Format::default().infer_schema(&writer.into_inner()[..], None)?;
     let kinds = (0..names.len()).map(|index| {
-        let mut texts = batches.iter().flat_map(|it| it.column(index).as_string::<i32>()).flatten();
+        let mut texts = batches
+            .iter()
+            .flat_map(|it| it.column(index).as_string::<i32>())
+            .flatten();
         match sample.fields().get(index).map(|field| field.data_type()) {
             Some(kind) if !(kind.is_numeric() && texts.any(has_leading_zero)) => kind.clone(),
             _ => DataType::Utf8,
@@ -56,7 +61,10 @@ pub fn with_json_columns(table: &ListingTable) -> Result<Arc<dyn TableProvider>>
     let schema = table.schema();
     let count = schema.fields().len() - table.options().table_partition_cols.len();
     let columns = schema.fields()[..count].iter();
-    with_columns(table, columns.map(|column| (column.name(), column.data_type().clone())))
+    with_columns(
+        table,
+        columns.map(|column| (column.name(), column.data_type().clone())),
+    )
 }
 
 fn with_columns<'a>(
@@ -64,7 +72,11 @@ fn with_columns<'a>(
     columns: impl Iterator<Item = (&'a String, DataType)>,
 ) -> Result<Arc<dyn TableProvider>> {
     let fields = columns.map(|(name, kind)| {
-        Field::new(name, if kind.is_null() { DataType::Utf8 } else { kind }, true)
+        Field::new(
+            name,
+            if kind.is_null() { DataType::Utf8 } else { kind },
+            true,
+        )
     });
     let config = ListingTableConfig::new_with_multi_paths(table.table_paths().clone())
         .with_listing_options(table.options().clone())
@@ -76,12 +88,25 @@ fn with_columns<'a>(
 /// empty name becomes `column0` at the first position, and a second `a` becomes `a_1`.
 async fn column_names(context: &SessionContext, table: &ListingTable) -> Result<Vec<String>> {
     let (state, url, options) = (context.state(), &table.table_paths()[0], table.options());
-    let format = options.format.downcast_ref::<CsvFormat>().context("the files are not CSV")?;
+    let format = options
+        .format
+        .downcast_ref::<CsvFormat>()
+        .context("the files are not CSV")?;
     let store = state.runtime_env().object_store(url)?;
-    let files = url.list_all_files(&state, &*store, &options.file_extension).await?;
+    let files = url
+        .list_all_files(&state, &*store, &options.file_extension)
+        .await?;
     let mut files = files.try_filter(|file| std::future::ready(file.size > 0));
-    let file = files.try_next().await?.with_context(|| format!("{url} has no files"))?;
-    let bytes = store.get(&file.location).await?.into_stream().err_into().boxed();
+    let file = files
+        .try_next()
+        .await?
+        .with_context(|| format!("{url} has no files"))?;
+    let bytes = store
+        .get(&file.location)
+        .await?
+        .into_stream()
+        .err_into()
+        .boxed();
     let chunks = format.read_to_delimited_chunks_from_stream(bytes);
     let (header, _) = format.infer_schema_from_stream(&state, 0, chunks).await?;
     let mut names = Vec::new();
@@ -101,7 +126,10 @@ async fn column_names(context: &SessionContext, table: &ListingTable) -> Result<
 }
 
 fn has_leading_zero(text: &str) -> bool {
-    matches!(text.trim_start_matches('-').as_bytes(), [b'0', b'0'..=b'9', ..])
+    matches!(
+        text.trim_start_matches('-').as_bytes(),
+        [b'0', b'0'..=b'9', ..]
+    )
 }
 
 /// Rejects declared columns that would not get the values of the `stored` columns of Parquet or Arrow files.
@@ -115,8 +143,10 @@ pub fn check_declared(declared: &Schema, stored: &Schema) -> Result<()> {
                 !(has_fractions && column.data_type().is_integer()),
                 "the column {name} has the type {kind} in the files, and an integer would lose its fractions"
             );
-        } else if let Some(field) =
-            stored.fields().iter().find(|it| it.name().eq_ignore_ascii_case(name))
+        } else if let Some(field) = stored
+            .fields()
+            .iter()
+            .find(|it| it.name().eq_ignore_ascii_case(name))
         {
             bail!(
                 "the column {name} is \"{}\" in the files: write it with these quotes",

@@ -34,7 +34,9 @@ pub const NESTED_TYPES_MAX: usize = 100;
 /// Checks SQL text before it is parsed.
 pub fn check_text(sql: &str) -> Result<()> {
     // The parser reports tokenizer errors.
-    let tokens = Tokenizer::new(&GenericDialect, sql).tokenize().unwrap_or_default();
+    let tokens = Tokenizer::new(&GenericDialect, sql)
+        .tokenize()
+        .unwrap_or_default();
     let is_operator = |token: &&Token| match token {
         Token::Word(word) => word.keyword != Keyword::NoKeyword,
         Token::Whitespace(_) | Token::Comma | Token::LParen | Token::RParen => false,
@@ -54,7 +56,10 @@ pub fn check_text(sql: &str) -> Result<()> {
 
 /// Returns an upper bound for the depth of the types that the SQL text names.
 fn count_nested_types(tokens: &[Token]) -> usize {
-    let tokens: Vec<_> = tokens.iter().filter(|it| !matches!(it, Token::Whitespace(_))).collect();
+    let tokens: Vec<_> = tokens
+        .iter()
+        .filter(|it| !matches!(it, Token::Whitespace(_)))
+        .collect();
     // Functions such as `arrow_cast` parse a type from a string.
     let parses_strings = tokens.iter().any(
         |it| matches!(it, Token::Word(word) if word.value.to_lowercase().starts_with("arrow_")),
@@ -164,7 +169,8 @@ impl Visitor for StatementSize {
     fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<()> {
         self.starts.push(self.expanded);
         for cte in query.with.iter().flat_map(|with| &with.cte_tables) {
-            self.names.insert(&raw const *cte.query, cte.alias.name.value.to_lowercase());
+            self.names
+                .insert(&raw const *cte.query, cte.alias.name.value.to_lowercase());
         }
         self.relations += query.pipe_operators.len();
         let mut parts = vec![&*query.body];
@@ -191,7 +197,11 @@ mod tests {
             let others: String = (0..levels).map(next).collect();
             let sql = format!("with t0 as (select 1 x){others} select * from t{levels}");
             let statements = DFParser::parse_sql(&sql).expect("valid");
-            assert_eq!(check_statement(&statements[0]).is_ok(), is_accepted, "{levels}");
+            assert_eq!(
+                check_statement(&statements[0]).is_ok(),
+                is_accepted,
+                "{levels}"
+            );
         }
     }
 }

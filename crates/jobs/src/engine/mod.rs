@@ -98,7 +98,10 @@ pub fn runtime(
     files: FileAccess,
     progress: Arc<RunProgress>,
 ) -> RuntimeEnvBuilder {
-    let stores = stores::StoreRegistry { log: Arc::new(LogStore { pool, progress }), files };
+    let stores = stores::StoreRegistry {
+        log: Arc::new(LogStore { pool, progress }),
+        files,
+    };
     RuntimeEnvBuilder::new().with_object_store_registry(Arc::new(stores))
 }
 
@@ -107,17 +110,26 @@ impl Engine {
     pub fn new(pool: ConnectionPool, files: FileAccess, programs: ProgramDir) -> Self {
         let mut system = sysinfo::System::new();
         system.refresh_memory();
-        let bytes = system.cgroup_limits().map_or(system.total_memory(), |it| it.total_memory);
+        let bytes = system
+            .cgroup_limits()
+            .map_or(system.total_memory(), |it| it.total_memory);
         let memory = Arc::new(GreedyMemoryPool::new(bytes as usize / 2));
-        Self { journal: JobJournal { pool }, files, programs, scheduler: None, memory }
+        Self {
+            journal: JobJournal { pool },
+            files,
+            programs,
+            scheduler: None,
+            memory,
+        }
     }
 
     /// Chooses where a plan runs: on the workers if any are connected, and otherwise in this process.
     pub async fn choose_target(&self) -> ExecutionTarget {
         match &self.scheduler {
-            Some(scheduler) => {
-                scheduler.slots().await.map_or(ExecutionTarget::Local, ExecutionTarget::Workers)
-            }
+            Some(scheduler) => scheduler
+                .slots()
+                .await
+                .map_or(ExecutionTarget::Local, ExecutionTarget::Workers),
             None => ExecutionTarget::Local,
         }
     }
@@ -136,17 +148,30 @@ impl Engine {
                 state.with_config(SessionConfig::new().with_target_partitions(1))
             }
             ExecutionTarget::Workers(slots) => state
-                .with_config(Scheduler::settings(SessionConfig::new_with_ballista(), slots))
+                .with_config(Scheduler::settings(
+                    SessionConfig::new_with_ballista(),
+                    slots,
+                ))
                 .with_optimizer_rules(ballista_default_optimizer_rules()),
         };
         let context = SessionContext::new_with_state(state.build());
         context.register_udf(now_udf(input.now_ms));
-        for catalog in context.catalog_names().iter().filter_map(|name| context.catalog(name)) {
+        for catalog in context
+            .catalog_names()
+            .iter()
+            .filter_map(|name| context.catalog(name))
+        {
             catalog.register_schema(builtin::METRICS, Arc::new(MemorySchemaProvider::new()))?;
         }
         let snapshot = LogSnapshot::new(pool.clone(), input.window.clone(), input.progress.clone());
         let (snapshot, dir) = (Arc::new(snapshot), input.dir.to_owned());
-        Ok(Session { context, snapshot, engine: self.clone(), dir, invalid: input.invalid.clone() })
+        Ok(Session {
+            context,
+            snapshot,
+            engine: self.clone(),
+            dir,
+            invalid: input.invalid.clone(),
+        })
     }
 
     /// Executes the statements, and returns the result of the last one.
@@ -156,15 +181,26 @@ impl Engine {
         query: &Query<'_>,
     ) -> Result<SendableRecordBatchStream> {
         let (preceding, statement) = session::parse(query.sql)?;
-        ensure!(!query.verify || session::is_query(&statement), "--verify needs a SELECT");
+        ensure!(
+            !query.verify || session::is_query(&statement),
+            "--verify needs a SELECT"
+        );
         // Workers are not used after a COPY. A worker failure retries all statements, and a COPY is not idempotent.
-        let has_copied = preceding.iter().any(|it| matches!(it, Statement::CopyTo(_)));
+        let has_copied = preceding
+            .iter()
+            .any(|it| matches!(it, Statement::CopyTo(_)));
         for statement in preceding {
-            collect(self.run(input, query, statement, ExecutionTarget::Local).await?).await?;
+            collect(
+                self.run(input, query, statement, ExecutionTarget::Local)
+                    .await?,
+            )
+            .await?;
         }
         // A job that builds on its previous result (`last`) has little to do in each run. Workers would only delay it.
         let is_distributable = query.last.is_none()
-            && self.session(input, ExecutionTarget::Local)?.is_distributable(&statement);
+            && self
+                .session(input, ExecutionTarget::Local)?
+                .is_distributable(&statement);
         let target = if is_distributable && !has_copied {
             self.choose_target().await
         } else {
@@ -175,7 +211,8 @@ impl Engine {
             Err(error)
                 if input.invalid.is_some() && error_text(&error).contains(INVALID_RECORD) =>
             {
-                self.run(input, query, statement.clone(), ExecutionTarget::Local).await?
+                self.run(input, query, statement.clone(), ExecutionTarget::Local)
+                    .await?
             }
             rows => rows?,
         };
@@ -183,8 +220,11 @@ impl Engine {
             return Ok(rows);
         }
         let (schema, first) = (rows.schema(), collect(rows).await?);
-        let second =
-            collect(self.run(input, query, statement, ExecutionTarget::Serial).await?).await?;
+        let second = collect(
+            self.run(input, query, statement, ExecutionTarget::Serial)
+                .await?,
+        )
+        .await?;
         verify::compare(&first, &second)?;
         Ok(Box::pin(MemoryStream::try_new(first, schema, None)?))
     }
@@ -206,7 +246,8 @@ impl Engine {
                 .register_table("last", Arc::new(MemTable::try_new(schema, vec![rows])?))?;
         }
         let plan = session.plan(statement).await?;
-        self.execute(&session, SubmitPlan::Logical(plan), target).await
+        self.execute(&session, SubmitPlan::Logical(plan), target)
+            .await
     }
 
     /// Runs a plan in this process or on workers. `session` must have been created for the same target.
@@ -217,7 +258,9 @@ impl Engine {
         target: ExecutionTarget,
     ) -> Result<SendableRecordBatchStream> {
         if let (ExecutionTarget::Workers(_), Some(scheduler)) = (target, &self.scheduler) {
-            return scheduler.run(&session.context, plan, &session.snapshot.progress).await;
+            return scheduler
+                .run(&session.context, plan, &session.snapshot.progress)
+                .await;
         }
         let plan = match plan {
             SubmitPlan::Logical(plan) => {
@@ -241,6 +284,12 @@ fn now_udf(ms: u64) -> ScalarUDF {
         ScalarValue::TimestampNanosecond(i64::try_from(ms.saturating_mul(1_000_000)).ok(), zone);
     let implementation =
         Arc::new(move |_: &[ColumnarValue]| Ok(ColumnarValue::Scalar(now.clone())));
-    create_udf("now", Vec::new(), kind, Volatility::Immutable, implementation)
-        .with_aliases(["current_timestamp"])
+    create_udf(
+        "now",
+        Vec::new(),
+        kind,
+        Volatility::Immutable,
+        implementation,
+    )
+    .with_aliases(["current_timestamp"])
 }

@@ -56,7 +56,10 @@ impl Session {
         let (mut names, is_definition) = (Vec::new(), self.prepare(&mut statement)?);
         if matches!(&statement, Statement::Statement(it) if matches!(**it, ast::Statement::ShowTables { .. }))
         {
-            return Ok(self.context.read_batch(self.list_tables().await?)?.into_unoptimized_plan());
+            return Ok(self
+                .context
+                .read_batch(self.list_tables().await?)?
+                .into_unoptimized_plan());
         }
         if !is_definition {
             names = self.context.state().resolve_table_references(&statement)?;
@@ -69,7 +72,8 @@ impl Session {
                 && !self.context.table_exist(name.clone()).unwrap_or(false)
             {
                 let qualified = name.to_vec().join(".");
-                self.context.register_table(name, self.table(&qualified).await?)?;
+                self.context
+                    .register_table(name, self.table(&qualified).await?)?;
             }
         }
         let plan = self.context.state().statement_to_plan(statement).await?;
@@ -88,7 +92,11 @@ impl Session {
                 return Ok(plan);
             }
         }
-        Ok(self.context.read_empty()?.limit(0, Some(0))?.into_unoptimized_plan())
+        Ok(self
+            .context
+            .read_empty()?
+            .limit(0, Some(0))?
+            .into_unoptimized_plan())
     }
 
     /// Rejects unsupported statements, and resolves the target of a COPY. Returns whether the statement creates or
@@ -103,7 +111,10 @@ impl Session {
             }
             Statement::CreateExternalTable(_) => return Ok(true),
             Statement::Statement(inner) => match **inner {
-                ast::Statement::Drop { object_type: ast::ObjectType::Table, .. } => {
+                ast::Statement::Drop {
+                    object_type: ast::ObjectType::Table,
+                    ..
+                } => {
                     return Ok(true);
                 }
                 ast::Statement::Query(_)
@@ -138,7 +149,11 @@ impl Session {
     /// Whether workers can run a statement. They cannot partition the rows of a table function such as
     /// `generate_series`.
     pub fn is_distributable(&self, statement: &Statement) -> bool {
-        let names = self.context.state().resolve_table_references(statement).unwrap_or_default();
+        let names = self
+            .context
+            .state()
+            .resolve_table_references(statement)
+            .unwrap_or_default();
         is_query(statement)
             && !names.is_empty()
             && !names.iter().any(|name| self.is_table_function(name))
@@ -147,10 +162,16 @@ impl Session {
     /// Defines the table `new`. It holds the records that were added to the table `from` since the previous run.
     pub async fn define_new(&self, from: &str) -> Result<()> {
         let table: Arc<dyn TableProvider> = self.table(from).await?;
-        let table =
-            table.downcast_ref::<TopicTable>().context("from must name a table over topics")?;
-        self.context
-            .register_table("new", Arc::new(TopicTable { only_new: true, ..table.clone() }))?;
+        let table = table
+            .downcast_ref::<TopicTable>()
+            .context("from must name a table over topics")?;
+        self.context.register_table(
+            "new",
+            Arc::new(TopicTable {
+                only_new: true,
+                ..table.clone()
+            }),
+        )?;
         Ok(())
     }
 

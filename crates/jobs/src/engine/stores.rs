@@ -79,11 +79,16 @@ impl FileAccess {
     /// Checks the location in the stored definition of a table. Another account may have written that definition, so a
     /// process that works for a user reads it only within `dir`, or within a path that the user has named.
     pub fn check_allowed(&self, dir: &Path, location: &str) -> Result<()> {
-        let Self::All(allowed) = self else { return Ok(()) };
+        let Self::All(allowed) = self else {
+            return Ok(());
+        };
         let path = resolve_path(&dir.join(location.strip_prefix("file://").unwrap_or(location)));
         let dir = resolve_path(dir);
         let is_allowed = dir.parent().is_some() && path.starts_with(&dir)
-            || allowed.lock().iter().any(|allowed| path.starts_with(allowed));
+            || allowed
+                .lock()
+                .iter()
+                .any(|allowed| path.starts_with(allowed));
         ensure!(
             is_allowed || location.starts_with("s3://"),
             "the table's definition in the log names {location}, which is outside {}. To allow that, set \
@@ -99,7 +104,10 @@ impl FileAccess {
             return Ok(location.to_owned());
         }
         let path = location.strip_prefix("file://").unwrap_or(location);
-        ensure!(!path.contains("://"), "{location} is not a path, and does not begin with s3://");
+        ensure!(
+            !path.contains("://"),
+            "{location} is not a path, and does not begin with s3://"
+        );
         let path = resolve_path(&dir.join(path));
         match self {
             Self::Within(root) if !path.starts_with(root) => bail!(
@@ -127,14 +135,15 @@ impl FileAccess {
 
 /// Returns a path without `..` and without symbolic links. Its last components need not exist.
 pub(super) fn resolve_path(path: &Path) -> PathBuf {
-    path.components().fold(PathBuf::from("/"), |mut resolved, part| {
-        match part {
-            Component::ParentDir => drop(resolved.pop()),
-            Component::Normal(name) => resolved.push(name),
-            _ => {}
-        }
-        resolved.canonicalize().unwrap_or(resolved)
-    })
+    path.components()
+        .fold(PathBuf::from("/"), |mut resolved, part| {
+            match part {
+                Component::ParentDir => drop(resolved.pop()),
+                Component::Normal(name) => resolved.push(name),
+                _ => {}
+            }
+            resolved.canonicalize().unwrap_or(resolved)
+        })
 }
 
 #[cfg(test)]
@@ -149,9 +158,14 @@ mod tests {
         let files = FileAccess::Within(dir.clone());
         let inside = files.locate(&dir, "new/../out/").expect("inside");
         assert_eq!(inside, format!("{}/out/", dir.display()));
-        for outside in
-            ["..", "new/../../x", "/etc/passwd", "file:///etc", "link/passwd", "FILE:///etc"]
-        {
+        for outside in [
+            "..",
+            "new/../../x",
+            "/etc/passwd",
+            "file:///etc",
+            "link/passwd",
+            "FILE:///etc",
+        ] {
             assert!(files.locate(&dir, outside).is_err(), "{outside}");
         }
         assert!(FileAccess::Denied.locate(&dir, "x").is_err());

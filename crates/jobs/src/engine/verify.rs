@@ -30,7 +30,10 @@ pub fn compare(first: &[RecordBatch], second: &[RecordBatch]) -> Result<()> {
             a.total_cmp(b).is_eq() || (a - b).abs() <= TOLERANCE * a.abs().max(b.abs())
         };
         let is_equal = one.0 == other.0 && one.1.iter().zip(&other.1).all(is_near);
-        ensure!(is_equal, "not verified: {one:?} at first, {other:?} in one process; {HINT}");
+        ensure!(
+            is_equal,
+            "not verified: {one:?} at first, {other:?} in one process; {HINT}"
+        );
     }
     Ok(())
 }

@@ -45,7 +45,9 @@ pub fn select_topics(
     schema: &Schema,
     candidates: &[(Topic, Vec<u8>)],
 ) -> Result<Vec<bool>> {
-    let are_series = candidates.iter().all(|(topic, _)| series::parts(topic.as_str()).is_some());
+    let are_series = candidates
+        .iter()
+        .all(|(topic, _)| series::parts(topic.as_str()).is_some());
     let is_constant = |name: &str| match name {
         "topic" | "producer" | "container" => true,
         "unit" | "type" | "histogram" => false,
@@ -59,25 +61,41 @@ pub fn select_topics(
     let is_usable = |filter: &&Expr| {
         !filter.is_volatile() && filter.column_refs().iter().all(|it| is_constant(&it.name))
     };
-    let Some(filter) = conjunction(filters.iter().filter(is_usable).cloned().map(unnormalize_col))
-    else {
+    let Some(filter) = conjunction(
+        filters
+            .iter()
+            .filter(is_usable)
+            .cloned()
+            .map(unnormalize_col),
+    ) else {
         return Ok(vec![true; candidates.len()]);
     };
     let fields: Vec<_> = schema
         .fields()
         .iter()
-        .filter(|field| filter.column_refs().iter().any(|it| it.name == *field.name()))
+        .filter(|field| {
+            filter
+                .column_refs()
+                .iter()
+                .any(|it| it.name == *field.name())
+        })
         .cloned()
         .collect();
     let column = |name: &str| -> ArrayRef {
         let value = |(topic, row): &(Topic, Vec<u8>)| {
-            let TopicColumns { topic, producer, container } =
-                TopicColumns::from_topic(topic.as_str());
+            let TopicColumns {
+                topic,
+                producer,
+                container,
+            } = TopicColumns::from_topic(topic.as_str());
             match name {
                 "topic" => Some(topic.to_owned()),
                 "producer" => producer.map(str::to_owned),
                 "container" => container.map(str::to_owned),
-                _ => flatten_series_sample(row).get(name)?.as_str().map(str::to_owned),
+                _ => flatten_series_sample(row)
+                    .get(name)?
+                    .as_str()
+                    .map(str::to_owned),
             }
         };
         Arc::new(candidates.iter().map(value).collect::<StringArray>())
@@ -88,7 +106,11 @@ pub fn select_topics(
         RecordBatch::try_new_with_options(Arc::new(Schema::new(fields)), columns, &options)?;
     let filter = state.create_physical_expr(filter, &DFSchema::try_from(batch.schema())?)?;
     let mask = filter.evaluate(&batch)?.into_array(batch.num_rows())?;
-    Ok(mask.as_boolean().iter().map(|passes| passes == Some(true)).collect())
+    Ok(mask
+        .as_boolean()
+        .iter()
+        .map(|passes| passes == Some(true))
+        .collect())
 }
 
 /// Returns patterns that match `topics`, and only topics of `pattern`. No topic matches two of them.
@@ -98,7 +120,10 @@ pub fn narrow<'a>(
 ) -> Result<Vec<Pattern>> {
     let topics: Vec<_> = topics.map(Topic::as_str).collect();
     if topics.len() <= SINGLE_TOPICS_MAX {
-        return Ok(topics.into_iter().map(Pattern::new).collect::<Result<_, _>>()?);
+        return Ok(topics
+            .into_iter()
+            .map(Pattern::new)
+            .collect::<Result<_, _>>()?);
     }
     let mut common: Vec<_> = topics[0].split('/').collect();
     for topic in &topics {
@@ -111,7 +136,9 @@ pub fn narrow<'a>(
             .filter(|(common, level)| *common != level)
             .for_each(|(common, _)| *common = "+");
     }
-    Ok(Vec::from_iter(pattern.intersection(&Pattern::new(&common.join("/"))?)))
+    Ok(Vec::from_iter(
+        pattern.intersection(&Pattern::new(&common.join("/"))?),
+    ))
 }
 
 /// Returns the Unix milliseconds that the query's filters on the column `time` allow.
@@ -131,20 +158,30 @@ pub async fn prune_offsets(
     mut offsets: Vec<(PartitionId, Range<u64>)>,
 ) -> Result<Vec<(PartitionId, Range<u64>)>> {
     // The offsets are not narrowed for a user's own samples, which may be imported in any order and with any time.
-    if topics.iter().any(|it| TopicColumns::from_topic(it.topic.as_str()).producer.is_none()) {
+    if topics.iter().any(|it| {
+        TopicColumns::from_topic(it.topic.as_str())
+            .producer
+            .is_none()
+    }) {
         return Ok(offsets);
     }
     let (earliest, latest) = time_range(filters).into_inner();
-    let (earliest, latest) =
-        (Some(earliest).filter(|ms| *ms > 0), Some(latest).filter(|ms| *ms < u64::MAX));
+    let (earliest, latest) = (
+        Some(earliest).filter(|ms| *ms > 0),
+        Some(latest).filter(|ms| *ms < u64::MAX),
+    );
     if let Some(ms) = earliest {
-        let starts = pool.offsets_for_time(ms.saturating_sub(CLOCK_SKEW_MS_MAX)).await?;
+        let starts = pool
+            .offsets_for_time(ms.saturating_sub(CLOCK_SKEW_MS_MAX))
+            .await?;
         for (partition, range) in &mut offsets {
             range.start = range.start.max(starts.get(*partition).0);
         }
     }
     if let Some(ms) = latest.filter(|_| topics.len() <= CHECKED_TOPICS_MAX) {
-        let ends = pool.offsets_for_time(ms.saturating_add(INGEST_DELAY_MS)).await?;
+        let ends = pool
+            .offsets_for_time(ms.saturating_add(INGEST_DELAY_MS))
+            .await?;
         for (partition, range) in &mut offsets {
             let end = ends.get(*partition);
             if ends.contains(*partition)
@@ -167,11 +204,22 @@ async fn has_late_samples(
 ) -> Result<bool> {
     for TopicCount { topic, .. } in topics {
         let (pattern, partition) = (Pattern::new(topic.as_str())?, Some(partition));
-        let next =
-            pool.fetch(&FetchRequest { pattern, offset, partition, max: 1, wait_ms: 0 }).await?;
+        let next = pool
+            .fetch(&FetchRequest {
+                pattern,
+                offset,
+                partition,
+                max: 1,
+                wait_ms: 0,
+            })
+            .await?;
         let is_after =
             |payload| Sample::from_payload(payload).and_then(|it| it.ts) > i64::try_from(ms).ok();
-        if next.messages.first().is_some_and(|next| !is_after(&next.payload)) {
+        if next
+            .messages
+            .first()
+            .is_some_and(|next| !is_after(&next.payload))
+        {
             return Ok(true);
         }
     }
@@ -181,8 +229,11 @@ async fn has_late_samples(
 /// If `filter` compares the column `time` with a constant, returns the operator and the constant in Unix milliseconds.
 fn time_bound(filter: &Expr) -> Option<(Operator, u64)> {
     use Operator::{Eq, Gt, GtEq, Lt, LtEq};
-    let Expr::BinaryExpr(BinaryExpr { left, op: op @ (Eq | Gt | GtEq | Lt | LtEq), right }) =
-        filter
+    let Expr::BinaryExpr(BinaryExpr {
+        left,
+        op: op @ (Eq | Gt | GtEq | Lt | LtEq),
+        right,
+    }) = filter
     else {
         return None;
     };

@@ -45,7 +45,12 @@ pub struct LogSnapshot {
 
 impl LogSnapshot {
     pub fn new(pool: ConnectionPool, window: OffsetWindow, progress: Arc<RunProgress>) -> Self {
-        Self { pool, progress, window, ends: OnceCell::new() }
+        Self {
+            pool,
+            progress,
+            window,
+            ends: OnceCell::new(),
+        }
     }
 
     /// Returns the range of offsets to read in each partition that may hold records for `pattern`. If `only_new` is
@@ -77,9 +82,16 @@ impl LogSnapshot {
     ) -> Result<Vec<(Topic, Vec<u8>)>> {
         let rows = self
             .pool
-            .history(&HistoryRequest::new(pattern.clone(), times, HistoryScope::Last))
+            .history(&HistoryRequest::new(
+                pattern.clone(),
+                times,
+                HistoryScope::Last,
+            ))
             .await?;
-        Ok(rows.into_iter().map(|(topic, _, payload)| (topic, payload)).collect())
+        Ok(rows
+            .into_iter()
+            .map(|(topic, _, payload)| (topic, payload))
+            .collect())
     }
 
     /// Divides the stored samples in a range of Unix milliseconds into ranges for at least `tasks` splits.
@@ -89,14 +101,24 @@ impl LogSnapshot {
         tasks: usize,
     ) -> Result<Vec<SplitRange>> {
         let ends = self.ends().await?;
-        let partitions = self.pool.partitions_for(&Pattern::new("metrics/#")?).await?;
-        let ends: PartitionOffsets = partitions.iter().map(|it| (it.id, ends.get(it.id))).collect();
+        let partitions = self
+            .pool
+            .partitions_for(&Pattern::new("metrics/#")?)
+            .await?;
+        let ends: PartitionOffsets = partitions
+            .iter()
+            .map(|it| (it.id, ends.get(it.id)))
+            .collect();
         let days = self.pool.days().await?.into_iter();
         let days = days.map(|day| *day.start().max(times.start())..*day.end().min(times.end()) + 1);
         let days: Vec<_> = days.filter(|day| !day.is_empty()).collect();
         let parts_max = (tasks as u64 * SPLITS_PER_TASK).div_ceil(days.len().max(1) as u64);
-        let parts = days.into_iter().flat_map(|day| split_range(day, SPLIT_MS_MIN, parts_max));
-        Ok(parts.map(|part| SplitRange::Times(part.start..=part.end - 1, ends.clone())).collect())
+        let parts = days
+            .into_iter()
+            .flat_map(|day| split_range(day, SPLIT_MS_MIN, parts_max));
+        Ok(parts
+            .map(|part| SplitRange::Times(part.start..=part.end - 1, ends.clone()))
+            .collect())
     }
 
     /// Divides ranges of offsets into splits, and assigns them to tasks like [`Self::assign`].
@@ -108,9 +130,11 @@ impl LogSnapshot {
     ) -> Vec<Vec<LogSplit>> {
         let mut splits = Vec::new();
         for (pattern, partition, offsets) in ranges {
-            for offsets in
-                split_range(offsets.clone(), SPLIT_OFFSETS_MIN, tasks as u64 * SPLITS_PER_TASK)
-            {
+            for offsets in split_range(
+                offsets.clone(),
+                SPLIT_OFFSETS_MIN,
+                tasks as u64 * SPLITS_PER_TASK,
+            ) {
                 splits.push(LogSplit {
                     format,
                     pattern: pattern.clone(),
@@ -135,7 +159,12 @@ impl LogSnapshot {
 }
 
 async fn end_offsets(pool: &ConnectionPool) -> Result<PartitionOffsets> {
-    Ok(pool.partitions().await?.into_iter().map(|it| (it.id, it.end)).collect())
+    Ok(pool
+        .partitions()
+        .await?
+        .into_iter()
+        .map(|it| (it.id, it.end))
+        .collect())
 }
 
 /// Returns the offsets between `from`, or else the log start offset, and `to` in each partition that has any.
@@ -166,8 +195,13 @@ fn split_range(
     parts_max: u64,
 ) -> impl Iterator<Item = Range<u64>> {
     let length = offsets.end.saturating_sub(offsets.start);
-    let step = length.div_ceil((length / length_min).clamp(1, parts_max)).max(1);
-    offsets.clone().step_by(step as usize).map(move |start| start..(start + step).min(offsets.end))
+    let step = length
+        .div_ceil((length / length_min).clamp(1, parts_max))
+        .max(1);
+    offsets
+        .clone()
+        .step_by(step as usize)
+        .map(move |start| start..(start + step).min(offsets.end))
 }
 
 #[cfg(test)]
@@ -187,11 +221,24 @@ mod tests {
             end: Offset(9),
         };
         // Partition 4 was deleted, 6 is newer than the previous run, and 8 is newer than this one.
-        let (from, to) = (positions(r#"{"0":5,"4":7}"#), positions(r#"{"0":8,"4":9,"6":3}"#));
-        let read = ranges(&[partition(0, 2), partition(6, 0), partition(8, 1)], Some(&from), &to);
-        assert_eq!(read.expect("ranges"), [(PartitionId(0), 5..8), (PartitionId(6), 0..3)]);
+        let (from, to) = (
+            positions(r#"{"0":5,"4":7}"#),
+            positions(r#"{"0":8,"4":9,"6":3}"#),
+        );
+        let read = ranges(
+            &[partition(0, 2), partition(6, 0), partition(8, 1)],
+            Some(&from),
+            &to,
+        );
+        assert_eq!(
+            read.expect("ranges"),
+            [(PartitionId(0), 5..8), (PartitionId(6), 0..3)]
+        );
         let error = ranges(&[partition(6, 1)], Some(&from), &to).expect_err("a record is gone");
-        assert!(error.to_string().contains("offsets 0 to 1 of partition 6"), "{error}");
+        assert!(
+            error.to_string().contains("offsets 0 to 1 of partition 6"),
+            "{error}"
+        );
     }
 
     #[test]

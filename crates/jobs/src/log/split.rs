@@ -52,12 +52,19 @@ impl LogSplit {
     pub fn path(&self) -> String {
         let format = match self.format {
             LineFormat::Plain => "plain",
-            LineFormat::Records { skips_invalid: false } => "records",
-            LineFormat::Records { skips_invalid: true } => "valid",
+            LineFormat::Records {
+                skips_invalid: false,
+            } => "records",
+            LineFormat::Records {
+                skips_invalid: true,
+            } => "valid",
             LineFormat::Labelled => "labelled",
         };
-        let encode =
-            |text| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string().replace('%', "_");
+        let encode = |text| {
+            utf8_percent_encode(text, NON_ALPHANUMERIC)
+                .to_string()
+                .replace('%', "_")
+        };
         let (source, start, end) = match &self.range {
             SplitRange::Offsets(partition, offsets) => {
                 (partition.to_string(), offsets.start, offsets.end)
@@ -70,28 +77,43 @@ impl LogSplit {
                 (format!("series{ends}"), *times.start(), *times.end())
             }
         };
-        let account =
-            self.account.as_deref().map(|it| format!("/{}", encode(it))).unwrap_or_default();
-        format!("{format}/{}/{source}/{start}-{end}{account}", encode(self.pattern.as_str()))
+        let account = self
+            .account
+            .as_deref()
+            .map(|it| format!("/{}", encode(it)))
+            .unwrap_or_default();
+        format!(
+            "{format}/{}/{source}/{start}-{end}{account}",
+            encode(self.pattern.as_str())
+        )
     }
 
     /// Parses a path that [`Self::path`] has returned.
     pub fn from_path(path: &str) -> Option<Self> {
         let levels: Vec<_> = path.split('/').collect();
-        let [format, pattern, source, range, ref account @ ..] = levels[..] else { return None };
+        let [format, pattern, source, range, ref account @ ..] = levels[..] else {
+            return None;
+        };
         let decode = |text: &str| {
-            percent_decode_str(&text.replace('_', "%")).decode_utf8_lossy().into_owned()
+            percent_decode_str(&text.replace('_', "%"))
+                .decode_utf8_lossy()
+                .into_owned()
         };
         let (start, end) = range.split_once('-')?;
         let (start, end) = (start.parse().ok()?, end.parse().ok()?);
         let position = |text: &str| {
             let (partition, offset) = text.split_once('_')?;
-            Some((PartitionId(partition.parse().ok()?), Offset(offset.parse().ok()?)))
+            Some((
+                PartitionId(partition.parse().ok()?),
+                Offset(offset.parse().ok()?),
+            ))
         };
         Some(Self {
             format: match format {
                 "plain" => LineFormat::Plain,
-                "records" | "valid" => LineFormat::Records { skips_invalid: format == "valid" },
+                "records" | "valid" => LineFormat::Records {
+                    skips_invalid: format == "valid",
+                },
                 _ => LineFormat::Labelled,
             },
             pattern: Pattern::new(&decode(pattern)).ok()?,
@@ -99,7 +121,10 @@ impl LogSplit {
             range: match source.strip_prefix("series") {
                 Some(ends) => SplitRange::Times(
                     start..=end,
-                    ends.split('-').skip(1).map(position).collect::<Option<_>>()?,
+                    ends.split('-')
+                        .skip(1)
+                        .map(position)
+                        .collect::<Option<_>>()?,
                 ),
                 None => SplitRange::Offsets(PartitionId(source.parse().ok()?), start..end),
             },
@@ -142,7 +167,11 @@ impl LineFormat {
             out.extend_from_slice(line);
             return out.push(b'\n');
         }
-        out.extend([offset.0, topic.len() as u64, 0].map(u64::to_le_bytes).as_flattened());
+        out.extend(
+            [offset.0, topic.len() as u64, 0]
+                .map(u64::to_le_bytes)
+                .as_flattened(),
+        );
         let header_end = out.len();
         out.extend_from_slice(topic.as_bytes());
         match self {
@@ -159,7 +188,9 @@ impl LineFormat {
 }
 
 fn write_sample(out: &mut Vec<u8>, topic: &str, payload: &[u8]) {
-    let Some(sample) = Sample::from_payload(payload) else { return };
+    let Some(sample) = Sample::from_payload(payload) else {
+        return;
+    };
     let fields = payload.trim_ascii();
     let fields = fields[1..fields.len() - 1].trim_ascii();
     out.push(b'{');
@@ -181,7 +212,9 @@ fn write_series_sample(out: &mut Vec<u8>, topic: &str, payload: &[u8]) {
 
 /// Writes a line for each sample in the record of a source.
 fn write_scrape(out: &mut Vec<u8>, topic: &str, payload: &[u8]) {
-    let Some(record) = SeriesRecord::parse(topic, payload) else { return };
+    let Some(record) = SeriesRecord::parse(topic, payload) else {
+        return;
+    };
     let write = |(field, value): (&str, Option<&sample::Value>)| {
         let labels: Labels = record.labels(field)?;
         let metadata = series::family_names(labels.get(NAME))
@@ -202,10 +235,17 @@ fn write_scrape(out: &mut Vec<u8>, topic: &str, payload: &[u8]) {
 
 /// Ends a line with the [`TopicColumns`] and `time`.
 fn write_last_columns(out: &mut Vec<u8>, topic: &str, ts: Option<i64>) {
-    let TopicColumns { topic, producer, container } = TopicColumns::from_topic(topic);
+    let TopicColumns {
+        topic,
+        producer,
+        container,
+    } = TopicColumns::from_topic(topic);
     // Writing to a vector cannot fail.
-    for (name, column) in [("topic", Some(topic)), ("producer", producer), ("container", container)]
-    {
+    for (name, column) in [
+        ("topic", Some(topic)),
+        ("producer", producer),
+        ("container", container),
+    ] {
         let _ = write!(out, "\"{name}\":");
         let _ = serde_json::to_writer(&mut *out, &column);
         out.push(b',');
@@ -220,16 +260,26 @@ fn write_last_columns(out: &mut Vec<u8>, topic: &str, ts: Option<i64>) {
 pub fn flatten_series_sample(payload: &[u8]) -> Map<String, Value> {
     const RESERVED: &str = "ts time value unit topic producer container metric type interval_ms labels late deltas histogram";
     let mut fields: Map<String, Value> = serde_json::from_slice(payload).unwrap_or_default();
-    if let Some(histogram) =
-        fields.get_mut("value").filter(|value| value.is_object()).map(Value::take)
+    if let Some(histogram) = fields
+        .get_mut("value")
+        .filter(|value| value.is_object())
+        .map(Value::take)
     {
         fields.insert("histogram".to_owned(), histogram.to_string().into());
     }
     if let Some(Value::Object(labels)) = fields.remove("labels") {
         let column = |name: String| {
-            if RESERVED.split(' ').any(|it| it == name) { format!("label_{name}") } else { name }
+            if RESERVED.split(' ').any(|it| it == name) {
+                format!("label_{name}")
+            } else {
+                name
+            }
         };
-        fields.extend(labels.into_iter().map(|(name, value)| (column(name), value)));
+        fields.extend(
+            labels
+                .into_iter()
+                .map(|(name, value)| (column(name), value)),
+        );
     }
     fields
 }
@@ -265,16 +315,29 @@ pub struct TopicColumns<'a> {
 
 impl<'a> TopicColumns<'a> {
     pub fn from_topic(topic: &'a str) -> Self {
-        let alert_topic = topic.strip_prefix("alerts/").and_then(|rest| rest.split_once('/'));
+        let alert_topic = topic
+            .strip_prefix("alerts/")
+            .and_then(|rest| rest.split_once('/'));
         let topic = alert_topic.map_or(topic, |(_rule, sample)| sample);
         let mut levels = topic.split('/');
         let (producer, container) = match [(); 6].map(|()| levels.next()) {
-            [Some("metrics"), Some("docker"), producer, container, Some(_), None]
+            [
+                Some("metrics"),
+                Some("docker"),
+                producer,
+                container,
+                Some(_),
+                None,
+            ]
             | [Some("events"), Some("docker"), producer, container, ..] => (producer, container),
             [_, Some("docker"), producer, ..] => (producer, None),
             _ => (None, None),
         };
-        Self { topic, producer, container }
+        Self {
+            topic,
+            producer,
+            container,
+        }
     }
 }
 
@@ -286,14 +349,17 @@ mod tests {
     fn a_split_round_trips_through_its_path() {
         for pattern in ["#", "$queue/a_b", "a/+/%2F ü._5F/#"] {
             let pattern = Pattern::new(pattern).expect("valid");
-            let format = LineFormat::Records { skips_invalid: true };
+            let format = LineFormat::Records {
+                skips_invalid: true,
+            };
             let offsets = PartitionOffsets::from_iter([
                 (PartitionId(0), Offset(5)),
                 (PartitionId(3), Offset(90)),
             ]);
-            for range in
-                [SplitRange::Offsets(PartitionId(3), 7..90), SplitRange::Times(0..=8, offsets)]
-            {
+            for range in [
+                SplitRange::Offsets(PartitionId(3), 7..90),
+                SplitRange::Times(0..=8, offsets),
+            ] {
                 let split = LogSplit {
                     format,
                     pattern: pattern.clone(),
@@ -313,24 +379,41 @@ mod tests {
             ("metrics/docker/host/web/cpu", Some("host"), Some("web")),
             ("metrics/docker/host/disk/fs/%2Fdata", Some("host"), None),
             ("events/docker/host/web", Some("host"), Some("web")),
-            ("alerts/hot/metrics/docker/host/web/cpu", Some("host"), Some("web")),
+            (
+                "alerts/hot/metrics/docker/host/web/cpu",
+                Some("host"),
+                Some("web"),
+            ),
             ("metrics/shop/orders", None, None),
         ] {
             let columns = TopicColumns::from_topic(topic);
-            assert_eq!((columns.producer, columns.container), (producer, container), "{topic}");
+            assert_eq!(
+                (columns.producer, columns.container),
+                (producer, container),
+                "{topic}"
+            );
         }
     }
 
     #[test]
     fn a_payload_that_is_not_a_sample_is_left_out() {
         let mut out = Vec::new();
-        for payload in ["text", "[1,2]", "{\"value\":\"high\"}", "{\"ts\":1", " { } ", "{\"ts\":5}"]
-        {
+        for payload in [
+            "text",
+            "[1,2]",
+            "{\"value\":\"high\"}",
+            "{\"ts\":1",
+            " { } ",
+            "{\"ts\":5}",
+        ] {
             LineFormat::Labelled.write(&mut out, Offset(0), "metrics/a\"b", payload.as_bytes());
         }
         let labels = r#""topic":"metrics/a\"b","producer":null,"container":null"#;
         let expected = format!("{{{labels},\"time\":null}}\n{{\"ts\":5,{labels},\"time\":5}}\n");
-        let lines: Vec<_> = FramedRecord::parse_all(&out).iter().map(|it| it.lines).collect();
+        let lines: Vec<_> = FramedRecord::parse_all(&out)
+            .iter()
+            .map(|it| it.lines)
+            .collect();
         assert_eq!(String::from_utf8_lossy(&lines.concat()), expected);
     }
 }

@@ -49,19 +49,36 @@ impl LogStore {
     }
 
     fn read(&self, split: LogSplit) -> BoxStream<'static, Result<Bytes>> {
-        let LogSplit { format, pattern, range, account } = split;
-        if let Some(account) = account.as_deref().filter(|it| Some(*it) != self.pool.restriction())
+        let LogSplit {
+            format,
+            pattern,
+            range,
+            account,
+        } = split;
+        if let Some(account) = account
+            .as_deref()
+            .filter(|it| Some(*it) != self.pool.restriction())
         {
-            let restricted =
-                Self { pool: self.pool.restricted_to(account), progress: self.progress.clone() };
-            return restricted.read(LogSplit { format, pattern, range, account: None });
+            let restricted = Self {
+                pool: self.pool.restricted_to(account),
+                progress: self.progress.clone(),
+            };
+            return restricted.read(LogSplit {
+                format,
+                pattern,
+                range,
+                account: None,
+            });
         }
         match range {
-            SplitRange::Offsets(partition, offsets) => {
-                self.read_records(format, pattern, partition, offsets).boxed()
-            }
+            SplitRange::Offsets(partition, offsets) => self
+                .read_records(format, pattern, partition, offsets)
+                .boxed(),
             SplitRange::Times(times, ends) => self
-                .read_rows(format, HistoryRequest::new(pattern, times, HistoryScope::Before(ends)))
+                .read_rows(
+                    format,
+                    HistoryRequest::new(pattern, times, HistoryScope::Before(ends)),
+                )
                 .boxed(),
         }
     }
@@ -99,9 +116,18 @@ impl LogStore {
         offsets: Range<u64>,
     ) -> impl Stream<Item = Result<Bytes>> + use<> {
         let (offset, partition) = (Offset(offsets.start), Some(partition));
-        let first =
-            FetchRequest { pattern, offset, partition, max: *FETCH_RECORDS.start(), wait_ms: 0 };
-        let (pool, progress, end) = (self.pool.clone(), self.progress.clone(), Offset(offsets.end));
+        let first = FetchRequest {
+            pattern,
+            offset,
+            partition,
+            max: *FETCH_RECORDS.start(),
+            wait_ms: 0,
+        };
+        let (pool, progress, end) = (
+            self.pool.clone(),
+            self.progress.clone(),
+            Offset(offsets.end),
+        );
         stream::try_unfold(first, move |mut request| {
             let (pool, progress) = (pool.clone(), progress.clone());
             async move {
@@ -120,14 +146,24 @@ impl LogStore {
                     ..FETCH_BYTES_MAX => (request.max * 2).min(*FETCH_RECORDS.end()),
                     _ => request.max.div_ceil(2),
                 };
-                Ok(Some((Bytes::from(lines), FetchRequest { offset, max, ..request })))
+                Ok(Some((
+                    Bytes::from(lines),
+                    FetchRequest {
+                        offset,
+                        max,
+                        ..request
+                    },
+                )))
             }
         })
     }
 }
 
 fn store_error(text: String) -> Error {
-    Error::Generic { store: "log", source: text.into() }
+    Error::Generic {
+        store: "log",
+        source: text.into(),
+    }
 }
 
 fn read_only_error() -> Error {
@@ -150,7 +186,12 @@ impl ObjectStore for LogStore {
             .read(split)
             .filter(|it| std::future::ready(!it.as_ref().is_ok_and(Bytes::is_empty)));
         let payload = GetResultPayload::Stream(chunks.boxed());
-        Ok(GetResult { payload, range: 0..meta.size, meta, attributes: Default::default() })
+        Ok(GetResult {
+            payload,
+            range: 0..meta.size,
+            meta,
+            attributes: Default::default(),
+        })
     }
 
     async fn put_opts(&self, _: &Path, _: PutPayload, _: PutOptions) -> Result<PutResult> {

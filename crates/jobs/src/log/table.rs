@@ -61,7 +61,10 @@ impl TopicTable {
         state: &dyn Session,
         filters: &[Expr],
     ) -> anyhow::Result<(Vec<Vec<LogSplit>>, u64)> {
-        let is_metrics = self.patterns.iter().all(|it| it.as_str().starts_with("metrics/"));
+        let is_metrics = self
+            .patterns
+            .iter()
+            .all(|it| it.as_str().starts_with("metrics/"));
         if matches!(self.encoding, PayloadFormat::Samples) && is_metrics && !self.only_new {
             return self.plan_series_tasks(state, filters).await;
         }
@@ -72,9 +75,14 @@ impl TopicTable {
             let mut topics = pool.topics(pattern).await?;
             let mut patterns = vec![pattern.clone()];
             // The rows of a scrape have other topics than its record.
-            if topics.iter().all(|it| series::source(it.topic.as_str()).is_none()) {
-                let candidates: Vec<_> =
-                    topics.iter().map(|it| (it.topic.clone(), Vec::new())).collect();
+            if topics
+                .iter()
+                .all(|it| series::source(it.topic.as_str()).is_none())
+            {
+                let candidates: Vec<_> = topics
+                    .iter()
+                    .map(|it| (it.topic.clone(), Vec::new()))
+                    .collect();
                 let mut mask =
                     pushdown::select_topics(state, filters, &self.schema, &candidates)?.into_iter();
                 topics.retain(|_| mask.next() == Some(true));
@@ -83,18 +91,26 @@ impl TopicTable {
             records += topics.iter().map(|topic| topic.records).sum::<u64>();
             let offsets = pushdown::prune_offsets(pool, filters, &topics, offsets).await?;
             for pattern in patterns {
-                ranges.extend(offsets.iter().map(|(id, it)| (pattern.clone(), *id, it.clone())));
+                ranges.extend(
+                    offsets
+                        .iter()
+                        .map(|(id, it)| (pattern.clone(), *id, it.clone())),
+                );
             }
         }
-        let offsets = ranges.iter().map(|(.., it)| it.end.saturating_sub(it.start)).sum();
+        let offsets = ranges
+            .iter()
+            .map(|(.., it)| it.end.saturating_sub(it.start))
+            .sum();
         let format = match &self.encoding {
-            PayloadFormat::Csv(_) | PayloadFormat::Json => {
-                LineFormat::Records { skips_invalid: self.skips_invalid }
-            }
+            PayloadFormat::Csv(_) | PayloadFormat::Json => LineFormat::Records {
+                skips_invalid: self.skips_invalid,
+            },
             PayloadFormat::Samples => LineFormat::Labelled,
         };
         let tasks =
-            self.snapshot.assign_splits(format, &ranges, state.config().target_partitions());
+            self.snapshot
+                .assign_splits(format, &ranges, state.config().target_partitions());
         Ok((tasks, records.min(offsets)))
     }
 
@@ -104,7 +120,10 @@ impl TopicTable {
         state: &dyn Session,
         filters: &[Expr],
     ) -> anyhow::Result<(Vec<Vec<LogSplit>>, u64)> {
-        let (times, tasks) = (pushdown::time_range(filters), state.config().target_partitions());
+        let (times, tasks) = (
+            pushdown::time_range(filters),
+            state.config().target_partitions(),
+        );
         let (ranges, mut splits) = (self.snapshot.time_ranges(&times, tasks).await?, Vec::new());
         let has_other_filters = filters
             .iter()
@@ -117,7 +136,11 @@ impl TopicTable {
                 let mask = pushdown::select_topics(state, filters, &self.schema, &candidates)?;
                 patterns = pushdown::narrow(
                     pattern,
-                    candidates.iter().zip(mask).filter(|it| it.1).map(|it| &it.0.0),
+                    candidates
+                        .iter()
+                        .zip(mask)
+                        .filter(|it| it.1)
+                        .map(|it| &it.0.0),
                 )?;
             }
             for range in &ranges {
@@ -163,8 +186,10 @@ impl TableProvider for TopicTable {
         filters: &[Expr],
         limit: Option<usize>,
     ) -> datafusion::error::Result<Arc<dyn ExecutionPlan>> {
-        let (tasks, records) =
-            self.plan_tasks(state, filters).await.map_err(failure::execution_error)?;
+        let (tasks, records) = self
+            .plan_tasks(state, filters)
+            .await
+            .map_err(failure::execution_error)?;
         let source: Arc<dyn FileSource> = match &self.encoding {
             PayloadFormat::Csv(options) => {
                 Arc::new(CsvSource::new(self.schema()).with_csv_options((**options).clone()))

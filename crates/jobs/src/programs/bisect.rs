@@ -32,7 +32,11 @@ pub struct ProgramOutput {
 pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Result<ProgramOutput> {
     for was_retried in [false, true] {
         if let Ok(output) = program.run(input).await? {
-            return Ok(ProgramOutput { output, dead_letters: Vec::new(), was_retried });
+            return Ok(ProgramOutput {
+                output,
+                dead_letters: Vec::new(),
+                was_retried,
+            });
         }
     }
     let command = &program.command;
@@ -40,10 +44,19 @@ pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Resu
         bail!("{command} fails even without input: {error}");
     }
     let bounds = split_points(role, input);
-    let (mut outcome, mut has_succeeded) =
-        (ProgramOutput { was_retried: true, ..ProgramOutput::default() }, false);
+    let (mut outcome, mut has_succeeded) = (
+        ProgramOutput {
+            was_retried: true,
+            ..ProgramOutput::default()
+        },
+        false,
+    );
     let (units, mut pending) = (bounds.len() - 1, Vec::new());
-    pending.extend([units / 2..units, 0..units / 2].into_iter().filter(|half| !half.is_empty()));
+    pending.extend(
+        [units / 2..units, 0..units / 2]
+            .into_iter()
+            .filter(|half| !half.is_empty()),
+    );
     while let Some(units) = pending.pop() {
         let lines = &input[bounds[units.start]..bounds[units.end]];
         let mut result = program.run(lines).await?;
@@ -60,13 +73,24 @@ pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Resu
                 pending.extend([middle..units.end, units.start..middle]);
             }
             Err(ProcessFailure { exit_code, error }) => {
-                let limit = if has_succeeded { DEAD_LETTERS_MAX } else { CONSECUTIVE_FAILURES_MAX };
+                let limit = if has_succeeded {
+                    DEAD_LETTERS_MAX
+                } else {
+                    CONSECUTIVE_FAILURES_MAX
+                };
                 ensure!(
                     outcome.dead_letters.len() < limit,
                     "{command} fails for over {limit} records: {error}"
                 );
-                let line = lines.split(|byte| *byte == b'\n').next().unwrap_or_default();
-                let record = if role == ProgramRole::Map { line } else { key_of(line) };
+                let line = lines
+                    .split(|byte| *byte == b'\n')
+                    .next()
+                    .unwrap_or_default();
+                let record = if role == ProgramRole::Map {
+                    line
+                } else {
+                    key_of(line)
+                };
                 let (record, error) =
                     (truncate(&String::from_utf8_lossy(record)), truncate(&error));
                 let command = truncate(command);
@@ -116,7 +140,12 @@ mod tests {
         let write = r#"printf '#!/bin/sh\n%s\n' "$0" > program && chmod +x program"#;
         let mut shell = std::process::Command::new("sh");
         assert!(
-            shell.args(["-c", write, script]).current_dir(&dir).status().expect("sh").success()
+            shell
+                .args(["-c", write, script])
+                .current_dir(&dir)
+                .status()
+                .expect("sh")
+                .success()
         );
         let programs = ProgramDir(Some(dir.path().into()));
         (dir, programs)
@@ -124,51 +153,94 @@ mod tests {
 
     async fn run_script(script: &str, role: ProgramRole, input: &str) -> Result<ProgramOutput> {
         let (_dir, programs) = dir_with_script(script);
-        process(&programs.find("program", Duration::from_secs(60))?, role, input.as_bytes()).await
+        process(
+            &programs.find("program", Duration::from_secs(60))?,
+            role,
+            input.as_bytes(),
+        )
+        .await
     }
 
     const REJECT_BAD_LINES: &str = r#"awk '/bad/ { print "first" > "/dev/stderr"; print "no " $0 > "/dev/stderr"; exit 3 } 1'"#;
 
     #[tokio::test]
     async fn only_the_bad_lines_are_lost_and_no_line_is_written_twice() {
-        let outcome =
-            run_script(REJECT_BAD_LINES, ProgramRole::Map, "bad 1\na\nb\nbad 2\nc\nd\ne\n")
-                .await
-                .expect("it runs");
+        let outcome = run_script(
+            REJECT_BAD_LINES,
+            ProgramRole::Map,
+            "bad 1\na\nb\nbad 2\nc\nd\ne\n",
+        )
+        .await
+        .expect("it runs");
         assert_eq!(String::from_utf8_lossy(&outcome.output), "a\nb\nc\nd\ne\n");
-        let dead_letters: Vec<_> =
-            outcome.dead_letters.iter().map(|it| (&*it.record, it.exit_code, &*it.error)).collect();
-        assert_eq!(dead_letters, [("bad 1", Some(3), "no bad 1"), ("bad 2", Some(3), "no bad 2")]);
+        let dead_letters: Vec<_> = outcome
+            .dead_letters
+            .iter()
+            .map(|it| (&*it.record, it.exit_code, &*it.error))
+            .collect();
+        assert_eq!(
+            dead_letters,
+            [
+                ("bad 1", Some(3), "no bad 1"),
+                ("bad 2", Some(3), "no bad 2")
+            ]
+        );
     }
 
     #[tokio::test]
     async fn the_lines_of_a_key_stay_together() {
-        let outcome =
-            run_script(REJECT_BAD_LINES, ProgramRole::Reduce, "a\t1\nb\t1\nb\tbad\nb\t2\nc\t1\n")
-                .await
-                .expect("it runs");
+        let outcome = run_script(
+            REJECT_BAD_LINES,
+            ProgramRole::Reduce,
+            "a\t1\nb\t1\nb\tbad\nb\t2\nc\t1\n",
+        )
+        .await
+        .expect("it runs");
         assert_eq!(String::from_utf8_lossy(&outcome.output), "a\t1\nc\t1\n");
-        assert_eq!(outcome.dead_letters.iter().map(|it| &*it.record).collect::<Vec<_>>(), ["b"]);
+        assert_eq!(
+            outcome
+                .dead_letters
+                .iter()
+                .map(|it| &*it.record)
+                .collect::<Vec<_>>(),
+            ["b"]
+        );
     }
 
     #[tokio::test]
     async fn a_broken_program_fails_the_job() {
-        let error =
-            run_script("echo oops >&2; exit 1", ProgramRole::Map, "a\n").await.expect_err("broken");
-        assert!(error.to_string().ends_with("fails even without input: oops"), "{error}");
+        let error = run_script("echo oops >&2; exit 1", ProgramRole::Map, "a\n")
+            .await
+            .expect_err("broken");
+        assert!(
+            error
+                .to_string()
+                .ends_with("fails even without input: oops"),
+            "{error}"
+        );
         let error = run_script(REJECT_BAD_LINES, ProgramRole::Map, &"bad\n".repeat(1000))
             .await
             .expect_err("broken");
-        assert!(error.to_string().contains("fails for over 20 records"), "{error}");
+        assert!(
+            error.to_string().contains("fails for over 20 records"),
+            "{error}"
+        );
     }
 
     #[tokio::test]
     async fn a_hanging_process_is_killed() {
         let (_dir, programs) = dir_with_script("sleep 600");
         let program = programs.find("program", Duration::from_millis(10));
-        let failure =
-            program.expect("found").run(b"").await.expect("it starts").expect_err("ended");
-        assert_eq!((failure.exit_code, &*failure.error), (None, "not finished after 10ms"));
+        let failure = program
+            .expect("found")
+            .run(b"")
+            .await
+            .expect("it starts")
+            .expect_err("ended");
+        assert_eq!(
+            (failure.exit_code, &*failure.error),
+            (None, "not finished after 10ms")
+        );
     }
 
     #[test]

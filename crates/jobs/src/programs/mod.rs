@@ -100,14 +100,20 @@ impl MapReduce<'_> {
         }
         let session = engine.session(input, target)?;
         let plan = self.plan(&session, &engine.programs).await?;
-        let mut rows = engine.execute(&session, SubmitPlan::Physical(plan), target).await?;
+        let mut rows = engine
+            .execute(&session, SubmitPlan::Physical(plan), target)
+            .await?;
         let (mut output, mut bytes) = (MapReduceOutput::default(), 0);
         while let Some(batch) = rows.try_next().await? {
             for line in batch.column(1).as_binary::<i32>().iter().flatten() {
                 bytes += line.len() + 1;
                 output.lines.push(line.to_vec());
             }
-            ensure!(bytes <= bytes_max, "the programs have written over {} MiB", bytes_max >> 20);
+            ensure!(
+                bytes <= bytes_max,
+                "the programs have written over {} MiB",
+                bytes_max >> 20
+            );
             for event in batch.column(2).as_string::<i32>().iter().flatten() {
                 match serde_json::from_str(event)? {
                     TaskEvent::Dead(dead_letter) => output.dead_letters.push(dead_letter),
@@ -150,8 +156,13 @@ impl MapReduce<'_> {
         let urls = MemorySourceConfig::try_new_exec(&urls, urls[0][0].schema(), None)?;
         let mapped =
             ProgramExec::new_exec(urls, step(ProgramRole::Map, self.map), programs.clone());
-        let Some(reduce) = self.reduce else { return Ok(mapped) };
-        let (key, line) = (col("key", &mapped.schema())?, col("line", &mapped.schema())?);
+        let Some(reduce) = self.reduce else {
+            return Ok(mapped);
+        };
+        let (key, line) = (
+            col("key", &mapped.schema())?,
+            col("line", &mapped.schema())?,
+        );
         let by_key =
             RepartitionExec::try_new(mapped, Partitioning::Hash(vec![key.clone()], tasks))?;
         let order = [key, line].map(PhysicalSortExpr::new_default).into();
@@ -169,19 +180,27 @@ impl MapReduce<'_> {
             OutputTarget::Topic(topics) => {
                 let pattern = catalog::pattern_of(&topics).context("from")?;
                 let offsets = session.snapshot.offsets(&pattern, true).await?.into_iter();
-                let ranges: Vec<_> =
-                    offsets.map(|(id, offsets)| (pattern.clone(), id, offsets)).collect();
-                let assigned =
-                    session.snapshot.assign_splits(LineFormat::Plain, &ranges, tasks).into_iter();
+                let ranges: Vec<_> = offsets
+                    .map(|(id, offsets)| (pattern.clone(), id, offsets))
+                    .collect();
+                let assigned = session
+                    .snapshot
+                    .assign_splits(LineFormat::Plain, &ranges, tasks)
+                    .into_iter();
                 let url = |split: crate::log::LogSplit| format!("{LOG_URL}/{}", split.path());
-                Ok(assigned.map(|splits| splits.into_iter().map(url).collect()).collect())
+                Ok(assigned
+                    .map(|splits| splits.into_iter().map(url).collect())
+                    .collect())
             }
             _ => {
                 let (state, location) = (session.context.state(), session.locate(self.from)?);
                 let dir = ListingTableUrl::parse(&location)?;
                 let store = state.runtime_env().object_store(&dir)?;
-                let files: Vec<_> =
-                    dir.list_all_files(&state, &*store, "").await?.try_collect().await?;
+                let files: Vec<_> = dir
+                    .list_all_files(&state, &*store, "")
+                    .await?
+                    .try_collect()
+                    .await?;
                 ensure!(!files.is_empty(), "{location} has no files");
                 let mut assigned = vec![Vec::new(); tasks.min(files.len())];
                 for (task, file) in (0..assigned.len()).cycle().zip(files) {

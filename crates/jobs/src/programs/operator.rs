@@ -45,8 +45,16 @@ const MAGIC: &[u8] = b"\0program";
 
 /// The output of the operator. A row is a line with its key, or a [`TaskEvent`] as JSON.
 static SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| {
-    let fields = [("key", DataType::Binary), ("line", DataType::Binary), ("note", DataType::Utf8)];
-    Arc::new(Schema::new(fields.map(|(name, kind)| Field::new(name, kind, true)).to_vec()))
+    let fields = [
+        ("key", DataType::Binary),
+        ("line", DataType::Binary),
+        ("note", DataType::Utf8),
+    ];
+    Arc::new(Schema::new(
+        fields
+            .map(|(name, kind)| Field::new(name, kind, true))
+            .to_vec(),
+    ))
 });
 
 /// The program that the operator runs, with its settings.
@@ -81,7 +89,12 @@ impl ProgramExec {
             EmissionType::Final,
             Boundedness::Bounded,
         ));
-        Arc::new(Self { step, programs, input, properties })
+        Arc::new(Self {
+            step,
+            programs,
+            input,
+            properties,
+        })
     }
 }
 
@@ -103,14 +116,21 @@ impl ProgramTask {
         while let Some(batch) = urls.try_next().await? {
             for url in batch.column(0).as_string::<i32>().iter().flatten() {
                 let url = Url::parse(url)?;
-                let store = context.runtime_env().object_store_registry.get_store(&url)?;
-                let mut chunks = store.get(&Path::from_url_path(url.path())?).await?.into_stream();
+                let store = context
+                    .runtime_env()
+                    .object_store_registry
+                    .get_store(&url)?;
+                let mut chunks = store
+                    .get(&Path::from_url_path(url.path())?)
+                    .await?
+                    .into_stream();
                 while let Some(chunk) = chunks.try_next().await? {
                     self.lines.extend_from_slice(&chunk);
                     if self.lines.len() >= PROCESS_BYTES
                         && let Some(end) = memchr::memrchr(b'\n', &chunk)
                     {
-                        self.process(self.lines.len() - chunk.len() + end + 1).await?;
+                        self.process(self.lines.len() - chunk.len() + end + 1)
+                            .await?;
                     }
                 }
                 if self.lines.last().is_some_and(|last| *last != b'\n') {
@@ -162,18 +182,27 @@ impl ProgramTask {
         }
         let events = outcome.dead_letters.into_iter().map(TaskEvent::Dead);
         for event in events.chain(outcome.was_retried.then_some(TaskEvent::Retried)) {
-            self.send(&[None], Some(&serde_json::to_string(&event)?)).await?;
+            self.send(&[None], Some(&serde_json::to_string(&event)?))
+                .await?;
         }
         Ok(())
     }
 
     async fn send(&self, lines: &[Option<&[u8]>], event: Option<&str>) -> Result<()> {
         let columns: Vec<ArrayRef> = vec![
-            Arc::new(lines.iter().map(|line| line.map(key_of)).collect::<BinaryArray>()),
+            Arc::new(
+                lines
+                    .iter()
+                    .map(|line| line.map(key_of))
+                    .collect::<BinaryArray>(),
+            ),
             Arc::new(lines.iter().copied().collect::<BinaryArray>()),
             Arc::new(lines.iter().map(|_| event).collect::<StringArray>()),
         ];
-        Ok(self.output.send(Ok(RecordBatch::try_new(SCHEMA.clone(), columns)?)).await?)
+        Ok(self
+            .output
+            .send(Ok(RecordBatch::try_new(SCHEMA.clone(), columns)?))
+            .await?)
     }
 }
 
@@ -207,8 +236,15 @@ impl ExecutionPlan for ProgramExec {
         self: Arc<Self>,
         children: Vec<Arc<dyn ExecutionPlan>>,
     ) -> PlanResult<Arc<dyn ExecutionPlan>> {
-        let input = children.into_iter().next().unwrap_or_else(|| self.input.clone());
-        Ok(Self::new_exec(input, self.step.clone(), self.programs.clone()))
+        let input = children
+            .into_iter()
+            .next()
+            .unwrap_or_else(|| self.input.clone());
+        Ok(Self::new_exec(
+            input,
+            self.step.clone(),
+            self.programs.clone(),
+        ))
     }
 
     fn execute(
@@ -216,14 +252,23 @@ impl ExecutionPlan for ProgramExec {
         task: usize,
         context: Arc<TaskContext>,
     ) -> PlanResult<SendableRecordBatchStream> {
-        let ProgramStep { role, command, timeout_ms } = &self.step;
+        let ProgramStep {
+            role,
+            command,
+            timeout_ms,
+        } = &self.step;
         let program = self
             .programs
             .find(command, Duration::from_millis(*timeout_ms))
             .map_err(execution_error)?;
         let input = self.input.execute(task, context.clone())?;
         let mut stream = RecordBatchReceiverStreamBuilder::new(SCHEMA.clone(), 2);
-        let mut task = ProgramTask { program, role: *role, lines: Vec::new(), output: stream.tx() };
+        let mut task = ProgramTask {
+            program,
+            role: *role,
+            lines: Vec::new(),
+            output: stream.tx(),
+        };
         stream.spawn(async move {
             match task.role {
                 ProgramRole::Map => task.map(input, &context).await.map_err(execution_error),
@@ -250,7 +295,11 @@ impl std::fmt::Debug for ProgramCodec {
 
 impl ProgramCodec {
     pub fn new_shared(programs: ProgramDir, token: [u8; 16]) -> Arc<dyn PhysicalExtensionCodec> {
-        Arc::new(Self { token, programs, fallback: BallistaPhysicalExtensionCodec::default() })
+        Arc::new(Self {
+            token,
+            programs,
+            fallback: BallistaPhysicalExtensionCodec::default(),
+        })
     }
 }
 
@@ -265,7 +314,9 @@ impl PhysicalExtensionCodec for ProgramCodec {
         // Two integers are compared in constant time.
         let is_valid =
             |token: [u8; 16]| u128::from_ne_bytes(token) == u128::from_ne_bytes(self.token);
-        let Some((_, bytes)) = bytes.split_first_chunk().filter(|(token, _)| is_valid(**token))
+        let Some((_, bytes)) = bytes
+            .split_first_chunk()
+            .filter(|(token, _)| is_valid(**token))
         else {
             return datafusion::common::exec_err!("the task does not come from the jobs server");
         };
@@ -279,7 +330,11 @@ impl PhysicalExtensionCodec for ProgramCodec {
             return self.fallback.try_decode(bytes, &inputs, context, converter);
         };
         let step = serde_json::from_slice(step).map_err(|error| execution_error(error.into()))?;
-        Ok(ProgramExec::new_exec(input.clone(), step, self.programs.clone()))
+        Ok(ProgramExec::new_exec(
+            input.clone(),
+            step,
+            self.programs.clone(),
+        ))
     }
 
     fn try_encode(

@@ -56,7 +56,11 @@ impl ProgramDir {
              arguments. A script needs a first line such as #!/usr/bin/env python3",
             dir.display()
         );
-        Ok(Program { command: command.to_owned(), file, timeout })
+        Ok(Program {
+            command: command.to_owned(),
+            file,
+            timeout,
+        })
     }
 }
 
@@ -65,41 +69,72 @@ impl Program {
     pub async fn run(&self, input: &[u8]) -> Result<Result<Vec<u8>, ProcessFailure>> {
         let mut command = Command::new(&self.file);
         command.current_dir(self.file.parent().unwrap_or(&self.file));
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        for secret in ["AKLIGHT_KEY", "AKLIGHT_KEY_FILE", "AKLIGHT_CLUSTER_SECRET_FILE"] {
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        for secret in [
+            "AKLIGHT_KEY",
+            "AKLIGHT_KEY_FILE",
+            "AKLIGHT_CLUSTER_SECRET_FILE",
+        ] {
             command.env_remove(secret);
         }
         let mut child = command.process_group(0).spawn().with_context(|| {
-            format!("{} cannot be started; it must be executable", self.file.display())
+            format!(
+                "{} cannot be started; it must be executable",
+                self.file.display()
+            )
         })?;
         let mut group = ProcessGroupGuard(child.id());
-        let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
+        let pipes = child
+            .stdin
+            .take()
+            .zip(child.stdout.take())
+            .zip(child.stderr.take());
         let ((mut stdin, stdout), stderr) = pipes.context("the process has no pipes")?;
         let communicate = async {
             // A program need not read all of its input, so an error here is not a failure.
             let write_input = async move { stdin.write_all(input).await.or(Ok(())) };
-            let ((), output, error) =
-                tokio::try_join!(write_input, self.read_output(stdout), read_last_line(stderr))?;
+            let ((), output, error) = tokio::try_join!(
+                write_input,
+                self.read_output(stdout),
+                read_last_line(stderr)
+            )?;
             anyhow::Ok((child.wait().await?, output, error))
         };
         let Ok(result) = tokio::time::timeout(self.timeout, communicate).await else {
-            let error = format!("not finished after {}", humantime::format_duration(self.timeout));
-            return Ok(Err(ProcessFailure { exit_code: None, error }));
+            let error = format!(
+                "not finished after {}",
+                humantime::format_duration(self.timeout)
+            );
+            return Ok(Err(ProcessFailure {
+                exit_code: None,
+                error,
+            }));
         };
         let (status, output, error) = result?;
         // Dropping `group` must no longer kill the process group. The process has ended, so its id may be reused.
         group.0 = None;
-        let error = status.signal().map_or(error, |signal| format!("killed by signal {signal}"));
+        let error = status
+            .signal()
+            .map_or(error, |signal| format!("killed by signal {signal}"));
         Ok(if status.success() {
             Ok(output)
         } else {
-            Err(ProcessFailure { exit_code: status.code(), error })
+            Err(ProcessFailure {
+                exit_code: status.code(),
+                error,
+            })
         })
     }
 
     async fn read_output(&self, stdout: impl AsyncRead + Unpin) -> Result<Vec<u8>> {
         let mut output = Vec::new();
-        let read = stdout.take(OUTPUT_BYTES_MAX).read_to_end(&mut output).await?;
+        let read = stdout
+            .take(OUTPUT_BYTES_MAX)
+            .read_to_end(&mut output)
+            .await?;
         ensure!(
             (read as u64) < OUTPUT_BYTES_MAX,
             "one process of {} has written 1 GiB",
@@ -117,7 +152,12 @@ async fn read_last_line(mut stderr: impl AsyncRead + Unpin) -> Result<String> {
     while stderr.read_buf(&mut tail).await? > 0 {
         tail.drain(..tail.len().saturating_sub(ERROR_BYTES_MAX));
     }
-    Ok(String::from_utf8_lossy(&tail).trim_end().lines().last().unwrap_or_default().to_owned())
+    Ok(String::from_utf8_lossy(&tail)
+        .trim_end()
+        .lines()
+        .last()
+        .unwrap_or_default()
+        .to_owned())
 }
 
 /// A guard that kills a process and its children on drop. This happens after a timeout, or when the job is stopped.

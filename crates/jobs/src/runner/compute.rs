@@ -42,15 +42,28 @@ pub async fn compute(
     prior: PriorCommits<'_>,
 ) -> Result<RunOutput> {
     let carried_state = async |commit: Option<&RunCommit>| {
-        engine.journal.read_staged(job, commit.map_or(&[], |it| &it.retained)).await
+        engine
+            .journal
+            .read_staged(job, commit.map_or(&[], |it| &it.retained))
+            .await
     };
     match &job.work {
-        Computation::Sql { sql, from, last, verify } => {
+        Computation::Sql {
+            sql,
+            from,
+            last,
+            verify,
+        } => {
             let last = match last {
                 Some(columns) => {
-                    let schema =
-                        engine.session(input, ExecutionTarget::Local)?.schema_of(columns).await?;
-                    Some((schema, decode_batches(&carried_state(prior.previous).await?)?))
+                    let schema = engine
+                        .session(input, ExecutionTarget::Local)?
+                        .schema_of(columns)
+                        .await?;
+                    Some((
+                        schema,
+                        decode_batches(&carried_state(prior.previous).await?)?,
+                    ))
                 }
                 None => None,
             };
@@ -58,24 +71,43 @@ pub async fn compute(
                 engine,
                 job,
                 input,
-                &Query { sql, from: from.as_deref(), last, verify: *verify },
+                &Query {
+                    sql,
+                    from: from.as_deref(),
+                    last,
+                    verify: *verify,
+                },
             )
             .await
         }
-        Computation::Programs { from, map, reduce, timeout_ms } => {
-            let pipeline =
-                MapReduce { from, map, reduce: reduce.as_deref(), timeout_ms: *timeout_ms };
+        Computation::Programs {
+            from,
+            map,
+            reduce,
+            timeout_ms,
+        } => {
+            let pipeline = MapReduce {
+                from,
+                map,
+                reduce: reduce.as_deref(),
+                timeout_ms: *timeout_ms,
+            };
             let result = pipeline.run(engine, input, OUTPUT_BYTES_MAX).await?;
             // A repeated run leaves out the lines that the original run has already published to the topic.
             let published = carried_state(
-                prior.repeated.filter(|_| matches!(job.into, OutputTarget::Topic(_))),
+                prior
+                    .repeated
+                    .filter(|_| matches!(job.into, OutputTarget::Topic(_))),
             )
             .await?;
             let lines = subtract(&result.lines, &output::split_records(&published, false));
             let needs_lines =
                 !result.dead_letters.is_empty() && matches!(job.into, OutputTarget::Topic(_));
-            let carried_state =
-                if needs_lines { [published, join_lines(&lines)].concat() } else { Vec::new() };
+            let carried_state = if needs_lines {
+                [published, join_lines(&lines)].concat()
+            } else {
+                Vec::new()
+            };
             let (dead_letters, retries) = (result.dead_letters, result.retries);
             let (bytes, rows) = (join_lines(&lines), lines.len() as u64);
             Ok(RunOutput {
@@ -108,9 +140,10 @@ async fn run_query(
     let rows = engine.query(input, query).await?;
     let (schema, mut bytes) = (rows.schema(), LimitedBuffer::default());
     let mut last = match &query.last {
-        Some((schema, _)) => {
-            Some((StreamWriter::try_new(LimitedBuffer::default(), schema)?, schema))
-        }
+        Some((schema, _)) => Some((
+            StreamWriter::try_new(LimitedBuffer::default(), schema)?,
+            schema,
+        )),
         None => None,
     };
     let rows = rows.map(|batch| {
@@ -122,9 +155,15 @@ async fn run_query(
     });
     let has_header = !matches!(job.into, OutputTarget::Topic(_));
     let rows = output::write((schema, rows), (job.format, has_header), &mut bytes).await?;
-    let carried_state =
-        last.map(|(writer, _)| writer.into_inner()).transpose()?.unwrap_or_default();
-    let (dead, dead_letters) = input.invalid.as_ref().map(|it| it.take()).unwrap_or_default();
+    let carried_state = last
+        .map(|(writer, _)| writer.into_inner())
+        .transpose()?
+        .unwrap_or_default();
+    let (dead, dead_letters) = input
+        .invalid
+        .as_ref()
+        .map(|it| it.take())
+        .unwrap_or_default();
     Ok(RunOutput {
         bytes: bytes.0,
         rows,
@@ -138,19 +177,41 @@ async fn run_query(
 /// Casts result rows to the column types of the table `last`, through which the next run reads this result.
 fn cast_to_last(batch: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
     let (actual, expected) = (batch.num_columns(), schema.fields().len());
-    ensure!(actual == expected, "the query has {actual} columns, but last has {expected}");
-    let strict = CastOptions { safe: false, ..CastOptions::default() };
-    let columns = batch.columns().iter().zip(schema.fields()).map(|(column, field)| {
-        let mismatch = || format!("the result does not fit the column {} of last", field.name());
-        let converted =
-            cast_with_options(column, field.data_type(), &strict).with_context(mismatch)?;
-        if field.data_type().is_integer() && column.data_type().is_numeric() {
-            let restored = cast_with_options(&converted, column.data_type(), &strict)?;
-            ensure!(restored.to_data() == column.to_data(), "{}: it has a fraction", mismatch());
-        }
-        Ok(converted)
-    });
-    Ok(RecordBatch::try_new(schema.clone(), columns.collect::<Result<_>>()?)?)
+    ensure!(
+        actual == expected,
+        "the query has {actual} columns, but last has {expected}"
+    );
+    let strict = CastOptions {
+        safe: false,
+        ..CastOptions::default()
+    };
+    let columns = batch
+        .columns()
+        .iter()
+        .zip(schema.fields())
+        .map(|(column, field)| {
+            let mismatch = || {
+                format!(
+                    "the result does not fit the column {} of last",
+                    field.name()
+                )
+            };
+            let converted =
+                cast_with_options(column, field.data_type(), &strict).with_context(mismatch)?;
+            if field.data_type().is_integer() && column.data_type().is_numeric() {
+                let restored = cast_with_options(&converted, column.data_type(), &strict)?;
+                ensure!(
+                    restored.to_data() == column.to_data(),
+                    "{}: it has a fraction",
+                    mismatch()
+                );
+            }
+            Ok(converted)
+        });
+    Ok(RecordBatch::try_new(
+        schema.clone(),
+        columns.collect::<Result<_>>()?,
+    )?)
 }
 
 fn decode_batches(bytes: &[u8]) -> Result<Vec<RecordBatch>> {
@@ -163,7 +224,9 @@ fn decode_batches(bytes: &[u8]) -> Result<Vec<RecordBatch>> {
 /// Returns `lines` without those in `excluded`. Each item of `excluded` removes at most one line.
 fn subtract<'a>(lines: &'a [Vec<u8>], excluded: &[&[u8]]) -> Vec<&'a [u8]> {
     let mut counts = HashMap::<&[u8], usize>::new();
-    excluded.iter().for_each(|line| *counts.entry(line).or_default() += 1);
+    excluded
+        .iter()
+        .for_each(|line| *counts.entry(line).or_default() += 1);
     let is_new = |line: &&[u8]| match counts.get_mut(*line) {
         Some(count @ 1..) => {
             *count -= 1;
@@ -175,7 +238,11 @@ fn subtract<'a>(lines: &'a [Vec<u8>], excluded: &[&[u8]]) -> Vec<&'a [u8]> {
 }
 
 fn join_lines(lines: &[&[u8]]) -> Vec<u8> {
-    lines.iter().flat_map(|line| [line, &b"\n"[..]]).collect::<Vec<_>>().concat()
+    lines
+        .iter()
+        .flat_map(|line| [line, &b"\n"[..]])
+        .collect::<Vec<_>>()
+        .concat()
 }
 
 /// A buffer that takes at most [`OUTPUT_BYTES_MAX`].

@@ -43,8 +43,10 @@ use crate::progress::RunProgress;
 use crate::{failure, output};
 
 /// The backoff before a run is retried after a temporary failure.
-const RETRY_BACKOFF: Backoff =
-    Backoff { initial: Duration::from_millis(100), max: Duration::from_secs(5) };
+const RETRY_BACKOFF: Backoff = Backoff {
+    initial: Duration::from_millis(100),
+    max: Duration::from_secs(5),
+};
 
 /// A job that runs only once fails after this many temporary failures in a row. The backoff adds up to about two
 /// minutes. A continuous job keeps trying.
@@ -96,7 +98,14 @@ impl JobRunner {
         if let Some(owner) = &job.owner {
             engine.journal.pool = journal.pool.restricted_to(owner);
         }
-        Self { engine, journal, job, server, status: status.into(), has_ended: false.into() }
+        Self {
+            engine,
+            journal,
+            job,
+            server,
+            status: status.into(),
+            has_ended: false.into(),
+        }
     }
 
     pub fn status(&self) -> JobStatus {
@@ -114,12 +123,17 @@ impl JobRunner {
         while self.status().state == JobState::Running {
             let runs = self.status().runs;
             // A panic is turned into an error. Otherwise the client would wait for the job forever.
-            let result =
-                std::panic::AssertUnwindSafe(self.run_from_last_commit()).catch_unwind().await;
+            let result = std::panic::AssertUnwindSafe(self.run_from_last_commit())
+                .catch_unwind()
+                .await;
             let result = result
                 .unwrap_or_else(|_| Err(anyhow!("the engine has panicked: see the server's log")));
             let error = result.err().map(|error| failure::error_text(&error));
-            failures = if self.status().runs > runs { 1 } else { failures + 1 };
+            failures = if self.status().runs > runs {
+                1
+            } else {
+                failures + 1
+            };
             let should_retry = error.as_deref().is_some_and(failure::is_temporary)
                 && (failures < FAILURES_MAX || self.job.every_ms.is_some());
             self.update_status(|status| {
@@ -133,7 +147,9 @@ impl JobRunner {
                 status
                     .attempted_by
                     .retain(|it| Some(it) != self.server.as_ref().map(|it| &it.instance));
-                status.error = error.as_ref().map(|it| it.chars().take(ERROR_CHARS_MAX).collect());
+                status.error = error
+                    .as_ref()
+                    .map(|it| it.chars().take(ERROR_CHARS_MAX).collect());
             });
             if should_retry {
                 tracing::warn!(job = self.job.id, error, "retrying a run");
@@ -142,7 +158,12 @@ impl JobRunner {
         }
         let JobStatus { state, error, .. } = self.status();
         if self.job.name.is_some() {
-            tracing::info!(job = self.job.id, state = state.as_str(), error, "a job has ended");
+            tracing::info!(
+                job = self.job.id,
+                state = state.as_str(),
+                error,
+                "a job has ended"
+            );
         }
         let reported = loop {
             match self.write_status().await {
@@ -166,7 +187,9 @@ impl JobRunner {
 
     /// Executes a step that may crash the server, unless too many servers have crashed during it.
     async fn run_guarded<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
-        let Some(server) = &self.server else { return step.await };
+        let Some(server) = &self.server else {
+            return step.await;
+        };
         let crashes = self.status().attempted_by.len();
         ensure!(
             crashes < CRASHES_MAX,
@@ -175,7 +198,9 @@ impl JobRunner {
         );
         let _isolated = match crashes {
             0 => None,
-            _ => timeout(ISOLATION_TIMEOUT, server.isolation.lock()).await.ok(),
+            _ => timeout(ISOLATION_TIMEOUT, server.isolation.lock())
+                .await
+                .ok(),
         };
         self.update_status(|status| status.attempted_by.push(server.instance.clone()));
         self.write_status().await?;
@@ -190,8 +215,11 @@ impl JobRunner {
         let (journal, status) = (&self.journal, self.status());
         // Only a named job looks up its last commit, because all queries share one commit topic. A query learns of an
         // earlier commit when it proposes a new one.
-        let mut last =
-            if self.job.name.is_some() { journal.last_commit(&self.job).await? } else { None };
+        let mut last = if self.job.name.is_some() {
+            journal.last_commit(&self.job).await?
+        } else {
+            None
+        };
         if self.job.name.is_some() || status.error.is_some() {
             self.write_status().await?;
         }
@@ -223,7 +251,10 @@ impl JobRunner {
                 }
                 _ => is_requested = false,
             }
-            let prior = PriorCommits { previous: last.as_ref(), repeated: None };
+            let prior = PriorCommits {
+                previous: last.as_ref(),
+                repeated: None,
+            };
             last = Some(self.run_guarded(self.run_once(prior)).await?);
             self.update_status(|status| status.is_retrying = false);
             if self.job.every_ms.is_some() {
@@ -236,7 +267,10 @@ impl JobRunner {
     async fn retry_dead_letters(&self, mut last: Option<RunCommit>) -> Result<Option<RunCommit>> {
         let journal = &self.journal;
         for repeated in unretried(journal.commits(&self.job).await?) {
-            if self.input_starts().await?.is_some_and(|starts| is_input_deleted(&repeated, &starts))
+            if self
+                .input_starts()
+                .await?
+                .is_some_and(|starts| is_input_deleted(&repeated, &starts))
             {
                 // The run is not repeated, because a part of its input is gone.
                 ensure!(
@@ -245,7 +279,10 @@ impl JobRunner {
                 );
                 continue;
             }
-            let prior = PriorCommits { previous: last.as_ref(), repeated: Some(&repeated) };
+            let prior = PriorCommits {
+                previous: last.as_ref(),
+                repeated: Some(&repeated),
+            };
             last = Some(self.run_guarded(self.run_once(prior)).await?);
         }
         Ok(last)
@@ -253,13 +290,17 @@ impl JobRunner {
 
     /// Returns the log start offset of each partition that the job's programs read, or `None` if they read no topics.
     async fn input_starts(&self) -> Result<Option<PartitionOffsets>> {
-        let Computation::Programs { from, .. } = &self.job.work else { return Ok(None) };
+        let Computation::Programs { from, .. } = &self.job.work else {
+            return Ok(None);
+        };
         let OutputTarget::Topic(topics) = OutputTarget::from_location(from) else {
             return Ok(None);
         };
         let pattern = catalog::pattern_of(&topics).context("from")?;
         let partitions = self.engine.journal.pool.partitions_for(&pattern).await?;
-        Ok(Some(partitions.into_iter().map(|it| (it.id, it.start)).collect()))
+        Ok(Some(
+            partitions.into_iter().map(|it| (it.id, it.start)).collect(),
+        ))
     }
 
     /// Computes, commits and publishes one run. Returns the run's commit. If another process committed the same run
@@ -271,18 +312,30 @@ impl JobRunner {
                 drop(self.engine.files.locate(&self.job.dir, location)?)
             }
             OutputTarget::Topic(topic) => {
-                ensure!(!topic.starts_with("jobs/"), "the topics below jobs/ are reserved")
+                ensure!(
+                    !topic.starts_with("jobs/"),
+                    "the topics below jobs/ are reserved"
+                )
             }
             OutputTarget::Client => {}
         }
-        let (ts, window) = (journal.pool.time_ms().await?, self.freeze_window(prior).await?);
+        let (ts, window) = (
+            journal.pool.time_ms().await?,
+            self.freeze_window(prior).await?,
+        );
         // The commit names only the partitions of the input, so that other streams cannot prevent a repeat.
         let from: PartitionOffsets = match self.input_starts().await? {
             Some(starts) if window.from.is_empty() => starts,
-            Some(starts) => starts.iter().map(|(id, _)| (id, window.from.get(id))).collect(),
+            Some(starts) => starts
+                .iter()
+                .map(|(id, _)| (id, window.from.get(id)))
+                .collect(),
             None => window.from.clone(),
         };
-        let invalid = self.job.every_ms.map(|_| Arc::new(InvalidRecords::new(window.from.clone())));
+        let invalid = self
+            .job
+            .every_ms
+            .map(|_| Arc::new(InvalidRecords::new(window.from.clone())));
         let input = RunContext {
             dir: &self.job.dir,
             window,
@@ -298,8 +351,12 @@ impl JobRunner {
         stages.iter_mut().for_each(|stage| stage.done = stage.tasks);
         self.update_status(|it| (it.stages, it.retries) = (stages, it.retries + output.retries));
         if matches!(self.job.into, OutputTarget::Topic(_)) {
-            let longest =
-                self.split_records(&output.bytes).iter().map(|row| row.len()).max().unwrap_or(0);
+            let longest = self
+                .split_records(&output.bytes)
+                .iter()
+                .map(|row| row.len())
+                .max()
+                .unwrap_or(0);
             ensure!(
                 longest <= ROW_BYTES_MAX,
                 "a row has {longest} bytes, but the limit for a record is {ROW_BYTES_MAX}"
@@ -311,7 +368,11 @@ impl JobRunner {
         let commit = RunCommit {
             run: previous.run + 1,
             ts,
-            next: if prior.repeated.is_some() { previous.next } else { to.clone() },
+            next: if prior.repeated.is_some() {
+                previous.next
+            } else {
+                to.clone()
+            },
             from,
             to,
             repeats: prior.repeated.map(|it| it.run),
@@ -331,16 +392,24 @@ impl JobRunner {
     async fn freeze_window(&self, prior: PriorCommits<'_>) -> Result<OffsetWindow> {
         let journal = &self.journal;
         let mut window = match prior {
-            PriorCommits { repeated: Some(it), .. } => {
-                return Ok(OffsetWindow { from: it.from.clone(), to: it.to.clone() });
+            PriorCommits {
+                repeated: Some(it), ..
+            } => {
+                return Ok(OffsetWindow {
+                    from: it.from.clone(),
+                    to: it.to.clone(),
+                });
             }
-            PriorCommits { previous: Some(it), .. } => OffsetWindow {
+            PriorCommits {
+                previous: Some(it), ..
+            } => OffsetWindow {
                 from: it.next.clone(),
                 to: journal.end_offsets_after(&it.next).await?,
             },
-            PriorCommits { .. } => {
-                OffsetWindow { from: PartitionOffsets::default(), to: self.job.ends.clone() }
-            }
+            PriorCommits { .. } => OffsetWindow {
+                from: PartitionOffsets::default(),
+                to: self.job.ends.clone(),
+            },
         };
         // A retry skips the records that retention has deleted. The user has already been notified of the loss.
         if self.status().is_retrying && !window.from.is_empty() {
@@ -384,9 +453,15 @@ impl JobRunner {
                 let bytes = journal.read_staged(&self.job, &commit.output).await?;
                 // All rows get the same key, which keeps them in order. Rows for a queue get no key, because messages
                 // with the same key go to only one worker at a time.
-                let key = self.job.name.as_deref().filter(|_| !topic.starts_with("$queue/"));
-                let (producer, first) =
-                    (format!("{}.rows", self.job.producer_id()), commit.rows_before + 1);
+                let key = self
+                    .job
+                    .name
+                    .as_deref()
+                    .filter(|_| !topic.starts_with("$queue/"));
+                let (producer, first) = (
+                    format!("{}.rows", self.job.producer_id()),
+                    commit.rows_before + 1,
+                );
                 let destination = (topic.as_str(), key.unwrap_or_default().as_bytes());
                 let records = self.split_records(&bytes);
                 self.engine
@@ -410,7 +485,10 @@ impl JobRunner {
                 .build()?;
                 let store = runtime.object_store(&url)?;
                 store
-                    .put(url.prefix(), journal.read_staged(&self.job, &commit.output).await?.into())
+                    .put(
+                        url.prefix(),
+                        journal.read_staged(&self.job, &commit.output).await?.into(),
+                    )
                     .await?;
             }
         }

@@ -29,17 +29,25 @@ pub fn apply(
     action: JobAction,
     job: Job,
 ) -> Option<JobStatus> {
-    if stored.as_ref().is_some_and(|stored| stored.command_offset >= offset) {
+    if stored
+        .as_ref()
+        .is_some_and(|stored| stored.command_offset >= offset)
+    {
         return None;
     }
     // One account must not replace or stop the job of another.
-    if stored.as_ref().is_some_and(|it| it.job.owner != job.owner && it.state == JobState::Running)
+    if stored
+        .as_ref()
+        .is_some_and(|it| it.job.owner != job.owner && it.state == JobState::Running)
     {
         return None;
     }
     let stored = stored
         .filter(|stored| stored.job.id == job.id && stored.job.owner == job.owner)
-        .map(|it| JobStatus { command_offset: offset, ..it });
+        .map(|it| JobStatus {
+            command_offset: offset,
+            ..it
+        });
     let running = |stored| JobStatus {
         state: JobState::Running,
         error: None,
@@ -48,13 +56,18 @@ pub fn apply(
     };
     match (action, stored) {
         (JobAction::Run, None) => Some(JobStatus::new(job, offset)),
-        (JobAction::Run, Some(stored)) => Some(JobStatus { job, ..running(stored) }),
-        (JobAction::Retry, Some(stored)) => {
-            Some(JobStatus { is_retrying: true, ..running(stored) })
-        }
-        (JobAction::Stop, Some(stored)) if stored.state == JobState::Running => {
-            Some(JobStatus { state: JobState::Stopped, ..stored })
-        }
+        (JobAction::Run, Some(stored)) => Some(JobStatus {
+            job,
+            ..running(stored)
+        }),
+        (JobAction::Retry, Some(stored)) => Some(JobStatus {
+            is_retrying: true,
+            ..running(stored)
+        }),
+        (JobAction::Stop, Some(stored)) if stored.state == JobState::Running => Some(JobStatus {
+            state: JobState::Stopped,
+            ..stored
+        }),
         _ => None,
     }
 }
@@ -75,21 +88,43 @@ pub async fn serve(
 ) -> Result<Infallible> {
     let journal = &engine.journal;
     let start = journal.recent_start(lease.0).await?;
-    let statuses = journal.queries().await?.into_iter().chain(journal.jobs().await?);
+    let statuses = journal
+        .queries()
+        .await?
+        .into_iter()
+        .chain(journal.jobs().await?);
     let mut stored: HashMap<_, _> = statuses.map(|it| (job_key(&it.job), (it, false))).collect();
     let mut commands = journal.tail(COMMANDS, start);
     for (offset, JobCommand { action, job, .. }) in commands.read_until(lease.1).await? {
-        let (key, old) = (job_key(&job), stored.get(&job_key(&job)).map(|(it, _)| it.clone()));
+        let (key, old) = (
+            job_key(&job),
+            stored.get(&job_key(&job)).map(|(it, _)| it.clone()),
+        );
         stored.extend(apply(old, offset, action, job).map(|status| (key, (status, true))));
     }
-    let had_workers = previous.as_ref().is_some_and(|lease| !lease.workers.is_empty());
+    let had_workers = previous
+        .as_ref()
+        .is_some_and(|lease| !lease.workers.is_empty());
     // This process and one that released its lease do not count as crashed.
-    let released = previous.filter(|lease| lease.valid_ms == 0).map(|lease| lease.instance);
+    let released = previous
+        .filter(|lease| lease.valid_ms == 0)
+        .map(|lease| lease.instance);
     for (status, _) in stored.values_mut() {
-        status.attempted_by.retain(|it| *it != server.instance && Some(it) != released.as_ref());
+        status
+            .attempted_by
+            .retain(|it| *it != server.instance && Some(it) != released.as_ref());
     }
-    let mut running = RunningJobs { engine, activity, server, jobs: HashMap::new() };
-    let worker_timeout = if had_workers { WORKER_TIMEOUT } else { Duration::ZERO };
+    let mut running = RunningJobs {
+        engine,
+        activity,
+        server,
+        jobs: HashMap::new(),
+    };
+    let worker_timeout = if had_workers {
+        WORKER_TIMEOUT
+    } else {
+        Duration::ZERO
+    };
     for (status, is_changed) in stored.into_values() {
         if is_changed || status.state == JobState::Running {
             running.start(status, worker_timeout);
@@ -120,24 +155,34 @@ impl RunningJobs<'_> {
         match self.jobs.get(&job_key(job)) {
             Some((runner, _)) => Ok(Some(runner.status())),
             None if job.name.is_none() => Ok(None),
-            None => {
-                Ok(self.engine.journal.latest(&job.status_topic()).await?.pop().map(|(_, it)| it))
-            }
+            None => Ok(self
+                .engine
+                .journal
+                .latest(&job.status_topic())
+                .await?
+                .pop()
+                .map(|(_, it)| it)),
         }
     }
 
     fn start(&mut self, status: JobStatus, worker_timeout: Duration) {
         let (key, busy) = (job_key(&status.job), self.activity.begin(&status.job));
-        let runner =
-            Arc::new(JobRunner::new(self.engine.clone(), status, Some(self.server.clone())));
+        let runner = Arc::new(JobRunner::new(
+            self.engine.clone(),
+            status,
+            Some(self.server.clone()),
+        ));
         self.jobs.remove(&key);
         let (task_runner, activity) = (runner.clone(), self.activity.clone());
         let task = SpawnedTask::spawn(async move {
             let (_busy, status) = (busy, task_runner.status());
             // Only a job that runs once waits for a permit. The results of a continuous job must stay fresh.
             let is_once = status.job.every_ms.is_none() && status.state == JobState::Running;
-            let _permit =
-                if is_once { activity.acquire_permit(worker_timeout).await } else { None };
+            let _permit = if is_once {
+                activity.acquire_permit(worker_timeout).await
+            } else {
+                None
+            };
             if let Err(error) = task_runner.run().await {
                 tracing::error!(job = status.job.id, %error, "cannot write the status of a job");
             }
@@ -154,9 +199,18 @@ mod tests {
     use super::*;
 
     fn job(id: &str) -> Job {
-        let work = Computation::Sql { sql: String::new(), from: None, last: None, verify: false };
-        let (id, name, ends, dir) =
-            (id.into(), Some("top".into()), PartitionOffsets::default(), "/".into());
+        let work = Computation::Sql {
+            sql: String::new(),
+            from: None,
+            last: None,
+            verify: false,
+        };
+        let (id, name, ends, dir) = (
+            id.into(),
+            Some("top".into()),
+            PartitionOffsets::default(),
+            "/".into(),
+        );
         Job {
             id,
             name,
@@ -172,16 +226,34 @@ mod tests {
 
     #[test]
     fn a_command_applies_once_and_only_to_its_job() {
-        let done = JobStatus { state: JobState::Done, runs: 1, ..JobStatus::new(job("a"), 10) };
+        let done = JobStatus {
+            state: JobState::Done,
+            runs: 1,
+            ..JobStatus::new(job("a"), 10)
+        };
         let after = |offset, action, id| apply(Some(done.clone()), offset, action, job(id));
         assert_eq!(after(10, JobAction::Run, "a"), None);
         assert_eq!(after(9, JobAction::Run, "b"), None);
         assert_eq!(after(11, JobAction::Stop, "a"), None);
         assert_eq!(after(11, JobAction::Retry, "b"), None);
-        assert_eq!(after(11, JobAction::Run, "b"), Some(JobStatus::new(job("b"), 11)));
-        let other = Job { owner: Some("eve".into()), ..job("a") };
+        assert_eq!(
+            after(11, JobAction::Run, "b"),
+            Some(JobStatus::new(job("b"), 11))
+        );
+        let other = Job {
+            owner: Some("eve".into()),
+            ..job("a")
+        };
         for action in [JobAction::Run, JobAction::Stop] {
-            assert_eq!(apply(Some(JobStatus::new(job("a"), 10)), 11, action, other.clone()), None);
+            assert_eq!(
+                apply(
+                    Some(JobStatus::new(job("a"), 10)),
+                    11,
+                    action,
+                    other.clone()
+                ),
+                None
+            );
         }
         let retried = after(11, JobAction::Retry, "a").expect("the command applies");
         assert_eq!(
@@ -190,6 +262,9 @@ mod tests {
         );
         let stopped =
             apply(Some(retried), 12, JobAction::Stop, job("a")).expect("the command applies");
-        assert_eq!((stopped.state, stopped.command_offset), (JobState::Stopped, 12));
+        assert_eq!(
+            (stopped.state, stopped.command_offset),
+            (JobState::Stopped, 12)
+        );
     }
 }

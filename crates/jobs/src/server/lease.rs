@@ -61,15 +61,23 @@ impl LeaseManager {
             }
             sleep(POLL_INTERVAL).await;
         };
-        Ok((self.write(IDLE_RENEW_INTERVAL + LEASE_MARGIN).await?, previous))
+        Ok((
+            self.write(IDLE_RENEW_INTERVAL + LEASE_MARGIN).await?,
+            previous,
+        ))
     }
 
     /// Renews the lease until another server has taken it. Returns that server's name.
     pub async fn renew_until_lost(&self) -> Result<String> {
         loop {
             let renewed_at = Instant::now();
-            let interval =
-                || if self.activity.is_busy() { BUSY_RENEW_INTERVAL } else { IDLE_RENEW_INTERVAL };
+            let interval = || {
+                if self.activity.is_busy() {
+                    BUSY_RENEW_INTERVAL
+                } else {
+                    IDLE_RENEW_INTERVAL
+                }
+            };
             if let Some(successor) = self.successor().await? {
                 return Ok(successor);
             }
@@ -83,9 +91,13 @@ impl LeaseManager {
 
     /// Keeps the certificate for workers in the log. Returns only after an error.
     pub async fn publish_identity(&self) -> Result<std::convert::Infallible> {
-        let Some(scheduler) = &self.activity.scheduler else { return std::future::pending().await };
+        let Some(scheduler) = &self.activity.scheduler else {
+            return std::future::pending().await;
+        };
         loop {
-            self.journal.write(WORKER_IDENTITY, &scheduler.identity).await?;
+            self.journal
+                .write(WORKER_IDENTITY, &scheduler.identity)
+                .await?;
             sleep(IDENTITY_INTERVAL).await;
         }
     }
@@ -100,7 +112,9 @@ impl LeaseManager {
 
     async fn successor(&self) -> Result<Option<String>> {
         let newest = self.journal.latest::<JobsServerLease>(SERVER).await?.pop();
-        Ok(newest.filter(|(_, it)| it.instance != self.instance).map(|(_, lease)| lease.server))
+        Ok(newest
+            .filter(|(_, it)| it.instance != self.instance)
+            .map(|(_, lease)| lease.server))
     }
 
     async fn write(&self, ttl: Duration) -> Result<Position> {

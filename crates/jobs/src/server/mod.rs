@@ -50,12 +50,18 @@ impl ServerActivity {
     }
 
     fn is_busy(&self) -> bool {
-        self.running.iter().any(|count| Arc::strong_count(count) > 1)
+        self.running
+            .iter()
+            .any(|count| Arc::strong_count(count) > 1)
     }
 
     /// Waits up to `worker_timeout` for a worker to connect. Then waits for one of the `RUNS_MAX` permits to run a job.
     async fn acquire_permit(&self, worker_timeout: Duration) -> Option<OwnedSemaphorePermit> {
-        if let Some(scheduler) = self.scheduler.as_ref().filter(|_| !worker_timeout.is_zero()) {
+        if let Some(scheduler) = self
+            .scheduler
+            .as_ref()
+            .filter(|_| !worker_timeout.is_zero())
+        {
             let joined = async {
                 while scheduler.slots().await.is_none() {
                     sleep(Duration::from_millis(50)).await;
@@ -73,7 +79,11 @@ async fn check_permissions(pool: &ConnectionPool) -> Result<()> {
     let topic = format!("{}/~server", aklight_protocol::jobs::PRIVATE);
     let pattern = aklight_common::Pattern::new(&topic)?;
     loop {
-        match pool.produce(&topic, b"", b"").await.and(pool.last(&pattern).await) {
+        match pool
+            .produce(&topic, b"", b"")
+            .await
+            .and(pool.last(&pattern).await)
+        {
             Err(error) if error.code() == Some(aklight_protocol::wire::ErrorCode::Forbidden) => {
                 anyhow::bail!(
                     "the key of the jobs server needs the permissions 'read $jobs/#' and 'write $jobs/#': {error}"
@@ -106,12 +116,21 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
     }
     let (run_permits, running) = (Arc::new(Semaphore::new(RUNS_MAX)), Arc::default());
     let lease_manager = LeaseManager {
-        journal: JobJournal { pool: ConnectionPool::new(args.shared.config()) },
+        journal: JobJournal {
+            pool: ConnectionPool::new(args.shared.config()),
+        },
         name: args.shared.name(),
         instance,
-        activity: ServerActivity { scheduler: engine.scheduler.clone(), run_permits, running },
+        activity: ServerActivity {
+            scheduler: engine.scheduler.clone(),
+            run_permits,
+            running,
+        },
     };
-    tracing::info!(name = lease_manager.name, "jobs server started; waiting for the lease");
+    tracing::info!(
+        name = lease_manager.name,
+        "jobs server started; waiting for the lease"
+    );
     let terms = async {
         check_permissions(&engine.journal.pool).await?;
         let (mut is_new, mut last_error) = (true, String::new());
@@ -132,7 +151,12 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
                         let _ = lease_manager.release().await;
                     }
                     last_error = error;
-                    sleep(Duration::from_millis(if is_permanent { 10_000 } else { 500 })).await;
+                    sleep(Duration::from_millis(if is_permanent {
+                        10_000
+                    } else {
+                        500
+                    }))
+                    .await;
                 }
             }
         }
@@ -156,10 +180,15 @@ async fn serve_term(
     let (lease, previous) = lease_manager.acquire(*is_new).await?;
     *is_new = false;
     tracing::info!("lease acquired; this jobs server is now active");
-    let (engine, activity, mut task) =
-        (engine.clone(), lease_manager.activity.clone(), JoinSet::new());
-    let server =
-        ServerInstance { instance: lease_manager.instance.clone(), isolation: Arc::default() };
+    let (engine, activity, mut task) = (
+        engine.clone(),
+        lease_manager.activity.clone(),
+        JoinSet::new(),
+    );
+    let server = ServerInstance {
+        instance: lease_manager.instance.clone(),
+        isolation: Arc::default(),
+    };
     task.spawn_on(
         async move { commands::serve(&engine, &activity, server, lease, previous).await },
         compute,

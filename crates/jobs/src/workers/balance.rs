@@ -84,7 +84,14 @@ struct WorkerStats {
 
 impl WorkerStats {
     fn new(joined_s: u64) -> Self {
-        Self { joined_s, done: 0, failed: 0, efficiency: 1.0, reliability: 1.0, last_assignment: 0 }
+        Self {
+            joined_s,
+            done: 0,
+            failed: 0,
+            efficiency: 1.0,
+            reliability: 1.0,
+            last_assignment: 0,
+        }
     }
 
     fn score(&self, now_s: u64, heartbeat_s: u64, busy_share: f64) -> f64 {
@@ -124,28 +131,55 @@ impl fmt::Debug for Balancer {
 
 impl Balancer {
     pub fn new(balance: BalancePolicy, cluster: Arc<dyn ClusterState>) -> Self {
-        Self { balance, cluster, state: Mutex::default() }
+        Self {
+            balance,
+            cluster,
+            state: Mutex::default(),
+        }
     }
 
     /// Returns the connected workers. Each comes with Ballista's metadata.
     pub async fn workers(&self) -> Vec<(WorkerCandidate, ExecutorMetadata)> {
         let connected = self.cluster.registered_executor_metadata().await;
         let now_s = SystemClock::new().wall_us() / 1_000_000;
-        let BalancerState { worker_stats, running, .. } = &mut *self.state.lock();
+        let BalancerState {
+            worker_stats,
+            running,
+            ..
+        } = &mut *self.state.lock();
         worker_stats.retain(|id, _| connected.iter().any(|worker| worker.id == *id));
         let describe = |metadata: ExecutorMetadata| {
             let heartbeat_s = self.cluster.get_executor_heartbeat(&metadata.id)?.timestamp;
-            let stats = worker_stats.entry(metadata.id.clone()).or_insert(WorkerStats::new(now_s));
+            let stats = worker_stats
+                .entry(metadata.id.clone())
+                .or_insert(WorkerStats::new(now_s));
             let busy = running.values().filter(|id| **id == metadata.id).count() as u32;
             let slots = metadata.specification.vcores;
-            let score = stats.score(now_s, heartbeat_s, f64::from(busy) / f64::from(slots.max(1)));
-            let (name, score) = (name_of(&metadata.id).to_owned(), (100.0 * score).round() as u8);
-            let status =
-                WorkerStatus { name, slots, busy, done: stats.done, failed: stats.failed, score };
+            let score = stats.score(
+                now_s,
+                heartbeat_s,
+                f64::from(busy) / f64::from(slots.max(1)),
+            );
+            let (name, score) = (
+                name_of(&metadata.id).to_owned(),
+                (100.0 * score).round() as u8,
+            );
+            let status = WorkerStatus {
+                name,
+                slots,
+                busy,
+                done: stats.done,
+                failed: stats.failed,
+                score,
+            };
             let health_percent =
                 (100.0 * heartbeat_health(now_s, heartbeat_s) * stats.reliability).round() as u8;
             Some((
-                WorkerCandidate { status, health_percent, last_assignment: stats.last_assignment },
+                WorkerCandidate {
+                    status,
+                    health_percent,
+                    last_assignment: stats.last_assignment,
+                },
                 metadata,
             ))
         };
@@ -156,21 +190,44 @@ impl Balancer {
 
     /// Returns the ids of the connected workers.
     pub async fn ids(&self) -> Vec<String> {
-        self.cluster.registered_executor_metadata().await.into_iter().map(|it| it.id).collect()
+        self.cluster
+            .registered_executor_metadata()
+            .await
+            .into_iter()
+            .map(|it| it.id)
+            .collect()
     }
 
     /// Updates the workers' statistics for each of `tasks` that has ended. All `tasks` belong to the given stage.
     pub fn record_finished_tasks(&self, job: &JobId, stage: usize, tasks: &[TaskInfo]) {
-        let duration =
-            |task: &TaskInfo| task.end_exec_time.saturating_sub(task.start_exec_time).max(1) as f64;
-        let done = || tasks.iter().filter(|task| matches!(task.task_status, Status::Successful(_)));
+        let duration = |task: &TaskInfo| {
+            task.end_exec_time
+                .saturating_sub(task.start_exec_time)
+                .max(1) as f64
+        };
+        let done = || {
+            tasks
+                .iter()
+                .filter(|task| matches!(task.task_status, Status::Successful(_)))
+        };
         let mean = done().map(duration).sum::<f64>() / done().count().max(1) as f64;
-        let BalancerState { worker_stats, running, .. } = &mut *self.state.lock();
-        for task in tasks.iter().filter(|task| !matches!(task.task_status, Status::Running(_))) {
-            let Some(id) = running.remove(&(job.clone(), stage, task.task_id)) else { continue };
+        let BalancerState {
+            worker_stats,
+            running,
+            ..
+        } = &mut *self.state.lock();
+        for task in tasks
+            .iter()
+            .filter(|task| !matches!(task.task_status, Status::Running(_)))
+        {
+            let Some(id) = running.remove(&(job.clone(), stage, task.task_id)) else {
+                continue;
+            };
             let has_succeeded = matches!(task.task_status, Status::Successful(_));
 
-            let Some(stats) = worker_stats.get_mut(&id) else { continue };
+            let Some(stats) = worker_stats.get_mut(&id) else {
+                continue;
+            };
             stats.reliability +=
                 EWMA_WEIGHT * (f64::from(u8::from(has_succeeded)) - stats.reliability);
             if has_succeeded {
@@ -185,7 +242,10 @@ impl Balancer {
 
     /// Removes the tasks of a job that has ended.
     pub fn remove_job(&self, job: &JobId) {
-        self.state.lock().running.retain(|(task_job, ..), _| task_job != job);
+        self.state
+            .lock()
+            .running
+            .retain(|(task_job, ..), _| task_job != job);
     }
 }
 
@@ -205,11 +265,17 @@ async fn bind_one(
     worker: ExecutorMetadata,
     jobs: Arc<HashMap<JobId, JobInfoCache>>,
 ) -> ballista_core::error::Result<Option<BoundTask>> {
-    let slot =
-        ExecutorData { executor_id: worker.id.clone(), total_vcores: 1, available_vcores: 1 };
+    let slot = ExecutorData {
+        executor_id: worker.id.clone(),
+        total_vcores: 1,
+        available_vcores: 1,
+    };
     let cluster = InMemoryClusterState::default();
     cluster.register_executor(worker, slot).await?;
-    Ok(cluster.bind_schedulable_tasks(TaskDistributionPolicy::Bias, jobs, None).await?.pop())
+    Ok(cluster
+        .bind_schedulable_tasks(TaskDistributionPolicy::Bias, jobs, None)
+        .await?
+        .pop())
 }
 
 #[async_trait]
@@ -224,23 +290,38 @@ impl DistributionPolicy for Balancer {
         slots.iter_mut().for_each(|it| it.vcores = 1);
         let (mut bound, mut busy) = (Vec::new(), running_tasks(&jobs).await);
         loop {
-            let free = self.workers().await.into_iter().filter_map(|(worker, metadata)| {
-                let busy = busy.iter().filter(|id| **id == metadata.id).count() as u32;
-                let is_free = slots.iter().any(|it| it.executor_id == metadata.id)
-                    && busy < worker.status.slots;
-                let priority = std::cmp::Reverse(self.balance.priority(&worker, busy));
-                is_free.then_some(((priority, worker.last_assignment), metadata))
-            });
-            let Some((_, worker)) = free.min_by_key(|(rank, ..)| *rank) else { break };
-            let task =
-                bind_one(worker, jobs.clone()).await.map_err(|error| error.into_datafusion())?;
+            let free = self
+                .workers()
+                .await
+                .into_iter()
+                .filter_map(|(worker, metadata)| {
+                    let busy = busy.iter().filter(|id| **id == metadata.id).count() as u32;
+                    let is_free = slots.iter().any(|it| it.executor_id == metadata.id)
+                        && busy < worker.status.slots;
+                    let priority = std::cmp::Reverse(self.balance.priority(&worker, busy));
+                    is_free.then_some(((priority, worker.last_assignment), metadata))
+                });
+            let Some((_, worker)) = free.min_by_key(|(rank, ..)| *rank) else {
+                break;
+            };
+            let task = bind_one(worker, jobs.clone())
+                .await
+                .map_err(|error| error.into_datafusion())?;
             let Some((id, task)) = task else { break };
             busy.push(id.clone());
-            let BalancerState { worker_stats, running, assignments } = &mut *self.state.lock();
+            let BalancerState {
+                worker_stats,
+                running,
+                assignments,
+            } = &mut *self.state.lock();
             *assignments += 1;
-            worker_stats.entry(id.clone()).and_modify(|stats| stats.last_assignment = *assignments);
-            running
-                .insert((task.key.job_id.clone(), task.key.stage_id, task.key.task_id), id.clone());
+            worker_stats
+                .entry(id.clone())
+                .and_modify(|stats| stats.last_assignment = *assignments);
+            running.insert(
+                (task.key.job_id.clone(), task.key.stage_id, task.key.task_id),
+                id.clone(),
+            );
             bound.push((id, task));
         }
         Ok(bound)
@@ -266,12 +347,27 @@ mod tests {
         ];
         let choose = |policy: BalancePolicy| {
             let priority = |&(name, slots, busy, score, health_percent): &(&str, _, _, _, _)| {
-                let status =
-                    WorkerStatus { name: name.to_owned(), slots, busy, done: 0, failed: 0, score };
-                policy
-                    .priority(&WorkerCandidate { status, health_percent, last_assignment: 0 }, busy)
+                let status = WorkerStatus {
+                    name: name.to_owned(),
+                    slots,
+                    busy,
+                    done: 0,
+                    failed: 0,
+                    score,
+                };
+                policy.priority(
+                    &WorkerCandidate {
+                        status,
+                        health_percent,
+                        last_assignment: 0,
+                    },
+                    busy,
+                )
             };
-            workers.into_iter().max_by_key(priority).map(|worker| worker.0)
+            workers
+                .into_iter()
+                .max_by_key(priority)
+                .map(|worker| worker.0)
         };
         assert_eq!(choose(BalancePolicy::LeastConnections), Some("idle"));
         assert_eq!(choose(BalancePolicy::CapacityAware), Some("large"));
@@ -286,10 +382,40 @@ mod tests {
             (100.0 * stats.score(100, heartbeat_s, busy)).round()
         };
         assert_eq!(percent(&best, 99, 0.0), 100.0);
-        assert_eq!(percent(&WorkerStats { joined_s: 100, ..best }, 99, 0.0), 70.0);
+        assert_eq!(
+            percent(
+                &WorkerStats {
+                    joined_s: 100,
+                    ..best
+                },
+                99,
+                0.0
+            ),
+            70.0
+        );
         assert_eq!(percent(&best, 97, 0.0), 75.0);
-        assert_eq!(percent(&WorkerStats { efficiency: 0.0, ..best }, 99, 0.0), 75.0);
-        assert_eq!(percent(&WorkerStats { reliability: 0.0, ..best }, 99, 0.0), 80.0);
+        assert_eq!(
+            percent(
+                &WorkerStats {
+                    efficiency: 0.0,
+                    ..best
+                },
+                99,
+                0.0
+            ),
+            75.0
+        );
+        assert_eq!(
+            percent(
+                &WorkerStats {
+                    reliability: 0.0,
+                    ..best
+                },
+                99,
+                0.0
+            ),
+            80.0
+        );
         assert_eq!(percent(&best, 99, 1.0), 50.0);
     }
 }

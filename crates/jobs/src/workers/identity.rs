@@ -47,7 +47,14 @@ impl WorkerIdentity {
     pub fn generate(instance: String, scheduler: String) -> Result<Self> {
         let pair = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()])?;
         let (certificate, key) = (pair.cert.pem(), pair.signing_key.serialize_pem());
-        Ok(Self { instance, scheduler, certificate, key, task_token: rand::random(), files: None })
+        Ok(Self {
+            instance,
+            scheduler,
+            certificate,
+            key,
+            task_token: rand::random(),
+            files: None,
+        })
     }
 
     /// Returns the function that makes a client of Ballista use TLS.
@@ -58,7 +65,10 @@ impl WorkerIdentity {
             .identity(Identity::from_pem(&self.certificate, &self.key));
         // Ballista's endpoint has the scheme `http`, with which tonic would ignore the TLS settings.
         Arc::new(move |plain: Endpoint| {
-            let address = plain.uri().authority().ok_or("the endpoint has no address")?;
+            let address = plain
+                .uri()
+                .authority()
+                .ok_or("the endpoint has no address")?;
             let endpoint =
                 Endpoint::from_shared(format!("https://{address}"))?.tls_config(tls.clone())?;
             Ok(endpoint

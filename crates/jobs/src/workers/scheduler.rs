@@ -55,8 +55,13 @@ const RETENTION_S: u64 = 120;
 
 /// If an error from Ballista contains one of these phrases, a worker or the network has failed, and the plan is not at
 /// fault. The text must be searched, because Ballista reports errors only as text.
-const WORKER_FAILURE_MARKERS: [&str; 5] =
-    ["FetchFailed", "FetchPartitionError", "transport error", "executors", "IO error"];
+const WORKER_FAILURE_MARKERS: [&str; 5] = [
+    "FetchFailed",
+    "FetchPartitionError",
+    "transport error",
+    "executors",
+    "IO error",
+];
 
 /// Runs plans on the workers that are connected to this server.
 pub struct Scheduler {
@@ -105,11 +110,18 @@ impl Scheduler {
         let server = create_scheduler(cluster, Arc::new(config)).await?;
         let service = SchedulerGrpcServer::new(server.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX as usize);
-        let router = identity.server(&GrpcServerConfig::default())?.add_service(service);
+        let router = identity
+            .server(&GrpcServerConfig::default())?
+            .add_service(service);
         tokio::spawn(
             router.serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
         );
-        Ok(Self { identity, server, jobs, balancer })
+        Ok(Self {
+            identity,
+            server,
+            jobs,
+            balancer,
+        })
     }
 
     /// Returns the settings of a session whose plans run on workers with this many slots.
@@ -125,12 +137,24 @@ impl Scheduler {
     }
 
     pub async fn workers(&self) -> Vec<WorkerStatus> {
-        self.balancer.workers().await.into_iter().map(|(worker, _)| worker.status).collect()
+        self.balancer
+            .workers()
+            .await
+            .into_iter()
+            .map(|(worker, _)| worker.status)
+            .collect()
     }
 
     /// Returns the number of slots of all workers, if there are any.
     pub async fn slots(&self) -> Option<usize> {
-        Some(self.workers().await.iter().map(|it| it.slots as usize).sum()).filter(|sum| *sum > 0)
+        Some(
+            self.workers()
+                .await
+                .iter()
+                .map(|it| it.slots as usize)
+                .sum(),
+        )
+        .filter(|sum| *sum > 0)
     }
 
     /// Runs a plan to its end, and returns its rows. The plan is cancelled if the future is dropped.
@@ -144,13 +168,27 @@ impl Scheduler {
             SubmitPlan::Logical(plan) => context.state().optimize(plan)?.schema().inner().clone(),
             SubmitPlan::Physical(plan) => plan.schema(),
         };
-        let id = self.server.submit_plan("aklight", Arc::new(context.clone()), &plan, None).await?;
-        let mut running = RunningPlan { scheduler: self.clone(), id, has_ended: false };
+        let id = self
+            .server
+            .submit_plan("aklight", Arc::new(context.clone()), &plan, None)
+            .await?;
+        let mut running = RunningPlan {
+            scheduler: self.clone(),
+            id,
+            has_ended: false,
+        };
         let (mut workers, mut idle) = (HashSet::new(), Duration::ZERO);
         let locations = loop {
-            let status = self.server.state.task_manager.get_job_status(&running.id).await?;
-            let (is_first_attempt, connected) =
-                (self.poll_progress(&running.id, progress).await?, self.balancer.ids().await);
+            let status = self
+                .server
+                .state
+                .task_manager
+                .get_job_status(&running.id)
+                .await?;
+            let (is_first_attempt, connected) = (
+                self.poll_progress(&running.id, progress).await?,
+                self.balancer.ids().await,
+            );
             workers.extend(connected.iter().cloned());
             let has_lost_worker = connected.is_empty() || connected.len() < workers.len();
             ensure!(
@@ -159,10 +197,20 @@ impl Scheduler {
             );
             let jobs = self.server.state.task_manager.get_running_job_cache();
             let is_idle = running_tasks(&jobs).await.is_empty();
-            idle = if is_idle { idle + POLL_INTERVAL } else { Duration::ZERO };
-            let idle_timeout =
-                if is_first_attempt.is_some() { IDLE_TIMEOUT } else { PLANNING_TIMEOUT };
-            ensure!(idle < idle_timeout, "the scheduler assigns no task ({TEMPORARY})");
+            idle = if is_idle {
+                idle + POLL_INTERVAL
+            } else {
+                Duration::ZERO
+            };
+            let idle_timeout = if is_first_attempt.is_some() {
+                IDLE_TIMEOUT
+            } else {
+                PLANNING_TIMEOUT
+            };
+            ensure!(
+                idle < idle_timeout,
+                "the scheduler assigns no task ({TEMPORARY})"
+            );
             match status.and_then(|status| status.status) {
                 Some(job_status::Status::Successful(job)) if is_first_attempt.is_some() => {
                     break Ok(job.partition_location);
@@ -172,13 +220,18 @@ impl Scheduler {
             }
         };
         running.has_ended = true;
-        let tls = Arc::new(BallistaConfigGrpcEndpoint::new(self.identity.client_override()));
+        let tls = Arc::new(BallistaConfigGrpcEndpoint::new(
+            self.identity.client_override(),
+        ));
         let fetch = move |location| fetch_partition(location, tls.clone());
-        let rows = stream::iter(locations?).then(fetch).try_flatten().map_err(|error| {
-            DataFusionError::Execution(format!(
-                "a worker did not deliver its rows ({TEMPORARY}): {error}"
-            ))
-        });
+        let rows = stream::iter(locations?)
+            .then(fetch)
+            .try_flatten()
+            .map_err(|error| {
+                DataFusionError::Execution(format!(
+                    "a worker did not deliver its rows ({TEMPORARY}): {error}"
+                ))
+            });
         Ok(Box::pin(RecordBatchStreamAdapter::new(schema, rows)))
     }
 
@@ -189,7 +242,10 @@ impl Scheduler {
             self.server.cancel_job(id.clone()).await?;
             tokio::time::sleep(Duration::from_secs(1)).await;
             let status = self.server.state.task_manager.get_job_status(id).await?;
-            if matches!(status.and_then(|it| it.status), Some(Failed(_) | Successful(_))) {
+            if matches!(
+                status.and_then(|it| it.status),
+                Some(Failed(_) | Successful(_))
+            ) {
                 break;
             }
         }
@@ -215,10 +271,23 @@ impl Scheduler {
                 || stages.iter().any(has_failed)
                 || stages.iter().all(|(_, stage)| is_first_attempt(stage))
         };
-        Ok(match self.server.state.task_manager.get_running_job_cache().get(id) {
-            Some(job) => Some(inspect(&*job.execution_graph.read().await)),
-            None => self.jobs.get_execution_graph(id).await?.as_ref().map(inspect),
-        })
+        Ok(
+            match self
+                .server
+                .state
+                .task_manager
+                .get_running_job_cache()
+                .get(id)
+            {
+                Some(job) => Some(inspect(&*job.execution_graph.read().await)),
+                None => self
+                    .jobs
+                    .get_execution_graph(id)
+                    .await?
+                    .as_ref()
+                    .map(inspect),
+            },
+        )
     }
 }
 
@@ -232,21 +301,32 @@ fn is_first_attempt(stage: &ExecutionStage) -> bool {
         ExecutionStage::Failed(it) => it.stage_attempt_num,
     };
     let is_retried = |task: &TaskInfo| matches!(&task.task_status, task_status::Status::Failed(it) if it.retryable);
-    attempt == 0 && !stage.task_infos().unwrap_or_default().iter().any(is_retried)
+    attempt == 0
+        && !stage
+            .task_infos()
+            .unwrap_or_default()
+            .iter()
+            .any(is_retried)
 }
 
 fn progress_of(stage: &ExecutionStage) -> StageProgress {
     match stage {
-        ExecutionStage::Successful(it) => {
-            StageProgress { tasks: it.partitions as u64, done: it.partitions as u64 }
-        }
+        ExecutionStage::Successful(it) => StageProgress {
+            tasks: it.partitions as u64,
+            done: it.partitions as u64,
+        },
         ExecutionStage::Running(it) => {
             let done = it
                 .task_infos
                 .iter()
                 .filter(|it| matches!(it.task_status, task_status::Status::Successful(_)));
-            let done = done.map(|task| task.global_input_partition_ids.len() as u64).sum();
-            StageProgress { tasks: it.partitions as u64, done }
+            let done = done
+                .map(|task| task.global_input_partition_ids.len() as u64)
+                .sum();
+            StageProgress {
+                tasks: it.partitions as u64,
+                done,
+            }
         }
         // The number of tasks is known only when the stages before have ended.
         _ => StageProgress { tasks: 1, done: 0 },
@@ -255,7 +335,10 @@ fn progress_of(stage: &ExecutionStage) -> StageProgress {
 
 fn classify_error(error: &str) -> anyhow::Error {
     let text = failure::without_debug_format(error);
-    match WORKER_FAILURE_MARKERS.iter().any(|marker| error.contains(marker)) {
+    match WORKER_FAILURE_MARKERS
+        .iter()
+        .any(|marker| error.contains(marker))
+    {
         true => anyhow!("{text} ({TEMPORARY})"),
         false => anyhow!("{text}"),
     }
@@ -275,7 +358,9 @@ async fn fetch_partition(
         let mut client =
             BallistaClient::try_new(&worker.host, port, bytes_max, true, Some(tls), 1, 100, 0, 0)
                 .await?;
-        client.fetch_partition(&worker.id, &part.into(), location.file_id, layout, true).await
+        client
+            .fetch_partition(&worker.id, &part.into(), location.file_id, layout, true)
+            .await
     };
     read.await.map_err(|error| error.into_datafusion())
 }

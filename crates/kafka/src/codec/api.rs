@@ -3,7 +3,10 @@
 use std::ops::RangeInclusive;
 
 /// The type of a request. The value is its number on the wire.
-#[expect(missing_docs, reason = "the variants have the names of Kafka's protocol guide")]
+#[expect(
+    missing_docs,
+    reason = "the variants have the names of Kafka's protocol guide"
+)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i16)]
 pub enum ApiKey {

@@ -92,7 +92,9 @@ impl<'a> ProducedBatch<'a> {
     /// Whether the header of an encoded batch names a compression codec.
     pub(crate) fn is_compressed(bytes: &[u8]) -> bool {
         // The attributes are the first two bytes that the checksum covers, and the codec is in the second.
-        bytes.get(CRC_START + 1).is_some_and(|attributes| i16::from(*attributes) & CODEC_MASK != 0)
+        bytes
+            .get(CRC_START + 1)
+            .is_some_and(|attributes| i16::from(*attributes) & CODEC_MASK != 0)
     }
 
     /// Returns the producer in the header of an encoded batch, if the batch belongs to a transaction.
@@ -100,7 +102,11 @@ impl<'a> ProducedBatch<'a> {
         let attributes = Decoder::new(bytes.get(CRC_START..)?).i16()?;
         let mut r = Decoder::new(bytes.get(PRODUCER_POSITION..)?);
         let is_transactional = bytes[MAGIC_POSITION] == 2 && attributes & TRANSACTIONAL != 0;
-        Some(ProducerEpoch { id: r.i64()?, epoch: r.i16()? }).filter(|_| is_transactional)
+        Some(ProducerEpoch {
+            id: r.i64()?,
+            epoch: r.i16()?,
+        })
+        .filter(|_| is_transactional)
     }
 
     /// Checks and decompresses a batch, to at most `bytes_max` bytes.
@@ -118,7 +124,11 @@ impl<'a> ProducedBatch<'a> {
                 (r.i64()?, r.i32()?, r.i32()?, r.i8()?, r.i32()?);
             let (attributes, _last_offset, base_time_ms, _time_ms_max) =
                 (r.i16()?, r.i32()?, r.i64()?, r.i64()?);
-            let producer = BatchProducer { id: r.i64()?, epoch: r.i16()?, sequence: r.i32()? };
+            let producer = BatchProducer {
+                id: r.i64()?,
+                epoch: r.i16()?,
+                sequence: r.i32()?,
+            };
             let count = u32::try_from(r.i32()?).ok().filter(|count| *count > 0)?;
             (usize::try_from(length) == Ok(bytes.len() - 12)).then_some((
                 crc,
@@ -131,7 +141,10 @@ impl<'a> ProducedBatch<'a> {
         let (crc, attributes, base_time_ms, producer, count) =
             parse_header().ok_or_else(malformed)?;
         if crc32c::crc32c(&bytes[CRC_START..]) != crc.cast_unsigned() {
-            return Err(KafkaError::new(CORRUPT_MESSAGE, "the checksum of the batch is wrong"));
+            return Err(KafkaError::new(
+                CORRUPT_MESSAGE,
+                "the checksum of the batch is wrong",
+            ));
         }
         if attributes & CONTROL != 0 {
             return Err(invalid("a producer cannot send a control batch"));
@@ -145,7 +158,13 @@ impl<'a> ProducedBatch<'a> {
         let codec = attributes & CODEC_MASK;
         let records = decompress(codec, r.rest, bytes_max)?;
         let decompress_cost = decompress_cost(codec, r.rest);
-        Ok(Self { producer, count, decompress_cost, base_time_ms, records })
+        Ok(Self {
+            producer,
+            count,
+            decompress_cost,
+            base_time_ms,
+            records,
+        })
     }
 
     /// Returns the size of the uncompressed records, in bytes.
@@ -173,7 +192,11 @@ impl<'a> ProducedBatch<'a> {
             let record = parse_record(record, self.base_time_ms, &mut attributes);
             visit(&record.ok_or_else(malformed)??)?;
         }
-        if r.rest.is_empty() { Ok(()) } else { Err(malformed()) }
+        if r.rest.is_empty() {
+            Ok(())
+        } else {
+            Err(malformed())
+        }
     }
 }
 
@@ -191,12 +214,17 @@ fn parse_record<'a>(
         attributes.push(EMPTY_KEY, b"");
     }
     if headers.saturating_add(has_empty_key.into()) > HEADERS_MAX as i64 {
-        return Some(Err(invalid(&format!("a record must have at most {HEADERS_MAX} headers"))));
+        return Some(Err(invalid(&format!(
+            "a record must have at most {HEADERS_MAX} headers"
+        ))));
     }
     for _ in 0..headers {
         let (name, value) = (r.var_bytes()??, r.var_bytes()?);
         let name = std::str::from_utf8(name).ok();
-        match (name.filter(|name| (1..=HEADER_NAME_BYTES_MAX).contains(&name.len())), value) {
+        match (
+            name.filter(|name| (1..=HEADER_NAME_BYTES_MAX).contains(&name.len())),
+            value,
+        ) {
             (Some(name), Some(value)) => attributes.push(name, value),
             (Some(name), None) => attributes.push(NULL_HEADER, name.as_bytes()),
             (None, _) => {
@@ -210,7 +238,12 @@ fn parse_record<'a>(
     // A client's subtraction of the base timestamp wraps around in the same way.
     let timestamp_ms = Some(base_time_ms.wrapping_add(delta_ms)).filter(|it| *it != NO_TIMESTAMP);
     let (payload, attributes) = (payload.unwrap_or_default(), attributes.get());
-    Some(Ok(KafkaRecord { key, payload, attributes, timestamp_ms }))
+    Some(Ok(KafkaRecord {
+        key,
+        payload,
+        attributes,
+        timestamp_ms,
+    }))
 }
 
 /// Appends records to a buffer as batches.
@@ -258,7 +291,14 @@ pub(crate) fn put_gap_batch(out: &mut Vec<u8>, offset: u64, is_control: bool) {
     const VALUE: [u8; 6] = [0; 6];
     let (mut header, mut body) = (Encoder::new(0), Encoder::new(0));
     // The attributes and the last offset delta, no timestamps, no producer, and the number of records.
-    body.i16(if is_control { TRANSACTIONAL | CONTROL } else { 0 }).i32(0).i64(-1).i64(-1);
+    body.i16(if is_control {
+        TRANSACTIONAL | CONTROL
+    } else {
+        0
+    })
+    .i32(0)
+    .i64(-1)
+    .i64(-1);
     body.i64(-1).i16(-1).i32(-1).count(is_control.into());
     if is_control {
         // The attributes, and the deltas of the timestamp and the offset.
@@ -279,7 +319,10 @@ pub(crate) fn put_gap_batch(out: &mut Vec<u8>, offset: u64, is_control: bool) {
 impl BatchEncoder {
     /// Creates an encoder for a topic with this type of timestamps.
     pub(crate) fn new(uses_log_append_time: bool) -> Self {
-        Self { uses_log_append_time, ..Self::default() }
+        Self {
+            uses_log_append_time,
+            ..Self::default()
+        }
     }
 
     /// Appends a record. Offsets must increase. If `add_topic_header` is set, the record gets the header
@@ -297,7 +340,11 @@ impl BatchEncoder {
             self.uses_log_append_time && record.attributes.timestamp_ms().is_none();
         let time_ms = record.create_time_ms();
         // A delta is limited to 32 bits, so that no client overflows when it converts the delta to a smaller unit.
-        let delta_ms_max = if is_log_append_time { 0 } else { i32::MAX as u64 };
+        let delta_ms_max = if is_log_append_time {
+            0
+        } else {
+            i32::MAX as u64
+        };
         let fits = |open: &OpenBatch| {
             open.is_log_append_time == is_log_append_time
                 && time_ms.abs_diff(open.base_time_ms) <= delta_ms_max
@@ -330,7 +377,10 @@ impl BatchEncoder {
         put_varint(bytes, 2 * (offset - open.first));
         let has_key = !record.key.is_empty() || attributes.header(EMPTY_KEY).is_some();
         put_nullable(bytes, has_key.then_some(record.key));
-        put_nullable(bytes, (!attributes.has_null_payload()).then_some(record.payload));
+        put_nullable(
+            bytes,
+            (!attributes.has_null_payload()).then_some(record.payload),
+        );
         // A stored `TOPIC_HEADER` is dropped if a new one is added. A record can have one if a client read it through a
         // pattern and then wrote it to this topic.
         let is_visible =
@@ -351,11 +401,32 @@ impl BatchEncoder {
     /// Completes the last batch.
     pub fn close(&mut self, out: &mut [u8]) {
         let Some(open) = self.open.take() else { return };
-        let OpenBatch { position, first, last, base_time_ms, time_ms_max, count, .. } = open;
-        let attributes = if open.is_log_append_time { LOG_APPEND_TIME } else { 0 };
-        let attributes = attributes | if self.is_transactional { TRANSACTIONAL } else { 0 };
+        let OpenBatch {
+            position,
+            first,
+            last,
+            base_time_ms,
+            time_ms_max,
+            count,
+            ..
+        } = open;
+        let attributes = if open.is_log_append_time {
+            LOG_APPEND_TIME
+        } else {
+            0
+        };
+        let attributes = attributes
+            | if self.is_transactional {
+                TRANSACTIONAL
+            } else {
+                0
+            };
         let batch = &mut out[position..];
-        let producer = self.producer.unwrap_or(BatchProducer { id: -1, epoch: -1, sequence: -1 });
+        let producer = self.producer.unwrap_or(BatchProducer {
+            id: -1,
+            epoch: -1,
+            sequence: -1,
+        });
         let fields: [&[u8]; 13] = [
             &first.to_be_bytes(),
             &(batch.len() as u32 - 12).to_be_bytes(),
@@ -398,8 +469,14 @@ mod tests {
                 None => RecordAttributes::NONE,
             };
             let (time_us, topic) = (1000 * offset, &b"t"[..]);
-            let record =
-                RawRecord { time_us, topic, key: b"", payload: b"", sequence: None, attributes };
+            let record = RawRecord {
+                time_us,
+                topic,
+                key: b"",
+                payload: b"",
+                sequence: None,
+                attributes,
+            };
             encoder.push(&mut bytes, offset, &record, false);
         }
         encoder.close(&mut bytes);
@@ -415,7 +492,11 @@ mod tests {
             });
             assert_eq!(visited, Ok(()));
             let is_log_append_time = field(CRC_START).i16() == Some(LOG_APPEND_TIME);
-            batches.push((is_log_append_time, field(35).i64().expect("a timestamp"), times));
+            batches.push((
+                is_log_append_time,
+                field(35).i64().expect("a timestamp"),
+                times,
+            ));
             rest = later;
         }
         batches
@@ -424,7 +505,14 @@ mod tests {
     #[test]
     fn one_batch_holds_timestamps_in_any_order() {
         let batches = round_trip(false, &[Some(500), Some(9000), None, Some(-7), Some(-1)]);
-        assert_eq!(batches, [(false, 9000, vec![Some(500), Some(9000), Some(2), Some(-7), None])]);
+        assert_eq!(
+            batches,
+            [(
+                false,
+                9000,
+                vec![Some(500), Some(9000), Some(2), Some(-7), None]
+            )]
+        );
     }
 
     #[test]

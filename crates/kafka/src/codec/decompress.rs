@@ -21,8 +21,10 @@ pub(super) fn decompress(
     bytes_max: usize,
 ) -> Result<Cow<'_, [u8]>, KafkaError> {
     let mut decompressed = Vec::new();
-    let mut read =
-        |from: &mut dyn Read| from.take(bytes_max as u64 + 1).read_to_end(&mut decompressed);
+    let mut read = |from: &mut dyn Read| {
+        from.take(bytes_max as u64 + 1)
+            .read_to_end(&mut decompressed)
+    };
     let result = match codec {
         0 => return Ok(Cow::Borrowed(compressed)),
         1 => read(&mut flate2::read::MultiGzDecoder::new(compressed)),
@@ -37,9 +39,16 @@ pub(super) fn decompress(
         }
     };
     let bytes = result.map_err(|error| {
-        KafkaError::new(INVALID_RECORD, format!("the batch cannot be decompressed: {error}"))
+        KafkaError::new(
+            INVALID_RECORD,
+            format!("the batch cannot be decompressed: {error}"),
+        )
     })?;
-    if bytes <= bytes_max { Ok(Cow::Owned(decompressed)) } else { Err(too_large()) }
+    if bytes <= bytes_max {
+        Ok(Cow::Owned(decompressed))
+    } else {
+        Err(too_large())
+    }
 }
 
 /// Returns the cost of starting a decoder. The unit is the work of processing one byte of records. The decoder of lz4
@@ -64,10 +73,16 @@ fn decompress_snappy(
     bytes_max: usize,
     decompressed: &mut Vec<u8>,
 ) -> io::Result<usize> {
-    let framed = compressed.strip_prefix(XERIAL_MAGIC).and_then(|rest| rest.get(8..));
+    let framed = compressed
+        .strip_prefix(XERIAL_MAGIC)
+        .and_then(|rest| rest.get(8..));
     let mut blocks = Decoder::new(framed.unwrap_or(compressed));
     while !blocks.rest.is_empty() {
-        let block = if framed.is_some() { blocks.bytes() } else { blocks.take(compressed.len()) };
+        let block = if framed.is_some() {
+            blocks.bytes()
+        } else {
+            blocks.take(compressed.len())
+        };
         let block = block.ok_or(io::ErrorKind::UnexpectedEof)?;
         let (start, length) = (decompressed.len(), snap::raw::decompress_len(block)?);
         // An impossible length is refused before memory is allocated for it. Three bytes of snappy expand to at most

@@ -234,7 +234,10 @@ impl Request<'_> {
                 | Self::ListGroups
                 | Self::DescribeGroups(_)
                 | Self::DeleteGroups(_)
-                | Self::InitProducerId { transactional_id: Some(_), .. }
+                | Self::InitProducerId {
+                    transactional_id: Some(_),
+                    ..
+                }
                 | Self::AddPartitionsToTxn(..)
                 | Self::AddOffsetsToTxn(..)
                 | Self::TxnOffsetCommit(..)
@@ -245,7 +248,10 @@ impl Request<'_> {
     /// Returns the number of topics and partitions that the request names together.
     pub(crate) fn item_count(&self) -> usize {
         fn count<T>(topics: &TopicList<'_, T>) -> usize {
-            topics.clone().map(|(_, partitions)| 1 + partitions.len()).sum()
+            topics
+                .clone()
+                .map(|(_, partitions)| 1 + partitions.len())
+                .sum()
         }
         match self {
             Self::Produce { topics, .. } => count(topics),
@@ -253,7 +259,10 @@ impl Request<'_> {
             Self::ListOffsets(_, topics) => count(topics),
             Self::OffsetCommit(_, topics) | Self::TxnOffsetCommit(_, _, topics) => count(topics),
             Self::DeleteRecords(topics) => count(topics),
-            Self::OffsetFetch { topics: Some(topics), .. }
+            Self::OffsetFetch {
+                topics: Some(topics),
+                ..
+            }
             | Self::AddPartitionsToTxn(_, topics)
             | Self::OffsetForLeaderEpoch(topics) => count(topics),
             _ => 0,
@@ -280,8 +289,9 @@ pub fn decode(frame: &[u8]) -> Result<(RequestHeader<'_>, Request<'_>), RequestE
     let mut r = Decoder::new(frame);
     let mut header = decode_header(&mut r).ok_or(RequestError::Malformed)?;
     let RequestHeader { key, version, .. } = header;
-    let api =
-        SUPPORTED_APIS.iter().find(|api| api.key as i16 == key && api.versions.contains(&version));
+    let api = SUPPORTED_APIS
+        .iter()
+        .find(|api| api.key as i16 == key && api.versions.contains(&version));
     header.is_flexible = api.is_some_and(|api| api.key.is_flexible(version));
     (r.version, r.is_flexible) = (version, header.is_flexible);
     let request = match api {
@@ -291,7 +301,9 @@ pub fn decode(frame: &[u8]) -> Result<(RequestHeader<'_>, Request<'_>), RequestE
             .filter(|request| request.item_count() <= ITEMS_MAX)
             .ok_or(RequestError::Malformed)?,
         // A client begins with the newest version that it knows, and learns the supported ones from the response.
-        None if key == ApiKey::ApiVersions as i16 => Request::ApiVersions { is_supported: false },
+        None if key == ApiKey::ApiVersions as i16 => Request::ApiVersions {
+            is_supported: false,
+        },
         None => return Err(RequestError::Unsupported { key, version }),
     };
     Ok((header, request))
@@ -299,7 +311,13 @@ pub fn decode(frame: &[u8]) -> Result<(RequestHeader<'_>, Request<'_>), RequestE
 
 fn decode_header<'a>(r: &mut Decoder<'a>) -> Option<RequestHeader<'a>> {
     let (_length, key, version, correlation_id) = (r.i32()?, r.i16()?, r.i16()?, r.i32()?);
-    Some(RequestHeader { key, version, correlation_id, client_id: r.string()?, is_flexible: false })
+    Some(RequestHeader {
+        key,
+        version,
+        correlation_id,
+        client_id: r.string()?,
+        is_flexible: false,
+    })
 }
 
 fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
@@ -308,7 +326,12 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
             let transactional_id = r.since(3, Decoder::nullable_string)?;
             let (acks, timeout_ms) = (r.i16()?, r.i32()?);
             let topics = r.list(|r| topic(r, produce_partition))?;
-            Request::Produce { transactional_id, acks, timeout_ms, topics }
+            Request::Produce {
+                transactional_id,
+                acks,
+                timeout_ms,
+                topics,
+            }
         }
         ApiKey::Fetch => Request::Fetch(decode_fetch(r)?),
         ApiKey::ListOffsets => {
@@ -319,16 +342,25 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
             let names = r.nullable_list(Decoder::string)?;
             let names = names.filter(|names| r.version > 0 || names.len() > 0);
             // Versions without the field always request the creation of missing topics.
-            Request::Metadata { names, auto_create: r.version < 4 || r.i8()? != 0 }
+            Request::Metadata {
+                names,
+                auto_create: r.version < 4 || r.i8()? != 0,
+            }
         }
         ApiKey::OffsetCommit => decode_commit(r)?,
         ApiKey::OffsetFetch => {
             let (group, topics) = (r.string()?, r.nullable_list(|r| topic(r, Decoder::i32))?);
-            Request::OffsetFetch { group, topics, requires_stable: r.since(7, Decoder::i8)? != 0 }
+            Request::OffsetFetch {
+                group,
+                topics,
+                requires_stable: r.since(7, Decoder::i8)? != 0,
+            }
         }
         ApiKey::FindCoordinator => {
             let (key, is_transactional) = (r.string()?, r.since(1, Decoder::i8)? != 0);
-            Request::FindCoordinator { transactional_id: is_transactional.then_some(key) }
+            Request::FindCoordinator {
+                transactional_id: is_transactional.then_some(key),
+            }
         }
         ApiKey::JoinGroup => Request::JoinGroup(decode_join(r)?),
         ApiKey::Heartbeat => Request::Heartbeat(member_identity(r, 3)?),
@@ -343,27 +375,40 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
         ApiKey::ApiVersions => Request::ApiVersions { is_supported: true },
         ApiKey::CreateTopics => {
             let (topics, _timeout) = (r.list(creatable_topic)?, r.i32()?);
-            Request::CreateTopics { topics, validate_only: r.since(1, Decoder::i8)? != 0 }
+            Request::CreateTopics {
+                topics,
+                validate_only: r.since(1, Decoder::i8)? != 0,
+            }
         }
         ApiKey::CreatePartitions => {
             let (topics, _timeout) = (r.list(create_partitions_topic)?, r.i32()?);
-            Request::CreatePartitions { topics, validate_only: r.i8()? != 0 }
+            Request::CreatePartitions {
+                topics,
+                validate_only: r.i8()? != 0,
+            }
         }
         ApiKey::DeleteTopics => Request::DeleteTopics(r.list(Decoder::string)?),
         ApiKey::DeleteRecords => Request::DeleteRecords(r.list(|r| topic(r, partition_offset))?),
         ApiKey::InitProducerId => {
             let (transactional_id, timeout_ms) = (r.nullable_string()?, r.i32()?);
-            let current = r.since(3, |r| producer_epoch(r).map(Some))?.filter(|it| it.id >= 0);
-            Request::InitProducerId { transactional_id, timeout_ms, current }
+            let current = r
+                .since(3, |r| producer_epoch(r).map(Some))?
+                .filter(|it| it.id >= 0);
+            Request::InitProducerId {
+                transactional_id,
+                timeout_ms,
+                current,
+            }
         }
         ApiKey::AddPartitionsToTxn => Request::AddPartitionsToTxn(
             transaction_identity(r)?,
             r.list(|r| topic(r, Decoder::i32))?,
         ),
         ApiKey::AddOffsetsToTxn => Request::AddOffsetsToTxn(transaction_identity(r)?, r.string()?),
-        ApiKey::EndTxn => {
-            Request::EndTxn { transaction: transaction_identity(r)?, commits: r.i8()? != 0 }
-        }
+        ApiKey::EndTxn => Request::EndTxn {
+            transaction: transaction_identity(r)?,
+            commits: r.i8()? != 0,
+        },
         ApiKey::TxnOffsetCommit => decode_transactional_commit(r)?,
         ApiKey::OffsetForLeaderEpoch => {
             r.since(3, Decoder::i32)?;
@@ -396,61 +441,109 @@ const fn isolation_level(number: i8) -> Option<IsolationLevel> {
 }
 
 fn producer_epoch(r: &mut Decoder<'_>) -> Option<ProducerEpoch> {
-    Some(ProducerEpoch { id: r.i64()?, epoch: r.i16()? })
+    Some(ProducerEpoch {
+        id: r.i64()?,
+        epoch: r.i16()?,
+    })
 }
 
 fn transaction_identity<'a>(r: &mut Decoder<'a>) -> Option<TransactionIdentity<'a>> {
-    Some(TransactionIdentity { id: r.string()?, producer: producer_epoch(r)? })
+    Some(TransactionIdentity {
+        id: r.string()?,
+        producer: producer_epoch(r)?,
+    })
 }
 
 fn decode_transactional_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
     fn partition<'a>(r: &mut Decoder<'a>) -> Option<OffsetCommitPartition<'a>> {
         let (index, offset, _epoch) = (r.i32()?, r.i64()?, r.since(2, Decoder::i32)?);
-        let partition = OffsetCommitPartition { index, offset, metadata: r.string()? };
+        let partition = OffsetCommitPartition {
+            index,
+            offset,
+            metadata: r.string()?,
+        };
         r.tagged_fields().map(|()| partition)
     }
     let (id, group) = (r.string()?, r.string()?);
-    let transaction = TransactionIdentity { id, producer: producer_epoch(r)? };
-    let mut member = MemberIdentity { group, generation: -1, member: "", instance: None };
+    let transaction = TransactionIdentity {
+        id,
+        producer: producer_epoch(r)?,
+    };
+    let mut member = MemberIdentity {
+        group,
+        generation: -1,
+        member: "",
+        instance: None,
+    };
     if r.version >= 3 {
         (member.generation, member.member, member.instance) =
             (r.i32()?, r.string()?, r.nullable_string()?);
     }
-    Some(Request::TxnOffsetCommit(transaction, member, r.list(|r| topic(r, partition))?))
+    Some(Request::TxnOffsetCommit(
+        transaction,
+        member,
+        r.list(|r| topic(r, partition))?,
+    ))
 }
 
 fn decode_fetch<'a>(r: &mut Decoder<'a>) -> Option<FetchRequest<'a>> {
     fn partition(r: &mut Decoder<'_>) -> Option<FetchPartition> {
         let (index, _epoch, offset) = (r.i32()?, r.since(9, Decoder::i32)?, r.i64()?);
         r.since(5, Decoder::i64)?;
-        Some(FetchPartition { index, offset, bytes_max: r.i32()? })
+        Some(FetchPartition {
+            index,
+            offset,
+            bytes_max: r.i32()?,
+        })
     }
     let (_replica, wait_ms, bytes_min, bytes_max) = (r.i32()?, r.i32()?, r.i32()?, r.i32()?);
     let (isolation, _session) = (isolation_level(r.i8()?)?, r.since(7, Decoder::i64)?);
     let topics = r.list(|r| topic(r, partition))?;
-    Some(FetchRequest { wait_ms, bytes_min, bytes_max, isolation, topics })
+    Some(FetchRequest {
+        wait_ms,
+        bytes_min,
+        bytes_max,
+        isolation,
+        topics,
+    })
 }
 
 fn produce_partition<'a>(r: &mut Decoder<'a>) -> Option<ProducePartition<'a>> {
-    Some(ProducePartition { index: r.i32()?, batch: r.bytes()? })
+    Some(ProducePartition {
+        index: r.i32()?,
+        batch: r.bytes()?,
+    })
 }
 
 fn leaving_member<'a>(r: &mut Decoder<'a>) -> Option<LeavingMember<'a>> {
-    Some(LeavingMember { id: r.string()?, instance: r.since(3, Decoder::nullable_string)? })
+    Some(LeavingMember {
+        id: r.string()?,
+        instance: r.since(3, Decoder::nullable_string)?,
+    })
 }
 
 fn config_resource<'a>(r: &mut Decoder<'a>) -> Option<ConfigResource<'a>> {
     let (kind, name) = (r.i8()?, r.string()?);
-    Some(ConfigResource { kind, name, keys: r.nullable_list(Decoder::string)? })
+    Some(ConfigResource {
+        kind,
+        name,
+        keys: r.nullable_list(Decoder::string)?,
+    })
 }
 
 fn partition_timestamp(r: &mut Decoder<'_>) -> Option<ListOffsetsPartition> {
     let (index, _epoch) = (r.i32()?, r.since(4, Decoder::i32)?);
-    Some(ListOffsetsPartition { index, time_ms: r.i64()? })
+    Some(ListOffsetsPartition {
+        index,
+        time_ms: r.i64()?,
+    })
 }
 
 fn partition_offset(r: &mut Decoder<'_>) -> Option<DeleteRecordsPartition> {
-    Some(DeleteRecordsPartition { index: r.i32()?, offset: r.i64()? })
+    Some(DeleteRecordsPartition {
+        index: r.i32()?,
+        offset: r.i64()?,
+    })
 }
 
 fn partition_epoch(r: &mut Decoder<'_>) -> Option<i32> {
@@ -461,30 +554,58 @@ fn partition_epoch(r: &mut Decoder<'_>) -> Option<i32> {
 fn member_identity<'a>(r: &mut Decoder<'a>, instance_since: i16) -> Option<MemberIdentity<'a>> {
     let (group, generation, member) = (r.string()?, r.i32()?, r.string()?);
     let instance = r.since(instance_since, Decoder::nullable_string)?;
-    Some(MemberIdentity { group, generation, member, instance })
+    Some(MemberIdentity {
+        group,
+        generation,
+        member,
+        instance,
+    })
 }
 
 fn decode_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
     fn partition<'a>(r: &mut Decoder<'a>) -> Option<OffsetCommitPartition<'a>> {
         let (index, offset, _epoch) = (r.i32()?, r.i64()?, r.since(6, Decoder::i32)?);
         let _time = r.take(if r.version == 1 { 8 } else { 0 })?;
-        Some(OffsetCommitPartition { index, offset, metadata: r.string()? })
+        Some(OffsetCommitPartition {
+            index,
+            offset,
+            metadata: r.string()?,
+        })
     }
     let identity = match r.version {
-        0 => MemberIdentity { group: r.string()?, generation: -1, member: "", instance: None },
+        0 => MemberIdentity {
+            group: r.string()?,
+            generation: -1,
+            member: "",
+            instance: None,
+        },
         _ => member_identity(r, 7)?,
     };
     let _retention = r.take(if (2..=4).contains(&r.version) { 8 } else { 0 })?;
-    Some(Request::OffsetCommit(identity, r.list(|r| topic(r, partition))?))
+    Some(Request::OffsetCommit(
+        identity,
+        r.list(|r| topic(r, partition))?,
+    ))
 }
 
 fn decode_join<'a>(r: &mut Decoder<'a>) -> Option<JoinGroupRequest<'a>> {
     let (group, session_ms) = (r.string()?, r.i32()?);
     let rebalance_ms = if r.version >= 1 { r.i32()? } else { session_ms };
     let (member, instance) = (r.string()?, r.since(5, Decoder::nullable_string)?);
-    let identity = MemberIdentity { group, generation: -1, member, instance };
+    let identity = MemberIdentity {
+        group,
+        generation: -1,
+        member,
+        instance,
+    };
     let (protocol_type, protocols) = (r.string()?, r.list(named_bytes)?);
-    Some(JoinGroupRequest { identity, session_ms, rebalance_ms, protocol_type, protocols })
+    Some(JoinGroupRequest {
+        identity,
+        session_ms,
+        rebalance_ms,
+        protocol_type,
+        protocols,
+    })
 }
 
 fn named_bytes<'a>(r: &mut Decoder<'a>) -> Option<(&'a str, &'a [u8])> {
@@ -494,17 +615,31 @@ fn named_bytes<'a>(r: &mut Decoder<'a>) -> Option<(&'a str, &'a [u8])> {
 fn creatable_topic<'a>(r: &mut Decoder<'a>) -> Option<CreatableTopic<'a>> {
     let (name, partitions, replicas) = (r.string()?, r.i32()?, r.i16()?);
     let assignments = r.list(|r| Some((r.i32()?, r.list(Decoder::i32)?)))?;
-    Some(CreatableTopic { name, partitions, replicas, assignments, configs: r.list(config_value)? })
+    Some(CreatableTopic {
+        name,
+        partitions,
+        replicas,
+        assignments,
+        configs: r.list(config_value)?,
+    })
 }
 
 fn create_partitions_topic<'a>(r: &mut Decoder<'a>) -> Option<CreatePartitionsTopic<'a>> {
     let (name, count) = (r.string()?, r.i32()?);
-    Some(CreatePartitionsTopic { name, count, assignments: r.list(|r| r.list(Decoder::i32))? })
+    Some(CreatePartitionsTopic {
+        name,
+        count,
+        assignments: r.list(|r| r.list(Decoder::i32))?,
+    })
 }
 
 fn config_value<'a>(r: &mut Decoder<'a>) -> Option<ConfigChange<'a>> {
     let (name, operation) = (r.string()?, ConfigOperation::Set);
-    Some(ConfigChange { name, operation, value: r.nullable_string()? })
+    Some(ConfigChange {
+        name,
+        operation,
+        value: r.nullable_string()?,
+    })
 }
 
 fn config_change<'a>(r: &mut Decoder<'a>) -> Option<ConfigChange<'a>> {
@@ -516,7 +651,11 @@ fn config_change<'a>(r: &mut Decoder<'a>) -> Option<ConfigChange<'a>> {
         3 => ConfigOperation::Subtract,
         _ => return None,
     };
-    Some(ConfigChange { name, operation, value: r.nullable_string()? })
+    Some(ConfigChange {
+        name,
+        operation,
+        value: r.nullable_string()?,
+    })
 }
 
 fn decode_alter_configs<'a>(r: &mut Decoder<'a>, is_incremental: bool) -> Option<Request<'a>> {
@@ -524,12 +663,20 @@ fn decode_alter_configs<'a>(r: &mut Decoder<'a>, is_incremental: bool) -> Option
         r: &mut Decoder<'a>,
         change: fn(&mut Decoder<'a>) -> Option<ConfigChange<'a>>,
     ) -> Option<AlterConfigsResource<'a>> {
-        Some(AlterConfigsResource { kind: r.i8()?, name: r.string()?, changes: r.list(change)? })
+        Some(AlterConfigsResource {
+            kind: r.i8()?,
+            name: r.string()?,
+            changes: r.list(change)?,
+        })
     }
     let resources = match is_incremental {
         true => r.list(|r| resource(r, config_change))?,
         false => r.list(|r| resource(r, config_value))?,
     };
     let validate_only = r.i8()? != 0;
-    Some(Request::AlterConfigs(AlterConfigsRequest { resources, is_incremental, validate_only }))
+    Some(Request::AlterConfigs(AlterConfigsRequest {
+        resources,
+        is_incremental,
+        validate_only,
+    }))
 }

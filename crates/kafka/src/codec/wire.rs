@@ -24,7 +24,9 @@ pub fn frame_length(bytes: &[u8]) -> std::io::Result<Option<usize>> {
         let text = "its bytes are not a Kafka request";
         return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, text));
     }
-    Ok(bytes.first_chunk().map(|length| 4 + u32::from_be_bytes(*length) as usize))
+    Ok(bytes
+        .first_chunk()
+        .map(|length| 4 + u32::from_be_bytes(*length) as usize))
 }
 
 /// The bytes of a message that are not read yet. Each method returns `None` if they end too early or are not valid.
@@ -46,13 +48,20 @@ pub struct List<'a, T> {
     read: fn(&mut Decoder<'a>) -> Option<T>,
 }
 
-#[expect(missing_docs, reason = "each method reads the type of the protocol that has its name")]
+#[expect(
+    missing_docs,
+    reason = "each method reads the type of the protocol that has its name"
+)]
 impl<'a> Decoder<'a> {
     /// Begins to read a message of version 0.
     #[inline]
     #[must_use]
     pub const fn new(rest: &'a [u8]) -> Self {
-        Self { rest, version: 0, is_flexible: false }
+        Self {
+            rest,
+            version: 0,
+            is_flexible: false,
+        }
     }
 
     #[inline]
@@ -88,7 +97,11 @@ impl<'a> Decoder<'a> {
         fixed: fn(&mut Self) -> Option<T>,
     ) -> Option<Option<usize>> {
         if self.is_flexible {
-            return Some(usize::try_from(self.unsigned_varint()?).ok()?.checked_sub(1));
+            return Some(
+                usize::try_from(self.unsigned_varint()?)
+                    .ok()?
+                    .checked_sub(1),
+            );
         }
         Some(fixed(self)?.try_into().ok())
     }
@@ -96,7 +109,11 @@ impl<'a> Decoder<'a> {
     /// Skips the tagged fields at the end of a structure, if the version is flexible.
     pub fn tagged_fields(&mut self) -> Option<()> {
         // Each field takes at least two bytes, so a large count ends with the message.
-        for _ in 0..if self.is_flexible { self.unsigned_varint()? } else { 0 } {
+        for _ in 0..if self.is_flexible {
+            self.unsigned_varint()?
+        } else {
+            0
+        } {
             let (_tag, size) = (self.unsigned_varint()?, self.unsigned_varint()?);
             self.take(usize::try_from(size).ok()?)?;
         }
@@ -104,7 +121,9 @@ impl<'a> Decoder<'a> {
     }
 
     pub fn nullable_string(&mut self) -> Option<Option<&'a str>> {
-        let Some(length) = self.length(Self::i16)? else { return Some(None) };
+        let Some(length) = self.length(Self::i16)? else {
+            return Some(None);
+        };
         std::str::from_utf8(self.take(length)?).ok().map(Some)
     }
 
@@ -122,7 +141,8 @@ impl<'a> Decoder<'a> {
     /// Reads a zigzag-encoded varint.
     #[inline]
     pub(crate) fn varint(&mut self) -> Option<i64> {
-        self.unsigned_varint().map(|value| (value >> 1).cast_signed() ^ -(value & 1).cast_signed())
+        self.unsigned_varint()
+            .map(|value| (value >> 1).cast_signed() ^ -(value & 1).cast_signed())
     }
 
     #[inline]
@@ -150,14 +170,20 @@ impl<'a> Decoder<'a> {
         version: i16,
         read: impl FnOnce(&mut Self) -> Option<T>,
     ) -> Option<T> {
-        if self.version >= version { read(self) } else { Some(T::default()) }
+        if self.version >= version {
+            read(self)
+        } else {
+            Some(T::default())
+        }
     }
 
     pub(crate) fn nullable_list<T>(
         &mut self,
         read: fn(&mut Self) -> Option<T>,
     ) -> Option<Option<List<'a, T>>> {
-        let Some(count) = self.length(Self::i32)? else { return Some(None) };
+        let Some(count) = self.length(Self::i32)? else {
+            return Some(None);
+        };
         let items = *self;
         let is_valid = count <= ITEMS_MAX && (0..count).all(|_| read(self).is_some());
         is_valid.then_some(Some(List { count, items, read }))
@@ -165,13 +191,21 @@ impl<'a> Decoder<'a> {
 
     /// Reads a list whose items are parsed by `read`. Null is read as empty.
     pub fn list<T>(&mut self, read: fn(&mut Self) -> Option<T>) -> Option<List<'a, T>> {
-        Some(self.nullable_list(read)?.unwrap_or(List { count: 0, items: *self, read }))
+        Some(self.nullable_list(read)?.unwrap_or(List {
+            count: 0,
+            items: *self,
+            read,
+        }))
     }
 
     /// Returns the next item as a list of one item.
     pub(crate) fn single<T>(&mut self, read: fn(&mut Self) -> Option<T>) -> Option<List<'a, T>> {
         let items = *self;
-        read(self).map(|_| List { count: 1, items, read })
+        read(self).map(|_| List {
+            count: 1,
+            items,
+            read,
+        })
     }
 }
 
@@ -208,12 +242,20 @@ pub struct Encoder {
     skip_next: bool,
 }
 
-#[expect(missing_docs, reason = "each method writes the type of the protocol that has its name")]
+#[expect(
+    missing_docs,
+    reason = "each method writes the type of the protocol that has its name"
+)]
 impl Encoder {
     /// Begins a frame.
     #[must_use]
     pub fn new(version: i16) -> Self {
-        Self { bytes: vec![0; 4], version, is_flexible: false, skip_next: false }
+        Self {
+            bytes: vec![0; 4],
+            version,
+            is_flexible: false,
+            skip_next: false,
+        }
     }
 
     /// Writes the next field only if the message has at least this version.
@@ -237,7 +279,10 @@ impl Encoder {
             return self.put(fixed, rest);
         }
         if !self.skip_next && !self.is_full() {
-            put_varint(&mut self.bytes, length.map_or(0, |length| length as u64 + 1));
+            put_varint(
+                &mut self.bytes,
+                length.map_or(0, |length| length as u64 + 1),
+            );
         }
         self.put(&[], rest)
     }
@@ -270,13 +315,21 @@ impl Encoder {
 
     /// Writes the number of items of a list.
     pub fn count(&mut self, count: usize) -> &mut Self {
-        self.put_sized(Some(count), &i32::try_from(count).unwrap_or(i32::MAX).to_be_bytes(), &[])
+        self.put_sized(
+            Some(count),
+            &i32::try_from(count).unwrap_or(i32::MAX).to_be_bytes(),
+            &[],
+        )
     }
 
     /// Writes a string. A text that is too long is truncated.
     pub fn string(&mut self, text: &str) -> &mut Self {
         let text = &text[..text.floor_char_boundary(i16::MAX as usize)];
-        self.put_sized(Some(text.len()), &(text.len() as u16).to_be_bytes(), text.as_bytes())
+        self.put_sized(
+            Some(text.len()),
+            &(text.len() as u16).to_be_bytes(),
+            text.as_bytes(),
+        )
     }
 
     pub fn nullable_string(&mut self, text: Option<&str>) -> &mut Self {
@@ -287,7 +340,11 @@ impl Encoder {
     }
 
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
-        self.put_sized(Some(bytes.len()), &(bytes.len() as u32).to_be_bytes(), bytes)
+        self.put_sized(
+            Some(bytes.len()),
+            &(bytes.len() as u32).to_be_bytes(),
+            bytes,
+        )
     }
 
     /// Writes the field `throttle_time_ms` if the version is at least `since`. The value is always 0.

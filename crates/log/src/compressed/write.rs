@@ -40,7 +40,8 @@ impl StagedSegment {
 
     /// Replaces the original segment with the compressed one. The caller syncs the directory.
     pub(crate) fn install(self, disk: &dyn Disk, path: &Path) -> io::Result<SegmentFile> {
-        disk.rename(&self.temp_path, path).inspect_err(|_| discard(disk, &self.temp_path))?;
+        disk.rename(&self.temp_path, path)
+            .inspect_err(|_| discard(disk, &self.temp_path))?;
         Ok(self.file)
     }
 
@@ -65,11 +66,16 @@ pub(crate) fn stage_compressed(
     source: &dyn DiskFile,
     bytes: u64,
 ) -> io::Result<Option<StagedSegment>> {
-    let Some(header) = CompressedHeader::for_len(bytes) else { return Ok(None) };
+    let Some(header) = CompressedHeader::for_len(bytes) else {
+        return Ok(None);
+    };
     let temp_path = path.with_extension(format!("{now_us}.new"));
     let written =
         write(disk, &temp_path, source, header).inspect_err(|_| discard(disk, &temp_path));
-    let staged = StagedSegment { file: written?, temp_path };
+    let staged = StagedSegment {
+        file: written?,
+        temp_path,
+    };
     if saves_enough(staged.bytes(), bytes) {
         return Ok(Some(staged));
     }
@@ -87,7 +93,8 @@ pub(crate) fn decompress(
 ) -> io::Result<Arc<dyn DiskFile>> {
     let temp_path = temp_path(path);
     let file = copy(disk, &temp_path, source, bytes).inspect_err(|_| discard(disk, &temp_path))?;
-    disk.rename(&temp_path, path).inspect_err(|_| discard(disk, &temp_path))?;
+    disk.rename(&temp_path, path)
+        .inspect_err(|_| discard(disk, &temp_path))?;
     disk.sync_dir(path.parent().unwrap_or(Path::new(".")))?;
     Ok(file)
 }
@@ -119,15 +126,19 @@ fn saves_enough(compressed: u64, bytes: u64) -> bool {
 /// Estimates the compressed size of a segment from a few blocks spread over it. Returns `None` if compression saves too
 /// little.
 pub(crate) fn estimate_size(source: &dyn DiskFile, bytes: u64) -> io::Result<Option<u64>> {
-    let Some(header) = CompressedHeader::for_len(bytes) else { return Ok(None) };
+    let Some(header) = CompressedHeader::for_len(bytes) else {
+        return Ok(None);
+    };
     let step = (u64::from(header.blocks) / SAMPLE_BLOCKS).max(1);
     let mut block = BlockEncoder::default();
     let (mut raw_bytes, mut stored_bytes) = (0_u64, 0_u64);
     for number in (0..u64::from(header.blocks)).step_by(usize::try_from(step).unwrap_or(usize::MAX))
     {
         let stored = block.encode(source, header, number)?.len() - BLOCK_HEADER_BYTES;
-        (raw_bytes, stored_bytes) =
-            (raw_bytes + block.raw.len() as u64, stored_bytes + stored as u64);
+        (raw_bytes, stored_bytes) = (
+            raw_bytes + block.raw.len() as u64,
+            stored_bytes + stored as u64,
+        );
     }
     let saves_enough = saves_enough(stored_bytes, raw_bytes);
     Ok(saves_enough.then(|| bytes.saturating_mul(stored_bytes) / raw_bytes.max(1)))
@@ -187,7 +198,10 @@ impl BlockEncoder {
             .map_or(BLOCK_BYTES, |remaining| remaining.min(BLOCK_BYTES));
         self.raw.resize(len, 0);
         read_exact_at(source, &mut self.raw, pos)?;
-        self.stored.resize(BLOCK_HEADER_BYTES + lz4_flex::block::get_maximum_output_size(len), 0);
+        self.stored.resize(
+            BLOCK_HEADER_BYTES + lz4_flex::block::get_maximum_output_size(len),
+            0,
+        );
         let (block_header, body) = self.stored.split_at_mut(BLOCK_HEADER_BYTES);
         let compressed_len = lz4_flex::block::compress_into(&self.raw, body).unwrap_or(len);
         let stored = if compressed_len < len {
@@ -196,7 +210,10 @@ impl BlockEncoder {
             body[..len].copy_from_slice(&self.raw);
             len
         };
-        for (field, value) in block_header.chunks_mut(4).zip([number, len as u64, stored as u64]) {
+        for (field, value) in block_header
+            .chunks_mut(4)
+            .zip([number, len as u64, stored as u64])
+        {
             // Each value fits into a `u32`: `CompressedHeader::for_len` limits the block's `number`, and the two
             // lengths are at most `BLOCK_BYTES`.
             field.copy_from_slice(&(value as u32).to_le_bytes());

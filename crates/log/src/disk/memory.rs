@@ -77,7 +77,12 @@ impl MemoryDisk {
     }
 
     fn from_state(state: DiskState) -> Self {
-        Self { shared: Arc::new(SharedDisk { inner: Mutex::new(state), ..SharedDisk::default() }) }
+        Self {
+            shared: Arc::new(SharedDisk {
+                inner: Mutex::new(state),
+                ..SharedDisk::default()
+            }),
+        }
     }
 
     /// Returns this disk as the shared trait object that a log takes.
@@ -101,8 +106,12 @@ impl MemoryDisk {
         operations_before: usize,
         error: io::ErrorKind,
     ) {
-        let fault =
-            OneShotFault { kind, name_contains: name_contains.into(), operations_before, error };
+        let fault = OneShotFault {
+            kind,
+            name_contains: name_contains.into(),
+            operations_before,
+            error,
+        };
         self.shared.inner.lock().faults.one_shot.push(fault);
     }
 
@@ -116,7 +125,11 @@ impl MemoryDisk {
         path_contains: &str,
         error: io::ErrorKind,
     ) {
-        let fault = PermanentFault { kinds, path_contains: path_contains.to_owned(), error };
+        let fault = PermanentFault {
+            kinds,
+            path_contains: path_contains.to_owned(),
+            error,
+        };
         self.shared.inner.lock().faults.permanent.push(fault);
     }
 
@@ -143,7 +156,10 @@ impl MemoryDisk {
     pub fn wait_for_blocked_sync(&self) {
         let mut inner = self.shared.inner.lock();
         while inner.syncs_waiting == 0 {
-            let waited = self.shared.sync_condvar.wait_for(&mut inner, BLOCKED_SYNC_TIMEOUT);
+            let waited = self
+                .shared
+                .sync_condvar
+                .wait_for(&mut inner, BLOCKED_SYNC_TIMEOUT);
             assert!(!waited.timed_out(), "no sync has begun");
         }
     }
@@ -174,8 +190,17 @@ impl MemoryDisk {
     #[must_use]
     pub fn files(&self) -> Vec<(PathBuf, u64)> {
         let inner = self.shared.inner.lock();
-        let len = |id| inner.files.get(id).map_or(0, |file| file.visible.len() as u64);
-        inner.names.iter().map(|(path, id)| (path.clone(), len(id))).collect()
+        let len = |id| {
+            inner
+                .files
+                .get(id)
+                .map_or(0, |file| file.visible.len() as u64)
+        };
+        inner
+            .names
+            .iter()
+            .map(|(path, id)| (path.clone(), len(id)))
+            .collect()
     }
 
     /// Returns the bytes of a file, as a process sees them.
@@ -215,7 +240,9 @@ impl MemoryDisk {
     /// the disk right after a crash, when it has no unsynced writes.
     fn edit(&self, path: &Path, edit: impl Fn(&mut Vec<u8>)) {
         let mut inner = self.shared.inner.lock();
-        let Some(id) = inner.names.get(path).copied() else { return };
+        let Some(id) = inner.names.get(path).copied() else {
+            return;
+        };
         if let Some(file) = inner.files.get_mut(&id) {
             edit(&mut file.visible);
             edit(&mut file.durable);
@@ -224,7 +251,12 @@ impl MemoryDisk {
 
     /// Makes a following [`Self::crash`] lose every write so far that is not synced.
     pub fn discard_unsynced_writes(&self) {
-        self.shared.inner.lock().files.values_mut().for_each(|file| file.pending.clear());
+        self.shared
+            .inner
+            .lock()
+            .files
+            .values_mut()
+            .for_each(|file| file.pending.clear());
     }
 
     /// Returns the disk that is found after a power loss at this point. `seed` decides which unsynced changes have
@@ -242,7 +274,9 @@ impl MemoryDisk {
         }
         let mut files = BTreeMap::new();
         for id in names.values() {
-            let Some(file) = inner.files.get(id) else { continue };
+            let Some(file) = inner.files.get(id) else {
+                continue;
+            };
             let mut bytes = file.durable.clone();
             for change in &file.pending {
                 change.apply_torn(&mut bytes, &mut rng);
@@ -287,7 +321,11 @@ impl SharedDisk {
         inner.syncs_waiting += 1;
         while inner.syncs_blocked {
             self.sync_condvar.notify_all();
-            if self.sync_condvar.wait_for(inner, BLOCKED_SYNC_TIMEOUT).timed_out() {
+            if self
+                .sync_condvar
+                .wait_for(inner, BLOCKED_SYNC_TIMEOUT)
+                .timed_out()
+            {
                 inner.syncs_blocked = false;
             }
         }
@@ -298,7 +336,11 @@ impl SharedDisk {
 impl DiskState {
     /// Returns the state of the disk after a restart: its permanent faults and its size limit, but no files.
     fn restarted(&self) -> Self {
-        Self { faults: self.faults.after_restart(), capacity: self.capacity, ..Self::default() }
+        Self {
+            faults: self.faults.after_restart(),
+            capacity: self.capacity,
+            ..Self::default()
+        }
     }
 
     /// Adds an operation to the trace, unless a fault makes it fail.
@@ -332,7 +374,9 @@ impl DiskState {
     }
 
     fn file(&mut self, id: u64) -> io::Result<&mut FileState> {
-        self.files.get_mut(&id).ok_or_else(|| io::ErrorKind::NotFound.into())
+        self.files
+            .get_mut(&id)
+            .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 }
 
@@ -343,10 +387,14 @@ impl Disk for MemoryDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let inner = self.shared.inner.lock();
-        let descendants = inner.names.keys().filter_map(|path| path.strip_prefix(dir).ok());
+        let descendants = inner
+            .names
+            .keys()
+            .filter_map(|path| path.strip_prefix(dir).ok());
         let children = descendants.filter_map(|path| path.components().next());
-        let mut names: Vec<_> =
-            children.map(|name| name.as_os_str().to_string_lossy().into_owned()).collect();
+        let mut names: Vec<_> = children
+            .map(|name| name.as_os_str().to_string_lossy().into_owned())
+            .collect();
         // Paths are sorted by their components, so equal names are next to one another.
         names.dedup();
         Ok(names)
@@ -355,7 +403,10 @@ impl Disk for MemoryDisk {
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let inner = self.shared.inner.lock();
         let id = *inner.names.get(path).ok_or(io::ErrorKind::NotFound)?;
-        Ok(Arc::new(MemoryFile { shared: self.shared.clone(), id }))
+        Ok(Arc::new(MemoryFile {
+            shared: self.shared.clone(),
+            id,
+        }))
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -364,9 +415,18 @@ impl Disk for MemoryDisk {
         // Emptying an existing file is simulated by replacing it with a new one.
         let id = inner.next_id;
         inner.next_id += 1;
-        inner.files.insert(id, FileState { path: path.to_owned(), ..FileState::default() });
+        inner.files.insert(
+            id,
+            FileState {
+                path: path.to_owned(),
+                ..FileState::default()
+            },
+        );
         inner.rename_or_remove(DirEntryChange::Set(path.to_owned(), id));
-        Ok(Arc::new(MemoryFile { shared: self.shared.clone(), id }))
+        Ok(Arc::new(MemoryFile {
+            shared: self.shared.clone(),
+            id,
+        }))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -408,19 +468,26 @@ impl Disk for MemoryDisk {
 
     fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
         let inner = self.shared.inner.lock();
-        Ok(inner.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(inner.used_bytes())))
+        Ok(inner.capacity.map_or(u64::MAX, |capacity| {
+            capacity.saturating_sub(inner.used_bytes())
+        }))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
         if !self.shared.inner.lock().locks.insert(path.to_owned()) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        Ok(Box::new(MemoryLock { shared: self.shared.clone(), path: path.to_owned() }))
+        Ok(Box::new(MemoryLock {
+            shared: self.shared.clone(),
+            path: path.to_owned(),
+        }))
     }
 }
 
 fn name_of(path: &Path) -> String {
-    path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
+    path.file_name()
+        .map(|name| name.to_string_lossy().into_owned())
+        .unwrap_or_default()
 }
 
 struct MemoryLock {
@@ -500,8 +567,10 @@ impl DiskFile for MemoryFile {
         let path = inner.file(self.id)?.path.clone();
         let allowed = inner.check_and_trace(DiskOp::Sync(name_of(&path)), &path);
         let file = inner.file(self.id)?;
-        let later =
-            file.pending.split_off(end.saturating_sub(file.synced_changes).min(file.pending.len()));
+        let later = file.pending.split_off(
+            end.saturating_sub(file.synced_changes)
+                .min(file.pending.len()),
+        );
         let mut pending = std::mem::replace(&mut file.pending, later);
         file.synced_changes += pending.len();
         if let Err(error) = allowed {
@@ -518,12 +587,18 @@ impl DiskFile for MemoryFile {
     }
 
     fn set_size(&self, bytes: u64) -> io::Result<()> {
-        self.change(|name| DiskOp::SetSize(name, bytes), FileChange::Size(to_usize(bytes)?))
+        self.change(
+            |name| DiskOp::SetSize(name, bytes),
+            FileChange::Size(to_usize(bytes)?),
+        )
     }
 
     fn preallocate(&self, from: u64, bytes: u64) -> io::Result<()> {
         let size = to_usize(from + bytes)?.max(to_usize(self.size()?)?);
-        self.change(|name| DiskOp::Preallocate(name, from, bytes), FileChange::Size(size))
+        self.change(
+            |name| DiskOp::Preallocate(name, from, bytes),
+            FileChange::Size(size),
+        )
     }
 }
 
@@ -614,7 +689,10 @@ struct PermanentFault {
 impl InjectedFaults {
     /// Returns the faults that remain after a restart: a broken disk stays broken.
     fn after_restart(&self) -> Self {
-        Self { permanent: self.permanent.clone(), ..Self::default() }
+        Self {
+            permanent: self.permanent.clone(),
+            ..Self::default()
+        }
     }
 
     /// Returns an error if a fault applies to this operation on this path.
@@ -648,7 +726,10 @@ impl InjectedFaults {
             (fault.kinds.is_empty() || fault.kinds.contains(&op.kind()))
                 && path.contains(&fault.path_contains)
         };
-        self.permanent.iter().find(applies).map_or(Ok(()), |fault| failed(fault.error))
+        self.permanent
+            .iter()
+            .find(applies)
+            .map_or(Ok(()), |fault| failed(fault.error))
     }
 }
 
@@ -719,8 +800,11 @@ mod tests {
         let history = || {
             let disk = MemoryDisk::new();
             for n in 0..20 {
-                let file = disk.create(Path::new(&format!("/d{}/f{n}", n % 3))).expect("created");
-                file.write_at(&[IoSlice::new(&[n; 3000])], 0).expect("written");
+                let file = disk
+                    .create(Path::new(&format!("/d{}/f{n}", n % 3)))
+                    .expect("created");
+                file.write_at(&[IoSlice::new(&[n; 3000])], 0)
+                    .expect("written");
                 if n % 4 == 0 {
                     disk.sync_dir(Path::new("/d1")).expect("synced");
                 }
@@ -729,11 +813,17 @@ mod tests {
         };
         let snapshot = |disk: &MemoryDisk| -> Vec<_> {
             let files = disk.files().into_iter();
-            files.map(|(path, _)| (disk.contents(&path), path)).collect()
+            files
+                .map(|(path, _)| (disk.contents(&path), path))
+                .collect()
         };
         let (one, two) = (history(), history());
         for seed in 0..50 {
-            assert_eq!(snapshot(&one.crash(seed)), snapshot(&two.crash(seed)), "seed {seed}");
+            assert_eq!(
+                snapshot(&one.crash(seed)),
+                snapshot(&two.crash(seed)),
+                "seed {seed}"
+            );
         }
         assert!((0..50).any(|seed| snapshot(&one.crash(seed)) != snapshot(&one.crash(seed + 1))));
     }
@@ -744,9 +834,15 @@ mod tests {
         for (path, bytes) in [("/d/b", 3), ("/d/p_0/x", 1), ("/d/p_0/y", 2), ("/d/a", 0)] {
             write_and_sync(&disk, path, &vec![0; bytes]).expect("written");
         }
-        assert_eq!(disk.list(Path::new("/d")).expect("listed"), ["a", "b", "p_0"]);
+        assert_eq!(
+            disk.list(Path::new("/d")).expect("listed"),
+            ["a", "b", "p_0"]
+        );
         assert_eq!(disk.list(Path::new("/d/p_0")).expect("listed"), ["x", "y"]);
-        assert_eq!(disk.list(Path::new("/d/p")).expect("listed"), Vec::<String>::new());
+        assert_eq!(
+            disk.list(Path::new("/d/p")).expect("listed"),
+            Vec::<String>::new()
+        );
         let sizes: Vec<_> = disk.files().into_iter().map(|(_, bytes)| bytes).collect();
         assert_eq!(sizes, [0, 3, 1, 2]);
     }
@@ -765,7 +861,11 @@ mod tests {
         }
         disk.fail_always(&[], "", io::ErrorKind::Other);
         assert!(disk.create(Path::new("/d/z")).is_err() && disk.sync_dir(Path::new("/d")).is_err());
-        assert_eq!(disk.contents(Path::new("/d/p_1/x")), Some(b"x".to_vec()), "reads still work");
+        assert_eq!(
+            disk.contents(Path::new("/d/p_1/x")),
+            Some(b"x".to_vec()),
+            "reads still work"
+        );
     }
 
     #[test]

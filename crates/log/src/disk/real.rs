@@ -1,5 +1,8 @@
 //! The host's file system. No other file of this crate uses `std::fs`.
-#![expect(clippy::disallowed_methods, reason = "the Disk that is passed to all other code")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the Disk that is passed to all other code"
+)]
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
@@ -30,11 +33,22 @@ impl RealDisk {
 /// # Errors
 /// Returns the file system's error.
 pub fn disk_bytes(path: &Path) -> io::Result<u64> {
-    let ancestors =
-        path.ancestors().map(|path| if path == Path::new("") { Path::new(".") } else { path });
-    let existing = ancestors.into_iter().find(|path| path.exists()).unwrap_or(Path::new("/"));
+    let ancestors = path.ancestors().map(|path| {
+        if path == Path::new("") {
+            Path::new(".")
+        } else {
+            path
+        }
+    });
+    let existing = ancestors
+        .into_iter()
+        .find(|path| path.exists())
+        .unwrap_or(Path::new("/"));
     let stat = nix::sys::statvfs::statvfs(existing)?;
-    #[expect(clippy::useless_conversion, reason = "the types differ between platforms")]
+    #[expect(
+        clippy::useless_conversion,
+        reason = "the types differ between platforms"
+    )]
     Ok(u64::from(stat.blocks()).saturating_mul(u64::from(stat.fragment_size())))
 }
 
@@ -46,11 +60,15 @@ impl Disk for RealDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().into_string()));
         // Names that are not UTF-8 are skipped, because the log creates no such files.
-        names.filter_map(|name| name.map(Result::ok).transpose()).collect()
+        names
+            .filter_map(|name| name.map(Result::ok).transpose())
+            .collect()
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(RealFile(OpenOptions::new().read(true).write(true).open(path)?)))
+        Ok(Arc::new(RealFile(
+            OpenOptions::new().read(true).write(true).open(path)?,
+        )))
     }
 
     fn open_read(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -58,8 +76,12 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let file =
-            OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(path)?;
         Ok(Arc::new(RealFile(file)))
     }
 
@@ -82,12 +104,19 @@ impl Disk for RealDisk {
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
         let stat = nix::sys::statvfs::statvfs(dir)?;
         // `c_ulong` is 32 bits wide on some targets.
-        #[expect(clippy::useless_conversion, reason = "the types differ between platforms")]
+        #[expect(
+            clippy::useless_conversion,
+            reason = "the types differ between platforms"
+        )]
         Ok(u64::from(stat.blocks_available()).saturating_mul(u64::from(stat.fragment_size())))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
+        let file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path)?;
         let lock =
             Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| errno)?;
         Ok(Box::new(lock))
@@ -141,7 +170,12 @@ impl DiskFile for RealFile {
         let too_large = |_| io::ErrorKind::FileTooLarge;
         let from = i64::try_from(from).map_err(too_large)?;
         let bytes = i64::try_from(bytes).map_err(too_large)?;
-        Ok(nix::fcntl::fallocate(&self.0, FallocateFlags::empty(), from, bytes)?)
+        Ok(nix::fcntl::fallocate(
+            &self.0,
+            FallocateFlags::empty(),
+            from,
+            bytes,
+        )?)
     }
 }
 
@@ -165,7 +199,8 @@ mod tests {
         const MIB: u64 = 1 << 20;
         let dir = tempfile::tempdir().expect("a directory");
         let file = RealDisk.create(&dir.path().join("file")).expect("created");
-        file.write_at(&[IoSlice::new(b"begin")], 0).expect("written");
+        file.write_at(&[IoSlice::new(b"begin")], 0)
+            .expect("written");
         if file.preallocate(5, 4 * MIB).is_err() {
             file.set_size(4 * MIB + 5).expect("longer");
         }
@@ -173,9 +208,16 @@ mod tests {
         assert_eq!(page(file.seek_data(0).expect("seek")), Some(0));
         // On a file system without sparse files, `seek_data` returns the position that was passed in.
         let next_data = file.seek_data(MIB).expect("seek");
-        assert!(next_data.is_none_or(|position| position == MIB), "{next_data:?}");
-        file.write_at(&[IoSlice::new(b"x")], 3 * MIB).expect("written");
-        let found = file.seek_data(MIB).expect("seek").expect("there is something");
+        assert!(
+            next_data.is_none_or(|position| position == MIB),
+            "{next_data:?}"
+        );
+        file.write_at(&[IoSlice::new(b"x")], 3 * MIB)
+            .expect("written");
+        let found = file
+            .seek_data(MIB)
+            .expect("seek")
+            .expect("there is something");
         assert!((MIB..=3 * MIB).contains(&found), "{found}");
         assert_eq!(file.seek_data(5 * MIB).expect("seek"), None);
     }

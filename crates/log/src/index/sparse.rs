@@ -22,14 +22,23 @@ struct BlockStart {
 
 impl SparseIndex {
     pub(crate) fn from_index(index: &SegmentIndex) -> Self {
-        let start = |&IndexBlock { position, index, base_offset, time_us_max, .. }| BlockStart {
+        let start = |&IndexBlock {
+                         position,
+                         index,
+                         base_offset,
+                         time_us_max,
+                         ..
+                     }| BlockStart {
             position,
             index,
             base_offset,
             time_us_max,
         };
         let blocks = index.blocks.iter().filter(|block| block.begins_batch());
-        Self { summary: index.summary, starts: blocks.map(start).collect() }
+        Self {
+            summary: index.summary,
+            starts: blocks.map(start).collect(),
+        }
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -38,16 +47,34 @@ impl SparseIndex {
 
     /// Returns the block at which to start searching for `time_us`, like [`SegmentIndex::block_of_time`].
     pub(crate) fn block_of_time(&self, time_us: u64) -> Option<IndexBlock> {
-        self.block(self.starts.partition_point(|start| start.time_us_max < time_us))
+        self.block(
+            self.starts
+                .partition_point(|start| start.time_us_max < time_us),
+        )
     }
 
     /// Returns the block at which to start searching for `offset`, like [`SegmentIndex::block_of_offset`].
     pub(crate) fn block_of_offset(&self, offset: Offset) -> Option<IndexBlock> {
-        self.block(self.starts.partition_point(|start| start.base_offset <= offset).checked_sub(1)?)
+        self.block(
+            self.starts
+                .partition_point(|start| start.base_offset <= offset)
+                .checked_sub(1)?,
+        )
     }
 
     fn block(&self, nth: usize) -> Option<IndexBlock> {
-        let BlockStart { position, index, base_offset, time_us_max } = *self.starts.get(nth)?;
-        Some(IndexBlock { position, index, base_offset, time_us_max, chunk: None })
+        let BlockStart {
+            position,
+            index,
+            base_offset,
+            time_us_max,
+        } = *self.starts.get(nth)?;
+        Some(IndexBlock {
+            position,
+            index,
+            base_offset,
+            time_us_max,
+            chunk: None,
+        })
     }
 }

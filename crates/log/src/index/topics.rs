@@ -84,9 +84,10 @@ impl TopicIndex {
     pub(super) fn get(&self, topic: &str) -> Option<Postings<'_>> {
         match self {
             Self::Table(table) => table.0.get(topic.as_bytes()).map(PostingsBuf::postings),
-            Self::Stored(stored) => {
-                stored.iter().find(|(name, _)| *name == topic).map(|(_, postings)| postings)
-            }
+            Self::Stored(stored) => stored
+                .iter()
+                .find(|(name, _)| *name == topic)
+                .map(|(_, postings)| postings),
         }
     }
 
@@ -100,8 +101,9 @@ impl TopicIndex {
     pub(super) fn memory_bytes(&self) -> usize {
         match self {
             Self::Table(TopicTable(table)) => {
-                let heap =
-                    table.iter().map(|(topic, postings)| topic.len() + postings.deltas.capacity());
+                let heap = table
+                    .iter()
+                    .map(|(topic, postings)| topic.len() + postings.deltas.capacity());
                 table.capacity() * size_of::<(Box<[u8]>, PostingsBuf)>() + heap.sum::<usize>()
             }
             Self::Stored(EncodedTopics { bytes, entries }) => {
@@ -148,9 +150,17 @@ impl TopicIndex {
             let last_block = usize::try_from(reader.unsigned()?).ok()?;
             let len = reader.bytes()?.len();
             let deltas = last_range(reader, len);
-            entries.push(TopicEntry { name, records, last_block, deltas });
+            entries.push(TopicEntry {
+                name,
+                records,
+                last_block,
+                deltas,
+            });
         }
-        Some(Self::Stored(EncodedTopics { bytes: bytes.clone(), entries }))
+        Some(Self::Stored(EncodedTopics {
+            bytes: bytes.clone(),
+            entries,
+        }))
     }
 }
 
@@ -161,8 +171,16 @@ fn topic_str(name: &[u8]) -> &str {
 
 impl PostingsBuf {
     fn postings(&self) -> Postings<'_> {
-        let Self { records, last_block, deltas } = self;
-        Postings { records: *records, last_block: *last_block, deltas }
+        let Self {
+            records,
+            last_block,
+            deltas,
+        } = self;
+        Postings {
+            records: *records,
+            last_block: *last_block,
+            deltas,
+        }
     }
 }
 
@@ -170,7 +188,10 @@ impl TopicTable {
     fn add(&mut self, topic: &[u8], block: usize, records: u64) {
         let postings = match self.0.get_mut(topic) {
             Some(postings) => postings,
-            None => self.0.entry(topic_str(topic).as_bytes().into()).or_default(),
+            None => self
+                .0
+                .entry(topic_str(topic).as_bytes().into())
+                .or_default(),
         };
         postings.records += records;
         if postings.deltas.is_empty() || postings.last_block != block {
@@ -180,15 +201,28 @@ impl TopicTable {
     }
 
     fn iter(&self) -> impl Iterator<Item = (&str, Postings<'_>)> {
-        self.0.iter().map(|(topic, postings_buf)| (topic_str(topic), postings_buf.postings()))
+        self.0
+            .iter()
+            .map(|(topic, postings_buf)| (topic_str(topic), postings_buf.postings()))
     }
 }
 
 impl From<&EncodedTopics> for TopicTable {
     fn from(stored: &EncodedTopics) -> Self {
         let postings_buf = |(topic, postings): (&str, Postings<'_>)| {
-            let Postings { records, last_block, deltas } = postings;
-            (topic.as_bytes().into(), PostingsBuf { records, last_block, deltas: deltas.to_vec() })
+            let Postings {
+                records,
+                last_block,
+                deltas,
+            } = postings;
+            (
+                topic.as_bytes().into(),
+                PostingsBuf {
+                    records,
+                    last_block,
+                    deltas: deltas.to_vec(),
+                },
+            )
         };
         Self(stored.iter().map(postings_buf).collect())
     }
@@ -196,11 +230,25 @@ impl From<&EncodedTopics> for TopicTable {
 
 impl EncodedTopics {
     fn iter(&self) -> impl Iterator<Item = (&str, Postings<'_>)> {
-        self.entries.iter().map(|TopicEntry { name, records, last_block, deltas }| {
-            let name = topic_str(&self.bytes[name.clone()]);
-            let deltas = &self.bytes[deltas.clone()];
-            (name, Postings { records: *records, last_block: *last_block, deltas })
-        })
+        self.entries.iter().map(
+            |TopicEntry {
+                 name,
+                 records,
+                 last_block,
+                 deltas,
+             }| {
+                let name = topic_str(&self.bytes[name.clone()]);
+                let deltas = &self.bytes[deltas.clone()];
+                (
+                    name,
+                    Postings {
+                        records: *records,
+                        last_block: *last_block,
+                        deltas,
+                    },
+                )
+            },
+        )
     }
 }
 

@@ -54,20 +54,27 @@ impl LogRecovery<'_> {
         is_last: bool,
     ) -> Result<LoadedSegment, OpenError> {
         let path = self.dir.join(name.file_name());
-        let opened =
-            self.disk.open(&path).and_then(compressed::open).map_err(io_error("open", &path))?;
-        let SegmentFile { file, compressed_bytes } = match opened.compressed_bytes {
+        let opened = self
+            .disk
+            .open(&path)
+            .and_then(compressed::open)
+            .map_err(io_error("open", &path))?;
+        let SegmentFile {
+            file,
+            compressed_bytes,
+        } = match opened.compressed_bytes {
             // This compressed segment is now the last one, because the later segments no longer exist. New batches
             // will be appended to it, so it must be decompressed.
-            Some(_) if is_last => {
-                self.decompress(&path, &*opened.file).map_err(io_error("rewrite", &path))?
-            }
+            Some(_) if is_last => self
+                .decompress(&path, &*opened.file)
+                .map_err(io_error("rewrite", &path))?,
             _ => opened,
         };
         if !is_last
             && self.trusts_index_files
-            && let Some(index) =
-                self.read_valid_index(&path, &*file).map_err(io_error("read", &path))?
+            && let Some(index) = self
+                .read_valid_index(&path, &*file)
+                .map_err(io_error("read", &path))?
         {
             let corruptions = index.corruptions().to_vec();
             self.report.corruptions.extend_from_slice(&corruptions);
@@ -85,8 +92,9 @@ impl LogRecovery<'_> {
                 synced_upto: summary.size,
             });
         }
-        let mut loaded =
-            self.scan(name, &path, file, start, is_last).map_err(io_error("read", &path))?;
+        let mut loaded = self
+            .scan(name, &path, file, start, is_last)
+            .map_err(io_error("read", &path))?;
         loaded.compressed_bytes = compressed_bytes;
         if !is_last {
             self.report.indexes_rebuilt.push(path);
@@ -97,7 +105,10 @@ impl LogRecovery<'_> {
 
     fn decompress(&self, path: &Path, file: &dyn DiskFile) -> io::Result<SegmentFile> {
         let file = compressed::write::decompress(self.disk, path, file, file.size()?)?;
-        Ok(SegmentFile { file, compressed_bytes: None })
+        Ok(SegmentFile {
+            file,
+            compressed_bytes: None,
+        })
     }
 
     /// Returns the index of a sealed segment from its file, if this file matches the segment.
@@ -106,7 +117,9 @@ impl LogRecovery<'_> {
         path: &Path,
         file: &dyn DiskFile,
     ) -> io::Result<Option<SegmentIndex>> {
-        let Some(index) = index_file::read(self.disk, path)? else { return Ok(None) };
+        let Some(index) = index_file::read(self.disk, path)? else {
+            return Ok(None);
+        };
         let summary = *index.summary();
         if summary.size != file.size()? {
             return Ok(None);
@@ -147,7 +160,10 @@ impl LogRecovery<'_> {
                 break;
             }
             let rest = read_rest(&*file, position, size)?;
-            let data_len = rest.iter().rposition(|byte| *byte != 0).map_or(0, |i| i + 1);
+            let data_len = rest
+                .iter()
+                .rposition(|byte| *byte != 0)
+                .map_or(0, |i| i + 1);
             let next = cursor.next().unwrap_or(start);
             let found = next_valid_batch(&rest[..data_len], 0, next);
             let was_durable = || {
@@ -176,7 +192,9 @@ impl LogRecovery<'_> {
         }
         self.report.scanned_bytes += cursor.position();
         let synced_upto = cursor.synced_upto();
-        self.report.corruptions.extend_from_slice(index.corruptions());
+        self.report
+            .corruptions
+            .extend_from_slice(index.corruptions());
         Ok(LoadedSegment {
             name,
             path: path.to_owned(),

@@ -34,8 +34,15 @@ impl LogRecovery<'_> {
             // index can be any number. So that index is taken from the segment with which the log was created
             // (`SegmentName::FIRST`). If that segment is lost, the index is assumed to be 0.
             let is_first_segment = first.name == SegmentName::FIRST;
-            let first_index = if is_first_segment { next_start.index } else { RaftIndex(0) };
-            let start = start.unwrap_or(BatchStart { index: first_index, offset: Offset(0) });
+            let first_index = if is_first_segment {
+                next_start.index
+            } else {
+                RaftIndex(0)
+            };
+            let start = start.unwrap_or(BatchStart {
+                index: first_index,
+                offset: Offset(0),
+            });
             if next_start.offset > start.offset || next_start.index > start.index {
                 let corruption = self.report_gap(first, 0, start, next_start);
                 self.report.corruptions.push(corruption);
@@ -85,11 +92,16 @@ impl LogRecovery<'_> {
         next: BatchStart,
         loaded_segments: &[LoadedSegment],
     ) -> Option<(Term, RaftIndex)> {
-        let stored = loaded_segments.iter().rev().find(|loaded| !loaded.is_empty());
+        let stored = loaded_segments
+            .iter()
+            .rev()
+            .find(|loaded| !loaded.is_empty());
         let stored = stored.map(|l| (l.summary.last_term, l.summary.next_index));
         let known = self.purged.into_iter().chain(self.acknowledged);
         let known = known.map(|pos| (pos.term, pos.index.next()));
-        let before = known.chain(stored).filter(|(_, next_index)| *next_index <= next.index);
+        let before = known
+            .chain(stored)
+            .filter(|(_, next_index)| *next_index <= next.index);
         let (term, _) = before.max_by_key(|(_, next_index)| *next_index)?;
         Some((term, RaftIndex(next.index.0.checked_sub(1)?)))
     }
@@ -100,7 +112,9 @@ impl LogRecovery<'_> {
         loaded_segments: &mut Vec<LoadedSegment>,
     ) -> Result<LogEnd, OpenError> {
         let start = self.purged.map(LogPosition::next).unwrap_or_default();
-        let stored = loaded_segments.last().map_or(start, |tail| tail.summary.end());
+        let stored = loaded_segments
+            .last()
+            .map_or(start, |tail| tail.summary.end());
         // A purge may have reached past the end of the last segment (`stored`). The log then continues after the last
         // purged entry (`start`). That needs a new segment, because the old one would have a gap.
         let ends_before_purge = stored.index < start.index;
@@ -113,8 +127,9 @@ impl LogRecovery<'_> {
         };
         let lost = self.acknowledged.filter(is_lost);
 
-        if let Some(tail) =
-            loaded_segments.last_mut().filter(|tail| tail.leftover > 0 || lost.is_some())
+        if let Some(tail) = loaded_segments
+            .last_mut()
+            .filter(|tail| tail.leftover > 0 || lost.is_some())
         {
             let position = tail.summary.size;
             if let Some(lost) = lost {
@@ -135,14 +150,23 @@ impl LogRecovery<'_> {
                 let (segment, bytes) = (tail.path.clone(), tail.leftover);
                 tracing::warn!(segment = %segment.display(), position, bytes,
                     "removed an unfinished write from the end of the log");
-                self.report.torn = Some(TornTail { segment, position, bytes, file });
+                self.report.torn = Some(TornTail {
+                    segment,
+                    position,
+                    bytes,
+                    file,
+                });
             }
-            tail.file.set_size(position).map_err(io_error("truncate", &tail.path))?;
+            tail.file
+                .set_size(position)
+                .map_err(io_error("truncate", &tail.path))?;
         } else if let Some(lost) = lost {
             let resume = resume_after_loss(lost, next);
             tracing::error!(dir = %self.dir.display(), resume = resume.offset.0,
                 "every segment of the log is missing");
-            self.report.corruptions.push(Corruption::missing(self.dir, next, resume));
+            self.report
+                .corruptions
+                .push(Corruption::missing(self.dir, next, resume));
         }
         if let Some(lost) = lost {
             return Ok(Self::end_after_loss(lost, next));
@@ -153,7 +177,11 @@ impl LogRecovery<'_> {
         if ends_before_purge {
             self.remove(loaded_segments.drain(..))?;
         }
-        Ok(LogEnd { next, last, new_segment: loaded_segments.is_empty() })
+        Ok(LogEnd {
+            next,
+            last,
+            new_segment: loaded_segments.is_empty(),
+        })
     }
 
     /// Returns the end of a log whose last acknowledged entries are lost. The log continues after them, in a new
@@ -184,40 +212,80 @@ impl LogRecovery<'_> {
             synced = tail.synced_upto.min(size);
             if !self.defers_sync || is_truncated || end.new_segment {
                 let rewritten = rewrite_range(&*tail.file, synced, size);
-                rewritten.and_then(|()| tail.file.sync()).map_err(io_error("sync", &tail.path))?;
+                rewritten
+                    .and_then(|()| tail.file.sync())
+                    .map_err(io_error("sync", &tail.path))?;
                 synced = size;
             }
         }
         for (file, name) in [(&mut files.vote, "vote"), (&mut files.purge, "purged")] {
-            file.rewrite().map_err(io_error("sync", &self.dir.join(name)))?;
+            file.rewrite()
+                .map_err(io_error("sync", &self.dir.join(name)))?;
         }
         let before = loaded_segments.last().map(|loaded| loaded.name);
         let mut allocated = 0;
-        let open_segment = if end.new_segment { None } else { loaded_segments.pop() };
+        let open_segment = if end.new_segment {
+            None
+        } else {
+            loaded_segments.pop()
+        };
         let mut segments = Vec::new();
         for loaded in loaded_segments {
             if end.new_segment && Some(loaded.name) == before {
                 self.write_index_file(&loaded);
             }
-            let LoadedSegment { name, file, compressed_bytes, summary, corruptions, .. } = loaded;
-            let file = SegmentFile { file, compressed_bytes };
+            let LoadedSegment {
+                name,
+                file,
+                compressed_bytes,
+                summary,
+                corruptions,
+                ..
+            } = loaded;
+            let file = SegmentFile {
+                file,
+                compressed_bytes,
+            };
             let sealed = IndexState::Sealed(summary);
-            segments.push(Arc::new(Segment::existing(self.dir, name, sealed, file, corruptions)));
+            segments.push(Arc::new(Segment::existing(
+                self.dir,
+                name,
+                sealed,
+                file,
+                corruptions,
+            )));
         }
         segments.push(match open_segment {
-            Some(LoadedSegment { name, path, file, index: Some(index), corruptions, .. }) => {
+            Some(LoadedSegment {
+                name,
+                path,
+                file,
+                index: Some(index),
+                corruptions,
+                ..
+            }) => {
                 allocated = file.size().map_err(io_error("read", &path))?;
-                let file = SegmentFile { file, compressed_bytes: None };
+                let file = SegmentFile {
+                    file,
+                    compressed_bytes: None,
+                };
                 let open = IndexState::Open(index);
                 Arc::new(Segment::existing(self.dir, name, open, file, corruptions))
             }
-            _ => {
-                self.create(SegmentName::after(before, end.next.offset, end.next.index), end.next)?
-            }
+            _ => self.create(
+                SegmentName::after(before, end.next.offset, end.next.index),
+                end.next,
+            )?,
         });
         self.report.segments = segments.len();
         self.report.missing_tail = self.missing_tail(end.next);
-        let MetadataFiles { lock, vote, purge, hint_file, hint } = files;
+        let MetadataFiles {
+            lock,
+            vote,
+            purge,
+            hint_file,
+            hint,
+        } = files;
         Ok(RecoveredLog {
             lock,
             vote,
@@ -237,16 +305,31 @@ impl LogRecovery<'_> {
     /// Returns the range of entries that were acknowledged but are missing at the end of the log, if any. This includes
     /// a loss that an earlier recovery found and that has not been repaired since.
     fn missing_tail(&self, next: BatchStart) -> Option<MissingTail> {
-        let pos = self.acknowledged.filter(|pos| pos.index.next() == next.index)?;
-        let gap = self.report.corruptions.iter().find(|gap| gap.resume_index == next.index)?;
-        Some(MissingTail { from_index: gap.from_index, upto_index: pos.index, term: pos.term })
+        let pos = self
+            .acknowledged
+            .filter(|pos| pos.index.next() == next.index)?;
+        let gap = self
+            .report
+            .corruptions
+            .iter()
+            .find(|gap| gap.resume_index == next.index)?;
+        Some(MissingTail {
+            from_index: gap.from_index,
+            upto_index: pos.index,
+            term: pos.term,
+        })
     }
 
     fn create(&self, name: SegmentName, next: BatchStart) -> Result<Arc<Segment>, OpenError> {
         let segment = Segment::planned(self.dir, name, next.index, next.offset);
-        let file = self.disk.create(&segment.path).map_err(io_error("create", &segment.path))?;
+        let file = self
+            .disk
+            .create(&segment.path)
+            .map_err(io_error("create", &segment.path))?;
         segment.set_file(file);
-        self.disk.sync_dir(self.dir).map_err(io_error("sync", self.dir))?;
+        self.disk
+            .sync_dir(self.dir)
+            .map_err(io_error("sync", self.dir))?;
         Ok(Arc::new(segment))
     }
 }
@@ -267,5 +350,8 @@ pub(crate) fn rewrite_range(file: &dyn DiskFile, from: u64, upto: u64) -> io::Re
 /// Returns the index and the offset at which the log continues after it has lost acknowledged entries. `lost` is the
 /// last of the lost entries.
 fn resume_after_loss(lost: LogPosition, next: BatchStart) -> BatchStart {
-    BatchStart { index: lost.index.next(), offset: lost.end_offset.max(next.offset) }
+    BatchStart {
+        index: lost.index.next(),
+        offset: lost.end_offset.max(next.offset),
+    }
 }

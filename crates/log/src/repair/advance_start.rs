@@ -47,7 +47,9 @@ pub fn advance_start(
     }
     // The segments before the purge mark are removed when the log is next opened.
     let mark = &mut recovered.purge;
-    let written = mark.write(&encode_position(Some(purged))).and_then(|()| mark.sync());
+    let written = mark
+        .write(&encode_position(Some(purged)))
+        .and_then(|()| mark.sync());
     written.map_err(io_error("write", &dir.join("purged")))
 }
 
@@ -60,9 +62,14 @@ fn remove_through(
     purged: LogPosition,
 ) -> Result<(), RepairError> {
     // The entries after `purged` can never be committed if their term is lower than `purged.term`.
-    let last = recovered.last.filter(|(term, index)| *term >= purged.term && *index > purged.index);
-    let end =
-        last.map(|(term, index)| LogPosition { term, index, end_offset: recovered.end_offset });
+    let last = recovered
+        .last
+        .filter(|(term, index)| *term >= purged.term && *index > purged.index);
+    let end = last.map(|(term, index)| LogPosition {
+        term,
+        index,
+        end_offset: recovered.end_offset,
+    });
     // The entries up to `end` may have been acknowledged, so the broker must not vote until they are restored.
     record_end(dir, recovered, end.unwrap_or(purged))?;
     for old in &recovered.segments {

@@ -24,7 +24,11 @@ pub(super) fn find_gaps(recovered: &RecoveredLog) -> Vec<MissingEntries> {
             .retain(|d| d.resume_index > purged.index.next() || d.resume > purged.end_offset);
     }
     corruptions.sort_by_key(|corruption| {
-        (corruption.from_index, corruption.from, corruption.resume_index)
+        (
+            corruption.from_index,
+            corruption.from,
+            corruption.resume_index,
+        )
     });
     let mut gaps: Vec<MissingEntries> = Vec::new();
     for corruption in corruptions {
@@ -38,8 +42,9 @@ pub(super) fn find_gaps(recovered: &RecoveredLog) -> Vec<MissingEntries> {
         }
     }
     if let Some(missing_tail) = recovered.report.missing_tail
-        && let Some(end) =
-            gaps.iter_mut().rfind(|gap| gap.corruption.from_index == missing_tail.from_index)
+        && let Some(end) = gaps
+            .iter_mut()
+            .rfind(|gap| gap.corruption.from_index == missing_tail.from_index)
     {
         end.missing_tail = Some(missing_tail);
     }
@@ -48,13 +53,22 @@ pub(super) fn find_gaps(recovered: &RecoveredLog) -> Vec<MissingEntries> {
 
 /// Returns the index at which a log begins, even if the entry at that index is missing.
 pub(super) fn first_index(recovered: &RecoveredLog) -> RaftIndex {
-    recovered.purged.map_or(RaftIndex(0), |pos| pos.index.next())
+    recovered
+        .purged
+        .map_or(RaftIndex(0), |pos| pos.index.next())
 }
 
 impl MissingEntries {
     /// Whether the gap is only a range of corrupt bytes, with no entry lost.
     pub(super) fn has_no_missing_entries(&self) -> bool {
-        let Corruption { from, resume, from_index, resume_index, bytes, .. } = self.corruption;
+        let Corruption {
+            from,
+            resume,
+            from_index,
+            resume_index,
+            bytes,
+            ..
+        } = self.corruption;
         self.missing_tail.is_none() && (from_index, from) == (resume_index, resume) && bytes > 0
     }
 
@@ -62,7 +76,13 @@ impl MissingEntries {
     /// boundary. Recovery reports such a loss as two ranges. The first one contains offsets but no Raft indexes,
     /// because recovery cannot tell the index at the boundary.
     fn is_continued_by(&self, next: &Corruption) -> bool {
-        let Corruption { from, resume, from_index, resume_index, .. } = self.corruption;
+        let Corruption {
+            from,
+            resume,
+            from_index,
+            resume_index,
+            ..
+        } = self.corruption;
         from_index == resume_index
             && from < resume
             && (next.from_index, next.from) == (resume_index, resume)

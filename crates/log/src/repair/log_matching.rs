@@ -35,17 +35,30 @@ pub(super) struct GapReplacement<'a> {
 impl<'a> GapReplacement<'a> {
     /// Entries that fill a gap. The entries after the gap are kept.
     pub(super) const fn filling(corruption: Corruption, run: &'a [Batch]) -> Self {
-        Self { corruption, run, truncates_after: false, replaces: None }
+        Self {
+            corruption,
+            run,
+            truncates_after: false,
+            replaces: None,
+        }
     }
 
     /// Entries with which the repaired log ends.
     const fn ending(corruption: Corruption, run: &'a [Batch], replaces: Option<RaftIndex>) -> Self {
-        Self { corruption, run, truncates_after: true, replaces }
+        Self {
+            corruption,
+            run,
+            truncates_after: true,
+            replaces,
+        }
     }
 }
 
 fn mismatch<T>(header: &BatchHeader, reason: impl Into<String>) -> Result<T, RepairError> {
-    Err(RepairError::EntryMismatch { index: header.index, reason: reason.into() })
+    Err(RepairError::EntryMismatch {
+        index: header.index,
+        reason: reason.into(),
+    })
 }
 
 /// Finds where to insert `run`, a list of consecutive entries from another broker, into this log. Entries with an index
@@ -57,12 +70,23 @@ pub(super) fn match_entries<'a>(
     committed: RaftIndex,
 ) -> Result<Vec<GapReplacement<'a>>, RepairError> {
     check_run(run)?;
-    let Corruption { from, from_index, resume, resume_index, .. } = gap.corruption;
-    let local_from = run[0].header.index.min(RaftIndex(from_index.0.saturating_sub(1)));
+    let Corruption {
+        from,
+        from_index,
+        resume,
+        resume_index,
+        ..
+    } = gap.corruption;
+    let local_from = run[0]
+        .header
+        .index
+        .min(RaftIndex(from_index.0.saturating_sub(1)));
     let local_entries = read_entries(recovered, local_from, resume_index)?;
     let overlap = run.partition_point(|batch| batch.header.index < from_index);
     for (position, Batch { header, .. }) in run[..overlap].iter().enumerate() {
-        let Some(local) = local_entries.get(&header.index) else { continue };
+        let Some(local) = local_entries.get(&header.index) else {
+            continue;
+        };
         if is_same(&local.header, header) {
             continue;
         }
@@ -76,7 +100,11 @@ pub(super) fn match_entries<'a>(
             return Err(RepairError::Diverged(header.index));
         }
         let replaces = Some(header.index);
-        return Ok(vec![GapReplacement::ending(local.as_corruption(), &run[position..], replaces)]);
+        return Ok(vec![GapReplacement::ending(
+            local.as_corruption(),
+            &run[position..],
+            replaces,
+        )]);
     }
     let fills = &run[overlap..];
     let Some(first) = fills.first().map(|batch| batch.header) else {
@@ -84,7 +112,10 @@ pub(super) fn match_entries<'a>(
     };
     if first.base_offset != from {
         let offset = first.base_offset;
-        return mismatch(&first, format!("it begins with offset {offset}, not {from}"));
+        return mismatch(
+            &first,
+            format!("it begins with offset {offset}, not {from}"),
+        );
     }
     if overlap == 0
         && from_index > committed.max(first_index(recovered))
@@ -92,24 +123,38 @@ pub(super) fn match_entries<'a>(
     {
         return mismatch(&first, "the preceding entry must be supplied too");
     }
-    if let Some(purged) = recovered.purged.filter(|purged| purged.index.next() == first.index) {
+    if let Some(purged) = recovered
+        .purged
+        .filter(|purged| purged.index.next() == first.index)
+    {
         check_term(&first, purged.term)?;
     }
     if gap.missing_tail.is_some() {
         check_end(gap, fills)?;
-        return Ok(vec![GapReplacement::ending(gap.ranges[0].clone(), fills, None)]);
+        return Ok(vec![GapReplacement::ending(
+            gap.ranges[0].clone(),
+            fills,
+            None,
+        )]);
     }
     let count = fills.partition_point(|batch| batch.header.index < resume_index);
     let (fills, trailing) = fills.split_at(count);
     let last = fills.last().map(|batch| batch.header);
     let end = last.map_or(from, |last| last.end_offset());
     let upto = run.last().map_or(from_index, |batch| batch.header.index);
-    let does_not_fill = || RepairError::GapNotFilled { upto, end, resume_index, resume };
+    let does_not_fill = || RepairError::GapNotFilled {
+        upto,
+        end,
+        resume_index,
+        resume,
+    };
     let last = last.filter(|last| last.index.next() == resume_index && trailing.len() <= 1);
     let last = last.ok_or_else(does_not_fill)?;
     let differs = match local_entries.get(&resume_index) {
         Some(local) => {
-            let differs = trailing.first().is_some_and(|b| !is_same(&local.header, &b.header));
+            let differs = trailing
+                .first()
+                .is_some_and(|b| !is_same(&local.header, &b.header));
             differs || end != resume || last.term > local.header.term
         }
         // No readable entry follows the lost range, so there is no header to compare. The only possible check is that
@@ -120,9 +165,16 @@ pub(super) fn match_entries<'a>(
         return Ok(split_by_segment(recovered, gap, fills));
     }
     if resume_index < committed {
-        return mismatch(&last, "it conflicts with the next entry, which is committed");
+        return mismatch(
+            &last,
+            "it conflicts with the next entry, which is committed",
+        );
     }
-    Ok(vec![GapReplacement::ending(gap.ranges[0].clone(), fills, Some(resume_index))])
+    Ok(vec![GapReplacement::ending(
+        gap.ranges[0].clone(),
+        fills,
+        Some(resume_index),
+    )])
 }
 
 /// Splits the entries for a gap that spans several segments, so that each segment gets its own entries.
@@ -132,10 +184,16 @@ fn split_by_segment<'a>(
     run: &'a [Batch],
 ) -> Vec<GapReplacement<'a>> {
     let base_offset = |range: &Corruption| {
-        let segment = recovered.segments.iter().find(|segment| segment.path == range.segment);
+        let segment = recovered
+            .segments
+            .iter()
+            .find(|segment| segment.path == range.segment);
         segment.map_or(range.from, |segment| segment.name.offset)
     };
-    let ends = gap.ranges[1..].iter().map(base_offset).chain([Offset(u64::MAX)]);
+    let ends = gap.ranges[1..]
+        .iter()
+        .map(base_offset)
+        .chain([Offset(u64::MAX)]);
     let mut rest = run;
     let mut matches = Vec::new();
     for (range, end) in gap.ranges.iter().zip(ends) {
@@ -156,7 +214,10 @@ fn check_run(run: &[Batch]) -> Result<(), RepairError> {
             }
             let (offset, expected) = (header.base_offset, before.end_offset());
             if offset != expected {
-                return mismatch(header, format!("it begins with offset {offset}, not {expected}"));
+                return mismatch(
+                    header,
+                    format!("it begins with offset {offset}, not {expected}"),
+                );
             }
             check_term(header, before.term)?;
         }
@@ -165,7 +226,10 @@ fn check_run(run: &[Batch]) -> Result<(), RepairError> {
             return mismatch(header, reason);
         }
         if header.kind != BatchKind::Records && header.records > 0 {
-            return mismatch(header, "it contains records, but entries of its kind have none");
+            return mismatch(
+                header,
+                "it contains records, but entries of its kind have none",
+            );
         }
         before = Some(*header);
     }
@@ -190,7 +254,11 @@ fn check_end(gap: &MissingEntries, run: &[Batch]) -> Result<(), RepairError> {
         return Ok(());
     };
     if (last.term, last.index) < (lost.term, lost.upto_index) {
-        return Err(RepairError::TooFewEntries { upto: last.index, term: last.term, lost });
+        return Err(RepairError::TooFewEntries {
+            upto: last.index,
+            term: last.term,
+            lost,
+        });
     }
     let resume = gap.corruption.resume;
     let acknowledged = run.iter().map(|batch| batch.header);
@@ -219,7 +287,10 @@ struct LocalEntry<'a> {
 impl LocalEntry<'_> {
     /// Returns a `Corruption` that marks the position of this entry. The repair removes the entry and all later ones.
     fn as_corruption(&self) -> Corruption {
-        let (from, resume) = (BatchStart::of(&self.header), BatchStart::after(&self.header));
+        let (from, resume) = (
+            BatchStart::of(&self.header),
+            BatchStart::after(&self.header),
+        );
         Corruption {
             position: self.position,
             ..Corruption::missing(&self.segment.path, from, resume)
@@ -234,7 +305,9 @@ pub(super) fn contains_entry(
     position: LogPosition,
 ) -> Result<bool, RepairError> {
     let local = read_entries(recovered, position.index, position.index)?;
-    Ok(local.get(&position.index).is_some_and(|local| local.header.term == position.term))
+    Ok(local
+        .get(&position.index)
+        .is_some_and(|local| local.header.term == position.term))
 }
 
 /// Returns the readable entries from `from` up to and including `upto`.
@@ -256,7 +329,14 @@ fn read_entries(
                 ScanStep::Batch(_, batch) if batch.header.index > upto => break,
                 ScanStep::Batch(position, batch) if batch.header.index >= from => {
                     let header = batch.header;
-                    entries.insert(header.index, LocalEntry { segment, position, header });
+                    entries.insert(
+                        header.index,
+                        LocalEntry {
+                            segment,
+                            position,
+                            header,
+                        },
+                    );
                 }
                 ScanStep::Batch(..) => {}
                 ScanStep::End => break,

@@ -38,7 +38,10 @@ impl<'a> SegmentPatch<'a> {
             bytes: matched.corruption.bytes,
             run: matched.run,
             truncates_after: matched.truncates_after,
-            source: segment.file().cloned().map(|file| (file, segment.summary().size)),
+            source: segment
+                .file()
+                .cloned()
+                .map(|file| (file, segment.summary().size)),
         }
     }
 
@@ -52,7 +55,11 @@ impl<'a> SegmentPatch<'a> {
         name: SegmentName,
         matched: &'a GapReplacement<'_>,
     ) -> Self {
-        let GapReplacement { run, truncates_after, .. } = *matched;
+        let GapReplacement {
+            run,
+            truncates_after,
+            ..
+        } = *matched;
         Self {
             path: dir.join(name.file_name()),
             position: 0,
@@ -79,7 +86,10 @@ pub(super) fn write_staged(
 ) -> io::Result<StagedFile> {
     let temp_path = temp_path(path);
     let file = disk.create(&temp_path)?;
-    let mut copier = FileCopier { file: &*file, end: 0 };
+    let mut copier = FileCopier {
+        file: &*file,
+        end: 0,
+    };
     let source = patches.first().and_then(|patch| patch.source.clone());
     let mut read = 0;
     for patch in patches {
@@ -94,7 +104,10 @@ pub(super) fn write_staged(
         copier.copy_range(&**source, read, *size)?;
     }
     file.sync()?;
-    Ok(StagedFile { path: path.to_owned(), temp_path })
+    Ok(StagedFile {
+        path: path.to_owned(),
+        temp_path,
+    })
 }
 
 struct FileCopier<'a> {
@@ -107,7 +120,9 @@ impl FileCopier<'_> {
     fn copy_range(&mut self, source: &dyn DiskFile, from: u64, to: u64) -> io::Result<()> {
         let mut position = from;
         while position < to {
-            let len = usize::try_from(to - position).unwrap_or(usize::MAX).min(READ_CHUNK_BYTES);
+            let len = usize::try_from(to - position)
+                .unwrap_or(usize::MAX)
+                .min(READ_CHUNK_BYTES);
             let mut bytes = vec![0; len];
             read_exact_at(source, &mut bytes, position)?;
             self.append(&mut [IoSlice::new(&bytes)], len)?;

@@ -47,7 +47,9 @@ impl LogWriter {
         if !self.queue.is_empty() || must_wait || !self.can_run_inline(&op) {
             return Some(op);
         }
-        let Some(_guard) = INLINE_WRITE_LOCK.try_lock() else { return Some(op) };
+        let Some(_guard) = INLINE_WRITE_LOCK.try_lock() else {
+            return Some(op);
+        };
         let _on_panic = FailOnPanic::new(&self.shared);
         let was_dirty = self.is_dirty;
         // `is_hint_stale` means that the previous append deferred the write of the commit hint. By now that append is
@@ -68,7 +70,9 @@ impl LogWriter {
     /// Returns whether an operation may run in the caller's thread. A small append may if it needs no sync or if syncs
     /// are fast.
     fn can_run_inline(&self, op: &WriterOp) -> bool {
-        let WriterOp::Append { writes, .. } = op else { return matches!(op, WriterOp::Wake) };
+        let WriterOp::Append { writes, .. } = op else {
+            return matches!(op, WriterOp::Wake);
+        };
         let bytes_max = if self.shared.options.fsync != Fsync::Always {
             INLINE_WRITE_BYTES_MAX
         } else if self.is_sync_fast() {
@@ -77,11 +81,17 @@ impl LogWriter {
             0
         };
         op.bytes() <= bytes_max
-            && writes.iter().all(|write| Arc::ptr_eq(&write.segment, &self.open))
+            && writes
+                .iter()
+                .all(|write| Arc::ptr_eq(&write.segment, &self.open))
     }
 
     fn is_sync_fast(&self) -> bool {
-        let since_us = self.shared.clock.monotonic_us().saturating_sub(self.last_sync_us);
+        let since_us = self
+            .shared
+            .clock
+            .monotonic_us()
+            .saturating_sub(self.last_sync_us);
         since_us >= BACK_TO_BACK_US && self.avg_sync_us.is_some_and(|us| us <= FAST_SYNC_US)
     }
 }
@@ -100,20 +110,36 @@ mod tests {
 
     /// Appends an entry. Returns whether it was written, and its callback called, in the calling thread.
     fn is_written_inline(log: &Log) -> bool {
-        let index = log.bounds().last.map_or(RaftIndex(0), |(_, index)| index.next());
+        let index = log
+            .bounds()
+            .last
+            .map_or(RaftIndex(0), |(_, index)| index.next());
         let kind = BatchKind::Command;
         let batch = Batch::new(index, Term(1), kind, RecordBatch::opaque("x"));
         let (sender, receiver) = bounded(1);
-        let done = move |_| sender.send(std::thread::current().id()).expect("the test waits");
-        log.append_inline(vec![batch], Box::new(done)).expect("appended");
+        let done = move |_| {
+            sender
+                .send(std::thread::current().id())
+                .expect("the test waits")
+        };
+        log.append_inline(vec![batch], Box::new(done))
+            .expect("appended");
         receiver.recv().expect("completed") == std::thread::current().id()
     }
 
     #[test]
     fn only_one_thread_at_a_time_writes_inline() {
-        let options = LogOptions { fsync: Fsync::Never, ..LogOptions::default() };
+        let options = LogOptions {
+            fsync: Fsync::Never,
+            ..LogOptions::default()
+        };
         let clock = SystemClock::shared();
-        let opened = Log::open(MemoryDisk::new().shared(), Path::new("/log"), options, clock);
+        let opened = Log::open(
+            MemoryDisk::new().shared(),
+            Path::new("/log"),
+            options,
+            clock,
+        );
         let (log, _) = opened.expect("it opens");
         let started = SystemClock::new();
         while !is_written_inline(&log) {

@@ -85,9 +85,10 @@ impl WriterOp {
 
     pub(super) fn bytes(&self) -> u64 {
         match self {
-            Self::Append { writes, .. } => {
-                writes.iter().map(|write| write.batch.header.stored_len()).sum()
-            }
+            Self::Append { writes, .. } => writes
+                .iter()
+                .map(|write| write.batch.header.stored_len())
+                .sum(),
             _ => 0,
         }
     }

@@ -33,7 +33,13 @@ pub(crate) fn op_queue(ops_max: usize) -> (OpSender, OpReceiver) {
         ops_max: ops_max.max(1),
         space: AtomicUsize::new(0),
     };
-    (sender, OpReceiver { ops: ops_rx, taken: taken_tx })
+    (
+        sender,
+        OpReceiver {
+            ops: ops_rx,
+            taken: taken_tx,
+        },
+    )
 }
 
 impl OpSender {

@@ -49,7 +49,12 @@ struct SyncTask(Mutex<Option<SyncRequest>>);
 
 impl PoolTask for SyncTask {
     fn run(&self) -> bool {
-        let Some(SyncRequest { file, result_tx, wake }) = self.0.lock().take() else {
+        let Some(SyncRequest {
+            file,
+            result_tx,
+            wake,
+        }) = self.0.lock().take()
+        else {
             return false;
         };
         let result = catch_unwind(AssertUnwindSafe(|| file.sync()));
@@ -81,18 +86,29 @@ impl LogWriter {
         if !self.sync_waiters.is_empty() {
             return Some(Duration::ZERO);
         }
-        let Fsync::Interval(interval) = self.shared.options.fsync else { return None };
+        let Fsync::Interval(interval) = self.shared.options.fsync else {
+            return None;
+        };
         // After a failure no more syncs are made.
         if !self.is_dirty || self.shared.health() != LogHealth::Writable {
             return None;
         }
-        let since = self.shared.clock.monotonic_us().saturating_sub(self.last_sync_us);
+        let since = self
+            .shared
+            .clock
+            .monotonic_us()
+            .saturating_sub(self.last_sync_us);
         Some(interval.saturating_sub(Duration::from_micros(since)))
     }
 
     /// Returns whether the running sync has taken too long. If so, nothing more is written until it is finished.
     pub(super) fn is_sync_stalled(&self) -> bool {
-        let since_us = || self.shared.clock.monotonic_us().saturating_sub(self.last_sync_us);
+        let since_us = || {
+            self.shared
+                .clock
+                .monotonic_us()
+                .saturating_sub(self.last_sync_us)
+        };
         self.sync_in_flight.is_some() && since_us() >= SYNC_STALL_US
     }
 
@@ -103,15 +119,21 @@ impl LogWriter {
             return Ok(());
         }
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?.clone();
-        rewrite_range(&*file, self.synced, std::mem::take(&mut self.recovered_bytes))?;
+        rewrite_range(
+            &*file,
+            self.synced,
+            std::mem::take(&mut self.recovered_bytes),
+        )?;
         let start_us = self.shared.clock.monotonic_us();
         file.sync()?;
         self.is_dirty = false;
         self.synced = self.open.summary().size;
         self.last_sync_us = self.shared.clock.monotonic_us();
         let elapsed_us = self.last_sync_us.saturating_sub(start_us);
-        self.avg_sync_us =
-            Some(self.avg_sync_us.map_or(elapsed_us, |us| (7 * us + elapsed_us) / 8));
+        self.avg_sync_us = Some(
+            self.avg_sync_us
+                .map_or(elapsed_us, |us| (7 * us + elapsed_us) / 8),
+        );
         Ok(())
     }
 
@@ -140,15 +162,28 @@ impl LogWriter {
         // The first `recovered_bytes` bytes were already in the file when the log was opened. They may not be durable,
         // so they are written again before the sync. This is done here and not in the background, where it could race
         // with a truncation and bring back the truncated bytes.
-        rewrite_range(&*file, self.synced, std::mem::take(&mut self.recovered_bytes))?;
+        rewrite_range(
+            &*file,
+            self.synced,
+            std::mem::take(&mut self.recovered_bytes),
+        )?;
         // The start time is taken before the sync is requested, because this thread may be scheduled again only after
         // the sync has run for a long time.
         let start_us = self.shared.clock.monotonic_us();
         let (result_tx, result) = bounded(1);
-        let task = Arc::new(SyncTask(Mutex::new(Some(SyncRequest { file, result_tx, wake }))));
+        let task = Arc::new(SyncTask(Mutex::new(Some(SyncRequest {
+            file,
+            result_tx,
+            wake,
+        }))));
         SYNCERS.submit(task.clone());
         let size = self.open.summary().size;
-        self.sync_in_flight = Some(InFlightSync { size, task, result, waiters: Vec::new() });
+        self.sync_in_flight = Some(InFlightSync {
+            size,
+            task,
+            result,
+            waiters: Vec::new(),
+        });
         self.is_dirty = false;
         self.last_sync_us = start_us;
         Ok(())
@@ -156,7 +191,9 @@ impl LogWriter {
 
     /// Handles the result of the running sync. If the sync is not finished, waits for it only if `wait` is set.
     pub(super) fn finish_sync(&mut self, wait: bool) -> io::Result<()> {
-        let Some(result) = self.poll_sync_result(wait) else { return Ok(()) };
+        let Some(result) = self.poll_sync_result(wait) else {
+            return Ok(());
+        };
         let Some(InFlightSync { size, waiters, .. }) = self.sync_in_flight.take() else {
             return Ok(());
         };

@@ -35,7 +35,10 @@ impl LogWriter {
     pub(super) fn truncate(&mut self, last: Option<RaftIndex>) -> io::Result<()> {
         let (end, purged) = {
             let state = self.shared.state.read();
-            (state.last.map(|last| last.1), state.purged.map(|position| position.index))
+            (
+                state.last.map(|last| last.1),
+                state.purged.map(|position| position.index),
+            )
         };
         if last >= end {
             return Ok(());
@@ -62,15 +65,23 @@ impl LogWriter {
         let size = index.summary().size;
         let mut file = retained.file().ok_or(io::ErrorKind::NotFound)?.clone();
         if retained.is_compressed() {
-            file = decompress(&*self.shared.disk, &retained.path, &*file, retained.summary().size)?;
+            file = decompress(
+                &*self.shared.disk,
+                &retained.path,
+                &*file,
+                retained.summary().size,
+            )?;
         }
 
         let position = self.publish_truncation(&retained, index, file.clone());
-        self.hint.acknowledged = self.hint.acknowledged.and_then(|acknowledged| match position {
-            Some(position) if position.index < acknowledged.index => Some(position),
-            Some(_) => Some(acknowledged),
-            None => None,
-        });
+        self.hint.acknowledged = self
+            .hint
+            .acknowledged
+            .and_then(|acknowledged| match position {
+                Some(position) if position.index < acknowledged.index => Some(position),
+                Some(_) => Some(acknowledged),
+                None => None,
+            });
         self.take_committed();
         self.hint_file.write(&self.hint.encode())?;
         self.hint_file.sync()?;
@@ -101,7 +112,10 @@ impl LogWriter {
         let corruptions = index.corruptions().to_vec();
         let name = retained.name;
         let is_empty = index.is_empty();
-        let file = SegmentFile { file, compressed_bytes: None };
+        let file = SegmentFile {
+            file,
+            compressed_bytes: None,
+        };
         let (dir, open) = (&self.shared.dir, IndexState::Open(index));
         let segment = Arc::new(Segment::existing(dir, name, open, file, corruptions));
         let mut state = self.shared.state.write();
@@ -135,7 +149,11 @@ impl LogWriter {
         status.flushed = status.flushed.min(last.map(|last| last.1));
         drop(status);
         self.open = segment;
-        last.map(|(term, index)| LogPosition { term, index, end_offset: summary.end_offset })
+        last.map(|(term, index)| LogPosition {
+            term,
+            index,
+            end_offset: summary.end_offset,
+        })
     }
 
     /// Removes every entry up to `upto`. `requested` is the offset of the first record after that entry, if the caller
@@ -156,7 +174,11 @@ impl LogWriter {
         let is_past_end = last.is_none_or(|last| upto > last.1);
         let position = if is_past_end {
             let end_offset = self.prepare_purge_past_end(requested)?;
-            LogPosition { term: term.unwrap_or_default(), index: upto, end_offset }
+            LogPosition {
+                term: term.unwrap_or_default(),
+                index: upto,
+                end_offset,
+            }
         } else {
             let (local_term, end_offset) = self.end_of(upto)?;
             if let Some(requested) = requested.filter(|requested| *requested != end_offset) {
@@ -165,14 +187,22 @@ impl LogWriter {
                      not {requested}"
                 )));
             }
-            LogPosition { term: term.or(local_term).unwrap_or_default(), index: upto, end_offset }
+            LogPosition {
+                term: term.or(local_term).unwrap_or_default(),
+                index: upto,
+                end_offset,
+            }
         };
         self.try_or_fail("purge", |writer| {
             writer.sync()?;
-            writer.purge.save(&*writer.shared.disk, &encode_position(Some(position)))
+            writer
+                .purge
+                .save(&*writer.shared.disk, &encode_position(Some(position)))
         })?;
         if is_past_end {
-            self.try_or_fail("begin a segment", |writer| writer.restart_after_purge(position))?;
+            self.try_or_fail("begin a segment", |writer| {
+                writer.restart_after_purge(position)
+            })?;
         }
         self.drop_segments(position)
     }
@@ -183,7 +213,11 @@ impl LogWriter {
     fn prepare_purge_past_end(&mut self, requested: Option<Offset>) -> io::Result<Offset> {
         let (purged, start, end) = {
             let state = self.shared.state.read();
-            (state.purged.map(|position| position.index), state.start_offset(), state.end_offset)
+            (
+                state.purged.map(|position| position.index),
+                state.start_offset(),
+                state.end_offset,
+            )
         };
         let requested = requested.unwrap_or(end);
         if requested < start {
@@ -208,7 +242,9 @@ impl LogWriter {
                 return Ok((Some(last.0), state.end_offset));
             }
             let mut sealed = state.segments.iter().filter(|segment| segment.is_sealed());
-            sealed.find(|s| s.summary().next_index == index.next()).map(|s| s.summary())
+            sealed
+                .find(|s| s.summary().next_index == index.next())
+                .map(|s| s.summary())
         };
         if let Some(summary) = ends_with {
             return Ok((Some(summary.last_term), summary.end_offset));
@@ -222,7 +258,12 @@ impl LogWriter {
     fn restart_after_purge(&mut self, purged: LogPosition) -> io::Result<()> {
         let next = purged.index.next();
         let name = SegmentName::after(Some(self.open.name), purged.end_offset, next);
-        let segment = Arc::new(Segment::planned(&self.shared.dir, name, next, purged.end_offset));
+        let segment = Arc::new(Segment::planned(
+            &self.shared.dir,
+            name,
+            next,
+            purged.end_offset,
+        ));
         self.seal()?;
         self.create_segment(&segment)?;
         let mut state = self.shared.state.write();
@@ -258,7 +299,11 @@ impl LogWriter {
             self.shared.indexes.evict(segment);
             remove_segment(&*self.shared.disk, &segment.path)?;
         }
-        if obsolete.is_empty() { Ok(()) } else { self.shared.disk.sync_dir(&self.shared.dir) }
+        if obsolete.is_empty() {
+            Ok(())
+        } else {
+            self.shared.disk.sync_dir(&self.shared.dir)
+        }
     }
 }
 

@@ -153,7 +153,11 @@ impl PooledWriter {
     fn time_until_work(&self) -> Option<Duration> {
         let active = self.cell.active.lock();
         let ActiveWriter { writer, .. } = active.as_ref()?;
-        if writer.queue.is_empty() { writer.time_until_sync() } else { Some(Duration::ZERO) }
+        if writer.queue.is_empty() {
+            writer.time_until_sync()
+        } else {
+            Some(Duration::ZERO)
+        }
     }
 }
 

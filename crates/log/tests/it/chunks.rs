@@ -16,8 +16,10 @@ fn large_batch(index: u64, records: u32) -> Batch {
         // Every tenth record has the topic `t/0`, so this topic occurs in every chunk of the batch.
         let topic = format!("t/{}", if n % 10 == 0 { 0 } else { n % TOPICS });
         let payload = vec![b'a' + (n % 26) as u8; 60 + (n % 7) as usize];
-        let record =
-            Record { time_us: index * 1_000_000 + n, ..Record::new(&topic, b"k", &payload) };
+        let record = Record {
+            time_us: index * 1_000_000 + n,
+            ..Record::new(&topic, b"k", &payload)
+        };
         builder.push(&record);
     }
     let (index, term) = (RaftIndex(index), Term(1));
@@ -25,7 +27,10 @@ fn large_batch(index: u64, records: u32) -> Batch {
 }
 
 fn options() -> LogOptions {
-    LogOptions { segment_bytes: 300_000, ..small_opts() }
+    LogOptions {
+        segment_bytes: 300_000,
+        ..small_opts()
+    }
 }
 
 /// Returns a log with large batches, and with small ones before, between and after them.
@@ -49,7 +54,11 @@ fn chunk_records(chunk: &BatchChunk) -> Vec<DecodedRecord> {
     let decoded = read.zip(chunk.base_offset.0..).map(|(record, offset)| {
         let record = record.expect("it decodes");
         let topic = String::from_utf8(record.topic.to_vec()).expect("a topic");
-        (Offset(offset), topic, (record.time_us, record.payload.to_vec()))
+        (
+            Offset(offset),
+            topic,
+            (record.time_us, record.payload.to_vec()),
+        )
     });
     decoded.collect()
 }
@@ -58,7 +67,11 @@ fn batch_records(batch: &Batch) -> Vec<DecodedRecord> {
     let records = batch.records().zip(batch.header.base_offset.0..);
     let decoded = records.map(|(record, offset)| {
         let record = record.expect("it decodes");
-        (Offset(offset), record.topic.to_owned(), (record.time_us, record.payload.to_vec()))
+        (
+            Offset(offset),
+            record.topic.to_owned(),
+            (record.time_us, record.payload.to_vec()),
+        )
     });
     decoded.collect()
 }
@@ -67,15 +80,19 @@ fn batch_records(batch: &Batch) -> Vec<DecodedRecord> {
 /// the longest one.
 fn check(log: &Log) -> (usize, usize) {
     let bounds = log.bounds();
-    let batches =
-        log.read_offsets(bounds.start_offset, bounds.end_offset, usize::MAX).expect("read");
+    let batches = log
+        .read_offsets(bounds.start_offset, bounds.end_offset, usize::MAX)
+        .expect("read");
     let (mut chunks, mut longest) = (0, 0);
     for batch in &batches {
         let decoded = batch_records(batch);
         let (mut pos, end) = (batch.header.base_offset, batch.header.end_offset());
         while pos < end {
             let Some(chunk) = log.read_chunk(pos, end, Absolute) else {
-                assert!(decoded.len() < 100, "a large batch has chunks, at {pos} too");
+                assert!(
+                    decoded.len() < 100,
+                    "a large batch has chunks, at {pos} too"
+                );
                 break;
             };
             let decoded: Vec<_> = decoded
@@ -86,8 +103,9 @@ fn check(log: &Log) -> (usize, usize) {
             assert_eq!(chunk.base_offset, pos);
             assert_eq!(chunk_records(&chunk), decoded);
             let last = Offset(chunk.end_offset.0 - 1);
-            let again =
-                log.read_chunk(last, end, Absolute).expect("any offset of the chunk finds it");
+            let again = log
+                .read_chunk(last, end, Absolute)
+                .expect("any offset of the chunk finds it");
             assert_eq!((again.base_offset, again.bytes), (pos, chunk.bytes.clone()));
             assert!(
                 log.read_chunk(pos, last, Absolute).is_none(),
@@ -97,7 +115,10 @@ fn check(log: &Log) -> (usize, usize) {
             pos = chunk.end_offset;
         }
     }
-    assert!(log.read_chunk(bounds.end_offset, Offset(u64::MAX), Absolute).is_none());
+    assert!(
+        log.read_chunk(bounds.end_offset, Offset(u64::MAX), Absolute)
+            .is_none()
+    );
     (chunks, longest)
 }
 
@@ -105,7 +126,10 @@ fn check(log: &Log) -> (usize, usize) {
 fn a_chunk_matches_its_range_of_the_batch() {
     let (disk, log) = filled_log(&options());
     let (chunks, longest) = check(&log);
-    assert!((20..40).contains(&chunks) && longest < 17 << 10, "{chunks} {longest}");
+    assert!(
+        (20..40).contains(&chunks) && longest < 17 << 10,
+        "{chunks} {longest}"
+    );
     log.close();
     // First the stored index files are used. Then they are removed, and the indexes are built
     // again.
@@ -127,7 +151,8 @@ fn a_chunk_matches_its_range_of_the_batch() {
     assert_eq!(check(&log).0, chunks);
     purge(&log, 2).expect("purged");
     assert!(
-        log.read_chunk(Offset(5), Offset(u64::MAX), Absolute).is_none(),
+        log.read_chunk(Offset(5), Offset(u64::MAX), Absolute)
+            .is_none(),
         "purged chunks are unreadable"
     );
     let (retained, _) = check(&log);
@@ -136,9 +161,15 @@ fn a_chunk_matches_its_range_of_the_batch() {
 
 #[test]
 fn cached_batches_are_not_read_in_chunks() {
-    let in_memory = LogOptions { tail_cache_bytes: 1 << 20, ..options() };
+    let in_memory = LogOptions {
+        tail_cache_bytes: 1 << 20,
+        ..options()
+    };
     let (_disk, log) = filled_log(&in_memory);
-    assert!(log.read_chunk(Offset(5), Offset(u64::MAX), Absolute).is_none());
+    assert!(
+        log.read_chunk(Offset(5), Offset(u64::MAX), Absolute)
+            .is_none()
+    );
 }
 
 #[test]
@@ -149,14 +180,23 @@ fn a_topic_search_skips_chunks() {
     let mut search = log.topic_search(&filter).with_topic("t/123");
     let (mut found, mut read, mut next) = (Vec::new(), 0, search.next(Offset(0), end));
     while next < end {
-        let chunk = log.read_chunk(next, end, Absolute).expect("it is in a large batch");
+        let chunk = log
+            .read_chunk(next, end, Absolute)
+            .expect("it is in a large batch");
         read += 1;
-        found.extend(chunk_records(&chunk).into_iter().filter(|(_, topic, _)| filter(topic)));
+        found.extend(
+            chunk_records(&chunk)
+                .into_iter()
+                .filter(|(_, topic, _)| filter(topic)),
+        );
         next = search.next(chunk.end_offset, end);
     }
     let batches = log.read_offsets(Offset(0), end, usize::MAX).expect("read");
-    let expected: Vec<_> =
-        batches.iter().flat_map(batch_records).filter(|(_, topic, _)| filter(topic)).collect();
+    let expected: Vec<_> = batches
+        .iter()
+        .flat_map(batch_records)
+        .filter(|(_, topic, _)| filter(topic))
+        .collect();
     assert_eq!((found.len(), &found), (16, &expected));
     let (chunks, _) = check(&log);
     assert!(read < chunks, "{read} of {chunks}: not every chunk has it");

@@ -14,7 +14,10 @@ use crate::support::*;
 /// Returns options with a segment size at which the test data fills three segments and part of a fourth,
 /// which stays open. Each full segment has several blocks.
 fn multi_block_opts() -> LogOptions {
-    LogOptions { segment_bytes: 60_000, ..small_opts() }
+    LogOptions {
+        segment_bytes: 60_000,
+        ..small_opts()
+    }
 }
 
 /// Returns records as a producer sends them: similar to each other, but all different.
@@ -42,7 +45,11 @@ fn compressed_log() -> (MemoryDisk, Vec<Batch>) {
     let stored = read_intact(&log);
     let before = log.bounds().bytes;
     assert!(compress(&log).expect("compressed") >= 3);
-    assert!(log.bounds().bytes * 2 < before, "{} of {before}", log.bounds().bytes);
+    assert!(
+        log.bounds().bytes * 2 < before,
+        "{} of {before}",
+        log.bounds().bytes
+    );
     log.close();
     (disk, stored)
 }
@@ -52,7 +59,10 @@ fn compressed_data_reads_the_same_by_index_offset_and_topic() {
     let (disk, stored) = compressed_log();
     for round in 0..2 {
         let (log, report) = open(&disk, multi_block_opts());
-        assert!(report.is_clean() && report.indexes_rebuilt.is_empty(), "{round}: {report:?}");
+        assert!(
+            report.is_clean() && report.indexes_rebuilt.is_empty(),
+            "{round}: {report:?}"
+        );
         assert_eq!(read_intact(&log), stored);
         let end = log.bounds().end_offset;
         for batch in &stored {
@@ -69,8 +79,9 @@ fn compressed_data_reads_the_same_by_index_offset_and_topic() {
         while next_offset < end {
             next_offset = log.next_with_topics(next_offset, end, &is_web3);
             if next_offset < end {
-                next_offset =
-                    log.read_offsets(next_offset, end, 0).expect("read")[0].header.end_offset();
+                next_offset = log.read_offsets(next_offset, end, 0).expect("read")[0]
+                    .header
+                    .end_offset();
                 found += 1;
             }
         }
@@ -83,10 +94,18 @@ fn compressed_data_reads_the_same_by_index_offset_and_topic() {
         if round == 0 {
             for path in paths_with(&disk, "index") {
                 remove_file(&disk, &path);
-                assert!(verify(&*disk.shared(), dir()).expect("verified").problems.is_empty());
+                assert!(
+                    verify(&*disk.shared(), dir())
+                        .expect("verified")
+                        .problems
+                        .is_empty()
+                );
             }
             let (log, report) = open(&disk, multi_block_opts());
-            assert!(report.is_clean() && report.indexes_rebuilt.len() >= 3, "{report:?}");
+            assert!(
+                report.is_clean() && report.indexes_rebuilt.len() >= 3,
+                "{report:?}"
+            );
             log.close();
         }
     }
@@ -98,13 +117,18 @@ fn an_incompressible_segment_is_skipped_and_not_retried() {
     let mut state = 1_u64;
     let mut noise = |len: usize| -> Vec<u8> {
         let mut next = || {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
             (state >> 33) as u8
         };
         (0..len).map(|_| next()).collect()
     };
     for index in 0..100 {
-        let (kind, body) = (aklight_log::BatchKind::Command, RecordBatch::opaque(noise(2000)));
+        let (kind, body) = (
+            aklight_log::BatchKind::Command,
+            RecordBatch::opaque(noise(2000)),
+        );
         let batch = Batch::new(RaftIndex(index), aklight_common::Term(1), kind, body);
         append(&log, vec![batch]).expect("appended");
     }
@@ -149,9 +173,20 @@ fn retention_counts_compressed_sizes() {
     let (disk, _) = compressed_log();
     let (log, _) = open(&disk, multi_block_opts());
     let bytes = log.bounds().bytes;
-    let on_disk: u64 = segment_paths(&disk).iter().map(|path| file_size(&disk, path)).sum();
-    assert!(bytes <= on_disk && on_disk <= bytes + 1024, "{bytes} of {on_disk}");
-    let expired_at = |bytes| log.expired(&Retention { bytes: Some(bytes), age_us: None });
+    let on_disk: u64 = segment_paths(&disk)
+        .iter()
+        .map(|path| file_size(&disk, path))
+        .sum();
+    assert!(
+        bytes <= on_disk && on_disk <= bytes + 1024,
+        "{bytes} of {on_disk}"
+    );
+    let expired_at = |bytes| {
+        log.expired(&Retention {
+            bytes: Some(bytes),
+            age_us: None,
+        })
+    };
     assert_eq!(expired_at(bytes), None);
     // Retention selects the smallest number of segments whose deletion brings the log within the size limit.
     let paths = segment_paths(&disk);
@@ -159,7 +194,10 @@ fn retention_counts_compressed_sizes() {
     for (removed, path) in (1..).zip(&paths[..paths.len() - 1]) {
         let last = expired_at(retained_bytes - 1).expect("over the limit");
         let next_offset = log.offset_of(last.next()).expect("there are others");
-        let next = paths[removed].file_stem().expect("a name").to_string_lossy();
+        let next = paths[removed]
+            .file_stem()
+            .expect("a name")
+            .to_string_lossy();
         assert_eq!(next.parse(), Ok(next_offset.0), "{removed}");
         retained_bytes -= file_size(&disk, path);
     }
@@ -187,12 +225,22 @@ fn corruption_loses_at_most_its_block_and_is_reported() {
         disk.flip_bit(&path, bit);
         let (log, _) = open(&disk, multi_block_opts());
         let (read, corruptions) = read_all(&log);
-        assert!(read.iter().all(|batch| stored[batch.header.index.0 as usize] == *batch), "{bit}");
+        assert!(
+            read.iter()
+                .all(|batch| stored[batch.header.index.0 as usize] == *batch),
+            "{bit}"
+        );
         let lost = stored.len() - read.len();
-        let reported: u64 = corruptions.iter().map(|(from, resume)| resume.0 - from.0).sum();
+        let reported: u64 = corruptions
+            .iter()
+            .map(|(from, resume)| resume.0 - from.0)
+            .sum();
         assert_eq!(reported, lost as u64 * 4, "{bit}");
         let is_outside_blocks = bit < 24 * 8 || bit >= bits - 24 * 8 - 4 * 8 * 8;
-        assert!(!is_outside_blocks || lost == 0, "{bit}: header and table are redundant");
+        assert!(
+            !is_outside_blocks || lost == 0,
+            "{bit}: header and table are redundant"
+        );
         lost_max = lost_max.max(lost);
         log.close();
     }
@@ -208,7 +256,10 @@ fn a_corrupt_segment_is_skipped_and_its_corruption_reported() {
     disk.flip_bit(&path, 300_000);
     let before = disk.contents(&path);
     assert!(!log.has_found_corruption());
-    assert_eq!(compress(&log).expect("the others"), segment_paths(&disk).len() - 2);
+    assert_eq!(
+        compress(&log).expect("the others"),
+        segment_paths(&disk).len() - 2
+    );
     assert_eq!(disk.contents(&path), before, "it is kept as evidence");
     assert!(log.has_found_corruption());
     assert_eq!(read_all(&log).1.len(), 1);
@@ -240,7 +291,11 @@ fn a_corrupt_compressed_segment_is_repaired_from_a_replica() {
     repair(&*disk.shared(), dir(), &runs, RaftIndex(0)).expect("repaired");
     let log = open_clean(&disk, multi_block_opts());
     assert_eq!(read_intact(&log), stored);
-    assert_eq!(compress(&log).expect("compressed"), 1, "the segment that was written again");
+    assert_eq!(
+        compress(&log).expect("compressed"),
+        1,
+        "the segment that was written again"
+    );
     assert_eq!(read_intact(&log), stored);
 }
 
@@ -253,7 +308,11 @@ fn a_log_continues_after_a_compressed_segment_whose_successors_are_lost() {
     let (log, report) = open(&disk, multi_block_opts());
     assert!(!report.is_clean(), "acknowledged entries are missing");
     let (read, _) = read_all(&log);
-    assert!(read.len() > 100 && stored.starts_with(&read), "{}", read.len());
+    assert!(
+        read.len() > 100 && stored.starts_with(&read),
+        "{}",
+        read.len()
+    );
     let next = next_index(&log);
     append(&log, vec![records(next, 9, 3, 40)]).expect("appended");
     log.close();
@@ -318,12 +377,18 @@ fn two_logs_of_one_directory_use_different_temporary_files() {
         created.collect::<Vec<_>>()
     };
     let (one, other) = (names(1), names(2));
-    assert!(!one.is_empty() && one.iter().all(|name| !other.contains(name)), "{one:?} {other:?}");
+    assert!(
+        !one.is_empty() && one.iter().all(|name| !other.contains(name)),
+        "{one:?} {other:?}"
+    );
 }
 
 #[test]
 fn compression_is_skipped_on_a_full_disk() {
-    let (disk, log) = new_log(LogOptions { reserve_bytes: 1000, ..multi_block_opts() });
+    let (disk, log) = new_log(LogOptions {
+        reserve_bytes: 1000,
+        ..multi_block_opts()
+    });
     append(&log, samples(900)).expect("appended");
     disk.set_capacity(20_000);
     assert_eq!(compress(&log).expect("no failure"), 0);
@@ -334,7 +399,10 @@ fn compression_is_skipped_on_a_full_disk() {
 /// Compression frees space, so it must also work when there is little space left.
 #[test]
 fn compression_frees_space_on_a_nearly_full_disk() {
-    let options = LogOptions { reserve_bytes: 26_000, ..multi_block_opts() };
+    let options = LogOptions {
+        reserve_bytes: 26_000,
+        ..multi_block_opts()
+    };
     let (disk, log) = new_log(options.clone());
     append(&log, samples(900)).expect("appended");
     // The limit is chosen so that another uncompressed segment does not fit on the disk, but a compressed segment does.
@@ -343,6 +411,7 @@ fn compression_frees_space_on_a_nearly_full_disk() {
     let stored = read_intact(&log);
     assert!(compress(&log).expect("no failure") >= 3);
     assert_eq!(read_intact(&log), stored);
-    log.check_space(options.segment_bytes).expect("there is space again");
+    log.check_space(options.segment_bytes)
+        .expect("there is space again");
     assert!(!log.can_compress(RaftIndex(900)) && !log.is_low_on_space());
 }

@@ -11,7 +11,10 @@ use aklight_log::{Batch, BatchKind, Log, LogOptions, MemoryDisk, ReadError};
 use crate::support::*;
 
 fn options() -> LogOptions {
-    LogOptions { segment_bytes: 300 << 10, ..small_opts() }
+    LogOptions {
+        segment_bytes: 300 << 10,
+        ..small_opts()
+    }
 }
 
 fn topic_of(offset: u64) -> &'static str {
@@ -31,7 +34,11 @@ fn entries() -> Vec<Batch> {
             builder.push(&Record::new(topic_of(offset), b"", &[b'x'; 1000]));
             offset += 1;
         }
-        let kind = if builder.is_empty() { BatchKind::Blank } else { BatchKind::Records };
+        let kind = if builder.is_empty() {
+            BatchKind::Blank
+        } else {
+            BatchKind::Records
+        };
         Batch::new(RaftIndex(index), Term(1), kind, builder.finish())
     };
     (0..60).map(entry).collect()
@@ -43,11 +50,15 @@ fn counts_are_exact_for_purged_compressed_open_and_unwritten_ranges() {
     let (log, _, mut driver) =
         Log::open_driven(disk.shared(), dir(), options(), clock, wake).expect("opens");
     let entries = entries();
-    log.append(entries[..42].to_vec(), Box::new(drop)).expect("accepted");
+    log.append(entries[..42].to_vec(), Box::new(drop))
+        .expect("accepted");
     log.purge(RaftIndex(3), Box::new(drop));
     driver.run_once();
-    log.compress_next(RaftIndex(41)).expect("compressed").expect("a sealed segment");
-    log.append(entries[42..].to_vec(), Box::new(drop)).expect("accepted");
+    log.compress_next(RaftIndex(41))
+        .expect("compressed")
+        .expect("a sealed segment");
+    log.append(entries[42..].to_vec(), Box::new(drop))
+        .expect("accepted");
     let (start, end) = (log.bounds().start_offset.0, log.bounds().end_offset.0);
     assert!(start > 0 && log.bounds().written == Some(RaftIndex(41)));
     let filters: [fn(&str) -> bool; 4] = [|t| t == "rare", |t| t != "usual", |_| true, |_| false];
@@ -55,8 +66,14 @@ fn counts_are_exact_for_purged_compressed_open_and_unwritten_ranges() {
         for from in (0..end + 100).step_by(83) {
             for to in (0..end).step_by(127).chain([from + 1, u64::MAX]) {
                 let expected = (from.max(start)..to.min(end)).filter(|n| filter(topic_of(*n)));
-                let counted = log.count_records(Offset(from), Offset(to), filter).expect("counted");
-                assert_eq!(counted, expected.count() as u64, "filter {nth}, {from}..{to}");
+                let counted = log
+                    .count_records(Offset(from), Offset(to), filter)
+                    .expect("counted");
+                assert_eq!(
+                    counted,
+                    expected.count() as u64,
+                    "filter {nth}, {from}..{to}"
+                );
             }
         }
     }
@@ -78,7 +95,11 @@ fn whole_segments_and_blocks_without_the_topic_are_not_read() {
     append(&log, entries()).expect("appended");
     let reads = |from, filter: fn(&str) -> bool| {
         counter.0.store(0, Ordering::SeqCst);
-        assert!(log.count_records(Offset(from), Offset(u64::MAX), &filter).expect("counted") > 0);
+        assert!(
+            log.count_records(Offset(from), Offset(u64::MAX), &filter)
+                .expect("counted")
+                > 0
+        );
         counter.0.load(Ordering::SeqCst)
     };
     assert_eq!(reads(0, |topic| topic == "third"), 0);
@@ -95,7 +116,13 @@ fn lost_records_are_reported_and_not_left_out() {
     let (lost, end) = (&report.corruptions[0], log.bounds().end_offset);
     let count = |from, to| log.count_records(from, to, &|_| true);
     let error = count(Offset(0), end).expect_err("records are lost");
-    assert!(matches!(error, ReadError::Corrupt { resume, .. } if resume == lost.resume), "{error}");
+    assert!(
+        matches!(error, ReadError::Corrupt { resume, .. } if resume == lost.resume),
+        "{error}"
+    );
     assert_eq!(count(Offset(0), lost.from).expect("counted"), lost.from.0);
-    assert_eq!(count(lost.resume, end).expect("counted"), end.0 - lost.resume.0);
+    assert_eq!(
+        count(lost.resume, end).expect("counted"),
+        end.0 - lost.resume.0
+    );
 }

@@ -11,15 +11,23 @@ use crate::support::*;
 fn a_quiet_log_takes_little_space() {
     let (disk, log) = new_log(LogOptions::default());
     append(&log, vec![records(0, 1, 1, 100)]).expect("appended");
-    log.save_checkpoint(RaftIndex(0), b"state".to_vec()).expect("saved");
-    let bytes: u64 = disk.files().iter().map(|(_, bytes)| bytes.next_multiple_of(4096)).sum();
+    log.save_checkpoint(RaftIndex(0), b"state".to_vec())
+        .expect("saved");
+    let bytes: u64 = disk
+        .files()
+        .iter()
+        .map(|(_, bytes)| bytes.next_multiple_of(4096))
+        .sum();
     assert!(bytes <= 100 << 10, "{bytes}");
 }
 
 #[test]
 fn preallocation_doubles_and_begins_at_the_full_step_only_after_a_full_segment() {
-    let options =
-        LogOptions { segment_bytes: 1 << 20, preallocate_bytes: 256 << 10, ..small_opts() };
+    let options = LogOptions {
+        segment_bytes: 1 << 20,
+        preallocate_bytes: 256 << 10,
+        ..small_opts()
+    };
     let (disk, log) = new_log(options);
     let steps_kib = |entries| -> Vec<u64> {
         for _ in 0..entries {

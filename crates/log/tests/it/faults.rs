@@ -14,7 +14,15 @@ const SEGMENT_AT_ENTRY_6: &str = "00000000000000000000-00000000000000000006.log"
 
 /// Returns `count` batches. Each has two records, except for one blank entry. About six batches fit into a segment.
 fn batches(count: u64) -> Vec<Batch> {
-    (0..count).map(|n| if n == 4 { blank(n, 1) } else { records(n, 1, 2, 20) }).collect()
+    (0..count)
+        .map(|n| {
+            if n == 4 {
+                blank(n, 1)
+            } else {
+                records(n, 1, 2, 20)
+            }
+        })
+        .collect()
 }
 
 /// Returns a disk that holds a log of twenty batches, and also returns those batches. Each batch was
@@ -36,14 +44,25 @@ fn after_a_failed_write_or_sync_the_log_is_read_only() {
         append(&log, vec![records(0, 1, 1, 10)]).expect("appended");
         disk.fail(kind, SEGMENT, 0, io::ErrorKind::Other);
         assert!(append(&log, vec![records(1, 1, 1, 10)]).is_err(), "{kind}");
-        let refused = log.append(vec![records(2, 1, 1, 10)], Box::new(|_| panic!("not called")));
+        let refused = log.append(
+            vec![records(2, 1, 1, 10)],
+            Box::new(|_| panic!("not called")),
+        );
         assert!(matches!(refused, Err(LogError::Failed(_))), "{kind}");
         assert!(matches!(log.health(), LogHealth::Failed(reason) if reason.contains("append")));
         assert!(wait(|done| log.save_vote(vec![1], done)).is_err());
         assert!(truncate(&log, Some(0)).is_err());
-        assert!(log.wait_flushed(RaftIndex(1), TIMEOUT).is_err(), "it does not wait forever");
+        assert!(
+            log.wait_flushed(RaftIndex(1), TIMEOUT).is_err(),
+            "it does not wait forever"
+        );
         assert_eq!(log.bounds().flushed, Some(RaftIndex(0)));
-        assert_eq!(log.read_offsets(Offset(0), Offset(1), 1).expect("readable").len(), 1);
+        assert_eq!(
+            log.read_offsets(Offset(0), Offset(1), 1)
+                .expect("readable")
+                .len(),
+            1
+        );
         log.close();
         let (log, _) = open(&disk.crash(3), small_opts());
         assert_eq!(log.health(), LogHealth::Writable);
@@ -78,7 +97,8 @@ fn every_queued_append_gets_the_error() {
         let done = Box::new(move |result: io::Result<()>| {
             sender.send(result.is_err()).expect("the test waits");
         });
-        log.append(vec![records(index, 1, 1, 10)], done).expect("accepted");
+        log.append(vec![records(index, 1, 1, 10)], done)
+            .expect("accepted");
         if index == 0 {
             disk.wait_for_blocked_sync();
         }
@@ -101,7 +121,12 @@ fn short_writes_are_continued() {
         log.close();
         let (log, report) = open(&disk, small_segments());
         assert!(report.is_clean() && report.torn.is_none());
-        assert!(read_intact(&log).iter().zip(&batches).all(|(read, new)| is_same(read, new)));
+        assert!(
+            read_intact(&log)
+                .iter()
+                .zip(&batches)
+                .all(|(read, new)| is_same(read, new))
+        );
     }
 }
 
@@ -119,7 +144,10 @@ fn a_failed_preallocation_is_not_fatal() {
 
 #[test]
 fn a_full_disk_refuses_appends_until_there_is_space_again() {
-    let (disk, log) = new_log(LogOptions { reserve_bytes: 100, ..small_opts() });
+    let (disk, log) = new_log(LogOptions {
+        reserve_bytes: 100,
+        ..small_opts()
+    });
     // The log is empty, but its metadata files (such as the vote) take about 12 KiB. The disk gets 1500 bytes more than
     // that, which is enough for a few batches.
     let used = used_bytes(&disk);
@@ -162,7 +190,12 @@ fn batch_at_byte(
 }
 
 fn offsets_of(batches: &[Batch], position: usize) -> (Offset, Offset) {
-    let records = |upto: usize| batches[..upto].iter().map(|b| u64::from(b.header.records)).sum();
+    let records = |upto: usize| {
+        batches[..upto]
+            .iter()
+            .map(|b| u64::from(b.header.records))
+            .sum()
+    };
     (Offset(records(position)), Offset(records(position + 1)))
 }
 
@@ -172,36 +205,59 @@ fn check_all_but(disk: &MemoryDisk, batches: &[Batch], lost: Option<usize>, cont
     for round in 0..2 {
         let (log, report) = open(disk, small_segments());
         let (read, corruptions) = read_all(&log);
-        let expected: Vec<_> =
-            batches.iter().enumerate().filter(|(position, _)| Some(*position) != lost).collect();
+        let expected: Vec<_> = batches
+            .iter()
+            .enumerate()
+            .filter(|(position, _)| Some(*position) != lost)
+            .collect();
         let details = format!("{context}, round {round}: {report:?} {corruptions:?}");
         assert_eq!(read.len(), expected.len(), "{details}");
         for (read, (position, new)) in read.iter().zip(expected) {
             assert!(is_same(read, new), "{context}");
-            assert_eq!(read.header.base_offset, offsets_of(batches, position).0, "{context}");
+            assert_eq!(
+                read.header.base_offset,
+                offsets_of(batches, position).0,
+                "{context}"
+            );
         }
-        let expected: Vec<_> =
-            lost.map(|position| offsets_of(batches, position)).into_iter().collect();
+        let expected: Vec<_> = lost
+            .map(|position| offsets_of(batches, position))
+            .into_iter()
+            .collect();
         assert_eq!(corruptions, expected, "{context}, round {round}");
         let bounds = log.bounds();
         let end = offsets_of(batches, batches.len() - 1).1;
-        assert_eq!(bounds.end_offset, end, "{context}: no offset is assigned twice");
-        assert_eq!(bounds.last.map(|last| last.1), Some(batches[batches.len() - 1].header.index));
+        assert_eq!(
+            bounds.end_offset, end,
+            "{context}: no offset is assigned twice"
+        );
+        assert_eq!(
+            bounds.last.map(|last| last.1),
+            Some(batches[batches.len() - 1].header.index)
+        );
         if let Some(position) = lost {
             let (from, resume) = offsets_of(batches, position);
             if from < resume {
                 let next_offset = log.next_with_topics(from, end, &|_| false);
                 assert_eq!(next_offset, from, "{context}: corruption is never skipped");
             }
-            assert!(!files_containing(disk, ".damaged-").is_empty(), "{context}: quarantined");
+            assert!(
+                !files_containing(disk, ".damaged-").is_empty(),
+                "{context}: quarantined"
+            );
         }
         log.close();
     }
     let (log, _) = open(disk, small_segments());
     let next = batches.len() as u64;
     append(&log, vec![records(next, 1, 2, 20)]).expect("the log continues");
-    let read = log.read_indexes(RaftIndex(next), RaftIndex(next + 1), 1).expect("read");
-    assert_eq!(read[0].header.base_offset, offsets_of(batches, batches.len() - 1).1);
+    let read = log
+        .read_indexes(RaftIndex(next), RaftIndex(next + 1), 1)
+        .expect("read");
+    assert_eq!(
+        read[0].header.base_offset,
+        offsets_of(batches, batches.len() - 1).1
+    );
 }
 
 #[test]
@@ -215,7 +271,12 @@ fn a_flipped_bit_anywhere_loses_only_its_batch_and_is_reported() {
             let lost = batch_at_byte(&disk, number, byte, &batches);
             let corrupted = disk.kill();
             corrupted.flip_bit(path, byte * 8 + byte % 8);
-            check_all_but(&corrupted, &batches, lost, &format!("segment {number}, byte {byte}"));
+            check_all_but(
+                &corrupted,
+                &batches,
+                lost,
+                &format!("segment {number}, byte {byte}"),
+            );
         }
     }
 }
@@ -229,14 +290,26 @@ fn without_an_index_file_corruption_is_found_on_open() {
             let lost = batch_at_byte(&disk, number, byte, &batches);
             let corrupted = disk.kill();
             for index_file in files_containing(&corrupted, ".index") {
-                corrupted.shared().remove(&dir().join(index_file)).expect("removed");
+                corrupted
+                    .shared()
+                    .remove(&dir().join(index_file))
+                    .expect("removed");
             }
             corrupted.flip_bit(path, byte * 8);
             let again = corrupted.kill();
             let (_, report) = open(&corrupted, small_segments());
-            assert_eq!(report.corruptions.len(), usize::from(lost.is_some()), "{report:?}");
+            assert_eq!(
+                report.corruptions.len(),
+                usize::from(lost.is_some()),
+                "{report:?}"
+            );
             assert_eq!(report.indexes_rebuilt.len(), paths.len() - 1);
-            check_all_but(&again, &batches, lost, &format!("segment {number}, byte {byte}"));
+            check_all_but(
+                &again,
+                &batches,
+                lost,
+                &format!("segment {number}, byte {byte}"),
+            );
         }
     }
 }
@@ -268,7 +341,11 @@ fn a_lost_acknowledged_tail_is_reported_and_its_offsets_are_not_reused() {
         let (log, report) = open(&corrupted, small_segments());
         let (read, corruptions) = read_all(&log);
         let lost = read.len() < batches.len();
-        assert_eq!(report.corruptions.len(), usize::from(lost), "cut at {len}: {report:?}");
+        assert_eq!(
+            report.corruptions.len(),
+            usize::from(lost),
+            "cut at {len}: {report:?}"
+        );
         assert_eq!(corruptions.len(), usize::from(lost), "cut at {len}");
         assert_eq!(log.bounds().end_offset, Offset(38), "cut at {len}");
         assert!(report.torn.is_none());
@@ -288,26 +365,50 @@ fn a_missing_segment_is_reported_and_skipped() {
         let corrupted = disk.kill();
         corrupted.shared().remove(path).expect("removed");
         let (log, report) = open(&corrupted, small_segments());
-        assert_eq!(report.corruptions.len(), 1, "without segment {removed}: {report:?}");
+        assert_eq!(
+            report.corruptions.len(),
+            1,
+            "without segment {removed}: {report:?}"
+        );
         assert!(report.corruptions[0].from < report.corruptions[0].resume);
         let bounds = log.bounds();
         // The log was never purged, so it begins at offset 0, unless its first segment is the missing one.
-        let start = if removed == 0 { report.corruptions[0].resume } else { Offset(0) };
-        assert_eq!((bounds.start_offset, bounds.end_offset), (start, Offset(38)));
+        let start = if removed == 0 {
+            report.corruptions[0].resume
+        } else {
+            Offset(0)
+        };
+        assert_eq!(
+            (bounds.start_offset, bounds.end_offset),
+            (start, Offset(38))
+        );
         if removed > 0 {
             let (read, corruptions) = read_all(&log);
-            assert_eq!(corruptions, [(report.corruptions[0].from, report.corruptions[0].resume)]);
+            assert_eq!(
+                corruptions,
+                [(report.corruptions[0].from, report.corruptions[0].resume)]
+            );
             assert!(read.len() < batches.len());
         }
         append(&log, vec![records(20, 1, 2, 20)]).expect("the log continues");
         let lost = &report.corruptions[0];
-        let last_range =
-            || log.last_corruption().map(|corruption| (corruption.from, corruption.resume));
-        assert_eq!(last_range(), Some((lost.from, lost.resume)), "without segment {removed}");
+        let last_range = || {
+            log.last_corruption()
+                .map(|corruption| (corruption.from, corruption.resume))
+        };
+        assert_eq!(
+            last_range(),
+            Some((lost.from, lost.resume)),
+            "without segment {removed}"
+        );
         if removed > 0 {
             // The log still reports the corruption after the entries before it are purged.
             purge(&log, lost.from_index.0 - 1).expect("purged");
-            assert_eq!(last_range(), Some((lost.from, lost.resume)), "without segment {removed}");
+            assert_eq!(
+                last_range(),
+                Some((lost.from, lost.resume)),
+                "without segment {removed}"
+            );
         }
         purge(&log, 20).expect("purged");
         assert_eq!(last_range(), None, "without segment {removed}");
@@ -321,9 +422,17 @@ fn a_log_that_lost_all_segments_continues_after_them() {
         disk.shared().remove(&path).expect("removed");
     }
     let (log, report) = open(&disk, small_opts());
-    assert_eq!((report.corruptions[0].from, report.corruptions[0].resume), (Offset(0), Offset(38)));
+    assert_eq!(
+        (report.corruptions[0].from, report.corruptions[0].resume),
+        (Offset(0), Offset(38))
+    );
     append(&log, vec![records(20, 1, 2, 20)]).expect("the log continues");
-    assert_eq!(log.read_offsets(Offset(38), Offset(40), 1).expect("read").len(), 1);
+    assert_eq!(
+        log.read_offsets(Offset(38), Offset(40), 1)
+            .expect("read")
+            .len(),
+        1
+    );
 }
 
 #[test]
@@ -338,7 +447,11 @@ fn a_torn_write_is_truncated_and_not_reported_as_corruption() {
         assert!((2..=5).contains(&read.len()), "seed {seed}");
         append(&log, vec![records(read.len() as u64, 1, 1, 10)]).expect("appended");
         log.close();
-        assert_eq!(read_intact(&open(&after, small_opts()).0).len(), read.len() + 1, "seed {seed}");
+        assert_eq!(
+            read_intact(&open(&after, small_opts()).0).len(),
+            read.len() + 1,
+            "seed {seed}"
+        );
     }
     assert!(torn > 20, "too few torn writes: {torn}");
 }
@@ -366,7 +479,12 @@ fn an_unreadable_vote_fails_the_open_with_a_reason() {
         corrupt_both_slots(&disk, name);
         let refused = try_open(&disk, small_opts()).expect_err("refused");
         assert!(matches!(&refused, OpenError::MetadataCorrupt { path } if path.ends_with(name)));
-        assert!(refused.to_string().contains("restore the file from a backup"), "{refused}");
+        assert!(
+            refused
+                .to_string()
+                .contains("restore the file from a backup"),
+            "{refused}"
+        );
     }
 }
 
@@ -376,7 +494,9 @@ fn a_failed_open_names_the_operation_and_path_and_can_be_retried() {
         let disk = MemoryDisk::new();
         disk.fail(kind, "", 0, io::ErrorKind::PermissionDenied);
         let refused = try_open(&disk, small_opts()).expect_err("refused");
-        let OpenError::Io { path, .. } = &refused else { panic!("{refused}") };
+        let OpenError::Io { path, .. } = &refused else {
+            panic!("{refused}")
+        };
         assert!(path.starts_with(dir()), "{refused}");
         let (log, report) = open(&disk, small_opts());
         assert!(report.is_clean(), "{kind}: {report:?}");
@@ -405,11 +525,20 @@ fn the_index_file_of_another_segment_is_ignored() {
     let (log, _) = open(&disk, small_segments());
     let index_files = files_containing(&disk, ".index");
     let other = disk.contents(&dir().join(&index_files[1])).expect("exists");
-    let file = disk.shared().create(&dir().join(&index_files[0])).expect("created");
-    file.write_at(&[io::IoSlice::new(&other)], 0).expect("written");
+    let file = disk
+        .shared()
+        .create(&dir().join(&index_files[0]))
+        .expect("created");
+    file.write_at(&[io::IoSlice::new(&other)], 0)
+        .expect("written");
     let counts = log.topic_counts_before(RaftIndex(19)).expect("counted");
     assert_eq!(counts.values().sum::<u64>(), 38);
-    assert!(read_intact(&log).iter().zip(&batches).all(|(read, new)| is_same(read, new)));
+    assert!(
+        read_intact(&log)
+            .iter()
+            .zip(&batches)
+            .all(|(read, new)| is_same(read, new))
+    );
     for offset in 0..38 {
         let next = log.next_with_topics(Offset(offset), Offset(38), &|_| true);
         assert_eq!(next, Offset(offset));
@@ -437,7 +566,10 @@ fn an_empty_log_after_a_purge_survives_a_torn_first_write() {
         let bounds = log.bounds();
         assert_eq!(bounds.purged, Some((Term(1), RaftIndex(6))), "seed {seed}");
         let last = bounds.last.expect("the purged one at least").1;
-        assert!((RaftIndex(6)..=RaftIndex(8)).contains(&last), "seed {seed}: {last}");
+        assert!(
+            (RaftIndex(6)..=RaftIndex(8)).contains(&last),
+            "seed {seed}: {last}"
+        );
         torn += usize::from(report.torn.is_some() && last == RaftIndex(6));
         append(&log, vec![records(last.0 + 1, 1, 1, 10)]).expect("appended");
     }
@@ -453,7 +585,11 @@ fn check_truncation_persists(disk: &MemoryDisk, options: &LogOptions, seed: u64)
         append(&log, vec![records(index, 2, 1, 900)]).expect("written");
     }
     let (log, report) = open(&disk.crash(seed), options.clone());
-    let terms: Vec<_> = read_all(&log).0.iter().map(|batch| batch.header.term).collect();
+    let terms: Vec<_> = read_all(&log)
+        .0
+        .iter()
+        .map(|batch| batch.header.term)
+        .collect();
     assert!(terms.is_sorted(), "seed {seed}: {terms:?}, {report:?}");
     log.close();
 }
@@ -463,7 +599,8 @@ fn log_of_twelve(options: &LogOptions, synced: u64) -> (MemoryDisk, Log) {
     for index in 0..12 {
         append(&log, vec![records(index, 1, 1, 900)]).expect("written");
         if index + 1 == synced {
-            log.save_checkpoint(RaftIndex(index), Vec::new()).expect("synced");
+            log.save_checkpoint(RaftIndex(index), Vec::new())
+                .expect("synced");
         }
     }
     (disk, log)
@@ -471,7 +608,11 @@ fn log_of_twelve(options: &LogOptions, synced: u64) -> (MemoryDisk, Log) {
 
 #[test]
 fn an_unsynced_truncation_persists_with_deferred_syncs() {
-    let options = LogOptions { fsync: Fsync::Never, segment_bytes: 1 << 20, ..small_opts() };
+    let options = LogOptions {
+        fsync: Fsync::Never,
+        segment_bytes: 1 << 20,
+        ..small_opts()
+    };
     for seed in 0..100 {
         let (disk, log) = log_of_twelve(&options, 12);
         disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
@@ -481,8 +622,12 @@ fn an_unsynced_truncation_persists_with_deferred_syncs() {
             // For half of the seeds, the next start also fails to sync the truncation, and the process dies again. The
             // truncated entries must not come back in this case either.
             disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
-            let opened =
-                Log::open(disk.shared(), dir(), options.clone(), ManualClock::at(1_000_000));
+            let opened = Log::open(
+                disk.shared(),
+                dir(),
+                options.clone(),
+                ManualClock::at(1_000_000),
+            );
             assert!(opened.is_err(), "the truncation is synced at the start");
             disk = disk.kill();
         }
@@ -492,15 +637,30 @@ fn an_unsynced_truncation_persists_with_deferred_syncs() {
 
 #[test]
 fn a_truncated_torn_tail_stays_truncated_with_deferred_syncs() {
-    let options = LogOptions { fsync: Fsync::Never, segment_bytes: 1 << 20, ..small_opts() };
+    let options = LogOptions {
+        fsync: Fsync::Never,
+        segment_bytes: 1 << 20,
+        ..small_opts()
+    };
     let (mut truncated, mut deferred) = (0, 0);
     for seed in 0..300 {
         let (disk, _log) = log_of_twelve(&options, 1);
         let disk = disk.crash(seed);
         disk.fail_always(&["sync"], SEGMENT, io::ErrorKind::Other);
-        let opened = Log::open(disk.shared(), dir(), options.clone(), ManualClock::at(1_000_000));
-        let is_truncated = disk.take_trace().iter().any(|op| op.to_string().starts_with("size"));
-        assert!(opened.is_err() || !is_truncated, "seed {seed}: the truncation is synced");
+        let opened = Log::open(
+            disk.shared(),
+            dir(),
+            options.clone(),
+            ManualClock::at(1_000_000),
+        );
+        let is_truncated = disk
+            .take_trace()
+            .iter()
+            .any(|op| op.to_string().starts_with("size"));
+        assert!(
+            opened.is_err() || !is_truncated,
+            "seed {seed}: the truncation is synced"
+        );
         deferred += usize::from(opened.is_ok());
         truncated += usize::from(is_truncated);
         disk.clear_faults();
@@ -546,12 +706,18 @@ fn a_truncation_after_a_purge_past_the_end_stops_at_the_purge_mark() {
     truncate(&log, Some(0)).expect("truncated");
     let bounds = log.bounds();
     assert_eq!(bounds.last, Some((Term(1), RaftIndex(0))));
-    assert_eq!((bounds.start_offset, bounds.end_offset), (Offset(7), Offset(7)));
+    assert_eq!(
+        (bounds.start_offset, bounds.end_offset),
+        (Offset(7), Offset(7))
+    );
 }
 
 #[test]
 fn a_corrupt_tail_before_the_purge_mark_does_not_define_the_log_end() {
-    let (disk, log) = new_log(LogOptions { preallocate_bytes: 0, ..small_opts() });
+    let (disk, log) = new_log(LogOptions {
+        preallocate_bytes: 0,
+        ..small_opts()
+    });
     append(&log, (0..4).map(|index| records(index, 1, 2, 50)).collect()).expect("appended");
     disk.fail("create", "30.log", 0, io::ErrorKind::Other);
     assert!(wait(|done| log.purge_to(Term(1), RaftIndex(9), Some(Offset(30)), done)).is_err());
@@ -564,13 +730,23 @@ fn a_corrupt_tail_before_the_purge_mark_does_not_define_the_log_end() {
     truncate(&log, Some(9)).expect("truncated");
     let bounds = log.bounds();
     assert_eq!(bounds.last, Some((Term(1), RaftIndex(9))));
-    assert_eq!((bounds.start_offset, bounds.end_offset), (Offset(30), Offset(30)));
+    assert_eq!(
+        (bounds.start_offset, bounds.end_offset),
+        (Offset(30), Offset(30))
+    );
 }
 
 #[test]
 fn a_tail_truncated_before_the_purge_mark_is_quarantined_and_not_appended_to() {
-    let (disk, log) = new_log(LogOptions { preallocate_bytes: 0, ..small_opts() });
-    append(&log, (0..10).map(|index| records(index, 1, 2, 50)).collect()).expect("appended");
+    let (disk, log) = new_log(LogOptions {
+        preallocate_bytes: 0,
+        ..small_opts()
+    });
+    append(
+        &log,
+        (0..10).map(|index| records(index, 1, 2, 50)).collect(),
+    )
+    .expect("appended");
     purge(&log, 7).expect("purged");
     log.close();
     let path = dir().join(SEGMENT);
@@ -580,10 +756,17 @@ fn a_tail_truncated_before_the_purge_mark_is_quarantined_and_not_appended_to() {
     for round in 0..2 {
         let (log, report) = open(&disk, small_opts());
         assert_eq!(report.corruptions.len(), 1, "round {round}: {report:?}");
-        assert_eq!(read_all(&log).1, [(Offset(16), Offset(20))], "round {round}");
+        assert_eq!(
+            read_all(&log).1,
+            [(Offset(16), Offset(20))],
+            "round {round}"
+        );
         let bounds = log.bounds();
         assert_eq!(bounds.last.map(|last| last.1), Some(RaftIndex(9)));
-        assert_eq!((bounds.start_offset, bounds.end_offset), (Offset(16), Offset(20)));
+        assert_eq!(
+            (bounds.start_offset, bounds.end_offset),
+            (Offset(16), Offset(20))
+        );
         assert_eq!(files_containing(&disk, ".damaged-").len(), 1, "quarantined");
         log.close();
     }

@@ -24,7 +24,10 @@ fn entry(index: u64) -> Batch {
     let other = |kind, body| Batch::new(RaftIndex(index), Term(term), kind, body);
     match index % 10 {
         0 => blank(index, term),
-        5 => other(BatchKind::Membership, RecordBatch::opaque(format!("members {index}"))),
+        5 => other(
+            BatchKind::Membership,
+            RecordBatch::opaque(format!("members {index}")),
+        ),
         7 => other(
             BatchKind::Command,
             RecordBatch {
@@ -38,11 +41,17 @@ fn entry(index: u64) -> Batch {
 }
 
 fn options() -> LogOptions {
-    LogOptions { segment_bytes: 2048, preallocate_bytes: 0, ..LogOptions::default() }
+    LogOptions {
+        segment_bytes: 2048,
+        preallocate_bytes: 0,
+        ..LogOptions::default()
+    }
 }
 
 fn records_before(index: u64) -> u64 {
-    (0..index).map(|index| u64::from(entry(index).header.records)).sum()
+    (0..index)
+        .map(|index| u64::from(entry(index).header.records))
+        .sum()
 }
 
 /// Copies the fixture to a directory of its own, because opening a log writes to it.
@@ -61,7 +70,11 @@ fn a_version_1_directory_can_be_opened_read_and_appended_to() {
     let temp_dir = copy_fixture();
     let (log, report) = open_real(temp_dir.path(), options());
     assert!(report.is_clean() && report.torn.is_none(), "{report:?}");
-    assert_eq!(report.indexes_rebuilt, Vec::<PathBuf>::new(), "its index files are used");
+    assert_eq!(
+        report.indexes_rebuilt,
+        Vec::<PathBuf>::new(),
+        "its index files are used"
+    );
     assert!(report.segments >= 3);
 
     let bounds = log.bounds();
@@ -74,13 +87,21 @@ fn a_version_1_directory_can_be_opened_read_and_appended_to() {
     for (index, batch) in (PURGED + 1..).zip(&read) {
         assert!(is_same(batch, &entry(index)), "entry {index}");
         assert_eq!(batch.header.base_offset, Offset(records_before(index)));
-        assert_eq!(batch.records().count() as u64, u64::from(entry(index).header.records));
+        assert_eq!(
+            batch.records().count() as u64,
+            u64::from(entry(index).header.records)
+        );
     }
     assert_eq!(log.read_vote(), Some(b"vote of version 1".to_vec()));
     assert_eq!(log.read_committed(), Some(b"committed 59".to_vec()));
     let checkpoint = log.read_checkpoint().expect("readable");
-    assert_eq!(checkpoint, Some((RaftIndex(50), b"checkpoint of version 1".to_vec())));
-    let counts = log.topic_counts_before(RaftIndex(ENTRIES)).expect("counted");
+    assert_eq!(
+        checkpoint,
+        Some((RaftIndex(50), b"checkpoint of version 1".to_vec()))
+    );
+    let counts = log
+        .topic_counts_before(RaftIndex(ENTRIES))
+        .expect("counted");
     assert_eq!(counts.get("fixture/topic3"), Some(&15));
 
     append(&log, (ENTRIES..ENTRIES + 40).map(entry).collect()).expect("appended");
@@ -94,11 +115,16 @@ fn a_version_1_directory_can_be_opened_read_and_appended_to() {
 fn version_1_index_files_match_rebuilt_ones() {
     let rebuilt_dir = copy_fixture();
     let index_files = |dir: &Path| -> Vec<(PathBuf, Vec<u8>)> {
-        let files = std::fs::read_dir(dir).expect("exists").map(|f| f.expect("readable").path());
+        let files = std::fs::read_dir(dir)
+            .expect("exists")
+            .map(|f| f.expect("readable").path());
         let mut found: Vec<_> = files
             .filter(|path| path.extension().is_some_and(|e| e == "index"))
             .map(|path| {
-                (path.file_name().expect("a file").into(), std::fs::read(&path).expect("read"))
+                (
+                    path.file_name().expect("a file").into(),
+                    std::fs::read(&path).expect("read"),
+                )
             })
             .collect();
         found.sort();

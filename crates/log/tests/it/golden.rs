@@ -41,7 +41,12 @@ impl ScriptRunner {
     /// `index_delta`.
     fn batch(&self, index_delta: u64, bytes: usize) -> Batch {
         let bytes = vec![b'x'; bytes].into();
-        let body = RecordBatch { records: 1, first_time_us: 1, last_time_us: 1, bytes };
+        let body = RecordBatch {
+            records: 1,
+            first_time_us: 1,
+            last_time_us: 1,
+            bytes,
+        };
         Batch::new(
             RaftIndex(next_index(self.log()) + index_delta),
             Term(1),
@@ -93,8 +98,12 @@ impl ScriptRunner {
 
     fn run(&mut self, command: &str) {
         let words: Vec<_> = command.split_whitespace().collect();
-        let sizes =
-            || words[1..].iter().map(|word| parse_number(word) as usize).collect::<Vec<_>>();
+        let sizes = || {
+            words[1..]
+                .iter()
+                .map(|word| parse_number(word) as usize)
+                .collect::<Vec<_>>()
+        };
         let mut result = Ok(());
         match words[0] {
             "options" => words[1..].iter().for_each(|option| self.set(option)),
@@ -110,8 +119,9 @@ impl ScriptRunner {
                 self.disk = killed;
             }
             "append" => {
-                let batches =
-                    (0..).zip(sizes()).map(|(index_delta, bytes)| self.batch(index_delta, bytes));
+                let batches = (0..)
+                    .zip(sizes())
+                    .map(|(index_delta, bytes)| self.batch(index_delta, bytes));
                 let batches = batches.collect();
                 result = self.append(batches);
             }
@@ -127,20 +137,31 @@ impl ScriptRunner {
                 // waits here.
                 let path = dir().join("committed");
                 let is_written = |bytes: Vec<u8>| {
-                    bytes.windows(words[1].len()).any(|part| part == words[1].as_bytes())
+                    bytes
+                        .windows(words[1].len())
+                        .any(|part| part == words[1].as_bytes())
                 };
-                wait_until("it is written", || self.disk.contents(&path).is_some_and(is_written));
+                wait_until("it is written", || {
+                    self.disk.contents(&path).is_some_and(is_written)
+                });
             }
             "checkpoint" => result = self.log().save_checkpoint(RaftIndex(0), words[1].into()),
             "fail" => {
-                let kind = ["write", "sync", "reserve"].into_iter().find(|kind| *kind == words[1]);
+                let kind = ["write", "sync", "reserve"]
+                    .into_iter()
+                    .find(|kind| *kind == words[1]);
                 let kind = kind.expect("a kind of disk operation");
-                self.disk.fail(kind, words[2], 0, std::io::ErrorKind::StorageFull);
+                self.disk
+                    .fail(kind, words[2], 0, std::io::ErrorKind::StorageFull);
             }
             other => panic!("no command {other}"),
         }
         if result.is_err() {
-            assert_ne!(self.log().health(), LogHealth::Writable, "the log has failed");
+            assert_ne!(
+                self.log().health(),
+                LogHealth::Writable,
+                "the log has failed"
+            );
         }
     }
 }
@@ -151,8 +172,11 @@ fn parse_number(text: &str) -> u64 {
 
 /// Runs the commands of a script. Returns the script with the disk operations that they caused.
 fn run(script: &str) -> String {
-    let mut state =
-        ScriptRunner { disk: MemoryDisk::new(), options: LogOptions::default(), log: None };
+    let mut state = ScriptRunner {
+        disk: MemoryDisk::new(),
+        options: LogOptions::default(),
+        log: None,
+    };
     let mut output = String::new();
     for line in script.lines() {
         if let Some(command) = line.strip_prefix("> ") {
@@ -162,7 +186,11 @@ fn run(script: &str) -> String {
             for op in disk.take_trace() {
                 writeln!(output, "  {op}").expect("a string");
             }
-            if state.log.as_ref().is_some_and(|log| log.health() != LogHealth::Writable) {
+            if state
+                .log
+                .as_ref()
+                .is_some_and(|log| log.health() != LogHealth::Writable)
+            {
                 writeln!(output, "  (refuses writes)").expect("a string");
             }
         } else if line.starts_with('#') || line.is_empty() {
@@ -189,5 +217,8 @@ fn every_script_causes_its_expected_disk_operations() {
             write!(changed, "\n=== {}\n{output}", path.display()).expect("a string");
         }
     }
-    assert!(changed.is_empty(), "these scripts have changed results:{changed}");
+    assert!(
+        changed.is_empty(),
+        "these scripts have changed results:{changed}"
+    );
 }

@@ -39,7 +39,8 @@ impl Completions {
 
     /// Appends entry `next` with `append_inline`, and increments `next`. Returns whether it completed in this thread.
     fn append_next(&self, log: &Log, next: &mut u64) -> bool {
-        log.append_inline(record(*next), self.done(*next)).expect("accepted");
+        log.append_inline(record(*next), self.done(*next))
+            .expect("accepted");
         *next += 1;
         self.is_inline(*next - 1)
     }
@@ -77,7 +78,10 @@ fn on_slow_disk(fsync: Fsync) -> (Log, Arc<DiskLatency>) {
         write_us: AtomicU64::new(0),
         sync_us: AtomicU64::new(0),
     });
-    let options = LogOptions { fsync, ..LogOptions::default() };
+    let options = LogOptions {
+        fsync,
+        ..LogOptions::default()
+    };
     let disk = HookedDisk::shared(&MemoryDisk::new(), latency.clone());
     let (log, _) = Log::open(disk, dir(), options, clock).expect("opens");
     (log, latency)
@@ -91,38 +95,56 @@ fn record(index: u64) -> Vec<Batch> {
 /// idle. Returns the index for the next entry.
 fn warm_up(log: &Log, completions: &Completions) -> u64 {
     let mut next = 0;
-    wait_until("an append runs inline", || completions.append_next(log, &mut next));
+    wait_until("an append runs inline", || {
+        completions.append_next(log, &mut next)
+    });
     next
 }
 
 #[test]
 fn an_append_without_a_sync_completes_inline() {
-    let (disk, log) = new_log(LogOptions { fsync: Fsync::Never, ..LogOptions::default() });
+    let (disk, log) = new_log(LogOptions {
+        fsync: Fsync::Never,
+        ..LogOptions::default()
+    });
     let completions = Completions::new();
     let mut next = warm_up(&log, &completions);
     wait_until("the next one too", || {
         disk.take_trace();
-        log.append_inline(record(next), completions.done(next)).expect("accepted");
-        let is_written = disk.take_trace().iter().any(|op| op.to_string().contains(SEGMENT));
+        log.append_inline(record(next), completions.done(next))
+            .expect("accepted");
+        let is_written = disk
+            .take_trace()
+            .iter()
+            .any(|op| op.to_string().contains(SEGMENT));
         next += 1;
         completions.is_inline(next - 1) && is_written
     });
-    let read = log.read_offsets(Offset(0), Offset(next), 1 << 20).expect("read");
+    let read = log
+        .read_offsets(Offset(0), Offset(next), 1 << 20)
+        .expect("read");
     assert_eq!(read.len() as u64, next);
 }
 
 #[test]
 fn appends_queue_in_order_while_the_writer_is_busy() {
-    let (disk, log) = new_log(LogOptions { fsync: Fsync::Never, ..LogOptions::default() });
+    let (disk, log) = new_log(LogOptions {
+        fsync: Fsync::Never,
+        ..LogOptions::default()
+    });
     let completions = Completions::new();
     let first = warm_up(&log, &completions);
     disk.block_syncs();
     log.save_vote(vec![1], completions.done(0));
     disk.wait_for_blocked_sync();
     for index in first..first + 3 {
-        log.append_inline(record(index), completions.done(index)).expect("accepted");
+        log.append_inline(record(index), completions.done(index))
+            .expect("accepted");
     }
-    assert!(completions.received.is_empty(), "the appends wait until the vote is saved");
+    assert!(
+        completions.received.is_empty(),
+        "the appends wait until the vote is saved"
+    );
     disk.unblock_syncs();
     for number in [0, first, first + 1, first + 2] {
         assert!(!completions.is_inline(number), "the pool completes it");
@@ -141,28 +163,46 @@ fn inline_and_queued_appends_write_the_same_segments() {
         let (clock, completions) = (ManualClock::at(1_000_000), Completions::new());
         let disks = [MemoryDisk::new(), MemoryDisk::new()];
         let [queued, inline] = disks.each_ref().map(|disk| {
-            let options = LogOptions { fsync, ..small_opts() };
-            Log::open(disk.shared(), dir(), options, clock.clone()).expect("opens").0
+            let options = LogOptions {
+                fsync,
+                ..small_opts()
+            };
+            Log::open(disk.shared(), dir(), options, clock.clone())
+                .expect("opens")
+                .0
         });
         let (mut next, mut inline_count) = (0, 0);
         wait_until("a hundred appends have run inline", || {
             clock.advance_us(PAUSE_US);
-            queued.append(record(next), completions.done(next)).expect("accepted");
-            assert!(!completions.is_inline(next), "a plain append is left to the pool");
-            inline.append_inline(record(next), completions.done(next)).expect("accepted");
+            queued
+                .append(record(next), completions.done(next))
+                .expect("accepted");
+            assert!(
+                !completions.is_inline(next),
+                "a plain append is left to the pool"
+            );
+            inline
+                .append_inline(record(next), completions.done(next))
+                .expect("accepted");
             inline_count += u32::from(completions.is_inline(next));
             next += 1;
             inline_count == 100
         });
         let [queued, inline] = disks.each_ref().map(|disk| {
-            segment_paths(disk).iter().map(|path| disk.contents(path)).collect::<Vec<_>>()
+            segment_paths(disk)
+                .iter()
+                .map(|path| disk.contents(path))
+                .collect::<Vec<_>>()
         });
         assert!(queued.len() > 1 && queued == inline, "{fsync:?}");
     }
 }
 
 fn deferred_sync_options() -> LogOptions {
-    LogOptions { fsync: Fsync::Interval(Duration::from_millis(5)), ..small_opts() }
+    LogOptions {
+        fsync: Fsync::Interval(Duration::from_millis(5)),
+        ..small_opts()
+    }
 }
 
 #[test]
@@ -174,13 +214,16 @@ fn the_pool_syncs_an_inline_write_after_the_interval() {
     let completions = Completions::new();
     for index in 0..3 {
         disk.take_trace();
-        log.append_inline(record(index), completions.done(index)).expect("accepted");
+        log.append_inline(record(index), completions.done(index))
+            .expect("accepted");
         let mut trace = disk.take_trace();
         let _ = completions.is_inline(index);
         clock.advance_us(5_000);
         wait_until("synced when the interval is over", || {
             trace.extend(disk.take_trace());
-            trace.iter().any(|op| op.to_string() == format!("sync {SEGMENT}"))
+            trace
+                .iter()
+                .any(|op| op.to_string() == format!("sync {SEGMENT}"))
         });
     }
 }
@@ -223,7 +266,10 @@ fn appends_do_not_wait_for_a_background_sync() {
 
 #[test]
 fn each_waiter_gets_the_result_of_its_own_sync() {
-    let (disk, log) = new_log(LogOptions { fsync: Fsync::Never, ..small_opts() });
+    let (disk, log) = new_log(LogOptions {
+        fsync: Fsync::Never,
+        ..small_opts()
+    });
     let save = |log: &Log| {
         let log = log.clone();
         std::thread::spawn(move || log.save_checkpoint(RaftIndex(0), Vec::new()))
@@ -254,21 +300,33 @@ fn a_stalled_sync_blocks_further_writes() {
     append(&log, record(1)).expect("written while the disk is busy");
     clock.advance_us(200_000);
     let (sender, receiver) = crossbeam_channel::bounded(1);
-    log.append_inline(record(2), Box::new(move |result| sender.send(result).expect("waits")))
-        .expect("accepted");
+    log.append_inline(
+        record(2),
+        Box::new(move |result| sender.send(result).expect("waits")),
+    )
+    .expect("accepted");
     let written = || disk.contents(&dir().join(SEGMENT)).expect("exists").len();
     let before = written();
     std::thread::sleep(IDLE_WAIT);
-    assert!(receiver.is_empty() && written() == before, "nothing more is written");
+    assert!(
+        receiver.is_empty() && written() == before,
+        "nothing more is written"
+    );
     disk.unblock_syncs();
-    receiver.recv_timeout(TIMEOUT).expect("completed").expect("written");
+    receiver
+        .recv_timeout(TIMEOUT)
+        .expect("completed")
+        .expect("written");
 }
 
 /// Returns the position up to which the segment was known to be durable when a batch was written.
 /// The position is computed from the header of that batch.
 fn synced_upto(disk: &MemoryDisk, log: &Log, nth: usize) -> u64 {
     let batches = read_intact(log);
-    let position: u64 = batches[..nth].iter().map(|batch| batch.header.stored_len()).sum();
+    let position: u64 = batches[..nth]
+        .iter()
+        .map(|batch| batch.header.stored_len())
+        .sum();
     // The log can return a batch from memory before the batch is on the disk, so wait for the write.
     let mut bytes = Vec::new();
     wait_until("the batch is written", || {
@@ -303,23 +361,38 @@ fn a_fast_sync_runs_inline() {
     let (log, latency) = on_slow_disk(Fsync::Always);
     let completions = Completions::new();
     latency.sync_us.store(300, Ordering::SeqCst);
-    log.append_inline(record(0), completions.done(0)).expect("accepted");
-    assert!(!completions.is_inline(0), "it is not known yet how long a sync takes");
+    log.append_inline(record(0), completions.done(0))
+        .expect("accepted");
+    assert!(
+        !completions.is_inline(0),
+        "it is not known yet how long a sync takes"
+    );
     let mut next = 1;
     wait_until("syncs are known to be quick", || {
         latency.clock.advance_us(PAUSE_US);
         completions.append_next(&log, &mut next)
     });
     let is_inline = completions.append_next(&log, &mut next);
-    assert!(!is_inline, "after a sync, others may want to share the next one");
+    assert!(
+        !is_inline,
+        "after a sync, others may want to share the next one"
+    );
     latency.clock.advance_us(PAUSE_US);
-    log.append(record(next), completions.done(next)).expect("accepted");
-    assert!(!completions.is_inline(next), "a plain append is never inline");
+    log.append(record(next), completions.done(next))
+        .expect("accepted");
+    assert!(
+        !completions.is_inline(next),
+        "a plain append is never inline"
+    );
     next += 1;
     latency.clock.advance_us(PAUSE_US);
     let long = vec![records(next, 1, 1, 100_000)];
-    log.append_inline(long, completions.done(next)).expect("accepted");
-    assert!(!completions.is_inline(next), "a long write is left to the thread");
+    log.append_inline(long, completions.done(next))
+        .expect("accepted");
+    assert!(
+        !completions.is_inline(next),
+        "a long write is left to the thread"
+    );
 }
 
 #[test]
@@ -345,7 +418,10 @@ fn inline_writes_pause_when_the_disk_becomes_slow() {
 
 #[test]
 fn the_hint_records_an_inline_write_once_it_is_committed() {
-    let options = LogOptions { fsync: Fsync::Never, ..LogOptions::default() };
+    let options = LogOptions {
+        fsync: Fsync::Never,
+        ..LogOptions::default()
+    };
     let (disk, log) = new_log(options.clone());
     let completions = Completions::new();
     let mut next = warm_up(&log, &completions);
@@ -385,10 +461,20 @@ fn after_a_failed_sync_the_writer_is_idle() {
         Log::open(disk.shared(), dir(), deferred_sync_options(), clock.clone()).expect("opens");
     let completions = Completions::new();
     disk.fail_always(&["sync"], SEGMENT, io::ErrorKind::Other);
-    log.append(record(0), completions.done(0)).expect("accepted");
-    assert!(completions.received.recv_timeout(TIMEOUT).expect("completed").2, "it is written");
+    log.append(record(0), completions.done(0))
+        .expect("accepted");
+    assert!(
+        completions
+            .received
+            .recv_timeout(TIMEOUT)
+            .expect("completed")
+            .2,
+        "it is written"
+    );
     manual.advance_us(5_000);
-    wait_until("the sync has failed", || log.health() != LogHealth::Writable);
+    wait_until("the sync has failed", || {
+        log.health() != LogHealth::Writable
+    });
     wait_until("the clock is no longer read", || {
         let before = clock.1.load(Ordering::SeqCst);
         std::thread::sleep(IDLE_WAIT);

@@ -44,14 +44,20 @@ fn appended_batches_are_readable_before_and_after_a_reopen() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("partition_0.log");
     for tail_cache_bytes in [0, 1 << 20] {
-        let options = LogOptions { tail_cache_bytes, ..small_opts() };
+        let options = LogOptions {
+            tail_cache_bytes,
+            ..small_opts()
+        };
         let _ = std::fs::remove_dir_all(&path);
         let (log, report) = open_real(&path, options.clone());
         assert!(report.is_clean());
         let batches = fill(&log);
         log.check_space(1 << 20).expect("a mebibyte is free");
         let refused = log.check_space(1 << 60);
-        assert!(matches!(refused, Err(DiskSpaceError::Full { .. })), "no disk has an exbibyte");
+        assert!(
+            matches!(refused, Err(DiskSpaceError::Full { .. })),
+            "no disk has an exbibyte"
+        );
         for round in 0..3 {
             let (log, report) = match round {
                 0 => (log.clone(), None),
@@ -63,7 +69,11 @@ fn appended_batches_are_readable_before_and_after_a_reopen() {
             };
             let read = read_intact(&log);
             assert_eq!(read.len(), batches.len());
-            assert!(read.iter().zip(&batches).all(|(read, new)| is_same(read, new)));
+            assert!(
+                read.iter()
+                    .zip(&batches)
+                    .all(|(read, new)| is_same(read, new))
+            );
             let mut next = Offset(0);
             for batch in &read {
                 assert_eq!(batch.header.base_offset, next);
@@ -71,7 +81,10 @@ fn appended_batches_are_readable_before_and_after_a_reopen() {
                 next = batch.header.end_offset();
             }
             let bounds = log.bounds();
-            assert_eq!((bounds.start_offset, bounds.end_offset), (Offset(0), Offset(120)));
+            assert_eq!(
+                (bounds.start_offset, bounds.end_offset),
+                (Offset(0), Offset(120))
+            );
             assert_eq!(bounds.last, Some((Term(4), RaftIndex(43))));
             assert_eq!([bounds.flushed, bounds.written], [Some(RaftIndex(43)); 2]);
             if let Some(report) = report {
@@ -90,21 +103,44 @@ fn a_read_by_offset_returns_whole_batches_up_to_the_limit() {
     let (_, log) = new_log(small_opts());
     fill(&log);
     for from in 0..120 {
-        let read = log.read_offsets(Offset(from), Offset(120), 1).expect("read");
+        let read = log
+            .read_offsets(Offset(from), Offset(120), 1)
+            .expect("read");
         assert_eq!(read.len(), 1);
         assert_eq!(read[0].header.base_offset, Offset(from / 3 * 3));
         assert_eq!(read[0].records().count(), 3);
-        let bounded = log.read_offsets(Offset(from), Offset(60), 1 << 20).expect("read");
+        let bounded = log
+            .read_offsets(Offset(from), Offset(60), 1 << 20)
+            .expect("read");
         assert_eq!(bounded.is_empty(), from >= 60);
-        assert!(bounded.iter().all(|batch| batch.header.end_offset() <= Offset(60)));
+        assert!(
+            bounded
+                .iter()
+                .all(|batch| batch.header.end_offset() <= Offset(60))
+        );
     }
-    let batches = log.read_offsets(Offset(0), Offset(120), usize::MAX).expect("read");
+    let batches = log
+        .read_offsets(Offset(0), Offset(120), usize::MAX)
+        .expect("read");
     assert_eq!(batches.len(), 40);
     // If the range to read ends within a batch, the batch is not returned.
-    assert_eq!(log.read_offsets(Offset(57), Offset(59), 1 << 20).expect("read"), []);
-    assert_eq!(log.read_offsets(Offset(120), Offset(120), 1).expect("read"), []);
+    assert_eq!(
+        log.read_offsets(Offset(57), Offset(59), 1 << 20)
+            .expect("read"),
+        []
+    );
+    assert_eq!(
+        log.read_offsets(Offset(120), Offset(120), 1).expect("read"),
+        []
+    );
     let refused = log.read_offsets(Offset(121), Offset(130), 1);
-    assert!(matches!(refused, Err(ReadError::BeyondEnd { requested: 121, end: Offset(120) })));
+    assert!(matches!(
+        refused,
+        Err(ReadError::BeyondEnd {
+            requested: 121,
+            end: Offset(120)
+        })
+    ));
 }
 
 #[test]
@@ -114,22 +150,33 @@ fn appends_must_be_contiguous() {
     let refused = |batch| log.append(vec![batch], Box::new(|_| panic!("not called")));
     assert!(matches!(
         refused(blank(8, 2)),
-        Err(LogError::IndexGap { expected: RaftIndex(7), got: RaftIndex(8) })
+        Err(LogError::IndexGap {
+            expected: RaftIndex(7),
+            got: RaftIndex(8)
+        })
     ));
     assert!(matches!(
         refused(blank(7, 1)),
-        Err(LogError::TermRegression { last: Term(2), got: Term(1) })
+        Err(LogError::TermRegression {
+            last: Term(2),
+            got: Term(1)
+        })
     ));
     let mut with_records = blank(7, 2);
     with_records.header.records = 1;
-    assert!(matches!(refused(with_records), Err(LogError::NoRecordsInKind(RaftIndex(7)))));
+    assert!(matches!(
+        refused(with_records),
+        Err(LogError::NoRecordsInKind(RaftIndex(7)))
+    ));
     let mut long = blank(7, 2);
     long.body = vec![0; aklight_log::BODY_BYTES_MAX + 1].into();
     assert!(matches!(refused(long), Err(LogError::TooLarge { .. })));
     append(&log, vec![blank(7, 2)]).expect("nothing was appended by the refused ones");
     // The log begins at entry 5. A read from entry 0 succeeds, because the log never had the earlier entries
     // and does not report them as missing.
-    let read = log.read_indexes(RaftIndex(0), RaftIndex(9), 1 << 20).expect("read");
+    let read = log
+        .read_indexes(RaftIndex(0), RaftIndex(9), 1 << 20)
+        .expect("read");
     assert_eq!((read.len(), read[0].header.index), (3, RaftIndex(5)));
 }
 
@@ -141,16 +188,27 @@ fn many_appends_share_a_sync_and_complete_in_order() {
     for index in 0..100 {
         let sender = sender.clone();
         let done = Box::new(move |result: io::Result<()>| {
-            sender.send((index, result.is_ok())).expect("the test waits");
+            sender
+                .send((index, result.is_ok()))
+                .expect("the test waits");
         });
-        log.append(vec![records(index, 1, 1, 10)], done).expect("accepted");
+        log.append(vec![records(index, 1, 1, 10)], done)
+            .expect("accepted");
         if index == 0 {
             disk.wait_for_blocked_sync();
             disk.take_trace();
         }
     }
-    assert!(results.try_recv().is_err(), "nothing completes before the sync");
-    assert_eq!(log.read_offsets(Offset(0), Offset(100), 1 << 20).expect("read").len(), 100);
+    assert!(
+        results.try_recv().is_err(),
+        "nothing completes before the sync"
+    );
+    assert_eq!(
+        log.read_offsets(Offset(0), Offset(100), 1 << 20)
+            .expect("read")
+            .len(),
+        100
+    );
     disk.unblock_syncs();
     for index in 0..100 {
         assert_eq!(results.recv_timeout(TIMEOUT), Ok((index, true)));
@@ -161,7 +219,16 @@ fn many_appends_share_a_sync_and_complete_in_order() {
 
 #[test]
 fn a_truncation_reuses_offsets_and_is_durable() {
-    for last in [None, Some(0), Some(7), Some(12), Some(20), Some(42), Some(43), Some(99)] {
+    for last in [
+        None,
+        Some(0),
+        Some(7),
+        Some(12),
+        Some(20),
+        Some(42),
+        Some(43),
+        Some(99),
+    ] {
         let (disk, log) = new_log(small_opts());
         let batches = fill(&log);
         truncate(&log, last).expect("truncated");
@@ -169,8 +236,14 @@ fn a_truncation_reuses_offsets_and_is_durable() {
         let check = |log: &Log, retained: usize| {
             let read = read_intact(log);
             assert_eq!(read.len(), retained, "after {last:?}");
-            assert!(read.iter().zip(&batches).all(|(read, new)| is_same(read, new)));
-            let end = read.last().map_or(Offset(0), |batch| batch.header.end_offset());
+            assert!(
+                read.iter()
+                    .zip(&batches)
+                    .all(|(read, new)| is_same(read, new))
+            );
+            let end = read
+                .last()
+                .map_or(Offset(0), |batch| batch.header.end_offset());
             assert_eq!(log.bounds().end_offset, end);
         };
         check(&log, retained);
@@ -187,7 +260,10 @@ fn a_truncation_reuses_offsets_and_is_durable() {
 fn an_append_may_be_queued_right_after_a_truncation() {
     let (log, _) = open(&MemoryDisk::new(), small_opts());
     fill(&log);
-    log.truncate_after(Some(RaftIndex(4)), Box::new(|result| result.expect("truncated")));
+    log.truncate_after(
+        Some(RaftIndex(4)),
+        Box::new(|result| result.expect("truncated")),
+    );
     append(&log, vec![records(5, 9, 2, 10)]).expect("appended");
     let read = read_intact(&log);
     assert_eq!((read.len(), read[5].header.base_offset), (6, Offset(12)));
@@ -203,8 +279,14 @@ fn a_purge_drops_entries_and_removes_whole_segments() {
         purge(&log, upto).expect("purged");
         let check = |log: &Log| {
             let bounds = log.bounds();
-            assert_eq!(bounds.purged, Some((batches[upto as usize].header.term, RaftIndex(upto))));
-            assert_eq!((bounds.start_offset, bounds.end_offset), (start, before.end_offset));
+            assert_eq!(
+                bounds.purged,
+                Some((batches[upto as usize].header.term, RaftIndex(upto)))
+            );
+            assert_eq!(
+                (bounds.start_offset, bounds.end_offset),
+                (start, before.end_offset)
+            );
             assert_eq!(bounds.last, before.last);
             assert_eq!(read_intact(log).len(), batches.len() - upto as usize - 1);
             let refused = log.read_indexes(RaftIndex(upto), RaftIndex(44), 1);
@@ -215,12 +297,19 @@ fn a_purge_drops_entries_and_removes_whole_segments() {
             }
         };
         check(&log);
-        assert_eq!(log.bounds().bytes < before.bytes, upto > 9, "purged up to {upto}");
+        assert_eq!(
+            log.bounds().bytes < before.bytes,
+            upto > 9,
+            "purged up to {upto}"
+        );
         let log = reopen(&log, &disk);
         check(&log);
         append(&log, vec![records(44, 9, 1, 10)]).expect("appended");
         assert!(purge(&log, 3).is_ok(), "an older purge changes nothing");
-        assert!(purge(&log, 45).is_err(), "a purge past the end needs an offset");
+        assert!(
+            purge(&log, 45).is_err(),
+            "a purge past the end needs an offset"
+        );
     }
 }
 
@@ -235,7 +324,11 @@ fn a_purge_past_the_end_leaves_an_empty_log_at_the_given_offset() {
         let end = Offset(end_offset);
         wait(|done| log.purge_to(Term(7), RaftIndex(60), Some(end), done)).expect("purged");
         for round in 0..2 {
-            let log = if round == 0 { log.clone() } else { reopen(&log, &disk) };
+            let log = if round == 0 {
+                log.clone()
+            } else {
+                reopen(&log, &disk)
+            };
             let bounds = log.bounds();
             assert_eq!(bounds.purged, Some((Term(7), RaftIndex(60))));
             assert_eq!(bounds.last, bounds.purged);
@@ -273,27 +366,40 @@ fn a_purge_with_a_wrong_end_offset_is_refused_and_changes_nothing() {
 
 #[test]
 fn segments_without_records_get_unique_names() {
-    let (disk, log) = new_log(LogOptions { segment_bytes: 256, ..small_opts() });
+    let (disk, log) = new_log(LogOptions {
+        segment_bytes: 256,
+        ..small_opts()
+    });
     for index in 0..20 {
         append(&log, vec![blank(index, 1)]).expect("appended");
     }
     log.close();
     let names = segment_paths(&disk);
     assert_eq!(names.len(), 5, "{names:?}");
-    let log = open_clean(&disk, LogOptions { segment_bytes: 256, ..small_opts() });
+    let log = open_clean(
+        &disk,
+        LogOptions {
+            segment_bytes: 256,
+            ..small_opts()
+        },
+    );
     assert_eq!(read_intact(&log).len(), 20);
 }
 
 #[test]
 fn a_vote_is_durable_and_a_checkpoint_syncs_earlier_entries() {
-    let options = LogOptions { fsync: Fsync::Never, ..small_opts() };
+    let options = LogOptions {
+        fsync: Fsync::Never,
+        ..small_opts()
+    };
     let (disk, log) = new_log(options.clone());
     assert_eq!(log.read_vote(), None);
     append(&log, vec![records(0, 1, 1, 10)]).expect("appended");
     wait(|done| log.save_vote(b"broker 2, term 7".to_vec(), done)).expect("saved");
     assert!(wait(|done| log.save_vote(vec![0; 65], done)).is_err());
     let only_the_vote = disk.crash(11);
-    log.save_checkpoint(RaftIndex(0), Vec::new()).expect("saved");
+    log.save_checkpoint(RaftIndex(0), Vec::new())
+        .expect("saved");
     let (log, _) = open(&only_the_vote, options.clone());
     assert_eq!(log.read_vote(), Some(b"broker 2, term 7".to_vec()));
     let (log, _) = open(&disk.crash(11), options);
@@ -304,10 +410,17 @@ fn a_vote_is_durable_and_a_checkpoint_syncs_earlier_entries() {
 #[test]
 fn the_commit_hint_and_the_checkpoint_survive_a_reopen() {
     let (disk, log) = new_log(small_opts());
-    assert_eq!((log.read_committed(), log.read_checkpoint().expect("readable")), (None, None));
+    assert_eq!(
+        (
+            log.read_committed(),
+            log.read_checkpoint().expect("readable")
+        ),
+        (None, None)
+    );
     append(&log, vec![blank(0, 1)]).expect("appended");
     log.save_committed(b"up to 0".to_vec());
-    log.save_checkpoint(RaftIndex(0), b"state".to_vec()).expect("saved");
+    log.save_checkpoint(RaftIndex(0), b"state".to_vec())
+        .expect("saved");
     assert_eq!(log.read_committed(), Some(b"up to 0".to_vec()));
     let log = reopen(&log, &disk);
     assert_eq!(log.read_committed(), Some(b"up to 0".to_vec()));
@@ -317,33 +430,53 @@ fn the_commit_hint_and_the_checkpoint_survive_a_reopen() {
 
 #[test]
 fn a_reused_search_finds_newly_appended_records() {
-    let (disk, log) = new_log(LogOptions { segment_bytes: 60_000, ..small_opts() });
+    let (disk, log) = new_log(LogOptions {
+        segment_bytes: 60_000,
+        ..small_opts()
+    });
     let rare = |topic: &str| topic == "rare/a";
     // A search caches what it knows about one segment. The test reuses two searches while the log grows: `from_start`
     // always begins at the start of the log, and `from_end` begins close to the end. Both must give the same results as
     // a search without a cache.
     let (mut from_start, mut from_end) = (log.topic_search(&rare), log.topic_search(&rare));
     for index in 0..300 {
-        let topic = if index % 70 == 40 { "rare/a" } else { "usual/b" };
+        let topic = if index % 70 == 40 {
+            "rare/a"
+        } else {
+            "usual/b"
+        };
         append(&log, vec![records_on(topic, index, 1, 2, 400)]).expect("appended");
         let end = Offset(2 * (index + 1));
-        for (search, from) in [(&mut from_start, 0), (&mut from_end, 2 * index.saturating_sub(3))] {
+        for (search, from) in [
+            (&mut from_start, 0),
+            (&mut from_end, 2 * index.saturating_sub(3)),
+        ] {
             let (from, expected) = (Offset(from), log.next_with_topics(Offset(from), end, &rare));
             assert_eq!(search.next(from, end), expected, "from {from} to {end}");
         }
     }
-    assert!(paths_with(&disk, "index").len() > 1, "segments were begun meanwhile");
+    assert!(
+        paths_with(&disk, "index").len() > 1,
+        "segments were begun meanwhile"
+    );
 }
 
 #[test]
 fn topics_and_times_are_found_by_the_indexes() {
-    let (disk, log) = new_log(LogOptions { segment_bytes: 60_000, ..small_opts() });
+    let (disk, log) = new_log(LogOptions {
+        segment_bytes: 60_000,
+        ..small_opts()
+    });
     for index in 0..300 {
         let topic = if index == 200 { "rare/a" } else { "usual/b" };
         append(&log, vec![records_on(topic, index, 1, 2, 400)]).expect("appended");
     }
     for round in 0..2 {
-        let log = if round == 0 { log.clone() } else { reopen(&log, &disk) };
+        let log = if round == 0 {
+            log.clone()
+        } else {
+            reopen(&log, &disk)
+        };
         let rare = |topic: &str| topic == "rare/a";
         let next = |from: u64, to: u64| log.next_with_topics(Offset(from), Offset(to), &rare).0;
         assert!((360..=400).contains(&next(0, 600)), "{}", next(0, 600));
@@ -352,13 +485,29 @@ fn topics_and_times_are_found_by_the_indexes() {
         assert_eq!(next(0, 100), 100);
         let mut search = log.topic_search(&rare);
         for from in (0..600).step_by(7) {
-            assert_eq!(search.next(Offset(from), Offset(600)).0, next(from, 600), "from {from}");
+            assert_eq!(
+                search.next(Offset(from), Offset(600)).0,
+                next(from, 600),
+                "from {from}"
+            );
         }
-        assert_eq!(log.next_with_topics(Offset(7), Offset(600), &|t| t == "usual/b"), Offset(7));
+        assert_eq!(
+            log.next_with_topics(Offset(7), Offset(600), &|t| t == "usual/b"),
+            Offset(7)
+        );
         for index in [0_u64, 1, 77, 299] {
-            assert_eq!(log.offset_at_time(Offset(0), index * 1000), Offset(index * 2));
-            assert_eq!(log.offset_at_time(Offset(0), index * 1000 + 1), Offset(index * 2 + 1));
-            assert_eq!(log.offset_at_time(Offset(0), index * 1000 + 2), Offset(index * 2 + 2));
+            assert_eq!(
+                log.offset_at_time(Offset(0), index * 1000),
+                Offset(index * 2)
+            );
+            assert_eq!(
+                log.offset_at_time(Offset(0), index * 1000 + 1),
+                Offset(index * 2 + 1)
+            );
+            assert_eq!(
+                log.offset_at_time(Offset(0), index * 1000 + 2),
+                Offset(index * 2 + 2)
+            );
         }
         let counts = log.topic_counts_before(RaftIndex(250)).expect("counted");
         assert_eq!(counts.get("usual/b"), Some(&500));
@@ -368,13 +517,20 @@ fn topics_and_times_are_found_by_the_indexes() {
 
 #[test]
 fn a_scan_by_time_works_when_segments_outnumber_cached_indexes() {
-    let (_, log) = new_log(LogOptions { segment_bytes: 400_000, ..small_opts() });
+    let (_, log) = new_log(LogOptions {
+        segment_bytes: 400_000,
+        ..small_opts()
+    });
     let rare = |topic: &str| topic == "rare/a";
     // In term 2, the test replaces the batches with batches of different sizes. The segment names stay the same.
     for (term, sizes) in [(1, [3_000, 20_000]), (2, [20_000, 3_000])] {
         truncate(&log, None).expect("truncated");
         for index in 0..400 {
-            let topic = if index % 20 == 10 { "rare/a" } else { "usual/b" };
+            let topic = if index % 20 == 10 {
+                "rare/a"
+            } else {
+                "usual/b"
+            };
             let size = sizes[index as usize % 2];
             append(&log, vec![records_on(topic, index, term, 2, size)]).expect("appended");
         }
@@ -383,7 +539,10 @@ fn a_scan_by_time_works_when_segments_outnumber_cached_indexes() {
             let (first, end) = (Offset(2 * index), Offset(800));
             assert_eq!(log.offset_at_time(Offset(0), index * 1000), first);
             let read = log.read_offsets(first, end, 1).expect("read");
-            assert_eq!((read[0].header.base_offset, read[0].header.term), (first, Term(term)));
+            assert_eq!(
+                (read[0].header.base_offset, read[0].header.term),
+                (first, Term(term))
+            );
         }
         let next = log.topic_search(&rare).next(Offset(30), Offset(800));
         assert!((58..=60).contains(&next.0), "later blocks are skipped");
@@ -396,9 +555,17 @@ fn retention_expires_whole_sealed_segments() {
     fill(&log);
     let none = Retention::default();
     assert_eq!(log.expired(&none), None);
-    let last_sealed = log.expired(&Retention { bytes: Some(0), ..none }).expect("all sealed ones");
+    let last_sealed = log
+        .expired(&Retention {
+            bytes: Some(0),
+            ..none
+        })
+        .expect("all sealed ones");
     assert!(last_sealed < RaftIndex(43), "never the open segment");
-    let half = Retention { bytes: Some(log.bounds().bytes / 2), ..none };
+    let half = Retention {
+        bytes: Some(log.bounds().bytes / 2),
+        ..none
+    };
     let upto = log.expired(&half).expect("some");
     assert!(upto < last_sealed);
     let counts = log.topic_counts_before(upto).expect("counted");
@@ -409,10 +576,16 @@ fn retention_expires_whole_sealed_segments() {
     assert!(log.bounds().bytes <= half.bytes.expect("set"));
     assert_eq!(log.expired(&half), None);
     let last = log.bounds().last.expect("there are some").1;
-    let older_than = |entries| Retention { age_us: Some(entries * 1000), ..none };
+    let older_than = |entries| Retention {
+        age_us: Some(entries * 1000),
+        ..none
+    };
     let age = last.0 - last_sealed.0;
     assert_eq!(log.expired(&older_than(age - 1)), Some(last_sealed));
-    assert!(log.expired(&older_than(age)) < Some(last_sealed), "that one is not older");
+    assert!(
+        log.expired(&older_than(age)) < Some(last_sealed),
+        "that one is not older"
+    );
     assert_eq!(log.expired(&older_than(last.0)), None);
 }
 
@@ -433,8 +606,14 @@ fn clock_jumps_do_not_expire_records() {
     const DAY_US: u64 = 24 * 3600 * 1_000_000;
     const NOW_US: u64 = 20_000 * DAY_US;
     let (disk, log) = new_log(small_opts());
-    let week = Retention { age_us: Some(7 * DAY_US), ..Retention::default() };
-    let hour = Retention { age_us: Some(DAY_US / 24), ..Retention::default() };
+    let week = Retention {
+        age_us: Some(7 * DAY_US),
+        ..Retention::default()
+    };
+    let hour = Retention {
+        age_us: Some(DAY_US / 24),
+        ..Retention::default()
+    };
     // Jumps of the clock must not make any record expire. The clock is first correct, then days ahead, correct again,
     // years ahead, in 1970, and finally correct again.
     for at_us in [NOW_US, NOW_US + 8 * DAY_US, NOW_US, 2 * NOW_US, 1, NOW_US] {
@@ -461,11 +640,22 @@ fn each_range_of_ascending_timestamps_is_searched_separately() {
         append_burst(&log, at_us);
     }
     for reopened in [false, true] {
-        let log = if reopened { reopen(&log, &disk) } else { log.clone() };
+        let log = if reopened {
+            reopen(&log, &disk)
+        } else {
+            log.clone()
+        };
         let times = log.timestamp_ranges();
-        let starts: Vec<_> = times.iter().map(|t| (t.from.0, t.begin_us / DAY_US)).collect();
+        let starts: Vec<_> = times
+            .iter()
+            .map(|t| (t.from.0, t.begin_us / DAY_US))
+            .collect();
         assert_eq!(starts, [(0, 10), (120, 11)]);
-        assert_eq!(log.offset_at_time(Offset(0), 11 * DAY_US), Offset(60), "it is ahead");
+        assert_eq!(
+            log.offset_at_time(Offset(0), 11 * DAY_US),
+            Offset(60),
+            "it is ahead"
+        );
         assert_eq!(log.offset_at_time(times[1].from, 11 * DAY_US), Offset(120));
         assert_eq!(log.offset_at_time(times[1].from, 12 * DAY_US), Offset(180));
     }
@@ -475,7 +665,10 @@ fn each_range_of_ascending_timestamps_is_searched_separately() {
 fn interval_mode_acknowledges_first_and_syncs_after_the_interval() {
     let disk = MemoryDisk::new();
     let clock = ManualClock::at(1_000_000);
-    let options = LogOptions { fsync: Fsync::Interval(Duration::from_millis(5)), ..small_opts() };
+    let options = LogOptions {
+        fsync: Fsync::Interval(Duration::from_millis(5)),
+        ..small_opts()
+    };
     let (log, _) = Log::open(disk.shared(), dir(), options, clock.clone()).expect("opens");
     disk.take_trace();
     append(&log, vec![blank(0, 1)]).expect("appended");
@@ -487,7 +680,10 @@ fn interval_mode_acknowledges_first_and_syncs_after_the_interval() {
 #[test]
 fn with_deferred_syncs_the_first_sync_saves_the_recovered_data() {
     let interval = Duration::from_millis(5);
-    let options = LogOptions { fsync: Fsync::Interval(interval), ..small_opts() };
+    let options = LogOptions {
+        fsync: Fsync::Interval(interval),
+        ..small_opts()
+    };
     let disk = MemoryDisk::new();
     let clock = ManualClock::at(1_000_000);
     let (log, _) = Log::open(disk.shared(), dir(), options.clone(), clock).expect("opens");
@@ -505,7 +701,9 @@ fn with_deferred_syncs_the_first_sync_saves_the_recovered_data() {
     assert!(report.is_clean(), "{report:?}");
     let at_start: Vec<_> = disk.take_trace().iter().map(ToString::to_string).collect();
     assert!(
-        !at_start.iter().any(|op| op.contains(SEGMENT) && !op.contains("open")),
+        !at_start
+            .iter()
+            .any(|op| op.contains(SEGMENT) && !op.contains("open")),
         "{at_start:?}"
     );
     append(&log, vec![records(2, 1, 2, 10)]).expect("written");
@@ -520,13 +718,22 @@ fn with_deferred_syncs_the_first_sync_saves_the_recovered_data() {
 
 #[test]
 fn available_space_is_preallocated_or_free_space() {
-    let options = LogOptions { reserve_bytes: 1000, preallocate_bytes: 4096, ..small_opts() };
+    let options = LogOptions {
+        reserve_bytes: 1000,
+        preallocate_bytes: 4096,
+        ..small_opts()
+    };
     let (disk, log) = new_log(options);
     append(&log, vec![records(0, 1, 1, 100)]).expect("appended");
     disk.set_capacity(0);
     log.check_space(3000).expect("the space is preallocated");
     let refused = log.check_space(4096).expect_err("the disk is full");
-    let DiskSpaceError::Full { free: 0, needed, .. } = refused else { panic!("{refused}") };
+    let DiskSpaceError::Full {
+        free: 0, needed, ..
+    } = refused
+    else {
+        panic!("{refused}")
+    };
     assert!(needed >= 1000, "the reserve is not for records: {needed}");
     assert!(refused.to_string().contains("free some space"), "{refused}");
     disk.set_capacity(1 << 20);
@@ -535,7 +742,11 @@ fn available_space_is_preallocated_or_free_space() {
 
 #[test]
 fn the_reserve_is_not_preallocated() {
-    let options = LogOptions { reserve_bytes: 5000, preallocate_bytes: 4096, ..small_opts() };
+    let options = LogOptions {
+        reserve_bytes: 5000,
+        preallocate_bytes: 4096,
+        ..small_opts()
+    };
     let (disk, log) = new_log(options);
     disk.set_capacity(used_bytes(&disk) + 8000);
     append(&log, vec![records(0, 1, 1, 100)]).expect("appended");
@@ -548,7 +759,12 @@ fn an_open_log_locks_its_directory() {
     let (log, _) = open_real(dir.path(), small_opts());
     let again = || {
         let clock = ManualClock::at(1);
-        Log::open(aklight_log::RealDisk::shared(), dir.path(), small_opts(), clock)
+        Log::open(
+            aklight_log::RealDisk::shared(),
+            dir.path(),
+            small_opts(),
+            clock,
+        )
     };
     let refused = again().expect_err("in use");
     assert!(matches!(refused, OpenError::InUse { .. }));
@@ -562,7 +778,10 @@ fn a_closed_log_refuses_writes_and_can_still_be_read() {
     append(&log, vec![blank(0, 1)]).expect("appended");
     log.close();
     log.close();
-    assert!(matches!(log.append(vec![blank(1, 1)], Box::new(|_| {})), Err(LogError::Closed)));
+    assert!(matches!(
+        log.append(vec![blank(1, 1)], Box::new(|_| {})),
+        Err(LogError::Closed)
+    ));
     assert!(wait(|done| log.save_vote(Vec::new(), done)).is_err());
     assert!(truncate(&log, None).is_err());
     assert!(log.save_checkpoint(RaftIndex(0), Vec::new()).is_err());
@@ -584,15 +803,21 @@ fn a_callback_may_drop_the_last_handle() {
     log.append(vec![blank(0, 1)], done).expect("accepted");
     drop(log);
     disk.unblock_syncs();
-    wait_until("the writer must not wait for itself", || dropped.load(Ordering::SeqCst));
+    wait_until("the writer must not wait for itself", || {
+        dropped.load(Ordering::SeqCst)
+    });
 }
 
 #[test]
 fn a_writer_panic_releases_waiters_and_the_directory_lock() {
     let (disk, log) = new_log(small_opts());
-    log.append(vec![blank(0, 1)], Box::new(|_| panic!("injected"))).expect("accepted");
+    log.append(vec![blank(0, 1)], Box::new(|_| panic!("injected")))
+        .expect("accepted");
     let (sender, receiver) = crossbeam_channel::bounded(1);
-    log.save_vote(vec![1], Box::new(move |result| sender.send(result).expect("the test waits")));
+    log.save_vote(
+        vec![1],
+        Box::new(move |result| sender.send(result).expect("the test waits")),
+    );
     match receiver.recv_timeout(TIMEOUT) {
         Ok(result) => assert!(result.is_err(), "the vote is not saved"),
         Err(error) => assert!(error.is_disconnected(), "the callback is dropped"),
@@ -605,7 +830,13 @@ fn a_writer_panic_releases_waiters_and_the_directory_lock() {
 #[test]
 fn readers_see_contiguous_offsets_during_appends() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (log, _) = open_real(dir.path(), LogOptions { tail_cache_bytes: 2000, ..small_opts() });
+    let (log, _) = open_real(
+        dir.path(),
+        LogOptions {
+            tail_cache_bytes: 2000,
+            ..small_opts()
+        },
+    );
     let stop = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3)
         .map(|_| {
@@ -629,10 +860,16 @@ fn readers_see_contiguous_offsets_during_appends() {
         })
         .collect();
     for index in 0..1000 {
-        log.append(vec![records(index, 1, 2, 50)], Box::new(|result| result.expect("appended")))
-            .expect("accepted");
+        log.append(
+            vec![records(index, 1, 2, 50)],
+            Box::new(|result| result.expect("appended")),
+        )
+        .expect("accepted");
     }
-    assert!(log.wait_flushed(RaftIndex(999), TIMEOUT).expect("no failure"));
+    assert!(
+        log.wait_flushed(RaftIndex(999), TIMEOUT)
+            .expect("no failure")
+    );
     stop.store(true, Ordering::SeqCst);
     for reader in readers {
         assert_eq!(reader.join().expect("no panic"), Offset(2000));
@@ -643,7 +880,11 @@ fn readers_see_contiguous_offsets_during_appends() {
 fn readers_see_either_version_and_no_corruption_during_a_truncation() {
     let dir = tempfile::tempdir().expect("a directory");
     let (log, _) = open_real(dir.path(), small_opts());
-    append(&log, (0..20).map(|index| records(index, 1, 2, 100)).collect()).expect("appended");
+    append(
+        &log,
+        (0..20).map(|index| records(index, 1, 2, 100)).collect(),
+    )
+    .expect("appended");
     let stop = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3)
         .map(|_| {
@@ -671,18 +912,24 @@ fn readers_see_either_version_and_no_corruption_during_a_truncation() {
     for term in 2..60 {
         truncate(&log, Some(10 + term % 9)).expect("truncated");
         let from = 11 + term % 9;
-        append(&log, (from..60).map(|index| records(index, term, 2, 100)).collect())
-            .expect("appended");
+        append(
+            &log,
+            (from..60)
+                .map(|index| records(index, term, 2, 100))
+                .collect(),
+        )
+        .expect("appended");
     }
     stop.store(true, Ordering::SeqCst);
     for reader in readers {
         assert!(reader.join().expect("no panic") > 0);
     }
-    assert!(
-        !std::fs::read_dir(dir.path()).expect("listed").any(|file| {
-            file.expect("readable").file_name().to_string_lossy().contains("damaged")
-        })
-    );
+    assert!(!std::fs::read_dir(dir.path()).expect("listed").any(|file| {
+        file.expect("readable")
+            .file_name()
+            .to_string_lossy()
+            .contains("damaged")
+    }));
 }
 
 #[test]
@@ -700,7 +947,10 @@ fn a_topic_search_does_not_skip_unwritten_batches() {
     let (rare, other) = (next("rare/a"), next("other"));
     disk.unblock_syncs();
     assert!(rare <= Offset(2), "{rare}");
-    assert!(other < Offset(8), "records without an index may match: {other}");
+    assert!(
+        other < Offset(8),
+        "records without an index may match: {other}"
+    );
 }
 
 /// Pauses the reads of the test's `reader` thread.
@@ -719,7 +969,11 @@ impl ReadPause {
 
     fn wait_for(&self, state: u8) {
         let guard = self.state.lock().expect("unpoisoned");
-        drop(self.changed.wait_while(guard, |now| *now != state).expect("unpoisoned"));
+        drop(
+            self.changed
+                .wait_while(guard, |now| *now != state)
+                .expect("unpoisoned"),
+        );
     }
 }
 
@@ -739,7 +993,11 @@ fn a_read_that_races_with_a_truncation_is_retried() {
     let disk = MemoryDisk::new();
     let pausable = HookedDisk::shared(&disk, pause.clone());
     let (log, _) = Log::open(pausable, dir(), small_opts(), ManualClock::at(1)).expect("opens");
-    append(&log, (0..5).map(|index| records(index, 1, 1, 100)).collect()).expect("appended");
+    append(
+        &log,
+        (0..5).map(|index| records(index, 1, 1, 100)).collect(),
+    )
+    .expect("appended");
     pause.set(1);
     let reader = log.clone();
     let reading = std::thread::Builder::new()
@@ -752,5 +1010,12 @@ fn a_read_that_races_with_a_truncation_is_retried() {
     pause.set(0);
     let read = reading.join().expect("no panic").expect("read");
     assert!(read.len() == 1 && is_same(&read[0], &records(3, 2, 1, 77)));
-    assert!(!disk.shared().list(dir()).expect("listed").iter().any(|n| n.contains("damaged")));
+    assert!(
+        !disk
+            .shared()
+            .list(dir())
+            .expect("listed")
+            .iter()
+            .any(|n| n.contains("damaged"))
+    );
 }

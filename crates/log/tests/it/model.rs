@@ -67,11 +67,29 @@ fn mutating_step() -> impl Strategy<Value = Step> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let kinds = ["write", "sync", "create", "remove", "rename", "size", "reserve", "sync names"];
+    let kinds = [
+        "write",
+        "sync",
+        "create",
+        "remove",
+        "rename",
+        "size",
+        "reserve",
+        "sync names",
+    ];
     let kind = prop::sample::select(kinds.to_vec());
-    let fault = (kind, 0_usize..4, mutating_step(), prop::option::of(any::<u64>())).prop_map(
-        |(kind, after, work, crash)| Step::Fault { kind, after, work: Box::new(work), crash },
-    );
+    let fault = (
+        kind,
+        0_usize..4,
+        mutating_step(),
+        prop::option::of(any::<u64>()),
+    )
+        .prop_map(|(kind, after, work, crash)| Step::Fault {
+            kind,
+            after,
+            work: Box::new(work),
+            crash,
+        });
     prop_oneof![
         8 => mutating_step(),
         1 => Just(Step::Reopen),
@@ -97,15 +115,23 @@ struct Model {
 impl Model {
     fn next(&self, shapes: &[(u32, usize)]) -> Vec<Batch> {
         let first = self.entries.len() as u64;
-        let new = shapes.iter().zip(first..).map(|((count, payload), index)| match count {
-            0 => blank(index, self.term),
-            _ => records(index, self.term, *count, *payload),
-        });
+        let new = shapes
+            .iter()
+            .zip(first..)
+            .map(|((count, payload), index)| match count {
+                0 => blank(index, self.term),
+                _ => records(index, self.term, *count, *payload),
+            });
         new.collect()
     }
 
     fn offset_before(&self, entry: usize) -> Offset {
-        Offset(self.entries[..entry].iter().map(|batch| u64::from(batch.header.records)).sum())
+        Offset(
+            self.entries[..entry]
+                .iter()
+                .map(|batch| u64::from(batch.header.records))
+                .sum(),
+        )
     }
 
     /// Returns the entries that are not purged, as batches with their offsets filled in.
@@ -139,13 +165,21 @@ impl TestedLog {
         let (log, report) = open(&disk, options.clone());
         assert!(report.corruptions.is_empty(), "{:?}", report.corruptions);
         assert!(!report.hint_lost);
-        Self { disk, log, options, durable }
+        Self {
+            disk,
+            log,
+            options,
+            durable,
+        }
     }
 
     fn check(&self, model: &Model) {
         let bounds = self.log.bounds();
         assert_eq!(first_index(&bounds), RaftIndex(model.purged as u64));
-        assert_eq!(bounds.last.map_or(0, |last| last.1.0 + 1), model.entries.len() as u64);
+        assert_eq!(
+            bounds.last.map_or(0, |last| last.1.0 + 1),
+            model.entries.len() as u64
+        );
         assert_eq!(bounds.start_offset, model.offset_before(model.purged));
         assert_eq!(bounds.end_offset, model.offset_before(model.entries.len()));
         let read = read_intact(&self.log);
@@ -158,7 +192,10 @@ impl TestedLog {
             .log
             .read_offsets(bounds.start_offset, bounds.end_offset, usize::MAX)
             .expect("readable");
-        let counted: u64 = by_offset.iter().map(|batch| u64::from(batch.header.records)).sum();
+        let counted: u64 = by_offset
+            .iter()
+            .map(|batch| u64::from(batch.header.records))
+            .sum();
         assert_eq!(counted, bounds.end_offset.0 - bounds.start_offset.0);
         assert_eq!(self.log.read_vote(), model.vote);
     }
@@ -176,8 +213,10 @@ impl TestedLog {
                 && model.vote == vote
         });
         let Some(found) = found else {
-            let candidates: Vec<_> =
-                possible.iter().map(|m| (m.purged, m.entries.len(), m.vote.clone())).collect();
+            let candidates: Vec<_> = possible
+                .iter()
+                .map(|m| (m.purged, m.entries.len(), m.vote.clone()))
+                .collect();
             panic!("{bounds:?}, vote {vote:?} is none of {candidates:?}");
         };
         self.check(found);
@@ -208,8 +247,10 @@ impl TestedLog {
                 // The entries that a snapshot replaces are never appended to the log, but their records still use up
                 // offsets. So the model gets a placeholder batch for each of these entries.
                 let placeholder = |n: usize| {
-                    let body =
-                        RecordBatch { records: u32::from(*excess / 8), ..RecordBatch::default() };
+                    let body = RecordBatch {
+                        records: u32::from(*excess / 8),
+                        ..RecordBatch::default()
+                    };
                     Batch::new(RaftIndex(n as u64), Term(0), BatchKind::Records, body)
                 };
                 if *excess % 2 == 0 {
@@ -218,7 +259,9 @@ impl TestedLog {
                     // (`after`).
                     after.entries.truncate(model.purged);
                 }
-                after.entries.extend((after.entries.len()..=upto).map(placeholder));
+                after
+                    .entries
+                    .extend((after.entries.len()..=upto).map(placeholder));
                 after.purged = upto + 1;
                 let end_offset = Some(after.offset_before(upto + 1));
                 let (term, upto) = (Term(model.term), RaftIndex(upto as u64));
@@ -244,7 +287,11 @@ impl TestedLog {
         assert!(!report.hint_lost);
         let end = log.bounds().last.map_or(0, |last| last.1.0 as usize + 1);
         log.close();
-        assert!((self.durable..=model.entries.len()).contains(&end), "{end} of {}", self.durable);
+        assert!(
+            (self.durable..=model.entries.len()).contains(&end),
+            "{end} of {}",
+            self.durable
+        );
         model.entries.truncate(end);
         if !report.corruptions.is_empty() {
             let gaps_report = repair(&disk, dir(), &[], RaftIndex(0)).expect("scanned");
@@ -266,7 +313,9 @@ impl TestedLog {
     /// nothing if the log syncs every entry before it acknowledges it.
     fn make_durable(&self) {
         if self.defers_sync() {
-            self.log.save_checkpoint(RaftIndex(0), Vec::new()).expect("no fault was set");
+            self.log
+                .save_checkpoint(RaftIndex(0), Vec::new())
+                .expect("no fault was set");
         }
     }
 
@@ -313,7 +362,9 @@ impl TestedLog {
                     let mut after = possible[possible.len() - 1].clone();
                     let batches = after.next(&[*shape]);
                     after.entries.extend(batches.iter().cloned());
-                    self.log.append(batches, Box::new(|_| {})).expect("accepted");
+                    self.log
+                        .append(batches, Box::new(|_| {}))
+                        .expect("accepted");
                     possible.push(after);
                 }
                 self.disk.wait_for_blocked_sync();
@@ -321,7 +372,12 @@ impl TestedLog {
                 self.disk.unblock_syncs();
                 self.reopen(crashed, &possible)
             }
-            Step::Fault { kind, after, work, crash } => {
+            Step::Fault {
+                kind,
+                after,
+                work,
+                crash,
+            } => {
                 self.disk.fail(kind, "", *after, io::ErrorKind::Other);
                 let (target, done) = self.apply(work, &model);
                 let possible = if done.is_ok() {

@@ -17,7 +17,9 @@ const WRITERS_MAX: usize = 16;
 
 /// Returns how many threads of this process have a name.
 fn threads_named(name: &str) -> usize {
-    let threads = std::fs::read_dir("/proc/self/task").expect("listed").flatten();
+    let threads = std::fs::read_dir("/proc/self/task")
+        .expect("listed")
+        .flatten();
     let names = threads.filter_map(|task| std::fs::read_to_string(task.path().join("comm")).ok());
     names.filter(|actual| actual.trim_end() == name).count()
 }
@@ -29,8 +31,13 @@ fn a_thousand_logs_are_written_and_synced_by_few_threads() {
     let clock = ManualClock::at(1);
     let open_nth = |nth: usize| {
         let modes = [Fsync::Always, Fsync::Interval(Duration::from_millis(200))];
-        let (disk, options) =
-            (MemoryDisk::new(), LogOptions { fsync: modes[nth % 2], ..small_opts() });
+        let (disk, options) = (
+            MemoryDisk::new(),
+            LogOptions {
+                fsync: modes[nth % 2],
+                ..small_opts()
+            },
+        );
         let (log, _) = Log::open(disk.shared(), dir(), options, clock.clone()).expect("opens");
         disk.take_trace();
         (disk, log)
@@ -41,7 +48,8 @@ fn a_thousand_logs_are_written_and_synced_by_few_threads() {
         for (nth, (_, log)) in logs.iter().enumerate() {
             let sender = sender.clone();
             let done = move |result| drop(sender.send((nth, index, result)));
-            log.append(vec![records(index, 1, 1, 10)], Box::new(done)).expect("accepted");
+            log.append(vec![records(index, 1, 1, 10)], Box::new(done))
+                .expect("accepted");
         }
     }
     let mut next = [0; LOGS];
@@ -54,7 +62,11 @@ fn a_thousand_logs_are_written_and_synced_by_few_threads() {
     for (disk, _) in &logs {
         wait_until("every log is synced", || was_synced(disk));
     }
-    for (name, threads_max) in [("log writer", WRITERS_MAX), ("log syncer", 8), ("log timer", 1)] {
+    for (name, threads_max) in [
+        ("log writer", WRITERS_MAX),
+        ("log syncer", 8),
+        ("log timer", 1),
+    ] {
         wait_until(name, || (1..=threads_max).contains(&threads_named(name)));
     }
 }
@@ -67,7 +79,8 @@ fn a_hung_disk_does_not_stall_other_logs() {
     for index in 0..2 * WRITERS_MAX as u64 {
         let sender = sender.clone();
         let done = move |_| sender.send(index).expect("the test waits");
-        hung.append(vec![blank(index, 1)], Box::new(done)).expect("accepted");
+        hung.append(vec![blank(index, 1)], Box::new(done))
+            .expect("accepted");
     }
     hung_disk.wait_for_blocked_sync();
     append(&new_log(small_opts()).1, vec![blank(0, 1)]).expect("appended");
@@ -79,15 +92,20 @@ fn a_hung_disk_does_not_stall_other_logs() {
 
 #[test]
 fn an_append_waits_while_the_queue_is_full() {
-    let (disk, log) = new_log(LogOptions { queue_ops_max: 3, ..small_opts() });
+    let (disk, log) = new_log(LogOptions {
+        queue_ops_max: 3,
+        ..small_opts()
+    });
     disk.block_syncs();
-    log.append(vec![blank(0, 1)], Box::new(drop)).expect("accepted");
+    log.append(vec![blank(0, 1)], Box::new(drop))
+        .expect("accepted");
     disk.wait_for_blocked_sync();
     let accepted = AtomicU64::new(0);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for index in 1..100 {
-                log.append(vec![blank(index, 1)], Box::new(drop)).expect("accepted");
+                log.append(vec![blank(index, 1)], Box::new(drop))
+                    .expect("accepted");
                 accepted.store(index, Ordering::SeqCst);
             }
         });
@@ -98,14 +116,22 @@ fn an_append_waits_while_the_queue_is_full() {
         disk.unblock_syncs();
         assert_eq!(state, (3, 5));
     });
-    assert!(log.wait_flushed(RaftIndex(99), TIMEOUT).expect("no failure"));
+    assert!(
+        log.wait_flushed(RaftIndex(99), TIMEOUT)
+            .expect("no failure")
+    );
 }
 
 #[test]
 fn callbacks_in_all_threads_may_close_other_logs() {
     let (disk, clock): (_, SharedClock) = (MemoryDisk::new(), ManualClock::at(1));
     let open_in = move |disk: &MemoryDisk, name: String| {
-        Log::open(disk.shared(), &PathBuf::from(name), small_opts(), clock.clone())
+        Log::open(
+            disk.shared(),
+            &PathBuf::from(name),
+            small_opts(),
+            clock.clone(),
+        )
     };
     let open_pair = |nth| {
         ["first", "second"].map(|name| open_in(&disk, format!("/{name}{nth}")).expect("opens").0)
@@ -122,12 +148,18 @@ fn callbacks_in_all_threads_may_close_other_logs() {
             let is_unlocked = open_in(&disk, format!("/second{nth}")).is_ok();
             sender.send(is_unlocked).expect("the test waits");
         };
-        first.append(vec![blank(0, 1)], Box::new(done)).expect("accepted");
+        first
+            .append(vec![blank(0, 1)], Box::new(done))
+            .expect("accepted");
         logs.push(first);
     }
     disk.unblock_syncs();
     for _ in &logs {
-        assert_eq!(reopened.recv_timeout(TIMEOUT), Ok(true), "the drop has closed the log");
+        assert_eq!(
+            reopened.recv_timeout(TIMEOUT),
+            Ok(true),
+            "the drop has closed the log"
+        );
     }
 }
 
@@ -141,7 +173,8 @@ fn two_callbacks_may_close_each_others_logs() {
             let _ = start_rx.recv();
             drop(other);
         };
-        log.append(vec![blank(0, 1)], Box::new(done)).expect("accepted");
+        log.append(vec![blank(0, 1)], Box::new(done))
+            .expect("accepted");
         assert!(log.wait_flushed(RaftIndex(0), TIMEOUT).expect("no failure"));
     }
     drop((first, second, start_tx));
@@ -152,16 +185,23 @@ fn two_callbacks_may_close_each_others_logs() {
 
 #[test]
 fn a_log_that_is_dropped_during_a_panic_is_closed_properly() {
-    let options = LogOptions { fsync: Fsync::Never, ..small_opts() };
+    let options = LogOptions {
+        fsync: Fsync::Never,
+        ..small_opts()
+    };
     let (disk, log) = new_log(options.clone());
     let panicking = std::thread::spawn(move || {
-        log.append(vec![records(0, 1, 1, 10)], Box::new(drop)).expect("accepted");
+        log.append(vec![records(0, 1, 1, 10)], Box::new(drop))
+            .expect("accepted");
         log.save_vote(vec![1], Box::new(drop));
         panic!("injected");
     });
     assert!(panicking.join().is_err());
     for seed in 0..8 {
-        assert_eq!(read_intact(&open_clean(&disk.crash(seed), options.clone())).len(), 1);
+        assert_eq!(
+            read_intact(&open_clean(&disk.crash(seed), options.clone())).len(),
+            1
+        );
     }
 }
 
@@ -177,7 +217,10 @@ impl FileHooks for PanickingSync {
 fn a_panic_in_a_background_sync_fails_the_log() {
     let hooks = Arc::new(PanickingSync(AtomicU64::new(0)));
     let disk = HookedDisk::shared(&MemoryDisk::new(), hooks.clone());
-    let options = LogOptions { fsync: Fsync::Never, ..small_opts() };
+    let options = LogOptions {
+        fsync: Fsync::Never,
+        ..small_opts()
+    };
     let (log, _) = Log::open(disk, dir(), options, ManualClock::at(1)).expect("opens");
     append(&log, vec![blank(0, 1)]).expect("written");
     hooks.0.store(1, Ordering::SeqCst);

@@ -31,7 +31,9 @@ fn filled_log() -> (MemoryDisk, Vec<Batch>) {
 fn quarantined(disk: &MemoryDisk) -> Vec<(PathBuf, Option<Vec<u8>>)> {
     let files = disk.files().into_iter().map(|(path, _)| path);
     let quarantined = files.filter(|path| path.to_string_lossy().contains(".damaged-"));
-    quarantined.map(|path| (path.clone(), disk.contents(&path))).collect()
+    quarantined
+        .map(|path| (path.clone(), disk.contents(&path)))
+        .collect()
 }
 
 /// Repairs the log with `runs`, which are lists of consecutive entries from another replica of the log. No entry of the
@@ -49,7 +51,10 @@ fn scan_gaps(disk: &MemoryDisk) -> RepairReport {
 #[track_caller]
 fn open_complete(disk: &MemoryDisk, context: &str) -> Log {
     let (log, report) = open(disk, small_segments());
-    assert!(report.is_clean() && report.missing_tail.is_none(), "{context}: {report:?}");
+    assert!(
+        report.is_clean() && report.missing_tail.is_none(),
+        "{context}: {report:?}"
+    );
     log
 }
 
@@ -59,37 +64,61 @@ fn check_intact(disk: &MemoryDisk, healthy: &[Batch], context: &str) {
     for round in 0..2 {
         let (log, report) = open(disk, small_segments());
         let is_complete = report.is_clean() && report.missing_tail.is_none();
-        assert!(is_complete && report.torn.is_none(), "{context}, {round}: {report:?}");
+        assert!(
+            is_complete && report.torn.is_none(),
+            "{context}, {round}: {report:?}"
+        );
         assert_eq!(read_intact(&log), healthy, "{context}");
         let last = healthy[healthy.len() - 1].header;
         let bounds = log.bounds();
         assert_eq!(bounds.last, Some((last.term, last.index)), "{context}");
         assert_eq!(bounds.end_offset, last.end_offset(), "{context}");
         let counts = log.topic_counts_before(last.index).expect("counted");
-        assert_eq!(counts.values().sum::<u64>(), last.end_offset().0, "{context}");
+        assert_eq!(
+            counts.values().sum::<u64>(),
+            last.end_offset().0,
+            "{context}"
+        );
         log.close();
     }
     assert_eq!(scan_gaps(disk), RepairReport::default(), "{context}");
     let disk = disk.kill();
     let (log, _) = open(&disk, small_segments());
     let next = healthy.len() as u64;
-    append(&log, (next..next + 20).map(|n| records(n, 9, 2, 20)).collect()).expect("appended");
+    append(
+        &log,
+        (next..next + 20).map(|n| records(n, 9, 2, 20)).collect(),
+    )
+    .expect("appended");
     log.close();
-    assert_eq!(read_intact(&open(&disk, small_segments()).0).len() as u64, next + 20, "{context}");
+    assert_eq!(
+        read_intact(&open(&disk, small_segments()).0).len() as u64,
+        next + 20,
+        "{context}"
+    );
 }
 
 /// Repairs every corrupt range of a log with entries from `healthy`, and checks the result.
 fn repair_and_check(disk: &MemoryDisk, healthy: &[Batch], context: &str) {
     let before = scan_gaps(disk);
-    assert!(!before.remaining.is_empty(), "{context}: there was something to repair");
+    assert!(
+        !before.remaining.is_empty(),
+        "{context}: there was something to repair"
+    );
     let retained = quarantined(disk);
     let repaired = repair_with(disk, &runs_for(&before, healthy)).unwrap_or_else(|error| {
         panic!("{context}: {error} {before:?}");
     });
     let ranges = |gaps: &[Corruption]| -> Vec<_> {
-        gaps.iter().map(|gap| (gap.from_index, gap.resume_index, gap.resume)).collect()
+        gaps.iter()
+            .map(|gap| (gap.from_index, gap.resume_index, gap.resume))
+            .collect()
     };
-    assert_eq!(ranges(&repaired.repaired), ranges(&before.remaining), "{context}");
+    assert_eq!(
+        ranges(&repaired.repaired),
+        ranges(&before.remaining),
+        "{context}"
+    );
     assert_eq!(repaired.remaining, [], "{context}");
     assert_eq!(repaired.missing_tail, None, "{context}");
     check_intact(disk, healthy, context);
@@ -110,11 +139,18 @@ fn a_loss_is_reported_even_if_a_power_loss_left_the_hint_stale() {
         let retained = read_intact(&log);
         assert_eq!(retained.len(), 4, "seed {seed}: all was acknowledged");
         let disk = disk.kill();
-        let upto = retained[..3].iter().map(|b| HEADER_BYTES + b.header.body_len as usize).sum();
+        let upto = retained[..3]
+            .iter()
+            .map(|b| HEADER_BYTES + b.header.body_len as usize)
+            .sum();
         disk.truncate(&segment_paths(&disk)[0], upto);
         let (_, report) = open(&disk, small_opts());
         let lost = report.missing_tail.map(|lost| lost.upto_index);
-        assert_eq!(lost, Some(retained[3].header.index), "seed {seed}: {report:?}");
+        assert_eq!(
+            lost,
+            Some(retained[3].header.index),
+            "seed {seed}: {report:?}"
+        );
     }
 }
 
@@ -126,15 +162,22 @@ fn garbage_between_two_entries_is_removed() {
     let mut bytes = disk.contents(&path).expect("exists");
     bytes.splice(first..first, *b"nine here");
     let file = disk.shared().open(&path).expect("opened");
-    file.write_at(&[io::IoSlice::new(&bytes)], 0).expect("written");
+    file.write_at(&[io::IoSlice::new(&bytes)], 0)
+        .expect("written");
     // The test removes the index file, so that opening the log scans the segment and finds the corruption. The index
     // would claim that the segment is intact.
-    disk.shared().remove(&path.with_extension("index")).expect("removed");
+    disk.shared()
+        .remove(&path.with_extension("index"))
+        .expect("removed");
     let (log, report) = open(&disk, small_segments());
     assert_eq!(report.corruptions.len(), 1, "{report:?}");
     log.close();
     let done = repair_with(&disk, &[]).expect("repaired");
-    assert_eq!((done.repaired.len(), done.remaining.len()), (1, 0), "{done:?}");
+    assert_eq!(
+        (done.repaired.len(), done.remaining.len()),
+        (1, 0),
+        "{done:?}"
+    );
     check_intact(&disk, &healthy, "without the bytes");
 }
 
@@ -147,7 +190,11 @@ fn flipped_bits_anywhere_are_repaired() {
             let corrupted = disk.kill();
             corrupted.flip_bit(path, byte * 8 + byte % 8);
             if !scan_gaps(&corrupted).remaining.is_empty() {
-                repair_and_check(&corrupted, &healthy, &format!("segment {number}, byte {byte}"));
+                repair_and_check(
+                    &corrupted,
+                    &healthy,
+                    &format!("segment {number}, byte {byte}"),
+                );
                 repaired += 1;
             }
         }
@@ -170,7 +217,11 @@ fn many_gaps_are_repaired_at_once_or_one_by_one() {
     for (done, gap) in before.remaining.iter().enumerate() {
         let report = repair_with(&disk, &[run_for(gap, &healthy)]).expect("repaired");
         assert_eq!(report.repaired, std::slice::from_ref(gap));
-        assert_eq!(report.remaining.len(), before.remaining.len() - done - 1, "{report:?}");
+        assert_eq!(
+            report.remaining.len(),
+            before.remaining.len() - done - 1,
+            "{report:?}"
+        );
     }
     check_intact(&disk, &healthy, "one by one");
 }
@@ -186,7 +237,11 @@ fn missing_and_truncated_segments_are_repaired_at_any_position() {
             for path in &paths[first..=last] {
                 remove_file(&corrupted, path);
             }
-            repair_and_check(&corrupted, &healthy, &format!("without segments {first} to {last}"));
+            repair_and_check(
+                &corrupted,
+                &healthy,
+                &format!("without segments {first} to {last}"),
+            );
         }
         let size = disk.contents(&paths[first]).expect("exists").len();
         for kept_bytes in (0..size).step_by(61) {
@@ -242,7 +297,10 @@ fn a_lost_acknowledged_tail_is_reported_and_repaired() {
                 upto_index: RaftIndex(19),
                 term: Term(4),
             });
-            assert_eq!(report.missing_tail, expected, "cut at {kept_bytes}, round {round}");
+            assert_eq!(
+                report.missing_tail, expected,
+                "cut at {kept_bytes}, round {round}"
+            );
             // The log's bounds still end at the last acknowledged entry, although that entry may be lost. This matters
             // because Raft compares the last entries of logs when it votes.
             assert_eq!(log.bounds().last, Some((Term(4), RaftIndex(19))));
@@ -263,7 +321,9 @@ fn the_evidence_of_a_lost_tail_survives_a_power_loss() {
     }
     let healthy = read_intact(&log);
     let paths = segment_paths(&disk);
-    let [.., before, last] = &paths[..] else { panic!("too few: {paths:?}") };
+    let [.., before, last] = &paths[..] else {
+        panic!("too few: {paths:?}")
+    };
     let (mut old_states, mut total) = (0, 0);
     for (path, kept_bytes) in [(last, 0), (last, 90), (before, 280), (before, 0)] {
         // Kill the process and truncate the end of the log. The only proof of this loss is the commit hint, which is
@@ -303,7 +363,10 @@ fn the_evidence_of_a_lost_tail_survives_a_power_loss() {
 
 #[test]
 fn the_evidence_of_corruption_in_the_middle_survives_a_power_loss() {
-    let (disk, log) = new_log(LogOptions { preallocate_bytes: 0, ..small_opts() });
+    let (disk, log) = new_log(LogOptions {
+        preallocate_bytes: 0,
+        ..small_opts()
+    });
     append(&log, vec![records(0, 1, 1, 50)]).expect("appended");
     // Normally the header of a later batch proves that an earlier batch was synced. These five batches are deliberately
     // written together, so that no header proves it for any of them. Corruption of one of them must still be reported,
@@ -312,7 +375,10 @@ fn the_evidence_of_corruption_in_the_middle_survives_a_power_loss() {
     let healthy = read_intact(&log);
     let start = disk.kill();
     let path = &segment_paths(&start)[0];
-    let bytes: u64 = healthy[..2].iter().map(|batch| batch.header.stored_len()).sum();
+    let bytes: u64 = healthy[..2]
+        .iter()
+        .map(|batch| batch.header.stored_len())
+        .sum();
     start.flip_bit(path, (bytes as usize + HEADER_BYTES) * 8);
     let (_log, report) = open(&start, small_opts());
     assert_eq!(report.corruptions.len(), 1, "{report:?}");
@@ -320,7 +386,11 @@ fn the_evidence_of_corruption_in_the_middle_survives_a_power_loss() {
         let after = start.crash(seed);
         let (log, report) = open(&after, small_opts());
         assert_eq!(report.corruptions.len(), 1, "seed {seed}");
-        assert_eq!(log.bounds().last, Some((Term(1), RaftIndex(5))), "seed {seed}");
+        assert_eq!(
+            log.bounds().last,
+            Some((Term(1), RaftIndex(5))),
+            "seed {seed}"
+        );
         log.close();
         repair_and_check(&after, &healthy, &format!("seed {seed}"));
     }
@@ -333,7 +403,11 @@ fn lost_blank_entries_are_reported_even_if_the_log_is_empty() {
     let healthy = read_intact(&log);
     log.close();
     disk.truncate(&segment_paths(&disk)[0], 0);
-    let lost = MissingTail { from_index: RaftIndex(0), upto_index: RaftIndex(2), term: Term(1) };
+    let lost = MissingTail {
+        from_index: RaftIndex(0),
+        upto_index: RaftIndex(2),
+        term: Term(1),
+    };
     for round in 0..2 {
         let (log, report) = open(&disk, small_segments());
         assert_eq!(report.missing_tail, Some(lost), "round {round}: {report:?}");
@@ -356,7 +430,10 @@ fn lost_blank_entries_are_reported_even_if_the_log_is_empty() {
 
 #[test]
 fn lost_blank_entries_are_reported_if_their_segment_is_missing() {
-    let options = LogOptions { segment_bytes: 200, ..small_segments() };
+    let options = LogOptions {
+        segment_bytes: 200,
+        ..small_segments()
+    };
     let blanks: Vec<_> = (0..8).map(|n| blank(n, 1)).collect();
     let (disk, healthy) = build_log(&options, &blanks);
     let paths = segment_paths(&disk);
@@ -410,7 +487,11 @@ fn a_lost_tail_is_repaired_with_the_entries_of_a_later_leader() {
         // the last segment, and see up to which entry the log reports a loss.
         disk.truncate(&segment_paths(&disk).pop().expect("some"), 0);
         let lost = scan_gaps(&disk).missing_tail.expect("lost again");
-        assert_eq!((lost.upto_index.0, lost.term.0), (from + count - 1, term), "{context}");
+        assert_eq!(
+            (lost.upto_index.0, lost.term.0),
+            (from + count - 1, term),
+            "{context}"
+        );
     }
 }
 
@@ -430,7 +511,11 @@ fn a_crash_while_the_end_is_replaced_leaves_it_lost_or_replaced() {
         trial.stop_after(step);
         let result = repair_with(&trial, &[replaced[from as usize - 1..].to_vec()]);
         for seed in 0..8 {
-            let after = if seed == 0 { trial.kill() } else { trial.crash(seed) };
+            let after = if seed == 0 {
+                trial.kill()
+            } else {
+                trial.crash(seed)
+            };
             let found = scan_gaps(&after);
             if found.remaining.is_empty() {
                 check_intact(&after, &replaced, &format!("step {step}"));
@@ -444,7 +529,10 @@ fn a_crash_while_the_end_is_replaced_leaves_it_lost_or_replaced() {
             break;
         }
     }
-    assert!(old_states > 30 && new_states > 10, "{old_states}, {new_states}");
+    assert!(
+        old_states > 30 && new_states > 10,
+        "{old_states}, {new_states}"
+    );
 }
 
 #[test]
@@ -455,8 +543,12 @@ fn mismatched_entries_are_refused_and_nothing_changes() {
     disk.flip_bit(&paths[2], 8 * 200);
     let before = scan_gaps(&disk);
     let (first_gap, good) = (&before.remaining[0], runs_for(&before, &healthy));
-    let snapshot =
-        || disk.files().iter().map(|(p, _)| (p.clone(), disk.contents(p))).collect::<Vec<_>>();
+    let snapshot = || {
+        disk.files()
+            .iter()
+            .map(|(p, _)| (p.clone(), disk.contents(p)))
+            .collect::<Vec<_>>()
+    };
     let first = first_gap.from_index.0 as usize;
     let len = (first_gap.resume_index.0 - first_gap.from_index.0) as usize;
     // Returns the entries that fill the gaps, with `change` applied to one entry of the first gap. `pos` is the
@@ -473,20 +565,45 @@ fn mismatched_entries_are_refused_and_nothing_changes() {
         error
     };
     let others = healthy[..2].to_vec();
-    assert!(matches!(refused(vec![others]), RepairError::NoGap(RaftIndex(0))));
-    assert!(matches!(refused(vec![good[0][2..].to_vec()]), RepairError::NoGap(_)));
-    assert!(matches!(refused(vec![good[0][1..].to_vec()]), RepairError::EntryMismatch { .. }));
+    assert!(matches!(
+        refused(vec![others]),
+        RepairError::NoGap(RaftIndex(0))
+    ));
+    assert!(matches!(
+        refused(vec![good[0][2..].to_vec()]),
+        RepairError::NoGap(_)
+    ));
+    assert!(matches!(
+        refused(vec![good[0][1..].to_vec()]),
+        RepairError::EntryMismatch { .. }
+    ));
     let short = good[0][..len].to_vec();
-    assert!(matches!(refused(vec![short]), RepairError::GapNotFilled { .. }));
+    assert!(matches!(
+        refused(vec![short]),
+        RepairError::GapNotFilled { .. }
+    ));
     let too_long = healthy[first - 1..=first + len + 1].to_vec();
-    assert!(matches!(refused(vec![too_long]), RepairError::GapNotFilled { .. }));
+    assert!(matches!(
+        refused(vec![too_long]),
+        RepairError::GapNotFilled { .. }
+    ));
     let mut other = good[0].clone();
     other[0].header.term = Term(0);
     let differs = RaftIndex(first as u64 - 1);
     assert!(matches!(refused(vec![other]), RepairError::Diverged(index) if index == differs));
     for (supplied, pos) in [
-        (changed(0, &|b| b.header.base_offset = Offset(b.header.base_offset.0 + 1)), 0),
-        (changed(1, &|b| b.header.base_offset = Offset(b.header.base_offset.0 - 1)), 1),
+        (
+            changed(0, &|b| {
+                b.header.base_offset = Offset(b.header.base_offset.0 + 1)
+            }),
+            0,
+        ),
+        (
+            changed(1, &|b| {
+                b.header.base_offset = Offset(b.header.base_offset.0 - 1)
+            }),
+            1,
+        ),
         (changed(0, &|b| b.header.term = Term(0)), 0),
         (changed(1, &|b| b.header.term = Term(0)), 1),
         (changed(1, &|b| b.header.body_len += 1), 1),
@@ -499,7 +616,10 @@ fn mismatched_entries_are_refused_and_nothing_changes() {
         );
     }
     let (log, _) = open(&disk, small_segments());
-    assert!(matches!(repair_with(&disk, &good), Err(RepairError::Open(_))), "in use");
+    assert!(
+        matches!(repair_with(&disk, &good), Err(RepairError::Open(_))),
+        "in use"
+    );
     log.close();
     repair_and_check(&disk, &healthy, "after all that");
 }
@@ -517,7 +637,9 @@ fn conflicting_entries_around_a_gap_are_removed() {
                 let corrupted = disk.kill();
                 corrupted.flip_bit(&path, byte * 8);
                 let gaps_report = scan_gaps(&corrupted);
-                let Some(gap) = gaps_report.remaining.first() else { continue };
+                let Some(gap) = gaps_report.remaining.first() else {
+                    continue;
+                };
                 let context = format!("replaced from {from}, gap at {}", gap.from_index);
                 let mut overlap = 1;
                 let done = loop {
@@ -528,7 +650,11 @@ fn conflicting_entries_around_a_gap_are_removed() {
                         done => break done.unwrap_or_else(|e| panic!("{context}: {e}")),
                     }
                 };
-                assert_eq!((done.remaining, done.missing_tail), (vec![], None), "{context}");
+                assert_eq!(
+                    (done.remaining, done.missing_tail),
+                    (vec![], None),
+                    "{context}"
+                );
                 let log = open_complete(&corrupted, &context);
                 let retained = read_intact(&log);
                 log.close();
@@ -546,7 +672,10 @@ fn conflicting_entries_around_a_gap_are_removed() {
                         assert!(retained == committed[..retained.len()], "{context}");
                     }
                     None => {
-                        assert!(retained == healthy && from > gap.resume_index.0, "{context}");
+                        assert!(
+                            retained == healthy && from > gap.resume_index.0,
+                            "{context}"
+                        );
                     }
                 }
             }
@@ -564,9 +693,20 @@ fn conflicting_entries_before_a_lost_tail_are_replaced() {
     let committed = replaced_from(&healthy, from as u64 - 3, 4, 5);
     let supplied = |start: usize| repair_with(&disk, &[committed[start..].to_vec()]);
     assert!(matches!(supplied(from - 1), Err(RepairError::Diverged(_))));
-    let known = repair(&disk, dir(), &[committed[start..].to_vec()], RaftIndex(from as u64));
-    assert!(matches!(known, Err(RepairError::EntryMismatch { .. })), "committed entries are kept");
-    assert_eq!(supplied(start).expect("repaired").replaced, Some(RaftIndex(from as u64 - 3)));
+    let known = repair(
+        &disk,
+        dir(),
+        &[committed[start..].to_vec()],
+        RaftIndex(from as u64),
+    );
+    assert!(
+        matches!(known, Err(RepairError::EntryMismatch { .. })),
+        "committed entries are kept"
+    );
+    assert_eq!(
+        supplied(start).expect("repaired").replaced,
+        Some(RaftIndex(from as u64 - 3))
+    );
     check_intact(&disk, &committed, "replaced");
 }
 
@@ -589,7 +729,11 @@ fn a_crash_while_a_range_is_replaced_leaves_a_repairable_log() {
         trial.stop_after(step);
         let result = repair_with(&trial, &supplied(&scan_gaps(&disk)));
         for seed in 0..8 {
-            let after = if seed == 0 { trial.kill() } else { trial.crash(seed) };
+            let after = if seed == 0 {
+                trial.kill()
+            } else {
+                trial.crash(seed)
+            };
             let mut found = scan_gaps(&after);
             completed += usize::from(found.remaining.is_empty());
             while !found.remaining.is_empty() {
@@ -601,7 +745,10 @@ fn a_crash_while_a_range_is_replaced_leaves_a_repairable_log() {
             let log = open_complete(&after, &format!("{step}"));
             let retained = read_intact(&log);
             assert_eq!(retained, committed[..retained.len()], "step {step}, {seed}");
-            assert!(retained.len() as u64 >= gap.resume_index.0, "step {step}, {seed}");
+            assert!(
+                retained.len() as u64 >= gap.resume_index.0,
+                "step {step}, {seed}"
+            );
             log.close();
         }
         if result.is_ok() {
@@ -628,16 +775,29 @@ fn a_crash_at_any_step_leaves_each_gap_unchanged_or_repaired() {
         trial.stop_after(step);
         let result = repair_with(&trial, &supplied);
         for seed in 0..8 {
-            let after = if seed == 0 { trial.kill() } else { trial.crash(seed) };
+            let after = if seed == 0 {
+                trial.kill()
+            } else {
+                trial.crash(seed)
+            };
             let found = scan_gaps(&after);
             let is_known = |gap: &&Corruption| {
                 let indexes = (gap.from_index, gap.resume_index);
-                before.remaining.iter().any(|b| (b.from_index, b.resume_index) == indexes)
+                before
+                    .remaining
+                    .iter()
+                    .any(|b| (b.from_index, b.resume_index) == indexes)
             };
-            assert!(found.remaining.iter().all(|gap| is_known(&gap)), "step {step}: {found:?}");
+            assert!(
+                found.remaining.iter().all(|gap| is_known(&gap)),
+                "step {step}: {found:?}"
+            );
             let (log, _) = open(&after, small_segments());
             let (read, corruptions) = read_all(&log);
-            assert!(read.iter().all(|batch| healthy.contains(batch)), "step {step}");
+            assert!(
+                read.iter().all(|batch| healthy.contains(batch)),
+                "step {step}"
+            );
             assert_eq!(corruptions.len(), found.remaining.len(), "step {step}");
             log.close();
             repaired_before_crash += usize::from(found.remaining.is_empty() && result.is_err());
@@ -652,7 +812,10 @@ fn a_crash_at_any_step_leaves_each_gap_unchanged_or_repaired() {
             break;
         }
     }
-    assert!(steps > 15 && repaired_before_crash > 0, "{steps} steps, {repaired_before_crash}");
+    assert!(
+        steps > 15 && repaired_before_crash > 0,
+        "{steps} steps, {repaired_before_crash}"
+    );
 }
 
 #[test]
@@ -696,7 +859,11 @@ fn a_truncation_is_not_a_loss_after_a_power_loss_at_any_step() {
             disk.stop_after(step);
             let done = truncate(&log, Some(retained)).is_ok();
             for seed in 0..8 {
-                let after = if seed == 0 { disk.kill() } else { disk.crash(seed) };
+                let after = if seed == 0 {
+                    disk.kill()
+                } else {
+                    disk.crash(seed)
+                };
                 let log = open_complete(&after, &format!("{retained} {step}"));
                 let last = log.bounds().last.expect("some").1.0;
                 assert!((retained..20).contains(&last), "{retained} {step}");
@@ -721,7 +888,10 @@ fn a_truncation_is_not_a_loss_after_a_power_loss_at_any_step() {
 
 #[test]
 fn a_log_on_a_real_disk_is_repaired() {
-    let (healthy_dir, dir) = (tempfile::tempdir().expect("one"), tempfile::tempdir().expect("two"));
+    let (healthy_dir, dir) = (
+        tempfile::tempdir().expect("one"),
+        tempfile::tempdir().expect("two"),
+    );
     for dir in [&healthy_dir, &dir] {
         let (log, _) = open_real(dir.path(), small_segments());
         append(&log, batches(20)).expect("appended");
@@ -735,14 +905,23 @@ fn a_log_on_a_real_disk_is_repaired() {
     segments.sort();
     std::fs::remove_file(&segments[1]).expect("removed");
     let last = segments.last().expect("some");
-    std::fs::OpenOptions::new().write(true).open(last).expect("exists").set_len(70).expect("cut");
+    std::fs::OpenOptions::new()
+        .write(true)
+        .open(last)
+        .expect("exists")
+        .set_len(70)
+        .expect("cut");
     let (log, report) = open_real(dir.path(), small_segments());
     assert_eq!(report.corruptions.len(), 2);
     assert!(report.missing_tail.is_some());
     log.close();
     let (healthy, _) = open_real(healthy_dir.path(), small_segments());
     let replica = read_intact(&healthy);
-    let runs: Vec<_> = report.corruptions.iter().map(|gap| run_for(gap, &replica)).collect();
+    let runs: Vec<_> = report
+        .corruptions
+        .iter()
+        .map(|gap| run_for(gap, &replica))
+        .collect();
     let report = repair(&aklight_log::RealDisk, dir.path(), &runs, RaftIndex(0)).expect("repaired");
     assert_eq!((report.repaired.len(), report.remaining.len()), (2, 0));
     let (log, report) = open_real(dir.path(), small_segments());
@@ -760,8 +939,11 @@ fn a_log_adopts_the_purge_mark_of_a_replica_despite_a_crash_at_any_step() {
     let (start, mut steps) = (disk.crash(0), 0);
     for upto in corrupted..other.len() - 1 {
         let last = other[upto].header;
-        let purged =
-            LogPosition { term: last.term, index: last.index, end_offset: last.end_offset() };
+        let purged = LogPosition {
+            term: last.term,
+            index: last.index,
+            end_offset: last.end_offset(),
+        };
         for step in 0.. {
             let (trial, context) = (start.kill(), format!("up to {upto}, step {step}"));
             trial.stop_after(step);
@@ -777,12 +959,19 @@ fn a_log_adopts_the_purge_mark_of_a_replica_despite_a_crash_at_any_step() {
             }
             let found = scan_gaps(&after);
             let is_intact = upto > corrupted && upto < 17;
-            assert!(found.remaining.is_empty() || !is_intact, "{context}: {found:?}");
+            assert!(
+                found.remaining.is_empty() || !is_intact,
+                "{context}: {found:?}"
+            );
             repair_with(&after, &runs_for(&found, &other[upto + 1..])).expect("the gap is filled");
             assert_eq!(scan_gaps(&after).remaining, [], "{context}: {found:?}");
             let (log, _) = open(&after, small_segments());
             let checkpoint = log.read_checkpoint().expect("it is read");
-            assert_eq!(checkpoint, Some((purged.index, b"state".to_vec())), "{context}");
+            assert_eq!(
+                checkpoint,
+                Some((purged.index, b"state".to_vec())),
+                "{context}"
+            );
             // The log keeps the entries after the purge mark, unless they conflict with the other replica.
             let retained = read_intact(&log);
             match upto {

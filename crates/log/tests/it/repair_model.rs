@@ -55,20 +55,33 @@ fn scenario(rng: &mut SeededRng) -> Scenario {
         term += u64::from(rng.one_in(6));
         local.push(rng.entry(index, term));
     }
-    let divergence = if rng.one_in(2) { count } else { 1 + rng.below(count) };
+    let divergence = if rng.one_in(2) {
+        count
+    } else {
+        1 + rng.below(count)
+    };
     let mut committed = local[..divergence as usize].to_vec();
-    let new_entries =
-        if rng.one_in(3) { 1 + rng.below(3) } else { count - divergence + 3 + rng.below(9) };
+    let new_entries = if rng.one_in(3) {
+        1 + rng.below(3)
+    } else {
+        count - divergence + 3 + rng.below(9)
+    };
     for index in divergence..divergence + new_entries {
         committed.push(rng.entry(index, term + 1));
     }
-    Scenario { local, committed, divergence }
+    Scenario {
+        local,
+        committed,
+        divergence,
+    }
 }
 
 fn corrupt(disk: &MemoryDisk, rng: &mut SeededRng) {
     for _ in 0..=rng.below(4) {
         let paths = segment_paths(disk);
-        let Some(path) = paths.get(rng.below(paths.len() as u64) as usize) else { return };
+        let Some(path) = paths.get(rng.below(paths.len() as u64) as usize) else {
+            return;
+        };
         let len = disk.contents(path).expect("exists").len() as u64;
         match rng.below(8) {
             _ if len == 0 => {}
@@ -79,7 +92,8 @@ fn corrupt(disk: &MemoryDisk, rng: &mut SeededRng) {
                 let pos = rng.below(len);
                 let zeros = vec![0; (1 + rng.below(200)).min(len - pos) as usize];
                 let file = disk.shared().open(path).expect("opened");
-                file.write_at(&[std::io::IoSlice::new(&zeros)], pos).expect("written");
+                file.write_at(&[std::io::IoSlice::new(&zeros)], pos)
+                    .expect("written");
                 file.sync().expect("synced");
             }
         }
@@ -95,17 +109,29 @@ fn fetch_from_peer(
     peer: &[Batch],
     committed: u64,
 ) -> Vec<Batch> {
-    let lost = gaps_report.missing_tail.filter(|lost| lost.from_index == gap.from_index);
+    let lost = gaps_report
+        .missing_tail
+        .filter(|lost| lost.from_index == gap.from_index);
     let (mut overlap, from) = (overlap, gap.from_index.0);
     if from <= committed {
         overlap = 0;
     }
-    let end = if lost.is_some() { u64::MAX } else { gap.resume_index.0 + 1 };
+    let end = if lost.is_some() {
+        u64::MAX
+    } else {
+        gap.resume_index.0 + 1
+    };
     let mut run = Vec::new();
     while run.is_empty() {
-        let first = from.saturating_sub(overlap).max(gaps_report.first.0.max(committed).min(from));
+        let first = from
+            .saturating_sub(overlap)
+            .max(gaps_report.first.0.max(committed).min(from));
         let range = first..end;
-        run = peer.iter().filter(|b| range.contains(&b.header.index.0)).cloned().collect();
+        run = peer
+            .iter()
+            .filter(|b| range.contains(&b.header.index.0))
+            .cloned()
+            .collect();
         if first <= gaps_report.first.0.max(committed) || from <= committed {
             break;
         }
@@ -116,7 +142,10 @@ fn fetch_from_peer(
             (batch.header.term, batch.header.index) >= (lost.term, lost.upto_index)
         })
     };
-    let count = run.iter().position(is_up_to_date).map_or(run.len(), |pos| pos + 1);
+    let count = run
+        .iter()
+        .position(is_up_to_date)
+        .map_or(run.len(), |pos| pos + 1);
     run.truncate(count);
     run
 }
@@ -130,10 +159,14 @@ fn repair_fully(disk: &MemoryDisk, peer: &[Batch], committed: u64) -> Result<(),
         if gaps_report.remaining.is_empty() {
             break;
         }
-        let runs = gaps_report.remaining.iter().enumerate().map(|(position, gap)| {
-            let overlap = if position == 0 { overlap } else { 1 };
-            fetch_from_peer(&gaps_report, gap, overlap, peer, committed)
-        });
+        let runs = gaps_report
+            .remaining
+            .iter()
+            .enumerate()
+            .map(|(position, gap)| {
+                let overlap = if position == 0 { overlap } else { 1 };
+                fetch_from_peer(&gaps_report, gap, overlap, peer, committed)
+            });
         let runs: Vec<_> = runs.collect();
         match repair_with(&runs) {
             Ok(done) if !done.repaired.is_empty() => overlap = 1,
@@ -147,9 +180,16 @@ fn repair_fully(disk: &MemoryDisk, peer: &[Batch], committed: u64) -> Result<(),
 
 fn check(seed: u64, with_crashes: bool) -> bool {
     let mut rng = SeededRng::new(seed);
-    let options =
-        LogOptions { segment_bytes: 500 + rng.below(600), preallocate_bytes: 512, ..small_opts() };
-    let Scenario { local, committed, divergence } = scenario(&mut rng);
+    let options = LogOptions {
+        segment_bytes: 500 + rng.below(600),
+        preallocate_bytes: 512,
+        ..small_opts()
+    };
+    let Scenario {
+        local,
+        committed,
+        divergence,
+    } = scenario(&mut rng);
     let (disk, local) = build_log(&options, &local);
     let (_, peer) = build_log(&options, &committed);
     if rng.one_in(2) {
@@ -193,20 +233,31 @@ fn check(seed: u64, with_crashes: bool) -> bool {
         Err(error) => {
             let gaps_report = repair(&disk, dir(), &[], RaftIndex(commit_index)).expect("read");
             let starts_before_purge = |gap: &Corruption| gap.from_index < gaps_report.first;
-            assert!(gaps_report.remaining.iter().any(starts_before_purge), "seed {seed}: {error}");
+            assert!(
+                gaps_report.remaining.iter().any(starts_before_purge),
+                "seed {seed}: {error}"
+            );
             return false;
         }
     }
     let (log, report) = open(&disk, options);
     // Corruption is tolerated if it affects only purged entries, which are those before `start`.
-    let is_clean =
-        report.corruptions.iter().all(|corruption| corruption.resume_index.0 <= start as u64);
-    assert!(is_clean && report.missing_tail.is_none(), "seed {seed}: {report:?}");
+    let is_clean = report
+        .corruptions
+        .iter()
+        .all(|corruption| corruption.resume_index.0 <= start as u64);
+    assert!(
+        is_clean && report.missing_tail.is_none(),
+        "seed {seed}: {report:?}"
+    );
     let retained = read_intact(&log);
     let retained =
         &retained[retained.partition_point(|batch| batch.header.index.0 < start as u64)..];
     let is_in = |whole: &[Batch]| whole[start.min(whole.len())..].starts_with(retained);
-    assert!(is_in(&local) || is_in(&peer), "seed {seed}: a mixture of both");
+    assert!(
+        is_in(&local) || is_in(&peer),
+        "seed {seed}: a mixture of both"
+    );
     assert!(
         (start + retained.len()) as u64 >= divergence,
         "seed {seed}: committed entries are missing"

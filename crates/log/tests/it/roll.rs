@@ -19,8 +19,18 @@ fn append_ten(log: &Log) {
 /// Checks that a log ends after the entries of `append_ten`, and can be continued.
 #[track_caller]
 fn check_continues(disk: &MemoryDisk, context: &str) {
-    assert_eq!(verify(disk, dir()).expect("checked").problems, [], "{context}");
-    assert_eq!(repair(disk, dir(), &[], RaftIndex(0)).expect("scanned").remaining, [], "{context}");
+    assert_eq!(
+        verify(disk, dir()).expect("checked").problems,
+        [],
+        "{context}"
+    );
+    assert_eq!(
+        repair(disk, dir(), &[], RaftIndex(0))
+            .expect("scanned")
+            .remaining,
+        [],
+        "{context}"
+    );
     let log = open_clean(disk, small_segments());
     let bounds = log.bounds();
     let end = (Some((Term(1), RaftIndex(9))), Offset(20));
@@ -46,7 +56,10 @@ fn a_roll_and_a_purge_in_any_order_empty_the_log() {
         log.roll().expect("there is nothing to do");
         purge(&log, 9).expect("purged");
         assert_eq!(segment_paths(&disk), [dir().join(ROLLED_SEGMENT)]);
-        assert_eq!((log.bounds().bytes, log.open_segment_start()), (0, RaftIndex(10)));
+        assert_eq!(
+            (log.bounds().bytes, log.open_segment_start()),
+            (0, RaftIndex(10))
+        );
         log.close();
         assert!(log.roll().is_err(), "the log is closed");
         check_continues(&disk, "emptied");
@@ -62,7 +75,10 @@ fn a_driven_log_rolls_after_its_queued_appends() {
     let batches = (0..10).map(|index| records(index, 1, 2, 20)).collect();
     log.append(batches, Box::new(drop)).expect("accepted");
     log.roll().expect("rolled");
-    assert_eq!(segment_paths(&disk), [SEGMENT, ROLLED_SEGMENT].map(|name| dir().join(name)));
+    assert_eq!(
+        segment_paths(&disk),
+        [SEGMENT, ROLLED_SEGMENT].map(|name| dir().join(name))
+    );
     check_continues(&disk.crash(0), "driven");
 }
 
@@ -70,16 +86,23 @@ fn a_driven_log_rolls_after_its_queued_appends() {
 fn a_power_loss_at_any_step_of_a_roll_and_a_purge_loses_nothing() {
     for fsync in [Fsync::Always, Fsync::Never] {
         for step in 0.. {
-            let (disk, log) = new_log(LogOptions { fsync, ..small_segments() });
+            let (disk, log) = new_log(LogOptions {
+                fsync,
+                ..small_segments()
+            });
             append_ten(&log);
-            log.save_checkpoint(RaftIndex(0), Vec::new()).expect("synced");
+            log.save_checkpoint(RaftIndex(0), Vec::new())
+                .expect("synced");
             disk.stop_after(step);
             let is_rolled = log.roll().is_ok();
             let is_purged = is_rolled && purge(&log, 9).is_ok();
             for seed in 0..20 {
                 let (after, context) = (disk.crash(seed), format!("step {step}, seed {seed}"));
                 let paths = segment_paths(&after);
-                assert!(!is_rolled || paths.contains(&dir().join(ROLLED_SEGMENT)), "{context}");
+                assert!(
+                    !is_rolled || paths.contains(&dir().join(ROLLED_SEGMENT)),
+                    "{context}"
+                );
                 assert!(!is_purged || paths.len() == 1, "{context}");
                 check_continues(&after, &context);
             }
@@ -101,7 +124,11 @@ fn entries_lost_before_an_empty_segment_are_found_without_the_hint() {
     disk.truncate(&dir().join(SEGMENT), 300);
     corrupt_both_slots(&disk, "committed");
     let gaps = repair(&disk, dir(), &[], RaftIndex(0)).expect("scanned");
-    let ends: Vec<_> = gaps.remaining.iter().map(|gap| (gap.resume_index, gap.resume)).collect();
+    let ends: Vec<_> = gaps
+        .remaining
+        .iter()
+        .map(|gap| (gap.resume_index, gap.resume))
+        .collect();
     assert_eq!(ends, [(RaftIndex(10), Offset(20))]);
     repair(&disk, dir(), &runs_for(&gaps, &entries), RaftIndex(0)).expect("repaired");
     check_continues(&disk, "repaired");
@@ -113,7 +140,10 @@ fn a_new_segment_size_applies_to_later_appends() {
     append_ten(&log);
     log.set_segment_bytes(1);
     append(&log, (10..13).map(|index| blank(index, 1)).collect()).expect("appended");
-    assert_eq!((segment_paths(&disk).len(), log.open_segment_start()), (4, RaftIndex(12)));
+    assert_eq!(
+        (segment_paths(&disk).len(), log.open_segment_start()),
+        (4, RaftIndex(12))
+    );
 }
 
 #[test]
@@ -128,12 +158,24 @@ fn advancing_to_the_purge_mark_replaces_only_the_checkpoint_and_keeps_the_caller
     }
     log.close();
     let before = disk.files();
-    let purged = LogPosition { term: Term(1), index: RaftIndex(9), end_offset: Offset(20) };
+    let purged = LogPosition {
+        term: Term(1),
+        index: RaftIndex(9),
+        end_offset: Offset(20),
+    };
     advance_start(&disk, dir(), purged, b"state").expect("advanced");
-    assert_eq!(repair(&disk, dir(), &[], RaftIndex(0)).expect("scanned").remaining, []);
+    assert_eq!(
+        repair(&disk, dir(), &[], RaftIndex(0))
+            .expect("scanned")
+            .remaining,
+        []
+    );
     assert_eq!(verify(&disk, dir()).expect("checked").problems, []);
     let log = open_clean(&disk, small_opts());
-    assert_eq!(log.read_checkpoint().expect("read"), Some((purged.index, b"state".to_vec())));
+    assert_eq!(
+        log.read_checkpoint().expect("read"),
+        Some((purged.index, b"state".to_vec()))
+    );
     assert_eq!(read_intact(&log).len(), 1);
     let mut after = disk.files();
     after.retain(|(path, _)| !path.ends_with("checkpoint"));

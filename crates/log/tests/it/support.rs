@@ -31,7 +31,10 @@ pub fn records_on(topic: &str, index: u64, term: u64, records: u32, payload: usi
     for n in 0..u64::from(records) {
         let payload = vec![b'a' + ((index + n) % 26) as u8; payload];
         let time_us = index * 1000 + n;
-        builder.push(&Record { time_us, ..Record::new(topic, b"k", &payload) });
+        builder.push(&Record {
+            time_us,
+            ..Record::new(topic, b"k", &payload)
+        });
     }
     let (index, term) = (RaftIndex(index), Term(term));
     Batch::new(index, term, BatchKind::Records, builder.finish())
@@ -59,7 +62,11 @@ pub fn small_opts() -> LogOptions {
 
 /// Returns options with which about six short batches fit into a segment.
 pub fn small_segments() -> LogOptions {
-    LogOptions { segment_bytes: 800, preallocate_bytes: 512, ..small_opts() }
+    LogOptions {
+        segment_bytes: 800,
+        preallocate_bytes: 512,
+        ..small_opts()
+    }
 }
 
 pub fn try_open(disk: &MemoryDisk, options: LogOptions) -> Result<(Log, OpenReport), OpenError> {
@@ -103,7 +110,9 @@ pub fn open_real(dir: &Path, options: LogOptions) -> (Log, OpenReport) {
 /// Calls `work` with a callback, and waits for the result.
 pub fn wait(work: impl FnOnce(aklight_log::DoneCallback)) -> io::Result<()> {
     let (sender, receiver) = crossbeam_channel::bounded(1);
-    work(Box::new(move |result| sender.send(result).expect("the test waits")));
+    work(Box::new(move |result| {
+        sender.send(result).expect("the test waits")
+    }));
     receiver.recv_timeout(TIMEOUT).expect("completed in time")
 }
 
@@ -111,7 +120,10 @@ pub fn wait(work: impl FnOnce(aklight_log::DoneCallback)) -> io::Result<()> {
 pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let started = SystemClock::new();
     while !condition() {
-        assert!(started.monotonic_us() < TIMEOUT.as_micros() as u64, "{description}");
+        assert!(
+            started.monotonic_us() < TIMEOUT.as_micros() as u64,
+            "{description}"
+        );
         std::thread::yield_now();
     }
 }
@@ -119,7 +131,8 @@ pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
 pub fn append(log: &Log, batches: Vec<Batch>) -> io::Result<()> {
     let (sender, receiver) = crossbeam_channel::bounded(1);
     let done = move |result| sender.send(result).expect("the test waits");
-    log.append(batches, Box::new(done)).map_err(io::Error::other)?;
+    log.append(batches, Box::new(done))
+        .map_err(io::Error::other)?;
     receiver.recv_timeout(TIMEOUT).expect("completed in time")
 }
 
@@ -136,7 +149,10 @@ pub fn purge(log: &Log, upto: u64) -> io::Result<()> {
 pub fn compress(log: &Log) -> io::Result<usize> {
     let mut count = 0;
     while let Some(report) = log.compress_next(RaftIndex(u64::MAX - 1))? {
-        assert!(report.compressed_bytes < report.bytes && count < 1000, "endless: {report:?}");
+        assert!(
+            report.compressed_bytes < report.bytes && count < 1000,
+            "endless: {report:?}"
+        );
         count += 1;
     }
     Ok(count)
@@ -164,7 +180,12 @@ pub fn read_all(log: &Log) -> (Vec<Batch>, Vec<(Offset, Offset)>) {
                 next = last.header.index.next();
                 batches.extend(read);
             }
-            Err(ReadError::Corrupt { from, resume, resume_index, .. }) => {
+            Err(ReadError::Corrupt {
+                from,
+                resume,
+                resume_index,
+                ..
+            }) => {
                 assert!(resume_index > next, "the corrupt range is not empty");
                 corruptions.push((from, resume));
                 next = resume_index;
@@ -191,7 +212,9 @@ pub fn is_same(stored: &Batch, new: &Batch) -> bool {
 /// Returns the paths of the files with this extension, in order.
 pub fn paths_with(disk: &MemoryDisk, extension: &str) -> Vec<PathBuf> {
     let files = disk.files().into_iter().map(|(path, _)| path);
-    files.filter(|path| path.extension().is_some_and(|e| e == extension)).collect()
+    files
+        .filter(|path| path.extension().is_some_and(|e| e == extension))
+        .collect()
 }
 
 pub fn segment_paths(disk: &MemoryDisk) -> Vec<PathBuf> {
@@ -204,7 +227,9 @@ pub fn used_bytes(disk: &MemoryDisk) -> u64 {
 
 /// Whether the first segment was synced since the disk's trace was last taken.
 pub fn was_synced(disk: &MemoryDisk) -> bool {
-    disk.take_trace().iter().any(|op| op.to_string() == format!("sync {SEGMENT}"))
+    disk.take_trace()
+        .iter()
+        .any(|op| op.to_string() == format!("sync {SEGMENT}"))
 }
 
 /// Corrupts both copies of the value in a file such as `vote`.
@@ -224,12 +249,20 @@ pub fn remove_file(disk: &MemoryDisk, path: &Path) {
 /// directly before and after the gap.
 pub fn run_for(gap: &Corruption, replica: &[Batch]) -> Vec<Batch> {
     let range = gap.from_index.0.saturating_sub(1)..=gap.resume_index.0;
-    replica.iter().filter(|batch| range.contains(&batch.header.index.0)).cloned().collect()
+    replica
+        .iter()
+        .filter(|batch| range.contains(&batch.header.index.0))
+        .cloned()
+        .collect()
 }
 
 /// Returns the entries from `replica` that fill each gap in `report`.
 pub fn runs_for(report: &RepairReport, replica: &[Batch]) -> Vec<Vec<Batch>> {
-    report.remaining.iter().map(|gap| run_for(gap, replica)).collect()
+    report
+        .remaining
+        .iter()
+        .map(|gap| run_for(gap, replica))
+        .collect()
 }
 
 /// Returns the disk after a power loss during the sync of `batches`.
@@ -249,9 +282,17 @@ pub fn crash_during_append(
 
 /// Returns a disk with two acknowledged entries. The write of three more was interrupted by a power loss.
 pub fn with_torn_write(seed: u64) -> MemoryDisk {
-    let (disk, log) = new_log(LogOptions { preallocate_bytes: 4096, ..small_opts() });
+    let (disk, log) = new_log(LogOptions {
+        preallocate_bytes: 4096,
+        ..small_opts()
+    });
     append(&log, vec![records(0, 1, 2, 400), records(1, 1, 2, 400)]).expect("appended");
-    crash_during_append(&disk, &log, (2..5).map(|index| records(index, 1, 2, 300)).collect(), seed)
+    crash_during_append(
+        &disk,
+        &log,
+        (2..5).map(|index| records(index, 1, 2, 300)).collect(),
+        seed,
+    )
 }
 
 /// The hooks that run before each operation on a file of a [`HookedDisk`].

@@ -15,7 +15,15 @@ use aklight_log::{
 use crate::support::*;
 
 fn batches(count: u64, term: u64) -> Vec<Batch> {
-    (0..count).map(|n| if n == 4 { blank(n, term) } else { records(n, term, 2, 20) }).collect()
+    (0..count)
+        .map(|n| {
+            if n == 4 {
+                blank(n, term)
+            } else {
+                records(n, term, 2, 20)
+            }
+        })
+        .collect()
 }
 
 /// Returns a disk with a log of twenty batches. Each was acknowledged on its own, and the log was
@@ -26,7 +34,8 @@ fn filled_log(term: u64) -> MemoryDisk {
         append(&log, vec![batch]).expect("appended");
     }
     wait(|done| log.save_vote(vec![1], done)).expect("saved");
-    log.save_checkpoint(RaftIndex(9), b"state".to_vec()).expect("saved");
+    log.save_checkpoint(RaftIndex(9), b"state".to_vec())
+        .expect("saved");
     log.save_committed(b"so far".to_vec());
     log.close();
     disk
@@ -37,7 +46,11 @@ fn verify_log(disk: &MemoryDisk) -> VerifyReport {
 }
 
 fn kinds(disk: &MemoryDisk) -> Vec<LogProblemKind> {
-    verify_log(disk).problems.into_iter().map(|problem| problem.kind).collect()
+    verify_log(disk)
+        .problems
+        .into_iter()
+        .map(|problem| problem.kind)
+        .collect()
 }
 
 fn entries(disk: &MemoryDisk) -> Vec<EntryDigest> {
@@ -84,10 +97,16 @@ fn every_flipped_bit_of_a_batch_is_reported_with_its_position() {
             }
             reported += 1;
             let problem = &found.problems[0];
-            assert_eq!((problem.kind.clone(), &problem.file), (LogProblemKind::Corrupt, &path));
+            assert_eq!(
+                (problem.kind.clone(), &problem.file),
+                (LogProblemKind::Corrupt, &path)
+            );
             let range = problem.position..problem.position + problem.bytes;
             assert!(range.contains(&(byte as u64)), "{byte}: {problem}");
-            let lost = digests.iter().find(|entry| entry.index == problem.from.0).expect("one");
+            let lost = digests
+                .iter()
+                .find(|entry| entry.index == problem.from.0)
+                .expect("one");
             assert_eq!(problem.from.1, lost.base_offset);
             assert!(problem.to_string().contains("entry"));
         }
@@ -111,7 +130,10 @@ fn missing_and_truncated_segments_are_reported() {
         for len in (0..500).step_by(23) {
             let corrupted = disk.kill();
             corrupted.truncate(path, len);
-            assert!(!kinds(&corrupted).is_empty(), "segment {number} cut at {len}");
+            assert!(
+                !kinds(&corrupted).is_empty(),
+                "segment {number} cut at {len}"
+            );
         }
     }
     for path in &paths {
@@ -137,10 +159,14 @@ fn foreign_and_misplaced_segments_are_reported() {
         let disk = new.kill();
         let content = from.contents(source).expect("exists");
         let file = disk.shared().create(path).expect("created");
-        file.write_at(&[std::io::IoSlice::new(&content)], 0).expect("written");
+        file.write_at(&[std::io::IoSlice::new(&content)], 0)
+            .expect("written");
         kinds(&disk)
     };
-    assert_eq!(put(&paths[1], &old, &paths[1]), [LogProblemKind::TermRegression]);
+    assert_eq!(
+        put(&paths[1], &old, &paths[1]),
+        [LogProblemKind::TermRegression]
+    );
     let again = put(&paths[2], &new, &paths[1]);
     assert_eq!(again, [LogProblemKind::OutOfOrder, LogProblemKind::Missing]);
 }
@@ -155,12 +181,17 @@ fn corrupt_metadata_files_are_reported() {
         assert_eq!(found.problems.len(), 1, "{name}: {found:?}");
         assert_eq!(found.problems[0].kind, LogProblemKind::MetadataFile);
         assert_eq!(found.problems[0].file, dir().join(name));
-        corrupted.shared().remove(&dir().join(name)).expect("removed");
+        corrupted
+            .shared()
+            .remove(&dir().join(name))
+            .expect("removed");
         assert_eq!(kinds(&corrupted), [LogProblemKind::MetadataFile]);
     }
     disk.flip_bit(&dir().join("checkpoint"), 200);
     assert_eq!(kinds(&disk), [LogProblemKind::MetadataFile]);
-    disk.shared().remove(&dir().join("checkpoint")).expect("removed");
+    disk.shared()
+        .remove(&dir().join("checkpoint"))
+        .expect("removed");
     assert_eq!(kinds(&disk), [], "a checkpoint is optional");
 }
 
@@ -168,10 +199,19 @@ fn corrupt_metadata_files_are_reported() {
 fn entry_digests_depend_only_on_the_content() {
     let one = filled_log(1);
     let two = MemoryDisk::new();
-    let (log, _) = open(&two, LogOptions { segment_bytes: 2000, ..small_opts() });
+    let (log, _) = open(
+        &two,
+        LogOptions {
+            segment_bytes: 2000,
+            ..small_opts()
+        },
+    );
     append(&log, batches(20, 1)).expect("appended at once");
     assert_eq!(entries(&one), entries(&two));
-    assert_eq!(entries(&one).last().map(EntryDigest::end_offset), Some(Offset(38)));
+    assert_eq!(
+        entries(&one).last().map(EntryDigest::end_offset),
+        Some(Offset(38))
+    );
     truncate(&log, Some(11)).expect("truncated");
     let mut other = records(12, 1, 2, 20);
     let mut body = other.body.to_vec();
@@ -236,8 +276,11 @@ fn concurrent_changes_are_not_problems_but_corruption_is() {
     type Interference = fn(&Log);
     let append_more = |log: &Log, term| {
         let next = next_index(log);
-        append(log, (next..next + 15).map(|n| records(n, term, 1, 60)).collect())
-            .expect("appended");
+        append(
+            log,
+            (next..next + 15).map(|n| records(n, term, 1, 60)).collect(),
+        )
+        .expect("appended");
     };
     let interferences: [Interference; 4] = [
         |log| purge(log, 13).expect("purged"),
@@ -263,8 +306,12 @@ fn concurrent_changes_are_not_problems_but_corruption_is() {
                         append_more(&shared_log, 4);
                     }
                 });
-                let disk =
-                    InterferingDisk { disk, opened: AtomicUsize::new(0), nth_open, interfere };
+                let disk = InterferingDisk {
+                    disk,
+                    opened: AtomicUsize::new(0),
+                    nth_open,
+                    interfere,
+                };
                 let expected = usize::from(is_corrupt);
                 if kind < 2 && !grows {
                     // Entries are removed while the log is checked. Even a single pass over the log must recognize that
@@ -292,7 +339,13 @@ const CHANGES_PER_CHECK: u64 = 30;
 #[test]
 fn concurrent_appends_truncations_and_purges_cause_no_false_problems() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (log, _) = open_real(dir.path(), LogOptions { segment_bytes: 4000, ..small_opts() });
+    let (log, _) = open_real(
+        dir.path(),
+        LogOptions {
+            segment_bytes: 4000,
+            ..small_opts()
+        },
+    );
     append(&log, (0..20).map(|n| records(n, 1, 2, 50)).collect()).expect("appended");
     let stop = Arc::new(AtomicBool::new(false));
     let checks = Arc::new(AtomicU64::new(0));
@@ -312,7 +365,9 @@ fn concurrent_appends_truncations_and_purges_cause_no_false_problems() {
                 break;
             }
             let end = writing.bounds().last.expect("some").1.0;
-            let new_batches = (end + 1..end + 12).map(|n| records(n, term, 2, 50)).collect();
+            let new_batches = (end + 1..end + 12)
+                .map(|n| records(n, term, 2, 50))
+                .collect();
             append(&writing, new_batches).expect("appended");
             if round % 5 == 4 {
                 term += 1;
@@ -332,5 +387,8 @@ fn concurrent_appends_truncations_and_purges_cause_no_false_problems() {
     writer.join().expect("no panic");
     log.close();
     let found = verify(&RealDisk, dir.path()).expect("there is a log");
-    assert_eq!((found.problems, found.bounds.last), (Vec::new(), log.bounds().last));
+    assert_eq!(
+        (found.problems, found.bounds.last),
+        (Vec::new(), log.bounds().last)
+    );
 }

@@ -1,6 +1,9 @@
 //! Decodes the packets that a client sends (section 3 of both standards). Decoding allocates nothing.
 
-#![expect(missing_docs, reason = "the fields have the names and meanings of the standard")]
+#![expect(
+    missing_docs,
+    reason = "the fields have the names and meanings of the standard"
+)]
 
 use std::io;
 
@@ -28,8 +31,13 @@ pub const PINGREQ: u8 = 0xc0;
 pub const PINGRESP: u8 = 0xd0;
 pub const DISCONNECT: u8 = 0xe0;
 
-const MESSAGE_PROPERTIES: [u8; 5] =
-    [PAYLOAD_FORMAT, MESSAGE_EXPIRY, CONTENT_TYPE, RESPONSE_TOPIC, CORRELATION_DATA];
+const MESSAGE_PROPERTIES: [u8; 5] = [
+    PAYLOAD_FORMAT,
+    MESSAGE_EXPIRY,
+    CONTENT_TYPE,
+    RESPONSE_TOPIC,
+    CORRELATION_DATA,
+];
 const CONNECT_PROPERTIES: [u8; 8] = [
     SESSION_EXPIRY,
     RECEIVE_MAXIMUM,
@@ -104,7 +112,14 @@ impl<'a> Iterator for TopicFilters<'a> {
     type Item = (&'a str, u8);
 
     fn next(&mut self) -> Option<Self::Item> {
-        Some((self.rest.string()?, if self.has_options { self.rest.byte()? } else { 0 }))
+        Some((
+            self.rest.string()?,
+            if self.has_options {
+                self.rest.byte()?
+            } else {
+                0
+            },
+        ))
     }
 }
 
@@ -117,9 +132,10 @@ pub fn frame_length(bytes: &[u8]) -> io::Result<Option<usize>> {
     let is_complete = r.0.len() >= 4 || r.0.iter().any(|byte| *byte < 0x80);
     match r.varint() {
         Some(rest) => Ok(Some(bytes.len() - r.0.len() + rest as usize)),
-        None if is_complete => {
-            Err(io::Error::new(io::ErrorKind::InvalidData, "the length of a packet is not valid"))
-        }
+        None if is_complete => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the length of a packet is not valid",
+        )),
         None => Ok(None),
     }
 }
@@ -150,19 +166,29 @@ impl<'a> PacketBody<'a> {
     }
 
     fn properties(&mut self, allowed: &[u8]) -> Result<Properties<'a>, Reason> {
-        if self.is_v5 { self.r.properties(allowed) } else { Ok(Properties::default()) }
+        if self.is_v5 {
+            self.r.properties(allowed)
+        } else {
+            Ok(Properties::default())
+        }
     }
 
     /// Reads a reason code and properties, both of which may be omitted.
     fn reason(&mut self, allowed: &[u8]) -> Result<(u8, Properties<'a>), Reason> {
         let reason = if self.is_v5 { self.r.byte() } else { None };
-        let properties =
-            if self.r.0.is_empty() { Properties::default() } else { self.properties(allowed)? };
+        let properties = if self.r.0.is_empty() {
+            Properties::default()
+        } else {
+            self.properties(allowed)?
+        };
         Ok((reason.unwrap_or(SUCCESS), properties))
     }
 
     fn filters(&mut self, has_options: bool) -> Result<TopicFilters<'a>, Reason> {
-        let filters = TopicFilters { rest: std::mem::take(&mut self.r), has_options };
+        let filters = TopicFilters {
+            rest: std::mem::take(&mut self.r),
+            has_options,
+        };
         let reserved = if self.is_v5 { 0b1100_0000 } else { 0b1111_1100 };
         let mut rest = filters.clone();
         loop {
@@ -177,7 +203,11 @@ impl<'a> PacketBody<'a> {
     }
 
     fn end<T>(&self, packet: T) -> Result<T, Reason> {
-        if self.r.0.is_empty() { Ok(packet) } else { Err(malformed()) }
+        if self.r.0.is_empty() {
+            Ok(packet)
+        } else {
+            Err(malformed())
+        }
     }
 }
 
@@ -185,16 +215,19 @@ impl<'a> PacketBody<'a> {
 /// MQTT CONNECT, in which case no response is possible.
 #[must_use]
 pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<ConnectPacket<'_>, Reason>)> {
-    let (CONNECT, mut body) = PacketBody::from_frame(frame, false).ok()? else { return None };
+    let (CONNECT, mut body) = PacketBody::from_frame(frame, false).ok()? else {
+        return None;
+    };
     let (name, level) = (body.r.string()?, body.r.byte()?);
     // Mosquitto sets the highest bit for a bridge (`try_private` in mosquitto.conf(5)).
     let (is_bridge, level) = (level & 0x80 != 0, level & 0x7f);
     body.is_v5 = level >= 5;
     let connect = match (name, level) {
         ("MQTT", 4 | 5) | ("MQIsdp", 3) => decode_connect_body(&mut body, is_bridge),
-        ("MQTT" | "MQIsdp", _) => {
-            Err(Reason::new(UNSUPPORTED_PROTOCOL_VERSION, "use MQTT 3.1, 3.1.1 or 5"))
-        }
+        ("MQTT" | "MQIsdp", _) => Err(Reason::new(
+            UNSUPPORTED_PROTOCOL_VERSION,
+            "use MQTT 3.1, 3.1.1 or 5",
+        )),
         _ => return None,
     };
     Some((body.is_v5, connect))
@@ -210,14 +243,22 @@ fn decode_connect_body<'a>(
     if has(0) || qos == 3 || !has(2) && (qos > 0 || retain) || !body.is_v5 && has(6) && !has(7) {
         return Err(Reason::malformed("the flags of CONNECT are not valid"));
     }
-    let (properties, client_id) =
-        (body.properties(&CONNECT_PROPERTIES)?, body.read(Decoder::string)?);
+    let (properties, client_id) = (
+        body.properties(&CONNECT_PROPERTIES)?,
+        body.read(Decoder::string)?,
+    );
     let mut will = None;
     if has(2) {
         let [a, b, c, d, e] = MESSAGE_PROPERTIES;
         let properties = body.properties(&[a, b, c, d, e, WILL_DELAY])?;
         let (topic, payload) = (body.read(Decoder::string)?, body.read(Decoder::binary)?);
-        will = Some(Message { topic, qos, retain, properties, payload });
+        will = Some(Message {
+            topic,
+            qos,
+            retain,
+            properties,
+            payload,
+        });
     }
     let user = has(7).then(|| body.read(Decoder::string)).transpose()?;
     let password = has(6).then(|| body.read(Decoder::binary)).transpose()?;
@@ -250,25 +291,46 @@ pub fn decode(frame: &[u8], is_v5: bool) -> Result<Packet<'_>, Reason> {
             let [a, b, c, d, e] = MESSAGE_PROPERTIES;
             let properties = body.properties(&[a, b, c, d, e, TOPIC_ALIAS])?;
             let payload = std::mem::take(&mut body.r.0);
-            Packet::Publish { id, message: Message { topic, qos, retain, properties, payload } }
+            Packet::Publish {
+                id,
+                message: Message {
+                    topic,
+                    qos,
+                    retain,
+                    properties,
+                    payload,
+                },
+            }
         }
-        PUBACK | PUBREC | PUBREL | PUBCOMP => {
-            Packet::Ack { kind: first, id: body.id()?, reason: body.reason(&[REASON_STRING])?.0 }
-        }
+        PUBACK | PUBREC | PUBREL | PUBCOMP => Packet::Ack {
+            kind: first,
+            id: body.id()?,
+            reason: body.reason(&[REASON_STRING])?.0,
+        },
         SUBSCRIBE => {
             let id = body.id()?;
             let subscription_id = body.properties(&[SUBSCRIPTION_ID])?.number(SUBSCRIPTION_ID);
-            Packet::Subscribe { id, subscription_id, filters: body.filters(true)? }
+            Packet::Subscribe {
+                id,
+                subscription_id,
+                filters: body.filters(true)?,
+            }
         }
         UNSUBSCRIBE => {
             let (id, _properties) = (body.id()?, body.properties(&[])?);
-            Packet::Unsubscribe { id, filters: body.filters(false)? }
+            Packet::Unsubscribe {
+                id,
+                filters: body.filters(false)?,
+            }
         }
         PINGREQ => Packet::Ping,
         DISCONNECT => {
             let (reason, properties) =
                 body.reason(&[SESSION_EXPIRY, REASON_STRING, SERVER_REFERENCE])?;
-            Packet::Disconnect { reason, expiry: properties.number(SESSION_EXPIRY) }
+            Packet::Disconnect {
+                reason,
+                expiry: properties.number(SESSION_EXPIRY),
+            }
         }
         _ => {
             let text = "a client may not send this packet now, or its flags are not valid";
@@ -290,7 +352,9 @@ mod tests {
     #[test]
     fn a_message_expiry_interval_of_zero_is_valid() {
         let publish = frame(PUBLISH, b"\0\x01t\x05\x02\0\0\0\0x");
-        let Ok(Packet::Publish { message, .. }) = decode(&publish, true) else { panic!("refused") };
+        let Ok(Packet::Publish { message, .. }) = decode(&publish, true) else {
+            panic!("refused")
+        };
         assert_eq!(message.properties.number(MESSAGE_EXPIRY), Some(0));
     }
 
@@ -300,7 +364,11 @@ mod tests {
             ("3.1", b"\0\x06MQIsdp\x03\x02\0\0\0\x01c", false),
             ("3.1.1", b"\0\x04MQTT\x04\x02\0\0\0\x01c", false),
             ("a bridge", b"\0\x04MQTT\x84\x02\0\0\0\x01c", false),
-            ("no id and no Clean Start", b"\0\x04MQTT\x05\0\0\0\0\0\0", true),
+            (
+                "no id and no Clean Start",
+                b"\0\x04MQTT\x05\0\0\0\0\0\0",
+                true,
+            ),
             (
                 "a will with expiry 0",
                 b"\0\x04MQTT\x05\x06\0\0\0\0\x01c\x05\x02\0\0\0\0\0\x01w\0\0",
@@ -316,16 +384,60 @@ mod tests {
     #[test]
     fn an_invalid_packet_gets_the_reason_code_of_the_standard() {
         let cases: [(&str, u8, &[u8], bool, u8); 7] = [
-            ("a repeated property", PUBLISH, b"\0\x01t\x04\x01\x01\x01\x01", true, PROTOCOL_ERROR),
-            ("a truncated property", PUBLISH, b"\0\x01t\x02\x02\0", true, MALFORMED_PACKET),
-            ("subscription id 0", SUBSCRIBE, b"\0\x01\x02\x0b\0\0\x01t\0", true, PROTOCOL_ERROR),
-            ("reserved option bits", SUBSCRIBE, b"\0\x01\0\x01t\x04", false, MALFORMED_PACKET),
-            ("a null character", PUBLISH, b"\0\x01\0\0", true, MALFORMED_PACKET),
-            ("bytes after the last field", PINGREQ, b"x", true, MALFORMED_PACKET),
-            ("a length that is not minimal", PUBLISH, b"\0\x01t\x80\0", true, MALFORMED_PACKET),
+            (
+                "a repeated property",
+                PUBLISH,
+                b"\0\x01t\x04\x01\x01\x01\x01",
+                true,
+                PROTOCOL_ERROR,
+            ),
+            (
+                "a truncated property",
+                PUBLISH,
+                b"\0\x01t\x02\x02\0",
+                true,
+                MALFORMED_PACKET,
+            ),
+            (
+                "subscription id 0",
+                SUBSCRIBE,
+                b"\0\x01\x02\x0b\0\0\x01t\0",
+                true,
+                PROTOCOL_ERROR,
+            ),
+            (
+                "reserved option bits",
+                SUBSCRIBE,
+                b"\0\x01\0\x01t\x04",
+                false,
+                MALFORMED_PACKET,
+            ),
+            (
+                "a null character",
+                PUBLISH,
+                b"\0\x01\0\0",
+                true,
+                MALFORMED_PACKET,
+            ),
+            (
+                "bytes after the last field",
+                PINGREQ,
+                b"x",
+                true,
+                MALFORMED_PACKET,
+            ),
+            (
+                "a length that is not minimal",
+                PUBLISH,
+                b"\0\x01t\x80\0",
+                true,
+                MALFORMED_PACKET,
+            ),
         ];
         for (name, first, body, is_v5, code) in cases {
-            let refused = decode(&frame(first, body), is_v5).err().map(|reason| reason.code);
+            let refused = decode(&frame(first, body), is_v5)
+                .err()
+                .map(|reason| reason.code);
             assert_eq!(refused, Some(code), "{name}");
         }
     }

@@ -51,7 +51,10 @@ impl PacketEncoder {
             window: limit(RECEIVE_MAXIMUM).min(WINDOW_MAX),
             packet_bytes_max: limit(MAXIMUM_PACKET_SIZE),
             wants_reasons: properties.number(REQUEST_PROBLEM) != Some(0),
-            aliases_max: properties.number(TOPIC_ALIAS_MAXIMUM).unwrap_or(0).min(ALIASES_MAX),
+            aliases_max: properties
+                .number(TOPIC_ALIAS_MAXIMUM)
+                .unwrap_or(0)
+                .min(ALIASES_MAX),
             aliases: HashMap::new(),
         }
     }
@@ -67,7 +70,11 @@ impl PacketEncoder {
         payload: &[u8],
     ) -> bool {
         let (start, length_bytes) = (out.len(), properties.len().max(1).ilog2() as usize / 7 + 1);
-        let properties_len = if self.is_v5 { length_bytes + properties.len() } else { 0 };
+        let properties_len = if self.is_v5 {
+            length_bytes + properties.len()
+        } else {
+            0
+        };
         out.push(first);
         put_varint(out, header.len() + properties_len + payload.len());
         out.extend_from_slice(header);
@@ -94,7 +101,11 @@ impl PacketEncoder {
     ) {
         let mut properties = Vec::new();
         if let Some(text) = text.and_then(|text| as_valid_str(text.as_bytes())) {
-            put_property(&mut properties, REASON_STRING, PropertyValue::Bytes(text.as_bytes()));
+            put_property(
+                &mut properties,
+                REASON_STRING,
+                PropertyValue::Bytes(text.as_bytes()),
+            );
         }
         if !self.put(out, first, header, &properties, payload) {
             self.put(out, first, header, &[], payload);
@@ -102,7 +113,13 @@ impl PacketEncoder {
     }
 
     pub(crate) fn accept(&self, out: &mut Vec<u8>, session_present: bool, properties: &[u8]) {
-        self.put(out, CONNACK, &[session_present.into(), SUCCESS], properties, &[]);
+        self.put(
+            out,
+            CONNACK,
+            &[session_present.into(), SUCCESS],
+            properties,
+            &[],
+        );
     }
 
     /// Appends the CONNACK that refuses a client.
@@ -145,10 +162,15 @@ impl PacketEncoder {
             Err(reason) if self.is_v5 => reason.code,
             Err(_) => UNSPECIFIED_ERROR,
         };
-        let codes: Vec<_> =
-            results.iter().filter(|_| self.is_v5 || kind == SUBACK).map(code).collect();
+        let codes: Vec<_> = results
+            .iter()
+            .filter(|_| self.is_v5 || kind == SUBACK)
+            .map(code)
+            .collect();
         let error = results.iter().find_map(|result| result.as_ref().err());
-        let text = error.filter(|_| self.wants_reasons).map(|reason| reason.text.as_str());
+        let text = error
+            .filter(|_| self.wants_reasons)
+            .map(|reason| reason.text.as_str());
         self.put_with_reason(out, kind, &id.to_be_bytes(), text, &codes);
     }
 
@@ -162,7 +184,13 @@ impl PacketEncoder {
     /// Appends PUBLISH. Returns false if it is too large for the client. Each new topic gets an alias until the
     /// client's limit of aliases is reached.
     pub(crate) fn publish(&mut self, out: &mut Vec<u8>, packet: OutgoingPublish<'_>) -> bool {
-        let OutgoingPublish { flags, id, topic, mut properties, payload } = packet;
+        let OutgoingPublish {
+            flags,
+            id,
+            topic,
+            mut properties,
+            payload,
+        } = packet;
         let existing = self.aliases.get(topic).copied();
         let new = Some(self.aliases.len() as u32 + 1)
             .filter(|next| existing.is_none() && *next <= self.aliases_max);
@@ -170,10 +198,18 @@ impl PacketEncoder {
             put_property(&mut properties, TOPIC_ALIAS, PropertyValue::Number(alias));
         }
         let mut header = Vec::with_capacity(topic.len() + 4);
-        put_binary(&mut header, if existing.is_some() { b"" } else { topic.as_bytes() });
+        put_binary(
+            &mut header,
+            if existing.is_some() {
+                b""
+            } else {
+                topic.as_bytes()
+            },
+        );
         header.extend(id.into_iter().flat_map(u16::to_be_bytes));
         let fits = self.put(out, PUBLISH | flags, &header, &properties, payload);
-        self.aliases.extend(new.filter(|_| fits).map(|alias| (topic.to_owned(), alias)));
+        self.aliases
+            .extend(new.filter(|_| fits).map(|alias| (topic.to_owned(), alias)));
         fits
     }
 }

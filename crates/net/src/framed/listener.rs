@@ -25,8 +25,10 @@ use crate::tls::MaybeTlsAcceptor;
 
 /// A login gets five seconds, because Kafka with TLS needs five round trips, and MQTT devices may be on a mobile
 /// network.
-const EVICTION_TIMEOUTS: EvictionTimeouts =
-    EvictionTimeouts { idle: Duration::from_secs(1), pre_auth: Duration::from_secs(5) };
+const EVICTION_TIMEOUTS: EvictionTimeouts = EvictionTimeouts {
+    idle: Duration::from_secs(1),
+    pre_auth: Duration::from_secs(5),
+};
 
 /// The maximum number of unsent bytes that the kernel buffers for a connection. The default is megabytes. For a client
 /// that reads slowly, the response to a ping would wait behind all those bytes.
@@ -54,7 +56,9 @@ pub async fn serve(
         last_warning: None.into(),
         serve_connection,
     };
-    listener.serve(store, protocol, EVICTION_TIMEOUTS, handler).await;
+    listener
+        .serve(store, protocol, EVICTION_TIMEOUTS, handler)
+        .await;
 }
 
 struct FramedHandler {
@@ -67,8 +71,18 @@ struct FramedHandler {
 
 impl ConnectionHandler for FramedHandler {
     async fn serve(&self, connection: AcceptedConnection) {
-        let AcceptedConnection { socket, peer, listener, permit, pre_auth_permit } = connection;
-        let evicted = pre_auth_permit.as_ref().unwrap_or(&permit).evicted().clone();
+        let AcceptedConnection {
+            socket,
+            peer,
+            listener,
+            permit,
+            pre_auth_permit,
+        } = connection;
+        let evicted = pre_auth_permit
+            .as_ref()
+            .unwrap_or(&permit)
+            .evicted()
+            .clone();
         let permit = Arc::new(permit);
         let result = async {
             let connection =
@@ -119,7 +133,12 @@ impl FramedHandler {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let (reader, writer) = stream.split();
-        Ok(ClientConnection { reader, writer, permit, pre_auth_permit })
+        Ok(ClientConnection {
+            reader,
+            writer,
+            permit,
+            pre_auth_permit,
+        })
     }
 
     fn log_close(&self, peer: SocketAddr, result: io::Result<()>) {

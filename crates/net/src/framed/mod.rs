@@ -62,7 +62,11 @@ impl FramedServerState {
     /// Creates the state, with a full budget for large frames.
     pub fn new(store: Arc<Store>, protocol: &'static str, limits: ClientLimits) -> Self {
         let frame_budget = Arc::new(Semaphore::new(LARGE_FRAMES_BYTES));
-        let ClientLimits { stall_timeout, connections_max, .. } = limits;
+        let ClientLimits {
+            stall_timeout,
+            connections_max,
+            ..
+        } = limits;
         Self {
             store,
             stall_timeout,
@@ -79,7 +83,12 @@ impl FramedServerState {
         connection: ClientConnection,
         length: FrameLengthFn,
     ) -> (FrameReader, FrameWriter) {
-        let ClientConnection { reader, writer, pre_auth_permit, .. } = connection;
+        let ClientConnection {
+            reader,
+            writer,
+            pre_auth_permit,
+            ..
+        } = connection;
         let stall_timeout = self.stall_timeout;
         let input = FrameReader {
             bytes_max: LOGIN_BYTES_MAX,
@@ -92,8 +101,13 @@ impl FramedServerState {
             frame_timeout: stall_timeout,
             large_frame: None,
         };
-        let output =
-            FrameWriter { bytes: Vec::new(), written: 0, writer, stall_timeout, deadline: None };
+        let output = FrameWriter {
+            bytes: Vec::new(),
+            written: 0,
+            writer,
+            stall_timeout,
+            deadline: None,
+        };
         (input, output)
     }
 
@@ -111,8 +125,14 @@ impl FramedServerState {
             Some((_, password)) if password.contains('.') => Credential::parse(password),
             Some((id, secret)) => Credential::Key { id, secret },
         };
-        let principal =
-            self.store.authenticate(&AuthRequest { credential, from: peer_ip, action }).await?;
+        let principal = self
+            .store
+            .authenticate(&AuthRequest {
+                credential,
+                from: peer_ip,
+                action,
+            })
+            .await?;
         let connection_guard = principal.connect(self.protocol, self.connections_max)?;
         Ok((self.store.handle(principal), connection_guard))
     }
@@ -174,7 +194,10 @@ impl FrameReader {
         match (self.length)(&self.buffer)? {
             Some(length) if length > self.bytes_max => Err(io::Error::new(
                 io::ErrorKind::FileTooLarge,
-                format!("a frame of {length} bytes is longer than the limit of {}", self.bytes_max),
+                format!(
+                    "a frame of {length} bytes is longer than the limit of {}",
+                    self.bytes_max
+                ),
             )),
             length => Ok(length),
         }
@@ -182,7 +205,10 @@ impl FrameReader {
 
     /// Returns the next frame if it is already in the buffer. An invalid length is left for [`Self::next`] to report.
     pub fn buffered(&mut self) -> Option<Frame> {
-        let length = self.frame_length().ok()?.filter(|length| *length <= self.buffer.len())?;
+        let length = self
+            .frame_length()
+            .ok()?
+            .filter(|length| *length <= self.buffer.len())?;
         let bytes = self.buffer.split_to(length).freeze();
         let permit = self.large_frame.take().map(|(permit, _)| permit);
         if permit.is_some() {
@@ -190,13 +216,19 @@ impl FrameReader {
             // allocated.
             self.buffer = BytesMut::from(&self.buffer[..]);
         }
-        Some(Frame { bytes, _permit: permit })
+        Some(Frame {
+            bytes,
+            _permit: permit,
+        })
     }
 
     /// After [`Self::next`] has reported a frame that is too long, returns its length and a reader of its bytes. When
     /// that reader is at its end, `next` continues with the following frame.
     pub fn oversized_frame(&mut self) -> (usize, impl AsyncRead + Unpin + '_) {
-        let length = (self.length)(&self.buffer).ok().flatten().unwrap_or_default();
+        let length = (self.length)(&self.buffer)
+            .ok()
+            .flatten()
+            .unwrap_or_default();
         let buffered = io::Cursor::new(self.buffer.split_to(length.min(self.buffer.len())));
         (length, buffered.chain(&mut self.reader).take(length as u64))
     }
@@ -207,7 +239,9 @@ impl FrameReader {
     /// # Errors
     /// When the connection breaks.
     pub async fn discard(&mut self) -> io::Result<()> {
-        tokio::io::copy(&mut self.reader, &mut tokio::io::sink()).await.map(drop)
+        tokio::io::copy(&mut self.reader, &mut tokio::io::sink())
+            .await
+            .map(drop)
     }
 
     /// Waits for the next frame.
@@ -225,14 +259,20 @@ impl FrameReader {
             if self.buffer.len() >= READ_BYTES_MAX && self.large_frame.is_none() {
                 let bytes = u32::try_from(frame_length).map_err(io::Error::other)?;
                 let permit = self.budget.clone().acquire_many_owned(bytes).await;
-                self.large_frame =
-                    Some((permit.map_err(io::Error::other)?, Instant::now() + self.frame_timeout));
+                self.large_frame = Some((
+                    permit.map_err(io::Error::other)?,
+                    Instant::now() + self.frame_timeout,
+                ));
             }
             if self.buffer.is_empty() && self.read_bytes == READ_BYTES_MIN {
                 self.buffer = BytesMut::new();
             }
             let missing = frame_length.saturating_sub(self.buffer.len());
-            self.buffer.reserve(if self.large_frame.is_some() { missing } else { self.read_bytes });
+            self.buffer.reserve(if self.large_frame.is_some() {
+                missing
+            } else {
+                self.read_bytes
+            });
             let read = self.reader.read_buf(&mut self.buffer);
             let read = match self.large_frame {
                 Some((_, deadline)) => timeout_at(deadline, read).await??,
@@ -265,8 +305,9 @@ impl FrameWriter {
     /// When the client has disconnected, or does not read ([`io::ErrorKind::TimedOut`]).
     pub async fn send(&mut self) -> io::Result<()> {
         loop {
-            let deadline =
-                *self.deadline.get_or_insert_with(|| Instant::now() + self.stall_timeout);
+            let deadline = *self
+                .deadline
+                .get_or_insert_with(|| Instant::now() + self.stall_timeout);
             let rest = &self.bytes[self.written..];
             if rest.is_empty() {
                 // The TLS layer buffers the bytes that the socket has not accepted yet, so it must be flushed.

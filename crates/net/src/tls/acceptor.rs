@@ -105,7 +105,10 @@ impl MaybeTlsStream {
     #[must_use]
     pub fn split(
         self,
-    ) -> (Box<dyn AsyncRead + Send + Sync + Unpin>, Box<dyn AsyncWrite + Send + Sync + Unpin>) {
+    ) -> (
+        Box<dyn AsyncRead + Send + Sync + Unpin>,
+        Box<dyn AsyncWrite + Send + Sync + Unpin>,
+    ) {
         match self {
             Self::Plain(socket) => {
                 let (reader, writer) = socket_writer::split(socket);
@@ -131,7 +134,10 @@ impl MaybeTlsAcceptor {
     /// Offers these application protocols (RFC 7301). The first one that a client supports is chosen.
     #[must_use]
     pub fn with_alpn(self, alpn_protocols: &'static [&'static str]) -> Self {
-        Self { alpn_protocols, ..self }
+        Self {
+            alpn_protocols,
+            ..self
+        }
     }
 
     /// Whether clients must use TLS. The caller must then refuse plain connections itself, because only the caller can
@@ -167,11 +173,16 @@ impl MaybeTlsAcceptor {
         let encrypted = async {
             let Some(mut config) = config else {
                 refuse(socket, &HANDSHAKE_FAILURE).await;
-                return Err(io::Error::other("the client wants TLS, but there is no certificate"));
+                return Err(io::Error::other(
+                    "the client wants TLS, but there is no certificate",
+                ));
             };
             if !self.alpn_protocols.is_empty() {
-                Arc::make_mut(&mut config).alpn_protocols =
-                    self.alpn_protocols.iter().map(|it| it.as_bytes().to_vec()).collect();
+                Arc::make_mut(&mut config).alpn_protocols = self
+                    .alpn_protocols
+                    .iter()
+                    .map(|it| it.as_bytes().to_vec())
+                    .collect();
             }
             handshake(socket, config).await
         };
@@ -199,11 +210,16 @@ pub(super) async fn handshake(
     socket.set_nodelay(true)?;
     let (reader, writer) = socket_writer::split(socket);
     let reader: Box<dyn AsyncRead + Send + Sync + Unpin> = Box::new(reader);
-    let reader =
-        HandshakeLimitedReader { socket: reader.take(HANDSHAKE_BYTES_MAX), has_paused: false };
+    let reader = HandshakeLimitedReader {
+        socket: reader.take(HANDSHAKE_BYTES_MAX),
+        has_paused: false,
+    };
     let limited = tokio::io::join(reader, writer);
     let accepting = TlsAcceptor::from(config).accept(limited).into_fallible();
-    match timeout(HANDSHAKE_TIMEOUT, accepting).await.map_err(io::Error::other)? {
+    match timeout(HANDSHAKE_TIMEOUT, accepting)
+        .await
+        .map_err(io::Error::other)?
+    {
         Ok(mut stream) => {
             stream.get_mut().0.reader_mut().socket.set_limit(u64::MAX);
             Ok(MaybeTlsStream::Tls(Box::new(stream)))

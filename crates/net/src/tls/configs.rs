@@ -67,8 +67,14 @@ impl TlsConfigs {
         let clients = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
-            .with_cert_resolver(Arc::new(CertificateResolver { cluster_cert, user_cert }));
-        Ok(Self { clients: Some(without_resumption(clients)), peers })
+            .with_cert_resolver(Arc::new(CertificateResolver {
+                cluster_cert,
+                user_cert,
+            }));
+        Ok(Self {
+            clients: Some(without_resumption(clients)),
+            peers,
+        })
     }
 }
 
@@ -79,9 +85,14 @@ impl PeerConfigs {
         provider: &Arc<CryptoProvider>,
         revoked: CancellationToken,
     ) -> Result<Self, Error> {
-        let (roots, key) = (Arc::new(secrets.root_store()), Arc::new(SingleCertAndKey::from(key)));
+        let (roots, key) = (
+            Arc::new(secrets.root_store()),
+            Arc::new(SingleCertAndKey::from(key)),
+        );
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let verifier = verifier.build().map_err(|error| Error::General(error.to_string()))?;
+        let verifier = verifier
+            .build()
+            .map_err(|error| Error::General(error.to_string()))?;
         let server = ServerConfig::builder_with_details(provider.clone(), Arc::new(FixedTime))
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(verifier)
@@ -91,7 +102,11 @@ impl PeerConfigs {
             .with_root_certificates(roots)
             .with_client_cert_resolver(key);
         client.resumption = Resumption::disabled();
-        Ok(Self { server: without_resumption(server), client: Arc::new(client), revoked })
+        Ok(Self {
+            server: without_resumption(server),
+            client: Arc::new(client),
+            revoked,
+        })
     }
 }
 
@@ -111,8 +126,10 @@ struct CertificateResolver {
 
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let user_cert =
-            self.user_cert.as_ref().filter(|_| hello.server_name() != Some(BROKER_NAME));
+        let user_cert = self
+            .user_cert
+            .as_ref()
+            .filter(|_| hello.server_name() != Some(BROKER_NAME));
         user_cert.or(self.cluster_cert.as_ref()).cloned()
     }
 }

@@ -72,7 +72,11 @@ impl PeerTls {
     }
 
     fn configs(&self) -> PeerConfigs {
-        self.configs.read().peers.clone().expect("only a broker with a secret has a `PeerTls`")
+        self.configs
+            .read()
+            .peers
+            .clone()
+            .expect("only a broker with a secret has a `PeerTls`")
     }
 
     /// Accepts a connection from another broker. Returns `None`, and closes the connection, if the other side does not
@@ -83,10 +87,18 @@ impl PeerTls {
         socket: TcpStream,
         peer_ip: IpAddr,
     ) -> Option<PeerTlsStream<MaybeTlsStream>> {
-        let is_tls = timeout(HANDSHAKE_TIMEOUT, begins_with_tls(&socket)).await.ok()?.ok()?;
-        let PeerConfigs { server, revoked, .. } = self.configs();
+        let is_tls = timeout(HANDSHAKE_TIMEOUT, begins_with_tls(&socket))
+            .await
+            .ok()?
+            .ok()?;
+        let PeerConfigs {
+            server, revoked, ..
+        } = self.configs();
         if !is_tls && self.allows_plain {
-            return Some(PeerTlsStream { stream: MaybeTlsStream::Plain(socket), revoked });
+            return Some(PeerTlsStream {
+                stream: MaybeTlsStream::Plain(socket),
+                revoked,
+            });
         }
         if !is_tls {
             // A connection that sends nothing is not recorded, because it only checks whether the port is open.
@@ -105,12 +117,16 @@ impl PeerTls {
             };
             self.audit_refusal(peer_ip, reason);
         });
-        Some(PeerTlsStream { stream: accepted.ok()?.with_buffer(), revoked })
+        Some(PeerTlsStream {
+            stream: accepted.ok()?.with_buffer(),
+            revoked,
+        })
     }
 
     fn audit_refusal(&self, peer_ip: IpAddr, reason: &str) {
         let error = AuthError::Unauthorized(reason.to_owned());
-        self.authenticator.record_denial(peer_ip, "connect as a broker", &error);
+        self.authenticator
+            .record_denial(peer_ip, "connect as a broker", &error);
     }
 
     /// Performs the handshake with another broker.
@@ -119,7 +135,9 @@ impl PeerTls {
         &self,
         socket: TcpStream,
     ) -> Result<PeerTlsStream<TlsStream<TcpStream>>, DialError> {
-        let PeerConfigs { client, revoked, .. } = self.configs();
+        let PeerConfigs {
+            client, revoked, ..
+        } = self.configs();
         let name = ServerName::try_from(BROKER_NAME).expect("the constant is a host name");
         let connecting = async {
             let mut stream = TlsConnector::from(client).connect(name, socket).await?;
@@ -129,7 +147,11 @@ impl PeerTls {
             Ok(stream)
         };
         let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out");
-        match timeout(HANDSHAKE_TIMEOUT, connecting).await.map_err(timed_out).flatten() {
+        match timeout(HANDSHAKE_TIMEOUT, connecting)
+            .await
+            .map_err(timed_out)
+            .flatten()
+        {
             Ok(stream) => Ok(PeerTlsStream { stream, revoked }),
             Err(error) => Err(match (tls_error(&error), error.kind()) {
                 (Some(cause), _) if is_other_secret(cause) => DialError::OtherSecret,
@@ -162,5 +184,11 @@ fn goaway_frames() -> Vec<u8> {
     const LAST_STREAM_AND_CODE: [u8; 8] = [0, 0, 0, 0, 0, 0, 0, 12];
     const LENGTH: usize = LAST_STREAM_AND_CODE.len() + PLAINTEXT_REFUSAL.len();
     const GO_AWAY: [u8; 9] = [0, (LENGTH >> 8) as u8, LENGTH as u8, 7, 0, 0, 0, 0, 0];
-    [&SETTINGS[..], &GO_AWAY, &LAST_STREAM_AND_CODE, PLAINTEXT_REFUSAL.as_bytes()].concat()
+    [
+        &SETTINGS[..],
+        &GO_AWAY,
+        &LAST_STREAM_AND_CODE,
+        PLAINTEXT_REFUSAL.as_bytes(),
+    ]
+    .concat()
 }

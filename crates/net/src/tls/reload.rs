@@ -61,7 +61,10 @@ struct WatchedFile<T> {
 
 impl<T: Clone + PartialEq> WatchedFile<T> {
     fn new(content: T) -> Self {
-        Self { handled: Ok(content.clone()), last_polled: Ok(content) }
+        Self {
+            handled: Ok(content.clone()),
+            last_polled: Ok(content),
+        }
     }
 
     /// Returns the result of a poll if it is new and the poll before had the same result.
@@ -97,7 +100,10 @@ impl CertificateReloader {
     ) -> Result<Self, CertificateError> {
         let user_pem = sources.read_user_cert().map_err(CertificateError)?;
         let user_cert = user_pem.as_ref().map(parse_user_cert).transpose();
-        let secrets = sources.secret_file.as_ref().map(|_| (*authenticator.secrets()).clone());
+        let secrets = sources
+            .secret_file
+            .as_ref()
+            .map(|_| (*authenticator.secrets()).clone());
         let mut reloader = Self {
             user_cert: user_cert.map_err(CertificateError)?,
             user_pem: WatchedFile::new(user_pem),
@@ -117,14 +123,22 @@ impl CertificateReloader {
 
     /// Returns the acceptor for the ports of clients.
     pub fn acceptor(&self, is_required: bool) -> MaybeTlsAcceptor {
-        MaybeTlsAcceptor { configs: self.configs.clone(), is_required, alpn_protocols: &[] }
+        MaybeTlsAcceptor {
+            configs: self.configs.clone(),
+            is_required,
+            alpn_protocols: &[],
+        }
     }
 
     /// Returns the handle that opens and accepts TLS connections between brokers, or `None` if the broker has no
     /// secret.
     pub fn peers(&self, allows_plain: bool) -> Option<PeerTls> {
         let (configs, authenticator) = (self.configs.clone(), self.authenticator.clone());
-        self.sources.secret_file.is_some().then(|| PeerTls { configs, authenticator, allows_plain })
+        self.sources.secret_file.is_some().then(|| PeerTls {
+            configs,
+            authenticator,
+            allows_plain,
+        })
     }
 
     /// Polls the files until this future is dropped.
@@ -134,18 +148,28 @@ impl CertificateReloader {
             tokio::time::sleep(POLL_INTERVAL).await;
             let sources = self.sources.clone();
             let poll = move || (sources.read_secrets(), sources.read_user_cert());
-            let Ok((secrets, user_cert)) = tokio::task::spawn_blocking(poll).await else { return };
-            let secrets = self.secrets.debounce(secrets).map(|new| self.reload_secrets(new?));
-            let user_cert =
-                self.user_pem.debounce(user_cert).map(|new| self.reload_user_cert(new?.as_ref()));
-            let renewed = (self.now().abs_diff(self.issued_at) > RENEW_AFTER_SECONDS)
-                .then(|| self.issue().map(|()| "the broker's certificate was renewed".to_owned()));
+            let Ok((secrets, user_cert)) = tokio::task::spawn_blocking(poll).await else {
+                return;
+            };
+            let secrets = self
+                .secrets
+                .debounce(secrets)
+                .map(|new| self.reload_secrets(new?));
+            let user_cert = self
+                .user_pem
+                .debounce(user_cert)
+                .map(|new| self.reload_user_cert(new?.as_ref()));
+            let renewed = (self.now().abs_diff(self.issued_at) > RENEW_AFTER_SECONDS).then(|| {
+                self.issue()
+                    .map(|()| "the broker's certificate was renewed".to_owned())
+            });
             for outcome in [secrets, user_cert, renewed].into_iter().flatten() {
                 match outcome {
                     Ok(text) => events.info("tls", text),
-                    Err(reason) => {
-                        events.warn("tls", format!("{reason}; the previous settings stay in use"))
-                    }
+                    Err(reason) => events.warn(
+                        "tls",
+                        format!("{reason}; the previous settings stay in use"),
+                    ),
                 }
             }
         }
@@ -162,8 +186,15 @@ impl CertificateReloader {
     fn reload_secrets(&mut self, secrets: Option<ClusterSecrets>) -> Result<String, String> {
         let secrets = secrets.ok_or("the file of the cluster's secret has disappeared")?;
         let ids: Vec<_> = secrets.ids().collect();
-        let text = format!("the cluster's secret was read again, with the ids {}", ids.join(", "));
-        let is_removed = self.authenticator.secrets().ids().any(|old| !ids.contains(&old));
+        let text = format!(
+            "the cluster's secret was read again, with the ids {}",
+            ids.join(", ")
+        );
+        let is_removed = self
+            .authenticator
+            .secrets()
+            .ids()
+            .any(|old| !ids.contains(&old));
         self.authenticator.set_secrets(secrets);
         // If a secret was removed, this guard closes the connections between brokers. It does so after `issue`, so that
         // the brokers reconnect with the new settings.
@@ -173,13 +204,18 @@ impl CertificateReloader {
 
     fn reload_user_cert(&mut self, pem: Option<&CertAndKeyPem>) -> Result<String, String> {
         self.user_cert = pem.map(parse_user_cert).transpose()?;
-        self.issue().map(|()| "--tls-cert was read again".to_owned())
+        self.issue()
+            .map(|()| "--tls-cert was read again".to_owned())
     }
 
     /// Issues a new certificate, and replaces the settings for new connections.
     fn issue(&mut self) -> Result<(), String> {
         self.issued_at = self.now();
-        let secrets = self.sources.secret_file.as_ref().map(|_| self.authenticator.secrets());
+        let secrets = self
+            .sources
+            .secret_file
+            .as_ref()
+            .map(|_| self.authenticator.secrets());
         let (user_cert, hosts) = (self.user_cert.clone(), &self.sources.hosts);
         let (now, revoked) = (self.issued_at, self.revoked.clone());
         let configs = TlsConfigs::new(secrets.as_deref(), user_cert, hosts, now, revoked);
@@ -191,30 +227,41 @@ impl CertificateReloader {
 
 impl CertificateSources {
     fn read_secrets(&self) -> Result<Option<ClusterSecrets>, String> {
-        let Some(file) = &self.secret_file else { return Ok(None) };
+        let Some(file) = &self.secret_file else {
+            return Ok(None);
+        };
         ClusterSecrets::read(file).map_err(|error| error.to_string())
     }
 
     fn read_user_cert(&self) -> Result<Option<CertAndKeyPem>, String> {
-        let Some((certificate, key)) = &self.user_cert_files else { return Ok(None) };
+        let Some((certificate, key)) = &self.user_cert_files else {
+            return Ok(None);
+        };
         let read = |flag, file: &Path| {
             fs::read(file).map_err(|error| format!("{flag} {}: {error}", file.display()))
         };
-        Ok(Some((read("--tls-cert", certificate)?, read("--tls-key", key)?)))
+        Ok(Some((
+            read("--tls-cert", certificate)?,
+            read("--tls-key", key)?,
+        )))
     }
 }
 
 /// Parses the user's certificate chain and private key. The errors of the PEM parser are not passed on, because they
 /// may quote a line of the key.
 fn parse_user_cert((chain, key): &CertAndKeyPem) -> Result<Arc<CertifiedKey>, String> {
-    let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>().ok();
+    let chain = CertificateDer::pem_slice_iter(chain)
+        .collect::<Result<Vec<_>, _>>()
+        .ok();
     let chain = (chain.filter(|chain| !chain.is_empty()))
         .ok_or("--tls-cert must hold complete certificates in the PEM format")?;
     let key = (PrivateKeyDer::from_pem_slice(key).ok())
         .ok_or("--tls-key must hold a private key in the PEM format, without a passphrase")?;
-    CertifiedKey::from_der(chain, key, &default_provider()).map(Arc::new).map_err(|error| {
-        format!("--tls-key must be the key of the first certificate in --tls-cert: {error}")
-    })
+    CertifiedKey::from_der(chain, key, &default_provider())
+        .map(Arc::new)
+        .map_err(|error| {
+            format!("--tls-key must be the key of the first certificate in --tls-cert: {error}")
+        })
 }
 
 #[cfg(test)]
@@ -228,20 +275,38 @@ mod tests {
     fn a_change_is_reported_once_and_only_when_stable() {
         let mut watched = WatchedFile::new("old");
         let broken = || Err("broken".to_owned());
-        let polls =
-            [Ok("old"), Ok("ne"), Ok("new"), Ok("new"), Ok("new"), broken(), broken(), broken()];
-        let reported: Vec<_> =
-            polls.into_iter().filter_map(|poll| watched.debounce(poll)).collect();
+        let polls = [
+            Ok("old"),
+            Ok("ne"),
+            Ok("new"),
+            Ok("new"),
+            Ok("new"),
+            broken(),
+            broken(),
+            broken(),
+        ];
+        let reported: Vec<_> = polls
+            .into_iter()
+            .filter_map(|poll| watched.debounce(poll))
+            .collect();
         assert_eq!(reported, [Ok("new"), broken()]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn renewing_the_certificate_does_not_revoke_peer_connections() {
-        let (dir, clock) = (tempfile::tempdir().expect("a directory"), ManualClock::at(0));
+        let (dir, clock) = (
+            tempfile::tempdir().expect("a directory"),
+            ManualClock::at(0),
+        );
         let file = dir.path().join("secret");
         let secrets = Some(ClusterSecrets::read_or_create(&file).expect("created"));
-        let authenticator =
-            Authenticator::new(AuthConfig { secrets, ..AuthConfig::DISABLED }, clock.clone());
+        let authenticator = Authenticator::new(
+            AuthConfig {
+                secrets,
+                ..AuthConfig::DISABLED
+            },
+            clock.clone(),
+        );
         let sources = CertificateSources {
             secret_file: Some(file),
             user_cert_files: None,

@@ -3,7 +3,10 @@
 //!
 //! Values, labels, order and failures are compared. Of warnings and infos only the presence is, because AKLight has its
 //! own wording. Each query runs with several sizes of chunks, so that it also uses summaries.
-#![expect(clippy::disallowed_methods, reason = "the scripts are files that a variable names")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the scripts are files that a variable names"
+)]
 
 use std::collections::BTreeMap;
 
@@ -50,16 +53,31 @@ fn split_words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 fn parse_value(text: &str) -> Value {
-    let Some(fields) = text.strip_prefix("{{").and_then(|text| text.strip_suffix("}}")) else {
-        return Value::Float(if text == "stale" { STALE } else { text.parse().expect(text) });
+    let Some(fields) = text
+        .strip_prefix("{{")
+        .and_then(|text| text.strip_suffix("}}"))
+    else {
+        return Value::Float(if text == "stale" {
+            STALE
+        } else {
+            text.parse().expect(text)
+        });
     };
     let fields = fields.replace(": ", ":");
-    let fields: BTreeMap<_, _> =
-        split_words(&fields).map(|it| it.split_once(':').expect(it)).collect();
+    let fields: BTreeMap<_, _> = split_words(&fields)
+        .map(|it| it.split_once(':').expect(it))
+        .collect();
     let list = |name| {
-        fields.get(name).into_iter().flat_map(|it| it.trim_matches(['[', ']']).split_whitespace())
+        fields
+            .get(name)
+            .into_iter()
+            .flat_map(|it| it.trim_matches(['[', ']']).split_whitespace())
     };
-    let list = |name| list(name).map(|it| it.parse::<f64>().expect(it)).collect::<Vec<_>>();
+    let list = |name| {
+        list(name)
+            .map(|it| it.parse::<f64>().expect(it))
+            .collect::<Vec<_>>()
+    };
     let number = |name| list(name).first().copied().unwrap_or_default();
     Value::from(Histogram {
         schema: number("schema") as i32,
@@ -68,7 +86,9 @@ fn parse_value(text: &str) -> Value {
         zero_threshold: number("z_bucket_w"),
         zero_count: number("z_bucket"),
         positive: (number("offset") as i32..).zip(list("buckets")).collect(),
-        negative: (number("n_offset") as i32..).zip(list("n_buckets")).collect(),
+        negative: (number("n_offset") as i32..)
+            .zip(list("n_buckets"))
+            .collect(),
         bounds: list("custom_values"),
         reset_hint: match fields.get("counter_reset_hint").copied() {
             Some("gauge") => ResetHint::Gauge,
@@ -81,8 +101,9 @@ fn parse_value(text: &str) -> Value {
 
 /// Expands a word such as `1+2x3`, `_x4` or `5`.
 fn parse_values(word: &str) -> Vec<Option<Value>> {
-    let repeated =
-        word.rsplit_once('x').and_then(|(start, count)| Some((start, count.parse().ok()?)));
+    let repeated = word
+        .rsplit_once('x')
+        .and_then(|(start, count)| Some((start, count.parse().ok()?)));
     let (text, count) = repeated.unwrap_or((word, 0));
     if text == "_" {
         return vec![None; count.max(1)];
@@ -94,7 +115,10 @@ fn parse_values(word: &str) -> Vec<Option<Value>> {
     let (start, step) = match text.match_indices(['+', '-']).find(is_sign) {
         Some((index, sign)) => (
             &text[..index],
-            Some((parse_value(&text[index + 1..]), if sign == "+" { 1.0 } else { -1.0 })),
+            Some((
+                parse_value(&text[index + 1..]),
+                if sign == "+" { 1.0 } else { -1.0 },
+            )),
         ),
         None => (text, None),
     };
@@ -103,14 +127,18 @@ fn parse_values(word: &str) -> Vec<Option<Value>> {
             (Value::Float(value), Some((Value::Float(step), sign))) => {
                 Value::Float(value + sign * step)
             }
-            (Value::Histogram(value), Some((Value::Histogram(step), sign))) => {
-                Histogram { reset_hint: value.reset_hint, ..value.add(step, *sign).expect(word) }
-                    .into()
+            (Value::Histogram(value), Some((Value::Histogram(step), sign))) => Histogram {
+                reset_hint: value.reset_hint,
+                ..value.add(step, *sign).expect(word)
             }
+            .into(),
             _ => value.clone(),
         })
     };
-    std::iter::successors(Some(parse_value(start)), next).take(count + 1).map(Some).collect()
+    std::iter::successors(Some(parse_value(start)), next)
+        .take(count + 1)
+        .map(Some)
+        .collect()
 }
 
 fn parse_series(line: &str, first_ms: i64, step_ms: i64) -> Series {
@@ -121,14 +149,21 @@ fn parse_series(line: &str, first_ms: i64, step_ms: i64) -> Series {
     let (name, rest) = line.split_at(line.find("{{").unwrap_or(line.len()));
     let values = format!(
         "{} {rest}",
-        if is_scalar { name } else { parse_text(name, &mut labels).expect(line) }
+        if is_scalar {
+            name
+        } else {
+            parse_text(name, &mut labels).expect(line)
+        }
     );
     let values = (0..).zip(split_words(&values).flat_map(parse_values));
     Series {
         labels: Labels::new(labels.iter().map(|it| (&*it.0, &*it.1))),
         samples: values
             .filter_map(|(step, value)| {
-                Some(Sample { ms: first_ms + step * step_ms, value: value? })
+                Some(Sample {
+                    ms: first_ms + step * step_ms,
+                    value: value?,
+                })
             })
             .collect(),
     }
@@ -138,10 +173,13 @@ fn parse_series(line: &str, first_ms: i64, step_ms: i64) -> Series {
 fn to_native(classic: &[Series]) -> Vec<Series> {
     let mut histograms = BTreeMap::<_, (Vec<(f64, f64)>, f64)>::new();
     for Series { labels, samples } in classic {
-        let Some((name, suffix)) = labels.get(NAME).rsplit_once('_') else { continue };
+        let Some((name, suffix)) = labels.get(NAME).rsplit_once('_') else {
+            continue;
+        };
         for Sample { ms, value } in samples {
-            let (buckets, sum) =
-                histograms.entry((labels.with(NAME, name).with("le", ""), *ms)).or_default();
+            let (buckets, sum) = histograms
+                .entry((labels.with(NAME, name).with("le", ""), *ms))
+                .or_default();
             match (suffix, labels.get("le").parse(), value.float()) {
                 ("bucket", Ok(bound), Some(count)) => buckets.push((bound, count)),
                 ("sum", _, Some(value)) => *sum = value,
@@ -149,26 +187,38 @@ fn to_native(classic: &[Series]) -> Vec<Series> {
             }
         }
     }
-    let series = histograms.into_iter().filter_map(|((labels, ms), (mut buckets, sum))| {
-        buckets.sort_by(|one, other| one.0.total_cmp(&other.0));
-        buckets.dedup_by_key(|bucket| bucket.0);
-        let (mut below, count) = (0.0, buckets.last()?.1);
-        let positive = (0..)
-            .zip(buckets.iter().map(|it| it.1 - std::mem::replace(&mut below, it.1)))
-            .collect();
-        let bounds =
-            buckets.iter().map(|bucket| bucket.0).filter(|bound| bound.is_finite()).collect();
-        let value = Histogram {
-            schema: CUSTOM_SCHEMA,
-            count,
-            sum,
-            positive,
-            bounds,
-            ..Histogram::default()
-        }
-        .into();
-        Some(Series { labels, samples: vec![Sample { ms, value }] })
-    });
+    let series = histograms
+        .into_iter()
+        .filter_map(|((labels, ms), (mut buckets, sum))| {
+            buckets.sort_by(|one, other| one.0.total_cmp(&other.0));
+            buckets.dedup_by_key(|bucket| bucket.0);
+            let (mut below, count) = (0.0, buckets.last()?.1);
+            let positive = (0..)
+                .zip(
+                    buckets
+                        .iter()
+                        .map(|it| it.1 - std::mem::replace(&mut below, it.1)),
+                )
+                .collect();
+            let bounds = buckets
+                .iter()
+                .map(|bucket| bucket.0)
+                .filter(|bound| bound.is_finite())
+                .collect();
+            let value = Histogram {
+                schema: CUSTOM_SCHEMA,
+                count,
+                sum,
+                positive,
+                bounds,
+                ..Histogram::default()
+            }
+            .into();
+            Some(Series {
+                labels,
+                samples: vec![Sample { ms, value }],
+            })
+        });
     series.collect()
 }
 
@@ -185,8 +235,11 @@ fn is_expected(actual: &Value, expected: &Value) -> bool {
             let flatten = |histogram: &Histogram| {
                 let mut it = histogram.clone();
                 it.compact();
-                let indexes =
-                    it.positive.iter().chain(&it.negative).map(|bucket| f64::from(bucket.0));
+                let indexes = it
+                    .positive
+                    .iter()
+                    .chain(&it.negative)
+                    .map(|bucket| f64::from(bucket.0));
                 let mut numbers = [
                     vec![it.schema.into(), it.zero_threshold],
                     indexes.collect(),
@@ -207,16 +260,31 @@ fn is_expected(actual: &Value, expected: &Value) -> bool {
 
 /// Runs an `eval` command. `lines` are the lines that follow it.
 fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(), String> {
-    let expects =
-        |kind: &str| lines.iter().find_map(|line| line.strip_prefix("expect ")?.strip_prefix(kind));
+    let expects = |kind: &str| {
+        lines
+            .iter()
+            .find_map(|line| line.strip_prefix("expect ")?.strip_prefix(kind))
+    };
     let is_range = command.contains(" range from ");
-    let words: Vec<_> = command.split_whitespace().take(if is_range { 8 } else { 4 }).collect();
-    let text =
-        words.iter().fold(command, |rest, word| rest.trim_start().strip_prefix(word).expect(word));
-    let (mut first_ms, mut step_ms) =
-        (parse_ms(words[3]), if is_range { parse_ms(words[7]) } else { 0 });
+    let words: Vec<_> = command
+        .split_whitespace()
+        .take(if is_range { 8 } else { 4 })
+        .collect();
+    let text = words.iter().fold(command, |rest, word| {
+        rest.trim_start().strip_prefix(word).expect(word)
+    });
+    let (mut first_ms, mut step_ms) = (
+        parse_ms(words[3]),
+        if is_range { parse_ms(words[7]) } else { 0 },
+    );
     let (annotations, mut expected_text) = (&mut Annotations::default(), None);
-    let series = |labels, value| Series { labels, samples: vec![Sample { ms: first_ms, value }] };
+    let series = |labels, value| Series {
+        labels,
+        samples: vec![Sample {
+            ms: first_ms,
+            value,
+        }],
+    };
     let mut run = || -> Result<Vec<Series>, Error> {
         let query = Query::parse(text, &Budget::unlimited())?;
         if is_range {
@@ -229,14 +297,18 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
             };
             let result = query.range_query(steps, querier, annotations)?.into_iter();
             return Ok(result
-                .map(|it| Series { labels: it.labels, samples: samples(it.values).collect() })
+                .map(|it| Series {
+                    labels: it.labels,
+                    samples: samples(it.values).collect(),
+                })
                 .collect());
         }
         Ok(match query.instant_query(first_ms, querier, annotations)? {
             QueryResult::Scalar(value) => vec![series(Labels::default(), value.into())],
-            QueryResult::Vector(vector) => {
-                vector.into_iter().map(|(labels, value)| series(labels, value)).collect()
-            }
+            QueryResult::Vector(vector) => vector
+                .into_iter()
+                .map(|(labels, value)| series(labels, value))
+                .collect(),
             QueryResult::Range(series) => series,
             QueryResult::Text(text) => {
                 expected_text = Some(text);
@@ -252,8 +324,16 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
     if expected_text.as_deref() != expects("string ").map(|text| &text[1..text.len() - 1]) {
         return Err(format!("{expected_text:?}"));
     }
-    for (kind, texts) in [("warn", &annotations.warnings), ("info", &annotations.infos)] {
-        if expects(&if texts.is_empty() { kind.to_owned() } else { format!("no_{kind}") }).is_some()
+    for (kind, texts) in [
+        ("warn", &annotations.warnings),
+        ("info", &annotations.infos),
+    ] {
+        if expects(&if texts.is_empty() {
+            kind.to_owned()
+        } else {
+            format!("no_{kind}")
+        })
+        .is_some()
         {
             return Err(format!("{kind}: {texts:?}"));
         }
@@ -263,7 +343,9 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
         (first_ms, step_ms) = (parse_ms(words[1]), parse_ms(words[5]));
     }
     let results = lines.iter().filter(|line| !line.starts_with("expect"));
-    let mut expected: Vec<_> = results.map(|line| parse_series(line, first_ms, step_ms)).collect();
+    let mut expected: Vec<_> = results
+        .map(|line| parse_series(line, first_ms, step_ms))
+        .collect();
     if expects("ordered").is_none() {
         [&mut actual, &mut expected]
             .into_iter()
@@ -275,7 +357,11 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
             && pairs.all(|(a, b)| a.ms == b.ms && is_expected(&a.value, &b.value))
     };
     let is_same = actual.len() == expected.len() && actual.iter().zip(&expected).all(is_equal);
-    if is_same { Ok(()) } else { Err(format!("{actual:?}")) }
+    if is_same {
+        Ok(())
+    } else {
+        Err(format!("{actual:?}"))
+    }
 }
 
 #[test]
@@ -284,13 +370,20 @@ fn the_scripts_of_prometheus_pass() {
     let dir =
         std::env::var("PROMQL_TESTS").expect("PROMQL_TESTS names the directory of the scripts");
     let (mut counts, mut failures) = (BTreeMap::<_, usize>::new(), Vec::new());
-    for path in std::fs::read_dir(&dir).expect(&dir).map(|entry| entry.expect("an entry").path()) {
-        let Some(name) = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".test"))
+    for path in std::fs::read_dir(&dir)
+        .expect(&dir)
+        .map(|entry| entry.expect("an entry").path())
+    {
+        let Some(name) = path
+            .file_name()
+            .and_then(|name| name.to_str()?.strip_suffix(".test"))
         else {
             continue;
         };
-        let (script, mut loaded) =
-            (std::fs::read_to_string(&path).expect("a script"), Vec::<Series>::new());
+        let (script, mut loaded) = (
+            std::fs::read_to_string(&path).expect("a script"),
+            Vec::<Series>::new(),
+        );
         let lines: Vec<_> = script
             .lines()
             .map(str::trim)
@@ -309,9 +402,15 @@ fn the_scripts_of_prometheus_pass() {
                 loaded.clear();
             } else if command.starts_with("load") {
                 let step_ms = parse_ms(command.split_whitespace().nth(1).expect("a step"));
-                let mut new: Vec<_> =
-                    lines.iter().map(|line| parse_series(line, 0, step_ms)).collect();
-                new.extend(if command.contains("nhcb") { to_native(&new) } else { Vec::new() });
+                let mut new: Vec<_> = lines
+                    .iter()
+                    .map(|line| parse_series(line, 0, step_ms))
+                    .collect();
+                new.extend(if command.contains("nhcb") {
+                    to_native(&new)
+                } else {
+                    Vec::new()
+                });
                 for mut series in new {
                     series.samples.extend(
                         loaded
@@ -326,7 +425,9 @@ fn the_scripts_of_prometheus_pass() {
             } else {
                 let queriers = [usize::MAX, 1, 3]
                     .map(|chunk_samples| MemoryQuerier::new(&loaded, chunk_samples));
-                let result = queriers.iter().try_for_each(|querier| check(command, lines, querier));
+                let result = queriers
+                    .iter()
+                    .try_for_each(|querier| check(command, lines, querier));
                 let is_flagged = |error: &String| {
                     FLAGGED_FUNCTIONS
                         .split(' ')

@@ -21,8 +21,15 @@ fn labels(text: &str) -> Labels {
 
 static SERIES: LazyLock<Vec<Series>> = LazyLock::new(|| {
     let sample = |(index, text): (i64, &str)| {
-        let value = if text == "stale" { STALE } else { text.parse().ok()? };
-        Some(Sample { ms: FIRST_MS + index * 15_000, value: value.into() })
+        let value = if text == "stale" {
+            STALE
+        } else {
+            text.parse().ok()?
+        };
+        Some(Sample {
+            ms: FIRST_MS + index * 15_000,
+            value: value.into(),
+        })
     };
     let series = |line: &str| {
         let (label_text, values) = line.strip_prefix("series ")?.split_once(' ')?;
@@ -62,11 +69,17 @@ fn results_match_prometheus() {
         if !query.starts_with("sort") {
             results.sort_by(|one, other| one.0.cmp(&other.0));
         }
-        assert_eq!(results.len(), expected.lines().count(), "{query}: {results:?}");
+        assert_eq!(
+            results.len(),
+            expected.lines().count(),
+            "{query}: {results:?}"
+        );
         for (series, expected) in results.iter().zip(expected.lines()) {
             let (label_text, number) = expected.rsplit_once(' ').expect("labels and a value");
-            let (actual, number) =
-                (series.1.float().expect("a number"), number.parse::<f64>().expect("a number"));
+            let (actual, number) = (
+                series.1.float().expect("a number"),
+                number.parse::<f64>().expect("a number"),
+            );
             let is_near = (actual - number).abs() <= 1e-12 * number.abs() && number.is_finite();
             assert!(
                 is_near || actual.to_string() == number.to_string(),
@@ -101,7 +114,11 @@ fn each_step_of_a_range_query_over_summaries_equals_the_instant_query_over_sampl
                     .filter_map(|it| Some((&it.labels, it.values[step].as_ref()?.float())));
                 format!("{:.10?}", present.collect::<Vec<_>>())
             };
-            assert_eq!(describe(&results, step), describe(&single_step, 0), "{query:?} at {ms}");
+            assert_eq!(
+                describe(&results, step),
+                describe(&single_step, 0),
+                "{query:?} at {ms}"
+            );
         }
     }
 }
@@ -118,9 +135,15 @@ fn a_hostile_query_gets_an_error() {
         (nested("", "+1", 100_000), "at most 200 operands"),
         (nested("", "^1", 100_000), "at most 200 operands"),
         (nested("sum(", ")", 100_000), "at most 200 operands"),
-        (format!("a{{b=~'{}{}'}}", "(?:".repeat(9000), ")".repeat(9000)), "regular expression"),
+        (
+            format!("a{{b=~'{}{}'}}", "(?:".repeat(9000), ")".repeat(9000)),
+            "regular expression",
+        ),
         (nested("label_replace(", doubling, 30), "too long"),
-        (format!("sum by ({}) (temperature)", "a,".repeat(201)), "at most 200 labels"),
+        (
+            format!("sum by ({}) (temperature)", "a,".repeat(201)),
+            "at most 200 labels",
+        ),
         (
             format!(
                 "label_replace(label_replace(vector(1), 'a', '{}', '', ''), 'b', '', 'a', '{}')",
@@ -129,18 +152,39 @@ fn a_hostile_query_gets_an_error() {
             ),
             "too long for such a long text",
         ),
-        (format!("a{{b=~'(?i)[a{}]'}}", "&&a".repeat(80)), "too large"),
-        (format!("({})[1d:1s]", nested("absent(a) or (", ")", 60)), "MiB of memory"),
+        (
+            format!("a{{b=~'(?i)[a{}]'}}", "&&a".repeat(80)),
+            "too large",
+        ),
+        (
+            format!("({})[1d:1s]", nested("absent(a) or (", ")", 60)),
+            "MiB of memory",
+        ),
         ("temperature[1000y:1ms]".to_owned(), "over 100000 steps"),
-        ("temperature[9999999999999999999y]".to_owned(), "is not a number, or a duration"),
-        (r#"a{b=~"(((a{999}){999}){999})"}"#.to_owned(), "regular expression"),
-        (format!("a{{b=~'{}'}}", "()".repeat(1200)), "at most 16 groups"),
+        (
+            "temperature[9999999999999999999y]".to_owned(),
+            "is not a number, or a duration",
+        ),
+        (
+            r#"a{b=~"(((a{999}){999}){999})"}"#.to_owned(),
+            "regular expression",
+        ),
+        (
+            format!("a{{b=~'{}'}}", "()".repeat(1200)),
+            "at most 16 groups",
+        ),
         (
             r#"count_over_time(count_values("v", vector(time()))[3h:1s])"#.to_owned(),
             "MiB of memory",
         ),
-        (format!("a[{}1]", "(".repeat(100_000)), "at most 200 operands"),
-        (format!("a offset {}1", "-".repeat(100_000)), "at most 200 operands"),
+        (
+            format!("a[{}1]", "(".repeat(100_000)),
+            "at most 200 operands",
+        ),
+        (
+            format!("a offset {}1", "-".repeat(100_000)),
+            "at most 200 operands",
+        ),
         ("a[1/0]".to_owned(), "out of range"),
         ("a @ 1e300".to_owned(), "expected Unix seconds"),
         ("sum(\n  a ? 5)".to_owned(), "2:5: parse error"),
@@ -149,9 +193,14 @@ fn a_hostile_query_gets_an_error() {
         assert!(error.to_string().contains(fragment), "{query:.60}: {error}");
     }
     // The deepest tree that is allowed fits on the stack of a test's thread, which is as large as a broker's.
-    for (open, close) in
-        [("abs(", ")"), ("(", ")"), ("-", ""), ("1^", ""), ("", "+1"), ("max without () (", ")")]
-    {
+    for (open, close) in [
+        ("abs(", ")"),
+        ("(", ")"),
+        ("-", ""),
+        ("1^", ""),
+        ("", "+1"),
+        ("max without () (", ")"),
+    ] {
         assert_eq!(query_now(&nested(open, close, 199)).expect(open).len(), 3);
     }
     let subqueries = nested("last_over_time(", "[1s:1s])", 199);

@@ -27,18 +27,24 @@ impl ClusterView {
     #[must_use]
     pub fn has_majority(&self) -> bool {
         let voters = self.brokers.iter().filter(|broker| broker.voter);
-        let alive = voters.clone().filter(|broker| broker.state == BrokerState::Alive);
+        let alive = voters
+            .clone()
+            .filter(|broker| broker.state == BrokerState::Alive);
         2 * alive.count() > voters.count()
     }
 
     /// Returns the partitions that lack a replica.
     pub fn under_replicated(&self) -> impl Iterator<Item = &RaftGroupView> {
-        self.groups.iter().filter(|group| group.under_replicated && group.group != "metadata")
+        self.groups
+            .iter()
+            .filter(|group| group.under_replicated && group.group != "metadata")
     }
 
     /// Returns the partitions whose replicas are being moved.
     pub fn reassigning(&self) -> impl Iterator<Item = &RaftGroupView> {
-        self.groups.iter().filter(|group| group.reassignment_percent.is_some())
+        self.groups
+            .iter()
+            .filter(|group| group.reassignment_percent.is_some())
     }
 
     /// Names the partitions that lack a replica in a sentence, if there are any.
@@ -46,11 +52,17 @@ impl ClusterView {
     pub fn describe_under_replicated(&self) -> Option<String> {
         let mut groups = self.under_replicated();
         let first = groups.next()?;
-        let stream =
-            first.stream.as_ref().map(|name| format!(" of the stream {name}")).unwrap_or_default();
+        let stream = first
+            .stream
+            .as_ref()
+            .map(|name| format!(" of the stream {name}"))
+            .unwrap_or_default();
         Some(match groups.count() {
             0 => format!("{}{stream} is under-replicated", first.group),
-            count => format!("{}{stream} and {count} more are under-replicated", first.group),
+            count => format!(
+                "{}{stream} and {count} more are under-replicated",
+                first.group
+            ),
         })
     }
 }

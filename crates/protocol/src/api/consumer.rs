@@ -51,7 +51,9 @@ impl std::str::FromStr for ConsumerKind {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut kinds = [Self::Native, Self::Kafka, Self::Mqtt, Self::MqttShared].into_iter();
-        kinds.find(|kind| kind.as_str() == text).ok_or("write native, kafka, mqtt or mqtt-shared")
+        kinds
+            .find(|kind| kind.as_str() == text)
+            .ok_or("write native, kafka, mqtt or mqtt-shared")
     }
 }
 
@@ -123,10 +125,20 @@ impl ConsumerSelector {
     pub fn path(&self, action: &str) -> String {
         let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
         let kind = self.kind.map(|kind| format!("kind={kind}"));
-        let account = self.account.as_deref().map(|account| format!("account={}", encode(account)));
-        let query = kind.into_iter().chain(account).collect::<Vec<_>>().join("&");
+        let account = self
+            .account
+            .as_deref()
+            .map(|account| format!("account={}", encode(account)));
+        let query = kind
+            .into_iter()
+            .chain(account)
+            .collect::<Vec<_>>()
+            .join("&");
         let separator = if query.is_empty() { "" } else { "?" };
-        format!("/messages/consumers/{}{action}{separator}{query}", encode(&self.id))
+        format!(
+            "/messages/consumers/{}{action}{separator}{query}",
+            encode(&self.id)
+        )
     }
 }
 

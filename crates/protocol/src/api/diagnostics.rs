@@ -31,19 +31,29 @@ impl Finding {
     /// Returns the finding of a check that has passed.
     #[must_use]
     pub fn ok(subject: &str, text: String) -> Self {
-        Self { level: FindingLevel::Ok, subject: subject.to_owned(), text }
+        Self {
+            level: FindingLevel::Ok,
+            subject: subject.to_owned(),
+            text,
+        }
     }
 
     /// Returns a finding that is worth knowing.
     #[must_use]
     pub fn note(subject: &str, text: String) -> Self {
-        Self { level: FindingLevel::Note, ..Self::ok(subject, text) }
+        Self {
+            level: FindingLevel::Note,
+            ..Self::ok(subject, text)
+        }
     }
 
     /// Returns a finding that needs action.
     #[must_use]
     pub fn problem(subject: &str, text: String) -> Self {
-        Self { level: FindingLevel::Problem, ..Self::ok(subject, text) }
+        Self {
+            level: FindingLevel::Problem,
+            ..Self::ok(subject, text)
+        }
     }
 }
 

@@ -25,8 +25,17 @@ impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bodies = self.ca_pem.replace(PEM_BEGIN, "").replace(PEM_END, ",");
         let bodies: String = bodies.split_whitespace().collect();
-        let Self { host, brokers, secret, .. } = self;
-        write!(f, "{host}~{brokers}~{}~{secret}", bodies.trim_end_matches(','))
+        let Self {
+            host,
+            brokers,
+            secret,
+            ..
+        } = self;
+        write!(
+            f,
+            "{host}~{brokers}~{}~{secret}",
+            bodies.trim_end_matches(',')
+        )
     }
 }
 
@@ -40,6 +49,11 @@ impl FromStr for JoinToken {
         };
         let pem = |body| format!("{PEM_BEGIN}\n{body}\n{PEM_END}\n");
         let (host, brokers, secret) = (host.to_owned(), brokers.to_owned(), secret.to_owned());
-        Ok(Self { host, brokers, ca_pem: bodies.split(',').map(pem).collect(), secret })
+        Ok(Self {
+            host,
+            brokers,
+            ca_pem: bodies.split(',').map(pem).collect(),
+            secret,
+        })
     }
 }

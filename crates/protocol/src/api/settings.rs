@@ -71,7 +71,10 @@ pub struct FieldError {
 impl FieldError {
     /// Creates the error for a field.
     pub fn new(field: &str, reason: impl ToString) -> Self {
-        Self { field: field.to_owned(), reason: reason.to_string() }
+        Self {
+            field: field.to_owned(),
+            reason: reason.to_string(),
+        }
     }
 }
 

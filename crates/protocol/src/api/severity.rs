@@ -17,8 +17,11 @@ pub enum Severity {
 
 impl Severity {
     /// All severities with their names.
-    pub const BY_NAME: [(&'static str, Self); 3] =
-        [("info", Self::Info), ("warning", Self::Warning), ("critical", Self::Critical)];
+    pub const BY_NAME: [(&'static str, Self); 3] = [
+        ("info", Self::Info),
+        ("warning", Self::Warning),
+        ("critical", Self::Critical),
+    ];
 
     /// Returns the name of the severity.
     #[must_use]

@@ -102,14 +102,20 @@ impl Job {
     /// Returns the topic of the job's status.
     #[must_use]
     pub fn status_topic(&self) -> String {
-        self.name.as_ref().map_or_else(|| STATUS.to_owned(), |name| format!("{STATUS}/{name}"))
+        self.name
+            .as_ref()
+            .map_or_else(|| STATUS.to_owned(), |name| format!("{STATUS}/{name}"))
     }
 
     /// Returns the topic of the job's commits.
     #[must_use]
     pub fn commit_topic(&self) -> String {
         let topic = self.owned_topic(COMMITS);
-        if self.name.is_some() { format!("{topic}/{}", self.id) } else { topic }
+        if self.name.is_some() {
+            format!("{topic}/{}", self.id)
+        } else {
+            topic
+        }
     }
 
     /// Returns the topic of the job's staged output.
@@ -141,15 +147,24 @@ impl OutputTarget {
     /// `./` or `../`, or has an extension such as `.csv`. Everything else is a topic, and so is `aklight:///…`.
     #[must_use]
     pub fn from_location(location: &str) -> Self {
-        const EXTENSIONS: [&str; 7] =
-            [".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt"];
+        const EXTENSIONS: [&str; 7] = [
+            ".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt",
+        ];
         if let Some(topic) = location.strip_prefix("aklight:///") {
             return Self::Topic(topic.to_owned());
         }
         let is_file = location.contains("://")
-            || ["/", "./", "../"].iter().any(|start| location.starts_with(start))
-            || EXTENSIONS.iter().any(|extension| location.ends_with(extension));
-        if is_file { Self::File(location.to_owned()) } else { Self::Topic(location.to_owned()) }
+            || ["/", "./", "../"]
+                .iter()
+                .any(|start| location.starts_with(start))
+            || EXTENSIONS
+                .iter()
+                .any(|extension| location.ends_with(extension));
+        if is_file {
+            Self::File(location.to_owned())
+        } else {
+            Self::Topic(location.to_owned())
+        }
     }
 }
 
@@ -175,7 +190,9 @@ pub fn check_name(name: &str) -> Result<&str, String> {
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(name);
     }
-    Err(format!("'{name}' is not a valid name: use 1 to {NAME_BYTES_MAX} letters, digits, _ and -"))
+    Err(format!(
+        "'{name}' is not a valid name: use 1 to {NAME_BYTES_MAX} letters, digits, _ and -"
+    ))
 }
 
 #[cfg(test)]
@@ -184,11 +201,24 @@ mod tests {
 
     #[test]
     fn a_location_is_a_topic_unless_it_looks_like_a_file() {
-        for file in ["./out", "../out", "/out", "out.csv", "a/b.parquet", "s3://bucket/key"] {
-            assert_eq!(OutputTarget::from_location(file), OutputTarget::File(file.into()));
+        for file in [
+            "./out",
+            "../out",
+            "/out",
+            "out.csv",
+            "a/b.parquet",
+            "s3://bucket/key",
+        ] {
+            assert_eq!(
+                OutputTarget::from_location(file),
+                OutputTarget::File(file.into())
+            );
         }
         for topic in ["shop/answers", "$queue/mails", "v1.2"] {
-            assert_eq!(OutputTarget::from_location(topic), OutputTarget::Topic(topic.into()));
+            assert_eq!(
+                OutputTarget::from_location(topic),
+                OutputTarget::Topic(topic.into())
+            );
         }
         assert_eq!(
             OutputTarget::from_location("aklight:///a/b.csv"),

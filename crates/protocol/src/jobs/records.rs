@@ -213,7 +213,10 @@ impl JobStatus {
     pub fn progress(&self) -> (u64, u64) {
         // The sums saturate, because the numbers come from a record and may be arbitrarily large.
         self.stages.iter().fold((0, 0), |(done, total), stage| {
-            (stage.done.saturating_add(done), stage.tasks.saturating_add(total))
+            (
+                stage.done.saturating_add(done),
+                stage.tasks.saturating_add(total),
+            )
         })
     }
 }
@@ -253,7 +256,10 @@ impl JobsServerLease {
     /// Whether the server that wrote this lease still counts as running at the time `now_ms`.
     #[must_use]
     pub const fn is_live(&self, now_ms: u64) -> bool {
-        let until_ms = self.ts.saturating_add(self.valid_ms).saturating_add(Self::GRACE_MS);
+        let until_ms = self
+            .ts
+            .saturating_add(self.valid_ms)
+            .saturating_add(Self::GRACE_MS);
         self.valid_ms > 0 && now_ms < until_ms
     }
 }
@@ -295,9 +301,17 @@ mod tests {
             repeats,
             ..RunCommit::default()
         };
-        let runs = [(1, 2, None), (2, 0, None), (3, 1, None), (4, 1, Some(1)), (5, 0, Some(3))];
-        let remaining =
-            unretried(runs.map(|(run, dead, repeats)| commit(run, dead, repeats)).into());
+        let runs = [
+            (1, 2, None),
+            (2, 0, None),
+            (3, 1, None),
+            (4, 1, Some(1)),
+            (5, 0, Some(3)),
+        ];
+        let remaining = unretried(
+            runs.map(|(run, dead, repeats)| commit(run, dead, repeats))
+                .into(),
+        );
         assert_eq!(remaining, [commit(4, 1, Some(1))]);
     }
 }

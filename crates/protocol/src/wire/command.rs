@@ -267,7 +267,11 @@ impl<'a> Command<'a> {
         if let Some(rest) = line.strip_prefix(b"PRODUCE|") {
             let [topic, key, payload] = split_with_rest(Some(rest), PRODUCE_SYNTAX)?;
             let (topic, key, payload) = record_fields(topic, key, payload)?;
-            return Ok(Self::Produce { topic, key, payload });
+            return Ok(Self::Produce {
+                topic,
+                key,
+                payload,
+            });
         }
         Self::decode_other(line)
     }
@@ -284,7 +288,12 @@ impl<'a> Command<'a> {
                     split_with_rest(rest, "PRODUCE_ONCE|sequence|topic|key|payload")?;
                 let sequence = sequence_field(sequence)?;
                 let (topic, key, payload) = record_fields(topic, key, payload)?;
-                Ok(Self::ProduceOnce { sequence, topic, key, payload })
+                Ok(Self::ProduceOnce {
+                    sequence,
+                    topic,
+                    key,
+                    payload,
+                })
             }
             b"PRODUCE_WITH" => {
                 let fields = split_with_rest(rest, "PRODUCE_WITH|headers|topic|key|payload")?;
@@ -310,16 +319,26 @@ impl<'a> Command<'a> {
             b"DONE" => decode_done(rest),
             b"RETURN" => decode_return(rest),
             b"HOLD" => decode_hold(rest),
-            b"SUBSCRIBE" => Ok(Self::Subscribe { pattern: pattern("SUBSCRIBE|pattern")? }),
-            b"UNSUBSCRIBE" => Ok(Self::Unsubscribe { pattern: pattern("UNSUBSCRIBE|pattern")? }),
-            b"LAST" => Ok(Self::Last { pattern: pattern("LAST|pattern")? }),
-            b"TOPICS" => Ok(Self::Topics { pattern: pattern("TOPICS|pattern")? }),
+            b"SUBSCRIBE" => Ok(Self::Subscribe {
+                pattern: pattern("SUBSCRIBE|pattern")?,
+            }),
+            b"UNSUBSCRIBE" => Ok(Self::Unsubscribe {
+                pattern: pattern("UNSUBSCRIBE|pattern")?,
+            }),
+            b"LAST" => Ok(Self::Last {
+                pattern: pattern("LAST|pattern")?,
+            }),
+            b"TOPICS" => Ok(Self::Topics {
+                pattern: pattern("TOPICS|pattern")?,
+            }),
             b"CLUSTER" => split_exact(rest, "CLUSTER").map(|[]| Self::Cluster),
             b"PING" => split_exact(rest, "PING|token").map(|[token]| Self::Ping { token }),
             b"TIME" => split_exact(rest, "TIME").map(|[]| Self::Time),
             b"SINCE" => {
                 let [ms] = split_exact(rest, "SINCE|ms")?;
-                Ok(Self::Since { ms: parse_number(ms, "a time in Unix milliseconds")? })
+                Ok(Self::Since {
+                    ms: parse_number(ms, "a time in Unix milliseconds")?,
+                })
             }
             b"QUERY" => {
                 let [from, to, step, promql] =
@@ -328,12 +347,19 @@ impl<'a> Command<'a> {
                     parse_number(step, "a step in milliseconds")?,
                     unescape(promql).map_err(|_| bad_escape("query"))?,
                 );
-                Ok(Self::Query { times: times_field(from, to)?, step_ms, promql })
+                Ok(Self::Query {
+                    times: times_field(from, to)?,
+                    step_ms,
+                    promql,
+                })
             }
             b"HISTORY" => decode_history(rest),
             b"DAYS" => split_exact(rest, "DAYS").map(|[]| Self::Days),
-            b"DIGEST" => split_exact(rest, "DIGEST|from_ms|to_ms")
-                .and_then(|[from, to]| Ok(Self::Digest { times: times_field(from, to)? })),
+            b"DIGEST" => split_exact(rest, "DIGEST|from_ms|to_ms").and_then(|[from, to]| {
+                Ok(Self::Digest {
+                    times: times_field(from, to)?,
+                })
+            }),
             b"QUIT" => split_exact(rest, "QUIT").map(|[]| Self::Quit),
             b"AUTH" => decode_auth(rest),
             b"REGISTER_PRODUCER" => decode_register_producer(rest),
@@ -347,7 +373,9 @@ impl<'a> Command<'a> {
             b"JOIN" => split_exact(rest, "JOIN|token").map(|[token]| Self::Join { token }),
             b"FORGET_CONSUMER" => {
                 let [id] = split_exact(rest, "FORGET_CONSUMER|id")?;
-                Ok(Self::ForgetConsumer { id: client_id_field(id)? })
+                Ok(Self::ForgetConsumer {
+                    id: client_id_field(id)?,
+                })
             }
             _ => Err(ErrorCode::BadCommand.with_message(&format!(
                 "no command is called '{}': commands are upper case, as in PING|token",
@@ -371,20 +399,36 @@ fn decode_produce_with<'a>(
     let mut attributes = headers::read(headers)?;
     let (null_key, null_payload) = (key == NULL, payload == NULL);
     attributes.set_nulls(null_key, null_payload);
-    let (key, payload) =
-        (if null_key { b"" } else { key }, if null_payload { b"" } else { payload });
+    let (key, payload) = (
+        if null_key { b"" } else { key },
+        if null_payload { b"" } else { payload },
+    );
     let (topic, key, payload) = record_fields(topic, key, payload)?;
-    let options = Box::new(ProduceOptions { sequence, attributes });
-    Ok(Command::ProduceWith { options, topic, key, payload })
+    let options = Box::new(ProduceOptions {
+        sequence,
+        attributes,
+    });
+    Ok(Command::ProduceWith {
+        options,
+        topic,
+        key,
+        payload,
+    })
 }
 
 fn decode_auth(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     const SYNTAX: &str = "AUTH|token or AUTH|token|account";
     if let Ok([token]) = split_exact(rest, SYNTAX) {
-        return Ok(Command::Auth { token, restriction: None });
+        return Ok(Command::Auth {
+            token,
+            restriction: None,
+        });
     }
     let [token, account] = split_exact(rest, SYNTAX)?;
-    Ok(Command::Auth { token, restriction: Some(client_id_field(account)?) })
+    Ok(Command::Auth {
+        token,
+        restriction: Some(client_id_field(account)?),
+    })
 }
 
 fn decode_register_producer(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
@@ -399,7 +443,10 @@ fn decode_register_producer(rest: Option<&[u8]>) -> Result<Command<'_>, WireErro
     if mode != b"cumulative" {
         return Err(ErrorCode::BadCommand.with_message(&format!("the command is {SYNTAX}")));
     }
-    Ok(Command::RegisterProducer { id: client_id_field(id)?, mode: ProducerMode::Cumulative })
+    Ok(Command::RegisterProducer {
+        id: client_id_field(id)?,
+        mode: ProducerMode::Cumulative,
+    })
 }
 
 fn decode_register_consumer(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
@@ -412,7 +459,10 @@ fn decode_register_consumer(rest: Option<&[u8]>) -> Result<Command<'_>, WireErro
             return Err(ErrorCode::BadCommand.with_message(text));
         }
     };
-    Ok(Command::RegisterConsumer { id: client_id_field(id)?, persistent })
+    Ok(Command::RegisterConsumer {
+        id: client_id_field(id)?,
+        persistent,
+    })
 }
 
 fn decode_fetch(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
@@ -430,15 +480,22 @@ fn decode_fetch(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     Ok(Command::Fetch {
         pattern: pattern_field(pattern)?,
         offset: Offset(parse_number(offset, "an offset")?),
-        partition: if partition == b"*" { None } else { Some(partition_field(partition)?) },
+        partition: if partition == b"*" {
+            None
+        } else {
+            Some(partition_field(partition)?)
+        },
         max: parse_number(max, "a number of records")?,
         wait_ms: parse_number(wait_ms, "a wait in milliseconds")?,
     })
 }
 
 fn decode_history(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
-    let [pattern, from, to, scope, topic, ms] =
-        split_at_least(3, rest, "HISTORY|pattern|from_ms|to_ms|scope|after_topic|after_ms")?;
+    let [pattern, from, to, scope, topic, ms] = split_at_least(
+        3,
+        rest,
+        "HISTORY|pattern|from_ms|to_ms|scope|after_topic|after_ms",
+    )?;
     let invalid = || {
         ErrorCode::BadNumber
             .with_message("the scope must be empty, last, or offsets as in 0:17,1:4")
@@ -446,12 +503,18 @@ fn decode_history(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     let scope = match scope {
         b"last" => HistoryScope::Last,
         ends => HistoryScope::Before(
-            super::reply::parse_positions(ends).ok_or_else(invalid)?.into_iter().collect(),
+            super::reply::parse_positions(ends)
+                .ok_or_else(invalid)?
+                .into_iter()
+                .collect(),
         ),
     };
     let after = match (topic, ms) {
         ([], []) => None,
-        _ => Some((topic_field(topic)?, parse_number(ms, "a time in Unix milliseconds")?)),
+        _ => Some((
+            topic_field(topic)?,
+            parse_number(ms, "a time in Unix milliseconds")?,
+        )),
     };
     Ok(Command::History {
         pattern: pattern_field(pattern)?,
@@ -547,7 +610,10 @@ fn decode_done(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
         let text = format!("a DONE must have at most {RECEIVE_MAX} receipts: send several");
         return Err(ErrorCode::TooLarge.with_message(&text));
     }
-    let receipts = list.split(|byte| *byte == b',').map(receipt_field).collect::<Result<_, _>>()?;
+    let receipts = list
+        .split(|byte| *byte == b',')
+        .map(receipt_field)
+        .collect::<Result<_, _>>()?;
     Ok(Command::Done { queue, receipts })
 }
 
@@ -579,7 +645,9 @@ fn split_at_least<'a, const N: usize>(
     rest: Option<&'a [u8]>,
     syntax: &str,
 ) -> Result<[&'a [u8]; N], WireError> {
-    let mut input = rest.into_iter().flat_map(|rest| rest.splitn(N, |byte| *byte == b'|'));
+    let mut input = rest
+        .into_iter()
+        .flat_map(|rest| rest.splitn(N, |byte| *byte == b'|'));
     let parts: [_; N] = std::array::from_fn(|_| input.next());
     if parts[..required].contains(&None) {
         return Err(field_count_error(syntax));
@@ -592,13 +660,21 @@ fn queue_field(field: &[u8]) -> Result<&str, WireError> {
 }
 
 fn receipt_field(field: &[u8]) -> Result<Receipt, WireError> {
-    std::str::from_utf8(field).unwrap_or_default().parse().map_err(|error: QueueError| {
-        ErrorCode::BadNumber.with_message(&format!("'{}' is not valid: {error}", printable(field)))
-    })
+    std::str::from_utf8(field)
+        .unwrap_or_default()
+        .parse()
+        .map_err(|error: QueueError| {
+            ErrorCode::BadNumber
+                .with_message(&format!("'{}' is not valid: {error}", printable(field)))
+        })
 }
 
 fn timeout_field(field: &[u8]) -> Result<u32, WireError> {
-    number_in_range(field, "a timeout in milliseconds", 0..=VISIBILITY_TIMEOUT_MS_MAX)
+    number_in_range(
+        field,
+        "a timeout in milliseconds",
+        0..=VISIBILITY_TIMEOUT_MS_MAX,
+    )
 }
 
 fn number_in_range(
@@ -606,7 +682,9 @@ fn number_in_range(
     expected: &str,
     range: RangeInclusive<u32>,
 ) -> Result<u32, WireError> {
-    let value = parse_number(field, expected).ok().and_then(|value| u32::try_from(value).ok());
+    let value = parse_number(field, expected)
+        .ok()
+        .and_then(|value| u32::try_from(value).ok());
     value.filter(|value| range.contains(value)).ok_or_else(|| {
         let (field, min, max) = (printable(field), range.start(), range.end());
         let text = format!("'{field}' is not {expected}: write a whole number from {min} to {max}");
@@ -619,17 +697,23 @@ fn optional_number(
     expected: &str,
     range: RangeInclusive<u32>,
 ) -> Result<Option<u32>, WireError> {
-    (!field.is_empty()).then(|| number_in_range(field, expected, range)).transpose()
+    (!field.is_empty())
+        .then(|| number_in_range(field, expected, range))
+        .transpose()
 }
 
 impl Command<'_> {
     /// Appends the command as a line, newline included.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Auth { token, restriction: None } => put_fields(out, &[b"AUTH", token]),
-            Self::Auth { token, restriction: Some(account) } => {
-                put_fields(out, &[b"AUTH", token, account.as_bytes()])
-            }
+            Self::Auth {
+                token,
+                restriction: None,
+            } => put_fields(out, &[b"AUTH", token]),
+            Self::Auth {
+                token,
+                restriction: Some(account),
+            } => put_fields(out, &[b"AUTH", token, account.as_bytes()]),
             Self::RegisterProducer { id, mode } => {
                 put_fields(out, &[b"REGISTER_PRODUCER", id.as_bytes()]);
                 if *mode == ProducerMode::Cumulative {
@@ -643,18 +727,35 @@ impl Command<'_> {
             Self::ForgetConsumer { id } => put_fields(out, &[b"FORGET_CONSUMER", id.as_bytes()]),
             Self::Settings { scope } => put_fields(out, &[b"SETTINGS", scope.as_bytes()]),
             Self::Join { token } => put_fields(out, &[b"JOIN", token]),
-            Self::Produce { topic, key, payload } => {
+            Self::Produce {
+                topic,
+                key,
+                payload,
+            } => {
                 put_fields(out, &[b"PRODUCE", topic.as_bytes()]);
                 put_escaped(out, key);
                 put_escaped(out, payload);
             }
-            Self::ProduceOnce { sequence, topic, key, payload } => {
+            Self::ProduceOnce {
+                sequence,
+                topic,
+                key,
+                payload,
+            } => {
                 let sequence = sequence.to_string();
-                put_fields(out, &[b"PRODUCE_ONCE", sequence.as_bytes(), topic.as_bytes()]);
+                put_fields(
+                    out,
+                    &[b"PRODUCE_ONCE", sequence.as_bytes(), topic.as_bytes()],
+                );
                 put_escaped(out, key);
                 put_escaped(out, payload);
             }
-            Self::ProduceWith { options, topic, key, payload } => {
+            Self::ProduceWith {
+                options,
+                topic,
+                key,
+                payload,
+            } => {
                 let attributes = options.attributes.get();
                 match options.sequence {
                     None => out.extend_from_slice(b"PRODUCE_WITH|"),
@@ -670,50 +771,91 @@ impl Command<'_> {
             Self::Timestamps => out.extend_from_slice(b"TIMESTAMPS"),
             Self::Subscribe { pattern } => put_fields(out, &[b"SUBSCRIBE", pattern.as_bytes()]),
             Self::Unsubscribe { pattern } => put_fields(out, &[b"UNSUBSCRIBE", pattern.as_bytes()]),
-            Self::Fetch { pattern, offset, partition, max, wait_ms } => {
+            Self::Fetch {
+                pattern,
+                offset,
+                partition,
+                max,
+                wait_ms,
+            } => {
                 let partition = partition.map_or_else(|| "*".to_owned(), |p| p.to_string());
                 let rest = format!("FETCH|{pattern}|{offset}|{partition}|{max}|{wait_ms}");
                 out.extend_from_slice(rest.as_bytes());
             }
-            Self::Ack { topic, offset, partition } => {
+            Self::Ack {
+                topic,
+                offset,
+                partition,
+            } => {
                 out.extend_from_slice(format!("ACK|{topic}|{offset}|{partition}").as_bytes());
             }
             Self::Last { pattern } => put_fields(out, &[b"LAST", pattern.as_bytes()]),
             Self::Topics { pattern } => put_fields(out, &[b"TOPICS", pattern.as_bytes()]),
-            Self::Receive { queue, max, wait_ms, visibility_timeout_ms } => {
-                let ms = visibility_timeout_ms.map(|ms| ms.to_string()).unwrap_or_default();
+            Self::Receive {
+                queue,
+                max,
+                wait_ms,
+                visibility_timeout_ms,
+            } => {
+                let ms = visibility_timeout_ms
+                    .map(|ms| ms.to_string())
+                    .unwrap_or_default();
                 out.extend_from_slice(format!("RECEIVE|{queue}|{max}|{wait_ms}|{ms}").as_bytes());
             }
             Self::Done { queue, receipts } => {
                 let receipts: Vec<_> = receipts.iter().map(Receipt::to_string).collect();
                 out.extend_from_slice(format!("DONE|{queue}|{}", receipts.join(",")).as_bytes());
             }
-            Self::Return { queue, receipt, delay_ms, reason } => {
+            Self::Return {
+                queue,
+                receipt,
+                delay_ms,
+                reason,
+            } => {
                 out.extend_from_slice(format!("RETURN|{queue}|{receipt}|{delay_ms}").as_bytes());
                 put_escaped(out, reason);
             }
-            Self::Hold { queue, receipt, visibility_timeout_ms: ms } => {
+            Self::Hold {
+                queue,
+                receipt,
+                visibility_timeout_ms: ms,
+            } => {
                 out.extend_from_slice(format!("HOLD|{queue}|{receipt}|{ms}").as_bytes());
             }
             Self::Cluster => out.extend_from_slice(b"CLUSTER"),
             Self::Ping { token } => put_fields(out, &[b"PING", token]),
             Self::Time => out.extend_from_slice(b"TIME"),
             Self::Since { ms } => out.extend_from_slice(format!("SINCE|{ms}").as_bytes()),
-            Self::Query { times, step_ms, promql } => {
+            Self::Query {
+                times,
+                step_ms,
+                promql,
+            } => {
                 out.extend_from_slice(
                     format!("QUERY|{}|{}|{step_ms}", times.start(), times.end()).as_bytes(),
                 );
                 put_escaped(out, promql);
             }
-            Self::History { pattern, times, scope, after } => {
+            Self::History {
+                pattern,
+                times,
+                scope,
+                after,
+            } => {
                 let scope = match scope {
                     HistoryScope::Before(ends) => ends.to_string(),
                     HistoryScope::Last => "last".to_owned(),
                 };
-                let after = after.map(|(topic, ms)| format!("|{topic}|{ms}")).unwrap_or_default();
+                let after = after
+                    .map(|(topic, ms)| format!("|{topic}|{ms}"))
+                    .unwrap_or_default();
                 out.extend_from_slice(
-                    format!("HISTORY|{pattern}|{}|{}|{scope}{after}", times.start(), times.end())
-                        .as_bytes(),
+                    format!(
+                        "HISTORY|{pattern}|{}|{}|{scope}{after}",
+                        times.start(),
+                        times.end()
+                    )
+                    .as_bytes(),
                 );
             }
             Self::Days => out.extend_from_slice(b"DAYS"),
@@ -792,14 +934,19 @@ mod tests {
         assert_rejected("RECEIVE|q|0", ErrorCode::BadNumber);
         assert_rejected("RECEIVE|q|1|300001", ErrorCode::BadNumber);
         assert_rejected("DONE|q|1.1,", ErrorCode::BadNumber);
-        assert_rejected(&format!("DONE|q|{}1.1", "1.1,".repeat(10_000)), ErrorCode::TooLarge);
+        assert_rejected(
+            &format!("DONE|q|{}1.1", "1.1,".repeat(10_000)),
+            ErrorCode::TooLarge,
+        );
         assert_rejected("RETURN|q|1.1|0|\\x", ErrorCode::BadEscape);
     }
 
     #[test]
     fn a_raw_pipe_in_the_payload_is_accepted_and_encoded_escaped() {
         let command = Command::decode(b"PRODUCE|t||a|b|c").expect("decodes");
-        let Command::Produce { ref payload, .. } = command else { panic!("{command:?}") };
+        let Command::Produce { ref payload, .. } = command else {
+            panic!("{command:?}")
+        };
         assert_eq!(&**payload, b"a|b|c");
         let mut line = Vec::new();
         command.encode(&mut line);

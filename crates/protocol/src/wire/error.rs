@@ -107,6 +107,9 @@ impl WireError {
     /// Creates an error with a text. Line breaks in the text become spaces.
     #[must_use]
     pub fn new(code: ErrorCode, text: &str) -> Self {
-        Self { code, text: text.replace(['\n', '\r'], " ") }
+        Self {
+            code,
+            text: text.replace(['\n', '\r'], " "),
+        }
     }
 }

@@ -53,7 +53,11 @@ pub(super) fn put_nullable(out: &mut Vec<u8>, raw: &[u8], is_null: bool) {
 pub(super) fn printable(field: &[u8]) -> String {
     const QUOTED_BYTES_MAX: usize = 40;
     let prefix = &field[..field.len().min(QUOTED_BYTES_MAX)];
-    let ellipsis = if prefix.len() < field.len() { "…" } else { "" };
+    let ellipsis = if prefix.len() < field.len() {
+        "…"
+    } else {
+        ""
+    };
     format!("{}{ellipsis}", prefix.escape_ascii())
 }
 

@@ -8,8 +8,14 @@ use super::error::{ErrorCode, WireError};
 
 /// The ASCII characters that are percent-encoded. They either are separators (of fields, names or
 /// values) or have another special meaning. Bytes that are not ASCII are always encoded.
-const ENCODED: &AsciiSet =
-    &CONTROLS.add(b' ').add(b'%').add(b'&').add(b'=').add(b'+').add(b'|').add(b'\\');
+const ENCODED: &AsciiSet = &CONTROLS
+    .add(b' ')
+    .add(b'%')
+    .add(b'&')
+    .add(b'=')
+    .add(b'+')
+    .add(b'|')
+    .add(b'\\');
 
 /// The field that stands for a null key or payload.
 pub(super) const NULL: &[u8] = b"\\0";
@@ -60,8 +66,10 @@ pub(super) fn read(field: &[u8]) -> Result<RecordAttributesBuf, WireError> {
 
 fn percent_decode_strict(text: &[u8]) -> Result<Vec<u8>, WireError> {
     let mut escapes = text.split(|byte| *byte == b'%').skip(1);
-    let is_hex_pair =
-        |rest: &[u8]| rest.get(..2).is_some_and(|two| two.iter().all(u8::is_ascii_hexdigit));
+    let is_hex_pair = |rest: &[u8]| {
+        rest.get(..2)
+            .is_some_and(|two| two.iter().all(u8::is_ascii_hexdigit))
+    };
     if !escapes.all(is_hex_pair) {
         let text = "in the headers: a percent sign must be followed by two hexadecimal digits; write %25 for a percent sign itself";
         return Err(ErrorCode::BadEscape.with_message(text));

@@ -75,7 +75,12 @@ impl LineDecoder {
     /// Creates a decoder for lines of at most `line_bytes_max` bytes.
     #[must_use]
     pub fn new(line_bytes_max: usize) -> Self {
-        Self { line_bytes_max, pending: BytesMut::new(), searched: 0, is_skipping: false }
+        Self {
+            line_bytes_max,
+            pending: BytesMut::new(),
+            searched: 0,
+            is_skipping: false,
+        }
     }
 
     /// Returns the buffer to which a reader appends the next bytes of the stream.
@@ -126,7 +131,11 @@ impl LineDecoder {
         self.searched = 0;
         let starts_in_overlong_line = std::mem::take(&mut self.is_skipping);
         let bytes = self.pending.split_to(end).freeze();
-        Some(Lines { bytes, line_bytes_max: self.line_bytes_max, starts_in_overlong_line })
+        Some(Lines {
+            bytes,
+            line_bytes_max: self.line_bytes_max,
+            starts_in_overlong_line,
+        })
     }
 }
 
@@ -157,7 +166,11 @@ mod tests {
                     Line::TooLong => None,
                 }));
                 for decoder in [&line_decoder, &batch_decoder] {
-                    assert!(decoder.pending.len() <= max + 2, "kept {}", decoder.pending.len());
+                    assert!(
+                        decoder.pending.len() <= max + 2,
+                        "kept {}",
+                        decoder.pending.len()
+                    );
                 }
             }
             let expected: Vec<_> = expected.iter().map(|l| l.map(str::to_owned)).collect();
@@ -168,7 +181,11 @@ mod tests {
 
     #[test]
     fn lines_are_decoded_at_any_chunk_size() {
-        assert_lines(b"PING|1\r\n\n\r\nQUIT\nrest", 100, &[Some("PING|1"), Some("QUIT")]);
+        assert_lines(
+            b"PING|1\r\n\n\r\nQUIT\nrest",
+            100,
+            &[Some("PING|1"), Some("QUIT")],
+        );
     }
 
     #[test]

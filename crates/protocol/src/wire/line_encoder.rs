@@ -33,7 +33,10 @@ impl MessageLineEncoder {
     /// Creates an encoder for the records of a partition. `include_headers` is true if the client requested headers.
     #[must_use]
     pub fn new(partition: PartitionId, include_headers: bool) -> Self {
-        Self { position: PositionText::new(partition, b'|'), include_headers }
+        Self {
+            position: PositionText::new(partition, b'|'),
+            include_headers,
+        }
     }
 
     /// Appends a record as a line, newline included.
@@ -123,12 +126,20 @@ impl PositionText {
         let end = OFFSET_END + 1 + digits.len();
         text[OFFSET_END + 1..end].copy_from_slice(digits);
         text[end] = separator;
-        Self { text, start: OFFSET_END - 1, end: end + 1, offset: None }
+        Self {
+            text,
+            start: OFFSET_END - 1,
+            end: end + 1,
+            offset: None,
+        }
     }
 
     #[inline(always)]
     fn format(&mut self, offset: Offset) -> &[u8] {
-        match self.offset.and_then(|before| offset.0.checked_sub(before.0)) {
+        match self
+            .offset
+            .and_then(|before| offset.0.checked_sub(before.0))
+        {
             Some(step @ 0..10) => self.increment(step as u8),
             _ => self.reformat(offset),
         }
@@ -168,11 +179,22 @@ mod tests {
 
     #[test]
     fn a_line_equals_the_encoded_reply() {
-        const BOUNDARY_OFFSETS: [u64; 9] =
-            [0, 9, 10, 99, 999_999, 1_000_000, u64::MAX / 10, u64::MAX - 2, u64::MAX - 1];
+        const BOUNDARY_OFFSETS: [u64; 9] = [
+            0,
+            9,
+            10,
+            99,
+            999_999,
+            1_000_000,
+            u64::MAX / 10,
+            u64::MAX - 2,
+            u64::MAX - 1,
+        ];
         for partition in [0, 7, 10, u32::MAX].map(PartitionId) {
-            let (mut lines, mut acks) =
-                (MessageLineEncoder::new(partition, false), AckLineEncoder::new(partition));
+            let (mut lines, mut acks) = (
+                MessageLineEncoder::new(partition, false),
+                AckLineEncoder::new(partition),
+            );
             for first in BOUNDARY_OFFSETS {
                 let steps = [0, 1, 1, 9, 9, 2, 10, 0, 100].into_iter();
                 let offsets = steps.scan(first, |index, step| {
@@ -203,7 +225,12 @@ mod tests {
                     assert_eq!(line, expected, "{}", line.escape_ascii());
                     let (mut line, mut expected) = (Vec::new(), Vec::new());
                     acks.put(&mut line, topic.as_bytes(), offset);
-                    Reply::Ack { topic, offset, partition }.encode(&mut expected);
+                    Reply::Ack {
+                        topic,
+                        offset,
+                        partition,
+                    }
+                    .encode(&mut expected);
                     assert_eq!(line, expected, "{}", line.escape_ascii());
                 }
             }

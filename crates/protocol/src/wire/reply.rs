@@ -124,7 +124,11 @@ impl<'a> Reply<'a> {
                 out.extend_from_slice(b"OK|");
                 put_positions(out, positions);
             }
-            Self::Ack { topic, offset, partition } => {
+            Self::Ack {
+                topic,
+                offset,
+                partition,
+            } => {
                 put_fields(out, &[b"ACK", topic.as_bytes()]);
                 put_number(out, offset.0);
                 put_number(out, u64::from(partition.0));
@@ -133,13 +137,26 @@ impl<'a> Reply<'a> {
                 out.extend_from_slice(b"ACKS");
                 put_number(out, *count);
             }
-            Self::Message { topic, offset, partition, key, payload, attributes } => {
+            Self::Message {
+                topic,
+                offset,
+                partition,
+                key,
+                payload,
+                attributes,
+            } => {
                 put_fields(out, &[b"MESSAGE", topic.as_bytes()]);
                 put_number(out, offset.0);
                 put_number(out, u64::from(partition.0));
                 put_content(out, key, payload, attributes.get());
             }
-            Self::Task { queue, receipt, group, payload, attributes } => {
+            Self::Task {
+                queue,
+                receipt,
+                group,
+                payload,
+                attributes,
+            } => {
                 return put_task(out, queue, *receipt, (group, payload), attributes.get());
             }
             Self::End { count, next } => {
@@ -157,7 +174,12 @@ impl<'a> Reply<'a> {
             Self::Broker { id, address, state } => {
                 out.extend_from_slice(format!("BROKER|{id}|{address}|{state}").as_bytes());
             }
-            Self::Partition { id, leader, start, end } => {
+            Self::Partition {
+                id,
+                leader,
+                start,
+                end,
+            } => {
                 let leader = leader.map_or_else(|| "-".to_owned(), |id| id.to_string());
                 out.extend_from_slice(format!("PARTITION|{id}|{leader}|{start}|{end}").as_bytes());
             }
@@ -208,18 +230,33 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
         b"ACKS" => Reply::Acks(parse_u64(parts.next()?)?),
         b"MESSAGE" => {
             let topic = check_topic(parts.next()?).ok()?;
-            let (offset, partition) =
-                (Offset(parse_u64(parts.next()?)?), parse_partition(parts.next()?)?);
+            let (offset, partition) = (
+                Offset(parse_u64(parts.next()?)?),
+                parse_partition(parts.next()?)?,
+            );
             let (key, payload) = (parts.next()?, parts.next()?);
-            let mut attributes =
-                parts.next().map_or(Some(RecordAttributesBuf::default()), |headers| {
+            let mut attributes = parts
+                .next()
+                .map_or(Some(RecordAttributesBuf::default()), |headers| {
                     headers::read(headers).ok()
                 })?;
             attributes.set_nulls(key == NULL, payload == NULL);
-            let value =
-                |field| if field == NULL { Some(Cow::default()) } else { unescape(field).ok() };
+            let value = |field| {
+                if field == NULL {
+                    Some(Cow::default())
+                } else {
+                    unescape(field).ok()
+                }
+            };
             let (key, payload) = (value(key)?, value(payload)?);
-            Reply::Message { topic, offset, partition, key, payload, attributes }
+            Reply::Message {
+                topic,
+                offset,
+                partition,
+                key,
+                payload,
+                attributes,
+            }
         }
         b"TASK" => decode_task(&mut parts)?,
         b"OK" => match parts.next() {
@@ -264,7 +301,9 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
             // The text is the last field and may hold pipes.
             let mut parts = line.splitn(3, |b| *b == b'|').skip(1);
             let code = parts.next()?;
-            let code = ErrorCode::ALL.into_iter().find(|c| c.as_str().as_bytes() == code)?;
+            let code = ErrorCode::ALL
+                .into_iter()
+                .find(|c| c.as_str().as_bytes() == code)?;
             let text = std::str::from_utf8(parts.next()?).ok()?;
             return Some(Reply::Err(WireError::new(code, text)));
         }
@@ -282,8 +321,20 @@ fn decode_task<'a>(parts: &mut impl Iterator<Item = &'a [u8]>) -> Option<Reply<'
     let (group, payload) = (parts.next()?, parts.next()?);
     let mut attributes = headers::read(parts.next().unwrap_or_default()).ok()?;
     attributes.set_nulls(group == NULL, payload == NULL);
-    let value = |field| if field == NULL { Some(Cow::default()) } else { unescape(field).ok() };
-    Some(Reply::Task { queue, receipt, group: value(group)?, payload: value(payload)?, attributes })
+    let value = |field| {
+        if field == NULL {
+            Some(Cow::default())
+        } else {
+            unescape(field).ok()
+        }
+    };
+    Some(Reply::Task {
+        queue,
+        receipt,
+        group: value(group)?,
+        payload: value(payload)?,
+        attributes,
+    })
 }
 
 /// Appends the TASK line of one message, newline included. Unlike [`Reply::Task`], it needs no copy of the headers.
@@ -337,7 +388,10 @@ pub(super) fn parse_positions(field: &[u8]) -> Option<Vec<(PartitionId, Offset)>
         .split(|b| *b == b',')
         .map(|pair| {
             let colon = memchr::memchr(b':', pair)?;
-            Some((parse_partition(&pair[..colon])?, Offset(parse_u64(&pair[colon + 1..])?)))
+            Some((
+                parse_partition(&pair[..colon])?,
+                Offset(parse_u64(&pair[colon + 1..])?),
+            ))
         })
         .collect()
 }

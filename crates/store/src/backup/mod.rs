@@ -130,7 +130,9 @@ fn transactions_version(metadata: &MetadataStateMachine) -> u64 {
 
 /// Returns the files of a partition's backup: those of the base, and then the blocks.
 fn files_of(manifest: &PartitionManifest) -> io::Result<Vec<SnapshotFile>> {
-    let Some(snapshot) = &manifest.snapshot else { return Ok(Vec::new()) };
+    let Some(snapshot) = &manifest.snapshot else {
+        return Ok(Vec::new());
+    };
     snapshot_files(&localized_state(state_of_checkpoint(&snapshot.0)?)?)
 }
 
@@ -145,7 +147,12 @@ pub async fn copy_cluster(
     now_us: u64,
 ) -> io::Result<CopyReport> {
     let current = AtomicU32::new(0);
-    let pin = async || fetch(&BackupRequest::Pin { first: current.load(Ordering::Relaxed) }).await;
+    let pin = async || {
+        fetch(&BackupRequest::Pin {
+            first: current.load(Ordering::Relaxed),
+        })
+        .await
+    };
     pin().await?;
     let renewals = async {
         loop {
@@ -158,7 +165,10 @@ pub async fn copy_cluster(
     let checkpoint = fetch(&BackupRequest::Metadata).await?;
     write(
         FIRST_PART,
-        &serde_json::to_vec(&BackupHeader { format: FORMAT_VERSION, id: rand::random() })?,
+        &serde_json::to_vec(&BackupHeader {
+            format: FORMAT_VERSION,
+            id: rand::random(),
+        })?,
     )?;
     write(METADATA_PART, &checkpoint)?;
     let (metadata, streams) = read_metadata(&checkpoint)?;
@@ -206,7 +216,10 @@ where
         self.copy_with_retries(&default).await.map_err(|error| {
             io::Error::other(format!("the stream default cannot be copied: {error}"))
         })?;
-        let mut report = CopyReport { partitions: default.len() as u64, missing: Vec::new() };
+        let mut report = CopyReport {
+            partitions: default.len() as u64,
+            missing: Vec::new(),
+        };
 
         for id in streams.partitions().skip(default.len()) {
             current.store(id.0, Ordering::Relaxed);
@@ -214,8 +227,13 @@ where
                 Ok(is_copied) => report.partitions += u64::from(is_copied),
                 Err(CopyError::Fatal(error)) => return Err(error),
                 Err(error) => {
-                    (self.write)(&format!("cluster/{id}/missing"), now_us.to_string().as_bytes())?;
-                    report.missing.push(format!("{}: {error}", describe_partition(streams, id)));
+                    (self.write)(
+                        &format!("cluster/{id}/missing"),
+                        now_us.to_string().as_bytes(),
+                    )?;
+                    report
+                        .missing
+                        .push(format!("{}: {error}", describe_partition(streams, id)));
                 }
             }
         }
@@ -262,7 +280,11 @@ where
                 query: BackupQuery::Manifest,
             })
             .await?;
-            replicas.push(ReplicaCopy { partition, broker, manifest: decode(&manifest)? });
+            replicas.push(ReplicaCopy {
+                partition,
+                broker,
+                manifest: decode(&manifest)?,
+            });
         }
         if replicas.len() > 1 {
             let ends: Vec<Option<u64>> = decode(&(self.fetch)(&BackupRequest::DefaultEnds).await?)?;
@@ -278,7 +300,11 @@ where
     }
 
     async fn copy_replica(&mut self, replica: ReplicaCopy) -> Result<(), CopyError> {
-        let ReplicaCopy { partition, broker, manifest } = replica;
+        let ReplicaCopy {
+            partition,
+            broker,
+            manifest,
+        } = replica;
         if let Some(snapshot) = &manifest.snapshot
             && base_version(state_of_checkpoint(&snapshot.0)?)? > self.transactions_version
         {
@@ -286,18 +312,31 @@ where
                 "retention has cleaned partition {partition} during the backup, which would therefore hold parts of transactions: run it again"
             ))));
         }
-        let fetch =
-            async |query| (self.fetch)(&BackupRequest::Part { partition, broker, query }).await;
+        let fetch = async |query| {
+            (self.fetch)(&BackupRequest::Part {
+                partition,
+                broker,
+                query,
+            })
+            .await
+        };
         let mut write = |name: &str, bytes: &[u8]| {
             (self.write)(&format!("cluster/{partition}/{name}"), bytes).map_err(CopyError::Fatal)
         };
-        write("manifest", &postcard::to_allocvec(&manifest).map_err(io::Error::other)?)?;
+        write(
+            "manifest",
+            &postcard::to_allocvec(&manifest).map_err(io::Error::other)?,
+        )?;
 
         for SnapshotFile { name, bytes, crc } in files_of(&manifest)? {
             let mut position = 0;
             let mut actual_crc = 0;
             while position < bytes {
-                let chunk = fetch(BackupQuery::File { name: name.clone(), position }).await?;
+                let chunk = fetch(BackupQuery::File {
+                    name: name.clone(),
+                    position,
+                })
+                .await?;
                 write(&format!("file/{name}/{position}"), &chunk)?;
                 position += chunk.len().max(1) as u64;
                 actual_crc = crc32c::crc32c_append(actual_crc, &chunk);
@@ -310,7 +349,10 @@ where
             }
         }
 
-        let purged = manifest.snapshot.map(|snapshot| end_of_snapshot(&snapshot.0)).transpose()?;
+        let purged = manifest
+            .snapshot
+            .map(|snapshot| end_of_snapshot(&snapshot.0))
+            .transpose()?;
         let mut first = purged.map_or(0, |end| end.index.0 + 1);
         while let Some(last) = manifest.last_index.filter(|last| first <= *last) {
             let chunk = fetch(BackupQuery::Entries { first, last }).await?;

@@ -93,8 +93,11 @@ impl ClusterRestore {
                 check_format_version(format).map_err(io::Error::other)?;
 
                 // Brokers that were restored with different lists must not take each other for members.
-                let peers: String =
-                    self.peers.iter().map(|it| format!("{}@{},", it.id, it.address)).collect();
+                let peers: String = self
+                    .peers
+                    .iter()
+                    .map(|it| format!("{}@{},", it.id, it.address))
+                    .collect();
                 self.cluster = id ^ (u128::from(crc32c::crc32c(peers.as_bytes())) << 96);
                 // A single broker has nobody to agree with, and two restores of one backup must not share their objects.
                 if self.peers.len() == 1 {
@@ -108,8 +111,11 @@ impl ClusterRestore {
                 let is_reduced = |it: &&Arc<crate::streams::Stream>| {
                     it.settings.replicas > Some(ids.len() as u32)
                 };
-                self.reduced_streams =
-                    streams.iter().filter(is_reduced).map(|it| it.name.clone()).collect();
+                self.reduced_streams = streams
+                    .iter()
+                    .filter(is_reduced)
+                    .map(|it| it.name.clone())
+                    .collect();
                 let streams = streams.relocated(&ids);
                 self.transactions_version = transactions_version(&metadata);
                 self.metadata = Some((bytes.to_vec(), streams));
@@ -129,8 +135,12 @@ impl ClusterRestore {
 
     fn remove_partition(&self, id: PartitionId) -> io::Result<()> {
         let dir = self.partition_dir(id);
-        let Ok(names) = self.disk.list(&dir) else { return Ok(()) };
-        names.iter().try_for_each(|name| remove_if_exists(&*self.disk, &dir.join(name)))?;
+        let Ok(names) = self.disk.list(&dir) else {
+            return Ok(());
+        };
+        names
+            .iter()
+            .try_for_each(|name| remove_if_exists(&*self.disk, &dir.join(name)))?;
         self.disk.remove_dir(&dir)
     }
 
@@ -148,9 +158,15 @@ impl ClusterRestore {
         if !streams.is_replica(id, self.broker) {
             return Ok(());
         }
-        match (rest, self.current.as_ref().filter(|(current, _)| *current == id)) {
+        match (
+            rest,
+            self.current.as_ref().filter(|(current, _)| *current == id),
+        ) {
             (["missing"], _) => {
-                self.current.take().map(|(_, log)| log.finish()).transpose()?;
+                self.current
+                    .take()
+                    .map(|(_, log)| log.finish())
+                    .transpose()?;
                 self.remove_partition(id)?;
                 let dir = BaseDir::local(self.disk.clone(), self.partition_dir(id));
                 create_lost_partition(
@@ -161,7 +177,10 @@ impl ClusterRestore {
                 )
             }
             (["manifest"], _) => {
-                self.current.take().map(|(_, log)| log.finish()).transpose()?;
+                self.current
+                    .take()
+                    .map(|(_, log)| log.finish())
+                    .transpose()?;
                 self.remove_partition(id)?;
                 let log = LogRestorer::create(
                     self.disk.clone(),
@@ -170,7 +189,10 @@ impl ClusterRestore {
                     self.clock.clone(),
                 )?;
                 if let Some(snapshot) = decode::<PartitionManifest>(bytes)?.snapshot {
-                    log.install(&snapshot.0, &localized_state(state_of_checkpoint(&snapshot.0)?)?)?;
+                    log.install(
+                        &snapshot.0,
+                        &localized_state(state_of_checkpoint(&snapshot.0)?)?,
+                    )?;
                 }
                 self.current = Some((id, log));
                 Ok(())
@@ -182,8 +204,11 @@ impl ClusterRestore {
                     self.partition_dir(id).join(name),
                     position.parse().map_err(|_| invalid(part))?,
                 );
-                let file =
-                    if position == 0 { self.disk.create(&path) } else { self.disk.open(&path) }?;
+                let file = if position == 0 {
+                    self.disk.create(&path)
+                } else {
+                    self.disk.open(&path)
+                }?;
                 write_all_at(&*file, &mut [IoSlice::new(bytes)], position)
             }
             (["entries", _], Some((_, log))) => {
@@ -201,7 +226,10 @@ impl ClusterRestore {
     /// Writes the metadata and the identity of the broker. `last` is the table of streams at the end of the backup, and
     /// `last_version` the version of the table of transactions then.
     fn finish(&mut self, last: &StreamTable, last_version: u64) -> io::Result<()> {
-        self.current.take().map(|(_, log)| log.finish()).transpose()?;
+        self.current
+            .take()
+            .map(|(_, log)| log.finish())
+            .transpose()?;
         let (checkpoint, streams) = self.metadata.take().ok_or_else(|| invalid(LAST_PART))?;
         streams
             .partitions()
@@ -221,10 +249,18 @@ impl ClusterRestore {
             )
         };
         let (metadata, _) = read_metadata(&checkpoint)?;
-        metadata.relocate(self.peers.iter().map(info).collect(), streams.clone(), last_version);
-        let dir =
-            DataDir::open(self.disk.clone(), &self.dir, self.broker, incarnation(self.broker))
-                .map_err(io::Error::other)?;
+        metadata.relocate(
+            self.peers.iter().map(info).collect(),
+            streams.clone(),
+            last_version,
+        );
+        let dir = DataDir::open(
+            self.disk.clone(),
+            &self.dir,
+            self.broker,
+            incarnation(self.broker),
+        )
+        .map_err(io::Error::other)?;
         let log = LogRestorer::create(
             self.disk.clone(),
             &dir.metadata(),

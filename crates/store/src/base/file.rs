@@ -51,13 +51,21 @@ pub struct BaseDir {
 impl BaseDir {
     /// Returns a directory without access to an object store.
     pub fn local(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
-        Self { disk, path, remote: RemoteDir::default() }
+        Self {
+            disk,
+            path,
+            remote: RemoteDir::default(),
+        }
     }
 
     /// Whether there is a file of a base that is not in `files`.
     pub fn has_unused(&self, files: &[Arc<BaseFile>]) -> bool {
         let names = self.disk.list(&self.path).unwrap_or_default();
-        names.iter().filter(|name| name.ends_with(BASE_FILE_SUFFIX)).count() > files.len()
+        names
+            .iter()
+            .filter(|name| name.ends_with(BASE_FILE_SUFFIX))
+            .count()
+            > files.len()
     }
     /// Removes the unfinished files, and the files of a base that are not in `files`.
     pub fn remove_unused(&self, files: &[Arc<BaseFile>]) -> io::Result<()> {
@@ -101,7 +109,10 @@ pub struct ObjectMeta {
 impl ObjectMeta {
     /// Returns the name of the object whose first record has the offset `first`.
     pub fn name(&self, first: u64) -> String {
-        format!("{first:020}-{}-{:08x}{BASE_FILE_SUFFIX}", self.term, self.crc)
+        format!(
+            "{first:020}-{}-{:08x}{BASE_FILE_SUFFIX}",
+            self.term, self.crc
+        )
     }
 
     /// Returns the first offset and the term in the name of an object with records.
@@ -114,7 +125,12 @@ impl ObjectMeta {
 impl StoredFile {
     /// Returns the description that the file has if it is stored locally with all its records.
     pub fn localized(self) -> Self {
-        self.object.map_or(self, |it| Self { bytes: it.bytes, crc: it.crc, object: None, ..self })
+        self.object.map_or(self, |it| Self {
+            bytes: it.bytes,
+            crc: it.crc,
+            object: None,
+            ..self
+        })
     }
 
     /// Returns the name of the object that has the records, if they are not in the local file.
@@ -127,7 +143,11 @@ impl StoredFile {
     }
 
     pub fn to_snapshot_file(self) -> SnapshotFile {
-        SnapshotFile { name: self.name(), bytes: self.bytes, crc: self.crc }
+        SnapshotFile {
+            name: self.name(),
+            bytes: self.bytes,
+            crc: self.crc,
+        }
     }
 }
 
@@ -206,14 +226,24 @@ impl BaseFile {
         let open = |name: String| {
             let file = dir.disk.open_read(&dir.path.join(name))?;
             let footer = read_footer(&*file, stored.bytes)?;
-            let object = stored.object.map(|it| dir.remote.open(&it.name(stored.first), it.bytes));
+            let object = stored
+                .object
+                .map(|it| dir.remote.open(&it.name(stored.first), it.bytes));
             io::Result::Ok((object.unwrap_or(file), footer))
         };
         // A quarantined file is still used if it could not be repaired, because most of its blocks are intact.
         let quarantined = |error| open(stored.name() + QUARANTINE_SUFFIX).map_err(|_| error);
         match open(stored.name()).or_else(quarantined) {
-            Ok((file, footer)) => Self { stored, file: Ok(file), footer },
-            Err(error) => Self { stored, file: Err(error), footer: FileFooter::default() },
+            Ok((file, footer)) => Self {
+                stored,
+                file: Ok(file),
+                footer,
+            },
+            Err(error) => Self {
+                stored,
+                file: Err(error),
+                footer: FileFooter::default(),
+            },
         }
     }
 
@@ -240,10 +270,14 @@ impl BaseFile {
 
     /// Reads the content of the local file from the end of its object.
     pub fn download_footer(dir: &BaseDir, stored: StoredFile) -> io::Result<Bytes> {
-        let object = stored.object.ok_or_else(|| invalid_data("the file has no object"))?;
+        let object = stored
+            .object
+            .ok_or_else(|| invalid_data("the file has no object"))?;
         let name = object.name(stored.first);
-        let footer =
-            dir.remote.get(&name, object.bytes.saturating_sub(stored.bytes)..object.bytes)?;
+        let footer = dir.remote.get(
+            &name,
+            object.bytes.saturating_sub(stored.bytes)..object.bytes,
+        )?;
         let is_intact = crc32c::crc32c(&footer) == stored.crc;
         is_intact
             .then_some(footer)
@@ -271,7 +305,9 @@ impl BaseFile {
     }
 
     pub fn has_tombstone_before(&self, end: u64) -> bool {
-        self.footer.first_tombstone.is_some_and(|offset| offset < end)
+        self.footer
+            .first_tombstone
+            .is_some_and(|offset| offset < end)
     }
 
     fn blocks_from(&self, from: Offset) -> impl Iterator<Item = &BlockIndexEntry> {
@@ -280,7 +316,8 @@ impl BaseFile {
     }
 
     pub(super) fn block_sizes(&self, from: Offset) -> impl Iterator<Item = (Offset, u64)> {
-        self.blocks_from(from).map(|block| (Offset(block.end), block.bytes))
+        self.blocks_from(from)
+            .map(|block| (Offset(block.end), block.bytes))
     }
 
     /// Like [`super::PartitionBase::read`], for this file.
@@ -298,9 +335,15 @@ impl BaseFile {
             cause,
         };
         let copy = |cause: &io::Error| io::Error::new(cause.kind(), cause.to_string());
-        let file = self.file.as_ref().map_err(|cause| error(self.stored.end, copy(cause)))?;
+        let file = self
+            .file
+            .as_ref()
+            .map_err(|cause| error(self.stored.end, copy(cause)))?;
         let (mut batches, mut bytes) = (Vec::new(), 0);
-        for block in self.blocks_from(from).take_while(|block| block.first < to.0) {
+        for block in self
+            .blocks_from(from)
+            .take_while(|block| block.first < to.0)
+        {
             match read_block(&**file, block, from, to) {
                 Ok(read) => {
                     bytes += read.iter().map(|batch| batch.body.len()).sum::<usize>();
@@ -311,7 +354,10 @@ impl BaseFile {
                     if self.stored.object.is_some() && cause.kind() == io::ErrorKind::InvalidData {
                         file.evict_cache();
                     }
-                    return Err(BaseReadError { is_recorded_loss, ..error(block.end, cause) });
+                    return Err(BaseReadError {
+                        is_recorded_loss,
+                        ..error(block.end, cause)
+                    });
                 }
                 Err(_) => break,
             }
@@ -323,7 +369,8 @@ impl BaseFile {
     }
 
     pub(super) fn has_record_since(&self, from: Offset, time_us: u64) -> bool {
-        self.blocks_from(from).any(|block| block.last_time_us >= time_us)
+        self.blocks_from(from)
+            .any(|block| block.last_time_us >= time_us)
     }
 
     pub(super) fn offset_at_time(
@@ -331,13 +378,17 @@ impl BaseFile {
         from: Offset,
         time_us: u64,
     ) -> Result<Option<Offset>, BaseReadError> {
-        let Some(block) = self.blocks_from(from).find(|block| block.last_time_us >= time_us) else {
+        let Some(block) = self
+            .blocks_from(from)
+            .find(|block| block.last_time_us >= time_us)
+        else {
             return Ok(None);
         };
         let first = from.max(Offset(block.first));
         let batches = self.read(first, Offset(block.end), 1)?;
-        let mut records =
-            batches.iter().flat_map(|it| (it.header.base_offset.0..).zip(it.records()));
+        let mut records = batches
+            .iter()
+            .flat_map(|it| (it.header.base_offset.0..).zip(it.records()));
         let found = records.find(|(_, record)| record.is_ok_and(|it| it.time_us >= time_us));
         Ok(Some(found.map_or(first, |(offset, _)| Offset(offset))))
     }
@@ -354,17 +405,25 @@ fn read_frame(file: &dyn DiskFile, position: u64, bytes: u64) -> io::Result<Vec<
         Some((crc, rest)) if u32::from_le_bytes(*crc) == crc32c::crc32c(rest) => {
             lz4_flex::decompress_size_prepended(rest).map_err(invalid_data)
         }
-        _ => Err(invalid_data(format!("the checksum at byte {position} is wrong"))),
+        _ => Err(invalid_data(format!(
+            "the checksum at byte {position} is wrong"
+        ))),
     }
 }
 
 fn read_footer(file: &dyn DiskFile, file_bytes: u64) -> io::Result<FileFooter> {
     let invalid = || invalid_data("the footer is corrupt");
-    let (mut trailer, end) = ([0; 8], file_bytes.checked_sub(TRAILER_BYTES).ok_or_else(invalid)?);
+    let (mut trailer, end) = (
+        [0; 8],
+        file_bytes.checked_sub(TRAILER_BYTES).ok_or_else(invalid)?,
+    );
     read_exact_at(file, &mut trailer, end)?;
     let [a, b, c, d, magic @ ..] = trailer;
     let bytes = u64::from(u32::from_le_bytes([a, b, c, d]));
-    let position = end.checked_sub(bytes).filter(|_| magic == MAGIC).ok_or_else(invalid)?;
+    let position = end
+        .checked_sub(bytes)
+        .filter(|_| magic == MAGIC)
+        .ok_or_else(invalid)?;
     postcard::from_bytes(&read_frame(file, position, bytes)?).map_err(invalid_data)
 }
 
@@ -383,7 +442,9 @@ fn read_block(
         let (first, mut run) = (end + missing, RecordBatchBuilder::new());
         end = first + u64::from(length);
         for offset in first..end.min(to.0) {
-            let record = records.next().ok_or_else(|| invalid_data("a record is missing"))?;
+            let record = records
+                .next()
+                .ok_or_else(|| invalid_data("a record is missing"))?;
             let record = record.map_err(invalid_data)?;
             if offset >= from.0 {
                 run.push(&record);
@@ -414,7 +475,11 @@ pub struct PartialFile {
 
 impl PartialFile {
     const fn new(dir: BaseDir) -> Self {
-        Self { dir, file: None, bytes: 0 }
+        Self {
+            dir,
+            file: None,
+            bytes: 0,
+        }
     }
 
     fn path(&self) -> PathBuf {
@@ -423,9 +488,14 @@ impl PartialFile {
 
     /// Makes the file durable under its final name.
     fn rename(mut self, stored: StoredFile) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.file.clone().ok_or_else(|| invalid_data("the file is empty"))?;
+        let file = self
+            .file
+            .clone()
+            .ok_or_else(|| invalid_data("the file is empty"))?;
         file.sync()?;
-        self.dir.disk.rename(&self.path(), &self.dir.path.join(stored.name()))?;
+        self.dir
+            .disk
+            .rename(&self.path(), &self.dir.path.join(stored.name()))?;
         self.dir.disk.sync_dir(&self.dir.path)?;
         self.file = None;
         Ok(file)
@@ -514,11 +584,18 @@ impl<W: Write> BaseFileWriter<W> {
         if record.attributes.has_null_payload() {
             self.footer.first_tombstone.get_or_insert(offset.0);
         }
-        let summary =
-            |records| TopicSummary { records, last: offset.0, last_time_us: record.time_us };
+        let summary = |records| TopicSummary {
+            records,
+            last: offset.0,
+            last_time_us: record.time_us,
+        };
         match self.footer.topics.get_mut(record.topic) {
             Some(topic) => *topic = summary(topic.records + 1),
-            None => drop(self.footer.topics.insert(record.topic.to_owned(), summary(1))),
+            None => drop(
+                self.footer
+                    .topics
+                    .insert(record.topic.to_owned(), summary(1)),
+            ),
         }
         Ok(())
     }
@@ -535,7 +612,13 @@ impl<W: Write> BaseFileWriter<W> {
         self.finish_block()?;
         let (first, end, last_time_us) = (offsets.start.0, offsets.end.0, self.last_time_us);
         let position = self.bytes;
-        self.footer.blocks.push(BlockIndexEntry { position, bytes: 0, first, end, last_time_us });
+        self.footer.blocks.push(BlockIndexEntry {
+            position,
+            bytes: 0,
+            first,
+            end,
+            last_time_us,
+        });
         self.end = end;
         Ok(())
     }
@@ -548,8 +631,19 @@ impl<W: Write> BaseFileWriter<W> {
         let mut content = postcard::to_allocvec(&header).map_err(io::Error::other)?;
         content.extend_from_slice(&std::mem::take(&mut self.block).finish().bytes);
         let (position, bytes) = (self.bytes, self.write_frame(&content)?);
-        let Self { first, end, last_time_us, .. } = *self;
-        self.footer.blocks.push(BlockIndexEntry { position, bytes, first, end, last_time_us });
+        let Self {
+            first,
+            end,
+            last_time_us,
+            ..
+        } = *self;
+        self.footer.blocks.push(BlockIndexEntry {
+            position,
+            bytes,
+            first,
+            end,
+            last_time_us,
+        });
         Ok(())
     }
 
@@ -571,12 +665,23 @@ impl<W: Write> BaseFileWriter<W> {
         &mut self,
         Range { start: first, end }: Range<u64>,
     ) -> io::Result<(StoredFile, u64)> {
-        let (footer, position) =
-            (postcard::to_allocvec(&self.footer).map_err(io::Error::other)?, self.bytes);
+        let (footer, position) = (
+            postcard::to_allocvec(&self.footer).map_err(io::Error::other)?,
+            self.bytes,
+        );
         let length = u32::try_from(self.write_frame(&footer)?).map_err(io::Error::other)?;
         self.write(&[length.to_le_bytes(), MAGIC].concat())?;
         let Self { bytes, crc, .. } = *self;
-        Ok((StoredFile { first, end, bytes, crc, object: None }, position))
+        Ok((
+            StoredFile {
+                first,
+                end,
+                bytes,
+                crc,
+                object: None,
+            },
+            position,
+        ))
     }
 }
 
@@ -588,10 +693,16 @@ impl BaseFileWriter {
     /// Makes the file durable under its final name. Returns `None` if nothing was added.
     pub fn finish(mut self) -> io::Result<Option<Arc<BaseFile>>> {
         self.finish_block()?;
-        let Some(first) = self.footer.blocks.first().map(|it| it.first) else { return Ok(None) };
+        let Some(first) = self.footer.blocks.first().map(|it| it.first) else {
+            return Ok(None);
+        };
         let (stored, _) = self.write_footer(first..self.end)?;
         let file = Ok(self.output.rename(stored)?);
-        Ok(Some(Arc::new(BaseFile { stored, file, footer: self.footer })))
+        Ok(Some(Arc::new(BaseFile {
+            stored,
+            file,
+            footer: self.footer,
+        })))
     }
 }
 
@@ -609,11 +720,25 @@ impl BaseFileWriter<Vec<u8>> {
     ) -> io::Result<StoredFile> {
         self.finish_block()?;
         let (whole, position) = self.write_footer(offsets)?;
-        let object = ObjectMeta { term, bytes: whole.bytes, crc: whole.crc };
-        dir.upload(&object.name(whole.first), &mut &self.output[..], object.bytes, object.crc)?;
+        let object = ObjectMeta {
+            term,
+            bytes: whole.bytes,
+            crc: whole.crc,
+        };
+        dir.upload(
+            &object.name(whole.first),
+            &mut &self.output[..],
+            object.bytes,
+            object.crc,
+        )?;
         let footer = &self.output[position as usize..];
         let (bytes, crc) = (footer.len() as u64, crc32c::crc32c(footer));
-        Ok(StoredFile { bytes, crc, object: Some(object), ..whole })
+        Ok(StoredFile {
+            bytes,
+            crc,
+            object: Some(object),
+            ..whole
+        })
     }
 }
 
@@ -628,14 +753,27 @@ mod tests {
         let dir = BaseDir::local(Arc::new(MemoryDisk::new()), "/p".into());
         dir.disk.create_dir_all(&dir.path).expect("created");
         let offsets = (5..9000).filter(|offset| offset % 3 == 0 || offset % 100 < 10);
-        let written: Vec<_> = offsets.map(|offset| (offset, 1000 + offset % 8000)).collect();
+        let written: Vec<_> = offsets
+            .map(|offset| (offset, 1000 + offset % 8000))
+            .collect();
         let mut writer = BaseFileWriter::new(dir.clone());
         for (offset, time_us) in written.iter().copied() {
             let payload = format!("{offset:030}");
-            let record = Record { time_us, ..Record::new("a/b", b"k", payload.as_bytes()) };
+            let record = Record {
+                time_us,
+                ..Record::new("a/b", b"k", payload.as_bytes())
+            };
             writer.push(Offset(offset), &record).expect("written");
         }
-        (dir, writer.finish().expect("written").expect("has records").stored, written)
+        (
+            dir,
+            writer
+                .finish()
+                .expect("written")
+                .expect("has records")
+                .stored,
+            written,
+        )
     }
 
     fn read(file: &BaseFile, mut from: Offset, to: Offset) -> (Vec<(u64, u64)>, u32) {
@@ -664,17 +802,30 @@ mod tests {
         let (dir, stored, written) = write_file();
         let file = BaseFile::open(&dir, stored);
         for (from, to) in [(0, u64::MAX), (104, 107), (1011, 1012), (2005, 8504)] {
-            let expected = written.iter().copied().filter(|it| (from..to).contains(&it.0));
-            assert_eq!(read(&file, Offset(from), Offset(to)), (expected.collect(), 0));
+            let expected = written
+                .iter()
+                .copied()
+                .filter(|it| (from..to).contains(&it.0));
+            assert_eq!(
+                read(&file, Offset(from), Offset(to)),
+                (expected.collect(), 0)
+            );
         }
-        assert_eq!(file.offset_at_time(Offset(0), 1000 + 2011).expect("read"), Some(Offset(2013)));
+        assert_eq!(
+            file.offset_at_time(Offset(0), 1000 + 2011).expect("read"),
+            Some(Offset(2013))
+        );
     }
 
     #[test]
     fn corruption_is_reported_and_loses_only_its_block() {
         let (dir, stored, written) = write_file();
-        let raw = dir.disk.open(&dir.path.join(stored.name())).expect("exists");
-        raw.write_at(&[IoSlice::new(b"garbage")], stored.bytes / 2).expect("written");
+        let raw = dir
+            .disk
+            .open(&dir.path.join(stored.name()))
+            .expect("exists");
+        raw.write_at(&[IoSlice::new(b"garbage")], stored.bytes / 2)
+            .expect("written");
         let (found, errors) = read(&BaseFile::open(&dir, stored), Offset(0), Offset(u64::MAX));
         assert_eq!(errors, 1);
         assert!((written.len() * 4 / 5..written.len()).contains(&found.len()));

@@ -60,8 +60,14 @@ pub struct PartitionBase {
 impl PartitionBase {
     /// Opens the files of a manifest. A file that cannot be opened is reported when its records are read.
     pub fn open(dir: &BaseDir, manifest: BaseManifest) -> Self {
-        let files = manifest.files.into_iter().map(|file| Arc::new(BaseFile::open(dir, file)));
-        Self { bounds: manifest.bounds, files: files.collect() }
+        let files = manifest
+            .files
+            .into_iter()
+            .map(|file| Arc::new(BaseFile::open(dir, file)));
+        Self {
+            bounds: manifest.bounds,
+            files: files.collect(),
+        }
     }
 
     pub const fn end(&self) -> Offset {
@@ -69,7 +75,10 @@ impl PartitionBase {
     }
 
     pub fn manifest(&self) -> BaseManifest {
-        BaseManifest { bounds: self.bounds, files: self.files.iter().map(|it| it.stored).collect() }
+        BaseManifest {
+            bounds: self.bounds,
+            files: self.files.iter().map(|it| it.stored).collect(),
+        }
     }
 
     /// Returns the manifest for a snapshot that ends at `end`, where the sender's Raft log begins. The base can already
@@ -79,10 +88,16 @@ impl PartitionBase {
         let BaseManifest { bounds, mut files } = self.manifest();
         files.retain(|file| file.end <= end.0);
         let bounds = BaseBounds {
-            start: if bounds.end < end.0 { end.0 } else { bounds.start.min(end.0) },
+            start: if bounds.end < end.0 {
+                end.0
+            } else {
+                bounds.start.min(end.0)
+            },
             end: end.0,
             compacted_end: bounds.compacted_end.min(end.0),
-            tombstone_horizon: bounds.tombstone_horizon.filter(|(offset, _)| *offset <= end.0),
+            tombstone_horizon: bounds
+                .tombstone_horizon
+                .filter(|(offset, _)| *offset <= end.0),
         };
         BaseManifest { bounds, files }
     }
@@ -94,20 +109,31 @@ impl PartitionBase {
 
     /// Returns the size of the objects that have records of the base, in bytes.
     pub fn remote_bytes(&self) -> u64 {
-        self.files.iter().filter_map(|file| file.stored.object).map(|object| object.bytes).sum()
+        self.files
+            .iter()
+            .filter_map(|file| file.stored.object)
+            .map(|object| object.bytes)
+            .sum()
     }
 
     /// Rounds an offset down to the start of the object that it lies in, if it lies in one.
     pub fn object_boundary(&self, offset: Offset) -> Offset {
-        let file = self.files_from(offset).next().filter(|file| file.stored.object.is_some());
+        let file = self
+            .files_from(offset)
+            .next()
+            .filter(|file| file.stored.object.is_some());
         file.map_or(offset, |file| offset.min(Offset(file.stored.first)))
     }
 
     /// Returns the start of the object that has the first record at or after `from` with at least this time, if that record
     /// is in an object. Makes no request.
     pub fn object_at_time(&self, from: Offset, time_us: u64) -> Option<Offset> {
-        let file = self.files_from(from).find(|file| file.has_record_since(from, time_us))?;
-        file.stored.object.map(|_| from.max(Offset(file.stored.first)))
+        let file = self
+            .files_from(from)
+            .find(|file| file.has_record_since(from, time_us))?;
+        file.stored
+            .object
+            .map(|_| from.max(Offset(file.stored.first)))
     }
 
     fn files_from(&self, from: Offset) -> impl Iterator<Item = &Arc<BaseFile>> {
@@ -116,7 +142,8 @@ impl PartitionBase {
 
     /// Returns the end offset and the size in bytes of each block that has records at or after `from`.
     pub fn block_sizes(&self, from: Offset) -> impl Iterator<Item = (Offset, u64)> {
-        self.files_from(from).flat_map(move |file| file.block_sizes(from))
+        self.files_from(from)
+            .flat_map(move |file| file.block_sizes(from))
     }
 
     /// Reads the first records from `from` up to `to` (exclusive), about `bytes_max` bytes. Each batch is a run of
@@ -130,7 +157,10 @@ impl PartitionBase {
         to: Offset,
         bytes_max: usize,
     ) -> Result<Vec<Batch>, BaseReadError> {
-        for file in self.files_from(from).take_while(|file| file.stored.first < to.0) {
+        for file in self
+            .files_from(from)
+            .take_while(|file| file.stored.first < to.0)
+        {
             let batches = file.read(from, to, bytes_max)?;
             if !batches.is_empty() {
                 return Ok(batches);
@@ -145,13 +175,17 @@ impl PartitionBase {
     /// # Errors
     /// When the block with that record cannot be read.
     pub fn offset_at_time(&self, from: Offset, time_us: u64) -> Result<Offset, BaseReadError> {
-        let found =
-            self.files_from(from).find_map(|file| file.offset_at_time(from, time_us).transpose());
+        let found = self
+            .files_from(from)
+            .find_map(|file| file.offset_at_time(from, time_us).transpose());
         found.unwrap_or(Ok(self.end()))
     }
 
     /// Returns the summary of a topic in the last file that has it.
     pub fn latest(&self, topic: &str) -> Option<TopicSummary> {
-        self.files.iter().rev().find_map(|file| file.topics().get(topic).copied())
+        self.files
+            .iter()
+            .rev()
+            .find_map(|file| file.topics().get(topic).copied())
     }
 }

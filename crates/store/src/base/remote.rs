@@ -74,8 +74,13 @@ pub struct RemoteStorage {
 impl RemoteStorage {
     pub fn new(objects: Arc<dyn ObjectStorage>, cache_bytes: u64) -> Arc<Self> {
         let (chunks, hasher) = ((cache_bytes / CHUNK_BYTES) as usize, FixedState::default());
-        let cache =
-            Cache::with(chunks, cache_bytes, ChunkWeighter, hasher, DefaultLifecycle::default());
+        let cache = Cache::with(
+            chunks,
+            cache_bytes,
+            ChunkWeighter,
+            hasher,
+            DefaultLifecycle::default(),
+        );
         Arc::new(Self { objects, cache })
     }
 }
@@ -90,12 +95,18 @@ pub struct RemoteDir {
 
 impl RemoteDir {
     pub fn new(storage: Option<Arc<RemoteStorage>>, cluster: &str, id: PartitionId) -> Self {
-        Self { storage, path: format!("{cluster}/partition-{id}") }
+        Self {
+            storage,
+            path: format!("{cluster}/partition-{id}"),
+        }
     }
 
     /// Returns the partition that a directory below that of the cluster belongs to.
     pub fn partition_of(name: &str) -> Option<PartitionId> {
-        name.strip_prefix("partition-")?.parse().ok().map(PartitionId)
+        name.strip_prefix("partition-")?
+            .parse()
+            .ok()
+            .map(PartitionId)
     }
 
     fn storage(&self) -> io::Result<&RemoteStorage> {
@@ -130,9 +141,17 @@ impl RemoteDir {
                 &self.get(name, start..bytes.min(start + VERIFY_BYTES))?,
             );
         }
-        let corrupt =
-            || io::Error::other(format!("the object {} has a wrong checksum", self.key(name)));
-        if actual == crc { Ok(()) } else { Err(corrupt()) }
+        let corrupt = || {
+            io::Error::other(format!(
+                "the object {} has a wrong checksum",
+                self.key(name)
+            ))
+        };
+        if actual == crc {
+            Ok(())
+        } else {
+            Err(corrupt())
+        }
     }
 
     /// Stores an object, and reads it back to verify it.
@@ -185,9 +204,15 @@ impl DiskFile for RemoteFile {
             return Ok(0);
         }
         let start = position - position % CHUNK_BYTES;
-        let get = || self.dir.get(&self.name, start..self.bytes.min(start + CHUNK_BYTES));
-        let chunk =
-            self.dir.storage()?.cache.get_or_insert_with(&(self.key.clone(), start), get)?;
+        let get = || {
+            self.dir
+                .get(&self.name, start..self.bytes.min(start + CHUNK_BYTES))
+        };
+        let chunk = self
+            .dir
+            .storage()?
+            .cache
+            .get_or_insert_with(&(self.key.clone(), start), get)?;
         (&chunk[(position - start) as usize..]).read(buffer)
     }
 

@@ -44,29 +44,47 @@ pub(super) async fn run<T: Send + 'static>(
         CHANNELS.with(|channels| drop(channels.set((suspend, wakers))));
         work()
     })?;
-    let mut coroutine = Coroutine { polls: Some(polls), thread: Some(thread) };
+    let mut coroutine = Coroutine {
+        polls: Some(polls),
+        thread: Some(thread),
+    };
     let (polls, mut is_suspended) = (coroutine.polls.clone(), suspensions.recv().is_ok());
     poll_fn(move |context| {
         // The channel closes when the thread ends.
         is_suspended = is_suspended
-            && polls.as_ref().is_some_and(|it| it.send(context.waker().clone()).is_ok())
+            && polls
+                .as_ref()
+                .is_some_and(|it| it.send(context.waker().clone()).is_ok())
             && suspensions.recv().is_ok();
-        if is_suspended { Poll::Pending } else { Poll::Ready(()) }
+        if is_suspended {
+            Poll::Pending
+        } else {
+            Poll::Ready(())
+        }
     })
     .await;
-    let result = coroutine.thread.take().and_then(|thread| thread.join().ok());
+    let result = coroutine
+        .thread
+        .take()
+        .and_then(|thread| thread.join().ok());
     result.ok_or_else(|| io::Error::other("its thread has panicked"))
 }
 
 /// Suspends the calling coroutine until a future is ready.
 pub(super) fn wait(mut future: Pin<&mut dyn Future<Output = ()>>) {
     CHANNELS.with(|channels| {
-        let (suspend, wakers) = channels.get().expect("only the work of run_cancellable waits");
+        let (suspend, wakers) = channels
+            .get()
+            .expect("only the work of run_cancellable waits");
         loop {
             let Some(waker) = suspend.send(()).ok().and_then(|()| wakers.recv().ok()) else {
                 std::panic::resume_unwind(Box::new(()));
             };
-            if future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
+            if future
+                .as_mut()
+                .poll(&mut Context::from_waker(&waker))
+                .is_ready()
+            {
                 // The next wait suspends before it has registered a waker.
                 waker.wake();
                 return;

@@ -119,8 +119,10 @@ pub async fn join(
     has_entries: bool,
     events: &EventLog,
 ) -> Result<BootstrapMode, JoinError> {
-    let initial_members: Vec<_> =
-        configured.iter().map(|peer| (peer.id.0, peer.address.clone())).collect();
+    let initial_members: Vec<_> = configured
+        .iter()
+        .map(|peer| (peer.id.0, peer.address.clone()))
+        .collect();
     for peer in configured {
         peers.set_address(peer.id, &peer.address);
     }
@@ -156,7 +158,10 @@ pub async fn join(
     peers.set_cluster(&own_cluster);
     rpc_handler.set_cluster(&own_cluster);
     // The broker that forms the cluster may restart and resend its bootstrap request, so keep serving these requests.
-    let Bootstrapper { mut bootstrap_requests, .. } = bootstrapper;
+    let Bootstrapper {
+        mut bootstrap_requests,
+        ..
+    } = bootstrapper;
     tokio::spawn(async move {
         while let Some((request, reply)) = bootstrap_requests.recv().await {
             let _ = reply.send(check_same_cluster(&own_cluster, &request.cluster));
@@ -167,7 +172,10 @@ pub async fn join(
 
 /// Returns the mode that bootstraps a new Raft group with the given members. Each member is a broker's id and address.
 fn bootstrap_with(members: &[(u64, String)]) -> BootstrapMode {
-    let peer = |(id, address): &(u64, String)| Peer { id: BrokerId(*id), address: address.clone() };
+    let peer = |(id, address): &(u64, String)| Peer {
+        id: BrokerId(*id),
+        address: address.clone(),
+    };
     BootstrapMode::Members(members.iter().map(peer).collect())
 }
 
@@ -209,7 +217,10 @@ impl Bootstrapper<'_> {
             return Ok(self.bootstrap_single());
         }
         loop {
-            let HandshakeResults { responses, unreachable } = self.handshake_all().await;
+            let HandshakeResults {
+                responses,
+                unreachable,
+            } = self.handshake_all().await;
             if let Some((from, response)) = responses.iter().find(|(_, a)| !a.cluster.is_empty()) {
                 if let Some(joined) = self.join_existing(*from, response.clone()).await? {
                     return Ok(joined);
@@ -234,10 +245,16 @@ impl Bootstrapper<'_> {
         let HandshakeResults { responses, .. } = self.handshake_all().await;
         // Copy the members' addresses from each response into `self.peers`. They are needed because the current leader
         // may have joined the cluster while this broker was down.
-        for (_, response) in responses.iter().filter(|(_, response)| response.cluster == cluster) {
+        for (_, response) in responses
+            .iter()
+            .filter(|(_, response)| response.cluster == cluster)
+        {
             response.update_peers(self.peers);
         }
-        if responses.iter().any(|(_, response)| response.confirms_removal(cluster)) {
+        if responses
+            .iter()
+            .any(|(_, response)| response.confirms_removal(cluster))
+        {
             self.dir.mark_removed();
             let (broker, cluster) = (self.peers.me(), cluster.to_owned());
             return Err(JoinError::Removed { broker, cluster });
@@ -255,7 +272,11 @@ impl Bootstrapper<'_> {
         match self.handshake(broker, false).await {
             Ok(response) if response.has_member(cluster) && response.process != self.process => {
                 let (cluster, address) = (short_name(cluster), own_entry.address);
-                Err(JoinError::DuplicateBroker { broker, cluster, address })
+                Err(JoinError::DuplicateBroker {
+                    broker,
+                    cluster,
+                    address,
+                })
             }
             _ => Ok(()),
         }
@@ -280,15 +301,19 @@ impl Bootstrapper<'_> {
             MemberStatus::Removed => Err(JoinError::Removed { broker, cluster }),
             MemberStatus::Expected => {
                 let result = self.handshake(from, true).await;
-                let accepted =
-                    result.ok().filter(|response| response.status == MemberStatus::Member);
-                let Some(response) = accepted else { return Ok(None) };
+                let accepted = result
+                    .ok()
+                    .filter(|response| response.status == MemberStatus::Member);
+                let Some(response) = accepted else {
+                    return Ok(None);
+                };
                 self.dir.set_cluster(&cluster, Vec::new())?;
                 // Copy the members' addresses into `self.peers`. They are taken from the reply to the join request,
                 // because the earlier reply lacks any brokers that have joined since.
                 response.update_peers(self.peers);
                 let name = short_name(&cluster);
-                self.events.info("join", format!("joined cluster {name} as broker {broker}"));
+                self.events
+                    .info("join", format!("joined cluster {name} as broker {broker}"));
                 Ok(Some(BootstrapMode::Join))
             }
             // The cluster accepted this broker's join request very recently, but the reply to that request was lost.
@@ -318,21 +343,30 @@ impl Bootstrapper<'_> {
         &mut self,
         responses: &[(BrokerId, HandshakeResponse)],
     ) -> Result<Option<BootstrapMode>, JoinError> {
-        if let Some((other, _)) =
-            responses.iter().find(|(_, a)| a.initial_members != self.initial_members)
+        if let Some((other, _)) = responses
+            .iter()
+            .find(|(_, a)| a.initial_members != self.initial_members)
         {
             self.warn_throttled(&format!(
                 "broker {other} was started with other --peers than this broker"
             ));
             return Ok(None);
         }
-        if self.initial_members.first().is_none_or(|(first, _)| *first != self.peers.me().0) {
+        if self
+            .initial_members
+            .first()
+            .is_none_or(|(first, _)| *first != self.peers.me().0)
+        {
             return Ok(None);
         }
         let cluster = random_id();
-        self.dir.set_cluster(&cluster, self.initial_members.clone())?;
+        self.dir
+            .set_cluster(&cluster, self.initial_members.clone())?;
         self.rpc_handler.set_cluster(&cluster);
-        Ok(Some(self.distribute_cluster_id(self.initial_members.clone()).await))
+        Ok(Some(
+            self.distribute_cluster_id(self.initial_members.clone())
+                .await,
+        ))
     }
 
     /// Sends the id of the new cluster to the other brokers, until all of them have it.
@@ -343,19 +377,32 @@ impl Bootstrapper<'_> {
         let cluster = self.dir.identity().cluster;
         self.peers.set_cluster(&cluster);
         let me = self.peers.me();
-        let request = BootstrapRequest { cluster: cluster.clone(), initial_members };
+        let request = BootstrapRequest {
+            cluster: cluster.clone(),
+            initial_members,
+        };
         let ids = request.initial_members.iter().map(|(id, _)| BrokerId(*id));
         for id in ids.filter(|id| *id != me) {
             let body = to_json(&request).unwrap_or_default();
             while let Err(error) = self
                 .peers
-                .call(id, GroupId::Metadata, RpcKind::Bootstrap, body.clone(), RPC_TIMEOUT)
+                .call(
+                    id,
+                    GroupId::Metadata,
+                    RpcKind::Bootstrap,
+                    body.clone(),
+                    RPC_TIMEOUT,
+                )
                 .await
             {
                 // If another broker already lists this broker as a member, the cluster has been formed. Every broker
                 // then has the cluster's id, so stop sending it.
                 let results = self.handshake_all().await;
-                if results.responses.iter().any(|(_, response)| response.has_member(&cluster)) {
+                if results
+                    .responses
+                    .iter()
+                    .any(|(_, response)| response.has_member(&cluster))
+                {
                     return bootstrap_with(&request.initial_members);
                 }
                 self.warn_throttled(&format!(
@@ -365,7 +412,10 @@ impl Bootstrapper<'_> {
             }
         }
         let (name, brokers) = (short_name(&cluster), request.initial_members.len());
-        self.events.info("form", format!("created cluster {name} with {brokers} brokers"));
+        self.events.info(
+            "form",
+            format!("created cluster {name} with {brokers} brokers"),
+        );
         bootstrap_with(&request.initial_members)
     }
 
@@ -382,7 +432,10 @@ impl Bootstrapper<'_> {
         let others = self.peers.others();
         let responses = others.iter().map(|peer| self.handshake(peer.id, false));
         let mut results = HandshakeResults::default();
-        for (peer, response) in others.iter().zip(futures_util::future::join_all(responses).await) {
+        for (peer, response) in others
+            .iter()
+            .zip(futures_util::future::join_all(responses).await)
+        {
             match response {
                 Ok(response) => results.responses.push((peer.id, response)),
                 Err(error) => {
@@ -401,12 +454,15 @@ impl Bootstrapper<'_> {
             pending = self.bootstrap_requests.recv() => pending,
             () = sleep(RETRY_INTERVAL) => None,
         };
-        let Some((request, reply)) = pending else { return Ok(None) };
+        let Some((request, reply)) = pending else {
+            return Ok(None);
+        };
         if request.initial_members != self.initial_members {
             let _ = reply.send(Err("this broker was started with other --peers".to_owned()));
             return Ok(None);
         }
-        self.dir.set_cluster(&request.cluster, request.initial_members)?;
+        self.dir
+            .set_cluster(&request.cluster, request.initial_members)?;
         self.rpc_handler.set_cluster(&request.cluster);
         // The cluster's id is on disk, so this broker belongs to that cluster from now on.
         let _ = reply.send(Ok(()));
@@ -414,20 +470,28 @@ impl Bootstrapper<'_> {
     }
 
     fn warn_unreachable(&mut self, unreachable: &[(BrokerId, PeerError)]) {
-        let address =
-            |id: &BrokerId| self.initial_members.iter().find(|(member, _)| *member == id.0);
+        let address = |id: &BrokerId| {
+            self.initial_members
+                .iter()
+                .find(|(member, _)| *member == id.0)
+        };
         let missing: Vec<_> = unreachable
             .iter()
             .filter_map(|(id, reason)| {
                 address(id).map(|(_, address)| format!("broker {id} at {address} ({reason})"))
             })
             .collect();
-        self.warn_throttled(&format!("waiting for {} to form a new cluster", missing.join(", ")));
+        self.warn_throttled(&format!(
+            "waiting for {} to form a new cluster",
+            missing.join(", ")
+        ));
     }
 
     fn warn_throttled(&mut self, text: &str) {
         let now = Instant::now();
-        if self.last_logged_at.is_none_or(|logged_at| now.duration_since(logged_at) >= LOG_INTERVAL)
+        if self
+            .last_logged_at
+            .is_none_or(|logged_at| now.duration_since(logged_at) >= LOG_INTERVAL)
         {
             self.last_logged_at = Some(now);
             self.events.warn("join", text);

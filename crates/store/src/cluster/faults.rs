@@ -53,7 +53,10 @@ impl FaultInjector {
     /// Creates the state of a broker without a fault. `enabled` is whether faults may be set.
     #[must_use]
     pub fn new(enabled: bool) -> Self {
-        Self { enabled, fault: watch::channel(None).0 }
+        Self {
+            enabled,
+            fault: watch::channel(None).0,
+        }
     }
 
     pub(crate) const fn is_enabled(&self) -> bool {
@@ -75,7 +78,10 @@ impl FaultInjector {
 
     /// Whether a fault isolates this broker from the other brokers.
     pub(crate) fn is_isolated(&self) -> bool {
-        matches!(self.current(), Some(InjectedFault::Dead | InjectedFault::Isolate))
+        matches!(
+            self.current(),
+            Some(InjectedFault::Dead | InjectedFault::Isolate)
+        )
     }
 }
 
@@ -89,7 +95,11 @@ async fn apply_fault(faults: &FaultInjector) -> Result<(), PeerError> {
     if let Some(InjectedFault::Slow(ms)) = faults.current() {
         sleep(Duration::from_millis(ms)).await;
     }
-    if faults.is_isolated() { Err(injected_error()) } else { Ok(()) }
+    if faults.is_isolated() {
+        Err(injected_error())
+    } else {
+        Ok(())
+    }
 }
 
 pub(super) fn injected_error() -> PeerError {

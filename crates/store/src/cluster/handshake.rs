@@ -37,7 +37,12 @@ impl HandshakeRequest {
     /// Creates a request for information only, which does not make the sender join.
     pub(super) fn new(incarnation: String) -> Self {
         let initial_members = Vec::new();
-        Self { incarnation, initial_members, join: false, format_version: FORMAT_VERSION }
+        Self {
+            incarnation,
+            initial_members,
+            join: false,
+            format_version: FORMAT_VERSION,
+        }
     }
 }
 
@@ -94,7 +99,11 @@ impl HandshakeHandler {
     ) -> Result<Bytes, PeerError> {
         let (from, body) = (BrokerId(message.from), &message.body);
         if kind == RpcKind::Bootstrap {
-            if self.initial_members.first().is_none_or(|(first, _)| *first != from.0) {
+            if self
+                .initial_members
+                .first()
+                .is_none_or(|(first, _)| *first != from.0)
+            {
                 return Err(PeerError::Refused(format!(
                     "only the first broker in --peers creates the cluster, not broker {from}"
                 )));
@@ -102,16 +111,28 @@ impl HandshakeHandler {
             let (response, result) = oneshot::channel();
             let closed = || PeerError::refused("this broker already has a cluster");
             let pending = (from_json(body)?, response);
-            self.bootstrap_requests.send(pending).await.map_err(|_| closed())?;
-            result.await.map_err(|_| closed())?.map_err(PeerError::Refused)?;
+            self.bootstrap_requests
+                .send(pending)
+                .await
+                .map_err(|_| closed())?;
+            result
+                .await
+                .map_err(|_| closed())?
+                .map_err(PeerError::Refused)?;
             return Ok(Bytes::new());
         }
         let request: HandshakeRequest = from_json(body)?;
-        let ClusterInfo { cluster, metadata, failure_detector } = info;
+        let ClusterInfo {
+            cluster,
+            metadata,
+            failure_detector,
+        } = info;
         let current_status = || {
-            metadata.as_ref().map_or(MemberStatus::Undecided, |metadata| {
-                metadata.state().member_status(from, &request.incarnation)
-            })
+            metadata
+                .as_ref()
+                .map_or(MemberStatus::Undecided, |metadata| {
+                    metadata.state().member_status(from, &request.incarnation)
+                })
         };
         if request.join
             && request.format_version < FORMAT_VERSION
@@ -119,10 +140,15 @@ impl HandshakeHandler {
             && let Some(metadata) = &metadata
         {
             // Wait for the newest metadata, because another broker may have just raised the format version.
-            metadata.group().barrier(RPC_TIMEOUT).await.map_err(PeerError::refused)?;
+            metadata
+                .group()
+                .barrier(RPC_TIMEOUT)
+                .await
+                .map_err(PeerError::refused)?;
         }
-        let format_version =
-            metadata.as_ref().map_or(0, |metadata| metadata.state().format_version());
+        let format_version = metadata
+            .as_ref()
+            .map_or(0, |metadata| metadata.state().format_version());
         if request.join && request.format_version < format_version {
             return Err(PeerError::Refused(format!(
                 "the cluster uses a format that the release of broker {from} does not support: start that broker with the release of the other brokers"
@@ -131,9 +157,18 @@ impl HandshakeHandler {
         let mut status = current_status();
         if let (MemberStatus::Expected, true, Some(metadata)) = (status, request.join, &metadata) {
             let info = metadata.state().brokers().remove(&from).unwrap_or_default();
-            let info = BrokerInfo { incarnation: request.incarnation.clone(), ..info };
-            let announce = MetadataCommand::Announce { broker: from.0, info };
-            metadata.write(&announce).await.map_err(PeerError::refused)?;
+            let info = BrokerInfo {
+                incarnation: request.incarnation.clone(),
+                ..info
+            };
+            let announce = MetadataCommand::Announce {
+                broker: from.0,
+                info,
+            };
+            metadata
+                .write(&announce)
+                .await
+                .map_err(PeerError::refused)?;
             status = current_status();
         }
         let brokers = metadata.as_ref().map(|metadata| metadata.state().brokers());
@@ -147,7 +182,11 @@ impl HandshakeHandler {
             // reported who the voters are, the broker is assumed to be one of them.
             is_voter: status != MemberStatus::Removed
                 || failure_detector.is_none_or(|detector| detector.may_be_voter(from)),
-            brokers: brokers.into_iter().flatten().map(|(id, info)| (id.0, info.peer)).collect(),
+            brokers: brokers
+                .into_iter()
+                .flatten()
+                .map(|(id, info)| (id.0, info.peer))
+                .collect(),
         };
         let knows_cluster_id = !response.cluster.is_empty() && message.cluster == response.cluster;
         if !knows_cluster_id && !matches!(status, MemberStatus::Member | MemberStatus::Expected) {
@@ -172,7 +211,11 @@ impl HandshakeResponse {
 
     /// Stores the addresses of the cluster's members in `peers`.
     pub(super) fn update_peers(&self, peers: &Peers) {
-        for (id, address) in self.brokers.iter().filter(|(_, address)| !address.is_empty()) {
+        for (id, address) in self
+            .brokers
+            .iter()
+            .filter(|(_, address)| !address.is_empty())
+        {
             peers.set_address(BrokerId(*id), address);
         }
     }
@@ -196,13 +239,22 @@ impl HandshakeResponse {
 pub async fn is_removal_confirmed(peers: &Peers, incarnation: &str) -> bool {
     let request = HandshakeRequest::new(incarnation.to_owned());
     let others = peers.others();
-    let requests = others.iter().map(|peer| send_handshake(peers, peer.id, &request));
+    let requests = others
+        .iter()
+        .map(|peer| send_handshake(peers, peer.id, &request));
     let responses = futures_util::future::join_all(requests).await;
     let cluster = peers.cluster();
-    let responses: Vec<_> =
-        responses.into_iter().flatten().filter(|response| response.cluster == cluster).collect();
-    responses.iter().for_each(|response| response.update_peers(peers));
-    responses.iter().any(|response| response.confirms_removal(&cluster))
+    let responses: Vec<_> = responses
+        .into_iter()
+        .flatten()
+        .filter(|response| response.cluster == cluster)
+        .collect();
+    responses
+        .iter()
+        .for_each(|response| response.update_peers(peers));
+    responses
+        .iter()
+        .any(|response| response.confirms_removal(&cluster))
 }
 
 /// Fetches the incarnation of each initial member of a new cluster. Returns `None` if a member does not respond, or has
@@ -214,7 +266,11 @@ pub async fn fetch_initial_members(
 ) -> Option<BTreeMap<u64, BrokerInfo>> {
     let mut infos = BTreeMap::from([(peers.me().0, own_info)]);
     let request = HandshakeRequest::new(String::new());
-    for peer in peers.others().into_iter().filter(|peer| members.contains(&peer.id)) {
+    for peer in peers
+        .others()
+        .into_iter()
+        .filter(|peer| members.contains(&peer.id))
+    {
         let response = send_handshake(peers, peer.id, &request).await.ok()?;
         if response.cluster != peers.cluster() {
             // `peer` helped to form this cluster but no longer has the cluster's id. So its disk was emptied, and its
@@ -223,7 +279,14 @@ pub async fn fetch_initial_members(
         }
         let Peer { id, address } = peer;
         let incarnation = response.incarnation;
-        infos.insert(id.0, BrokerInfo { incarnation, peer: address, ..BrokerInfo::default() });
+        infos.insert(
+            id.0,
+            BrokerInfo {
+                incarnation,
+                peer: address,
+                ..BrokerInfo::default()
+            },
+        );
     }
     Some(infos)
 }
@@ -235,7 +298,13 @@ pub(super) async fn send_handshake(
     request: &HandshakeRequest,
 ) -> Result<HandshakeResponse, PeerError> {
     let body = to_json(request)?;
-    let timeout = if request.join { 4 * RPC_TIMEOUT } else { RPC_TIMEOUT };
-    let response = peers.call(to, GroupId::Metadata, RpcKind::Handshake, body, timeout).await?;
+    let timeout = if request.join {
+        4 * RPC_TIMEOUT
+    } else {
+        RPC_TIMEOUT
+    };
+    let response = peers
+        .call(to, GroupId::Metadata, RpcKind::Handshake, body, timeout)
+        .await?;
     from_json(&response)
 }

@@ -67,7 +67,11 @@ pub struct BrokerStatus {
 
 impl BrokerStatus {
     pub(crate) fn group(&self, number: u32) -> Option<&GroupStatus> {
-        self.groups.get(self.groups.binary_search_by_key(&number, |it| it.group).ok()?)
+        self.groups.get(
+            self.groups
+                .binary_search_by_key(&number, |it| it.group)
+                .ok()?,
+        )
     }
 
     /// Replaces this status by a newer one, and keeps the groups that the newer one leaves out.
@@ -163,10 +167,14 @@ impl FailureDetector {
 
     /// Returns this broker's status, with the partitions that `predicate` selects.
     pub(super) fn status_of(&self, predicate: impl Fn(&RaftGroup) -> bool) -> BrokerStatus {
-        let (metadata, partitions) =
-            (group_status(self.metadata.group(), self.peers.me()), self.partitions.all());
-        let partitions =
-            partitions.iter().filter(|it| predicate(it.group())).map(|partition| GroupStatus {
+        let (metadata, partitions) = (
+            group_status(self.metadata.group(), self.peers.me()),
+            self.partitions.all(),
+        );
+        let partitions = partitions
+            .iter()
+            .filter(|it| predicate(it.group()))
+            .map(|partition| GroupStatus {
                 start: partition.start().0,
                 end: partition.end().0,
                 bytes: partition.bytes() + partition.series().tsdb.stats().local_block_bytes,
@@ -192,7 +200,10 @@ impl FailureDetector {
         let now = Instant::now();
         let alive = |last: &LastHeartbeat| now.duration_since(last.received_at) < FAILURE_TIMEOUT;
         let heartbeats = self.heartbeats.lock();
-        heartbeats.iter().map(|(id, last)| (*id, (last.clone(), alive(last)))).collect()
+        heartbeats
+            .iter()
+            .map(|(id, last)| (*id, (last.clone(), alive(last))))
+            .collect()
     }
 
     /// Returns whether `broker` is alive. Always returns true for this broker itself.
@@ -211,10 +222,18 @@ impl FailureDetector {
 
     /// Returns for how long a broker has not replied. After this broker's start, the time counts from the first call.
     pub fn dead_for(&self, broker: BrokerId) -> Option<Duration> {
-        let last = self.heartbeats.lock().get(&broker).map(|last| last.received_at);
+        let last = self
+            .heartbeats
+            .lock()
+            .get(&broker)
+            .map(|last| last.received_at);
         let since = || {
             last.unwrap_or_else(|| {
-                *self.first_missed.lock().entry(broker).or_insert_with(Instant::now)
+                *self
+                    .first_missed
+                    .lock()
+                    .entry(broker)
+                    .or_insert_with(Instant::now)
             })
         };
         (!self.is_alive(broker)).then(|| since().elapsed())
@@ -238,12 +257,15 @@ impl FailureDetector {
         let proxies = self.partitions.proxies();
         let ids = std::iter::once(GroupId::Metadata)
             .chain(proxies.iter().map(|it| GroupId::Partition(it.id)));
-        ids.map(|id| current_status(id, statuses.iter().map(Arc::as_ref))).collect()
+        ids.map(|id| current_status(id, statuses.iter().map(Arc::as_ref)))
+            .collect()
     }
 
     /// Returns this broker's status, followed by those of the other live brokers.
     fn live_statuses(&self, local: Arc<BrokerStatus>) -> Vec<Arc<BrokerStatus>> {
-        std::iter::once(local).chain(self.live_heartbeats().map(|last| last.status)).collect()
+        std::iter::once(local)
+            .chain(self.live_heartbeats().map(|last| last.status))
+            .collect()
     }
 
     /// Reports to the proxies which partitions a broker leads, and how far they are.
@@ -253,7 +275,14 @@ impl FailureDetector {
             if let GroupId::Partition(id) = GroupId::from_number(group.group)
                 && let Some(proxy) = self.partitions.get(id)
             {
-                let GroupStatus { start, end, bytes, remote_bytes, has_client_topics, .. } = *group;
+                let GroupStatus {
+                    start,
+                    end,
+                    bytes,
+                    remote_bytes,
+                    has_client_topics,
+                    ..
+                } = *group;
                 has_records |= proxy.observe_leader(
                     group.term,
                     PartitionState {
@@ -273,13 +302,18 @@ impl FailureDetector {
     }
 
     fn live_heartbeats(&self) -> impl Iterator<Item = LastHeartbeat> {
-        self.heartbeats().into_values().filter_map(|(last, alive)| alive.then_some(last))
+        self.heartbeats()
+            .into_values()
+            .filter_map(|(last, alive)| alive.then_some(last))
     }
 
     /// Returns whether another broker reports that this broker was removed from the cluster. A removed broker may be
     /// the last to learn of its removal.
     pub fn is_reported_removed(&self) -> bool {
-        self.heartbeats.lock().values().any(|last| last.status.removed)
+        self.heartbeats
+            .lock()
+            .values()
+            .any(|last| last.status.removed)
     }
 
     /// Returns whether any live broker lists `broker` as a voter or learner of some Raft group.
@@ -287,7 +321,8 @@ impl FailureDetector {
         let is_member = |group: &GroupStatus| {
             group.voters.contains(&broker.0) || group.learners.contains(&broker.0)
         };
-        self.live_heartbeats().any(|last| last.status.groups.iter().any(is_member))
+        self.live_heartbeats()
+            .any(|last| last.status.groups.iter().any(is_member))
     }
 
     /// Returns whether a broker might still be a voter in any Raft group. If a group has no known leader, every broker
@@ -305,7 +340,9 @@ impl FailureDetector {
             let others = self.peers.others();
             let requests = others.iter().map(|peer| self.send_heartbeat(peer.id));
             futures_util::future::join_all(requests).await;
-            self.heartbeats.lock().retain(|broker, _| others.iter().any(|peer| peer.id == *broker));
+            self.heartbeats
+                .lock()
+                .retain(|broker, _| others.iter().any(|peer| peer.id == *broker));
             was_skewed = self.compare_clocks(was_skewed);
             self.series_limiter.set_peers(self.series_reports());
             sleep(HEARTBEAT_INTERVAL).await;
@@ -313,15 +350,21 @@ impl FailureDetector {
     }
 
     fn series_reports(&self) -> BTreeMap<BrokerId, SeriesReport> {
-        let live = self.heartbeats().into_iter().filter(|(_, (_, is_alive))| *is_alive);
-        live.map(|(broker, (last, _))| (broker, last.status.series.clone())).collect()
+        let live = self
+            .heartbeats()
+            .into_iter()
+            .filter(|(_, (_, is_alive))| *is_alive);
+        live.map(|(broker, (last, _))| (broker, last.status.series.clone()))
+            .collect()
     }
 
     /// Compares this host's clock with those of the other brokers. Returns whether this host's clock is wrong. Emits a
     /// warning when the clock has just become wrong.
     fn compare_clocks(&self, was_skewed: bool) -> bool {
         let alive = self.live_heartbeats();
-        let clocks: Vec<_> = alive.map(|last| (last.status.clock_us, last.monotonic_us)).collect();
+        let clocks: Vec<_> = alive
+            .map(|last| (last.status.clock_us, last.monotonic_us))
+            .collect();
         let skew_us = self.timestamps.sync_with_peers(&clocks);
         let is_skewed = skew_us.unsigned_abs() > CLOCK_SKEW_US_MAX;
         if is_skewed && !was_skewed {
@@ -342,9 +385,15 @@ impl FailureDetector {
             .lock()
             .get(&broker)
             .is_some_and(|last| Instant::now() < last.full_status_due);
-        let kind = if is_partial { RpcKind::ActiveStatus } else { RpcKind::Status };
-        let response =
-            self.peers.call(broker, GroupId::Metadata, kind, Bytes::new(), RPC_TIMEOUT).await;
+        let kind = if is_partial {
+            RpcKind::ActiveStatus
+        } else {
+            RpcKind::Status
+        };
+        let response = self
+            .peers
+            .call(broker, GroupId::Metadata, kind, Bytes::new(), RPC_TIMEOUT)
+            .await;
         let response = response.and_then(|body| from_json::<BrokerStatus>(&body));
         let now = Instant::now();
         // The other broker read its clock between the request and the reply. The midpoint is the best estimate.
@@ -381,7 +430,8 @@ impl FailureDetector {
                 );
                 drop(heartbeats);
                 if has_recovered {
-                    self.events.info("alive", format!("broker {broker} is alive"));
+                    self.events
+                        .info("alive", format!("broker {broker} is alive"));
                 }
             }
             Err(error) => {
@@ -392,7 +442,8 @@ impl FailureDetector {
                         && elapsed < FAILURE_TIMEOUT + HEARTBEAT_INTERVAL + RPC_TIMEOUT
                 });
                 if was_alive {
-                    self.events.warn("dead", format!("broker {broker} is unreachable: {error}"));
+                    self.events
+                        .warn("dead", format!("broker {broker} is unreachable: {error}"));
                 }
             }
         }
@@ -407,7 +458,11 @@ pub async fn request_status(
     timeout: Duration,
 ) -> Result<BrokerStatus, PeerError> {
     let body = Bytes::copy_from_slice(consumer.as_bytes());
-    from_json(&peers.call(broker, GroupId::Metadata, RpcKind::Status, body, timeout).await?)
+    from_json(
+        &peers
+            .call(broker, GroupId::Metadata, RpcKind::Status, body, timeout)
+            .await?,
+    )
 }
 
 /// Requests the version of another broker's table of streams.
@@ -416,8 +471,15 @@ pub async fn request_streams_version(
     broker: BrokerId,
     timeout: Duration,
 ) -> Result<u64, PeerError> {
-    let response =
-        peers.call(broker, GroupId::Metadata, RpcKind::ActiveStatus, Bytes::new(), timeout).await?;
+    let response = peers
+        .call(
+            broker,
+            GroupId::Metadata,
+            RpcKind::ActiveStatus,
+            Bytes::new(),
+            timeout,
+        )
+        .await?;
     Ok(from_json::<BrokerStatus>(&response)?.streams_version)
 }
 
@@ -428,10 +490,10 @@ pub fn current_status<'a>(
     statuses: impl Iterator<Item = &'a BrokerStatus>,
 ) -> GroupStatus {
     let mut reported = statuses.filter_map(|status| status.group(id.number()));
-    let own = reported
-        .next()
-        .cloned()
-        .unwrap_or(GroupStatus { group: id.number(), ..GroupStatus::default() });
+    let own = reported.next().cloned().unwrap_or(GroupStatus {
+        group: id.number(),
+        ..GroupStatus::default()
+    });
     latest_leader_status(own, reported.filter(|it| it.is_leader).cloned())
 }
 
@@ -442,8 +504,9 @@ fn latest_leader_status(
     local: GroupStatus,
     reported: impl Iterator<Item = GroupStatus>,
 ) -> GroupStatus {
-    let leader =
-        reported.filter(|reported| reported.is_leader).max_by_key(|reported| reported.term);
+    let leader = reported
+        .filter(|reported| reported.is_leader)
+        .max_by_key(|reported| reported.term);
     match leader {
         Some(reported)
             if reported.term > local.term || (reported.term == local.term && !local.is_leader) =>
@@ -457,7 +520,10 @@ fn latest_leader_status(
 fn group_status(group: &RaftGroup, me: BrokerId) -> GroupStatus {
     let view = group.view();
     let numbers = |ids: &std::collections::BTreeSet<BrokerId>| ids.iter().map(|id| id.0).collect();
-    let replicas = view.replicas.iter().map(|(id, last)| (id.0, last.map(|index| index.0)));
+    let replicas = view
+        .replicas
+        .iter()
+        .map(|(id, last)| (id.0, last.map(|index| index.0)));
     GroupStatus {
         group: group.id().number(),
         term: view.term.0,
@@ -483,15 +549,29 @@ mod tests {
     fn the_leader_with_the_highest_term_wins() {
         let status = |leader, leads, term| {
             let leader = Some(leader);
-            GroupStatus { leader, is_leader: leads, term, ..GroupStatus::default() }
+            GroupStatus {
+                leader,
+                is_leader: leads,
+                term,
+                ..GroupStatus::default()
+            }
         };
         let leader_of = |local, reported: &[GroupStatus]| {
             latest_leader_status(local, reported.iter().cloned()).leader
         };
         let (isolated, leads) = (status(1, true, 3), status(2, true, 4));
-        assert_eq!(leader_of(status(1, false, 3), &[isolated.clone(), leads.clone()]), Some(2));
-        assert_eq!(leader_of(isolated.clone(), std::slice::from_ref(&leads)), Some(2));
+        assert_eq!(
+            leader_of(status(1, false, 3), &[isolated.clone(), leads.clone()]),
+            Some(2)
+        );
+        assert_eq!(
+            leader_of(isolated.clone(), std::slice::from_ref(&leads)),
+            Some(2)
+        );
         assert_eq!(leader_of(leads, std::slice::from_ref(&isolated)), Some(2));
-        assert_eq!(leader_of(status(2, false, 4), &[isolated, status(9, false, 7)]), Some(2));
+        assert_eq!(
+            leader_of(status(2, false, 4), &[isolated, status(9, false, 7)]),
+            Some(2)
+        );
     }
 }

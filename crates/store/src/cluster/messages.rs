@@ -32,7 +32,9 @@ pub fn short_name(cluster: &str) -> String {
 }
 
 pub(crate) fn to_json(value: &impl Serialize) -> Result<Bytes, PeerError> {
-    serde_json::to_vec(value).map(Bytes::from).map_err(PeerError::refused)
+    serde_json::to_vec(value)
+        .map(Bytes::from)
+        .map_err(PeerError::refused)
 }
 
 pub(crate) fn from_json<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, PeerError> {

@@ -77,7 +77,9 @@ fn decode_query(name: &str, bytes: &[u8]) -> Result<Box<dyn ErasedQuery>, PeerEr
         SampleAtQuery,
         StoredSeriesQuery
     );
-    Err(PeerError::Refused(format!("this release does not know the query {name}")))
+    Err(PeerError::Refused(format!(
+        "this release does not know the query {name}"
+    )))
 }
 
 /// Runs a query on the partitions in `ends`, each of which must have reached its offset or else catch up.
@@ -89,15 +91,27 @@ async fn run(
     let mut replicas = Vec::new();
     for (id, end) in ends {
         // A new replica leads before the table of streams shows it as complete.
-        let leading = || partitions.replica(PartitionId(*id)).filter(|it| it.group().is_leader());
+        let leading = || {
+            partitions
+                .replica(PartitionId(*id))
+                .filter(|it| it.group().is_leader())
+        };
         replicas.push(
-            partitions.local(PartitionId(*id)).or_else(leading).map(|it| (it.end().0 < *end, it)),
+            partitions
+                .local(PartitionId(*id))
+                .or_else(leading)
+                .map(|it| (it.end().0 < *end, it)),
         );
     }
-    let lagging =
-        replicas.iter().flatten().filter(|(is_lagging, _)| *is_lagging).map(|(_, it)| it).collect();
-    let mut confirmed =
-        confirm_replicas(lagging, Instant::now() + SHORT_READ_TIMEOUT).await.into_iter();
+    let lagging = replicas
+        .iter()
+        .flatten()
+        .filter(|(is_lagging, _)| *is_lagging)
+        .map(|(_, it)| it)
+        .collect();
+    let mut confirmed = confirm_replicas(lagging, Instant::now() + SHORT_READ_TIMEOUT)
+        .await
+        .into_iter();
     let mut out = with_checksum(256);
     for replica in &replicas {
         let result = async {
@@ -110,12 +124,16 @@ async fn run(
             Ok::<_, StoreError>((replica.state(), output))
         };
         let response = result.await.map_err(QueryError::from);
-        let mut encoded = query.encode_response(response).map_err(PeerError::refused)?;
+        let mut encoded = query
+            .encode_response(response)
+            .map_err(PeerError::refused)?;
         if out.len() + encoded.len() > MESSAGE_BYTES_MAX {
             let error = QueryError::Refused(
                 "the result of a partition is too large: select fewer topics".to_owned(),
             );
-            encoded = query.encode_response(Err(error)).map_err(PeerError::refused)?;
+            encoded = query
+                .encode_response(Err(error))
+                .map_err(PeerError::refused)?;
         }
         out.extend_from_slice(&encoded);
         if out.len() >= PAGE_BYTES {
@@ -133,8 +151,9 @@ pub(super) fn forward_check(
 ) -> ForwardCheck {
     Box::new(move |batch| {
         let replica = partitions.replica(id).filter(|_| !has_replica);
-        let checked =
-            replica.as_ref().map_or(Ok(()), |replica| check_quotas(&partitions, replica, batch));
+        let checked = replica
+            .as_ref()
+            .map_or(Ok(()), |replica| check_quotas(&partitions, replica, batch));
         Box::pin(async move {
             if let Some(replica) = replica.filter(|it| it.series().is_lagging()) {
                 let waited =
@@ -164,12 +183,15 @@ fn check_quotas(
     let is_growing = |record: aklight_common::record::Record<'_>| {
         record.attributes.header(RETAIN_HEADER).is_some()
             && retained_bytes(&record)
-                > replica.retained().get(record.topic).map_or(0, |entry| entry.bytes)
+                > replica
+                    .retained()
+                    .get(record.topic)
+                    .map_or(0, |entry| entry.bytes)
     };
     let may_retain = memchr::memmem::find(&batch.bytes, RETAIN_HEADER.as_bytes()).is_some();
     if may_retain && partitions.retained_quota().1 == 0 && records().any(is_growing) {
         return Err(
-            "retained messages have used up their quota on the partition's leader".to_owned()
+            "retained messages have used up their quota on the partition's leader".to_owned(),
         );
     }
     Ok(())

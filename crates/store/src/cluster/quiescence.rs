@@ -59,7 +59,14 @@ pub struct QuiescenceMonitor {
 impl QuiescenceMonitor {
     pub fn new(peers: Arc<Peers>, partitions: Arc<Partitions>, stats: Stats) -> Arc<Self> {
         let (own, others, changed) = Default::default();
-        Arc::new(Self { peers, partitions, stats, own, others, changed })
+        Arc::new(Self {
+            peers,
+            partitions,
+            stats,
+            own,
+            others,
+            changed,
+        })
     }
 
     /// Handles a poll, whose body is the generation that the other broker knows. The response is null if that is current.
@@ -77,7 +84,11 @@ impl QuiescenceMonitor {
                 pollers.entry(*broker).or_insert_with(poller);
             }
             let is_quiescent = others.is_empty() || self.update_replicas(&mut campaigns);
-            let interval = if is_quiescent { QUIESCENT_UPDATE_INTERVAL } else { UPDATE_INTERVAL };
+            let interval = if is_quiescent {
+                QUIESCENT_UPDATE_INTERVAL
+            } else {
+                UPDATE_INTERVAL
+            };
             sleep(UPDATE_INTERVAL_MIN).await;
             if !campaigns.end_round() {
                 let _ = timeout(interval - UPDATE_INTERVAL_MIN, self.changed.notified()).await;
@@ -93,7 +104,11 @@ impl QuiescenceMonitor {
         let (mut groups, mut quiescent, mut has_active) = (BTreeMap::new(), 0, false);
         // The first replicas get the permits. With a fixed order, groups that cannot elect a leader could keep them all.
         let (head, tail) = partitions.split_at(rand::random_range(0..=partitions.len()));
-        for partition in tail.iter().chain(head).filter(|it| !self.partitions.is_default(it.id)) {
+        for partition in tail
+            .iter()
+            .chain(head)
+            .filter(|it| !self.partitions.is_default(it.id))
+        {
             let group = partition.group();
             let number = group.id().number();
             let announced = |leader| others.get(&leader)?.groups.get(&number).copied();
@@ -107,7 +122,10 @@ impl QuiescenceMonitor {
         self.stats.quiescent_partitions.set(quiescent);
         let mut own = self.own.lock();
         if own.groups != groups {
-            *own = Arc::new(IdleGroups { generation: rand::random(), groups });
+            *own = Arc::new(IdleGroups {
+                generation: rand::random(),
+                groups,
+            });
         }
         !has_active
     }
@@ -119,10 +137,19 @@ impl QuiescenceMonitor {
         let wait = self.peers.election_timeout().leader_timeout();
 
         loop {
-            let known = self.others.lock().get(&broker).map(|announced| announced.generation);
+            let known = self
+                .others
+                .lock()
+                .get(&broker)
+                .map(|announced| announced.generation);
             let response = async {
                 let (group, kind) = (GroupId::Metadata, RpcKind::IdleGroups);
-                from_json(&self.peers.call(broker, group, kind, to_json(&known)?, wait).await?)
+                from_json(
+                    &self
+                        .peers
+                        .call(broker, group, kind, to_json(&known)?, wait)
+                        .await?,
+                )
             };
             let has_changed = match response.await {
                 Ok(None) => false,
@@ -135,8 +162,17 @@ impl QuiescenceMonitor {
             if has_changed {
                 self.changed.notify_one();
             }
-            let is_empty = self.others.lock().get(&broker).is_some_and(|it| it.groups.is_empty());
-            sleep(if is_empty { EMPTY_POLL_INTERVAL } else { interval }).await;
+            let is_empty = self
+                .others
+                .lock()
+                .get(&broker)
+                .is_some_and(|it| it.groups.is_empty());
+            sleep(if is_empty {
+                EMPTY_POLL_INTERVAL
+            } else {
+                interval
+            })
+            .await;
         }
     }
 }

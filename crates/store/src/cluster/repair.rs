@@ -109,7 +109,10 @@ impl ReplicaRepair<'_> {
                 Err(reason) => reason,
             };
             let range = self.repair_range(&report, &report.remaining[0], overlap);
-            if self.skip_purged(id, &range, started.elapsed() < UNREACHABLE_GRACE).await? {
+            if self
+                .skip_purged(id, &range, started.elapsed() < UNREACHABLE_GRACE)
+                .await?
+            {
                 (overlap, failed_attempt) = (1, None);
                 report = self.write(dir, Vec::new()).await?;
                 continue;
@@ -168,14 +171,20 @@ impl ReplicaRepair<'_> {
     ) -> Result<bool, RepairError> {
         let mut snapshots = Vec::new();
         for peer in self.peers.others() {
-            let request = FetchEntriesRequest { from: range.from, to: range.end(), purge: false };
+            let request = FetchEntriesRequest {
+                from: range.from,
+                to: range.end(),
+                purge: false,
+            };
             match self.fetch_snapshot(peer.id, id, &request).await {
                 Ok(Some((last, state))) => snapshots.push((last, state, peer.id)),
                 Err(_) if !require_all_peers => {}
                 Ok(None) | Err(_) => return Ok(false),
             }
         }
-        let Some((last, state, peer)) = snapshots.into_iter().min() else { return Ok(false) };
+        let Some((last, state, peer)) = snapshots.into_iter().min() else {
+            return Ok(false);
+        };
         if !self.install_snapshot((peer, id), last, state).await? {
             return Ok(false);
         }
@@ -220,8 +229,14 @@ impl ReplicaRepair<'_> {
     /// When this broker's own disk fails.
     pub async fn replace_base(&self, id: GroupId) -> Result<(), RepairError> {
         let from = self.log.bounds().purged.map_or(0, |(_, index)| index.0);
-        let (request, mut logged_at) =
-            (FetchEntriesRequest { from, to: from, purge: true }, None::<Instant>);
+        let (request, mut logged_at) = (
+            FetchEntriesRequest {
+                from,
+                to: from,
+                purge: true,
+            },
+            None::<Instant>,
+        );
         loop {
             for peer in self.peers.others() {
                 if let Ok(Some((last, state))) = self.fetch_snapshot(peer.id, id, &request).await
@@ -229,7 +244,10 @@ impl ReplicaRepair<'_> {
                 {
                     self.events.info(
                         "repair",
-                        format!("{id}: the base is repaired with the files of broker {}", peer.id),
+                        format!(
+                            "{id}: the base is repaired with the files of broker {}",
+                            peer.id
+                        ),
                     );
                     return Ok(());
                 }
@@ -254,17 +272,24 @@ impl ReplicaRepair<'_> {
         request: &FetchEntriesRequest,
     ) -> Result<Option<(LogPosition, Bytes)>, PeerError> {
         let body = to_json(request)?;
-        let response = self.peers.call(peer, id, RpcKind::FetchSnapshot, body, RPC_TIMEOUT).await?;
+        let response = self
+            .peers
+            .call(peer, id, RpcKind::FetchSnapshot, body, RPC_TIMEOUT)
+            .await?;
         let state = verify_checksum(response).and_then(|mut response| get_bytes(&mut response));
         let state = state.map_err(PeerError::refused)?;
-        let last = end_of_snapshot(&state).ok().filter(|last| last.index.0 >= request.from);
+        let last = end_of_snapshot(&state)
+            .ok()
+            .filter(|last| last.index.0 >= request.from);
         Ok(last.map(|last| (last, state)))
     }
 
     async fn write(&self, dir: &Path, runs: Vec<Vec<Batch>>) -> Result<RepairReport, RepairError> {
         let committed = self.committed;
-        self.run_on_disk(dir, move |disk, dir| aklight_log::repair(disk, dir, &runs, committed))
-            .await
+        self.run_on_disk(dir, move |disk, dir| {
+            aklight_log::repair(disk, dir, &runs, committed)
+        })
+        .await
     }
 
     async fn run_on_disk<T: Send + 'static>(
@@ -277,7 +302,11 @@ impl ReplicaRepair<'_> {
         let report = spawn_blocking_io(move || Ok(work(&*disk, &dir))).await;
         report.unwrap_or_else(|source| {
             let path = "the log".into();
-            Err(RepairError::Io { operation: "repair", path, source })
+            Err(RepairError::Io {
+                operation: "repair",
+                path,
+                source,
+            })
         })
     }
 
@@ -329,14 +358,22 @@ impl ReplicaRepair<'_> {
             let Some(entries) = entries.filter(|f| f.is_complete || fetched.is_empty()) else {
                 break;
             };
-            bytes += entries.batches.iter().map(|batch| batch.body.len()).sum::<usize>();
+            bytes += entries
+                .batches
+                .iter()
+                .map(|batch| batch.body.len())
+                .sum::<usize>();
             let is_last = !entries.is_complete || bytes >= FETCH_BYTES;
             fetched.push(entries);
             if is_last {
                 break;
             }
         }
-        if fetched.is_empty() { Err(reason) } else { Ok(fetched) }
+        if fetched.is_empty() {
+            Err(reason)
+        } else {
+            Ok(fetched)
+        }
     }
 
     fn repair_range<'a>(
@@ -350,7 +387,9 @@ impl ReplicaRepair<'_> {
         let first = report.first.max(self.committed).min(gap.from_index);
         RepairRange {
             gap,
-            missing_tail: report.missing_tail.filter(|lost| lost.from_index == gap.from_index),
+            missing_tail: report
+                .missing_tail
+                .filter(|lost| lost.from_index == gap.from_index),
             first: first.0,
             from: gap.from_index.0.saturating_sub(overlap).max(first.0),
         }
@@ -370,7 +409,12 @@ impl ReplicaRepair<'_> {
             let batches = self.fetch_entries(peer, id, range, from).await?;
             if !batches.is_empty() {
                 let is_complete = range.covers_gap(&batches);
-                return Ok(FetchedEntries { gap: gap.clone(), from: peer, batches, is_complete });
+                return Ok(FetchedEntries {
+                    gap: gap.clone(),
+                    from: peer,
+                    batches,
+                    is_complete,
+                });
             }
             if from == first {
                 return Err(PeerError::Refused(format!(
@@ -378,7 +422,11 @@ impl ReplicaRepair<'_> {
                 )));
             }
             let overlap = gap.from_index.0 - from;
-            from = gap.from_index.0.saturating_sub(2 * overlap.max(1)).max(first);
+            from = gap
+                .from_index
+                .0
+                .saturating_sub(2 * overlap.max(1))
+                .max(first);
         }
     }
 
@@ -395,14 +443,21 @@ impl ReplicaRepair<'_> {
             if next >= range.end() || range.covers_tail(&batches) {
                 return Ok(batches);
             }
-            let body = to_json(&FetchEntriesRequest { from: next, to: range.end(), purge: false })?;
-            let response =
-                match self.peers.call(peer, id, RpcKind::FetchEntries, body, RPC_TIMEOUT).await {
-                    // All lost entries have arrived, so the error is ignored. This request was only for the entry after
-                    // them, which the repair does not need and which may be corrupt on the other broker.
-                    Err(_) if range.covers_gap(&batches) => return Ok(batches),
-                    response => response?,
-                };
+            let body = to_json(&FetchEntriesRequest {
+                from: next,
+                to: range.end(),
+                purge: false,
+            })?;
+            let response = match self
+                .peers
+                .call(peer, id, RpcKind::FetchEntries, body, RPC_TIMEOUT)
+                .await
+            {
+                // All lost entries have arrived, so the error is ignored. This request was only for the entry after
+                // them, which the repair does not need and which may be corrupt on the other broker.
+                Err(_) if range.covers_gap(&batches) => return Ok(batches),
+                response => response?,
+            };
             let fetched_batches = decode_entries(response).map_err(PeerError::refused)?;
             if fetched_batches.is_empty() {
                 return Ok(batches);
@@ -464,7 +519,11 @@ impl RepairRange<'_> {
     /// or has no limit if they were at the end of the log. The other broker sends only the committed entries of the
     /// range.
     fn end(&self) -> u64 {
-        if self.missing_tail.is_some() { u64::MAX } else { self.gap.resume_index.0 + 1 }
+        if self.missing_tail.is_some() {
+            u64::MAX
+        } else {
+            self.gap.resume_index.0 + 1
+        }
     }
 
     /// Returns whether `batches` can replace the entries that were lost at the end of this broker's log. They can if
@@ -497,6 +556,8 @@ struct FetchedEntries {
 
 impl FetchedEntries {
     fn last_index(&self) -> RaftIndex {
-        self.batches.last().map_or(RaftIndex(0), |batch| batch.header.index)
+        self.batches
+            .last()
+            .map_or(RaftIndex(0), |batch| batch.header.index)
     }
 }

@@ -80,7 +80,12 @@ impl PeerRpcHandler {
     /// Creates a dispatcher for the messages of other brokers. The handlers of these messages are registered later.
     #[must_use]
     pub fn new(me: BrokerId, faults: Arc<FaultInjector>) -> Self {
-        Self { me, faults, components: RwLock::default(), activations: watch::channel(()).0 }
+        Self {
+            me,
+            faults,
+            components: RwLock::default(),
+            activations: watch::channel(()).0,
+        }
     }
 
     pub(crate) fn faults(&self) -> &Arc<FaultInjector> {
@@ -103,11 +108,17 @@ impl PeerRpcHandler {
     /// Registers the local replica. The replica is open, but does not take part in its Raft group yet. Other brokers
     /// may read the entries whose index is below `committed`.
     pub(crate) fn register_inactive(&self, id: GroupId, log: Log, committed: u64) {
-        self.components.write().groups.insert(id, LocalReplica::Inactive { log, committed });
+        self.components
+            .write()
+            .groups
+            .insert(id, LocalReplica::Inactive { log, committed });
     }
 
     pub(crate) fn register_active(&self, group: RaftGroup) {
-        self.components.write().groups.insert(group.id(), LocalReplica::Active(group));
+        self.components
+            .write()
+            .groups
+            .insert(group.id(), LocalReplica::Active(group));
         self.activations.send_replace(());
     }
 
@@ -172,7 +183,10 @@ impl PeerRpcHandler {
             ));
         }
         let Some(kind) = RpcKind::from_number(message.kind) else {
-            return refuse(format!("this release does not know messages of kind {}", message.kind));
+            return refuse(format!(
+                "this release does not know messages of kind {}",
+                message.kind
+            ));
         };
         let components = self.components.read();
         let id = GroupId::from_number(message.group);
@@ -196,7 +210,10 @@ impl PeerRpcHandler {
     /// still be a voter of the group. Its messages are then accepted, because an election may need its vote. Once it is
     /// no longer a voter, it may still send handshake and status requests.
     fn check_sender(&self, from: BrokerId, id: GroupId, kind: RpcKind) -> Result<(), PeerError> {
-        let is_voter = || self.group(id).is_ok_and(|group| group.voters().contains(&from));
+        let is_voter = || {
+            self.group(id)
+                .is_ok_and(|group| group.voters().contains(&from))
+        };
         let is_allowed = match self.member_status(from, "") {
             _ if matches!(kind, RpcKind::Handshake | RpcKind::Bootstrap) => true,
             _ if from == self.me => false,
@@ -223,10 +240,15 @@ impl PeerRpcHandler {
     fn is_known_peer(&self, broker: BrokerId, id: GroupId) -> bool {
         let (peers, failure_detector) = {
             let components = self.components.read();
-            (components.peers.clone(), components.failure_detector.clone())
+            (
+                components.peers.clone(),
+                components.failure_detector.clone(),
+            )
         };
         peers.is_some_and(|peers| peers.contains(broker))
-            || self.group(id).is_ok_and(|group| group.view().members.contains(broker))
+            || self
+                .group(id)
+                .is_ok_and(|group| group.view().members.contains(broker))
             || failure_detector.is_some_and(|detector| detector.is_reported_member(broker))
     }
 
@@ -238,9 +260,9 @@ impl PeerRpcHandler {
     fn group(&self, id: GroupId) -> Result<RaftGroup, PeerError> {
         match self.replica(id)? {
             LocalReplica::Active(group) => Ok(group),
-            LocalReplica::Inactive { .. } => {
-                Err(PeerError::Refused(format!("this broker's replica of {id} is being repaired")))
-            }
+            LocalReplica::Inactive { .. } => Err(PeerError::Refused(format!(
+                "this broker's replica of {id} is being repaired"
+            ))),
         }
     }
 
@@ -272,7 +294,12 @@ impl PeerRpcHandler {
         let starting = || PeerError::refused("this broker is starting");
         match kind {
             RpcKind::Handshake | RpcKind::Bootstrap => {
-                let handshake = self.components.read().handshake.clone().ok_or_else(starting)?;
+                let handshake = self
+                    .components
+                    .read()
+                    .handshake
+                    .clone()
+                    .ok_or_else(starting)?;
                 handshake.handle(self.cluster_info(), kind, &message).await
             }
             RpcKind::Fault => self.set_fault(&message.body),
@@ -303,14 +330,21 @@ impl PeerRpcHandler {
             }
             RpcKind::Vote if self.group(id).is_err() => {
                 let mut activations = self.activations.subscribe();
-                let _ = timeout(OPEN_TIMEOUT, activations.wait_for(|()| self.group(id).is_ok()))
-                    .await
-                    .map(drop);
+                let _ = timeout(
+                    OPEN_TIMEOUT,
+                    activations.wait_for(|()| self.group(id).is_ok()),
+                )
+                .await
+                .map(drop);
                 self.group(id)?.handle(kind, message.body).await
             }
             RpcKind::Status | RpcKind::ActiveStatus => {
-                let detector =
-                    self.components.read().failure_detector.clone().ok_or_else(starting)?;
+                let detector = self
+                    .components
+                    .read()
+                    .failure_detector
+                    .clone()
+                    .ok_or_else(starting)?;
                 let removed =
                     self.member_status(BrokerId(message.from), "") == MemberStatus::Removed;
                 // The body of a status request may be the id of a consumer. The response states whether that consumer
@@ -318,8 +352,13 @@ impl PeerRpcHandler {
                 let consumer = std::str::from_utf8(&message.body).unwrap_or_default();
                 let metadata = self.components.read().metadata.clone();
                 let has_consumer = metadata.is_some_and(|metadata| metadata.is_connected(consumer));
-                let encode =
-                    move |status| to_json(&BrokerStatus { removed, has_consumer, ..status });
+                let encode = move |status| {
+                    to_json(&BrokerStatus {
+                        removed,
+                        has_consumer,
+                        ..status
+                    })
+                };
                 if kind == RpcKind::ActiveStatus {
                     return encode(detector.status_of(|group| !group.is_quiescent()));
                 }
@@ -330,10 +369,17 @@ impl PeerRpcHandler {
             RpcKind::RequestLeaderTransfer => {
                 let TransferLeaderRequest { to } = from_json(&message.body)?;
                 let transferred = self.group(id)?.transfer_to(BrokerId(to)).await;
-                transferred.map(|()| Bytes::new()).map_err(PeerError::refused)
+                transferred
+                    .map(|()| Bytes::new())
+                    .map_err(PeerError::refused)
             }
             RpcKind::Query => {
-                let partitions = self.components.read().partitions.clone().ok_or_else(starting)?;
+                let partitions = self
+                    .components
+                    .read()
+                    .partitions
+                    .clone()
+                    .ok_or_else(starting)?;
                 serve_query(&partitions, message.body).await
             }
             RpcKind::FetchBlocks => {
@@ -359,14 +405,22 @@ impl PeerRpcHandler {
         messages: BoxStream<'static, Envelope>,
     ) -> Result<ResponseStream, PeerError> {
         let (id, kind) = self.validate(first)?;
-        let (from, first_header) =
-            (BrokerId(first.from), Envelope { body: Bytes::new(), ..first.clone() });
+        let (from, first_header) = (
+            BrokerId(first.from),
+            Envelope {
+                body: Bytes::new(),
+                ..first.clone()
+            },
+        );
         let handler = self.clone();
         // The stream ends if a message differs from the first one in any field but the body. It also ends once the
         // sender has been removed from the cluster and its vote is no longer needed.
         let bodies = messages
             .scan((), move |(), message| {
-                let is_same = Envelope { body: Bytes::new(), ..message.clone() } == first_header;
+                let is_same = Envelope {
+                    body: Bytes::new(),
+                    ..message.clone()
+                } == first_header;
                 let is_accepted = is_same
                     && !handler.faults.is_isolated()
                     && handler.check_sender(from, id, kind).is_ok();

@@ -32,7 +32,9 @@ pub async fn run_audit_writer(store: Arc<Store>) {
         let mut warned = false;
         while let Err(error) = write(&store, &entries).await {
             if !std::mem::replace(&mut warned, true) {
-                store.events.warn("audit", format!("the audit log is delayed: {error}"));
+                store
+                    .events
+                    .warn("audit", format!("the audit log is delayed: {error}"));
             }
             sleep(RETRY_INTERVAL).await;
         }
@@ -42,7 +44,10 @@ pub async fn run_audit_writer(store: Arc<Store>) {
 async fn write(store: &Arc<Store>, entries: &[AuditEntry]) -> Result<(), StoreError> {
     let mut writer = BatchWriter::new(store.clone(), None);
     for entry in entries {
-        let payload = serde_json::to_vec(&AuditPayload { entry, broker: store.broker.0 });
+        let payload = serde_json::to_vec(&AuditPayload {
+            entry,
+            broker: store.broker.0,
+        });
         let payload = payload.map_err(|error| StoreError::Internal(error.to_string()))?;
         // All entries have one key, so that they are in one partition and in order.
         writer.add(&Record::new(AUDIT_TOPIC, b"audit", &payload))?;

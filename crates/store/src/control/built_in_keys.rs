@@ -28,9 +28,14 @@ pub async fn maintain_built_in_keys(store: Arc<Store>, disk: Arc<dyn Disk>, dir:
     loop {
         for (id, last_error) in BUILT_IN_KEYS.into_iter().zip(&mut last_errors) {
             let file = dir.join(id).join(format!("{id}.key"));
-            let error = refresh_key(&store, &disk, id, file).await.err().map(|it| it.to_string());
+            let error = refresh_key(&store, &disk, id, file)
+                .await
+                .err()
+                .map(|it| it.to_string());
             if let Some(error) = error.as_ref().filter(|_| error != *last_error) {
-                store.events.warn("keys", format!("cannot update the key {id} yet: {error}"));
+                store
+                    .events
+                    .warn("keys", format!("cannot update the key {id} yet: {error}"));
             }
             *last_error = error;
         }
@@ -44,7 +49,12 @@ async fn refresh_key(
     id: &str,
     file: PathBuf,
 ) -> Result<(), StoreError> {
-    let Store { authenticator, metadata, events, .. } = store;
+    let Store {
+        authenticator,
+        metadata,
+        events,
+        ..
+    } = store;
     let file_error = |error| StoreError::Internal(format!("{}: {error}", file.display()));
     let (read_disk, path) = (disk.clone(), file.clone());
     let stored = match spawn_blocking_io(move || data_dir::read(&*read_disk, &path)).await {
@@ -58,8 +68,13 @@ async fn refresh_key(
     metadata.barrier(READ_TIMEOUT).await?;
     if let Some(key) = authenticator.built_in_replacement(id, &stored) {
         let (disk, path) = (disk.clone(), file.clone());
-        spawn_blocking_io(move || overwrite(&*disk, &path, &key)).await.map_err(file_error)?;
-        events.info("keys", format!("wrote the current key {id} to {}", file.display()));
+        spawn_blocking_io(move || overwrite(&*disk, &path, &key))
+            .await
+            .map_err(file_error)?;
+        events.info(
+            "keys",
+            format!("wrote the current key {id} to {}", file.display()),
+        );
     }
     Ok(())
 }

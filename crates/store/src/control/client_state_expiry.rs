@@ -64,7 +64,10 @@ pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), Stor
         StoreError::Unavailable(_) | StoreError::Unknown(_) => Err(error),
         // A stream can stay full for ever, and retries would block the client's session.
         _ => {
-            store.events.warn("will", format!("the will of a client is not stored: {error}"));
+            store.events.warn(
+                "will",
+                format!("the will of a client is not stored: {error}"),
+            );
             Ok(())
         }
     };
@@ -92,7 +95,10 @@ pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), Stor
         writers.push(writer);
     }
 
-    let flushes: Vec<_> = writers.iter_mut().map(BatchWriter::flush_by_topic).collect();
+    let flushes: Vec<_> = writers
+        .iter_mut()
+        .map(BatchWriter::flush_by_topic)
+        .collect();
     join_all(flushes)
         .await
         .into_iter()
@@ -110,11 +116,16 @@ async fn take_steps(
     let mut bytes = 0;
     for (index, (key, old, step)) in steps.iter().enumerate() {
         let version = rand::random::<u64>().max(1);
-        let new = ClientState { version, owner: None, ..(**old).clone() };
+        let new = ClientState {
+            version,
+            owner: None,
+            ..(**old).clone()
+        };
         let state = match step {
-            CleanupStep::Release => {
-                Some(ClientState { since_ms: store.timestamps.now_us() / 1000, ..new })
-            }
+            CleanupStep::Release => Some(ClientState {
+                since_ms: store.timestamps.now_us() / 1000,
+                ..new
+            }),
             CleanupStep::StoreWill => Some(ClientState { will: None, ..new }),
             CleanupStep::Delete => None,
         };
@@ -130,7 +141,10 @@ async fn take_steps(
         bytes += old.bytes;
         if bytes >= COMMAND_BYTES || index + 1 == steps.len() {
             store_wills(&store, &std::mem::take(&mut wills)).await?;
-            store.metadata.write(&MetadataCommand::States(std::mem::take(&mut changes))).await?;
+            store
+                .metadata
+                .write(&MetadataCommand::States(std::mem::take(&mut changes)))
+                .await?;
             bytes = 0;
         }
     }
@@ -158,9 +172,16 @@ enum CleanupStep {
 
 impl ClientStateReaper<'_> {
     async fn run_round(&mut self) -> Result<(), StoreError> {
-        let Store { metadata, failure_detector, .. } = &**self.store;
-        self.dead_rounds.retain(|(broker, _), _| !failure_detector.is_alive(BrokerId(*broker)));
-        self.dead_rounds.values_mut().for_each(|rounds| *rounds = rounds.saturating_add(1));
+        let Store {
+            metadata,
+            failure_detector,
+            ..
+        } = &**self.store;
+        self.dead_rounds
+            .retain(|(broker, _), _| !failure_detector.is_alive(BrokerId(*broker)));
+        self.dead_rounds
+            .values_mut()
+            .for_each(|rounds| *rounds = rounds.saturating_add(1));
         if self.pending_steps().is_empty() {
             return Ok(());
         }
@@ -198,17 +219,23 @@ impl ClientStateReaper<'_> {
         let (now_ms, now) = (self.now_ms(), Instant::now());
         let (previously_expired, mut steps) = (std::mem::take(&mut self.expired), Vec::new());
         metadata.state().states(|table| {
-            self.store.stats.client_states.set(table.len().try_into().unwrap_or(i64::MAX));
+            self.store
+                .stats
+                .client_states
+                .set(table.len().try_into().unwrap_or(i64::MAX));
             for (key, state) in table.with_prefix("") {
                 let step = match state.owner {
-                    Some(owner) => {
-                        self.is_disconnected(owner, is_leader).then_some(CleanupStep::Release)
-                    }
+                    Some(owner) => self
+                        .is_disconnected(owner, is_leader)
+                        .then_some(CleanupStep::Release),
                     None if state.publishable_will(now_ms).is_some() => {
                         is_leader.then_some(CleanupStep::StoreWill)
                     }
                     None if state.has_expired(now_ms) => {
-                        let since = previously_expired.get(&state.version).copied().unwrap_or(now);
+                        let since = previously_expired
+                            .get(&state.version)
+                            .copied()
+                            .unwrap_or(now);
                         self.expired.insert(state.version, since);
                         let grace = Duration::from_millis(state.keep_ms / 10).min(GRACE_MAX);
                         (is_leader && now.duration_since(since) >= grace)
@@ -226,7 +253,11 @@ impl ClientStateReaper<'_> {
         if owner.broker == self.store.broker.0 {
             return !self.store.state_owners.lock().contains(&owner.token);
         }
-        *self.dead_rounds.entry((owner.broker, owner.token)).or_default() >= DEAD_ROUNDS
+        *self
+            .dead_rounds
+            .entry((owner.broker, owner.token))
+            .or_default()
+            >= DEAD_ROUNDS
             && is_leader
     }
 }

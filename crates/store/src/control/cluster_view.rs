@@ -21,22 +21,31 @@ use crate::streams::{Assignment, REPLICAS_DEFAULT, Stream, StreamTable};
 /// The cluster as this broker sees it.
 pub fn status(store: &Store) -> ClusterView {
     let own = Arc::new(store.failure_detector.local_status());
-    let (mut groups, streams) =
-        (store.failure_detector.groups_with(own.clone()), store.partitions.streams());
+    let (mut groups, streams) = (
+        store.failure_detector.groups_with(own.clone()),
+        store.partitions.streams(),
+    );
     for group in &mut groups {
         // A dead leader is left out. Otherwise it would be shown as the leader for as long as the group has no majority
         // to elect a new one.
-        group.leader =
-            group.leader.filter(|leader| store.failure_detector.is_alive(BrokerId(*leader)));
+        group.leader = group
+            .leader
+            .filter(|leader| store.failure_detector.is_alive(BrokerId(*leader)));
     }
     let replicas = ReplicaHealth::new(store, own);
-    let voters = groups.first().map(|group| group.voters.clone()).unwrap_or_default();
+    let voters = groups
+        .first()
+        .map(|group| group.voters.clone())
+        .unwrap_or_default();
     ClusterView {
         cluster: short_name(&store.peers.cluster()),
         reported_by: store.broker.0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         brokers: broker_views(store, &voters, &replicas.statuses),
-        groups: groups.into_iter().map(|status| group_view(status, &streams, &replicas)).collect(),
+        groups: groups
+            .into_iter()
+            .map(|status| group_view(status, &streams, &replicas))
+            .collect(),
     }
 }
 
@@ -49,13 +58,20 @@ fn broker_views(
     if brokers.is_empty() {
         // The cluster was just created, and this broker has not announced its addresses yet.
         let incarnation = "unknown".to_owned();
-        let own =
-            BrokerInfo { incarnation, client: store.address.clone(), ..BrokerInfo::default() };
+        let own = BrokerInfo {
+            incarnation,
+            client: store.address.clone(),
+            ..BrokerInfo::default()
+        };
         brokers.insert(store.broker, own);
     }
     let view = brokers.into_iter().map(|(id, info)| {
         let status = live_statuses.get(&id.0);
-        let state = if status.is_some() { BrokerState::Alive } else { BrokerState::Dead };
+        let state = if status.is_some() {
+            BrokerState::Alive
+        } else {
+            BrokerState::Dead
+        };
         let fault = status.and_then(|status| status.fault);
         let bytes = status.map(|status| status.groups.iter().map(|group| group.bytes).sum());
         let has_joined = !info.incarnation.is_empty();
@@ -64,7 +80,11 @@ fn broker_views(
             address: info.client,
             peer: info.peer,
             http: info.http,
-            state: if has_joined { state } else { BrokerState::Expected },
+            state: if has_joined {
+                state
+            } else {
+                BrokerState::Expected
+            },
             voter: voters.contains(&id.0),
             rack: info.rack,
             decommissioning: store.metadata.state().is_decommissioning(id),
@@ -86,10 +106,16 @@ struct ReplicaHealth {
 
 impl ReplicaHealth {
     fn new(store: &Store, own: Arc<BrokerStatus>) -> Self {
-        let alive =
-            store.failure_detector.heartbeats().into_iter().filter(|(_, (_, is_alive))| *is_alive);
+        let alive = store
+            .failure_detector
+            .heartbeats()
+            .into_iter()
+            .filter(|(_, (_, is_alive))| *is_alive);
         let own = (store.broker.0, own);
-        let statuses = alive.map(|(id, (last, _))| (id.0, last.status)).chain([own]).collect();
+        let statuses = alive
+            .map(|(id, (last, _))| (id.0, last.status))
+            .chain([own])
+            .collect();
         Self {
             statuses,
             members: store.metadata.state().members(),
@@ -100,9 +126,10 @@ impl ReplicaHealth {
     /// A group on all brokers needs only as many live replicas as a stream has by default.
     fn is_under_replicated(&self, group: u32, placed: Option<(&Stream, &Assignment)>) -> bool {
         let (replicas, required) = match placed {
-            Some((stream, assignment)) => {
-                (&assignment.replicas, stream.replication_factor(self.available))
-            }
+            Some((stream, assignment)) => (
+                &assignment.replicas,
+                stream.replication_factor(self.available),
+            ),
             None => (&self.members, self.available.min(REPLICAS_DEFAULT)),
         };
         let is_working = |id: &&u64| {
@@ -116,7 +143,10 @@ impl ReplicaHealth {
     /// Returns how much of the leader's bytes the slowest new replica has. It is 100 only when the reassignment has ended.
     fn reassignment_percent(&self, leader: &GroupStatus, assignment: &Assignment) -> u8 {
         let bytes = |id| {
-            self.statuses.get(&id).and_then(|it| it.group(leader.group)).map_or(0, |it| it.bytes)
+            self.statuses
+                .get(&id)
+                .and_then(|it| it.group(leader.group))
+                .map_or(0, |it| it.bytes)
         };
         let slowest = assignment.adding().map(bytes).min().unwrap_or(leader.bytes);
         (slowest.saturating_mul(100) / leader.bytes.max(1)).min(99) as u8
@@ -126,9 +156,10 @@ impl ReplicaHealth {
 fn group_view(status: GroupStatus, streams: &StreamTable, health: &ReplicaHealth) -> RaftGroupView {
     let (stream, assignment) = match GroupId::from_number(status.group) {
         GroupId::Metadata => (None, None),
-        GroupId::Partition(id) => {
-            (streams.for_partition(id).map(Arc::as_ref), streams.assignment(id))
-        }
+        GroupId::Partition(id) => (
+            streams.for_partition(id).map(Arc::as_ref),
+            streams.assignment(id),
+        ),
     };
     let under_replicated = health.is_under_replicated(status.group, stream.zip(assignment));
     let reassignment = assignment.filter(|it| it.is_reassigning());
@@ -142,11 +173,13 @@ fn group_view(status: GroupStatus, streams: &StreamTable, health: &ReplicaHealth
     if let (true, Some(leader)) = (status.is_leader, status.leader) {
         last_indexes.insert(leader, status.last);
     }
-    let replicas = last_indexes.into_iter().map(|(broker, last_index)| ReplicaView {
-        broker,
-        last: last_index,
-        lag: last.saturating_sub(last_index.unwrap_or(0)),
-    });
+    let replicas = last_indexes
+        .into_iter()
+        .map(|(broker, last_index)| ReplicaView {
+            broker,
+            last: last_index,
+            lag: last.saturating_sub(last_index.unwrap_or(0)),
+        });
     RaftGroupView {
         group: GroupId::from_number(status.group).to_string(),
         stream: stream.map(|stream| stream.name.clone()),
@@ -160,7 +193,11 @@ fn group_view(status: GroupStatus, streams: &StreamTable, health: &ReplicaHealth
         committed: status.committed,
         start: status.start,
         end: status.end,
-        replicas: if status.is_leader { replicas.collect() } else { Vec::new() },
+        replicas: if status.is_leader {
+            replicas.collect()
+        } else {
+            Vec::new()
+        },
     }
 }
 
@@ -178,14 +215,24 @@ mod tests {
             replicas: [(2, Some(80)), (3, Some(70)), (4, None)].into(),
             ..GroupStatus::default()
         };
-        let view = group_view(leader.clone(), &StreamTable::new(1), &ReplicaHealth::default());
+        let view = group_view(
+            leader.clone(),
+            &StreamTable::new(1),
+            &ReplicaHealth::default(),
+        );
         assert_eq!(view.stream.as_deref(), Some("default"));
         assert_eq!(view.group, "partition 0");
         let lag: Vec<_> = view.replicas.iter().map(|r| (r.broker, r.lag)).collect();
         assert_eq!(lag, [(2, 0), (3, 20), (4, 90)]);
         let json = serde_json::json!(view.replicas[1]);
-        assert_eq!(json, serde_json::json!({ "broker": 3, "last": 70, "lag": 20 }));
-        let follower = GroupStatus { is_leader: false, ..leader };
+        assert_eq!(
+            json,
+            serde_json::json!({ "broker": 3, "last": 70, "lag": 20 })
+        );
+        let follower = GroupStatus {
+            is_leader: false,
+            ..leader
+        };
         assert!(
             group_view(follower, &StreamTable::new(1), &ReplicaHealth::default())
                 .replicas

@@ -35,7 +35,13 @@ pub async fn rewind_consumer(
 ) -> Result<(), StoreError> {
     check_disconnected(store, id).await?;
     let (consumer, positions) = (id.to_owned(), positions.clone());
-    Ok(store.metadata.reset(&MetadataCommand::Rewind { consumer, positions }).await?)
+    Ok(store
+        .metadata
+        .reset(&MetadataCommand::Rewind {
+            consumer,
+            positions,
+        })
+        .await?)
 }
 
 /// Sets the positions of a persistent consumer in the partitions that `positions` names.
@@ -49,13 +55,21 @@ pub async fn reset_consumer(
 ) -> Result<(), StoreError> {
     check_disconnected(store, id).await?;
     let consumer = id.to_owned();
-    Ok(store.metadata.reset(&MetadataCommand::SetPositions { consumer, positions }).await?)
+    Ok(store
+        .metadata
+        .reset(&MetadataCommand::SetPositions {
+            consumer,
+            positions,
+        })
+        .await?)
 }
 
 /// Checks that a persistent consumer exists and is not connected.
 async fn check_disconnected(store: &Store, id: &str) -> Result<(), StoreError> {
     if !store.metadata.is_registered(id).await? {
-        return Err(StoreError::NoConsumer(format!("no persistent consumer is called '{id}'")));
+        return Err(StoreError::NoConsumer(format!(
+            "no persistent consumer is called '{id}'"
+        )));
     }
     if is_connected(store, id).await {
         let text = format!("the consumer '{id}' is connected: stop it first");
@@ -65,7 +79,12 @@ async fn check_disconnected(store: &Store, id: &str) -> Result<(), StoreError> {
 }
 
 async fn delete(store: &Store, id: &str) -> Result<String, StoreError> {
-    store.metadata.write(&MetadataCommand::DeleteConsumer { consumer: id.to_owned() }).await?;
+    store
+        .metadata
+        .write(&MetadataCommand::DeleteConsumer {
+            consumer: id.to_owned(),
+        })
+        .await?;
     Ok(format!("the positions of consumer '{id}' are deleted"))
 }
 
@@ -89,7 +108,10 @@ pub async fn expire_consumers(store: Arc<Store>) {
         if !matches!(metadata.group().role(), Role::Leader(_)) {
             continue;
         }
-        let error = delete_expired(&store, expired).await.err().map(|reason| reason.to_string());
+        let error = delete_expired(&store, expired)
+            .await
+            .err()
+            .map(|reason| reason.to_string());
         // An error such as a full disk may last for a long time, so it is reported only once.
         if let Some(reason) = error.as_ref().filter(|_| error != last_error) {
             let text = format!("the positions of expired consumers are not deleted yet: {reason}");
@@ -118,7 +140,9 @@ async fn delete_expired(store: &Store, expired: Vec<(String, u64)>) -> Result<()
 /// Returns whether the consumer is connected to any broker. Brokers that do not reply are ignored.
 async fn is_connected(store: &Store, id: &str) -> bool {
     let others = store.peers.others();
-    let requests = others.iter().map(|peer| request_status(&store.peers, peer.id, id, RPC_TIMEOUT));
+    let requests = others
+        .iter()
+        .map(|peer| request_status(&store.peers, peer.id, id, RPC_TIMEOUT));
     let mut statuses = join_all(requests).await.into_iter().flatten();
     statuses.any(|status| status.has_consumer) || store.metadata.is_connected(id)
 }

@@ -49,11 +49,17 @@ enum CoordinatorState {
 }
 
 fn stored_claim(store: &Store) -> Option<Arc<ClientState>> {
-    store.metadata.state().states(|table| table.get(CLAIM_KEY).cloned())
+    store
+        .metadata
+        .state()
+        .states(|table| table.get(CLAIM_KEY).cloned())
 }
 
 fn coordinator_state(store: &Store) -> CoordinatorState {
-    let (role, brokers) = (store.metadata.group().role(), store.metadata.state().brokers());
+    let (role, brokers) = (
+        store.metadata.group().role(),
+        store.metadata.state().brokers(),
+    );
     let (Some(leader), term) = (role.leader(store.broker), store.metadata_term()) else {
         return CoordinatorState::Unknown;
     };
@@ -63,15 +69,24 @@ fn coordinator_state(store: &Store) -> CoordinatorState {
         // The role is published later than the entries of a new leader arrive.
         Role::Leader(own) if own.0 < term => return CoordinatorState::Unknown,
         Role::Leader(own) if has_listener(leader) => {
-            return CoordinatorState::Local(CoordinatorEpoch { term: own.0, claim: 0 });
+            return CoordinatorState::Local(CoordinatorEpoch {
+                term: own.0,
+                claim: 0,
+            });
         }
         // The leader may have released the claim that this broker still sees.
         _ if !store.failure_detector.is_alive(leader) => return CoordinatorState::Unknown,
         _ => {}
     }
     // A leader can announce a listener and then be removed. A claim from before that must not become valid again.
-    let value =
-        format!("{term} {}", if brokers.contains_key(&leader) { "member" } else { "removed" });
+    let value = format!(
+        "{term} {}",
+        if brokers.contains_key(&leader) {
+            "member"
+        } else {
+            "removed"
+        }
+    );
     let claim = stored_claim(store).filter(|claim| claim.value == value);
     match claim.and_then(|claim| Some((claim.owner?, claim.version))) {
         Some((owner, _))
@@ -91,7 +106,9 @@ fn coordinator_state(store: &Store) -> CoordinatorState {
 /// Adds the current coordinator to `Store::recent_coordinators`, and removes the expired entries.
 pub fn record_coordinator(store: &Store) {
     let brokers = store.metadata.state().brokers();
-    let current = store.coordinator().and_then(|id| Some((id, brokers.get(&id)?)));
+    let current = store
+        .coordinator()
+        .and_then(|id| Some((id, brokers.get(&id)?)));
     let mut recent = store.recent_coordinators.lock();
     recent.retain(|_, (_, seen)| seen.elapsed() < FORMER_COORDINATOR_TTL);
     recent.extend(current.map(|(id, info)| (id, (info.kafka.clone(), Instant::now()))));
@@ -111,7 +128,9 @@ impl Store {
     /// Returns the epoch in which this broker is the coordinator, or `None` if it is not.
     #[must_use]
     pub fn coordinator_epoch(&self) -> Option<CoordinatorEpoch> {
-        let CoordinatorState::Local(epoch) = coordinator_state(self) else { return None };
+        let CoordinatorState::Local(epoch) = coordinator_state(self) else {
+            return None;
+        };
         Some(epoch)
     }
 
@@ -123,18 +142,26 @@ impl Store {
     pub async fn claim_coordinator(&self) -> Result<(), StoreError> {
         // This is read first, so that only one of several concurrent calls begins an epoch.
         let replaces = stored_claim(self).map_or(0, |claim| claim.version);
-        let CoordinatorState::Claimable(value) = coordinator_state(self) else { return Ok(()) };
+        let CoordinatorState::Claimable(value) = coordinator_state(self) else {
+            return Ok(());
+        };
         let token = *self.coordinator_token.get_or_init(rand::random);
         self.state_owners.lock().insert(token);
         let claim = ClientState {
             value,
-            owner: Some(StateOwner { broker: self.broker.0, token }),
+            owner: Some(StateOwner {
+                broker: self.broker.0,
+                token,
+            }),
             version: rand::random::<u64>().max(1),
             bytes: CLAIM_BYTES,
             ..ClientState::default()
         };
-        let change =
-            ClientStateChange { key: CLAIM_KEY.to_owned(), replaces, state: Some(Arc::new(claim)) };
+        let change = ClientStateChange {
+            key: CLAIM_KEY.to_owned(),
+            replaces,
+            state: Some(Arc::new(claim)),
+        };
         Ok(Box::pin(self.metadata.write(&MetadataCommand::States(vec![change]))).await?)
     }
 }

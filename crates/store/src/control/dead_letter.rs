@@ -55,7 +55,13 @@ async fn run_mover(store: &Arc<Store>, partition: &Partition) {
             continue;
         }
         let moving: Vec<_> = (partition.queues.table().iter())
-            .map(|queue| (queue.name().clone(), queue.created(), queue.moving(BATCH_BYTES)))
+            .map(|queue| {
+                (
+                    queue.name().clone(),
+                    queue.created(),
+                    queue.moving(BATCH_BYTES),
+                )
+            })
             .filter(|(_, _, slices)| !slices.is_empty())
             .collect();
         let mut has_failed = false;
@@ -89,7 +95,9 @@ async fn move_batch(
     let (mut messages, mut added) = (Vec::new(), Ok(()));
     let reading = queues::read(partition, queue, slices, |slice, id, record| {
         // Sequence numbers must be written in order, so no message is added after one was refused.
-        let (Some(moving), Ok(())) = (&slice.moving, &added) else { return };
+        let (Some(moving), Ok(())) = (&slice.moving, &added) else {
+            return;
+        };
         let headers = if moving.is_dead_letter {
             dead_letter_headers(partition, queue, slice, id, record)
         } else {
@@ -98,9 +106,16 @@ async fn move_batch(
         let attributes = moved_headers(record.attributes, &headers);
         let to = destination_queue(queue, moving, record);
         let topic = to.topic();
-        let sequence =
-            Some(ProducerSequence { producer: &producer, sequence: moving.sequence(id) });
-        let record = Record { topic: &topic, sequence, attributes: attributes.get(), ..*record };
+        let sequence = Some(ProducerSequence {
+            producer: &producer,
+            sequence: moving.sequence(id),
+        });
+        let record = Record {
+            topic: &topic,
+            sequence,
+            attributes: attributes.get(),
+            ..*record
+        };
         added = match moving.is_dead_letter {
             true => writer.add(&record).map(drop),
             false => writer.add_ignoring_limit(&to, &record),
@@ -115,7 +130,10 @@ async fn move_batch(
     writer.flush().await?;
     if !messages.is_empty() {
         wait_for_backup(store).await?;
-        let event = QueueEvent::Remove { messages, reason: RemovalReason::Moved };
+        let event = QueueEvent::Remove {
+            messages,
+            reason: RemovalReason::Moved,
+        };
         queues::write(partition, queue.clone(), QueueOp::Event(event)).await?;
     }
     added
@@ -130,16 +148,23 @@ fn dead_letter_headers(
     record: &Record<'_>,
 ) -> Vec<(&'static str, String)> {
     let table = partition.queues.table();
-    let history = table.get(queue.as_str()).and_then(|queue| queue.history(id));
+    let history = table
+        .get(queue.as_str())
+        .and_then(|queue| queue.history(id));
     let (lines, reason) = history.unwrap_or(("", "not recorded"));
-    let origin =
-        record.attributes.header(header::ORIGIN).map(|it| String::from_utf8_lossy(it).into_owned());
+    let origin = record
+        .attributes
+        .header(header::ORIGIN)
+        .map(|it| String::from_utf8_lossy(it).into_owned());
     vec![
         (header::FROM, queue.to_string()),
         (header::REASON, reason.to_owned()),
         (header::ATTEMPTS, slice.receipt.attempt.to_string()),
         (header::HISTORY, lines.to_owned()),
-        (header::ORIGIN, origin.unwrap_or_else(|| format!("{queue}/{id}"))),
+        (
+            header::ORIGIN,
+            origin.unwrap_or_else(|| format!("{queue}/{id}")),
+        ),
     ]
 }
 
@@ -147,8 +172,15 @@ fn dead_letter_headers(
 /// neither is known, the message goes to the end of its current queue.
 fn destination_queue(queue: &QueueName, moving: &MessageMove, record: &Record<'_>) -> QueueName {
     let origin = || {
-        let (_, from) = record.attributes.headers().find(|(name, _)| *name == header::FROM)?;
+        let (_, from) = record
+            .attributes
+            .headers()
+            .find(|(name, _)| *name == header::FROM)?;
         std::str::from_utf8(from).ok()?.parse().ok()
     };
-    moving.to.clone().or_else(origin).unwrap_or_else(|| queue.clone())
+    moving
+        .to
+        .clone()
+        .or_else(origin)
+        .unwrap_or_else(|| queue.clone())
 }

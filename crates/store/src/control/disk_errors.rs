@@ -27,15 +27,20 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the error after which one of the broker's logs refuses writes, if there is one.
 fn log_error(store: &Store) -> Option<String> {
-    store.groups().iter().find_map(|group| match group.log().health() {
-        LogHealth::Failed(error) => Some(error),
-        LogHealth::Writable => None,
-    })
+    store
+        .groups()
+        .iter()
+        .find_map(|group| match group.log().health() {
+            LogHealth::Failed(error) => Some(error),
+            LogHealth::Writable => None,
+        })
 }
 
 /// Saves the error of a failed log for the next start. Does nothing if no log has failed.
 pub async fn save_disk_error(store: &Store, data_dir: Arc<DataDir>) {
-    let Some(error) = log_error(store) else { return };
+    let Some(error) = log_error(store) else {
+        return;
+    };
     if let Err(error) = spawn_blocking_io(move || data_dir.set_disk_error(Some(&error))).await {
         tracing::warn!(%error, "cannot save the disk error, so no alert will report it");
     }
@@ -43,7 +48,9 @@ pub async fn save_disk_error(store: &Store, data_dir: Arc<DataDir>) {
 
 /// Reports the error that was saved before this start, and later resolves the alert.
 pub async fn report_disk_error(store: Arc<Store>, data_dir: Arc<DataDir>) {
-    let Some(error) = data_dir.disk_error() else { return };
+    let Some(error) = data_dir.disk_error() else {
+        return;
+    };
     let text = format!("the logs were reopened after a disk error; check the disk: {error}");
     store.events.warn("disk", text);
     store_sample(&store, Some(&error)).await;

@@ -42,7 +42,9 @@ pub async fn wait_until_stable(store: &Arc<Store>) {
 /// Replicas that are placed before all brokers have responded would be moved again.
 fn has_all_brokers(store: &Store) -> bool {
     let members = store.metadata.state().members();
-    members.into_iter().all(|id| store.failure_detector.is_alive(BrokerId(id)))
+    members
+        .into_iter()
+        .all(|id| store.failure_detector.is_alive(BrokerId(id)))
 }
 
 async fn has_built_in_streams(store: &Store) -> bool {

@@ -37,7 +37,10 @@ pub(super) async fn raise_format_version(store: &Store) -> Result<(), StoreError
         return Ok(());
     };
 
-    store.metadata.write(&MetadataCommand::RaiseFormatVersion { format_version }).await?;
+    store
+        .metadata
+        .write(&MetadataCommand::RaiseFormatVersion { format_version })
+        .await?;
     let text = format!("all brokers support format {format_version}: it is used from now on");
     store.events.info("format_version", text);
     Ok(())
@@ -60,7 +63,10 @@ fn raised_version(
     readers: &BTreeSet<BrokerId>,
     reported: &BTreeMap<BrokerId, u32>,
 ) -> Option<u32> {
-    let supported = readers.iter().map(|id| reported.get(id).copied().unwrap_or(current)).min()?;
+    let supported = readers
+        .iter()
+        .map(|id| reported.get(id).copied().unwrap_or(current))
+        .min()?;
     (supported > current).then_some(supported)
 }
 
@@ -84,12 +90,20 @@ mod tests {
     fn the_version_is_raised_as_far_as_every_member_has_reported() {
         let reported = BTreeMap::from([(BrokerId(1), 14), (BrokerId(2), 13), (BrokerId(3), 12)]);
         let raised = |members: &[u64]| {
-            raised_version(12, &members.iter().copied().map(BrokerId).collect(), &reported)
+            raised_version(
+                12,
+                &members.iter().copied().map(BrokerId).collect(),
+                &reported,
+            )
         };
 
         assert_eq!(raised(&[1]), Some(14));
         assert_eq!(raised(&[1, 2]), Some(13));
         assert_eq!(raised(&[1, 2, 3]), None, "broker 3 is not upgraded");
-        assert_eq!(raised(&[1, 4]), None, "broker 4 has not reported its version");
+        assert_eq!(
+            raised(&[1, 4]),
+            None,
+            "broker 4 has not reported its version"
+        );
     }
 }

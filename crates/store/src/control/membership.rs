@@ -136,9 +136,11 @@ pub async fn apply_change(store: &Store, change: ClusterChange) -> ChangeResult 
             replace(store, dead, broker, &peer).await
         }
         ClusterChange::TransferLeader { group, to } => transfer_leader(store, &group, to).await,
-        ClusterChange::InjectFault { broker, fault: name, ms } => {
-            inject_fault(store, broker, &name, ms).await
-        }
+        ClusterChange::InjectFault {
+            broker,
+            fault: name,
+            ms,
+        } => inject_fault(store, broker, &name, ms).await,
         ClusterChange::DeleteConsumer(id) => delete_consumer(store, &id).await,
     }
 }
@@ -171,7 +173,9 @@ async fn remove(store: &Store, broker: BrokerId) -> ChangeResult {
     }
     if !info.incarnation.is_empty() {
         check_replication_factors(store, broker)?;
-        check_quorum_without(store, broker).await.map_err(StoreError::Refused)?;
+        check_quorum_without(store, broker)
+            .await
+            .map_err(StoreError::Refused)?;
     }
     remove_and_wait(store, broker).await?;
     Ok(removed_message(broker))
@@ -181,7 +185,9 @@ async fn remove(store: &Store, broker: BrokerId) -> ChangeResult {
 fn check_replication_factors(store: &Store, without: BrokerId) -> Result<(), StoreError> {
     let (state, streams) = (store.metadata.state(), store.partitions.streams());
     let members = state.members().into_iter().map(BrokerId);
-    let remaining = members.filter(|id| *id != without && !state.is_decommissioning(*id)).count();
+    let remaining = members
+        .filter(|id| *id != without && !state.is_decommissioning(*id))
+        .count();
     if remaining == 0 {
         return Err(StoreError::Refused(format!(
             "broker {without} is the last broker of its cluster: no broker would be left"
@@ -217,7 +223,11 @@ async fn set_decommissioning(
     if is_decommissioning {
         check_replication_factors(store, broker)?;
         let (brokers, streams) = (placement_brokers(store), store.partitions.streams());
-        let is_alive = |id: &u64| brokers.get(id).is_some_and(|it| it.liveness == Liveness::Alive);
+        let is_alive = |id: &u64| {
+            brokers
+                .get(id)
+                .is_some_and(|it| it.liveness == Liveness::Alive)
+        };
         let has_no_majority = |it: &Assignment| {
             2 * it.replicas.iter().filter(|id| is_alive(id)).count() <= it.replicas.len()
         };
@@ -232,11 +242,16 @@ async fn set_decommissioning(
             )));
         }
     } else if !store.metadata.state().is_decommissioning(broker) {
-        return Err(StoreError::Refused(format!("broker {broker} is not being decommissioned")));
+        return Err(StoreError::Refused(format!(
+            "broker {broker} is not being decommissioned"
+        )));
     }
     store
         .metadata
-        .write(&MetadataCommand::SetDecommissioning { broker: broker.0, is_decommissioning })
+        .write(&MetadataCommand::SetDecommissioning {
+            broker: broker.0,
+            is_decommissioning,
+        })
         .await?;
     Ok(match is_decommissioning {
         true => format!(
@@ -273,11 +288,15 @@ async fn replace(store: &Store, dead: BrokerId, broker: BrokerId, peer: &str) ->
                 "broker {dead} is alive: stop it first, or keep it until the new one has caught up (cluster add {broker}@{peer}, then cluster remove {dead})"
             )));
         }
-        check_quorum_without(store, dead).await.map_err(StoreError::Refused)?;
+        check_quorum_without(store, dead)
+            .await
+            .map_err(StoreError::Refused)?;
     }
     let hint = register_broker(store, broker, peer).await?;
     remove_and_wait(store, dead).await?;
-    Ok(format!("broker {dead} is removed, and broker {broker} is expected at {peer}. {hint}"))
+    Ok(format!(
+        "broker {dead} is removed, and broker {broker} is expected at {peer}. {hint}"
+    ))
 }
 
 /// Makes a broker the leader of a Raft group. The broker also becomes the group's preferred leader: if it loses the
@@ -301,9 +320,15 @@ async fn transfer_leader(store: &Store, group: &str, to: BrokerId) -> ChangeResu
             "broker {to} is unreachable and cannot lead {id} now: start it, or choose another"
         )));
     }
-    let prefer = MetadataCommand::SetPreferredLeader { group: id.number(), broker: to.0 };
+    let prefer = MetadataCommand::SetPreferredLeader {
+        group: id.number(),
+        broker: to.0,
+    };
     store.metadata.write(&prefer).await?;
-    store.events.info("control", format!("{id}: broker {to} is now the preferred leader"));
+    store.events.info(
+        "control",
+        format!("{id}: broker {to} is now the preferred leader"),
+    );
     let transferred = async {
         while !wait_for_leadership(store, id, to, Duration::ZERO).await {
             if let Err(error) = request_transfer(store, id, to).await {
@@ -341,7 +366,9 @@ async fn inject_fault(
     } else {
         find_broker(store, broker)?;
         let body = to_json(&fault).map_err(|e| StoreError::Invalid(e.to_string()))?;
-        let call = store.peers.call(broker, GroupId::Metadata, RpcKind::Fault, body, RPC_TIMEOUT);
+        let call = store
+            .peers
+            .call(broker, GroupId::Metadata, RpcKind::Fault, body, RPC_TIMEOUT);
         call.await.map_err(|error| match error {
             PeerError::Refused(text) if text == faults_disabled_message(broker) => {
                 StoreError::Forbidden(text)
@@ -382,7 +409,10 @@ fn find_broker(store: &Store, broker: BrokerId) -> Result<BrokerInfo, StoreError
             MemberStatus::Removed => "was removed from this cluster",
             _ => "does not belong to this cluster",
         };
-        StoreError::Refused(format!("broker {broker} {what}; its brokers: {}", format_ids(&ids)))
+        StoreError::Refused(format!(
+            "broker {broker} {what}; its brokers: {}",
+            format_ids(&ids)
+        ))
     })
 }
 
@@ -392,7 +422,10 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
     validate_new_broker(broker, peer)?;
     metadata_barrier(store).await?;
     let brokers = store.metadata.state().brokers();
-    if brokers.get(&store.broker).is_none_or(|own| own.peer.is_empty()) {
+    if brokers
+        .get(&store.broker)
+        .is_none_or(|own| own.peer.is_empty())
+    {
         return Err(StoreError::Refused(format!(
             "broker {} was started without --peers, so no other broker can reach it: restart it with --peers {}@HOST:PORT, its own address for other brokers",
             store.broker, store.broker
@@ -422,7 +455,10 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
             return refuse("the cluster is not created yet: try again later");
         }
     }
-    if let Some((other, _)) = brokers.iter().find(|(id, i)| **id != broker && i.peer == peer) {
+    if let Some((other, _)) = brokers
+        .iter()
+        .find(|(id, i)| **id != broker && i.peer == peer)
+    {
         // A new broker may take over the address of a dead broker, but not that of a live broker.
         if store.failure_detector.is_alive(*other) {
             return refuse(&format!(
@@ -430,14 +466,19 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
             ));
         }
     }
-    let command = MetadataCommand::ExpectBroker { broker: broker.0, peer: peer.to_owned() };
+    let command = MetadataCommand::ExpectBroker {
+        broker: broker.0,
+        peer: peer.to_owned(),
+    };
     store.metadata.write(&command).await?;
     if member_status(store, broker) != MemberStatus::Expected {
         return refuse(&format!(
             "another request has changed broker {broker} at the same time: see cluster status"
         ));
     }
-    store.events.info("control", format!("broker {broker} is expected at {peer}"));
+    store
+        .events
+        .info("control", format!("broker {broker} is expected at {peer}"));
     let mut peer_list: Vec<_> = brokers
         .iter()
         .filter(|(id, info)| **id != broker && info.peer != peer)
@@ -474,11 +515,15 @@ fn check_single_replicas(store: &Store) -> Result<(), StoreError> {
 
 fn validate_new_broker(broker: BrokerId, peer: &str) -> Result<(), StoreError> {
     if broker.0 == 0 {
-        return Err(StoreError::Invalid("brokers are numbered from 1".to_owned()));
+        return Err(StoreError::Invalid(
+            "brokers are numbered from 1".to_owned(),
+        ));
     }
     let is_address = peer.rsplit_once(':').is_some_and(|(host, port)| {
         !host.is_empty()
-            && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._[]:".contains(&b))
+            && host
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b"-._[]:".contains(&b))
             && port.parse::<u16>().is_ok_and(|port| port > 0)
     });
     if is_address && peer.len() <= ADDRESS_BYTES_MAX {
@@ -494,8 +539,14 @@ fn validate_new_broker(broker: BrokerId, peer: &str) -> Result<(), StoreError> {
 /// group's voters. If the removed broker leads a group itself, it transfers the leadership. A repeated request only waits.
 async fn remove_and_wait(store: &Store, broker: BrokerId) -> Result<(), StoreError> {
     if !store.is_removed(broker) {
-        store.metadata.write(&MetadataCommand::RemoveBroker { broker: broker.0 }).await?;
-        store.events.warn("control", format!("broker {broker} is removed from the cluster"));
+        store
+            .metadata
+            .write(&MetadataCommand::RemoveBroker { broker: broker.0 })
+            .await?;
+        store.events.warn(
+            "control",
+            format!("broker {broker} is removed from the cluster"),
+        );
     }
     let is_member = |status: &GroupStatus| {
         status.leader == Some(broker.0)
@@ -517,16 +568,28 @@ async fn remove_and_wait(store: &Store, broker: BrokerId) -> Result<(), StoreErr
 /// Requests that the leader of a Raft group transfer its leadership to another broker.
 async fn request_transfer(store: &Store, id: GroupId, to: BrokerId) -> Result<(), String> {
     match (
-        store.groups().into_iter().find(|group| group.id() == id && group.is_leader()),
+        store
+            .groups()
+            .into_iter()
+            .find(|group| group.id() == id && group.is_leader()),
         store.failure_detector.group(id).leader,
     ) {
-        (Some(group), _) => group.transfer_to(to).await.map_err(|error| error.to_string()),
+        (Some(group), _) => group
+            .transfer_to(to)
+            .await
+            .map_err(|error| error.to_string()),
         (None, Some(leader)) => {
             let body =
                 to_json(&TransferLeaderRequest { to: to.0 }).map_err(|error| error.to_string())?;
             let result = store
                 .peers
-                .call(BrokerId(leader), id, RpcKind::RequestLeaderTransfer, body, RPC_TIMEOUT)
+                .call(
+                    BrokerId(leader),
+                    id,
+                    RpcKind::RequestLeaderTransfer,
+                    body,
+                    RPC_TIMEOUT,
+                )
                 .await;
             result.map(drop).map_err(|error| error.to_string())
         }
@@ -551,7 +614,10 @@ async fn wait_for_leadership(store: &Store, id: GroupId, to: BrokerId, wait: Dur
 fn parse_group(store: &Store, name: &str) -> Result<GroupId, StoreError> {
     let id = match name.strip_prefix("partition ") {
         None => (name == "metadata").then_some(GroupId::Metadata),
-        Some(number) => number.parse().ok().map(|number| GroupId::Partition(PartitionId(number))),
+        Some(number) => number
+            .parse()
+            .ok()
+            .map(|number| GroupId::Partition(PartitionId(number))),
     };
     id.filter(|id| !matches!(id, GroupId::Partition(id) if store.partitions.get(*id).is_none())).ok_or_else(|| {
         StoreError::Invalid(format!(
@@ -572,9 +638,9 @@ fn parse_fault(name: &str, ms: Option<u64>) -> Result<Option<InjectedFault>, Sto
         ("slow", _) => Err(StoreError::Invalid(format!(
             "slow needs a number of milliseconds from 1 to {FAULT_DELAY_MS_MAX}"
         ))),
-        ("alive" | "dead" | "isolate", Some(_)) => {
-            Err(StoreError::Invalid(format!("{name} takes no milliseconds: only slow does")))
-        }
+        ("alive" | "dead" | "isolate", Some(_)) => Err(StoreError::Invalid(format!(
+            "{name} takes no milliseconds: only slow does"
+        ))),
         _ => Err(StoreError::Invalid(format!(
             "'{}' is not a fault: write dead, alive, isolate, or slow and a number of milliseconds",
             name.escape_debug()
@@ -590,12 +656,23 @@ mod tests {
     fn addresses_and_faults_are_parsed() {
         let new = |id, peer: &str| validate_new_broker(BrokerId(id), peer).is_ok();
         assert!(new(4, "broker4:7090") && new(4, "10.0.0.4:7090") && new(4, "[::1]:7090"));
-        for invalid in ["", "broker4", ":7090", "broker4:0", "broker4:70900", "a b:1", "a,2@b:1"] {
+        for invalid in [
+            "",
+            "broker4",
+            ":7090",
+            "broker4:0",
+            "broker4:70900",
+            "a b:1",
+            "a,2@b:1",
+        ] {
             assert!(!new(4, invalid), "{invalid}");
         }
         assert!(!new(0, "broker4:7090"));
         assert_eq!(parse_fault("alive", None), Ok(None));
-        assert_eq!(parse_fault("slow", Some(100)), Ok(Some(InjectedFault::Slow(100))));
+        assert_eq!(
+            parse_fault("slow", Some(100)),
+            Ok(Some(InjectedFault::Slow(100)))
+        );
         let slow = [None, Some(0), Some(60_001)].map(|ms| ("slow", ms));
         for (name, ms) in slow.into_iter().chain([("dead", Some(1)), ("x", None)]) {
             assert!(parse_fault(name, ms).is_err(), "{name} {ms:?}");

@@ -24,7 +24,10 @@ const PLAN_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// Returns the members of the cluster, as this broker sees them.
 pub(super) fn placement_brokers(store: &Store) -> PlacementBrokers {
     let (state, heartbeats) = (store.metadata.state(), store.failure_detector.heartbeats());
-    let members = state.brokers().into_iter().filter(|(_, info)| !info.incarnation.is_empty());
+    let members = state
+        .brokers()
+        .into_iter()
+        .filter(|(_, info)| !info.incarnation.is_empty());
     let describe = |(id, info): (BrokerId, crate::metadata::BrokerInfo)| {
         let liveness = match store.failure_detector.dead_for(id) {
             None => Liveness::Alive,
@@ -33,7 +36,12 @@ pub(super) fn placement_brokers(store: &Store) -> PlacementBrokers {
         };
         let bytes = match heartbeats.get(&id) {
             Some((last, _)) => last.status.groups.iter().map(|group| group.bytes).sum(),
-            None => store.partitions.all().iter().map(|partition| partition.bytes()).sum(),
+            None => store
+                .partitions
+                .all()
+                .iter()
+                .map(|partition| partition.bytes())
+                .sum(),
         };
         (
             id.0,
@@ -51,7 +59,11 @@ pub(super) fn placement_brokers(store: &Store) -> PlacementBrokers {
 /// Returns the number of members that are not being decommissioned.
 pub fn available_brokers(store: &Store) -> usize {
     let state = store.metadata.state();
-    state.members().into_iter().filter(|id| !state.is_decommissioning(BrokerId(*id))).count()
+    state
+        .members()
+        .into_iter()
+        .filter(|id| !state.is_decommissioning(BrokerId(*id)))
+        .count()
 }
 
 /// Returns the first voters of new partitions of a stream with their addresses, and the replicas of each partition.
@@ -60,10 +72,18 @@ pub fn place_partitions(
     stream: &Stream,
     count: u32,
 ) -> (Vec<(u64, String)>, Vec<Vec<u64>>) {
-    let (state, streams, brokers) =
-        (store.metadata.state(), store.partitions.streams(), placement_brokers(store));
-    let mut voters: Vec<_> =
-        store.metadata.group().voters().into_iter().filter(|id| !store.is_removed(*id)).collect();
+    let (state, streams, brokers) = (
+        store.metadata.state(),
+        store.partitions.streams(),
+        placement_brokers(store),
+    );
+    let mut voters: Vec<_> = store
+        .metadata
+        .group()
+        .voters()
+        .into_iter()
+        .filter(|id| !store.is_removed(*id))
+        .collect();
     let mut replicas = Vec::new();
     if !stream.is_on_all_brokers() && !brokers.is_empty() {
         let mut planner = PlacementPlanner::new(&streams, &brokers);
@@ -77,14 +97,27 @@ pub fn place_partitions(
             .collect();
     }
     let infos = state.brokers();
-    let address = |id| infos.get(&id).map(|info| info.peer.clone()).unwrap_or_default();
-    (voters.into_iter().map(|id| (id.0, address(id))).collect(), replicas)
+    let address = |id| {
+        infos
+            .get(&id)
+            .map(|info| info.peer.clone())
+            .unwrap_or_default()
+    };
+    (
+        voters.into_iter().map(|id| (id.0, address(id))).collect(),
+        replicas,
+    )
 }
 
 /// Returns the change that creates a stream.
 pub fn creation(store: &Store, stream: Stream, partitions: u32) -> StreamChange {
     let (members, replicas) = place_partitions(store, &stream, partitions);
-    StreamChange::Create(Box::new(StreamDefinition { stream, partitions, members, replicas }))
+    StreamChange::Create(Box::new(StreamDefinition {
+        stream,
+        partitions,
+        members,
+        replicas,
+    }))
 }
 
 /// Keeps the assignments up to date while this broker leads the metadata.
@@ -103,7 +136,11 @@ pub async fn run_placement(store: Arc<Store>) {
 
 async fn update_assignments(store: &Store) -> Result<(), StoreError> {
     let (brokers, streams) = (placement_brokers(store), store.partitions.streams());
-    let groups = store.failure_detector.groups().into_iter().filter(|it| it.is_leader);
+    let groups = store
+        .failure_detector
+        .groups()
+        .into_iter()
+        .filter(|it| it.is_leader);
     let sizes: BTreeMap<_, _> = groups
         .filter_map(|status| match GroupId::from_number(status.group) {
             GroupId::Partition(id) => Some((id, status.bytes)),
@@ -113,17 +150,31 @@ async fn update_assignments(store: &Store) -> Result<(), StoreError> {
     let planner = PlacementPlanner::new(&streams, &brokers);
     let planned = planner.plan(&sizes);
     if !planned.is_empty() {
-        let targets = planned.into_iter().map(|(id, target)| (id.0, target)).collect();
-        let change = StreamChange::Reassign { version: streams.version(), targets };
-        return Ok(store.metadata.write(&MetadataCommand::Stream(change)).await?);
+        let targets = planned
+            .into_iter()
+            .map(|(id, target)| (id.0, target))
+            .collect();
+        let change = StreamChange::Reassign {
+            version: streams.version(),
+            targets,
+        };
+        return Ok(store
+            .metadata
+            .write(&MetadataCommand::Stream(change))
+            .await?);
     }
     for (id, _) in brokers.iter().filter(|(_, it)| it.is_decommissioning) {
-        let is_drained = streams.assignments().all(|(.., it)| !it.holders.contains_key(id));
+        let is_drained = streams
+            .assignments()
+            .all(|(.., it)| !it.holders.contains_key(id));
         if is_drained
             && check_quorum_without(store, BrokerId(*id)).await.is_ok()
             && store.metadata.state().is_decommissioning(BrokerId(*id))
         {
-            store.metadata.write(&MetadataCommand::RemoveBroker { broker: *id }).await?;
+            store
+                .metadata
+                .write(&MetadataCommand::RemoveBroker { broker: *id })
+                .await?;
             store.events.warn(
                 "control",
                 format!("broker {id} is decommissioned, and removed from the cluster"),

@@ -37,7 +37,9 @@ pub(super) async fn check_quorum_without(store: &Store, without: BrokerId) -> Re
     let deadline = Instant::now() + STABILIZE_TIMEOUT;
     loop {
         let brokers = store.metadata.state().brokers();
-        let joined = brokers.iter().filter(|(_, info)| !info.incarnation.is_empty());
+        let joined = brokers
+            .iter()
+            .filter(|(_, info)| !info.incarnation.is_empty());
         let joined: BTreeSet<_> = joined.map(|(id, _)| *id).collect();
         let statuses = fetch_statuses(store, &joined).await;
         let remaining: BTreeSet<_> = joined.iter().copied().filter(|id| *id != without).collect();
@@ -86,16 +88,23 @@ async fn fetch_statuses(
     store: &Store,
     brokers: &BTreeSet<BrokerId>,
 ) -> BTreeMap<BrokerId, BrokerStatus> {
-    let requests =
-        brokers.iter().map(|id| async move { Some((*id, fetch_status(store, *id).await?)) });
-    futures_util::future::join_all(requests).await.into_iter().flatten().collect()
+    let requests = brokers
+        .iter()
+        .map(|id| async move { Some((*id, fetch_status(store, *id).await?)) });
+    futures_util::future::join_all(requests)
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 async fn fetch_status(store: &Store, broker: BrokerId) -> Option<BrokerStatus> {
     if broker == store.broker {
         return Some(store.failure_detector.local_status());
     }
-    request_status(&store.peers, broker, "", RPC_TIMEOUT).await.ok()
+    request_status(&store.peers, broker, "", RPC_TIMEOUT)
+        .await
+        .ok()
 }
 
 /// Why a Raft group might not be able to continue after one of its brokers is removed.
@@ -161,7 +170,10 @@ fn is_majority(subset: &BTreeSet<BrokerId>, voters: &BTreeSet<BrokerId>) -> bool
 
 /// Formats broker ids as a comma-separated list.
 pub(super) fn format_ids(ids: impl IntoIterator<Item = impl ToString>) -> String {
-    ids.into_iter().map(|id| id.to_string()).collect::<Vec<_>>().join(", ")
+    ids.into_iter()
+        .map(|id| id.to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[cfg(test)]
@@ -173,7 +185,11 @@ mod tests {
     }
 
     fn voters(voters: &[u64]) -> GroupStatus {
-        GroupStatus { voters: voters.to_vec(), is_leader: true, ..GroupStatus::default() }
+        GroupStatus {
+            voters: voters.to_vec(),
+            is_leader: true,
+            ..GroupStatus::default()
+        }
     }
 
     fn check(
@@ -182,12 +198,20 @@ mod tests {
         remaining: &[u64],
         reachable: &[u64],
     ) -> Result<(), QuorumError> {
-        check_group(GroupId::Metadata, group, BrokerId(without), &ids(remaining), &ids(reachable))
+        check_group(
+            GroupId::Metadata,
+            group,
+            BrokerId(without),
+            &ids(remaining),
+            &ids(reachable),
+        )
     }
 
     #[track_caller]
     fn assert_no_quorum(result: Result<(), QuorumError>, text: &str) {
-        let Err(QuorumError::NoQuorum(reason)) = &result else { panic!("{result:?}") };
+        let Err(QuorumError::NoQuorum(reason)) = &result else {
+            panic!("{result:?}")
+        };
         assert!(reason.contains(text), "{reason}");
     }
 
@@ -195,7 +219,11 @@ mod tests {
     fn a_majority_of_the_remaining_voters_must_be_alive() {
         let three = voters(&[1, 2, 3]);
         assert_eq!(check(&three, 3, &[1, 2], &[1, 2]), Ok(()));
-        assert_eq!(check(&voters(&[1, 2]), 2, &[1], &[1, 2]), Ok(()), "it agrees to its removal");
+        assert_eq!(
+            check(&voters(&[1, 2]), 2, &[1], &[1, 2]),
+            Ok(()),
+            "it agrees to its removal"
+        );
         assert_no_quorum(check(&three, 1, &[2, 3], &[1, 2]), "dead: 3");
         assert_no_quorum(check(&voters(&[1]), 1, &[], &[1]), "the last");
     }
@@ -204,7 +232,10 @@ mod tests {
     fn a_majority_of_the_current_voters_must_be_alive() {
         // Broker 1 was replaced very recently, and its replacement, broker 4, does not vote yet. So the voters are
         // still 1, 2 and 3. Broker 3 must not be removed as well, because broker 2 alone is not a majority of them.
-        assert_no_quorum(check(&voters(&[1, 2, 3]), 3, &[2, 4], &[2, 4]), "of those 1, 3 do");
+        assert_no_quorum(
+            check(&voters(&[1, 2, 3]), 3, &[2, 4], &[2, 4]),
+            "of those 1, 3 do",
+        );
     }
 
     #[test]
@@ -216,17 +247,32 @@ mod tests {
             "{error:?}"
         );
         let two_new = check(&voters(&[1, 2, 3]), 2, &[1, 3, 4, 5], &[1, 2, 3, 4, 5]);
-        assert!(matches!(two_new, Err(QuorumError::Unstable(_))), "two of four: {two_new:?}");
-        assert_eq!(check(&voters(&[1, 2, 3]), 3, &[1, 2, 4], &[1, 2, 4]), Ok(()));
+        assert!(
+            matches!(two_new, Err(QuorumError::Unstable(_))),
+            "two of four: {two_new:?}"
+        );
+        assert_eq!(
+            check(&voters(&[1, 2, 3]), 3, &[1, 2, 4], &[1, 2, 4]),
+            Ok(())
+        );
     }
 
     #[test]
     fn a_leaderless_or_reconfiguring_group_is_unstable() {
-        let leaderless = GroupStatus { is_leader: false, ..voters(&[1, 2, 3]) };
-        let changing = GroupStatus { membership_changing: true, ..voters(&[1, 2, 3]) };
+        let leaderless = GroupStatus {
+            is_leader: false,
+            ..voters(&[1, 2, 3])
+        };
+        let changing = GroupStatus {
+            membership_changing: true,
+            ..voters(&[1, 2, 3])
+        };
         for unstable in [leaderless, changing, voters(&[])] {
             let result = check(&unstable, 3, &[1, 2], &[1, 2, 3]);
-            assert!(matches!(result, Err(QuorumError::Unstable(_))), "{result:?}");
+            assert!(
+                matches!(result, Err(QuorumError::Unstable(_))),
+                "{result:?}"
+            );
         }
     }
 }

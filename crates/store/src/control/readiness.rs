@@ -79,7 +79,10 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
             let summary = "writes are refused: a log has failed, for example after a disk error";
             add(summary, format!("{}: {error}", group.id()));
         } else if let Err(error) = group.log().check_space(LINE_BYTES_MAX as u64) {
-            add("writes are refused: the disk is full", format!("{}: {error}", group.id()));
+            add(
+                "writes are refused: the disk is full",
+                format!("{}: {error}", group.id()),
+            );
         }
     }
     // A leader keeps its role even if its followers have died. So having a leader is not enough: a majority of the
@@ -87,27 +90,38 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
     // A partition with an assignment is unavailable at every broker alike, so it takes none of them out of service.
     let streams = store.partitions.streams();
     let is_placed = |number| matches!(GroupId::from_number(number), GroupId::Partition(id) if streams.assignment(id).is_some());
-    let has_lost_quorum =
-        store.failure_detector.local_status().groups.iter().filter(|it| !is_placed(it.group)).any(
-            |group| {
-                let alive = group
-                    .voters
-                    .iter()
-                    .filter(|id| store.failure_detector.is_alive(BrokerId(**id)));
-                !group.voters.is_empty() && 2 * alive.count() <= group.voters.len()
-            },
-        );
+    let has_lost_quorum = store
+        .failure_detector
+        .local_status()
+        .groups
+        .iter()
+        .filter(|it| !is_placed(it.group))
+        .any(|group| {
+            let alive = group
+                .voters
+                .iter()
+                .filter(|id| store.failure_detector.is_alive(BrokerId(**id)));
+            !group.voters.is_empty() && 2 * alive.count() <= group.voters.len()
+        });
     if has_lost_quorum {
         let detail = "`aklight cluster` shows which brokers are unreachable".to_owned();
-        add("writes are refused: no majority of the brokers is alive", detail);
+        add(
+            "writes are refused: no majority of the brokers is alive",
+            detail,
+        );
     }
-    for partition in store.partitions.all().iter().filter(|it| streams.assignment(it.id).is_none())
+    for partition in store
+        .partitions
+        .all()
+        .iter()
+        .filter(|it| streams.assignment(it.id).is_none())
     {
         let status = partition.status();
         // If a leader died and no majority can elect another, `status.leader` still names the dead broker.
-        let has_leader =
-            status.leader.is_some_and(|leader| store.failure_detector.is_alive(leader))
-                && partition.group().has_confirmed_leader();
+        let has_leader = status
+            .leader
+            .is_some_and(|leader| store.failure_detector.is_alive(leader))
+            && partition.group().has_confirmed_leader();
         // The election in a new partition does not make the whole broker unready.
         let is_new = !store.partitions.is_default(partition.id)
             && partition.group().applied() <= Some(aklight_common::RaftIndex(1));
@@ -151,7 +165,9 @@ fn alerting_problem(store: &Store, check: AlertingCheck) -> Result<Option<String
         }
         if problem.is_none() && state != "forgotten" {
             let (topic, seconds) = (&record.topic, age_us / 1_000_000);
-            problem = Some(format!("{topic} has shown no progress for at least {seconds} s"));
+            problem = Some(format!(
+                "{topic} has shown no progress for at least {seconds} s"
+            ));
         }
         if problem.is_some() && !is_recent {
             break;

@@ -65,17 +65,29 @@ const LAG_MAX: u64 = 64;
 /// that this broker publishes about itself in the metadata.
 pub async fn run_reconciler(store: Arc<Store>, data_dir: Arc<DataDir>, own_info: BrokerInfo) {
     // The events of all other partitions would displace the rest from the buffer of recent events.
-    let default_groups = store.partitions.default.iter().map(|partition| partition.group());
+    let default_groups = store
+        .partitions
+        .default
+        .iter()
+        .map(|partition| partition.group());
     for group in std::iter::once(store.metadata.group()).chain(default_groups) {
         store.spawn_until_stopped(report_leader_changes(store.clone(), group.clone()));
     }
     let started = Instant::now();
     let last_transfer = BTreeMap::new();
-    let mut reconciler =
-        Reconciler { store, data_dir, own_info, started, last_transfer, transfers_left: 0 };
+    let mut reconciler = Reconciler {
+        store,
+        data_dir,
+        own_info,
+        started,
+        last_transfer,
+        transfers_left: 0,
+    };
     loop {
-        let (next, mut changes) =
-            (Instant::now() + RECONCILE_INTERVAL, reconciler.store.partitions.watch_streams());
+        let (next, mut changes) = (
+            Instant::now() + RECONCILE_INTERVAL,
+            reconciler.store.partitions.watch_streams(),
+        );
         changes.mark_unchanged();
         let is_changing = reconciler.reconcile().await;
         sleep(CATCH_UP_INTERVAL).await;
@@ -129,7 +141,10 @@ impl Reconciler {
             store.peers.set_address(*id, &info.peer);
         }
         record_coordinator(&store);
-        let status = store.metadata.state().member_status(store.broker, &self.own_info.incarnation);
+        let status = store
+            .metadata
+            .state()
+            .member_status(store.broker, &self.own_info.incarnation);
         let is_removed =
             status == MemberStatus::Removed || store.failure_detector.is_reported_removed();
         if is_removed {
@@ -138,12 +153,19 @@ impl Reconciler {
             self.save_peers(&brokers);
             self.announce(&brokers, status).await;
         }
-        self.last_transfer.retain(|_, at| at.elapsed() < TRANSFER_INTERVAL);
-        let recent =
-            self.last_transfer.values().filter(|at| at.elapsed() < RECONCILE_INTERVAL).count();
+        self.last_transfer
+            .retain(|_, at| at.elapsed() < TRANSFER_INTERVAL);
+        let recent = self
+            .last_transfer
+            .values()
+            .filter(|at| at.elapsed() < RECONCILE_INTERVAL)
+            .count();
         self.transfers_left = TRANSFERS_PER_ROUND.saturating_sub(recent as u32);
-        let (members, streams, mut changing) =
-            (placement_brokers(&store), store.partitions.streams(), Vec::new());
+        let (members, streams, mut changing) = (
+            placement_brokers(&store),
+            store.partitions.streams(),
+            Vec::new(),
+        );
         // `Store::groups` would clone thousands of groups each second.
         let partitions = store.partitions.all();
         let groups: Vec<_> = partitions.iter().map(|it| it.group()).collect();
@@ -165,12 +187,16 @@ impl Reconciler {
             }
         }
         let deadline = Instant::now() + RECONCILE_INTERVAL;
-        let changes =
-            changing.into_iter().map(|group| change_members(store.clone(), group, deadline));
-        let results: Vec<_> =
-            stream::iter(changes).buffer_unordered(CONCURRENT_CHANGES_MAX).collect().await;
-        for (group, successor) in
-            results.iter().filter_map(|(group, outcome)| Some((group, outcome.successor?)))
+        let changes = changing
+            .into_iter()
+            .map(|group| change_members(store.clone(), group, deadline));
+        let results: Vec<_> = stream::iter(changes)
+            .buffer_unordered(CONCURRENT_CHANGES_MAX)
+            .collect()
+            .await;
+        for (group, successor) in results
+            .iter()
+            .filter_map(|(group, outcome)| Some((group, outcome.successor?)))
         {
             self.transfer(group, successor).await;
         }
@@ -207,8 +233,13 @@ impl Reconciler {
             true => "to repair its replica from the other brokers",
             false => "to open the log again",
         };
-        store.events.error("renew", format!("{id} {reason}: this broker restarts, {purpose}"));
-        store.shutdown_reason.send_replace(Some(ShutdownReason::RestartForRepair));
+        store.events.error(
+            "renew",
+            format!("{id} {reason}: this broker restarts, {purpose}"),
+        );
+        store
+            .shutdown_reason
+            .send_replace(Some(ShutdownReason::RestartForRepair));
     }
 
     /// Stops this broker after its removal from the cluster, as soon as no Raft group depends on it. If it continued to
@@ -225,7 +256,9 @@ impl Reconciler {
             "removed",
             "this broker was removed from its cluster, and no group depends on it any more: it stops now",
         );
-        store.shutdown_reason.send_replace(Some(ShutdownReason::Removed));
+        store
+            .shutdown_reason
+            .send_replace(Some(ShutdownReason::Removed));
     }
 
     /// Raises the cluster's format version if this broker leads the metadata, and records it in the data directory.
@@ -237,7 +270,10 @@ impl Reconciler {
             tracing::debug!(%error, "the format version is not raised yet");
         }
 
-        if let Err(error) = self.data_dir.raise_format_version(metadata.state().format_version()) {
+        if let Err(error) = self
+            .data_dir
+            .raise_format_version(metadata.state().format_version())
+        {
             tracing::warn!(%error, "cannot record the format version");
         }
     }
@@ -249,7 +285,9 @@ impl Reconciler {
             return;
         }
         let joined = |info: &BrokerInfo| !info.incarnation.is_empty() && !info.peer.is_empty();
-        let others = brokers.iter().filter(|(id, info)| **id != self.store.broker && joined(info));
+        let others = brokers
+            .iter()
+            .filter(|(id, info)| **id != self.store.broker && joined(info));
         let others = others.map(|(id, info)| (id.0, info.peer.clone())).collect();
         if let Err(error) = self.data_dir.set_peers(others) {
             tracing::warn!(%error, "cannot record the other members of the cluster");
@@ -264,7 +302,10 @@ impl Reconciler {
         if is_current || !may_announce {
             return;
         }
-        let announce = MetadataCommand::Announce { broker: me.0, info: self.own_info.clone() };
+        let announce = MetadataCommand::Announce {
+            broker: me.0,
+            info: self.own_info.clone(),
+        };
         if let Err(error) = self.store.metadata.write(&announce).await {
             tracing::debug!(%error, "the addresses of this broker cannot be announced yet");
         }
@@ -294,7 +335,10 @@ impl Reconciler {
         if !self.may_transfer(id) {
             return;
         }
-        self.store.events.info("leader", format!("{id}: moving the leadership to broker {to}"));
+        self.store.events.info(
+            "leader",
+            format!("{id}: moving the leadership to broker {to}"),
+        );
         if let Err(error) = group.transfer_to(to).await {
             tracing::warn!(group = %id, %error, "the leadership was not transferred");
         }
@@ -351,8 +395,18 @@ fn desired_members<'a>(
         || brokers.keys().copied().map(BrokerId).collect(),
         Assignment::target_brokers,
     );
-    let adding = assignment.into_iter().flat_map(Assignment::adding).map(BrokerId).collect();
-    DesiredMembers { me: store.broker, brokers, replicas, adding, recent }
+    let adding = assignment
+        .into_iter()
+        .flat_map(Assignment::adding)
+        .map(BrokerId)
+        .collect();
+    DesiredMembers {
+        me: store.broker,
+        brokers,
+        replicas,
+        adding,
+        recent,
+    }
 }
 
 /// The result of [`change_members`].
@@ -374,8 +428,11 @@ async fn change_members(
     let (mut recent, mut is_current) = (group.view().last, false);
     while group.is_leader() && group.role() == role {
         // The brokers are read first. Otherwise a new one could be added to a partition that has just got an assignment.
-        let (brokers, streams, view) =
-            (placement_brokers(&store), store.partitions.streams(), group.view());
+        let (brokers, streams, view) = (
+            placement_brokers(&store),
+            store.partitions.streams(),
+            group.view(),
+        );
         let assignment = assignment_of(&streams, &group);
         let step = desired_members(&store, &brokers, assignment, recent).next_step(&view);
         if !brokers.contains_key(&store.broker.0)
@@ -399,8 +456,18 @@ async fn change_members(
         }
         let result = match &step {
             ReconcileStep::AddLearner(broker) => {
-                let address = store.metadata.state().brokers().remove(broker).map(|info| info.peer);
-                group.add_learner(&Peer { id: *broker, address: address.unwrap_or_default() }).await
+                let address = store
+                    .metadata
+                    .state()
+                    .brokers()
+                    .remove(broker)
+                    .map(|info| info.peer);
+                group
+                    .add_learner(&Peer {
+                        id: *broker,
+                        address: address.unwrap_or_default(),
+                    })
+                    .await
             }
             ReconcileStep::SetVoters(voters) => group.set_voters(voters).await,
             ReconcileStep::RemoveLearners(learners) => group.remove_learners(learners).await,
@@ -438,16 +505,25 @@ async fn complete_reassignment(
 ) -> bool {
     // A former leader does not know whether its successor has changed the members.
     let is_confirmed = group.barrier(BARRIER_TIMEOUT).await.is_ok();
-    let (now, GroupId::Partition(id)) = (group.view(), group.id()) else { return false };
+    let (now, GroupId::Partition(id)) = (group.view(), group.id()) else {
+        return false;
+    };
     let Some(applied) = group.applied().filter(|_| {
         is_confirmed && now.role == Role::Leader(view.term) && now.members == view.members
     }) else {
         return false;
     };
     let floor = (view.term.0, applied.0);
-    let change =
-        StreamChange::CompleteReassignment { partition: id.0, version: assignment.version, floor };
-    let is_stored = store.metadata.write(&MetadataCommand::Stream(change)).await.is_ok();
+    let change = StreamChange::CompleteReassignment {
+        partition: id.0,
+        version: assignment.version,
+        floor,
+    };
+    let is_stored = store
+        .metadata
+        .write(&MetadataCommand::Stream(change))
+        .await
+        .is_ok();
     if is_stored {
         store.events.info(
             "reassignment",
@@ -473,7 +549,11 @@ pub(super) fn preferred_leader_of(
     voters: &BTreeSet<BrokerId>,
     assignment: Option<&Assignment>,
 ) -> Option<BrokerId> {
-    let chosen = store.metadata.state().preferred(id).filter(|broker| voters.contains(broker));
+    let chosen = store
+        .metadata
+        .state()
+        .preferred(id)
+        .filter(|broker| voters.contains(broker));
     let assigned = assignment.map(|assignment| BrokerId(assignment.replicas[0]));
     preferred_leader(id, voters, chosen.or(assigned))
 }
@@ -494,7 +574,11 @@ fn preferred_leader(
         GroupId::Partition(id) => id.0 as usize,
     };
     let round_robin = voters[index % voters.len()];
-    Some(preferred.filter(|id| voters.contains(id)).unwrap_or(round_robin))
+    Some(
+        preferred
+            .filter(|id| voters.contains(id))
+            .unwrap_or(round_robin),
+    )
 }
 
 #[cfg(test)]
@@ -508,9 +592,22 @@ mod tests {
         let three = BTreeSet::from([1, 2, 3].map(BrokerId));
         let leader = |id| preferred_leader(id, &three, None).expect("a leader").0;
         let partition = |id| GroupId::Partition(PartitionId(id));
-        assert_eq!([leader(partition(0)), leader(partition(1)), leader(partition(2))], [1, 2, 3]);
+        assert_eq!(
+            [
+                leader(partition(0)),
+                leader(partition(1)),
+                leader(partition(2))
+            ],
+            [1, 2, 3]
+        );
         assert_eq!(leader(GroupId::Metadata), 3);
-        assert_eq!(preferred_leader(partition(0), &three, Some(BrokerId(2))), Some(BrokerId(2)));
-        assert_eq!(preferred_leader(partition(0), &three, Some(BrokerId(9))), Some(BrokerId(1)));
+        assert_eq!(
+            preferred_leader(partition(0), &three, Some(BrokerId(2))),
+            Some(BrokerId(2))
+        );
+        assert_eq!(
+            preferred_leader(partition(0), &three, Some(BrokerId(9))),
+            Some(BrokerId(1))
+        );
     }
 }

@@ -42,7 +42,10 @@ impl std::fmt::Display for ReconcileStep {
                 write!(f, "no longer replicated to broker {}", format_ids(removed))
             }
             Self::TransferLeadership(to) => {
-                write!(f, "this broker leaves, and transfers its leadership to broker {to}")
+                write!(
+                    f,
+                    "this broker leaves, and transfers its leadership to broker {to}"
+                )
             }
         }
     }
@@ -62,7 +65,9 @@ pub(super) struct DesiredMembers<'a> {
 
 impl DesiredMembers<'_> {
     fn is_alive(&self, broker: BrokerId) -> bool {
-        self.brokers.get(&broker.0).is_some_and(|it| it.liveness == Liveness::Alive)
+        self.brokers
+            .get(&broker.0)
+            .is_some_and(|it| it.liveness == Liveness::Alive)
     }
 
     pub(super) fn next_step(&self, view: &RaftGroupState) -> ReconcileStep {
@@ -90,8 +95,10 @@ impl DesiredMembers<'_> {
         if view.members.changing {
             return ReconcileStep::SetVoters(staying);
         }
-        if let Some(new) =
-            self.replicas.iter().find(|id| is_member(id) && !view.members.contains(**id))
+        if let Some(new) = self
+            .replicas
+            .iter()
+            .find(|id| is_member(id) && !view.members.contains(**id))
         {
             return ReconcileStep::AddLearner(*new);
         }
@@ -104,8 +111,11 @@ impl DesiredMembers<'_> {
         }
         if !is_copied || *voters != target || !view.members.committed {
             // A learner may have the only other copy, so it stays until its successors are complete.
-            let removed: BTreeSet<_> =
-                learners.iter().copied().filter(|id| !is_member(id)).collect();
+            let removed: BTreeSet<_> = learners
+                .iter()
+                .copied()
+                .filter(|id| !is_member(id))
+                .collect();
             return if removed.is_empty() {
                 ReconcileStep::Wait
             } else {
@@ -140,7 +150,10 @@ pub(super) fn target_voters(
                 liveness,
             )
         };
-        let best = replicas.iter().filter(|id| !chosen.contains(&id.0)).min_by_key(rank);
+        let best = replicas
+            .iter()
+            .filter(|id| !chosen.contains(&id.0))
+            .min_by_key(rank);
         chosen.extend(best.map(|id| id.0));
     }
     chosen.into_iter().map(BrokerId).collect()
@@ -157,7 +170,9 @@ pub(super) mod tests {
     }
 
     fn cluster(ids: &[u64]) -> PlacementBrokers {
-        ids.iter().map(|id| (*id, PlacementBroker::default())).collect()
+        ids.iter()
+            .map(|id| (*id, PlacementBroker::default()))
+            .collect()
     }
 
     /// Returns the view of a leader whose log ends at 1000. All replicas have that entry, except those in `lagging`.
@@ -167,7 +182,10 @@ pub(super) mod tests {
         lagging: &[u64],
     ) -> RaftGroupState {
         let last = |id: &u64| {
-            (BrokerId(*id), Some(RaftIndex(if lagging.contains(id) { 999 } else { 1000 })))
+            (
+                BrokerId(*id),
+                Some(RaftIndex(if lagging.contains(id) { 999 } else { 1000 })),
+            )
         };
         RaftGroupState {
             term: aklight_common::Term(3),
@@ -210,13 +228,22 @@ pub(super) mod tests {
             |view: &RaftGroupState, members: &[u64]| step(view, &cluster(members), members, &[]);
         let three = view(&[1, 2, 3], &[], &[]);
         assert_eq!(step(&three, &[1, 2, 3]), ReconcileStep::Complete);
-        assert_eq!(step(&three, &[1, 2, 3, 4]), ReconcileStep::AddLearner(BrokerId(4)));
-        assert_eq!(step(&view(&[1, 2, 3], &[4], &[4]), &[1, 2, 3, 4]), ReconcileStep::Wait);
+        assert_eq!(
+            step(&three, &[1, 2, 3, 4]),
+            ReconcileStep::AddLearner(BrokerId(4))
+        );
+        assert_eq!(
+            step(&view(&[1, 2, 3], &[4], &[4]), &[1, 2, 3, 4]),
+            ReconcileStep::Wait
+        );
         let ready = view(&[1, 2, 3], &[4], &[]);
         assert_eq!(step(&ready, &[1, 2, 3, 4]), set_voters(&[1, 2, 3, 4]));
         // Broker 4 replaces broker 3. It gets its vote before broker 3 loses its own.
         assert_eq!(step(&ready, &[1, 2, 4]), set_voters(&[1, 2, 3, 4]));
-        assert_eq!(step(&view(&[1, 2, 3, 4], &[], &[]), &[1, 2, 4]), set_voters(&[1, 2, 4]));
+        assert_eq!(
+            step(&view(&[1, 2, 3, 4], &[], &[]), &[1, 2, 4]),
+            set_voters(&[1, 2, 4])
+        );
         assert_eq!(
             step(&view(&[1, 2], &[3], &[]), &[1, 2]),
             ReconcileStep::RemoveLearners(ids(&[3]))
@@ -229,16 +256,33 @@ pub(super) mod tests {
         let moved = |view: &RaftGroupState, brokers: &PlacementBrokers| {
             step(view, brokers, &[1, 2, 4], &[4])
         };
-        assert_eq!(moved(&view(&[1, 2, 3], &[4], &[4]), &brokers), ReconcileStep::Wait);
-        assert_eq!(moved(&view(&[1, 2, 3, 4], &[], &[4]), &brokers), ReconcileStep::Wait);
-        assert_eq!(moved(&view(&[1, 2, 3, 4], &[], &[]), &brokers), set_voters(&[1, 2, 4]));
-        assert_eq!(moved(&view(&[1, 2, 4], &[], &[4]), &brokers), ReconcileStep::Wait);
-        assert_eq!(moved(&view(&[1, 2, 4], &[], &[]), &brokers), ReconcileStep::Complete);
+        assert_eq!(
+            moved(&view(&[1, 2, 3], &[4], &[4]), &brokers),
+            ReconcileStep::Wait
+        );
+        assert_eq!(
+            moved(&view(&[1, 2, 3, 4], &[], &[4]), &brokers),
+            ReconcileStep::Wait
+        );
+        assert_eq!(
+            moved(&view(&[1, 2, 3, 4], &[], &[]), &brokers),
+            set_voters(&[1, 2, 4])
+        );
+        assert_eq!(
+            moved(&view(&[1, 2, 4], &[], &[4]), &brokers),
+            ReconcileStep::Wait
+        );
+        assert_eq!(
+            moved(&view(&[1, 2, 4], &[], &[]), &brokers),
+            ReconcileStep::Complete
+        );
         assert_eq!(
             step(&view(&[1, 4], &[], &[]), &brokers, &[4], &[4]),
             ReconcileStep::TransferLeadership(BrokerId(4))
         );
-        brokers.entry(2).and_modify(|it| it.liveness = Liveness::Dead);
+        brokers
+            .entry(2)
+            .and_modify(|it| it.liveness = Liveness::Dead);
         assert_eq!(
             step(&view(&[1, 2, 3], &[], &[]), &brokers, &[2], &[]),
             ReconcileStep::Wait,
@@ -262,7 +306,9 @@ pub(super) mod tests {
             target_voters(&full.members.voters, &ids(&all), &brokers),
             ids(&[1, 2, 3, 5, 6])
         );
-        brokers.entry(2).and_modify(|it| it.liveness = Liveness::Lost);
+        brokers
+            .entry(2)
+            .and_modify(|it| it.liveness = Liveness::Lost);
         assert_eq!(
             target_voters(&full.members.voters, &ids(&all), &brokers),
             ids(&[1, 3, 4, 5, 6])

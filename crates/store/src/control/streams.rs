@@ -46,7 +46,10 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(25);
 #[boxed]
 pub async fn change_streams(store: &Store, change: StreamChange) -> Result<(), StoreError> {
     store.partitions.streams().apply(&change)?;
-    store.metadata.write(&MetadataCommand::Stream(change.clone())).await?;
+    store
+        .metadata
+        .write(&MetadataCommand::Stream(change.clone()))
+        .await?;
     store.metadata.request_checkpoint();
     let streams = store.partitions.streams();
     if streams.has_applied(&change) {
@@ -65,12 +68,21 @@ pub async fn change_streams(store: &Store, change: StreamChange) -> Result<(), S
 #[boxed]
 pub async fn wait_until_writable(store: &Store, stream: u64) -> Result<(), StoreError> {
     let streams = store.partitions.streams();
-    let ids: Vec<_> = streams.by_id(stream).into_iter().flat_map(|it| it.partitions()).collect();
+    let ids: Vec<_> = streams
+        .by_id(stream)
+        .into_iter()
+        .flat_map(|it| it.partitions())
+        .collect();
     let writable = async {
         for id in &ids {
             store.partitions.wait_until_writable(*id).await;
         }
-        barrier::catch_up(&store.partitions, ReadScope::Partitions(&ids), CHANGE_TIMEOUT).await
+        barrier::catch_up(
+            &store.partitions,
+            ReadScope::Partitions(&ids),
+            CHANGE_TIMEOUT,
+        )
+        .await
     };
     match timeout(CHANGE_TIMEOUT, writable).await {
         Ok(Ok(())) => Ok(()),
@@ -90,8 +102,10 @@ pub async fn wait_until_closed(
     before: &StreamTable,
     stream: &Stream,
 ) -> Result<(), StoreError> {
-    let (deadline, version) =
-        (Instant::now() + CHANGE_TIMEOUT, store.partitions.streams().version());
+    let (deadline, version) = (
+        Instant::now() + CHANGE_TIMEOUT,
+        store.partitions.streams().version(),
+    );
     let is_own = |number| matches!(GroupId::from_number(number), GroupId::Partition(id) if stream.range_of(id).is_some());
     while Instant::now() < deadline {
         if store.partitions.select(stream.partitions()).is_empty()
@@ -99,24 +113,28 @@ pub async fn wait_until_closed(
         {
             let all = store.metadata.group().voters();
             let voters_of = |id| {
-                before
-                    .assignment(id)
-                    .map_or(all.clone(), |it| it.holders.keys().copied().map(BrokerId).collect())
+                before.assignment(id).map_or(all.clone(), |it| {
+                    it.holders.keys().copied().map(BrokerId).collect()
+                })
             };
             let voters: BTreeSet<_> = stream.partitions().flat_map(voters_of).collect();
             let has_closed = async |broker| {
                 broker == store.broker
                     || store.failure_detector.is_alive(broker)
-                        && request_status(&store.peers, broker, "", RPC_TIMEOUT).await.is_ok_and(
-                            |status| {
+                        && request_status(&store.peers, broker, "", RPC_TIMEOUT)
+                            .await
+                            .is_ok_and(|status| {
                                 status.streams_version >= version
                                     && !status.groups.iter().any(|group| is_own(group.group))
-                            },
-                        )
+                            })
             };
             let closed = join_all(voters.iter().copied().map(has_closed)).await;
-            let open: BTreeSet<_> =
-                voters.iter().zip(closed).filter(|it| !it.1).map(|it| *it.0).collect();
+            let open: BTreeSet<_> = voters
+                .iter()
+                .zip(closed)
+                .filter(|it| !it.1)
+                .map(|it| *it.0)
+                .collect();
             // Half of the brokers is no majority, but may be one of the voters during a reassignment. A partition whose
             // brokers are all unreachable cannot be confirmed, and gets no records from the others.
             let is_closed = |voters: Vec<BrokerId>| {
@@ -142,14 +160,21 @@ pub async fn wait_until_closed(
 /// # Errors
 /// When the metadata cannot be written.
 pub async fn enable_streams(store: &Store) -> Result<(), StoreError> {
-    for (name, topics) in [(AUDIT_STREAM, &[AUDIT_TOPIC][..]), (STATE_STREAM, &STATE_TOPICS)] {
+    for (name, topics) in [
+        (AUDIT_STREAM, &[AUDIT_TOPIC][..]),
+        (STATE_STREAM, &STATE_TOPICS),
+    ] {
         let exists = || store.partitions.streams().get(name).is_some();
         if exists() {
             continue;
         }
         store.metadata.barrier(READ_TIMEOUT).await?;
-        let creation =
-            built_in_stream(store, rand::random::<u64>().max(SERIES_STREAM_ID + 1), name, topics);
+        let creation = built_in_stream(
+            store,
+            rand::random::<u64>().max(SERIES_STREAM_ID + 1),
+            name,
+            topics,
+        );
         // Another broker may have created it.
         change_streams(store, creation)
             .await
@@ -163,7 +188,10 @@ fn built_in_stream(store: &Store, id: u64, name: &str, topics: &[&str]) -> Strea
     let stream = Stream {
         id,
         name: name.to_owned(),
-        topics: topics.iter().filter_map(|text| Pattern::new(text).ok()).collect(),
+        topics: topics
+            .iter()
+            .filter_map(|text| Pattern::new(text).ok())
+            .collect(),
         owner: String::new(),
         mqtt_partition_levels: 0,
         key_routing: Default::default(),
@@ -183,7 +211,12 @@ async fn enable_series(store: &Store) -> Result<(), StoreError> {
     let streams = store.partitions.streams();
     // If the claim of a user's stream is in the way, the series stay in the streams that they are in.
     let creations = [&SERIES_TOPICS[..], &SERIES_TOPICS[1..]].map(|topics| {
-        built_in_stream(store, SERIES_STREAM_ID, &streams.name_for_topic("series"), topics)
+        built_in_stream(
+            store,
+            SERIES_STREAM_ID,
+            &streams.name_for_topic("series"),
+            topics,
+        )
     });
     match creations
         .into_iter()
@@ -204,7 +237,12 @@ async fn enable_series(store: &Store) -> Result<(), StoreError> {
 pub async fn enable_streams_now(store: &Store) -> Result<(), StoreError> {
     let before = store.partitions.streams();
     enable_streams(store).await?;
-    for stream in store.partitions.streams().iter().filter(|it| before.by_id(it.id).is_none()) {
+    for stream in store
+        .partitions
+        .streams()
+        .iter()
+        .filter(|it| before.by_id(it.id).is_none())
+    {
         wait_until_writable(store, stream.id).await?;
     }
     Ok(())
@@ -216,8 +254,16 @@ pub async fn create_built_in_streams(store: Arc<Store>) {
         let is_leader = matches!(store.metadata.group().role(), Role::Leader(_));
         // A success without the stream means that the table of streams is full.
         let is_refused = is_leader
-            && matches!(enable_streams(&store).await, Ok(()) | Err(StoreError::Refused(_)));
-        sleep(if is_refused { REFUSED_INTERVAL } else { RETRY_INTERVAL }).await;
+            && matches!(
+                enable_streams(&store).await,
+                Ok(()) | Err(StoreError::Refused(_))
+            );
+        sleep(if is_refused {
+            REFUSED_INTERVAL
+        } else {
+            RETRY_INTERVAL
+        })
+        .await;
     }
 }
 
@@ -238,8 +284,11 @@ pub async fn write_fences(store: Arc<Store>) {
         if due.iter().any(|partition| partition.high_watermark().0 > 0) {
             let _ = timeout(DRAIN_TIMEOUT, wait_for_brokers(&store, version)).await;
         }
-        for result in
-            join_all(due.into_iter().map(|partition| write_fence(&store, partition, version))).await
+        for result in join_all(
+            due.into_iter()
+                .map(|partition| write_fence(&store, partition, version)),
+        )
+        .await
         {
             if let Err(error) = result {
                 tracing::debug!(%error, "a fence is not written yet");
@@ -247,7 +296,11 @@ pub async fn write_fences(store: Arc<Store>) {
         }
         let is_complete = fences.values().all(Option::is_some);
         let _ = timeout(
-            if is_complete { FENCE_CHECK_INTERVAL } else { RETRY_INTERVAL },
+            if is_complete {
+                FENCE_CHECK_INTERVAL
+            } else {
+                RETRY_INTERVAL
+            },
             changes.changed(),
         )
         .await;
@@ -256,8 +309,11 @@ pub async fn write_fences(store: Arc<Store>) {
 
 /// Waits until the live brokers route records by this version of the table of streams.
 async fn wait_for_brokers(store: &Store, version: u64) {
-    for peer in
-        store.peers.others().into_iter().filter(|peer| store.failure_detector.is_alive(peer.id))
+    for peer in store
+        .peers
+        .others()
+        .into_iter()
+        .filter(|peer| store.failure_detector.is_alive(peer.id))
     {
         while request_streams_version(&store.peers, peer.id, DRAIN_TIMEOUT)
             .await
@@ -282,6 +338,13 @@ async fn write_fence(
         sleep(DRAIN_INTERVAL).await;
     }
     let offset = partition.write_fence(version).await?.0;
-    let fence = StreamChange::Fence { partition: partition.id.0, version, offset };
-    Ok(store.metadata.write(&MetadataCommand::Stream(fence)).await?)
+    let fence = StreamChange::Fence {
+        partition: partition.id.0,
+        version,
+        offset,
+    };
+    Ok(store
+        .metadata
+        .write(&MetadataCommand::Stream(fence))
+        .await?)
 }

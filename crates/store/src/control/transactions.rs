@@ -64,11 +64,23 @@ pub async fn replace_producer(
     new: TransactionalProducer,
     offsets: Vec<ClientStateChange>,
 ) -> Result<Option<Arc<TransactionalProducer>>, StoreError> {
-    let (revision, updated_ms) = (rand::random::<u64>().max(1), store.timestamps.now_us() / 1000);
-    let producer = Box::new(TransactionalProducer { revision, updated_ms, ..new });
+    let (revision, updated_ms) = (
+        rand::random::<u64>().max(1),
+        store.timestamps.now_us() / 1000,
+    );
+    let producer = Box::new(TransactionalProducer {
+        revision,
+        updated_ms,
+        ..new
+    });
     change_transactions(
         store,
-        TransactionChange::Replace { key: key.to_owned(), replaces, producer, offsets },
+        TransactionChange::Replace {
+            key: key.to_owned(),
+            replaces,
+            producer,
+            offsets,
+        },
     )
     .await?;
     Ok(store
@@ -79,7 +91,10 @@ pub async fn replace_producer(
 
 /// Whether this broker has written all markers of a prepared transaction.
 pub fn is_marked(store: &Store, transaction: &TransactionMetadata) -> bool {
-    store.marked_transactions.lock().contains(&transaction.number)
+    store
+        .marked_transactions
+        .lock()
+        .contains(&transaction.number)
 }
 
 /// Makes sure that all partitions of a transaction know its decision, if it is prepared in this broker's metadata.
@@ -95,7 +110,10 @@ pub async fn write_markers(
         return Ok(());
     }
     let partitions = transaction.branches.keys().copied().map(PartitionId);
-    let markers = store.metadata.state().transactions(|table| table.markers(partitions));
+    let markers = store
+        .metadata
+        .state()
+        .transactions(|table| table.markers(partitions));
     write_all(store, &markers).await?;
     store.marked_transactions.lock().insert(transaction.number);
     Ok(())
@@ -123,7 +141,9 @@ async fn write_all(
 ) -> Result<(), StoreError> {
     let deadline = Instant::now() + MARKER_TIMEOUT;
     wait_for_backup(store).await?;
-    let writes = markers.iter().map(|(id, marker)| write_marker(store, *id, marker, deadline));
+    let writes = markers
+        .iter()
+        .map(|(id, marker)| write_marker(store, *id, marker, deadline));
     join_all(writes).await.into_iter().collect()
 }
 
@@ -133,12 +153,26 @@ async fn write_marker(
     marker: &TransactionMarker,
     deadline: Instant,
 ) -> Result<(), StoreError> {
-    let write = Box::pin(async { store.partitions.find(id)?.query_leader(marker, deadline).await });
-    let timed_out = |_| Err(StoreError::Unavailable(format!("partition {id} does not respond")));
+    let write = Box::pin(async {
+        store
+            .partitions
+            .find(id)?
+            .query_leader(marker, deadline)
+            .await
+    });
+    let timed_out = |_| {
+        Err(StoreError::Unavailable(format!(
+            "partition {id} does not respond"
+        )))
+    };
     let written = timeout_at(deadline, write).await.unwrap_or_else(timed_out);
-    written.or_else(
-        |error| if store.partitions.streams().is_deleted(id) { Ok(()) } else { Err(error) },
-    )
+    written.or_else(|error| {
+        if store.partitions.streams().is_deleted(id) {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }
 
 /// Runs the background work for transactions.
@@ -175,12 +209,18 @@ async fn check_unfinished(
     // The marks are read first: a later one can belong to a transaction that `unfinished` shows as ongoing.
     let marked: Vec<_> = store.marked_transactions.lock().iter().copied().collect();
     let unfinished: Vec<_> = store.metadata.state().transactions(|table| {
-        table.unfinished().map(|(key, it)| (key.clone(), it.clone())).collect()
+        table
+            .unfinished()
+            .map(|(key, it)| (key.clone(), it.clone()))
+            .collect()
     });
     let (previously_seen, now, mut overdue) =
         (std::mem::take(first_seen), Instant::now(), Vec::new());
     for (key, producer) in &unfinished {
-        let seen = (producer.transaction.number, producer.transaction.state.is_prepared());
+        let seen = (
+            producer.transaction.number,
+            producer.transaction.state.is_prepared(),
+        );
         let since = previously_seen.get(&seen).copied();
         first_seen.insert(seen, since.unwrap_or(now));
         // The request that has prepared a transaction gets the time until the next check to write its markers.
@@ -188,24 +228,36 @@ async fn check_unfinished(
         // Nobody can end the transaction of an account that has been removed.
         let is_due =
             seen.1 || !account.is_empty() && store.authenticator.is_unknown_account(account);
-        let limit = Duration::from_millis(if is_due { 0 } else { producer.timeout_ms.into() });
+        let limit = Duration::from_millis(if is_due {
+            0
+        } else {
+            producer.timeout_ms.into()
+        });
         if since.is_some_and(|since| now.duration_since(since) >= limit) {
             overdue.push((key, producer));
         }
     }
-    let (marked, completed): (BTreeSet<_>, BTreeSet<_>) =
-        marked.into_iter().partition(|number| first_seen.contains_key(&(*number, true)));
-    store.marked_transactions.lock().retain(|number| !completed.contains(number));
+    let (marked, completed): (BTreeSet<_>, BTreeSet<_>) = marked
+        .into_iter()
+        .partition(|number| first_seen.contains_key(&(*number, true)));
+    store
+        .marked_transactions
+        .lock()
+        .retain(|number| !completed.contains(number));
     if !store.metadata.group().is_leader() {
         return Ok(());
     }
     if !marked.is_empty() {
         change_transactions(store, TransactionChange::Complete(marked)).await?;
     }
-    join_all(overdue.into_iter().map(|(key, producer)| finish_overdue(store, key, producer)))
-        .await
-        .into_iter()
-        .collect()
+    join_all(
+        overdue
+            .into_iter()
+            .map(|(key, producer)| finish_overdue(store, key, producer)),
+    )
+    .await
+    .into_iter()
+    .collect()
 }
 
 async fn finish_overdue(
@@ -243,7 +295,9 @@ async fn abort_unknown_branches(
     for partition in store.partitions.all().iter() {
         let branches = partition.transactions().open_branches().into_iter();
         open.extend(
-            branches.filter(|_| partition.group().is_leader()).map(|branch| (partition.id, branch)),
+            branches
+                .filter(|_| partition.group().is_leader())
+                .map(|branch| (partition.id, branch)),
         );
     }
     let markers_for = |branches: &BTreeSet<(PartitionId, u64)>| {
@@ -273,8 +327,14 @@ async fn expire_ids(store: &Store) -> Result<(), StoreError> {
             .transactions(|table| table.expired("", before_ms).next().is_some())
         && store.timestamps.is_steady()
     {
-        change_transactions(store, TransactionChange::Expire { prefix: String::new(), before_ms })
-            .await?;
+        change_transactions(
+            store,
+            TransactionChange::Expire {
+                prefix: String::new(),
+                before_ms,
+            },
+        )
+        .await?;
     }
     Ok(())
 }

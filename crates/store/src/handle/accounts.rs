@@ -73,11 +73,15 @@ impl Store {
         self.try_refresh_accounts().await;
         let (principal, link) = self.authenticator.redeem_link(from, token)?;
         let session = principal.new_session(Some(link))?;
-        match self.handle(principal.clone()).commit(session.change.clone(), ACTION).await {
+        match self
+            .handle(principal.clone())
+            .commit(session.change.clone(), ACTION)
+            .await
+        {
             Ok(()) => Ok((principal, session)),
-            Err(StoreError::Denied(_)) => {
-                Err(principal.deny(ACTION, RedeemedLoginLink::already_used()).into())
-            }
+            Err(StoreError::Denied(_)) => Err(principal
+                .deny(ACTION, RedeemedLoginLink::already_used())
+                .into()),
             Err(error) => Err(error),
         }
     }
@@ -94,7 +98,10 @@ impl Store {
     ) -> Result<String, StoreError> {
         self.try_refresh_accounts().await;
         let (principal, change, key) = self.authenticator.redeem_join_token(from, token)?;
-        self.handle(principal).commit(change, "join, and get a new key").await.map(|()| key)
+        self.handle(principal)
+            .commit(change, "join, and get a new key")
+            .await
+            .map(|()| key)
     }
 
     /// Waits briefly until this broker has the newest accounts. If no majority of brokers responds, the broker uses the
@@ -147,8 +154,10 @@ impl StoreHandle {
         self.store.metadata.barrier(READ_TIMEOUT).await?;
         match self.principal.join_token(host, &grant) {
             Err(AuthError::NotFound(_)) => {
-                let edit =
-                    AccountEdit { grants: Some(vec![grant.clone()]), ..AccountEdit::default() };
+                let edit = AccountEdit {
+                    grants: Some(vec![grant.clone()]),
+                    ..AccountEdit::default()
+                };
                 self.create_account(AccountKind::Key, host, edit).await?;
                 Ok(self.principal.join_token(host, &grant)?)
             }
@@ -169,8 +178,12 @@ impl StoreHandle {
     ) -> Result<Account, StoreError> {
         let summary = edit.summary();
         self.store.metadata.barrier(READ_TIMEOUT).await?;
-        self.put_account("create", self.principal.create_account(kind, name, edit).await?, &summary)
-            .await
+        self.put_account(
+            "create",
+            self.principal.create_account(kind, name, edit).await?,
+            &summary,
+        )
+        .await
     }
 
     /// Changes an account, and returns it.
@@ -186,8 +199,12 @@ impl StoreHandle {
     ) -> Result<Account, StoreError> {
         let summary = edit.summary();
         self.store.metadata.barrier(READ_TIMEOUT).await?;
-        self.put_account("change", self.principal.edit_account(kind, name, edit).await?, &summary)
-            .await
+        self.put_account(
+            "change",
+            self.principal.edit_account(kind, name, edit).await?,
+            &summary,
+        )
+        .await
     }
 
     /// Changes a key and gives it a new secret. Returns its account, and the new key as `id.secret`.
@@ -224,7 +241,11 @@ impl StoreHandle {
     pub async fn delete_account(&self, kind: AccountKind, name: &str) -> Result<(), StoreError> {
         self.store.metadata.barrier(READ_TIMEOUT).await?;
         let change = self.principal.delete_account(kind, name)?;
-        self.commit(change, &format!("delete the {} {}", kind.name(), name.trim())).await
+        self.commit(
+            change,
+            &format!("delete the {} {}", kind.name(), name.trim()),
+        )
+        .await
     }
 
     /// Opens a session for a browser.
@@ -234,7 +255,9 @@ impl StoreHandle {
     #[boxed]
     pub async fn open_session(&self) -> Result<NewSession, StoreError> {
         let session = self.principal.new_session(None)?;
-        self.commit(session.change.clone(), "open a session").await.map(|()| session)
+        self.commit(session.change.clone(), "open a session")
+            .await
+            .map(|()| session)
     }
 
     /// Returns the sessions that the principal may see, the oldest first.
@@ -255,7 +278,8 @@ impl StoreHandle {
     pub async fn end_session(&self, id: &str) -> Result<(), StoreError> {
         self.store.metadata.barrier(READ_TIMEOUT).await?;
         let (change, name) = self.principal.end_session(id)?;
-        self.commit(change, &format!("end a session of {name}")).await
+        self.commit(change, &format!("end a session of {name}"))
+            .await
     }
 
     async fn put_account(
@@ -267,7 +291,11 @@ impl StoreHandle {
         let DirectoryChange::Put { account, .. } = change.clone() else {
             unreachable!("the callers create or change an account");
         };
-        let action = format!("{verb} the {} {}: {summary}", account.kind.name(), account.name);
+        let action = format!(
+            "{verb} the {} {}: {summary}",
+            account.kind.name(),
+            account.name
+        );
         self.commit(change, &action).await.map(|()| account)
     }
 
@@ -277,10 +305,15 @@ impl StoreHandle {
         // The audit entry is made first, because the change may take effect even if the client disconnects or the write
         // times out.
         self.principal.audit(action);
-        metadata.write(&MetadataCommand::Accounts(change.clone())).await?;
+        metadata
+            .write(&MetadataCommand::Accounts(change.clone()))
+            .await?;
         if !metadata.state().has_applied(&change) {
             let text = "another request has changed the account at the same time: try again";
-            return Err(self.principal.deny(action, AuthError::Conflict(text.to_owned())).into());
+            return Err(self
+                .principal
+                .deny(action, AuthError::Conflict(text.to_owned()))
+                .into());
         }
         metadata.request_checkpoint();
         Ok(())

@@ -34,12 +34,14 @@ impl StoreHandle {
     #[boxed]
     pub async fn read_backup(&self, request: BackupRequest) -> Result<Bytes, StoreError> {
         let action = "back up the cluster";
-        self.principal
-            .authorize(action, "admin #", |acl| acl.has(Permission::Admin, &Pattern::all()))?;
+        self.principal.authorize(action, "admin #", |acl| {
+            acl.has(Permission::Admin, &Pattern::all())
+        })?;
         for topics in ALL_TOPICS.into_iter().flat_map(Pattern::new) {
-            self.principal.authorize(action, format_args!("read {topics}"), |acl| {
-                acl.has(Permission::Read, &topics)
-            })?;
+            self.principal
+                .authorize(action, format_args!("read {topics}"), |acl| {
+                    acl.has(Permission::Read, &topics)
+                })?;
         }
 
         let partitions = &self.store.partitions;
@@ -49,22 +51,33 @@ impl StoreHandle {
                 self.store.metadata.barrier(READ_TIMEOUT).await?;
                 let checkpoint =
                     crate::run_blocking(|| self.store.metadata.group().backup_checkpoint());
-                checkpoint.map(Bytes::from).map_err(|error| StoreError::Internal(error.to_string()))
+                checkpoint
+                    .map(Bytes::from)
+                    .map_err(|error| StoreError::Internal(error.to_string()))
             }
             BackupRequest::Pin { first } => {
                 let streams = partitions.streams();
                 let pinned = streams
                     .iter()
                     .filter(|stream| stream.is_default() || stream.single_topic().is_some());
-                let ids = pinned.flat_map(|stream| stream.partitions()).filter(|id| id.0 >= first);
-                self.notify_replicas(&partitions.select(ids), &BackupQuery::Pin).await;
+                let ids = pinned
+                    .flat_map(|stream| stream.partitions())
+                    .filter(|id| id.0 >= first);
+                self.notify_replicas(&partitions.select(ids), &BackupQuery::Pin)
+                    .await;
                 Ok(Bytes::new())
             }
             BackupRequest::Replica { partition } => encode(
-                &self.most_complete_replica(&*partitions.find(PartitionId(partition))?).await,
+                &self
+                    .most_complete_replica(&*partitions.find(PartitionId(partition))?)
+                    .await,
             ),
             BackupRequest::DefaultEnds => encode(&self.consistent_ends().await?),
-            BackupRequest::Part { partition, broker, query } => {
+            BackupRequest::Part {
+                partition,
+                broker,
+                query,
+            } => {
                 self.audit(&format!("back up partition {partition}"));
                 Ok(partitions
                     .find(PartitionId(partition))?
@@ -110,8 +123,9 @@ impl StoreHandle {
         if 2 * starts.len() <= proxy.replica_brokers().len() {
             return None;
         }
-        let best =
-            starts.into_iter().min_by_key(|(broker, start)| (*start, *broker != self.store.broker));
+        let best = starts
+            .into_iter()
+            .min_by_key(|(broker, start)| (*start, *broker != self.store.broker));
         best.map(|(broker, _)| broker.0)
     }
 
@@ -124,18 +138,24 @@ impl StoreHandle {
     async fn consistent_ends(&self) -> Result<Vec<Option<u64>>, StoreError> {
         let replicas = &self.store.partitions.default;
         let ids: Vec<_> = replicas.iter().map(|replica| replica.id).collect();
-        let received_moves =
-            || replicas.iter().map(|replica| replica.received_moves()).sum::<u64>();
+        let received_moves = || {
+            replicas
+                .iter()
+                .map(|replica| replica.received_moves())
+                .sum::<u64>()
+        };
 
         let deadline = Instant::now() + PRODUCE_TIMEOUT;
         while Instant::now() < deadline {
             let before = received_moves();
-            self.strict_read_barrier(ReadScope::Partitions(&ids)).await?;
+            self.strict_read_barrier(ReadScope::Partitions(&ids))
+                .await?;
             let ends = replicas
                 .iter()
                 .map(|replica| replica.group().applied().map(|index| index.0))
                 .collect();
-            self.strict_read_barrier(ReadScope::Partitions(&ids)).await?;
+            self.strict_read_barrier(ReadScope::Partitions(&ids))
+                .await?;
             if received_moves() == before {
                 return Ok(ends);
             }
@@ -145,6 +165,8 @@ impl StoreHandle {
             )
             .await;
         }
-        Err(StoreError::Unavailable("messages keep moving between queues: try again".to_owned()))
+        Err(StoreError::Unavailable(
+            "messages keep moving between queues: try again".to_owned(),
+        ))
     }
 }

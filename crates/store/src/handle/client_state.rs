@@ -80,14 +80,19 @@ impl StoreHandle {
     /// Returns how long the offsets of a Kafka group are kept without a member, in milliseconds.
     #[must_use]
     pub fn offsets_ttl_ms(&self) -> u64 {
-        u64::try_from(self.consumer_expiry().as_millis()).unwrap_or(u64::MAX).min(u64::MAX / 2)
+        u64::try_from(self.consumer_expiry().as_millis())
+            .unwrap_or(u64::MAX)
+            .min(u64::MAX / 2)
     }
 
     /// Returns the handle of a state that only the principal's account can see.
     #[must_use]
     pub fn account_state(&self, kind: &str, name: &str) -> ClientStateHandle {
         let account = self.principal.account_name().unwrap_or_default();
-        ClientStateHandle { handle: self.clone(), key: format!("{kind}/{account}/{name}").into() }
+        ClientStateHandle {
+            handle: self.clone(),
+            key: format!("{kind}/{account}/{name}").into(),
+        }
     }
 
     /// Returns the handle of a consumer's state.
@@ -96,7 +101,10 @@ impl StoreHandle {
     /// When the principal may not use the id.
     pub fn consumer_state(&self, kind: &str, id: &str) -> Result<ClientStateHandle, StoreError> {
         self.authorize_consumer(id)?;
-        Ok(ClientStateHandle { handle: self.clone(), key: format!("{kind}//{id}").into() })
+        Ok(ClientStateHandle {
+            handle: self.clone(),
+            key: format!("{kind}//{id}").into(),
+        })
     }
 
     /// Returns a consumer's state for a principal that may use the id, or may read all topics.
@@ -112,7 +120,11 @@ impl StoreHandle {
             self.authorize_consumer(id)?;
         }
         let key = format!("{kind}//{id}");
-        Ok(self.store.metadata.state().states(|table| table.get(&key).cloned()))
+        Ok(self
+            .store
+            .metadata
+            .state()
+            .states(|table| table.get(&key).cloned()))
     }
 
     /// Returns the ids of the consumers that have a state of this `kind`, if the principal may see it
@@ -123,8 +135,12 @@ impl StoreHandle {
     pub fn consumers_with_state(&self, kind: &str) -> Result<Vec<String>, StoreError> {
         let (acl, prefix) = (self.principal.acl()?, format!("{kind}//"));
         Ok(self.store.metadata.state().states(|table| {
-            let ids = table.with_prefix(&prefix).map(|(key, _)| &key[prefix.len()..]);
-            ids.filter(|id| can_view(&acl, id)).map(str::to_owned).collect()
+            let ids = table
+                .with_prefix(&prefix)
+                .map(|(key, _)| &key[prefix.len()..]);
+            ids.filter(|id| can_view(&acl, id))
+                .map(str::to_owned)
+                .collect()
         }))
     }
 
@@ -132,7 +148,10 @@ impl StoreHandle {
     pub(super) fn states_of_kind(&self, kind: &str) -> Vec<(String, Arc<ClientState>)> {
         let prefix = format!("{kind}/");
         self.store.metadata.state().states(|table| {
-            table.with_prefix(&prefix).map(|(key, state)| (key.clone(), state.clone())).collect()
+            table
+                .with_prefix(&prefix)
+                .map(|(key, state)| (key.clone(), state.clone()))
+                .collect()
         })
     }
 
@@ -144,7 +163,10 @@ impl StoreHandle {
         name: &str,
     ) -> Option<Arc<ClientState>> {
         let key = format!("{kind}/{account}/{name}");
-        self.store.metadata.state().states(|table| table.get(&key).cloned())
+        self.store
+            .metadata
+            .state()
+            .states(|table| table.get(&key).cloned())
     }
 
     /// Replaces or deletes the state of another client, which keeps its account and the time of its last change. The
@@ -155,9 +177,12 @@ impl StoreHandle {
         old: &ClientState,
         new: Option<ClientState>,
     ) -> Result<(), StoreError> {
-        if (ClientStateHandle { handle: self.clone(), key: key.into() })
-            .write(Some(old), new)
-            .await?
+        if (ClientStateHandle {
+            handle: self.clone(),
+            key: key.into(),
+        })
+        .write(Some(old), new)
+        .await?
         {
             return Ok(());
         }
@@ -169,9 +194,15 @@ impl StoreHandle {
     /// returned value is dropped.
     #[must_use]
     pub fn state_owner(&self) -> StateOwnerGuard {
-        let owner = StateOwner { broker: self.store.broker.0, token: rand::random() };
+        let owner = StateOwner {
+            broker: self.store.broker.0,
+            token: rand::random(),
+        };
         self.store.state_owners.lock().insert(owner.token);
-        StateOwnerGuard { store: self.store.clone(), owner }
+        StateOwnerGuard {
+            store: self.store.clone(),
+            owner,
+        }
     }
 
     /// Creates a will (as in MQTT): a record to be stored when the client's connection is lost. Its topic must be
@@ -185,8 +216,14 @@ impl StoreHandle {
         if let Some(account) = self.principal.account_name()
             && !matches!(audited_write(account, record), Ok(None))
         {
-            let text = format!("a will cannot act on alerts: publish to {} directly", record.topic);
-            return Err(self.principal.deny("set a will", AuthError::Forbidden(text)).into());
+            let text = format!(
+                "a will cannot act on alerts: publish to {} directly",
+                record.topic
+            );
+            return Err(self
+                .principal
+                .deny("set a will", AuthError::Forbidden(text))
+                .into());
         }
         if record.topic.starts_with(TOPIC_PREFIX) {
             SendOptions::check(record.attributes).map_err(|error| StoreError::Invalid(error.0))?;
@@ -214,7 +251,11 @@ impl ClientStateHandle {
     /// Returns the state from the local replica of the metadata, or `None` if the state does not exist.
     #[must_use]
     pub fn get(&self) -> Option<Arc<ClientState>> {
-        self.handle.store.metadata.state().states(|table| table.get(&self.key).cloned())
+        self.handle
+            .store
+            .metadata
+            .state()
+            .states(|table| table.get(&self.key).cloned())
     }
 
     /// Replaces the state `old` by `new`. `None` stands for a state that does not exist. Returns false if the state was
@@ -228,12 +269,22 @@ impl ClientStateHandle {
         old: Option<&ClientState>,
         new: Option<ClientState>,
     ) -> Result<bool, StoreError> {
-        self.write(old, new.map(|new| self.changed_by_principal(new))).await
+        self.write(old, new.map(|new| self.changed_by_principal(new)))
+            .await
     }
 
     pub(super) fn changed_by_principal(&self, state: ClientState) -> ClientState {
-        let account = self.handle.principal.account_name().unwrap_or_default().to_owned();
-        ClientState { since_ms: self.handle.now_us() / 1000, account, ..state }
+        let account = self
+            .handle
+            .principal
+            .account_name()
+            .unwrap_or_default()
+            .to_owned();
+        ClientState {
+            since_ms: self.handle.now_us() / 1000,
+            account,
+            ..state
+        }
     }
 
     async fn write(
@@ -249,7 +300,11 @@ impl ClientStateHandle {
             change => change?,
         };
         let new_version = version(change.state.as_deref());
-        self.handle.store.metadata.write(&MetadataCommand::States(vec![change])).await?;
+        self.handle
+            .store
+            .metadata
+            .write(&MetadataCommand::States(vec![change]))
+            .await?;
         match version(self.get().as_deref()) {
             current if current == new_version => Ok(true),
             current if current == version(old) => Err(no_space()),
@@ -263,17 +318,26 @@ impl ClientStateHandle {
         old: Option<&ClientState>,
         new: Option<ClientState>,
     ) -> Result<ClientStateChange, StoreError> {
-        let (state, metadata) =
-            (new.map(|new| self.finalize(new)).transpose()?, self.handle.store.metadata.state());
+        let (state, metadata) = (
+            new.map(|new| self.finalize(new)).transpose()?,
+            self.handle.store.metadata.state(),
+        );
         // A state that exists may grow, and one that ends with its connection is limited by the quota of connections.
-        if let Some(new) = state.as_ref().filter(|new| old.is_none() && new.keep_ms > 0) {
+        if let Some(new) = state
+            .as_ref()
+            .filter(|new| old.is_none() && new.keep_ms > 0)
+        {
             let usage = metadata.states(|table| table.usage(&new.account));
             self.handle
                 .principal
                 .check_quota(SharedResource::Sessions, usage, new.bytes)
                 .map_err(StoreError::Busy)?;
         }
-        let change = ClientStateChange { key: self.key.to_string(), replaces: version(old), state };
+        let change = ClientStateChange {
+            key: self.key.to_string(),
+            replaces: version(old),
+            state,
+        };
         if metadata.states(|table| table.leaves_account_reserve(&change)) {
             Ok(change)
         } else {
@@ -283,7 +347,11 @@ impl ClientStateHandle {
 
     /// Fills in the version and the size.
     fn finalize(&self, state: ClientState) -> Result<Arc<ClientState>, StoreError> {
-        let mut state = ClientState { version: u64::MAX, bytes: STATE_BYTES_MAX, ..state };
+        let mut state = ClientState {
+            version: u64::MAX,
+            bytes: STATE_BYTES_MAX,
+            ..state
+        };
         let json = serde_json::to_vec(&(&self.key, &state));
         state.bytes = json.map_or(u64::MAX, |json| json.len() as u64);
         state.version = rand::random::<u64>().max(1);
@@ -299,8 +367,17 @@ impl ClientStateHandle {
     /// Begins to watch the state.
     #[must_use]
     pub fn watch(&self) -> ClientStateWatch {
-        let receiver = self.handle.store.metadata.state().listeners.subscribe(&self.key);
-        ClientStateWatch { state: self.clone(), receiver: Some(receiver) }
+        let receiver = self
+            .handle
+            .store
+            .metadata
+            .state()
+            .listeners
+            .subscribe(&self.key);
+        ClientStateWatch {
+            state: self.clone(),
+            receiver: Some(receiver),
+        }
     }
 }
 
@@ -318,7 +395,12 @@ impl Drop for ClientStateWatch {
     fn drop(&mut self) {
         if let Some(receiver) = self.receiver.take() {
             let ClientStateHandle { handle, key } = &self.state;
-            handle.store.metadata.state().listeners.unsubscribe(key, receiver);
+            handle
+                .store
+                .metadata
+                .state()
+                .listeners
+                .unsubscribe(key, receiver);
         }
     }
 }

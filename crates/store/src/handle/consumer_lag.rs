@@ -60,11 +60,19 @@ pub(super) struct SubscriptionPositions {
 
 impl ConsumerPositions {
     fn push(&mut self, name: String, pattern: Pattern, start: PartitionOffsets, delivery: usize) {
-        self.subscriptions.push(SubscriptionPositions { name, pattern, start, delivery });
+        self.subscriptions.push(SubscriptionPositions {
+            name,
+            pattern,
+            start,
+            delivery,
+        });
     }
 
     pub(super) fn patterns(&self) -> Vec<Pattern> {
-        self.subscriptions.iter().map(|it| it.pattern.clone()).collect()
+        self.subscriptions
+            .iter()
+            .map(|it| it.pattern.clone())
+            .collect()
     }
 }
 
@@ -107,7 +115,10 @@ impl StoreHandle {
         let is_current = self.refresh_states().await.is_ok();
         let consumer = self.find_consumer(selector).await?;
         if is_current {
-            let positions = self.store.blocking_executor.run(|| self.load_positions(&consumer));
+            let positions = self
+                .store
+                .blocking_executor
+                .run(|| self.load_positions(&consumer));
             let patterns = positions.await.unwrap_or_default().patterns();
             drop(self.catch_up(ReadScope::Patterns(&patterns)).await);
         }
@@ -124,11 +135,17 @@ impl StoreHandle {
         ConsumerSelector { id, kind, account }: &ConsumerSelector,
     ) -> Result<StoredConsumer, StoreError> {
         let acl = self.principal.acl()?;
-        let mut found = self.store.blocking_executor.run(|| self.stored_consumers(&acl)).await;
+        let mut found = self
+            .store
+            .blocking_executor
+            .run(|| self.stored_consumers(&acl))
+            .await;
         found.retain(|it| {
             it.id == *id
                 && kind.is_none_or(|kind| kind == it.kind)
-                && account.as_ref().is_none_or(|account| *account == it.account)
+                && account
+                    .as_ref()
+                    .is_none_or(|account| *account == it.account)
         });
         let id = id.escape_debug();
         if found.len() > 1 {
@@ -148,7 +165,12 @@ impl StoreHandle {
         let mut all = Vec::new();
         for id in metadata.consumer_ids() {
             let account = metadata.patterns(&id).unwrap_or_default().account;
-            all.push(StoredConsumer { kind: ConsumerKind::Native, id, account, state: None });
+            all.push(StoredConsumer {
+                kind: ConsumerKind::Native,
+                id,
+                account,
+                state: None,
+            });
         }
         for (kind, name) in [
             (ConsumerKind::Kafka, KAFKA_OFFSETS),
@@ -165,7 +187,12 @@ impl StoreHandle {
                 };
                 let account = state.account.clone();
                 let state = (name != KAFKA_MEMBERS).then_some((key, state));
-                all.extend(is_listed.then_some(StoredConsumer { kind, id, account, state }));
+                all.extend(is_listed.then_some(StoredConsumer {
+                    kind,
+                    id,
+                    account,
+                    state,
+                }));
             }
         }
         let can_read_all = acl.has(Permission::Read, &Pattern::all());
@@ -189,7 +216,9 @@ impl StoreHandle {
             let state = self.saved_state(MQTT_SESSION, account, &member.client_id)?;
             (state.id == member.session).then_some(state)
         });
-        sessions.filter(|state| !state.has_expired(self.now_us() / 1000)).collect()
+        sessions
+            .filter(|state| !state.has_expired(self.now_us() / 1000))
+            .collect()
     }
 
     /// Whether a consumer is connected, or `None` if that is not known without asking other brokers.
@@ -251,13 +280,20 @@ impl StoreHandle {
                 for (filter, subscription) in session.subscriptions {
                     let (kind, pattern) = parse_filter(&filter).map_err(StoreError::Internal)?;
                     let mut start = subscription.start;
-                    for (id, offset) in
-                        session.half_sent.iter().filter(|_| kind == FilterKind::Plain)
+                    for (id, offset) in session
+                        .half_sent
+                        .iter()
+                        .filter(|_| kind == FilterKind::Plain)
                     {
                         start.raise(PartitionId(*id), Offset(offset + 1));
                     }
                     if kind != FilterKind::Shared {
-                        loaded.push(filter, pattern, start, usize::from(kind == FilterKind::Last));
+                        loaded.push(
+                            filter,
+                            pattern,
+                            start,
+                            usize::from(kind == FilterKind::Last),
+                        );
                     }
                 }
             }
@@ -286,7 +322,12 @@ impl StoreHandle {
             .then(|| self.store.metadata.state().positions(&consumer.id))
             .flatten();
         let offsets = |stored: PartitionOffsets| -> Vec<u64> {
-            self.store.partitions.default.iter().map(|it| stored.get(it.id).0).collect()
+            self.store
+                .partitions
+                .default
+                .iter()
+                .map(|it| stored.get(it.id).0)
+                .collect()
         };
         let mut view = ConsumerView {
             kind: consumer.kind,
@@ -317,12 +358,23 @@ impl StoreHandle {
         counter.check_deadline()?;
         let positions = self.load_positions(consumer)?;
         // If the account is unknown or deleted, another one with any permissions may continue the consumer.
-        let own_acl = self.store.authenticator.acl_of(&consumer.account).ok().flatten();
+        let own_acl = self
+            .store
+            .authenticator
+            .acl_of(&consumer.account)
+            .ok()
+            .flatten();
         let (own_acl, partitions) = (own_acl.unwrap_or_default(), &self.store.partitions);
         let (streams, is_kafka) = (partitions.streams(), consumer.kind == ConsumerKind::Kafka);
         let mut lags: BTreeMap<(PartitionId, usize), Vec<PartitionLag>> = BTreeMap::new();
         let mut is_narrowed = false;
-        for SubscriptionPositions { name, pattern, start, delivery } in positions.subscriptions {
+        for SubscriptionPositions {
+            name,
+            pattern,
+            start,
+            delivery,
+        } in positions.subscriptions
+        {
             counter.check_deadline()?;
             let own = own_acl.readable(&pattern);
             is_narrowed |= !own.iter().all(|it| acl.has(Permission::Read, it));
@@ -330,14 +382,21 @@ impl StoreHandle {
                 continue;
             }
             let included = own.iter().flat_map(|it| acl.readable(it)).collect();
-            let selection = Arc::new(TopicSelection { included, excluded: Vec::new() });
+            let selection = Arc::new(TopicSelection {
+                included,
+                excluded: Vec::new(),
+            });
             // A Kafka client reads a topic only from its current stream, and without the records of a deleted topic.
             let kafka_topic = pattern.as_literal().filter(|_| is_kafka);
             let ids = match kafka_topic {
                 Some(_) => streams.numbered_partitions(&pattern),
                 None => streams.covering(&selection.included),
             };
-            let mut shown = SubscriptionView { pattern: name, lag: 0, partitions: Vec::new() };
+            let mut shown = SubscriptionView {
+                pattern: name,
+                lag: 0,
+                partitions: Vec::new(),
+            };
             for partition in partitions.select(ids) {
                 let id = partition.id;
                 let offset = positions.next.get(id).max(start.get(id));
@@ -354,7 +413,11 @@ impl StoreHandle {
                     });
                 }
                 if records > 0 {
-                    let lag = PartitionLag { from, selection: selection.clone(), records };
+                    let lag = PartitionLag {
+                        from,
+                        selection: selection.clone(),
+                        records,
+                    };
                     lags.entry((id, delivery)).or_default().push(lag);
                 }
             }
@@ -382,16 +445,31 @@ fn count_union(
 ) -> Result<u64, StoreError> {
     lags.sort_by_key(|lag| lag.from);
     let mut total = lags.first().map_or(0, |first| first.records);
-    for (index, PartitionLag { from, selection, records }) in lags.iter().enumerate().skip(1) {
+    for (
+        index,
+        PartitionLag {
+            from,
+            selection,
+            records,
+        },
+    ) in lags.iter().enumerate().skip(1)
+    {
         counter.check_deadline()?;
-        let overlaps =
-            |other: &&Pattern| selection.included.iter().any(|it| it.intersection(other).is_some());
+        let overlaps = |other: &&Pattern| {
+            selection
+                .included
+                .iter()
+                .any(|it| it.intersection(other).is_some())
+        };
         let earlier = lags[..index].iter().flat_map(|lag| &lag.selection.included);
         let excluded: Vec<_> = earlier.filter(overlaps).cloned().collect();
         total += if excluded.is_empty() {
             *records
         } else {
-            let rest = TopicSelection { included: selection.included.clone(), excluded };
+            let rest = TopicSelection {
+                included: selection.included.clone(),
+                excluded,
+            };
             counter.count(partition, &Arc::new(rest), *from, false)?
         };
     }

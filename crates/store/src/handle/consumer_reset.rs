@@ -29,7 +29,11 @@ use crate::streams::StreamTable;
 impl StoredConsumer {
     fn selector(&self) -> ConsumerSelector {
         let account = self.kind.is_per_account().then(|| self.account.clone());
-        ConsumerSelector { id: self.id.clone(), kind: Some(self.kind), account }
+        ConsumerSelector {
+            id: self.id.clone(),
+            kind: Some(self.kind),
+            account,
+        }
     }
 
     fn name(&self) -> String {
@@ -68,7 +72,9 @@ async fn resolve(
 
 /// Checks that every partition that `target` names has got a new position.
 fn check_all_resolved(target: &StartPosition, new: &PartitionOffsets) -> Result<(), StoreError> {
-    let StartPosition::Positions(explicit) = target else { return Ok(()) };
+    let StartPosition::Positions(explicit) = target else {
+        return Ok(());
+    };
     explicit.iter().find(|(id, _)| !new.contains(*id)).map_or(Ok(()), |(id, _)| {
         Err(StoreError::NoPartition(format!(
             "the consumer does not read partition {id}: `aklight consumers show` lists its partitions"
@@ -77,7 +83,8 @@ fn check_all_resolved(target: &StartPosition, new: &PartitionOffsets) -> Result<
 }
 
 fn set_all(positions: &mut PartitionOffsets, new: &PartitionOffsets) {
-    new.iter().for_each(|(id, offset)| positions.set(id, offset));
+    new.iter()
+        .for_each(|(id, offset)| positions.set(id, offset));
 }
 
 impl StoreHandle {
@@ -90,12 +97,18 @@ impl StoreHandle {
     pub async fn rewind(&self, id: &str, time_us: u64) -> Result<ConsumerView, StoreError> {
         self.authorize_consumer(id)?;
         self.catch_up(ReadScope::All).await?;
-        let offsets =
-            self.offsets_for_time(self.store.partitions.proxies().to_vec(), time_us).await?;
+        let offsets = self
+            .offsets_for_time(self.store.partitions.proxies().to_vec(), time_us)
+            .await?;
         control::rewind_consumer(&self.store, id, &offsets).await?;
         self.audit(&format!("set the consumer {id} back"));
         let kind = Some(ConsumerKind::Native);
-        self.consumer(&ConsumerSelector { id: id.to_owned(), kind, account: None }).await
+        self.consumer(&ConsumerSelector {
+            id: id.to_owned(),
+            kind,
+            account: None,
+        })
+        .await
     }
 
     /// Moves the positions of a consumer backwards or forwards. With explicit positions, all other partitions keep
@@ -119,7 +132,9 @@ impl StoreHandle {
         if consumer.kind == ConsumerKind::Native {
             // All partitions are set, because the consumer may subscribe to other patterns next time.
             self.catch_up(ReadScope::All).await?;
-            let new = self.resolve_all(target, self.store.partitions.proxies().to_vec()).await?;
+            let new = self
+                .resolve_all(target, self.store.partitions.proxies().to_vec())
+                .await?;
             control::reset_consumer(&self.store, &consumer.id, new).await?;
         } else {
             let mut patterns = self.load_positions(&consumer)?.patterns();
@@ -143,11 +158,15 @@ impl StoreHandle {
             StartPosition::Time(us) => format!("Unix time {} ms", us / 1000),
             StartPosition::Offset(Offset(0)) => "the earliest offsets".to_owned(),
             StartPosition::Offset(offset) => format!("offset {offset}"),
-            StartPosition::Positions(all) => {
-                all.iter().copied().collect::<PartitionOffsets>().to_string()
-            }
+            StartPosition::Positions(all) => all
+                .iter()
+                .copied()
+                .collect::<PartitionOffsets>()
+                .to_string(),
         };
-        let scope = only.map(|pattern| format!(" in {pattern}")).unwrap_or_default();
+        let scope = only
+            .map(|pattern| format!(" in {pattern}"))
+            .unwrap_or_default();
         self.audit(&format!("reset {}{scope} to {to}", consumer.name()));
         self.consumer(&consumer.selector()).await
     }
@@ -160,7 +179,11 @@ impl StoreHandle {
         let mut new = PartitionOffsets::default();
         for partition in partitions {
             let (start, end) = (partition.start_offset(), partition.end());
-            let range = OffsetRange { start, end, ..OffsetRange::default() };
+            let range = OffsetRange {
+                start,
+                end,
+                ..OffsetRange::default()
+            };
             if let Some(offset) = resolve(target, &partition, range).await? {
                 new.set(partition.id, offset);
             }
@@ -180,9 +203,15 @@ impl StoreHandle {
         }
         let mut offsets: KafkaOffsets = parse(old)?;
         for pattern in patterns {
-            let (committed, mut new) =
-                (offsets.entry(pattern.clone()).or_default(), PartitionOffsets::default());
-            for partition in self.store.partitions.select(self.topic_layout(pattern).partitions) {
+            let (committed, mut new) = (
+                offsets.entry(pattern.clone()).or_default(),
+                PartitionOffsets::default(),
+            );
+            for partition in self
+                .store
+                .partitions
+                .select(self.topic_layout(pattern).partitions)
+            {
                 // A Kafka client accepts only offsets within the topic's own range.
                 let range = self.offset_range(pattern, partition.id).await?;
                 if let Some(offset) = resolve(target, &partition, range).await? {
@@ -202,19 +231,27 @@ impl StoreHandle {
         patterns: &[Pattern],
         target: &StartPosition,
     ) -> Result<ClientState, StoreError> {
-        let new = self.resolve_all(target, self.store.partitions.covering(patterns)).await?;
+        let new = self
+            .resolve_all(target, self.store.partitions.covering(patterns))
+            .await?;
         let is_unchanged = |(id, _): &(u32, u64)| !new.contains(PartitionId(*id));
         if kind == ConsumerKind::MqttShared {
             let mut group: MqttSharedGroup = parse(old)?;
             set_all(&mut group.next, &new);
             group.returned.retain(is_unchanged);
-            group.members.iter_mut().for_each(|member| member.assigned.retain(is_unchanged));
+            group
+                .members
+                .iter_mut()
+                .for_each(|member| member.assigned.retain(is_unchanged));
             return with_value(old, &group);
         }
         // The messages in flight stay, because the client may remember their packet identifiers.
         let mut session: MqttSession = parse(old)?;
         set_all(&mut session.next, &new);
-        session.subscriptions.values_mut().for_each(|it| set_all(&mut it.start, &new));
+        session
+            .subscriptions
+            .values_mut()
+            .for_each(|it| set_all(&mut it.start, &new));
         session.half_sent.retain(is_unchanged);
         with_value(old, &session)
     }
@@ -228,17 +265,23 @@ impl StoreHandle {
     pub async fn delete_consumer(&self, selector: &ConsumerSelector) -> Result<String, StoreError> {
         let consumer = self.find_idle_consumer(selector, "delete").await?;
         if consumer.kind == ConsumerKind::Native {
-            return self.change_cluster(ClusterChange::DeleteConsumer(consumer.id)).await;
+            return self
+                .change_cluster(ClusterChange::DeleteConsumer(consumer.id))
+                .await;
         }
         if let Some((key, old)) = &consumer.state {
             // A session expires instead, so that its delayed will is published.
-            let expired = old.will.as_ref().map(|_| ClientState { keep_ms: 0, ..(**old).clone() });
+            let expired = old.will.as_ref().map(|_| ClientState {
+                keep_ms: 0,
+                ..(**old).clone()
+            });
             self.update_state(key, old, expired).await?;
         }
         if consumer.kind == ConsumerKind::Kafka
             && let Some(members) = self.saved_state(KAFKA_MEMBERS, "", &consumer.id)
         {
-            self.update_state(&format!("{KAFKA_MEMBERS}//{}", consumer.id), &members, None).await?;
+            self.update_state(&format!("{KAFKA_MEMBERS}//{}", consumer.id), &members, None)
+                .await?;
         }
         self.audit(&format!("delete {}", consumer.name()));
         Ok(format!("the positions of {} are deleted", consumer.name()))
@@ -259,7 +302,8 @@ impl StoreHandle {
             false => format!("consumer {}", consumer.id),
         };
         let allows = |acl: &Acl| self.can_change(acl, &consumer);
-        self.principal.authorize(format!("{action} {name}"), required, allows)?;
+        self.principal
+            .authorize(format!("{action} {name}"), required, allows)?;
         let text = match (consumer.kind, self.is_connected(&consumer)) {
             (ConsumerKind::Kafka, Some(false)) if self.has_pending_offsets(&consumer.id) => {
                 format!(
@@ -284,26 +328,39 @@ impl StoreHandle {
         stream: u64,
     ) -> Result<(), StoreError> {
         let is_in_use = |pattern: &Pattern, committed: PartitionOffsets| {
-            let Some(topic) = pattern.as_literal() else { return false };
+            let Some(topic) = pattern.as_literal() else {
+                return false;
+            };
             if changed.for_topic(topic).id != stream {
                 return false;
             }
             // Offsets in a topic that was deleted, or never had a record, mean nothing.
-            let partitions = self.store.partitions.select(self.topic_layout(pattern).partitions);
+            let partitions = self
+                .store
+                .partitions
+                .select(self.topic_layout(pattern).partitions);
             let has_had_records = |(partition, topics): &(Arc<PartitionProxy>, Vec<TopicEntry>)| {
-                topics.iter().any(|it| it.last >= self.deleted_before(topic, partition.id).0)
+                topics
+                    .iter()
+                    .any(|it| it.last >= self.deleted_before(topic, partition.id).0)
             };
             // The offsets count as being in use if a partition cannot be reached.
             partitions.iter().any(|it| committed.contains(it.id))
-                && block_on(query_all(partitions, &TopicsQuery::including_emptied(pattern)))
-                    .map_or(true, |it| it.iter().any(has_had_records))
+                && block_on(query_all(
+                    partitions,
+                    &TopicsQuery::including_emptied(pattern),
+                ))
+                .map_or(true, |it| it.iter().any(has_had_records))
         };
         let search = || {
-            self.states_of_kind(KAFKA_OFFSETS).into_iter().find_map(|(key, state)| {
-                let mut topics = parse::<KafkaOffsets>(&state).ok()?.into_iter();
-                let (topic, _) = topics.find(|(it, all)| is_in_use(it, kafka_positions(all)))?;
-                Some((key.split_once("//")?.1.to_owned(), topic))
-            })
+            self.states_of_kind(KAFKA_OFFSETS)
+                .into_iter()
+                .find_map(|(key, state)| {
+                    let mut topics = parse::<KafkaOffsets>(&state).ok()?.into_iter();
+                    let (topic, _) =
+                        topics.find(|(it, all)| is_in_use(it, kafka_positions(all)))?;
+                    Some((key.split_once("//")?.1.to_owned(), topic))
+                })
         };
         let Some((group, topic)) = self.store.blocking_executor.run(search).await else {
             return Ok(());

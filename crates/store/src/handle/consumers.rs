@@ -44,7 +44,11 @@ impl StoreHandle {
             self.authorize_consumer(id)?;
             self.check_consumer_quota(id)?;
         }
-        let Store { metadata, partitions, .. } = &*self.store;
+        let Store {
+            metadata,
+            partitions,
+            ..
+        } = &*self.store;
         let registered = async {
             if persistent && let Some(positions) = metadata.resume_positions(id).await? {
                 return Ok::<_, StoreError>(positions);
@@ -59,24 +63,42 @@ impl StoreHandle {
             let mut ids = Vec::from_iter(streams.default_stream().partitions());
             if persistent || self.is_local(ReadScope::All) {
                 let is_online = |id: &PartitionId| {
-                    partitions.get(*id).is_none_or(|proxy| self.has_live_majority(&proxy))
+                    partitions
+                        .get(*id)
+                        .is_none_or(|proxy| self.has_live_majority(&proxy))
                 };
                 ids.extend(streams.partitions().skip(ids.len()).filter(is_online));
             }
             let scope = ReadScope::Partitions(&ids);
             // This ends before the whole request does, so that the error names the partition.
-            let caught_up =
-                barrier::catch_up(partitions, scope, APPEND_TIMEOUT - Duration::from_millis(500))
-                    .await;
+            let caught_up = barrier::catch_up(
+                partitions,
+                scope,
+                APPEND_TIMEOUT - Duration::from_millis(500),
+            )
+            .await;
             caught_up.map_err(unknown_end)?;
             let ends = partitions.ends(&partitions.proxies());
-            if persistent { Ok(metadata.register(id, ends).await?) } else { Ok(ends) }
+            if persistent {
+                Ok(metadata.register(id, ends).await?)
+            } else {
+                Ok(ends)
+            }
         };
         let id: Arc<str> = id.into();
         // The consumer is marked as connected first, so that its stored positions are not deleted while it registers.
         let connected = persistent.then(|| metadata.connect(id.clone()));
-        let positions = timeout(APPEND_TIMEOUT, registered).await.map_err(|_| timed_out())??;
-        Ok((RegisteredConsumer { handle: self.clone(), id, persistent: connected }, positions))
+        let positions = timeout(APPEND_TIMEOUT, registered)
+            .await
+            .map_err(|_| timed_out())??;
+        Ok((
+            RegisteredConsumer {
+                handle: self.clone(),
+                id,
+                persistent: connected,
+            },
+            positions,
+        ))
     }
 
     fn check_consumer_quota(&self, id: &str) -> Result<(), StoreError> {
@@ -89,7 +111,10 @@ impl StoreHandle {
                 let error = AuthError::Forbidden(format!(
                     "an account may have at most {OWN_CONSUMERS_MAX} persistent consumers of its own: delete one, or ask an administrator for the permission 'consumer {prefix}*'"
                 ));
-                Err(self.principal.deny(&format!("register the consumer {id}"), error).into())
+                Err(self
+                    .principal
+                    .deny(&format!("register the consumer {id}"), error)
+                    .into())
             }
             _ => Ok(()),
         }
@@ -112,7 +137,9 @@ impl RegisteredConsumer {
     /// consumer.
     #[must_use]
     pub fn positions(&self) -> Option<PartitionOffsets> {
-        self.persistent.as_ref().and_then(|_| self.handle.store.metadata.positions(&self.id))
+        self.persistent
+            .as_ref()
+            .and_then(|_| self.handle.store.metadata.positions(&self.id))
     }
 
     /// Stores the patterns of a persistent consumer in the background, so that its lag can be counted. Call it whenever
@@ -122,9 +149,16 @@ impl RegisteredConsumer {
             return;
         }
         let fits = subscriptions.len() <= CONSUMER_PATTERNS_MAX;
-        let patterns = if fits { subscriptions.patterns() } else { Vec::new() };
+        let patterns = if fits {
+            subscriptions.patterns()
+        } else {
+            Vec::new()
+        };
         let account = self.handle.principal.account_name().unwrap_or_default();
-        self.handle.store.metadata.set_patterns(&self.id, ConsumerPatterns::new(account, patterns));
+        self.handle
+            .store
+            .metadata
+            .set_patterns(&self.id, ConsumerPatterns::new(account, patterns));
     }
 
     /// Processes an acknowledgement. `subscriptions` are those of the consumer on this connection. Returns its serial
@@ -139,11 +173,22 @@ impl RegisteredConsumer {
         partition: PartitionId,
         offset: Offset,
     ) -> Result<Option<u64>, StoreError> {
-        let Store { metadata, partitions, .. } = &*self.handle.store;
+        let Store {
+            metadata,
+            partitions,
+            ..
+        } = &*self.handle.store;
         if partitions.get(partition).is_none() {
             // The client may have read the record from a broker that already knows a new stream.
             let scope = ReadScope::Partitions(&[partition]);
-            drop(Box::pin(barrier::catch_up(partitions, scope, barrier::SHORT_READ_TIMEOUT)).await);
+            drop(
+                Box::pin(barrier::catch_up(
+                    partitions,
+                    scope,
+                    barrier::SHORT_READ_TIMEOUT,
+                ))
+                .await,
+            );
             if partitions.streams().is_deleted(partition) {
                 return Ok(None);
             }

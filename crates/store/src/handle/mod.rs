@@ -105,7 +105,14 @@ impl PartitionView {
     }
 
     fn of(partition: &PartitionProxy) -> Self {
-        let PartitionState { start, end, bytes, remote_bytes, leader, .. } = partition.state();
+        let PartitionState {
+            start,
+            end,
+            bytes,
+            remote_bytes,
+            leader,
+            ..
+        } = partition.state();
         let local = partition.local();
         Self {
             id: partition.id,
@@ -125,7 +132,10 @@ impl Store {
     /// Returns the handle through which a client's requests reach this store.
     #[must_use]
     pub fn handle(self: &Arc<Self>, principal: Principal) -> StoreHandle {
-        StoreHandle { store: self.clone(), principal }
+        StoreHandle {
+            store: self.clone(),
+            principal,
+        }
     }
 }
 
@@ -171,9 +181,12 @@ impl StoreHandle {
     }
 
     fn authorize_consumer(&self, id: &str) -> Result<(), StoreError> {
-        let (action, required) =
-            (format_args!("use the consumer id {id}"), format_args!("consumer {id}"));
-        self.principal.authorize(action, required, |acl| acl.can_consume_as(id))?;
+        let (action, required) = (
+            format_args!("use the consumer id {id}"),
+            format_args!("consumer {id}"),
+        );
+        self.principal
+            .authorize(action, required, |acl| acl.can_consume_as(id))?;
         Ok(())
     }
 
@@ -220,10 +233,15 @@ impl StoreHandle {
     ) -> Result<Vec<(PartitionId, Offset)>, StoreError> {
         let mut writer = self.writer();
         writer.reserve(
-            records.iter().map(|it| it.topic.len() + it.key.len() + it.payload.len()).sum(),
+            records
+                .iter()
+                .map(|it| it.topic.len() + it.key.len() + it.payload.len())
+                .sum(),
         );
-        let partitions: Vec<_> =
-            records.iter().map(|record| writer.add(record)).collect::<Result<_, _>>()?;
+        let partitions: Vec<_> = records
+            .iter()
+            .map(|record| writer.add(record))
+            .collect::<Result<_, _>>()?;
         let mut batches = HashMap::new();
         let appends = writer.submit().await;
         let is_split = appends.len() > 1;
@@ -233,18 +251,28 @@ impl StoreHandle {
             // partitions may have stored their records.
             let result = append.wait().await.map_err(|error| {
                 let message = format!("the request failed in partition {partition} ({error})");
-                if is_split { StoreError::Unknown(message) } else { error }
+                if is_split {
+                    StoreError::Unknown(message)
+                } else {
+                    error
+                }
             })?;
             batches.insert(partition, (result, 0..));
         }
         self.store.stats.records_stored.inc_by(records.len() as u64);
         let find = |partition| {
             let (result, indexes) = batches.get_mut(&partition)?;
-            let AppendOutcome::Stored(offset) = result.get(indexes.next()?)? else { return None };
+            let AppendOutcome::Stored(offset) = result.get(indexes.next()?)? else {
+                return None;
+            };
             Some((partition, offset))
         };
         let unknown = || StoreError::Unknown("a partition gave a record no offset".to_owned());
-        partitions.into_iter().map(find).collect::<Option<_>>().ok_or_else(unknown)
+        partitions
+            .into_iter()
+            .map(find)
+            .collect::<Option<_>>()
+            .ok_or_else(unknown)
     }
 
     /// Stores a record in the partition that holds the newest record whose topic matches `earlier`, if that belongs to the
@@ -262,7 +290,8 @@ impl StoreHandle {
         let newest = latest::find_latest(&self.store.partitions, vec![earlier.clone()]).await?;
         let newest = newest.into_iter().max_by_key(|newest| newest.time_us);
         let partition = newest.map(|newest| newest.partition);
-        self.write_to(partition, Record::new(topic, key, payload)).await
+        self.write_to(partition, Record::new(topic, key, payload))
+            .await
     }
 
     async fn write_to(
@@ -278,12 +307,15 @@ impl StoreHandle {
     /// Returns the cluster, as this broker sees it.
     #[must_use]
     pub fn cluster(&self) -> ClusterView {
-        let (mut cluster, streams) =
-            (control::status(&self.store), self.store.partitions.streams());
+        let (mut cluster, streams) = (
+            control::status(&self.store),
+            self.store.partitions.streams(),
+        );
         // The name of a stream is often that of a topic, which the principal may not be allowed to know.
         let acl = self.principal.acl().ok();
-        let visible =
-            streams.iter().filter(|it| acl.as_ref().is_some_and(|acl| streams::can_view(acl, it)));
+        let visible = streams
+            .iter()
+            .filter(|it| acl.as_ref().is_some_and(|acl| streams::can_view(acl, it)));
         let visible: HashSet<_> = visible.map(|stream| &stream.name).collect();
         for group in &mut cluster.groups {
             group.stream.take_if(|name| !visible.contains(name));
@@ -303,7 +335,10 @@ impl StoreHandle {
     #[must_use]
     pub fn has_quorum(&self) -> bool {
         let voters = self.store.metadata.group().voters();
-        2 * voters.iter().filter(|id| self.store.failure_detector.is_alive(**id)).count()
+        2 * voters
+            .iter()
+            .filter(|id| self.store.failure_detector.is_alive(**id))
+            .count()
             > voters.len()
     }
 
@@ -317,15 +352,23 @@ impl StoreHandle {
         brokers.retain(|id, info| {
             !info.kafka.is_empty() && (includes_dead || self.store.failure_detector.is_alive(*id))
         });
-        let recent = recent.into_iter().map(|(id, (addresses, _))| (id, addresses));
-        recent.chain(brokers.into_iter().map(|(id, info)| (id, info.kafka))).collect()
+        let recent = recent
+            .into_iter()
+            .map(|(id, (addresses, _))| (id, addresses));
+        recent
+            .chain(brokers.into_iter().map(|(id, info)| (id, info.kafka)))
+            .collect()
     }
 
     /// Returns the partitions of which this broker has a complete replica.
     #[must_use]
     pub fn local_partitions(&self) -> Vec<PartitionView> {
         let proxies = self.store.partitions.proxies();
-        proxies.iter().filter(|it| it.is_local()).map(|it| PartitionView::of(it)).collect()
+        proxies
+            .iter()
+            .filter(|it| it.is_local())
+            .map(|it| PartitionView::of(it))
+            .collect()
     }
 
     /// Returns the brokers that have a complete replica of a partition, or `None` if every broker has one.
@@ -347,7 +390,10 @@ impl StoreHandle {
     /// Whether a partition is open, and has no complete replica on this broker.
     #[must_use]
     pub fn is_remote(&self, id: PartitionId) -> bool {
-        self.store.partitions.get(id).is_some_and(|it| !it.is_local())
+        self.store
+            .partitions
+            .get(id)
+            .is_some_and(|it| !it.is_local())
     }
 
     /// Whether this broker has a complete replica of every partition in `scope`, by its own metadata.
@@ -363,7 +409,10 @@ impl StoreHandle {
     /// Returns one partition, or `None` if it does not exist or this broker has not opened it yet.
     #[must_use]
     pub fn partition(&self, id: PartitionId) -> Option<PartitionView> {
-        self.store.partitions.get(id).map(|partition| PartitionView::of(&partition))
+        self.store
+            .partitions
+            .get(id)
+            .map(|partition| PartitionView::of(&partition))
     }
 
     /// Whether responses name a partition without being asked for it. That is so for the stream `default`, and for a
@@ -374,7 +423,9 @@ impl StoreHandle {
         // Every broker writes its own metrics to the stream `series`. They alone do not make it visible.
         let has_records = |claim: &Pattern| {
             !claim.as_str().starts_with('$')
-                && partitions.get(id).is_some_and(|it| it.state().has_client_topics)
+                && partitions
+                    .get(id)
+                    .is_some_and(|it| it.state().has_client_topics)
         };
         let is_readable = |stream: &Arc<Stream>| {
             stream.topics.iter().any(|claim| {
@@ -383,7 +434,10 @@ impl StoreHandle {
         };
         partitions.is_default(id)
             || partitions.get(id).is_some_and(|it| it.end().0 > 0)
-                && partitions.streams().for_partition(id).is_some_and(is_readable)
+                && partitions
+                    .streams()
+                    .for_partition(id)
+                    .is_some_and(is_readable)
     }
 
     /// Returns the visible partitions ([`Self::is_visible`]), after checking that each one's leader still responds. If a
@@ -393,8 +447,9 @@ impl StoreHandle {
     pub async fn partitions_with_live_leaders(&self) -> Vec<PartitionView> {
         // This also finds the streams that another broker has just created, whose records a reader would skip.
         let wait = barrier::SHORT_READ_TIMEOUT;
-        let has_all =
-            barrier::catch_up(&self.store.partitions, barrier::ReadScope::All, wait).await.is_ok();
+        let has_all = barrier::catch_up(&self.store.partitions, barrier::ReadScope::All, wait)
+            .await
+            .is_ok();
         let partitions = self.store.partitions.proxies();
         let caught_up = match has_all {
             true => vec![true; partitions.len()],
@@ -407,7 +462,10 @@ impl StoreHandle {
         };
         let view = |(partition, is_caught_up): (&Arc<PartitionProxy>, bool)| {
             let view = PartitionView::of(partition);
-            PartitionView { leader: view.leader.filter(|_| is_caught_up), ..view }
+            PartitionView {
+                leader: view.leader.filter(|_| is_caught_up),
+                ..view
+            }
         };
         partitions
             .iter()
@@ -437,7 +495,9 @@ impl StoreHandle {
         self.audit(&change.to_string());
         // Only administrators cause an event. Other principals could otherwise flood the buffer of recent events.
         if acl.has(Permission::Admin, &Pattern::all()) {
-            self.store.events.info("control", format!("{} requested: {change}", self.principal));
+            self.store
+                .events
+                .info("control", format!("{} requested: {change}", self.principal));
         }
         control::apply_change(&self.store, change).await
     }

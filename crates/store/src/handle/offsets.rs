@@ -59,19 +59,33 @@ impl StoreHandle {
             && streams.for_partition(id).and_then(|it| it.single_topic()) == pattern.as_literal()
         {
             let start = partition.start_offset();
-            return Ok(OffsetRange { start, end: partition.end(), lost_before: start });
+            return Ok(OffsetRange {
+                start,
+                end: partition.end(),
+                lost_before: start,
+            });
         }
         let mut range = OffsetRange::default();
-        for entry in partition.query(&TopicsQuery::including_emptied(pattern)).await? {
+        for entry in partition
+            .query(&TopicsQuery::including_emptied(pattern))
+            .await?
+        {
             if acl.can_read(entry.topic.as_bytes()) {
                 range.end = range.end.max(Offset(entry.last + 1));
                 range.lost_before = range.lost_before.max(Offset(entry.lost_before));
             }
         }
-        let deleted_before =
-            pattern.as_literal().map_or(Offset(0), |topic| self.deleted_before(topic, id));
-        let start = partition.start_offset().max(deleted_before).max(range.lost_before);
-        Ok(OffsetRange { start: start.min(range.end), ..range })
+        let deleted_before = pattern
+            .as_literal()
+            .map_or(Offset(0), |topic| self.deleted_before(topic, id));
+        let start = partition
+            .start_offset()
+            .max(deleted_before)
+            .max(range.lost_before);
+        Ok(OffsetRange {
+            start: start.min(range.end),
+            ..range
+        })
     }
 
     /// Waits until one of these partitions has grown beyond the offset at which it ends for an isolation level, or has no
@@ -80,7 +94,9 @@ impl StoreHandle {
     pub async fn wait_for_records(&self, ends: &BTreeMap<PartitionId, (IsolationLevel, Offset)>) {
         let mut waits = FuturesUnordered::new();
         for (id, &(isolation, end)) in ends {
-            let Some(partition) = self.store.partitions.local(*id) else { return };
+            let Some(partition) = self.store.partitions.local(*id) else {
+                return;
+            };
             waits.push(async move {
                 match isolation {
                     IsolationLevel::ReadCommitted => partition.wait_for_offset(end.next()).await,
@@ -93,7 +109,10 @@ impl StoreHandle {
         let mut streams = self.store.partitions.watch_streams();
         loop {
             let table = streams.borrow_and_update().clone();
-            if ends.keys().any(|id| table.is_revoked(*id, self.store.broker)) {
+            if ends
+                .keys()
+                .any(|id| table.is_revoked(*id, self.store.broker))
+            {
                 return;
             }
             tokio::select! {
@@ -116,13 +135,25 @@ impl StoreHandle {
     ) -> Result<CreateTimeRange, StoreError> {
         let moved =
             || StoreError::Unavailable(format!("partition {partition} has moved to other brokers"));
-        let partition = self.store.partitions.find(partition)?.local().ok_or_else(moved)?;
+        let partition = self
+            .store
+            .partitions
+            .find(partition)?
+            .local()
+            .ok_or_else(moved)?;
         let end = partition.high_watermark().max(from);
-        let mut range = CreateTimeRange { end, bytes: 0, time_ms_max: i64::MIN };
+        let mut range = CreateTimeRange {
+            end,
+            bytes: 0,
+            time_ms_max: i64::MIN,
+        };
         let batches = match reader::read_uncommitted(&partition, from, end, bytes_max) {
             Ok(batches) => batches,
             Err(StoreError::Gap(gap)) => {
-                return Ok(CreateTimeRange { end: gap.resume.max(from.next()), ..range });
+                return Ok(CreateTimeRange {
+                    end: gap.resume.max(from.next()),
+                    ..range
+                });
             }
             Err(error) => return Err(error),
         };
@@ -149,7 +180,10 @@ impl StoreHandle {
         filter: &TopicFilter,
         mut visit: impl FnMut(Offset, &RawRecord<'_, &[u8]>) -> bool,
     ) -> Result<Offset, StoreError> {
-        let scan_from = |from| self.scan(partition, from, filter).map(TopicScan::with_timestamps);
+        let scan_from = |from| {
+            self.scan(partition, from, filter)
+                .map(TopicScan::with_timestamps)
+        };
         let mut scan = scan_from(from)?;
         loop {
             let chunk = match scan.next().await {
@@ -165,9 +199,23 @@ impl StoreHandle {
             let (mut records, mut offset) = (chunk.records(), chunk.base_offset());
             while let Some(record) = records.next(|name| Some(filter.matches(name).then_some(name)))
             {
-                let RawRecord { time_us, topic, key, payload, sequence, attributes } = record?;
+                let RawRecord {
+                    time_us,
+                    topic,
+                    key,
+                    payload,
+                    sequence,
+                    attributes,
+                } = record?;
                 if let Some(topic) = topic.filter(|_| offset >= from) {
-                    let record = RawRecord { time_us, topic, key, payload, sequence, attributes };
+                    let record = RawRecord {
+                        time_us,
+                        topic,
+                        key,
+                        payload,
+                        sequence,
+                        attributes,
+                    };
                     if !visit(offset, &record) {
                         return Ok(offset);
                     }
@@ -189,12 +237,15 @@ impl StoreHandle {
         mut sink: impl FnMut(PartitionId, Offset, &Record<'_>),
     ) -> Result<(), StoreError> {
         let acl = self.principal.acl()?;
-        let reading =
-            read_at_positions(&self.store.partitions, positions.to_vec(), |id, offset, record| {
+        let reading = read_at_positions(
+            &self.store.partitions,
+            positions.to_vec(),
+            |id, offset, record| {
                 if acl.can_read(record.topic.as_bytes()) {
                     sink(id, offset, record);
                 }
-            });
+            },
+        );
         reading.await
     }
 
@@ -213,14 +264,29 @@ impl StoreHandle {
         for (partition, entries) in
             query_all(self.store.partitions.covering(&query.0), &query).await?
         {
-            for RetainedPosition { topic, offset, time_us, is_cleared } in entries {
+            for RetainedPosition {
+                topic,
+                offset,
+                time_us,
+                is_cleared,
+            } in entries
+            {
                 let is_sent = !is_cleared && offset < ends.get(partition.id).0;
-                let entry =
-                    (time_us, partition.id, is_sent.then_some((partition.id, Offset(offset))));
-                newest.entry(topic).and_modify(|known| *known = entry.max(*known)).or_insert(entry);
+                let entry = (
+                    time_us,
+                    partition.id,
+                    is_sent.then_some((partition.id, Offset(offset))),
+                );
+                newest
+                    .entry(topic)
+                    .and_modify(|known| *known = entry.max(*known))
+                    .or_insert(entry);
                 tokio::task::consume_budget().await;
             }
         }
-        Ok(newest.into_values().filter_map(|(.., position)| position).collect())
+        Ok(newest
+            .into_values()
+            .filter_map(|(.., position)| position)
+            .collect())
     }
 }

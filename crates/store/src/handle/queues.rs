@@ -83,7 +83,10 @@ impl StoreHandle {
     /// Returns the handle of a queue.
     #[must_use]
     pub fn queue(&self, name: QueueName) -> QueueHandle {
-        QueueHandle { handle: self.clone(), name }
+        QueueHandle {
+            handle: self.clone(),
+            name,
+        }
     }
 }
 
@@ -114,8 +117,13 @@ impl QueueHandle {
         allows: fn(&Acl, &QueueName) -> bool,
     ) -> Result<(), StoreError> {
         let name = &self.name;
-        let (action, required) = (format_args!("{verb} queue {name}"), format_args!("work {name}"));
-        self.handle.principal.authorize(action, required, |acl| allows(acl, name))?;
+        let (action, required) = (
+            format_args!("{verb} queue {name}"),
+            format_args!("work {name}"),
+        );
+        self.handle
+            .principal
+            .authorize(action, required, |acl| allows(acl, name))?;
         Ok(())
     }
 
@@ -128,7 +136,12 @@ impl QueueHandle {
         &self,
         f: impl FnOnce(&aklight_queue::Queue) -> T,
     ) -> Result<Option<T>, StoreError> {
-        Ok(self.partition().queues.table().get(self.name.as_str()).map(f))
+        Ok(self
+            .partition()
+            .queues
+            .table()
+            .get(self.name.as_str())
+            .map(f))
     }
 
     /// Waits until the local replica of the partition has every record that the leader has committed.
@@ -149,8 +162,13 @@ impl QueueHandle {
     }
 
     async fn write(&self, event: QueueEvent) -> Result<QueueWriteResult, StoreError> {
-        let request = QueueRequest::Write { queue: self.name.clone(), event };
-        Ok(queues::send_to_leader(self.partition(), request, None).await?.written)
+        let request = QueueRequest::Write {
+            queue: self.name.clone(),
+            event,
+        };
+        Ok(queues::send_to_leader(self.partition(), request, None)
+            .await?
+            .written)
     }
 
     /// Writes an event about the whole queue. The principal's next request to this broker sees the change.
@@ -187,7 +205,9 @@ impl QueueHandle {
         self.catch_up().await?;
         let partition = self.partition();
         let (table, _) = partition.queues.advanced_table();
-        Ok(table.get(self.name.as_str()).map(|queue| queue.view(partition.id)))
+        Ok(table
+            .get(self.name.as_str())
+            .map(|queue| queue.view(partition.id)))
     }
 
     /// Creates the queue. Returns false if it exists already; it is then not changed.
@@ -202,10 +222,20 @@ impl QueueHandle {
         if self.exists().await? {
             return Ok(false);
         }
-        let (StoreHandle { store, principal, .. }, name) = (&self.handle, self.name.as_str());
-        store.write_quotas.queue_bytes_left(principal, self.partition(), name, 0)?;
+        let (
+            StoreHandle {
+                store, principal, ..
+            },
+            name,
+        ) = (&self.handle, self.name.as_str());
+        store
+            .write_quotas
+            .queue_bytes_left(principal, self.partition(), name, 0)?;
         self.partition().queues.remaining_bytes(name, 0)?;
-        let event = QueueEvent::Settings { settings, expected_offset: None };
+        let event = QueueEvent::Settings {
+            settings,
+            expected_offset: None,
+        };
         let written = self.write_and_catch_up(event).await?;
         self.audit("create");
         Ok(written.confirmed == [true])
@@ -216,9 +246,13 @@ impl QueueHandle {
         new: &QueueSettings,
         old: Option<&QueueSettings>,
     ) -> Result<(), StoreError> {
-        new.check(&self.name).map_err(|error| StoreError::Invalid(error.0))?;
+        new.check(&self.name)
+            .map_err(|error| StoreError::Invalid(error.0))?;
         let old_queue = old.and_then(|old| old.dead_letter_queue.as_ref());
-        let new_queue = new.dead_letter_queue.as_ref().filter(|queue| Some(*queue) != old_queue);
+        let new_queue = new
+            .dead_letter_queue
+            .as_ref()
+            .filter(|queue| Some(*queue) != old_queue);
         new_queue.map_or(Ok(()), |queue| self.handle.authorize_write(&queue.topic()))
     }
 
@@ -239,13 +273,18 @@ impl QueueHandle {
             let mut settings = QueueSettings::clone(&old);
             change(&mut settings)?;
             self.check_settings(&settings, Some(&old))?;
-            let event = QueueEvent::Settings { settings, expected_offset: Some(changed) };
+            let event = QueueEvent::Settings {
+                settings,
+                expected_offset: Some(changed),
+            };
             if self.write_and_catch_up(event).await?.confirmed == [true] {
                 self.audit("change");
                 return Ok(());
             }
         }
-        Err(StoreError::Busy("other clients keep changing this queue: try again".to_owned()))
+        Err(StoreError::Busy(
+            "other clients keep changing this queue: try again".to_owned(),
+        ))
     }
 
     /// Deletes the queue and its messages. Its records stay in the log until retention deletes them.
@@ -265,7 +304,9 @@ impl QueueHandle {
     #[boxed]
     pub async fn purge(&self) -> Result<u64, StoreError> {
         self.clear("purge", QueueEvent::Purge {}).await?;
-        Ok(self.with_queue(aklight_queue::Queue::purged)?.unwrap_or_default())
+        Ok(self
+            .with_queue(aklight_queue::Queue::purged)?
+            .unwrap_or_default())
     }
 
     /// Passes the first `count` unacknowledged messages whose id is at least `from` to `sink`, without receiving them.
@@ -283,16 +324,22 @@ impl QueueHandle {
         })?;
         self.catch_up().await?;
         let messages = self.with_queue(|queue| queue.peek(from, count))?;
-        let (slices, in_flight): (Vec<_>, Vec<_>) =
-            messages.ok_or_else(|| self.not_found())?.into_iter().unzip();
-        let reading =
-            queues::read_available(self.partition(), &self.name, &slices, |slice, id, record| {
+        let (slices, in_flight): (Vec<_>, Vec<_>) = messages
+            .ok_or_else(|| self.not_found())?
+            .into_iter()
+            .unzip();
+        let reading = queues::read_available(
+            self.partition(),
+            &self.name,
+            &slices,
+            |slice, id, record| {
                 sink(
                     slice.receipt,
                     in_flight[slices.partition_point(|it| it.receipt.id < id)],
                     record,
                 );
-            });
+            },
+        );
         reading.await.map(drop)
     }
 
@@ -315,22 +362,39 @@ impl QueueHandle {
     #[boxed]
     pub async fn send(&self, messages: &[OutgoingMessage<'_>]) -> Result<Vec<u64>, StoreError> {
         let (topic, mut writer) = (self.name.topic(), self.handle.writer());
-        for OutgoingMessage { group, payload, attributes } in messages {
-            writer
-                .add(&Record { attributes: *attributes, ..Record::new(&topic, group, payload) })?;
+        for OutgoingMessage {
+            group,
+            payload,
+            attributes,
+        } in messages
+        {
+            writer.add(&Record {
+                attributes: *attributes,
+                ..Record::new(&topic, group, payload)
+            })?;
         }
-        let Some(append) = writer.submit().await.pop() else { return Ok(Vec::new()) };
+        let Some(append) = writer.submit().await.pop() else {
+            return Ok(Vec::new());
+        };
         let result = append.wait().await?;
-        self.handle.store.stats.records_stored.inc_by(messages.len() as u64);
+        self.handle
+            .store
+            .stats
+            .records_stored
+            .inc_by(messages.len() as u64);
         let mut ids = Vec::with_capacity(messages.len());
         for (index, message) in (0..).zip(messages) {
             let Some(AppendOutcome::Stored(offset)) = result.get(index) else {
-                return Err(StoreError::Unknown("the partition gave a message no id".to_owned()));
+                return Err(StoreError::Unknown(
+                    "the partition gave a message no id".to_owned(),
+                ));
             };
-            ids.push(match SendOptions::from_attributes(message.attributes).dedup {
-                Some(dedup) => self.original_id(dedup, offset).await?,
-                None => offset.0,
-            });
+            ids.push(
+                match SendOptions::from_attributes(message.attributes).dedup {
+                    Some(dedup) => self.original_id(dedup, offset).await?,
+                    None => offset.0,
+                },
+            );
         }
         Ok(ids)
     }
@@ -340,8 +404,16 @@ impl QueueHandle {
     async fn original_id(&self, dedup: &[u8], offset: Offset) -> Result<u64, StoreError> {
         let partition = self.partition();
         // If the local replica does not catch up in time, the record's own offset may be returned as a fallback.
-        let _ = timeout(SHORT_READ_TIMEOUT, partition.wait_for_offset(Offset(offset.0 + 1))).await;
-        Ok(partition.queues.table().dedup_original_id(&self.name, dedup).unwrap_or(offset.0))
+        let _ = timeout(
+            SHORT_READ_TIMEOUT,
+            partition.wait_for_offset(Offset(offset.0 + 1)),
+        )
+        .await;
+        Ok(partition
+            .queues
+            .table()
+            .dedup_original_id(&self.name, dedup)
+            .unwrap_or(offset.0))
     }
 
     fn validate_receive(&self, params: &ReceiveRequest) -> Result<(), StoreError> {
@@ -353,7 +425,11 @@ impl QueueHandle {
         }
         check_max_ms("the wait for a message", params.wait_ms, WAIT_MS_MAX)?;
         let timeout_ms = params.visibility_timeout_ms.unwrap_or(0);
-        check_max_ms("a visibility timeout", timeout_ms, VISIBILITY_TIMEOUT_MS_MAX)
+        check_max_ms(
+            "a visibility timeout",
+            timeout_ms,
+            VISIBILITY_TIMEOUT_MS_MAX,
+        )
     }
 
     /// Estimates the bytes of the messages that [`Self::receive`] would return now, from the local replica.
@@ -364,7 +440,9 @@ impl QueueHandle {
         self.validate_receive(params)?;
         let partition = self.partition().id;
         let view = self.with_queue(|queue| queue.view(partition))?;
-        let Some(QueueView { counts, bytes, .. }) = view else { return Ok(0) };
+        let Some(QueueView { counts, bytes, .. }) = view else {
+            return Ok(0);
+        };
         let average = bytes / (counts.sent - counts.done).max(1);
         Ok((average * counts.ready.min(params.max.into())).min(RESPONSE_BYTES_MAX) as usize)
     }
@@ -379,7 +457,11 @@ impl QueueHandle {
         self.validate_receive(&params)?;
         let store = &self.handle.store;
         let (queue, worker) = (self.name.clone(), self.handle.principal.to_string());
-        let request = QueueRequest::Receive { queue, params, worker };
+        let request = QueueRequest::Receive {
+            queue,
+            params,
+            worker,
+        };
         let forbidden = async {
             while self.handle.principal.account_name().is_some() {
                 sleep(SHORT_READ_TIMEOUT).await;
@@ -424,7 +506,11 @@ impl QueueHandle {
     ) -> Result<Vec<bool>, StoreError> {
         check_max_ms("a delay", delay_ms, DELAY_MS_MAX)?;
         let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
-        let event = |messages| QueueEvent::Nack { messages, delay_ms, reason: reason.to_owned() };
+        let event = |messages| QueueEvent::Nack {
+            messages,
+            delay_ms,
+            reason: reason.to_owned(),
+        };
         self.apply_to_receipts(receipts, event).await
     }
 
@@ -439,7 +525,8 @@ impl QueueHandle {
         receipts: &[Receipt],
         visibility_timeout_ms: u32,
     ) -> Result<Vec<bool>, StoreError> {
-        self.change_visibility(receipts, visibility_timeout_ms, false).await
+        self.change_visibility(receipts, visibility_timeout_ms, false)
+            .await
     }
 
     /// Like [`Self::set_visibility_timeout`], but also accepts the receipt of an earlier delivery attempt, unless that
@@ -453,7 +540,8 @@ impl QueueHandle {
         receipts: &[Receipt],
         visibility_timeout_ms: u32,
     ) -> Result<Vec<bool>, StoreError> {
-        self.change_visibility(receipts, visibility_timeout_ms, true).await
+        self.change_visibility(receipts, visibility_timeout_ms, true)
+            .await
     }
 
     async fn change_visibility(
@@ -462,7 +550,11 @@ impl QueueHandle {
         visibility_timeout_ms: u32,
         any_attempt: bool,
     ) -> Result<Vec<bool>, StoreError> {
-        check_max_ms("a visibility timeout", visibility_timeout_ms, VISIBILITY_TIMEOUT_MS_MAX)?;
+        check_max_ms(
+            "a visibility timeout",
+            visibility_timeout_ms,
+            VISIBILITY_TIMEOUT_MS_MAX,
+        )?;
         let event = |messages| QueueEvent::ChangeVisibility {
             messages,
             visibility_timeout_ms,
@@ -504,15 +596,19 @@ impl QueueHandle {
     #[boxed]
     pub async fn redrive(&self, to: Option<QueueName>, id: Option<u64>) -> Result<u64, StoreError> {
         self.authorize_work("redrive")?;
-        to.as_ref().map_or(Ok(()), |to| self.handle.authorize_write(&to.topic()))?;
+        to.as_ref()
+            .map_or(Ok(()), |to| self.handle.authorize_write(&to.topic()))?;
         self.catch_up().await?;
         if !self.exists().await? {
             return Err(self.not_found());
         }
         self.audit("redrive");
         if let Some(id) = id {
-            let event =
-                QueueEvent::Move { messages: vec![IdRange(id, 1)], to, is_dead_letter: false };
+            let event = QueueEvent::Move {
+                messages: vec![IdRange(id, 1)],
+                to,
+                is_dead_letter: false,
+            };
             // No event is written for an unknown id.
             let exists = self.with_queue(|queue| queue.contains(id))? == Some(true);
             if !exists || self.write(event).await?.confirmed != [true] {
@@ -526,10 +622,17 @@ impl QueueHandle {
         // Only messages before the current end of the log are moved. So a message that fails again and returns to this
         // queue is not moved a second time.
         let (partition, mut moved) = (self.partition(), 0);
-        let request =
-            QueueRequest::Redrive { queue: self.name.clone(), to, below: partition.end().0 };
+        let request = QueueRequest::Redrive {
+            queue: self.name.clone(),
+            to,
+            below: partition.end().0,
+        };
         loop {
-            match queues::send_to_leader(partition, request.clone(), None).await?.written.messages {
+            match queues::send_to_leader(partition, request.clone(), None)
+                .await?
+                .written
+                .messages
+            {
                 0 => return Ok(moved),
                 count => moved += count,
             }
@@ -552,6 +655,8 @@ fn check_max_ms(what: &str, ms: u32, max: u32) -> Result<(), StoreError> {
     if ms <= max {
         Ok(())
     } else {
-        Err(StoreError::Invalid(format!("{what} must be at most {max} ms")))
+        Err(StoreError::Invalid(format!(
+            "{what} must be at most {max} ms"
+        )))
     }
 }

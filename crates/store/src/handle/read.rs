@@ -38,7 +38,10 @@ impl StoreHandle {
     pub fn authorize_read(&self, patterns: &[Pattern]) -> Result<Acl, StoreError> {
         let first = patterns.first().map_or("#", Pattern::as_str);
         let allows = |acl: &Acl| {
-            acl.is_unlimited() || patterns.iter().any(|pattern| !acl.readable(pattern).is_empty())
+            acl.is_unlimited()
+                || patterns
+                    .iter()
+                    .any(|pattern| !acl.readable(pattern).is_empty())
         };
         let action = format_args!("read {first}");
         Ok(self.principal.authorize(action, action, allows)?)
@@ -47,13 +50,18 @@ impl StoreHandle {
     /// Whether the principal may read a topic that matches the pattern. A refusal is not written to the audit log.
     #[must_use]
     pub fn may_read_any(&self, pattern: &Pattern) -> bool {
-        self.principal.acl().is_ok_and(|acl| !acl.readable(pattern).is_empty())
+        self.principal
+            .acl()
+            .is_ok_and(|acl| !acl.readable(pattern).is_empty())
     }
 
     /// Returns patterns for the topics that match one of `patterns` and that the principal may read.
     fn readable(&self, patterns: &[Pattern]) -> Result<Vec<Pattern>, StoreError> {
         let acl = self.authorize_read(patterns)?;
-        Ok(patterns.iter().flat_map(|pattern| acl.readable(pattern)).collect())
+        Ok(patterns
+            .iter()
+            .flat_map(|pattern| acl.readable(pattern))
+            .collect())
     }
 
     /// Returns the filter for a scan of the topics that match a pattern. It holds the principal's current permissions.
@@ -61,7 +69,10 @@ impl StoreHandle {
     /// # Errors
     /// When the principal may read none of these topics.
     pub fn filter(&self, pattern: &Pattern) -> Result<TopicFilter, StoreError> {
-        Ok(TopicFilter::new(pattern, self.authorize_read(std::slice::from_ref(pattern))?))
+        Ok(TopicFilter::new(
+            pattern,
+            self.authorize_read(std::slice::from_ref(pattern))?,
+        ))
     }
 
     /// Waits until this broker has caught up, so that it can return every record that any broker has already
@@ -81,9 +92,12 @@ impl StoreHandle {
     /// `Unavailable` after the time of two elections.
     #[boxed]
     pub async fn strict_read_barrier<'a>(&'a self, scope: ReadScope<'a>) -> Result<(), StoreError> {
-        let caught_up =
-            barrier::catch_up(&self.store.partitions, scope, self.store.partitions.read_timeout())
-                .await;
+        let caught_up = barrier::catch_up(
+            &self.store.partitions,
+            scope,
+            self.store.partitions.read_timeout(),
+        )
+        .await;
         caught_up.map_err(|error| StoreError::Unavailable(error.to_string()))
     }
 
@@ -96,7 +110,10 @@ impl StoreHandle {
     /// Makes [`Self::commits`] change without delay when a partition on another broker gets a record after its offset in
     /// `positions`. Call it before each wait.
     pub fn poll_remote(&self, positions: &PartitionOffsets) {
-        let remote = self.store.partitions.select(positions.iter().map(|(id, _)| id));
+        let remote = self
+            .store
+            .partitions
+            .select(positions.iter().map(|(id, _)| id));
         remote
             .iter()
             .filter(|it| !it.is_local())
@@ -106,7 +123,9 @@ impl StoreHandle {
     /// Returns the last stable offset of each partition that may hold records for one of the patterns.
     #[must_use]
     pub fn ends(&self, patterns: &[Pattern]) -> PartitionOffsets {
-        self.store.partitions.ends(&self.store.partitions.covering(patterns))
+        self.store
+            .partitions
+            .ends(&self.store.partitions.covering(patterns))
     }
 
     /// Returns the partitions that may hold records for one of the patterns, in the order of their ids.
@@ -124,7 +143,9 @@ impl StoreHandle {
         position: impl Fn(PartitionId) -> Option<Offset>,
     ) -> bool {
         let streams = self.store.partitions.streams();
-        streams.range_of(partition).is_none_or(|range| range.is_reached(position))
+        streams
+            .range_of(partition)
+            .is_none_or(|range| range.is_reached(position))
     }
 
     /// Adds a pattern to the subscriptions of a connection. `start` holds the offset in each partition at which delivery
@@ -143,7 +164,9 @@ impl StoreHandle {
             let streams = self.store.partitions.streams();
             let partitions = streams.covering(std::slice::from_ref(pattern)).len();
             let permit =
-                self.store.subscription_quota.acquire(&self.principal, pattern, partitions)?;
+                self.store
+                    .subscription_quota
+                    .acquire(&self.principal, pattern, partitions)?;
             subscriptions.subscribe(&streams, pattern, start, permit);
         }
         Ok(())
@@ -233,7 +256,10 @@ impl StoreHandle {
     ) -> Result<u64, StoreError> {
         // The permissions are checked again, because they may be revoked during a long listing.
         let (acl, mut count) = (self.principal.acl()?, 0);
-        let positions = latest.iter().map(|latest| (latest.partition, latest.offset)).collect();
+        let positions = latest
+            .iter()
+            .map(|latest| (latest.partition, latest.offset))
+            .collect();
         let reading = remote::read_at_positions(
             &self.store.partitions,
             positions,
@@ -280,11 +306,16 @@ impl StoreHandle {
         mut visit: impl FnMut(&PartitionProxy, TopicEntry),
     ) -> Result<(), StoreError> {
         let patterns = std::slice::from_ref(pattern);
-        let (acl, covering) =
-            (self.authorize_read(patterns)?, self.store.partitions.covering(patterns));
+        let (acl, covering) = (
+            self.authorize_read(patterns)?,
+            self.store.partitions.covering(patterns),
+        );
         for (partition, topics) in query_all(covering, &TopicsQuery::new(patterns.to_vec())).await?
         {
-            for entry in topics.into_iter().filter(|it| acl.can_read(it.topic.as_bytes())) {
+            for entry in topics
+                .into_iter()
+                .filter(|it| acl.can_read(it.topic.as_bytes()))
+            {
                 visit(&partition, entry);
                 tokio::task::consume_budget().await;
             }
@@ -315,7 +346,11 @@ impl StoreHandle {
         let mut deleted = Vec::new();
         for partition in &selected {
             let (id, start) = (partition.id, partition.start_offset());
-            if offset < start && partition.query(&LossQuery(pattern.clone(), offset.0)).await? {
+            if offset < start
+                && partition
+                    .query(&LossQuery(pattern.clone(), offset.0))
+                    .await?
+            {
                 deleted.push(format!("the start offset of partition {id} is {start}"));
             }
         }
@@ -339,7 +374,12 @@ impl StoreHandle {
         filter: &'a TopicFilter,
     ) -> Result<TopicScan<'a>, StoreError> {
         let partition = self.store.partitions.find(partition)?;
-        Ok(TopicScan::new(partition, from, filter, &self.store.blocking_executor))
+        Ok(TopicScan::new(
+            partition,
+            from,
+            filter,
+            &self.store.blocking_executor,
+        ))
     }
 
     /// Passes the matching records of a partition to `sink`, from the offset `from` on and with their timestamps, until
@@ -354,14 +394,19 @@ impl StoreHandle {
         mut budget: usize,
         sink: &mut dyn FnMut(Offset, &Record<'_>) -> bool,
     ) -> Result<Offset, StoreError> {
-        let (patterns, partition) =
-            (self.readable(patterns)?, self.store.partitions.find(partition)?);
+        let (patterns, partition) = (
+            self.readable(patterns)?,
+            self.store.partitions.find(partition)?,
+        );
         if !partition.is_local() {
             block_on(partition.query(&BarrierQuery))?;
         }
         let (start, end) = (partition.start_offset(), partition.end());
         if !(start..=end).contains(&from) {
-            let text = format!("partition {} has the offsets {start} to {end}", partition.id);
+            let text = format!(
+                "partition {} has the offsets {start} to {end}",
+                partition.id
+            );
             return Err(StoreError::OutOfRange(text));
         }
         let mut next = from;
@@ -416,14 +461,25 @@ impl StoreHandle {
         let prepare = |proxy: Arc<PartitionProxy>| {
             let source = match proxy.local() {
                 Some(local) => TimeRangeSource::Local(
-                    Box::new(TopicSet::from_patterns(&local, &patterns, since_us, &|_| true)),
+                    Box::new(TopicSet::from_patterns(
+                        &local,
+                        &patterns,
+                        since_us,
+                        &|_| true,
+                    )),
                     local,
                 ),
                 None => TimeRangeSource::Remote(proxy),
             };
             (source, budget)
         };
-        let sources = self.store.partitions.covering(&patterns).into_iter().map(prepare).collect();
+        let sources = self
+            .store
+            .partitions
+            .covering(&patterns)
+            .into_iter()
+            .map(prepare)
+            .collect();
         Ok(TimeRangeReader { patterns, sources })
     }
 }

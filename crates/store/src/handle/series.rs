@@ -46,10 +46,16 @@ impl Drop for MetadataGuard {
 }
 
 async fn catch_up(store: &Store, patterns: &[Pattern]) -> Result<(), StoreError> {
-    let mut behind: Vec<_> =
-        store.partitions.covering(patterns).iter().filter_map(|it| it.local()).collect();
+    let mut behind: Vec<_> = store
+        .partitions
+        .covering(patterns)
+        .iter()
+        .filter_map(|it| it.local())
+        .collect();
     behind.retain(|partition| {
-        partition.series().has_samples_from(partition.series().tsdb.next_offset())
+        partition
+            .series()
+            .has_samples_from(partition.series().tsdb.next_offset())
     });
     if behind.is_empty() {
         return Ok(());
@@ -64,9 +70,11 @@ async fn catch_up(store: &Store, patterns: &[Pattern]) -> Result<(), StoreError>
 
 #[boxed]
 async fn catch_up_in_time(store: &Store, patterns: &[Pattern]) -> Result<(), StoreError> {
-    timeout(CATCH_UP_TIMEOUT, catch_up(store, patterns)).await.map_err(|_| {
-        StoreError::Unavailable("the series store lags behind the log: try again".to_owned())
-    })?
+    timeout(CATCH_UP_TIMEOUT, catch_up(store, patterns))
+        .await
+        .map_err(|_| {
+            StoreError::Unavailable("the series store lags behind the log: try again".to_owned())
+        })?
 }
 
 impl StoreHandle {
@@ -94,8 +102,11 @@ impl StoreHandle {
         protocol: &str,
         query: impl FnOnce(&HistoryReader) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E> {
-        let permit =
-            self.store.queries.acquire(&format!("{protocol} {}", self.principal.name())).await;
+        let permit = self
+            .store
+            .queries
+            .acquire(&format!("{protocol} {}", self.principal.name()))
+            .await;
         let acl = self.principal.acl().map_err(StoreError::from)?;
         let store = self.store.clone();
         let budget = self.request_budget();
@@ -120,10 +131,16 @@ impl StoreHandle {
         &self,
         decode: impl Fn(&mut SampleBatch) -> Result<(), E> + Send + 'static,
     ) -> Result<RejectedPoints, E> {
-        let (store, topics) =
-            (&self.store, Vec::from_iter(Pattern::new(&format!("{}#", series::PREFIX))));
+        let (store, topics) = (
+            &self.store,
+            Vec::from_iter(Pattern::new(&format!("{}#", series::PREFIX))),
+        );
         catch_up_in_time(store, &topics).await?;
-        let has_remote = store.partitions.covering(&topics).iter().any(|it| !it.is_local());
+        let has_remote = store
+            .partitions
+            .covering(&topics)
+            .iter()
+            .any(|it| !it.is_local());
         let (shared, principal) = (store.clone(), self.principal.clone());
         let budget = self.request_budget();
         let _cancel = budget.cancel_on_drop();
@@ -141,7 +158,10 @@ impl StoreHandle {
                     ))
                 })?;
             }
-            let metadata = MetadataGuard { store: shared.clone(), is_stored: false };
+            let metadata = MetadataGuard {
+                store: shared.clone(),
+                is_stored: false,
+            };
             let mut batch = SampleBatch::new(shared, principal, remote, &budget);
             decode(&mut batch).map(|()| (batch.take_records(), batch, metadata))
         })
@@ -151,7 +171,11 @@ impl StoreHandle {
         batch.reservation.commit();
         self.write_sample_records(&records).await?;
         metadata.is_stored = true;
-        store.stats.series.refused_samples.inc_by(batch.rejections.count() as u64);
+        store
+            .stats
+            .series
+            .refused_samples
+            .inc_by(batch.rejections.count() as u64);
         Ok(batch.rejections)
     }
 
@@ -170,7 +194,8 @@ impl StoreHandle {
     ) -> Result<(), StoreError> {
         self.authorize_write(topic)?;
         let patterns = Vec::from_iter(Pattern::new(topic));
-        self.strict_read_barrier(ReadScope::Patterns(&patterns)).await?;
+        self.strict_read_barrier(ReadScope::Patterns(&patterns))
+            .await?;
         let (partitions, mut key) = (&self.store.partitions, String::new());
         put_field_key(&mut key, topic, VALUE, kind::NUMBER);
         let related = partitions.select(partitions.streams().for_topic(topic).related_partitions());
@@ -189,9 +214,14 @@ impl StoreHandle {
     #[boxed]
     async fn write_sample_records(&self, records: &[(String, Vec<u8>)]) -> Result<(), StoreError> {
         // The size of the request says little, because it is compressed and shares labels among samples.
-        let bytes: u64 =
-            records.iter().map(|(topic, payload)| (topic.len() + payload.len()) as u64).sum();
-        let limit = self.principal.account()?.and_then(|account| account.limits.bytes_per_second);
+        let bytes: u64 = records
+            .iter()
+            .map(|(topic, payload)| (topic.len() + payload.len()) as u64)
+            .sum();
+        let limit = self
+            .principal
+            .account()?
+            .and_then(|account| account.limits.bytes_per_second);
         if let Some(limit) =
             limit.filter(|limit| bytes > THROTTLE_SECONDS_MAX * u64::from(limit.get()))
         {
@@ -224,13 +254,21 @@ impl StoreHandle {
     /// When the principal is not an administrator, a block cannot be read, or the disk fails or is full.
     #[boxed]
     pub async fn flush_series(&self, compacts: bool) -> Result<(), StoreError> {
-        let action = if compacts { "compact the series store" } else { "flush the series store" };
-        self.principal
-            .authorize(action, "admin #", |acl| acl.has(Permission::Admin, &Pattern::all()))?;
+        let action = if compacts {
+            "compact the series store"
+        } else {
+            "flush the series store"
+        };
+        self.principal.authorize(action, "admin #", |acl| {
+            acl.has(Permission::Admin, &Pattern::all())
+        })?;
         self.audit(action);
-        self.strict_read_barrier(ReadScope::Patterns(&sample_patterns())).await?;
-        let partitions =
-            self.store.partitions.replicas(self.covering_partitions(&sample_patterns()));
+        self.strict_read_barrier(ReadScope::Patterns(&sample_patterns()))
+            .await?;
+        let partitions = self
+            .store
+            .partitions
+            .replicas(self.covering_partitions(&sample_patterns()));
         // The task holds the locks until its work has ended, even if the request is cancelled.
         let task = tokio::spawn(async move {
             for partition in &partitions {
@@ -245,7 +283,8 @@ impl StoreHandle {
             }
             Ok(())
         });
-        task.await.map_err(|error| StoreError::Internal(error.to_string()))?
+        task.await
+            .map_err(|error| StoreError::Internal(error.to_string()))?
     }
 }
 
@@ -260,8 +299,10 @@ impl Store {
         instance: &'a str,
         payloads: &[Vec<u8>],
     ) -> Result<(), StoreError> {
-        let (topic, mut writer) =
-            (format!("{}{instance}", series::OWN_PREFIX), BatchWriter::new(self.clone(), None));
+        let (topic, mut writer) = (
+            format!("{}{instance}", series::OWN_PREFIX),
+            BatchWriter::new(self.clone(), None),
+        );
         if !self.partitions.streams().for_topic(&topic).is_series() {
             return Err(StoreError::Unavailable(
                 "the stream for series is not created yet".to_owned(),

@@ -35,7 +35,9 @@ const UNDECRYPTABLE: &str =
 
 /// Hides the query of a URL, which may hold a token. Returns `None` if it has none.
 fn without_query(url: &Value) -> Option<String> {
-    url.as_str()?.split_once('?').map(|(before, _)| format!("{before}?…"))
+    url.as_str()?
+        .split_once('?')
+        .map(|(before, _)| format!("{before}?…"))
 }
 
 impl StoreHandle {
@@ -48,7 +50,8 @@ impl StoreHandle {
         let pattern =
             Pattern::new(topics).map_err(|error| StoreError::Invalid(error.to_string()))?;
         let required = format_args!("{permission} {topics}");
-        self.principal.authorize(action, required, |acl| acl.has(permission, &pattern))?;
+        self.principal
+            .authorize(action, required, |acl| acl.has(permission, &pattern))?;
         Ok(())
     }
 
@@ -67,9 +70,17 @@ impl StoreHandle {
 
     /// Returns a setting with its secrets in `value`, or without them and with an `error`.
     fn decrypted(&self, kind: SettingKind, name: String, stored: StoredSetting) -> SettingView {
-        let StoredSetting { mut fields, ciphertext, revision, by } = stored;
+        let StoredSetting {
+            mut fields,
+            ciphertext,
+            revision,
+            by,
+        } = stored;
         let secrets = ciphertext.map_or(Some(Map::new()), |text| {
-            let json = self.store.authenticator.decrypt(&setting_key(kind, &name), &text)?;
+            let json = self
+                .store
+                .authenticator
+                .decrypt(&setting_key(kind, &name), &text)?;
             serde_json::from_slice(&json).ok()
         });
         let error = secrets.is_none().then(|| UNDECRYPTABLE.to_owned());
@@ -93,8 +104,14 @@ impl StoreHandle {
     }
 
     fn decrypted_settings(&self, kind: SettingKind) -> impl Iterator<Item = SettingView> {
-        let stored = self.store.metadata.state().settings(|table| table.of_kind(kind));
-        stored.into_iter().map(move |(name, setting)| self.decrypted(kind, name, setting))
+        let stored = self
+            .store
+            .metadata
+            .state()
+            .settings(|table| table.of_kind(kind));
+        stored
+            .into_iter()
+            .map(move |(name, setting)| self.decrypted(kind, name, setting))
     }
 
     /// Returns the settings of a kind without their secrets, ordered by name. If no majority of the brokers responds,
@@ -104,13 +121,22 @@ impl StoreHandle {
     /// When the principal lacks the permission.
     #[boxed]
     pub async fn settings(&self, kind: SettingKind) -> Result<Vec<SettingView>, StoreError> {
-        let permission =
-            if kind == SettingKind::Channels { Permission::Admin } else { Permission::Read };
+        let permission = if kind == SettingKind::Channels {
+            Permission::Admin
+        } else {
+            Permission::Read
+        };
         self.authorize_all(&format!("list the {}", kind.as_str()), permission, "#")?;
         drop(self.store.metadata.barrier(SHORT_READ_TIMEOUT).await);
         let mut views: Vec<_> = self.decrypted_settings(kind).collect();
-        let is_admin = self.principal.acl()?.has(Permission::Admin, &Pattern::all());
-        for fields in views.iter_mut().filter_map(|view| view.value.as_object_mut()) {
+        let is_admin = self
+            .principal
+            .acl()?
+            .has(Permission::Admin, &Pattern::all());
+        for fields in views
+            .iter_mut()
+            .filter_map(|view| view.value.as_object_mut())
+        {
             fields.retain(|name, _| !kind.secret_fields().contains(&name.as_str()));
             if !is_admin && let Some(url) = fields.get("url").and_then(without_query) {
                 fields.insert("url".to_owned(), url.into());
@@ -127,11 +153,16 @@ impl StoreHandle {
     /// then keep those that it has.
     #[boxed]
     pub async fn settings_to_apply(&self, scope: &str) -> Result<Vec<SettingView>, StoreError> {
-        let (action, host) = (format!("read the settings {scope}"), scope.strip_prefix("targets/"));
+        let (action, host) = (
+            format!("read the settings {scope}"),
+            scope.strip_prefix("targets/"),
+        );
         let (kind, permission, topics) = match (scope, host) {
-            ("channels", _) => {
-                (SettingKind::Channels, Permission::Read, "$SYS/settings/channels".to_owned())
-            }
+            ("channels", _) => (
+                SettingKind::Channels,
+                Permission::Read,
+                "$SYS/settings/channels".to_owned(),
+            ),
             ("rules", _) => (SettingKind::Rules, Permission::Read, "#".to_owned()),
             (_, Some(host)) => {
                 // An application that may write all metrics must not learn the passwords of exporters.
@@ -140,7 +171,11 @@ impl StoreHandle {
                     format_args!("producer {host}"),
                     |acl| acl.host() == Some(host) || acl.can_produce_as(host),
                 )?;
-                (SettingKind::Targets, Permission::Write, format!("metrics/docker/{host}/cpu"))
+                (
+                    SettingKind::Targets,
+                    Permission::Write,
+                    format!("metrics/docker/{host}/cpu"),
+                )
             }
             _ => {
                 return Err(StoreError::Invalid(
@@ -150,9 +185,16 @@ impl StoreHandle {
         };
         self.authorize_all(&action, permission, &topics)?;
         self.store.metadata.barrier(READ_TIMEOUT).await?;
-        let mut stored = self.store.metadata.state().settings(|table| table.of_kind(kind));
+        let mut stored = self
+            .store
+            .metadata
+            .state()
+            .settings(|table| table.of_kind(kind));
         stored.retain(|(_, it)| it.fields.get("host").and_then(Value::as_str) == host);
-        Ok(stored.into_iter().map(|(name, it)| self.decrypted(kind, name, it)).collect())
+        Ok(stored
+            .into_iter()
+            .map(|(name, it)| self.decrypted(kind, name, it))
+            .collect())
     }
 
     /// Returns a setting with its secrets, so that a change can keep them. The caller must not show them.
@@ -185,15 +227,23 @@ impl StoreHandle {
         self.authorize_settings_change(kind)?;
         let (metadata, key) = (&self.store.metadata, setting_key(kind, name));
         if replaces == 0 && metadata.state().settings(|it| it.of_kind(kind).len()) >= SETTINGS_MAX {
-            let text = format!("there are {SETTINGS_MAX} {} already: delete one", kind.as_str());
+            let text = format!(
+                "there are {SETTINGS_MAX} {} already: delete one",
+                kind.as_str()
+            );
             return Err(StoreError::Refused(text));
         }
-        let setting =
-            fields.map(|fields| self.encrypted(kind, &key, fields, replaces)).transpose()?;
+        let setting = fields
+            .map(|fields| self.encrypted(kind, &key, fields, replaces))
+            .transpose()?;
         // The audit entry is made first, because the change may take effect even if the write times out.
         let action = match &setting {
             Some(setting) => {
-                let secrets = if setting.ciphertext.is_some() { ", and its secrets" } else { "" };
+                let secrets = if setting.ciphertext.is_some() {
+                    ", and its secrets"
+                } else {
+                    ""
+                };
                 format!(
                     "set the {} {name}: {}{secrets}",
                     kind.noun(),
@@ -205,14 +255,21 @@ impl StoreHandle {
         self.audit(&action);
         let revision = setting.as_ref().map_or(0, |setting| setting.revision);
         metadata
-            .write(&MetadataCommand::Setting(SettingChange { key: key.clone(), replaces, setting }))
+            .write(&MetadataCommand::Setting(SettingChange {
+                key: key.clone(),
+                replaces,
+                setting,
+            }))
             .await?;
         if metadata.state().settings(|table| table.revision(&key)) != revision {
             let text = format!(
                 "another request has changed the {} at the same time: try again",
                 kind.noun()
             );
-            return Err(self.principal.deny(&action, AuthError::Conflict(text)).into());
+            return Err(self
+                .principal
+                .deny(&action, AuthError::Conflict(text))
+                .into());
         }
         metadata.request_checkpoint();
         Ok(())
@@ -226,18 +283,31 @@ impl StoreHandle {
         replaces: u64,
     ) -> Result<StoredSetting, StoreError> {
         if Value::from(fields.clone()).to_string().len() > SETTING_BYTES_MAX {
-            let text = format!("a {} must have at most {SETTING_BYTES_MAX} bytes", kind.noun());
+            let text = format!(
+                "a {} must have at most {SETTING_BYTES_MAX} bytes",
+                kind.noun()
+            );
             return Err(StoreError::Invalid(text));
         }
         let (secrets, fields): (Map<_, _>, _) = fields.into_iter().partition(|(name, value)| {
             kind.secret_fields().contains(&name.as_str())
                 || name == "url" && without_query(value).is_some()
         });
-        let encrypt =
-            |json: Value| self.store.authenticator.encrypt(key, json.to_string().as_bytes());
-        let ciphertext = (!secrets.is_empty()).then(|| encrypt(secrets.into())).transpose()?;
+        let encrypt = |json: Value| {
+            self.store
+                .authenticator
+                .encrypt(key, json.to_string().as_bytes())
+        };
+        let ciphertext = (!secrets.is_empty())
+            .then(|| encrypt(secrets.into()))
+            .transpose()?;
         let by = self.principal.account_name().unwrap_or_default().to_owned();
-        Ok(StoredSetting { fields, ciphertext, revision: self.now_us().max(replaces + 1), by })
+        Ok(StoredSetting {
+            fields,
+            ciphertext,
+            revision: self.now_us().max(replaces + 1),
+            by,
+        })
     }
 
     /// Returns this broker's disk use, and the retention in force.
@@ -248,13 +318,22 @@ impl StoreHandle {
         self.authorize_all("see the disk use", Permission::Read, "#")?;
         let (partitions, stats) = (&self.store.partitions, &self.store.stats);
         let (all, log) = (partitions.all(), partitions.stream_defaults().retention);
-        let series = self.store.series_limiter.config.with_retention(partitions.stored_retention());
-        let blocks: Vec<_> = all.iter().flat_map(|it| it.series().tsdb.manifest().blocks).collect();
+        let series = self
+            .store
+            .series_limiter
+            .config
+            .with_retention(partitions.stored_retention());
+        let blocks: Vec<_> = all
+            .iter()
+            .flat_map(|it| it.series().tsdb.manifest().blocks)
+            .collect();
         let series_bytes: u64 = blocks.iter().map(|block| block.bytes).sum();
         // The spans are added by day, so that a single very old sample does not count as years.
         let mut days = BTreeMap::<_, (i64, i64)>::new();
         for block in &blocks {
-            let span = days.entry(block.day()).or_insert((block.min_ms, block.max_ms));
+            let span = days
+                .entry(block.day())
+                .or_insert((block.min_ms, block.max_ms));
             *span = (span.0.min(block.min_ms), span.1.max(block.max_ms));
         }
         let covered_ms: i64 = days.values().map(|(first, last)| last - first).sum();
@@ -263,7 +342,9 @@ impl StoreHandle {
         let series_bytes_max = series.bytes_max_on(stats, self.has_object_store());
         Ok(StorageView {
             retention: RetentionSetting {
-                series_ms: series.retention.and_then(|it| it.as_millis().try_into().ok()),
+                series_ms: series
+                    .retention
+                    .and_then(|it| it.as_millis().try_into().ok()),
                 series_bytes: series.bytes_max,
                 log_ms: log.age_us.map(|us| us / 1000),
                 log_bytes: log.bytes,

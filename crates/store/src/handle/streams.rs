@@ -35,7 +35,9 @@ fn has_all(acl: &Acl, permission: Permission, stream: &Stream) -> bool {
 
 /// Whether the history may have samples from the stream.
 fn has_sample_topics(stream: &Stream) -> bool {
-    sample_patterns().iter().any(|pattern| stream.overlaps(pattern))
+    sample_patterns()
+        .iter()
+        .any(|pattern| stream.overlaps(pattern))
 }
 
 /// Whether the principal may read, write or administer a topic of the stream.
@@ -64,7 +66,12 @@ impl StoreHandle {
     pub async fn streams(&self) -> Result<Vec<StreamView>, StoreError> {
         let acl = self.principal.acl()?;
         // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
-        drop(self.store.metadata.barrier(self.store.partitions.read_timeout()).await);
+        drop(
+            self.store
+                .metadata
+                .barrier(self.store.partitions.read_timeout())
+                .await,
+        );
         let (streams, replicas) = (self.store.partitions.streams(), self.broker_count());
         Ok(streams
             .iter()
@@ -82,8 +89,10 @@ impl StoreHandle {
         let stream = self.find_stream(name).await?;
         // A partition that cannot be reached is shown without a leader.
         drop(
-            self.read_barrier(ReadScope::Partitions(&stream.partitions().collect::<Vec<_>>()))
-                .await,
+            self.read_barrier(ReadScope::Partitions(
+                &stream.partitions().collect::<Vec<_>>(),
+            ))
+            .await,
         );
         Ok(self.stream_view(&stream, self.broker_count()))
     }
@@ -91,7 +100,11 @@ impl StoreHandle {
     /// Returns the name of a partition's stream, by this broker's metadata. The caller checks the permissions.
     #[must_use]
     pub fn stream_name(&self, partition: PartitionId) -> Option<String> {
-        self.store.partitions.streams().for_partition(partition).map(|stream| stream.name.clone())
+        self.store
+            .partitions
+            .streams()
+            .for_partition(partition)
+            .map(|stream| stream.name.clone())
     }
 
     /// Returns the number of partitions of the stream `default`.
@@ -145,11 +158,19 @@ impl StoreHandle {
     }
 
     pub(super) fn stream_view(&self, stream: &Stream, brokers: u32) -> StreamView {
-        let (streams, members) =
-            (self.store.partitions.streams(), self.store.metadata.state().members());
+        let (streams, members) = (
+            self.store.partitions.streams(),
+            self.store.metadata.state().members(),
+        );
         let replicas = stream.replication_factor(brokers as usize) as u32;
-        let is_placed = stream.partitions().all(|id| streams.assignment(id).is_some());
-        let replicas = if is_placed { replicas } else { members.len().max(1) as u32 };
+        let is_placed = stream
+            .partitions()
+            .all(|id| streams.assignment(id).is_some());
+        let replicas = if is_placed {
+            replicas
+        } else {
+            members.len().max(1) as u32
+        };
         let partition = |id: PartitionId| match self.partition(id) {
             Some(it) => StreamPartitionView {
                 id: id.0,
@@ -161,9 +182,15 @@ impl StoreHandle {
                 end: it.end.0,
                 bytes: it.bytes,
                 remote_bytes: it.remote_bytes,
-                replicas: streams.assignment(id).map_or(&members, |it| &it.replicas).clone(),
+                replicas: streams
+                    .assignment(id)
+                    .map_or(&members, |it| &it.replicas)
+                    .clone(),
             },
-            None => StreamPartitionView { id: id.0, ..StreamPartitionView::default() },
+            None => StreamPartitionView {
+                id: id.0,
+                ..StreamPartitionView::default()
+            },
         };
         StreamView {
             name: stream.name.clone(),
@@ -175,7 +202,9 @@ impl StoreHandle {
             settings: stream.settings.clone(),
             effective: StreamSettings {
                 replicas: Some(replicas),
-                ..stream.policy(&self.store.partitions.stream_defaults()).to_settings()
+                ..stream
+                    .policy(&self.store.partitions.stream_defaults())
+                    .to_settings()
             },
             partitions: stream.partitions().map(partition).collect(),
         }
@@ -184,8 +213,13 @@ impl StoreHandle {
     async fn find_stream(&self, name: &str) -> Result<Arc<Stream>, StoreError> {
         let acl = self.principal.acl()?;
         self.store.metadata.barrier(READ_TIMEOUT).await?;
-        let stream =
-            self.store.partitions.streams().get(name).filter(|it| can_view(&acl, it)).cloned();
+        let stream = self
+            .store
+            .partitions
+            .streams()
+            .get(name)
+            .filter(|it| can_view(&acl, it))
+            .cloned();
         stream.ok_or_else(|| {
             StoreError::NoStream(format!("there is no stream {}", name.escape_debug()))
         })
@@ -203,16 +237,21 @@ impl StoreHandle {
         stream: &Stream,
         settings: &StreamSettings,
     ) -> Result<(), StoreError> {
-        let has_fewer_replicas =
-            settings.replicas.is_some_and(|replicas| replicas < self.default_replication_factor());
+        let has_fewer_replicas = settings
+            .replicas
+            .is_some_and(|replicas| replicas < self.default_replication_factor());
         if has_fewer_replicas && has_sample_topics(stream) {
-            self.principal.authorize("give metrics fewer replicas", "admin #", |acl| {
-                acl.has(Permission::Admin, &Pattern::all())
-            })?;
+            self.principal
+                .authorize("give metrics fewer replicas", "admin #", |acl| {
+                    acl.has(Permission::Admin, &Pattern::all())
+                })?;
         }
         let has_limit = settings.retention_ms > Some(0) || settings.retention_bytes > Some(0);
         if has_fewer_replicas || has_limit || settings.cleanup.compacts() {
-            self.authorize_change(stream, "set the retention, the compaction or the replicas of")?;
+            self.authorize_change(
+                stream,
+                "set the retention, the compaction or the replicas of",
+            )?;
         }
         Ok(())
     }
@@ -227,7 +266,10 @@ impl StoreHandle {
                             && !has_sample_topics(stream))
         };
         let acl = self.principal.acl()?;
-        let unreadable = stream.topics.iter().find(|claim| !acl.has(Permission::Read, claim));
+        let unreadable = stream
+            .topics
+            .iter()
+            .find(|claim| !acl.has(Permission::Read, claim));
         let required = match unreadable {
             _ if stream.is_built_in() => "admin #".to_owned(),
             Some(claim)
@@ -238,7 +280,8 @@ impl StoreHandle {
             _ => format!("admin {}", stream.topics[0]),
         };
         let name = &stream.name;
-        self.principal.authorize(format_args!("{action} the stream {name}"), required, allows)?;
+        self.principal
+            .authorize(format_args!("{action} the stream {name}"), required, allows)?;
         Ok(())
     }
 
@@ -258,17 +301,23 @@ impl StoreHandle {
                 .map_err(|error| StoreError::Invalid(format!("'{}': {error}", text.escape_debug())))
         };
         let topics: Vec<_> = new.topics.iter().map(parse).collect::<Result<_, _>>()?;
-        let (action, mut acl) =
-            (format!("create the stream {}", new.name.escape_debug()), self.principal.acl()?);
+        let (action, mut acl) = (
+            format!("create the stream {}", new.name.escape_debug()),
+            self.principal.acl()?,
+        );
         for claim in &topics {
             let allows =
                 |acl: &Acl| acl.has(Permission::Write, claim) || acl.has(Permission::Admin, claim);
-            acl = self.principal.authorize(&action, format_args!("write {claim}"), allows)?;
+            acl = self
+                .principal
+                .authorize(&action, format_args!("write {claim}"), allows)?;
         }
         control::enable_streams(&self.store).await?;
         self.catch_up(ReadScope::Patterns(&topics)).await?;
-        let settings =
-            StreamSettings { replicas: new.replicas.or(new.settings.replicas), ..new.settings };
+        let settings = StreamSettings {
+            replicas: new.replicas.or(new.settings.replicas),
+            ..new.settings
+        };
         self.check_replication_factor(&settings)?;
         self.check_local_retention(&settings)?;
         let is_admin = acl.has(Permission::Admin, &Pattern::all());
@@ -291,7 +340,10 @@ impl StoreHandle {
         let (id, claims) = (stream.id, stream.topics.clone());
         let change = control::creation(&self.store, stream, new.partitions.unwrap_or(1));
         let changed = self.check_change(&change)?;
-        for claim in claims.iter().filter(|claim| !acl.has(Permission::Admin, claim)) {
+        for claim in claims
+            .iter()
+            .filter(|claim| !acl.has(Permission::Admin, claim))
+        {
             // A nested stream overrides the retention that the enclosing one promises.
             for outer in changed.iter().filter(|it| it.id != id && !it.is_built_in()) {
                 if outer.topics.iter().any(|outer| outer.covers(claim)) {
@@ -306,9 +358,10 @@ impl StoreHandle {
                     claim.to_string()
                 };
                 let action = format_args!("take over {topic}, which has records, for a new stream");
-                self.principal.authorize(action, format_args!("admin {claim}"), |acl| {
-                    acl.has(Permission::Admin, claim)
-                })?;
+                self.principal
+                    .authorize(action, format_args!("admin {claim}"), |acl| {
+                        acl.has(Permission::Admin, claim)
+                    })?;
             }
         }
         self.check_no_kafka_offsets(&changed, id).await?;
@@ -331,7 +384,10 @@ impl StoreHandle {
         validate_only: bool,
     ) -> Result<(), E> {
         let stream = self.find_own_stream(name, "change").await?;
-        let (old, mut new) = (Box::new(stream.settings.clone()), Box::new(stream.settings.clone()));
+        let (old, mut new) = (
+            Box::new(stream.settings.clone()),
+            Box::new(stream.settings.clone()),
+        );
         update(&mut new)?;
         let is_remote = |id| self.partition(id).is_some_and(|it| it.remote_bytes > 0);
         if new.cleanup.compacts() && !old.cleanup.compacts() && stream.partitions().any(is_remote) {
@@ -343,10 +399,15 @@ impl StoreHandle {
             self.check_local_retention(&new)?;
         }
         if new.replicas != old.replicas && !stream.is_on_all_brokers() {
-            let majority =
-                new.replicas.unwrap_or_else(|| self.default_replication_factor()) / 2 + 1;
-            let required =
-                new.kafka_configs.get("min.insync.replicas").and_then(|it| it.parse().ok());
+            let majority = new
+                .replicas
+                .unwrap_or_else(|| self.default_replication_factor())
+                / 2
+                + 1;
+            let required = new
+                .kafka_configs
+                .get("min.insync.replicas")
+                .and_then(|it| it.parse().ok());
             if required > Some(majority) {
                 let text = format!(
                     "only {majority} of these replicas would acknowledge a record: lower the Kafka setting min.insync.replicas first"
@@ -356,11 +417,17 @@ impl StoreHandle {
             self.check_replication_factor(&new)?;
             self.authorize_settings(&stream, &new)?;
         }
-        let action =
-            format!("set the stream {name} to {}", serde_json::to_string(&new).unwrap_or_default());
+        let action = format!(
+            "set the stream {name} to {}",
+            serde_json::to_string(&new).unwrap_or_default()
+        );
         Ok(self
             .change_stream(
-                StreamChange::Alter { stream: stream.id, old, new },
+                StreamChange::Alter {
+                    stream: stream.id,
+                    old,
+                    new,
+                },
                 &action,
                 validate_only,
             )
@@ -386,7 +453,12 @@ impl StoreHandle {
         );
         let (stream, change) = (
             stream.id,
-            StreamChange::AddPartitions { stream: stream.id, total, members, replicas },
+            StreamChange::AddPartitions {
+                stream: stream.id,
+                total,
+                members,
+                replicas,
+            },
         );
         self.change_stream(
             change,
@@ -394,7 +466,11 @@ impl StoreHandle {
             validate_only,
         )
         .await?;
-        if validate_only { Ok(()) } else { control::wait_until_writable(&self.store, stream).await }
+        if validate_only {
+            Ok(())
+        } else {
+            control::wait_until_writable(&self.store, stream).await
+        }
     }
 
     /// Deletes the records of a stream before an offset, or all of them, in one partition or in each.
@@ -422,7 +498,10 @@ impl StoreHandle {
         let offsets = ids.iter().map(|id| self.new_start_offset(*id, before));
         for (id, before) in ids.iter().zip(offsets.collect::<Result<Vec<_>, _>>()?) {
             self.change_stream(
-                StreamChange::DeleteRecords { partition: id.0, before: before.0 },
+                StreamChange::DeleteRecords {
+                    partition: id.0,
+                    before: before.0,
+                },
                 &format!("delete the records of partition {id} before offset {before}"),
                 before <= self.store.partitions.streams().deleted_before(*id),
             )
@@ -459,8 +538,10 @@ impl StoreHandle {
     #[boxed]
     pub async fn delete_stream(&self, name: &str, deletes_history: bool) -> Result<(), StoreError> {
         let stream = self.find_own_stream(name, "delete").await?;
-        let (change, partitions) =
-            (StreamChange::Delete { stream: stream.id }, &self.store.partitions);
+        let (change, partitions) = (
+            StreamChange::Delete { stream: stream.id },
+            &self.store.partitions,
+        );
         partitions.streams().apply(&change)?;
         if has_sample_topics(&stream) && !deletes_history {
             self.check_no_history(&stream).await?;
@@ -475,7 +556,8 @@ impl StoreHandle {
         });
         release_older(related, stream.topics.clone()).await?;
         let before = partitions.streams();
-        self.change_stream(change, &format!("delete the stream {name}"), false).await?;
+        self.change_stream(change, &format!("delete the stream {name}"), false)
+            .await?;
         control::wait_until_closed(&self.store, &before, &stream).await
     }
 
@@ -483,11 +565,18 @@ impl StoreHandle {
     async fn check_no_history(&self, stream: &Stream) -> Result<(), StoreError> {
         let ids: Vec<_> = stream.partitions().collect();
         let days = async {
-            self.strict_read_barrier(ReadScope::Partitions(&ids)).await?;
-            let days =
-                query_all(self.store.partitions.select(stream.partitions()), &DaysQuery).await?;
+            self.strict_read_barrier(ReadScope::Partitions(&ids))
+                .await?;
+            let days = query_all(
+                self.store.partitions.select(stream.partitions()),
+                &DaysQuery,
+            )
+            .await?;
             Ok::<_, StoreError>(
-                days.into_iter().flat_map(|(_, days)| days).collect::<BTreeSet<_>>().len(),
+                days.into_iter()
+                    .flat_map(|(_, days)| days)
+                    .collect::<BTreeSet<_>>()
+                    .len(),
             )
         };
         let history = match days.await {
@@ -511,15 +600,18 @@ impl StoreHandle {
 
     /// Returns the table of streams as it would be after a change.
     fn check_change(&self, change: &StreamChange) -> Result<StreamTable, StoreError> {
-        let (old, partitions_max) =
-            (self.store.partitions.streams(), self.store.partitions_max.load(Ordering::Relaxed));
+        let (old, partitions_max) = (
+            self.store.partitions.streams(),
+            self.store.partitions_max.load(Ordering::Relaxed),
+        );
         let account = self.principal.name();
         // The table enforces the limit of one owner, but cannot audit the refusal or raise its alert.
         let new = old.apply(change).map_err(|error| match error {
             StoreError::Refused(_) if old.exceeds_account_limit(change, account) => {
                 let limit = ACCOUNT_PARTITIONS_MAX.into();
                 StoreError::Refused(
-                    self.principal.refuse_over_quota(SharedResource::Partitions, limit),
+                    self.principal
+                        .refuse_over_quota(SharedResource::Partitions, limit),
                 )
             }
             error => error,

@@ -70,15 +70,18 @@ impl StoreHandle {
             StartPosition::Time(us) => return self.offsets_for_time(covering, us).await,
             StartPosition::Offset(offset) => {
                 return Ok(partitions.positions(
-                    covering.iter().map(|it| (it.id, offset.max(it.start_offset()).min(it.end()))),
+                    covering
+                        .iter()
+                        .map(|it| (it.id, offset.max(it.start_offset()).min(it.end()))),
                 ));
             }
             StartPosition::Positions(explicit) => explicit,
         };
         let mut positions =
             partitions.positions(partitions.default.iter().map(|it| (it.id, it.end())));
-        for (id, offset) in
-            explicit.into_iter().filter(|(id, _)| !partitions.streams().is_deleted(*id))
+        for (id, offset) in explicit
+            .into_iter()
+            .filter(|(id, _)| !partitions.streams().is_deleted(*id))
         {
             if !is_current && id >= partitions.streams().next_partition() {
                 let text = format!("this broker does not know partition {id} yet: try again");
@@ -103,10 +106,11 @@ impl StoreHandle {
         time_us: u64,
     ) -> Result<PartitionOffsets, StoreError> {
         let offsets = query_all(partitions, &OffsetForTimeQuery(time_us)).await?;
-        Ok(self
-            .store
-            .partitions
-            .positions(offsets.into_iter().map(|(it, offset)| (it.id, Offset(offset)))))
+        Ok(self.store.partitions.positions(
+            offsets
+                .into_iter()
+                .map(|(it, offset)| (it.id, Offset(offset))),
+        ))
     }
 
     /// Waits until this broker has all metadata, and all records in `scope`, that any broker has committed.
@@ -146,7 +150,10 @@ impl StoreHandle {
     /// Returns the stream of a topic, by this broker's metadata. The caller checks the permissions.
     #[must_use]
     pub fn stream_of(&self, topic: &str) -> StreamView {
-        self.stream_view(self.store.partitions.streams().for_topic(topic), self.broker_count())
+        self.stream_view(
+            self.store.partitions.streams().for_topic(topic),
+            self.broker_count(),
+        )
     }
 
     /// Whether this broker knows a topic: a stream other than `default` claims it, or it has or recently had records
@@ -181,7 +188,10 @@ impl StoreHandle {
     /// Returns the offset before which the records of a topic in a partition count as deleted.
     #[must_use]
     pub fn deleted_before(&self, topic: &str, partition: PartitionId) -> Offset {
-        self.store.metadata.state().topics(|topics| topics.deleted_before(topic, partition))
+        self.store
+            .metadata
+            .state()
+            .topics(|topics| topics.deleted_before(topic, partition))
     }
 
     /// Like [`Self::topics`], but includes created topics that have no records, and does not count deleted records.
@@ -209,7 +219,9 @@ impl StoreHandle {
             .flat_map(|it| &it.topics)
             .filter_map(Pattern::as_literal);
         counts.extend(
-            claimed.filter(|topic| pattern.matches(topic)).map(|topic| (topic.to_owned(), 0)),
+            claimed
+                .filter(|topic| pattern.matches(topic))
+                .map(|topic| (topic.to_owned(), 0)),
         );
         let visiting = self.visit_topics(pattern, |partition, entry| {
             let records = self.live_record_count(partition, &entry);
@@ -274,19 +286,38 @@ impl StoreHandle {
     ) -> Result<bool, StoreError> {
         self.authorize_write(topic.as_str())?;
         let pattern = literal_pattern(topic)?;
-        self.catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern))).await?;
+        self.catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern)))
+            .await?;
         let is_claimed = || {
-            let stream = self.store.partitions.streams().for_topic(topic.as_str()).clone();
+            let stream = self
+                .store
+                .partitions
+                .streams()
+                .for_topic(topic.as_str())
+                .clone();
             stream.topics.contains(&pattern) || stream.is_built_in() && !stream.is_default()
         };
         if is_claimed() || self.shared_records(&pattern).await?.is_some() {
             return Ok(false);
         }
         let (name, topics) = (
-            self.store.partitions.streams().name_for_topic(topic.as_str()),
+            self.store
+                .partitions
+                .streams()
+                .name_for_topic(topic.as_str()),
             vec![topic.to_string()],
         );
-        match self.create_stream(NewStream { name, topics, ..stream }, validate_only).await {
+        match self
+            .create_stream(
+                NewStream {
+                    name,
+                    topics,
+                    ..stream
+                },
+                validate_only,
+            )
+            .await
+        {
             // Another request has created it at the same time.
             Err(StoreError::Refused(_)) if is_claimed() => Ok(false),
             created => created.map(|()| true),
@@ -303,7 +334,8 @@ impl StoreHandle {
     pub async fn delete_topic(&self, topic: &Topic) -> Result<bool, StoreError> {
         let (pattern, store) = (literal_pattern(topic)?, &self.store);
         self.authorize_write(topic.as_str())?;
-        self.catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern))).await?;
+        self.catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern)))
+            .await?;
         let own = self.topic_layout(&pattern);
         let own = own.stream.filter(|_| own.is_exclusive);
         if let Some(name) = &own {
@@ -332,16 +364,35 @@ impl StoreHandle {
         self.audit(&format!("delete the topic {topic}"));
         for (proxy, entries) in retained {
             let records = entries.into_iter().map(|entry| (entry.topic, entry.offset));
-            proxy.query(&ReleaseRetainedQuery(records.collect())).await?;
+            proxy
+                .query(&ReleaseRetainedQuery(records.collect()))
+                .await?;
         }
-        let Some(deleted) = deleted else { return Ok(true) };
-        let starts = store
-            .partitions
-            .positions(store.partitions.proxies().iter().map(|it| (it.id, it.start_offset())));
-        let change = TopicChange { name: topic.to_string(), deleted, starts };
-        store.metadata.write(&MetadataCommand::Topic(change.clone())).await?;
+        let Some(deleted) = deleted else {
+            return Ok(true);
+        };
+        let starts = store.partitions.positions(
+            store
+                .partitions
+                .proxies()
+                .iter()
+                .map(|it| (it.id, it.start_offset())),
+        );
+        let change = TopicChange {
+            name: topic.to_string(),
+            deleted,
+            starts,
+        };
+        store
+            .metadata
+            .write(&MetadataCommand::Topic(change.clone()))
+            .await?;
         store.metadata.request_checkpoint();
-        if store.metadata.state().topics(|topics| topics.has_applied(&change)) {
+        if store
+            .metadata
+            .state()
+            .topics(|topics| topics.has_applied(&change))
+        {
             return Ok(true);
         }
         Err(StoreError::Refused(format!(

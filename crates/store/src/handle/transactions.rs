@@ -97,7 +97,10 @@ impl StoreHandle {
         let entry = |(key, stored): (&String, &Arc<TransactionalProducer>)| {
             (stored.current, split_key(key).0.to_owned())
         };
-        self.store.metadata.state().transactions(|table| table.iter().map(entry).collect())
+        self.store
+            .metadata
+            .state()
+            .transactions(|table| table.iter().map(entry).collect())
     }
 
     /// Commits offsets of a group in place of those that open transactions have for the same partitions. Otherwise their
@@ -120,7 +123,9 @@ impl StoreHandle {
             let mut new = TransactionalProducer::clone(stored);
             for (topic, pending) in new.transaction.offsets.get_mut(group)? {
                 pending.retain(|id, _| {
-                    offsets.get(topic).is_none_or(|committed| !committed.contains_key(id))
+                    offsets
+                        .get(topic)
+                        .is_none_or(|committed| !committed.contains_key(id))
                 });
             }
             (new != **stored).then(|| (key.clone(), new))
@@ -161,10 +166,18 @@ impl StoreHandle {
         let streams = self.store.partitions.streams();
         merged.retain(|topic, offsets| {
             Pattern::new(topic).is_ok_and(|pattern| pattern.as_literal().is_none())
-                || offsets.keys().any(|id| !streams.is_deleted(PartitionId(*id)))
+                || offsets
+                    .keys()
+                    .any(|id| !streams.is_deleted(PartitionId(*id)))
         });
-        let new = ClientState { keep_ms: self.offsets_ttl_ms(), ..ClientState::default() };
-        saved.change(old.as_deref(), Some(saved.changed_by_principal(with_value(&new, &merged)?)))
+        let new = ClientState {
+            keep_ms: self.offsets_ttl_ms(),
+            ..ClientState::default()
+        };
+        saved.change(
+            old.as_deref(),
+            Some(saved.changed_by_principal(with_value(&new, &merged)?)),
+        )
     }
 
     /// Returns the handle of one of the principal's transactional ids. `guard` is called after each read of the id's state.
@@ -178,20 +191,29 @@ impl StoreHandle {
         guard: &'a (dyn Fn() -> bool + Sync),
     ) -> Result<TransactionHandle<'a>, StoreError> {
         self.principal
-            .authorize("use transactions", "write TOPIC", |acl| acl.has_any(Permission::Write))?;
+            .authorize("use transactions", "write TOPIC", |acl| {
+                acl.has_any(Permission::Write)
+            })?;
         if !(1..=ID_BYTES_MAX).contains(&id.len()) {
             return Err(StoreError::Invalid(format!(
                 "a transactional id must have 1 to {ID_BYTES_MAX} bytes"
             )));
         }
-        Ok(TransactionHandle { handle: self, key: self.own_producer_key(id), guard })
+        Ok(TransactionHandle {
+            handle: self,
+            key: self.own_producer_key(id),
+            guard,
+        })
     }
 
     /// Whether the principal's account has a transactional id.
     #[must_use]
     pub fn has_transactional_ids(&self) -> bool {
         let account = self.principal.account_name().unwrap_or_default();
-        self.store.metadata.state().transactions(|table| table.usage(account).own > 0)
+        self.store
+            .metadata
+            .state()
+            .transactions(|table| table.usage(account).own > 0)
     }
 
     fn own_producer_key(&self, id: &str) -> String {
@@ -199,7 +221,10 @@ impl StoreHandle {
     }
 
     fn transactional_producer(&self, key: &str) -> Option<Arc<TransactionalProducer>> {
-        self.store.metadata.state().transactions(|table| table.get(key).cloned())
+        self.store
+            .metadata
+            .state()
+            .transactions(|table| table.get(key).cloned())
     }
 
     /// Checks that the principal may write a partition in a transaction. Its readers wait for every open transaction, so it
@@ -240,8 +265,9 @@ impl StoreHandle {
         partition: PartitionId,
     ) -> Result<u64, TransactionError> {
         let stored = self.transactional_producer(&self.own_producer_key(id));
-        let TransactionMetadata { state, branches, .. } =
-            &check_epoch(stored.as_deref(), producer)?.transaction;
+        let TransactionMetadata {
+            state, branches, ..
+        } = &check_epoch(stored.as_deref(), producer)?.transaction;
         let missing =
             TransactionError::InvalidState("the partition was not added to the transaction");
         match state {
@@ -276,7 +302,9 @@ impl StoreHandle {
     #[must_use]
     pub fn unstable_offsets(&self, group: &str) -> BTreeSet<(String, PartitionId)> {
         self.store.metadata.state().transactions(|table| {
-            let transactions = table.unfinished().map(|(_, producer)| &producer.transaction);
+            let transactions = table
+                .unfinished()
+                .map(|(_, producer)| &producer.transaction);
             let topics = transactions
                 .filter(|it| !control::is_marked(&self.store, it))
                 .filter_map(|it| it.offsets.get(group));
@@ -296,8 +324,9 @@ impl StoreHandle {
     /// When the principal's credential was revoked.
     pub fn transactions(&self) -> Result<Vec<TransactionView>, StoreError> {
         let (acl, streams) = (self.principal.acl()?, self.store.partitions.streams());
-        let sees_all =
-            [Permission::Read, Permission::Admin].iter().any(|it| acl.has(*it, &Pattern::all()));
+        let sees_all = [Permission::Read, Permission::Admin]
+            .iter()
+            .any(|it| acl.has(*it, &Pattern::all()));
         let view = |(key, producer): (&String, &Arc<TransactionalProducer>)| {
             let ((account, id), transaction) = (split_key(key), &producer.transaction);
             if !sees_all && self.principal.account_name() != Some(account)
@@ -306,7 +335,12 @@ impl StoreHandle {
                 return None;
             }
             let topic = |id: &u32| {
-                Some(streams.for_partition(PartitionId(*id))?.single_topic()?.to_owned())
+                Some(
+                    streams
+                        .for_partition(PartitionId(*id))?
+                        .single_topic()?
+                        .to_owned(),
+                )
             };
             Some(TransactionView {
                 id: id.to_owned(),
@@ -348,7 +382,8 @@ impl StoreHandle {
         account: Option<&str>,
     ) -> Result<bool, StoreError> {
         let is_admin = |acl: &Acl| acl.has(Permission::Admin, &Pattern::all());
-        self.principal.authorize("abort a transaction", "admin #", is_admin)?;
+        self.principal
+            .authorize("abort a transaction", "admin #", is_admin)?;
         self.refresh_states().await?;
         let mut found = self.transactions()?;
         found.retain(|it| it.id == id && account.is_none_or(|account| it.account == account));
@@ -362,7 +397,11 @@ impl StoreHandle {
                 )));
             }
         };
-        let transaction = TransactionHandle { handle: self, key, guard: &|| true };
+        let transaction = TransactionHandle {
+            handle: self,
+            key,
+            guard: &|| true,
+        };
         let aborting =
             transaction.update(|stored| match stored.map(|it| (it, it.transaction.state)) {
                 Some((stored, TransactionState::Ongoing)) => {
@@ -380,7 +419,10 @@ impl StoreHandle {
             TransactionError::Store(error) => error,
             error => StoreError::Unavailable(error.to_string()),
         })?;
-        self.audit(&format!("abort the transaction {}", transaction.key.escape_debug()));
+        self.audit(&format!(
+            "abort the transaction {}",
+            transaction.key.escape_debug()
+        ));
         transaction.publish(&aborted).await;
         Ok(true)
     }
@@ -398,7 +440,11 @@ impl TransactionHandle<'_> {
             // Another broker may have just stored the id.
             self.handle.refresh_states().await?;
         }
-        if exists() { Ok(()) } else { self.reserve(None, &TransactionalProducer::default()).await }
+        if exists() {
+            Ok(())
+        } else {
+            self.reserve(None, &TransactionalProducer::default()).await
+        }
     }
 
     /// Fences the earlier instances of the producer, finishes their transaction, and returns the new instance. A producer
@@ -425,8 +471,14 @@ impl TransactionHandle<'_> {
                 Some(it) if it.transaction.state == TransactionState::Ongoing => {
                     return Ok(Some((it.fenced(current), Vec::new())));
                 }
-                Some(it) if epoch < i16::MAX => ProducerEpoch { epoch, ..it.current },
-                _ => ProducerEpoch { id: rand::random::<i64>() & i64::MAX, epoch: 0 },
+                Some(it) if epoch < i16::MAX => ProducerEpoch {
+                    epoch,
+                    ..it.current
+                },
+                _ => ProducerEpoch {
+                    id: rand::random::<i64>() & i64::MAX,
+                    epoch: 0,
+                },
             };
             let new = TransactionalProducer {
                 current: instance,
@@ -456,7 +508,9 @@ impl TransactionHandle<'_> {
         producer: ProducerEpoch,
         partitions: &[PartitionId],
     ) -> Result<(), TransactionError> {
-        partitions.iter().try_for_each(|id| self.handle.authorize_transactional_write(*id))?;
+        partitions
+            .iter()
+            .try_for_each(|id| self.handle.authorize_transactional_write(*id))?;
         self.extend(producer, |transaction| {
             partitions
                 .iter()
@@ -517,7 +571,13 @@ impl TransactionHandle<'_> {
     pub fn offsets_key(&self) -> Option<Arc<str>> {
         let stored = self.handle.transactional_producer(&self.key)?;
         let group = stored.transaction.offsets.keys().next()?;
-        Some(self.handle.consumer_state(KAFKA_OFFSETS, group).ok()?.key().clone())
+        Some(
+            self.handle
+                .consumer_state(KAFKA_OFFSETS, group)
+                .ok()?
+                .key()
+                .clone(),
+        )
     }
 
     /// Commits or aborts the open transaction. It may be repeated until the next one begins. `offsets_guard` is dropped
@@ -565,7 +625,12 @@ impl TransactionHandle<'_> {
         transaction: &TransactionMetadata,
     ) -> Result<Vec<ClientStateChange>, StoreError> {
         let change = |(group, offsets): (&String, _)| self.handle.offset_change(group, offsets);
-        transaction.offsets.iter().filter(|(_, offsets)| !offsets.is_empty()).map(change).collect()
+        transaction
+            .offsets
+            .iter()
+            .filter(|(_, offsets)| !offsets.is_empty())
+            .map(change)
+            .collect()
     }
 
     /// Changes the open transaction. Begins one if there is none.
@@ -577,7 +642,10 @@ impl TransactionHandle<'_> {
         let extending = self.update(|stored| {
             let stored = check_epoch(stored, producer)?;
             // From here on, a repeat of the request for this epoch is too late.
-            let mut new = TransactionalProducer { previous: None, ..stored.clone() };
+            let mut new = TransactionalProducer {
+                previous: None,
+                ..stored.clone()
+            };
             if new.transaction.state != TransactionState::Ongoing {
                 let (state, started_ms) = (TransactionState::Ongoing, self.handle.now_us() / 1000);
                 new.transaction = TransactionMetadata {
@@ -644,7 +712,12 @@ impl TransactionHandle<'_> {
             )));
         }
         let added = bytes.saturating_sub(old.map_or(0, |old| old.bytes(&self.key)));
-        let usage = || store.metadata.state().transactions(|table| table.usage(account));
+        let usage = || {
+            store
+                .metadata
+                .state()
+                .transactions(|table| table.usage(account))
+        };
         let has_space = || match (usage(), principal.quota_account()) {
             (usage, Some(_)) => added <= usage.remaining(),
             (usage, None) => added <= usage.limit.saturating_sub(usage.used),
@@ -667,14 +740,18 @@ impl TransactionHandle<'_> {
         if has_space() {
             return Ok(());
         }
-        Err(StoreError::Refused(
-            principal.refuse_over_quota(SharedResource::Transactions, usage().limit),
-        ))
+        Err(StoreError::Refused(principal.refuse_over_quota(
+            SharedResource::Transactions,
+            usage().limit,
+        )))
     }
 }
 
 fn merge(offsets: &mut GroupOffsets, new: &GroupOffsets) {
     for (topic, partitions) in new {
-        offsets.entry(topic.clone()).or_default().extend(partitions.clone());
+        offsets
+            .entry(topic.clone())
+            .or_default()
+            .extend(partitions.clone());
     }
 }

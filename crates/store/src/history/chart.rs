@@ -89,17 +89,28 @@ impl Chart {
                 .cast_unsigned()
                 .div_ceil(points as u64)
                 .next_multiple_of(unit_ms.cast_unsigned());
-            Self { from, to: range.end, step: step.cast_signed(), series: Vec::new() }
+            Self {
+                from,
+                to: range.end,
+                step: step.cast_signed(),
+                series: Vec::new(),
+            }
         };
-        let first =
-            with_unit(if range.end - range.start <= SHORT_RANGE_MS { 1 } else { MINUTE_MS });
-        let units = STEP_UNITS_MS.into_iter().filter(|_| range.end - range.start > SHORT_RANGE_MS);
-        units.fold(
-            first,
-            |chart, unit_ms| {
-                if chart.step >= unit_ms { with_unit(unit_ms) } else { chart }
-            },
-        )
+        let first = with_unit(if range.end - range.start <= SHORT_RANGE_MS {
+            1
+        } else {
+            MINUTE_MS
+        });
+        let units = STEP_UNITS_MS
+            .into_iter()
+            .filter(|_| range.end - range.start > SHORT_RANGE_MS);
+        units.fold(first, |chart, unit_ms| {
+            if chart.step >= unit_ms {
+                with_unit(unit_ms)
+            } else {
+                chart
+            }
+        })
     }
 }
 
@@ -137,7 +148,10 @@ impl LineSteps<'_> {
             reader.charge(0)?;
             chunks.decode(index, &mut samples)?;
             samples.retain(&times);
-            let mut rest = samples.iter().filter(|(_, value)| value.is_finite()).peekable();
+            let mut rest = samples
+                .iter()
+                .filter(|(_, value)| value.is_finite())
+                .peekable();
             while let Some(&(ms, _)) = rest.peek() {
                 let end_ms = times.start() + (self.step_of(ms) + 1) * self.chart.step;
                 Summary::from_samples(std::iter::from_fn(|| rest.next_if(|(ms, _)| *ms < end_ms)))
@@ -152,7 +166,14 @@ impl LineSteps<'_> {
         let mean = |it: &Summary| rounded(it.sum / it.count as f64).min(it.max).max(it.min);
         self.steps
             .iter()
-            .map(|(step, it)| (self.chart.from + step * self.chart.step, mean(it), it.min, it.max))
+            .map(|(step, it)| {
+                (
+                    self.chart.from + step * self.chart.step,
+                    mean(it),
+                    it.min,
+                    it.max,
+                )
+            })
             .collect()
     }
 }
@@ -162,7 +183,11 @@ impl LineSteps<'_> {
 fn rounded(value: f64) -> f64 {
     let scale = 10_f64.powf((2.0 - value.abs().log10().floor()).max(3.0));
     let scaled = (value * scale).round();
-    if scaled.is_finite() { scaled / scale } else { value }
+    if scaled.is_finite() {
+        scaled / scale
+    } else {
+        value
+    }
 }
 
 impl TopicSeries {
@@ -179,12 +204,22 @@ impl HistoryReader {
     /// # Errors
     /// `Invalid` if it would have too many lines, and the errors of every query.
     pub fn chart(&self, request: &ChartRequest) -> Result<Chart, StoreError> {
-        let ChartRequest { patterns, fields, range, points, .. } = request;
+        let ChartRequest {
+            patterns,
+            fields,
+            range,
+            points,
+            ..
+        } = request;
         // The samples of a host whose clock is further off have the time of their arrival.
         let offset_ms = Some(request.clock_offset_ms)
             .filter(|ms| TIME_WINDOW_MS.contains(&ms.saturating_neg()))
             .unwrap_or_default();
-        let slack_ms = if range.end - range.start > SHORT_RANGE_MS { STEP_UNITS_MS[3] } else { 0 };
+        let slack_ms = if range.end - range.start > SHORT_RANGE_MS {
+            STEP_UNITS_MS[3]
+        } else {
+            0
+        };
         let times = range.start - slack_ms - offset_ms..=range.end - 1 - offset_ms;
         let is_needed = |field: &str| field == "unit" || fields.iter().any(|it| it == field);
         let topics = self.topics(patterns, &is_needed, &times.clone().into())?;
@@ -202,7 +237,11 @@ impl HistoryReader {
         let (mut metadata, mut series) = (self.metadata_of(&topics, *times.start())?, Vec::new());
         for (topic, stored) in &topics {
             for field in fields {
-                let mut line = LineSteps { chart: &chart, offset_ms, steps: BTreeMap::new() };
+                let mut line = LineSteps {
+                    chart: &chart,
+                    offset_ms,
+                    steps: BTreeMap::new(),
+                };
                 stored
                     .find(field, kind::NUMBER)
                     .map(|it| line.add_samples(self, it))
@@ -211,8 +250,10 @@ impl HistoryReader {
                     _ if field != VALUE || line.steps.is_empty() => None,
                     (Some(labels), _) => Some(metadata.of_series(labels)?.unit),
                     (None, unit) => {
-                        let last =
-                            unit.map(|unit| unit.last(&times)).transpose()?.unwrap_or_default();
+                        let last = unit
+                            .map(|unit| unit.last(&times))
+                            .transpose()?
+                            .unwrap_or_default();
                         last.values
                             .first()
                             .and_then(|value| serde_json::from_slice(last.object(*value)).ok())

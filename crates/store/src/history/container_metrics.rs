@@ -70,14 +70,23 @@ pub(super) struct FieldSample<'a> {
 
 /// The definitions of all container metrics, in both naming schemes.
 pub static CONTAINER_METRICS: LazyLock<Vec<ContainerMetric>> = LazyLock::new(|| {
-    let primary =
-        Metric::CONTAINER_METRICS.map(Metric::descriptor).into_iter().filter_map(|descriptor| {
+    let primary = Metric::CONTAINER_METRICS
+        .map(Metric::descriptor)
+        .into_iter()
+        .filter_map(|descriptor| {
             let (name, help) = descriptor.family?;
-            let divisor = if descriptor.unit == "percent" { 100.0 } else { 1.0 };
+            let divisor = if descriptor.unit == "percent" {
+                100.0
+            } else {
+                1.0
+            };
             Some(define(name, descriptor.name, Field(VALUE, divisor), help))
         });
     let with_scheme = |scheme, definitions: &'static [ContainerMetric]| {
-        definitions.iter().map(move |definition| ContainerMetric { scheme, ..*definition })
+        definitions.iter().map(move |definition| ContainerMetric {
+            scheme,
+            ..*definition
+        })
     };
     primary
         .chain(with_scheme(None, COMMON))
@@ -92,7 +101,14 @@ const fn define(
     value_source: ValueSource,
     help: &'static str,
 ) -> ContainerMetric {
-    ContainerMetric { name, help, scheme: None, source, label: None, value_source }
+    ContainerMetric {
+        name,
+        help,
+        scheme: None,
+        source,
+        label: None,
+        value_source,
+    }
 }
 
 #[rustfmt::skip]
@@ -147,14 +163,24 @@ const CADVISOR: &[ContainerMetric] = &[
 
 const fn network_io(field: &'static str, direction: &'static str) -> ContainerMetric {
     let help = "Bytes received and transmitted.";
-    define("container_network_io_bytes_total", "network", Field(field, 1.0), help)
-        .with_label("network_io_direction", direction)
+    define(
+        "container_network_io_bytes_total",
+        "network",
+        Field(field, 1.0),
+        help,
+    )
+    .with_label("network_io_direction", direction)
 }
 
 const fn disk_io(field: &'static str, direction: &'static str) -> ContainerMetric {
     let help = "Bytes read from and written to disks.";
-    define("container_disk_io_bytes_total", "disk", Field(field, 1.0), help)
-        .with_label("disk_io_direction", direction)
+    define(
+        "container_disk_io_bytes_total",
+        "disk",
+        Field(field, 1.0),
+        help,
+    )
+    .with_label("disk_io_direction", direction)
 }
 
 fn healthy(sample: &FieldSample<'_>) -> Option<f64> {
@@ -177,7 +203,10 @@ fn positive(number: f64) -> Option<f64> {
 
 impl ContainerMetric {
     const fn with_label(self, name: &'static str, value: &'static str) -> Self {
-        Self { label: Some((name, value)), ..self }
+        Self {
+            label: Some((name, value)),
+            ..self
+        }
     }
 
     /// Returns the name of the field from which the value comes.
@@ -237,8 +266,14 @@ pub fn labels(
             ("name", name),
             ("image", text(&info.image)),
             ("host", producer.clone()),
-            ("container_label_com_docker_compose_project", text(&info.project)),
-            ("container_label_com_docker_compose_service", text(&info.service)),
+            (
+                "container_label_com_docker_compose_project",
+                text(&info.project),
+            ),
+            (
+                "container_label_com_docker_compose_service",
+                text(&info.service),
+            ),
         ],
     }
 }

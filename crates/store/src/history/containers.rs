@@ -55,13 +55,17 @@ fn versions(
     series: &SelectedSeries,
     times: &RangeInclusive<i64>,
 ) -> Result<ContainerVersions, StoreError> {
-    let (chunks, mut samples, mut versions) =
-        (series.chunks(times)?, Samples::default(), Vec::<(i64, ContainerInfo)>::new());
+    let (chunks, mut samples, mut versions) = (
+        series.chunks(times)?,
+        Samples::default(),
+        Vec::<(i64, ContainerInfo)>::new(),
+    );
     for index in 0..chunks.infos.len() {
         chunks.decode(index, &mut samples)?;
         let mut previous = None;
-        for (ms, value) in
-            samples.iter().filter(|(_, value)| previous.replace(*value) != Some(*value))
+        for (ms, value) in samples
+            .iter()
+            .filter(|(_, value)| previous.replace(*value) != Some(*value))
         {
             let info: ContainerInfo =
                 serde_json::from_slice(samples.object(value)).unwrap_or_default();
@@ -71,8 +75,10 @@ fn versions(
             reader.charge(size_of::<ContainerInfo>() + samples.object(value).len())?;
             match versions.last() {
                 // The first samples after a start may precede the description.
-                Some((from_ms, last)) if info.started > last.started => versions
-                    .push(((info.started as i64).clamp(from_ms + 1, ms.max(from_ms + 1)), info)),
+                Some((from_ms, last)) if info.started > last.started => versions.push((
+                    (info.started as i64).clamp(from_ms + 1, ms.max(from_ms + 1)),
+                    info,
+                )),
                 Some(_) => versions.push((ms, info)),
                 None => versions.push((i64::MIN, info)),
             }
@@ -90,7 +96,10 @@ fn is_derived_from(metric: &ContainerMetric, source: &str, labels: &Labels) -> b
 }
 
 fn container_topics() -> Vec<Pattern> {
-    ["metrics/docker/#", "info/docker/#"].into_iter().flat_map(Pattern::new).collect()
+    ["metrics/docker/#", "info/docker/#"]
+        .into_iter()
+        .flat_map(Pattern::new)
+        .collect()
 }
 
 impl HistoryReader {
@@ -122,7 +131,9 @@ impl HistoryReader {
                 let versions =
                     Some(versions(self, &series, &times)?).filter(|versions| !versions.is_empty());
                 found.extend(
-                    parse_topic(series.labels.get(TOPIC)).map(|(key, _)| key).zip(versions),
+                    parse_topic(series.labels.get(TOPIC))
+                        .map(|(key, _)| key)
+                        .zip(versions),
                 );
             }
         }
@@ -152,14 +163,19 @@ impl HistoryReader {
     ) -> Result<Vec<&'static str>, StoreError> {
         let mut missing: Vec<_> = CONTAINER_METRICS.iter().collect();
         let is_selected = |topic: &str| parse_topic(topic).is_some();
-        let range = SelectRange { times: times.clone(), is_last_only: true };
+        let range = SelectRange {
+            times: times.clone(),
+            is_last_only: true,
+        };
         let mut names = Vec::new();
         for series in self.container_series(
             &missing,
             LabelMatcher::satisfies(TOPIC, "", &is_selected),
             range,
         )? {
-            let Some((_, source)) = parse_topic(series.labels.get(TOPIC)) else { continue };
+            let Some((_, source)) = parse_topic(series.labels.get(TOPIC)) else {
+                continue;
+            };
             names.extend(
                 missing
                     .extract_if(.., |it| is_derived_from(it, source, &series.labels))
@@ -196,14 +212,19 @@ impl HistoryReader {
             })
         };
         let topic = LabelMatcher::satisfies(TOPIC, "", &is_selected);
-        let range =
-            SelectRange { times: request.range.clone(), is_last_only: request.is_last_only };
+        let range = SelectRange {
+            times: request.range.clone(),
+            is_last_only: request.is_last_only,
+        };
         let selected = self.container_series(&metrics, topic, range.clone())?;
         let mut intervals = HashMap::default();
         for series in self.select_in(
             &container_topics(),
             &[topic, LabelMatcher::equals(FIELD, "interval_ms")],
-            SelectRange { is_last_only: true, ..range },
+            SelectRange {
+                is_last_only: true,
+                ..range
+            },
         )? {
             intervals.extend(
                 series
@@ -226,18 +247,26 @@ impl HistoryReader {
 
         for series in &selected {
             let topic = series.labels.get(TOPIC);
-            let Some((key, source)) = parse_topic(topic) else { continue };
+            let Some((key, source)) = parse_topic(topic) else {
+                continue;
+            };
             let versions = all_versions.get(&key).unwrap_or(&unknown);
             let interval_ms = intervals.get(topic).copied().unwrap_or(if source == INFO {
                 INFO_INTERVAL_MS
             } else {
                 INTERVAL_MS
             });
-            let lookback_ms = interval_ms.saturating_mul(3).clamp(STALENESS_MS_MIN, LOOKBACK_MS);
+            let lookback_ms = interval_ms
+                .saturating_mul(3)
+                .clamp(STALENESS_MS_MIN, LOOKBACK_MS);
             let mut periods = BTreeMap::<_, Vec<RangeInclusive<i64>>>::new();
             for (index, (from_ms, info)) in versions.iter().enumerate() {
-                let end_ms = versions.get(index + 1).map_or(i64::MAX, |(next_ms, _)| next_ms - 1);
-                let labels = [Otel, Cadvisor].map(|scheme| labels(scheme, &key, info)).concat();
+                let end_ms = versions
+                    .get(index + 1)
+                    .map_or(i64::MAX, |(next_ms, _)| next_ms - 1);
+                let labels = [Otel, Cadvisor]
+                    .map(|scheme| labels(scheme, &key, info))
+                    .concat();
                 let labels = labels
                     .iter()
                     .map(|(name, value)| (*name, &**value))
@@ -248,12 +277,17 @@ impl HistoryReader {
                     .map_or(*from_ms, |last| *last.start());
                 periods.push(start_ms..=end_ms);
             }
-            for metric in metrics.iter().filter(|it| is_derived_from(it, source, &series.labels)) {
+            for metric in metrics
+                .iter()
+                .filter(|it| is_derived_from(it, source, &series.labels))
+            {
                 for (labels, periods) in &periods {
                     let labels = metric
                         .label
                         .into_iter()
-                        .fold(labels.with(NAME, metric.name), |labels, it| labels.with(it.0, it.1));
+                        .fold(labels.with(NAME, metric.name), |labels, it| {
+                            labels.with(it.0, it.1)
+                        });
                     let overlaps = |it: &RangeInclusive<i64>| {
                         it.start() <= request.range.end() && it.end() >= request.range.start()
                     };

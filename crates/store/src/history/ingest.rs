@@ -133,12 +133,18 @@ impl SourceRecords {
             .filter_map(|partition| partition.series().tsdb.newest_ms(key))
             .max();
         let until_ms = newest_ms.unwrap_or_default().max(self.untracked_until_ms);
-        let mut times: Vec<_> =
-            points.iter().map(|point| point.ms).filter(|ms| (1..=until_ms).contains(ms)).collect();
+        let mut times: Vec<_> = points
+            .iter()
+            .map(|point| point.ms)
+            .filter(|ms| (1..=until_ms).contains(ms))
+            .collect();
         times.sort_unstable();
         for partition in &self.partitions {
             // A sample that cannot be compared is stored again, which changes nothing.
-            let samples = partition.series().tsdb.hashed_samples_at(key, &times, budget);
+            let samples = partition
+                .series()
+                .tsdb
+                .hashed_samples_at(key, &times, budget);
             for sample in samples.unwrap_or_default() {
                 stored.entry(sample.ms).or_insert(sample.value_hash);
             }
@@ -178,7 +184,10 @@ pub struct SampleBatch {
 impl SampleBatch {
     /// Returns a batch that only collects the series which are stored on other brokers.
     pub(crate) fn for_lookup(store: Arc<Store>, principal: Principal, budget: &Budget) -> Self {
-        Self { is_lookup: true, ..Self::new(store, principal, RemoteSeries::default(), budget) }
+        Self {
+            is_lookup: true,
+            ..Self::new(store, principal, RemoteSeries::default(), budget)
+        }
     }
 
     pub(crate) fn new(
@@ -187,8 +196,10 @@ impl SampleBatch {
         remote: RemoteSeries,
         budget: &Budget,
     ) -> Self {
-        let (now_ms, limiter) =
-            ((store.timestamps.now_us() / 1000).cast_signed(), store.series_limiter.clone());
+        let (now_ms, limiter) = (
+            (store.timestamps.now_us() / 1000).cast_signed(),
+            store.series_limiter.clone(),
+        );
         let retention_ms = limiter.retention_ms(&store.partitions);
         // A day is left before the limit of all records, because the samples arrive in the log later.
         let times = now_ms - retention_ms.min(-TIME_WINDOW_MS.start() - DAY_MS)
@@ -231,7 +242,10 @@ impl SampleBatch {
         {
             return Ok(());
         }
-        self.current = match self.source_indexes.entry((job.to_owned(), instance.to_owned())) {
+        self.current = match self
+            .source_indexes
+            .entry((job.to_owned(), instance.to_owned()))
+        {
             Entry::Occupied(index) => *index.get(),
             Entry::Vacant(new) => {
                 let topic = series::source_topic(job, instance);
@@ -282,12 +296,20 @@ impl SampleBatch {
         points: &[Point],
     ) -> Result<(), StoreError> {
         let normalized = series::normalize(labels);
-        let [name, job, instance] = [NAME, "job", "instance"]
-            .map(|name| labels.iter().find(|label| label.0 == name).map_or("", |label| label.1));
+        let [name, job, instance] = [NAME, "job", "instance"].map(|name| {
+            labels
+                .iter()
+                .find(|label| label.0 == name)
+                .map_or("", |label| label.1)
+        });
         if let Err(error) = normalized {
             // Checking the labels has cost time, although they are not stored.
             self.bytes += LABELS_BYTES_MAX + labels.len();
-            self.rejections.add(&error.to_string(), name, points.iter().map(|point| point.ordinal));
+            self.rejections.add(
+                &error.to_string(),
+                name,
+                points.iter().map(|point| point.ordinal),
+            );
             return Ok(());
         }
         self.select_source(job, instance)?;
@@ -296,13 +318,18 @@ impl SampleBatch {
         for points in points.chunk_by(|one, next| kind_of(&one.value) == kind_of(&next.value)) {
             let source = &self.sources[self.current];
             let own_kind = kind_of(&points[0].value);
-            let other_kind = if own_kind == kind::NUMBER { kind::HISTOGRAM } else { kind::NUMBER };
+            let other_kind = if own_kind == kind::NUMBER {
+                kind::HISTOGRAM
+            } else {
+                kind::NUMBER
+            };
             if self.is_lookup {
                 if !source.remote_partitions.is_empty() {
                     let times: Vec<_> = points.iter().map(|point| point.ms).collect();
                     for kind in [other_kind, own_kind] {
                         put_series_key(&mut self.key, labels, &source.topic, kind);
-                        self.remote.add_series(&source.remote_partitions, &self.key, &times);
+                        self.remote
+                            .add_series(&source.remote_partitions, &self.key, &times);
                         self.bytes += size_of_val(&times[..]);
                     }
                 }
@@ -315,7 +342,9 @@ impl SampleBatch {
                 put_series_key(&mut self.key, labels, &source.topic, kind);
                 source.find_stored(&self.key, points, &self.remote, &self.budget, &mut stored)
             };
-            let may_be_untracked = points.iter().any(|point| point.ms <= source.untracked_until_ms);
+            let may_be_untracked = points
+                .iter()
+                .any(|point| point.ms <= source.untracked_until_ms);
             if own_kind == kind::HISTOGRAM
                 || source.has_histograms
                 || may_be_untracked
@@ -331,27 +360,50 @@ impl SampleBatch {
             if is_accepted && !is_active && points.iter().any(|point| point.delta.is_some()) {
                 let source = &self.sources[self.current];
                 put_series_key(&mut self.key, labels, &source.topic, kind::DELTA_ID);
-                self.reservation.add_auxiliary(&self.key, &source.limited(&self.remote));
+                self.reservation
+                    .add_auxiliary(&self.key, &source.limited(&self.remote));
             }
         }
         Ok(())
     }
 
     fn add_points(&mut self, name: &str, points: &[Point], stored: &ValueHashes, is_active: bool) {
-        let Self { field, hashers, times, current, .. } = self;
-        let id = hashers.each_ref().map(|hasher| hasher.hash_one((*current, &*field)));
+        let Self {
+            field,
+            hashers,
+            times,
+            current,
+            ..
+        } = self;
+        let id = hashers
+            .each_ref()
+            .map(|hasher| hasher.hash_one((*current, &*field)));
         let source = &mut self.sources[*current];
         let hash_float = |value: f64| {
-            if value.is_nan() && !is_stale(value) { f64::NAN } else { value }.to_bits()
+            if value.is_nan() && !is_stale(value) {
+                f64::NAN
+            } else {
+                value
+            }
+            .to_bits()
         };
-        for Point { ms, value, ordinal, delta } in points {
+        for Point {
+            ms,
+            value,
+            ordinal,
+            delta,
+        } in points
+        {
             let encoded = value.histogram().map(Histogram::encode);
             let sample_value = match &encoded {
                 Some(histogram) => SampleValue::Object(histogram),
                 None => SampleValue::Number(hash_float(value.float().unwrap_or_default())),
             };
             let hash = sample_value.stable_hash();
-            let known_hash = stored.get(ms).or_else(|| self.added.get(&(id, *ms))).copied();
+            let known_hash = stored
+                .get(ms)
+                .or_else(|| self.added.get(&(id, *ms)))
+                .copied();
             let reason = match (value, known_hash) {
                 _ if self.bytes > RECORDS_BYTES_MAX => return,
                 _ if *ms > *times.end() || *ms <= 0 => {
@@ -375,11 +427,22 @@ impl SampleBatch {
                 continue;
             }
 
-            let sample = NewSample { series: &self.key, ms: *ms, value: sample_value };
+            let sample = NewSample {
+                series: &self.key,
+                ms: *ms,
+                value: sample_value,
+            };
             // The samples in the stores were compared above.
-            let stored = || StoredState { is_active, newest_ms: i64::MAX, has_conflict: false };
+            let stored = || StoredState {
+                is_active,
+                newest_ms: i64::MAX,
+                has_conflict: false,
+            };
             let refusal =
-                match self.reservation.add(&sample, || source.limited(&self.remote), stored) {
+                match self
+                    .reservation
+                    .add(&sample, || source.limited(&self.remote), stored)
+                {
                     Ok(SampleOutcome::Conflict) if delta.is_none() => Some(CONFLICT.to_owned()),
                     Ok(_) => None,
                     Err(limit) => Some(self.store.series_limiter.refuse(&self.principal, limit)),
@@ -411,8 +474,10 @@ impl SampleBatch {
     pub fn describe(&mut self, name: &str, r#type: MetricType, unit: &str, help: &str) {
         let [unit, help] =
             [unit, help].map(|text| &text[..text.floor_char_boundary(METADATA_BYTES_MAX)]);
-        let Some(source) =
-            self.sources.get_mut(self.current).filter(|source| !source.writers.is_empty())
+        let Some(source) = self
+            .sources
+            .get_mut(self.current)
+            .filter(|source| !source.writers.is_empty())
         else {
             return;
         };
@@ -425,22 +490,40 @@ impl SampleBatch {
             self.bytes += name.len() + unit.len() + help.len();
             source.metadata.insert(
                 name.to_owned(),
-                MetricMetadata { r#type, unit: unit.to_owned(), help: help.to_owned() },
+                MetricMetadata {
+                    r#type,
+                    unit: unit.to_owned(),
+                    help: help.to_owned(),
+                },
             );
         }
     }
 
     /// Returns the topic and the payload of each record.
     pub(crate) fn take_records(&mut self) -> Vec<(String, Vec<u8>)> {
-        for source in self.sources.iter().filter(|source| !source.metadata.is_empty()) {
+        for source in self
+            .sources
+            .iter()
+            .filter(|source| !source.metadata.is_empty())
+        {
             put_field_key(&mut self.key, &source.topic, METADATA_FIELD, kind::JSON);
-            self.reservation.add_auxiliary(&self.key, &source.limited(&self.remote));
+            self.reservation
+                .add_auxiliary(&self.key, &source.limited(&self.remote));
         }
 
         let mut records = Vec::new();
-        for SourceRecords { job, instance, topic, writers, metadata, .. } in self.sources.drain(..)
+        for SourceRecords {
+            job,
+            instance,
+            topic,
+            writers,
+            metadata,
+            ..
+        } in self.sources.drain(..)
         {
-            let Some(&(ms, _)) = writers.keys().next() else { continue };
+            let Some(&(ms, _)) = writers.keys().next() else {
+                continue;
+            };
             let header = (!metadata.is_empty()).then(|| RecordHeader {
                 ts: Some(ms),
                 job,
@@ -448,9 +531,18 @@ impl SampleBatch {
                 metadata,
                 ..RecordHeader::default()
             });
-            for writer in header.map(RecordWriter::new).into_iter().chain(writers.into_values()) {
-                records
-                    .extend(writer.finish().1.into_iter().map(|payload| (topic.clone(), payload)));
+            for writer in header
+                .map(RecordWriter::new)
+                .into_iter()
+                .chain(writers.into_values())
+            {
+                records.extend(
+                    writer
+                        .finish()
+                        .1
+                        .into_iter()
+                        .map(|payload| (topic.clone(), payload)),
+                );
             }
         }
         records
@@ -483,9 +575,17 @@ impl RejectedPoints {
 
 impl fmt::Display for RejectedPoints {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} points were refused, and the others are stored.", self.count())?;
+        write!(
+            f,
+            "{} points were refused, and the others are stored.",
+            self.count()
+        )?;
         for (reason, names) in &self.names_by_reason {
-            let suffix = if names.len() > LISTED_NAMES_MAX { " and others" } else { "" };
+            let suffix = if names.len() > LISTED_NAMES_MAX {
+                " and others"
+            } else {
+                ""
+            };
             let names = names[..names.len().min(LISTED_NAMES_MAX)].join(", ");
             write!(f, " Refused because {reason}: {names}{suffix}.")?;
         }

@@ -78,7 +78,13 @@ impl HistoryReader {
     ) -> Self {
         let reads_all = acl.has(Permission::Read, &Pattern::all());
         let readable = (!reads_all).then(|| acl.readable(&Pattern::all()));
-        Self { store, readable, confirmed: RefCell::default(), cancelled, budget }
+        Self {
+            store,
+            readable,
+            confirmed: RefCell::default(),
+            cancelled,
+            budget,
+        }
     }
 
     /// Returns the budget of the query. A parser of the client's text must use it too.
@@ -105,8 +111,12 @@ impl HistoryReader {
 
         let partitions = &self.store.partitions;
         let wait_for = |scope: ReadScope<'_>| {
-            block_on(barrier::catch_up(partitions, scope, partitions.read_timeout()))
-                .map_err(|error| StoreError::Unavailable(error.to_string()))
+            block_on(barrier::catch_up(
+                partitions,
+                scope,
+                partitions.read_timeout(),
+            ))
+            .map_err(|error| StoreError::Unavailable(error.to_string()))
         };
         let mut confirmed = self.confirmed.borrow_mut();
         let is_first = confirmed.is_none();
@@ -116,7 +126,11 @@ impl HistoryReader {
         }
         let confirmed = confirmed.get_or_insert_default();
         let needed = partitions.streams().covering(&topics);
-        let new: Vec<_> = needed.iter().copied().filter(|id| !confirmed.contains_key(id)).collect();
+        let new: Vec<_> = needed
+            .iter()
+            .copied()
+            .filter(|id| !confirmed.contains_key(id))
+            .collect();
         if !is_first && !new.is_empty() {
             wait_for(ReadScope::Partitions(&new))?;
         }
@@ -133,7 +147,10 @@ impl HistoryReader {
             }
             confirmed.insert(proxy.id, ConfirmedPartition { proxy, local });
         }
-        Ok(needed.iter().filter_map(|id| confirmed.get(id).cloned()).collect())
+        Ok(needed
+            .iter()
+            .filter_map(|id| confirmed.get(id).cloned())
+            .collect())
     }
 
     /// Runs a query on those of the partitions that are on other brokers.
@@ -142,15 +159,23 @@ impl HistoryReader {
         partitions: &[ConfirmedPartition],
         query: &Q,
     ) -> Result<BTreeMap<PartitionId, Q::Output>, StoreError> {
-        let remote = partitions.iter().filter(|partition| partition.local.is_none());
+        let remote = partitions
+            .iter()
+            .filter(|partition| partition.local.is_none());
         let proxies: Vec<_> = remote.map(|partition| partition.proxy.clone()).collect();
         if proxies.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let results = block_on(self.cancelled.run_until_cancelled(query_all(proxies, query)));
+        let results = block_on(
+            self.cancelled
+                .run_until_cancelled(query_all(proxies, query)),
+        );
         let results = results.ok_or(BudgetError::Cancelled)?;
         self.budget.check()?;
-        Ok(results?.into_iter().map(|(proxy, output)| (proxy.id, output)).collect())
+        Ok(results?
+            .into_iter()
+            .map(|(proxy, output)| (proxy.id, output))
+            .collect())
     }
 
     /// Returns the query for the series on other brokers that satisfy all matchers, or `None` if there can be none.
@@ -161,7 +186,9 @@ impl HistoryReader {
         range: &SelectRange,
     ) -> Result<Option<SelectQuery>, StoreError> {
         let labels = matchers.iter().filter(|it| it.predicate.is_some());
-        let labels = labels.map(|it| (it.name.to_owned(), it.prefix.to_owned())).collect();
+        let labels = labels
+            .map(|it| (it.name.to_owned(), it.prefix.to_owned()))
+            .collect();
         let query = LabelValuesQuery {
             labels,
             readable: self.readable.clone(),
@@ -170,9 +197,11 @@ impl HistoryReader {
         };
         let mut found = match query.labels.is_empty() {
             true => Vec::new(),
-            false => {
-                self.query_remote(partitions, &query)?.into_values().map(Vec::into_iter).collect()
-            }
+            false => self
+                .query_remote(partitions, &query)?
+                .into_values()
+                .map(Vec::into_iter)
+                .collect(),
         };
         let resolve = |matcher: &LabelMatcher<'_>| {
             let values: BTreeSet<_> = match matcher.predicate {
@@ -188,14 +217,18 @@ impl HistoryReader {
             };
             (!values.is_empty()).then(|| (matcher.name.to_owned(), values))
         };
-        Ok(matchers.iter().map(resolve).collect::<Option<_>>().map(|matchers| SelectQuery {
-            matchers,
-            times: range.times.clone(),
-            is_last_only: range.is_last_only,
-            bytes_max: self.budget.bytes_left(),
-            readable: self.readable.clone(),
-            after: String::new(),
-        }))
+        Ok(matchers
+            .iter()
+            .map(resolve)
+            .collect::<Option<_>>()
+            .map(|matchers| SelectQuery {
+                matchers,
+                times: range.times.clone(),
+                is_last_only: range.is_last_only,
+                bytes_max: self.budget.bytes_left(),
+                readable: self.readable.clone(),
+                after: String::new(),
+            }))
     }
 
     /// Returns the broker's time in Unix milliseconds.
@@ -233,7 +266,9 @@ impl HistoryReader {
     pub fn digest(&self, times: RangeInclusive<i64>) -> Result<(u64, u64), StoreError> {
         let (mut count, mut digest, mut bytes) = (0, 0_u64, Vec::new());
         for series in self.select(
-            &[LabelMatcher::satisfies(TOPIC, "", &|topic| !topic.is_empty())],
+            &[LabelMatcher::satisfies(TOPIC, "", &|topic| {
+                !topic.is_empty()
+            })],
             times.clone().into(),
         )? {
             let chunks = series.chunks(&times)?;
@@ -254,7 +289,10 @@ impl HistoryReader {
                 for (ms, value) in samples.iter() {
                     bytes.extend(ms.to_le_bytes());
                     bytes.extend(
-                        objects.get(value as usize).unwrap_or(&value.to_bits()).to_le_bytes(),
+                        objects
+                            .get(value as usize)
+                            .unwrap_or(&value.to_bits())
+                            .to_le_bytes(),
                     );
                 }
                 crc = crc32c::crc32c_append(crc, &bytes);
@@ -273,7 +311,10 @@ impl HistoryReader {
         matchers: &[LabelMatcher<'_>],
         range: SelectRange,
     ) -> Result<Vec<SelectedSeries>, StoreError> {
-        let topics = matchers.iter().find(|matcher| matcher.name == TOPIC).and_then(subtree);
+        let topics = matchers
+            .iter()
+            .find(|matcher| matcher.name == TOPIC)
+            .and_then(subtree);
         self.select_in(&[topics.unwrap_or_else(Pattern::all)], matchers, range)
     }
 
@@ -287,8 +328,11 @@ impl HistoryReader {
     ) -> Result<Vec<SelectedSeries>, StoreError> {
         let partitions = self.partitions(topics)?;
         let has_remote = partitions.iter().any(|partition| partition.local.is_none());
-        let query =
-            if has_remote { self.remote_selection(&partitions, matchers, &range)? } else { None };
+        let query = if has_remote {
+            self.remote_selection(&partitions, matchers, &range)?
+        } else {
+            None
+        };
         let mut pages = match &query {
             Some(query) => self.query_remote(&partitions, query)?,
             None => BTreeMap::new(),

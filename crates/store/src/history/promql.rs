@@ -95,14 +95,32 @@ fn read_error(error: TsdbError) -> Error {
 
 /// Whether the matchers allow a label to have a value.
 pub fn accepts(matchers: &[Matcher], label: &str, value: &str) -> bool {
-    matchers.iter().all(|matcher| matcher.name != label || matcher.accepts(value))
+    matchers
+        .iter()
+        .all(|matcher| matcher.name != label || matcher.accepts(value))
 }
 
 fn divide(summary: Summary, divisor: f64) -> Summary {
-    let Summary { first, last, min, max, sum, reset_sum, .. } = summary;
+    let Summary {
+        first,
+        last,
+        min,
+        max,
+        sum,
+        reset_sum,
+        ..
+    } = summary;
     let [first, last, min, max, sum, reset_sum] =
         [first, last, min, max, sum, reset_sum].map(|it| it / divisor);
-    Summary { first, last, min, max, sum, reset_sum, ..summary }
+    Summary {
+        first,
+        last,
+        min,
+        max,
+        sum,
+        reset_sum,
+        ..summary
+    }
 }
 
 impl<'a> ViewChunks<'a> {
@@ -113,14 +131,19 @@ impl<'a> ViewChunks<'a> {
         buffer: &'a RefCell<Samples>,
     ) -> Result<Self, Error> {
         let stored = series.chunks(range).map_err(read_error)?;
-        let (mut infos, mut indexes) =
-            (Vec::with_capacity(stored.infos.len()), Vec::with_capacity(stored.infos.len()));
+        let (mut infos, mut indexes) = (
+            Vec::with_capacity(stored.infos.len()),
+            Vec::with_capacity(stored.infos.len()),
+        );
         for period in container.map_or(&[i64::MIN..=i64::MAX][..], |container| &container.periods) {
             for (index, info) in stored.infos.iter().enumerate() {
-                let (first_ms, last_ms) =
-                    (info.first_ms.max(*period.start()), info.last_ms.min(*period.end()));
-                let summary =
-                    info.summary.filter(|it| (it.first_ms, it.last_ms) == (first_ms, last_ms));
+                let (first_ms, last_ms) = (
+                    info.first_ms.max(*period.start()),
+                    info.last_ms.min(*period.end()),
+                );
+                let summary = info
+                    .summary
+                    .filter(|it| (it.first_ms, it.last_ms) == (first_ms, last_ms));
                 let summary = match container.map(|container| container.value) {
                     None => summary,
                     Some(ValueSource::Field(_, divisor)) => {
@@ -129,16 +152,30 @@ impl<'a> ViewChunks<'a> {
                     Some(ValueSource::Computed(..)) => None,
                 };
                 if first_ms <= last_ms {
-                    infos.push(ChunkInfo { first_ms, last_ms, summary });
+                    infos.push(ChunkInfo {
+                        first_ms,
+                        last_ms,
+                        summary,
+                    });
                     indexes.push(Some(index));
                 }
             }
             if let Some(ms) = period.end().checked_add(1) {
-                infos.push(ChunkInfo { first_ms: ms, last_ms: ms, summary: None });
+                infos.push(ChunkInfo {
+                    first_ms: ms,
+                    last_ms: ms,
+                    summary: None,
+                });
                 indexes.push(None);
             }
         }
-        Ok(Self { stored, container, infos, indexes, buffer })
+        Ok(Self {
+            stored,
+            container,
+            infos,
+            indexes,
+            buffer,
+        })
     }
 }
 
@@ -148,21 +185,37 @@ impl SeriesChunks for ViewChunks<'_> {
     }
 
     fn decode(&self, index: usize, out: &mut Vec<Sample>) -> Result<(), Error> {
-        let (ChunkInfo { first_ms, last_ms, .. }, samples) =
-            (self.infos[index], &mut *self.buffer.borrow_mut());
+        let (
+            ChunkInfo {
+                first_ms, last_ms, ..
+            },
+            samples,
+        ) = (self.infos[index], &mut *self.buffer.borrow_mut());
         let Some(index) = self.indexes[index] else {
-            out.push(Sample { ms: first_ms, value: STALE.into() });
+            out.push(Sample {
+                ms: first_ms,
+                value: STALE.into(),
+            });
             return Ok(());
         };
         self.stored.decode(index, samples).map_err(read_error)?;
         samples.retain(&(first_ms..=last_ms));
-        match self.container.map(|container| (container.value, &container.versions)) {
+        match self
+            .container
+            .map(|container| (container.value, &container.versions))
+        {
             None if samples.objects.is_empty() => {
-                out.extend(samples.iter().map(|(ms, value)| Sample { ms, value: value.into() }))
+                out.extend(samples.iter().map(|(ms, value)| Sample {
+                    ms,
+                    value: value.into(),
+                }))
             }
             None => {
-                let bytes: usize =
-                    samples.values.iter().map(|value| samples.object(*value).len()).sum();
+                let bytes: usize = samples
+                    .values
+                    .iter()
+                    .map(|value| samples.object(*value).len())
+                    .sum();
                 Budget::from_bytes(aklight_tsdb::DECODED_BYTES_MAX)
                     .charge(HISTOGRAM_EXPANSION * bytes)?;
                 for (ms, value) in samples.iter() {
@@ -170,17 +223,23 @@ impl SeriesChunks for ViewChunks<'_> {
                         || StoreError::Internal("a stored histogram is not valid".to_owned());
                     out.push(Sample {
                         ms,
-                        value: Histogram::decode(samples.object(value)).ok_or_else(invalid)?.into(),
+                        value: Histogram::decode(samples.object(value))
+                            .ok_or_else(invalid)?
+                            .into(),
                     });
                 }
             }
-            Some((ValueSource::Field(_, divisor), _)) => out.extend(
-                samples.iter().map(|(ms, value)| Sample { ms, value: (value / divisor).into() }),
-            ),
+            Some((ValueSource::Field(_, divisor), _)) => {
+                out.extend(samples.iter().map(|(ms, value)| Sample {
+                    ms,
+                    value: (value / divisor).into(),
+                }))
+            }
             Some((ValueSource::Computed(_, function), versions)) => {
                 out.extend(samples.iter().map(|(ms, number)| {
-                    let started_ms = versions
-                        [versions.partition_point(|version| version.0 <= ms).saturating_sub(1)]
+                    let started_ms = versions[versions
+                        .partition_point(|version| version.0 <= ms)
+                        .saturating_sub(1)]
                     .1
                     .started;
                     let value = function(&FieldSample {
@@ -189,7 +248,10 @@ impl SeriesChunks for ViewChunks<'_> {
                         json: samples.object(number),
                         started_ms,
                     });
-                    Sample { ms, value: value.unwrap_or(STALE).into() }
+                    Sample {
+                        ms,
+                        value: value.unwrap_or(STALE).into(),
+                    }
                 }))
             }
         }
@@ -197,7 +259,8 @@ impl SeriesChunks for ViewChunks<'_> {
     }
 
     fn lookback_ms(&self) -> i64 {
-        self.container.map_or(LOOKBACK_MS, |container| container.lookback_ms)
+        self.container
+            .map_or(LOOKBACK_MS, |container| container.lookback_ms)
     }
 }
 
@@ -209,9 +272,12 @@ impl SeriesView {
         visit: &mut dyn FnMut(&dyn SeriesChunks) -> Result<(), Error>,
     ) -> Result<(), Error> {
         match &self.source {
-            ViewSource::Stored(series, container) => {
-                visit(&ViewChunks::new(series, container.as_deref(), range, buffer)?)
-            }
+            ViewSource::Stored(series, container) => visit(&ViewChunks::new(
+                series,
+                container.as_deref(),
+                range,
+                buffer,
+            )?),
             ViewSource::Computed(chunk) => visit(chunk),
         }
     }
@@ -259,18 +325,29 @@ impl Querier for HistoryReader {
 /// Returns the topics that can hold senders' series which satisfy all matchers.
 fn sender_topics(matchers: &[Matcher]) -> Vec<Pattern> {
     let only_value = |name: &str| {
-        matchers.iter().filter(|matcher| matcher.name == name).find_map(Matcher::only_value)
+        matchers
+            .iter()
+            .filter(|matcher| matcher.name == name)
+            .find_map(Matcher::only_value)
     };
     let job = only_value("job");
     let instance = only_value("instance");
 
     let topic = series::source_topic(job.unwrap_or_default(), instance.unwrap_or_default());
-    let levels = topic[series::PREFIX.len()..].split('/').zip([job, instance]);
-    let levels: Vec<_> =
-        levels.map(|(level, value)| if value.is_some() { level } else { "+" }).collect();
-    let patterns =
-        [series::PREFIX.to_owned() + &levels.join("/"), format!("{}+", series::RULES_PREFIX)];
-    patterns.iter().map(|text| Pattern::new(text).unwrap_or_else(|_| Pattern::all())).collect()
+    let levels = topic[series::PREFIX.len()..]
+        .split('/')
+        .zip([job, instance]);
+    let levels: Vec<_> = levels
+        .map(|(level, value)| if value.is_some() { level } else { "+" })
+        .collect();
+    let patterns = [
+        series::PREFIX.to_owned() + &levels.join("/"),
+        format!("{}+", series::RULES_PREFIX),
+    ];
+    patterns
+        .iter()
+        .map(|text| Pattern::new(text).unwrap_or_else(|_| Pattern::all()))
+        .collect()
 }
 
 /// Returns the labels of the file system that a topic of a host describes.
@@ -291,13 +368,17 @@ fn filesystem_labels(topic: &str) -> Option<Labels> {
 impl HistoryReader {
     fn sender_views(&self, request: &SelectRequest<'_>) -> Result<Vec<SeriesView>, StoreError> {
         // The reserved labels are not visible, so they count as missing.
-        let (hidden, visible): (Vec<_>, Vec<_>) =
-            request.matchers.iter().partition(|it| it.name.starts_with(RESERVED_PREFIX));
+        let (hidden, visible): (Vec<_>, Vec<_>) = request
+            .matchers
+            .iter()
+            .partition(|it| it.name.starts_with(RESERVED_PREFIX));
         if !hidden.iter().all(|matcher| matcher.accepts("")) {
             return Ok(Vec::new());
         }
-        let predicates: Vec<_> =
-            visible.iter().map(|matcher| |value: &str| matcher.accepts(value)).collect();
+        let predicates: Vec<_> = visible
+            .iter()
+            .map(|matcher| |value: &str| matcher.accepts(value))
+            .collect();
         let matchers = visible.iter().zip(&predicates).map(|(matcher, predicate)| {
             match matcher.only_value() {
                 Some(value) => LabelMatcher::equals(&matcher.name, value),
@@ -316,7 +397,10 @@ impl HistoryReader {
         let selected = self.select_in(
             &sender_topics(request.matchers),
             &matchers,
-            SelectRange { times: request.range.clone(), is_last_only: request.is_last_only },
+            SelectRange {
+                times: request.range.clone(),
+                is_last_only: request.is_last_only,
+            },
         )?;
         self.charge(
             selected
@@ -356,7 +440,10 @@ impl HistoryReader {
             let selected = Self::select(
                 self,
                 &matchers,
-                SelectRange { times: request.range.clone(), is_last_only: request.is_last_only },
+                SelectRange {
+                    times: request.range.clone(),
+                    is_last_only: request.is_last_only,
+                },
             )?;
             views.extend(selected.into_iter().map(|it| SeriesView {
                 labels: labels(it.labels.get(TOPIC)),
@@ -371,16 +458,17 @@ impl HistoryReader {
             for series in self.select_in(
                 &Vec::from_iter(Pattern::new("metrics/docker/+/disk/#")),
                 &matchers,
-                SelectRange { times: request.range.clone(), is_last_only: request.is_last_only },
+                SelectRange {
+                    times: request.range.clone(),
+                    is_last_only: request.is_last_only,
+                },
             )? {
                 let labels = filesystem_labels(series.labels.get(TOPIC))
                     .filter(|labels| request.matchers.iter().all(|it| it.matches(labels)));
-                views.extend(
-                    labels.map(|labels| SeriesView {
-                        labels,
-                        source: ViewSource::Stored(series, None),
-                    }),
-                );
+                views.extend(labels.map(|labels| SeriesView {
+                    labels,
+                    source: ViewSource::Stored(series, None),
+                }));
             }
         }
         if accepts(request.matchers, NAME, ALERTS) {
@@ -395,16 +483,21 @@ impl HistoryReader {
         request: &SelectRequest<'_>,
         views: &mut Vec<SeriesView>,
     ) -> Result<(), StoreError> {
-        let (from_ms, to_ms) =
-            (*request.range.start(), (*request.range.end()).min(self.now_ms() + LOOKBACK_MS));
+        let (from_ms, to_ms) = (
+            *request.range.start(),
+            (*request.range.end()).min(self.now_ms() + LOOKBACK_MS),
+        );
         let matchers = [
             LabelMatcher::equals(FIELD, ALERT_FIELD),
             LabelMatcher::satisfies(TOPIC, "alerts/", &|_| true),
         ];
         let mut by_labels = BTreeMap::<_, Vec<_>>::new();
         for series in Self::select(self, &matchers, (i64::MIN..=to_ms).into())? {
-            let first_ms =
-                series.last(&(i64::MIN..=from_ms.min(to_ms)))?.times.pop().unwrap_or(from_ms);
+            let first_ms = series
+                .last(&(i64::MIN..=from_ms.min(to_ms)))?
+                .times
+                .pop()
+                .unwrap_or(from_ms);
             let changes = series.samples(&(first_ms..=to_ms))?;
             let state = |(ms, value)| {
                 let alert: AlertSample =
@@ -413,7 +506,10 @@ impl HistoryReader {
                     .labels()
                     .with(NAME, ALERTS)
                     .with("alertstate", alert.state.get(..7).unwrap_or(&alert.state));
-                (ms, Some(labels).filter(|_| ["firing", "pending"].contains(&&*alert.state)))
+                (
+                    ms,
+                    Some(labels).filter(|_| ["firing", "pending"].contains(&&*alert.state)),
+                )
             };
             let mut states: Vec<_> = changes.iter().map(state).collect();
             states.dedup_by(|next, previous| next.1 == previous.1);
@@ -426,16 +522,23 @@ impl HistoryReader {
                 };
                 let end_ms = states.get(index + 1).map(|next| next.0);
                 let minutes = from_ms.max(*start_ms).div_euclid(ALERT_INTERVAL_MS)
-                    ..=end_ms.map_or(to_ms, |ms| ms - 1).div_euclid(ALERT_INTERVAL_MS);
+                    ..=end_ms
+                        .map_or(to_ms, |ms| ms - 1)
+                        .div_euclid(ALERT_INTERVAL_MS);
                 self.charge(
                     labels.encoded().len() + 2 * size_of::<Sample>() * minutes.size_hint().0,
                 )?;
                 let times = minutes.map(|minute| (minute * ALERT_INTERVAL_MS).max(*start_ms));
-                let samples = times.map(|ms| (ms, 1.0)).chain(end_ms.map(|ms| (ms, STALE)));
+                let samples = times
+                    .map(|ms| (ms, 1.0))
+                    .chain(end_ms.map(|ms| (ms, STALE)));
                 by_labels
                     .entry(labels.clone())
                     .or_default()
-                    .extend(samples.map(|(ms, value)| Sample { ms, value: Value::Float(value) }));
+                    .extend(samples.map(|(ms, value)| Sample {
+                        ms,
+                        value: Value::Float(value),
+                    }));
             }
         }
         views.extend(by_labels.into_iter().map(|(labels, samples)| SeriesView {
@@ -454,7 +557,11 @@ impl HistoryReader {
         matchers: &[Matcher],
         range: RangeInclusive<i64>,
     ) -> Result<Vec<Labels>, StoreError> {
-        let request = SelectRequest { matchers, range, is_last_only: true };
+        let request = SelectRequest {
+            matchers,
+            range,
+            is_last_only: true,
+        };
         Ok(self
             .sender_views(&request)?
             .into_iter()
@@ -474,19 +581,30 @@ impl HistoryReader {
         matchers: &[Matcher],
         range: RangeInclusive<i64>,
     ) -> Result<BTreeSet<String>, StoreError> {
-        let (request, mut texts) =
-            (SelectRequest { matchers, range, is_last_only: true }, BTreeSet::new());
+        let (request, mut texts) = (
+            SelectRequest {
+                matchers,
+                range,
+                is_last_only: true,
+            },
+            BTreeSet::new(),
+        );
         let mut add = |text: &str| {
             if !text.is_empty()
                 && !name.unwrap_or(text).starts_with(RESERVED_PREFIX)
                 && !texts.contains(text)
-                && self.budget.charge(2 * size_of::<String>() + text.len()).is_ok()
+                && self
+                    .budget
+                    .charge(2 * size_of::<String>() + text.len())
+                    .is_ok()
             {
                 texts.insert(text.to_owned());
             }
         };
         let mut views = if name == Some(NAME) && matchers.is_empty() {
-            self.container_metric_names(&request.range)?.into_iter().for_each(&mut add);
+            self.container_metric_names(&request.range)?
+                .into_iter()
+                .for_each(&mut add);
             self.topic_views(&request)?
         } else {
             self.derived_views(&request)?
@@ -498,7 +616,10 @@ impl HistoryReader {
                 times: request.range.clone(),
                 bytes_max: self.budget.bytes_left(),
             };
-            self.query_remote(&partitions, &query)?.values().flatten().for_each(|text| add(text));
+            self.query_remote(&partitions, &query)?
+                .values()
+                .flatten()
+                .for_each(|text| add(text));
             for local in partitions.iter().flat_map(|partition| &partition.local) {
                 query
                     .read(local, &self.budget.child(usize::MAX))?
@@ -525,11 +646,15 @@ impl HistoryReader {
         let from_ms = self.now_ms() - METADATA_MS;
         let (mut reader, mut known) = (self.metadata_reader(&|_| true, from_ms)?, BTreeMap::new());
         for source in reader.sources() {
-            let new =
-                reader.of_source(&source)?.iter().filter(|(name, _)| !known.contains_key(*name));
+            let new = reader
+                .of_source(&source)?
+                .iter()
+                .filter(|(name, _)| !known.contains_key(*name));
             let new: Vec<_> = new.map(|(name, it)| (name.clone(), it.clone())).collect();
             self.charge(
-                new.iter().map(|(name, it)| name.len() + it.help.len() + it.unit.len()).sum(),
+                new.iter()
+                    .map(|(name, it)| name.len() + it.help.len() + it.unit.len())
+                    .sum(),
             )?;
             known.extend(new);
         }

@@ -35,9 +35,10 @@ fn remote_partitions(
     let streams = partitions.streams();
     let mut found = partitions.select(streams.for_topic(topic).related_partitions());
     let has_key = |id, key: &str| {
-        streams
-            .for_partition(id)
-            .is_some_and(|it| it.partitions_for(it.key_hash(key.as_bytes())).any(|it| it == id))
+        streams.for_partition(id).is_some_and(|it| {
+            it.partitions_for(it.key_hash(key.as_bytes()))
+                .any(|it| it == id)
+        })
     };
     found.retain(|proxy| !proxy.is_local() && key.is_none_or(|key| has_key(proxy.id, key)));
     found
@@ -60,7 +61,11 @@ impl RemoteSeries {
     pub(super) fn add_series(&mut self, partitions: &[PartitionId], key: &str, times: &[i64]) {
         for id in partitions {
             if let Some((_, query)) = self.queries.get_mut(id) {
-                query.times_by_series.entry(key.to_owned()).or_default().extend(times);
+                query
+                    .times_by_series
+                    .entry(key.to_owned())
+                    .or_default()
+                    .extend(times);
             }
         }
     }
@@ -73,7 +78,9 @@ impl RemoteSeries {
     pub async fn fetch(&mut self) -> Result<(), StoreError> {
         let mut queries = std::mem::take(&mut self.queries);
         // A request may have a series several times.
-        for times in queries.values_mut().flat_map(|(_, query)| query.times_by_series.values_mut())
+        for times in queries
+            .values_mut()
+            .flat_map(|(_, query)| query.times_by_series.values_mut())
         {
             times.sort_unstable();
             times.dedup();

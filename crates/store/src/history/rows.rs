@@ -61,9 +61,14 @@ impl TopicRows {
                 first_ms = first_ms.max(series.last(&times)?.times.pop());
             }
         } else {
-            first_ms = series.iter().filter_map(|series| series.first_ms(&times)).min();
+            first_ms = series
+                .iter()
+                .filter_map(|series| series.first_ms(&times))
+                .min();
         }
-        let Some(first_ms) = first_ms.filter(|ms| times.contains(ms)) else { return Ok(false) };
+        let Some(first_ms) = first_ms.filter(|ms| times.contains(ms)) else {
+            return Ok(false);
+        };
 
         let mut end_ms = first_ms;
         if !is_last_only {
@@ -112,11 +117,17 @@ impl TopicRows {
                 continue;
             }
             // Writing to memory cannot fail.
-            let _ =
-                if out.pop().is_none() { write!(out, "{{\"ts\":{ms},") } else { write!(out, ",") };
+            let _ = if out.pop().is_none() {
+                write!(out, "{{\"ts\":{ms},")
+            } else {
+                write!(out, ",")
+            };
             let _ = serde_json::to_writer(&mut *out, field_of(series));
-            let _ =
-                if samples.objects.is_empty() { write!(out, ":{value}") } else { write!(out, ":") };
+            let _ = if samples.objects.is_empty() {
+                write!(out, ":{value}")
+            } else {
+                write!(out, ":")
+            };
             out.extend_from_slice(samples.object(value));
             out.push(b'}');
         }
@@ -150,7 +161,9 @@ impl RowReader<'_> {
         let mut row = Vec::new();
         loop {
             let Some(rows) = &mut self.current else {
-                let Some((topic, stored)) = self.topics.next() else { return Ok(()) };
+                let Some((topic, stored)) = self.topics.next() else {
+                    return Ok(());
+                };
                 self.reader.charge(0)?;
                 let metadata = stored
                     .labels
@@ -159,11 +172,18 @@ impl RowReader<'_> {
                     .transpose()?
                     .unwrap_or_default();
                 let (from_ms, to_ms) = self.range.times.clone().into_inner();
-                let remaining =
-                    if topic == self.resumed.0 { from_ms.max(self.resumed.1) } else { from_ms }
-                        ..=to_ms;
-                self.current =
-                    Some(TopicRows { topic, stored, metadata, remaining, columns: Vec::new() });
+                let remaining = if topic == self.resumed.0 {
+                    from_ms.max(self.resumed.1)
+                } else {
+                    from_ms
+                }..=to_ms;
+                self.current = Some(TopicRows {
+                    topic,
+                    stored,
+                    metadata,
+                    remaining,
+                    columns: Vec::new(),
+                });
                 continue;
             };
             match rows.next_row(&self.excluded, &mut row) {
@@ -204,7 +224,14 @@ impl HistoryReader {
         times: RangeInclusive<i64>,
         filter: &dyn Fn(&str, Option<&Labels>) -> bool,
     ) -> Result<RowReader<'_>, StoreError> {
-        self.row_reader(pattern, SelectRange { times, is_last_only: true }, filter)
+        self.row_reader(
+            pattern,
+            SelectRange {
+                times,
+                is_last_only: true,
+            },
+            filter,
+        )
     }
 
     fn row_reader(
@@ -216,7 +243,9 @@ impl HistoryReader {
         let mut topics: BTreeMap<_, _> =
             self.topics(std::slice::from_ref(pattern), &|_| true, &range)?;
         topics.retain(|topic, stored| {
-            stored.series.sort_by(|one, other| one.labels.cmp(&other.labels));
+            stored
+                .series
+                .sort_by(|one, other| one.labels.cmp(&other.labels));
             filter(topic, stored.labels.as_ref())
         });
         let metadata = self.metadata_of(&topics, *range.times.start())?;
@@ -241,11 +270,18 @@ impl HistoryReader {
         let mut found = HashMap::<_, Vec<_>>::default();
         // Only the partitions that the selection has read can have added samples to it.
         let confirmed = self.confirmed.borrow().clone().unwrap_or_default();
-        for partition in confirmed.values().filter(|partition| ends.contains(partition.proxy.id)) {
+        for partition in confirmed
+            .values()
+            .filter(|partition| ends.contains(partition.proxy.id))
+        {
             let ConfirmedPartition { proxy, local } = partition;
             let (from, pattern, times) = (ends.get(proxy.id).0, pattern.clone(), times.clone());
-            let query =
-                RecentSamplesQuery { from, pattern, times, bytes_max: self.budget.bytes_left() };
+            let query = RecentSamplesQuery {
+                from,
+                pattern,
+                times,
+                bytes_max: self.budget.bytes_left(),
+            };
             let samples = match local {
                 Some(local) => query.read(local, &self.budget.child(usize::MAX)),
                 None => self
@@ -254,7 +290,10 @@ impl HistoryReader {
             };
             for (key, mut times) in self.charge(0).and(samples)? {
                 self.charge(size_of::<SelectedSeries>() + key.len() + 2 * size_of_val(&times[..]))?;
-                found.entry(Labels::from_encoded(&key)).or_default().append(&mut times);
+                found
+                    .entry(Labels::from_encoded(&key))
+                    .or_default()
+                    .append(&mut times);
             }
         }
         found.values_mut().for_each(|times| times.sort_unstable());

@@ -42,7 +42,9 @@ pub fn public_labels(stored: &Labels) -> Labels {
 
 /// Returns the name of the field that a series of a [`TopicSeries`] holds.
 pub fn field_of(series: &SelectedSeries) -> &str {
-    Some(series.labels.get(FIELD)).filter(|field| !field.is_empty()).unwrap_or(VALUE)
+    Some(series.labels.get(FIELD))
+        .filter(|field| !field.is_empty())
+        .unwrap_or(VALUE)
 }
 
 /// Whether a series with this kind holds the samples of a sender.
@@ -83,7 +85,11 @@ impl HistoryReader {
                 LabelMatcher::satisfies(FIELD, "", &is_field),
             ];
             for series in self.select_in(std::slice::from_ref(pattern), &matchers, range.clone())? {
-                topics.entry(series.labels.get(TOPIC).to_owned()).or_default().series.push(series);
+                topics
+                    .entry(series.labels.get(TOPIC).to_owned())
+                    .or_default()
+                    .series
+                    .push(series);
             }
 
             let Some((sources, name)) = series::split_pattern(pattern).filter(|_| is_needed(VALUE))
@@ -98,12 +104,17 @@ impl HistoryReader {
                 LabelMatcher::satisfies(TOPIC, literal_prefix(&sources), &is_source),
                 LabelMatcher::satisfies(TOPIC, series::RULES_PREFIX, &is_named),
             ] {
-                let name =
-                    name.as_ref().map_or(LabelMatcher::satisfies(NAME, "", &is_named), |name| {
+                let name = name
+                    .as_ref()
+                    .map_or(LabelMatcher::satisfies(NAME, "", &is_named), |name| {
                         LabelMatcher::equals(NAME, name)
                     });
                 for series in self.select(
-                    &[name, source, LabelMatcher::satisfies(KIND, "", &is_sample_kind)],
+                    &[
+                        name,
+                        source,
+                        LabelMatcher::satisfies(KIND, "", &is_sample_kind),
+                    ],
                     range.clone(),
                 )? {
                     let labels = public_labels(&series.labels);
@@ -134,10 +145,15 @@ impl HistoryReader {
             LabelMatcher::equals(FIELD, METADATA_FIELD),
         ];
         let mut reader = MetadataReader::default();
-        for series in self
-            .select(&matchers, (from_ms.saturating_sub(METADATA_INTERVAL_MS)..=i64::MAX).into())?
-        {
-            reader.by_topic.entry(series.labels.get(TOPIC).to_owned()).or_default().push(series);
+        for series in self.select(
+            &matchers,
+            (from_ms.saturating_sub(METADATA_INTERVAL_MS)..=i64::MAX).into(),
+        )? {
+            reader
+                .by_topic
+                .entry(series.labels.get(TOPIC).to_owned())
+                .or_default()
+                .push(series);
         }
         Ok(reader)
     }
@@ -148,8 +164,10 @@ impl HistoryReader {
         topics: &BTreeMap<String, TopicSeries>,
         from_ms: i64,
     ) -> Result<MetadataReader, StoreError> {
-        let sources: foldhash::HashSet<_> =
-            topics.keys().filter_map(|topic| series::source(topic)).collect();
+        let sources: foldhash::HashSet<_> = topics
+            .keys()
+            .filter_map(|topic| series::source(topic))
+            .collect();
         match sources.is_empty() {
             true => Ok(MetadataReader::default()),
             false => self.metadata_reader(
@@ -195,7 +213,10 @@ impl MetadataReader {
     /// Returns the metadata of a sender's series.
     pub fn of_series(&mut self, labels: &Labels) -> Result<MetricMetadata, StoreError> {
         let (metadata, name) = (
-            self.of_source(&series::source_topic(labels.get("job"), labels.get("instance")))?,
+            self.of_source(&series::source_topic(
+                labels.get("job"),
+                labels.get("instance"),
+            ))?,
             labels.get(NAME),
         );
         let mut found = series::family_names(name)

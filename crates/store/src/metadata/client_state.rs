@@ -82,11 +82,17 @@ impl Will {
     /// Creates a will from a record, whose topic must be valid.
     pub(crate) fn new(record: &Record<'_>, account: Option<&str>, delay_ms: u64) -> Self {
         // With a producer id of its own, the record is stored once, whoever publishes it and however often.
-        let producer =
-            format!("{}:will.{:016x}", account.unwrap_or_default(), rand::random::<u64>());
+        let producer = format!(
+            "{}:will.{:016x}",
+            account.unwrap_or_default(),
+            rand::random::<u64>()
+        );
         let mut body = RecordBatchBuilder::new();
         body.push(&Record {
-            sequence: Some(ProducerSequence { producer: &producer, sequence: 1 }),
+            sequence: Some(ProducerSequence {
+                producer: &producer,
+                sequence: 1,
+            }),
             ..*record
         });
         Self {
@@ -156,7 +162,9 @@ impl ClientStateTable {
         &'a self,
         prefix: &'a str,
     ) -> impl Iterator<Item = (&'a String, &'a Arc<ClientState>)> {
-        self.states.range(prefix.to_owned()..).take_while(move |(key, _)| key.starts_with(prefix))
+        self.states
+            .range(prefix.to_owned()..)
+            .take_while(move |(key, _)| key.starts_with(prefix))
     }
 
     /// Applies a change. Does nothing if the state has another version, or if there is no space.
@@ -205,15 +213,24 @@ impl ClientStateTable {
     pub fn leaves_account_reserve(&self, change: &ClientStateChange) -> bool {
         change.state.as_ref().is_none_or(|new| {
             let (added_bytes, reserve) = growth(self.get(&change.key).map(Arc::as_ref), new);
-            added_bytes <= self.account_remaining_bytes(&new.account).saturating_sub(reserve)
+            added_bytes
+                <= self
+                    .account_remaining_bytes(&new.account)
+                    .saturating_sub(reserve)
         })
     }
 
     /// Returns the bytes of an account's states and of all states.
     pub fn usage(&self, account: &str) -> aklight_common::quota::QuotaUsage {
-        let (own, used) =
-            (self.bytes.get(account).copied().unwrap_or(0), self.bytes.values().sum());
-        aklight_common::quota::QuotaUsage { own, used, limit: STATES_BYTES_MAX }
+        let (own, used) = (
+            self.bytes.get(account).copied().unwrap_or(0),
+            self.bytes.values().sum(),
+        );
+        aklight_common::quota::QuotaUsage {
+            own,
+            used,
+            limit: STATES_BYTES_MAX,
+        }
     }
 
     fn remaining_bytes(&self, account: &str, reserve: u64) -> u64 {
@@ -255,11 +272,17 @@ impl StateListeners {
     }
 
     pub(super) fn wake(&self, key: &str) {
-        self.0.lock().get(key).inspect(|sender| sender.send_replace(()));
+        self.0
+            .lock()
+            .get(key)
+            .inspect(|sender| sender.send_replace(()));
     }
 
     pub(super) fn wake_all(&self) {
-        self.0.lock().values().for_each(|sender| sender.send_replace(()));
+        self.0
+            .lock()
+            .values()
+            .for_each(|sender| sender.send_replace(()));
     }
 }
 
@@ -275,13 +298,26 @@ mod tests {
         bytes: u64,
     ) {
         let (replaces, version) = versions;
-        let state = ClientState { version, account: account.into(), bytes, ..Default::default() };
+        let state = ClientState {
+            version,
+            account: account.into(),
+            bytes,
+            ..Default::default()
+        };
         let state = (version > 0).then(|| Arc::new(state));
-        table.apply(&ClientStateChange { key: key.into(), replaces, state });
+        table.apply(&ClientStateChange {
+            key: key.into(),
+            replaces,
+            state,
+        });
     }
 
     fn create(key: &str, state: ClientState) -> ClientStateChange {
-        ClientStateChange { key: key.into(), replaces: 0, state: Some(state.into()) }
+        ClientStateChange {
+            key: key.into(),
+            replaces: 0,
+            state: Some(state.into()),
+        }
     }
 
     #[test]
@@ -298,9 +334,20 @@ mod tests {
     #[test]
     fn persistent_states_leave_space_for_ephemeral_ones() {
         let mut table = ClientStateTable::default();
-        put(&mut table, "a", (0, 1), "", STATES_BYTES_MAX - RESERVE_BYTES);
+        put(
+            &mut table,
+            "a",
+            (0, 1),
+            "",
+            STATES_BYTES_MAX - RESERVE_BYTES,
+        );
         for (key, keep_ms) in [("persistent", 1), ("ephemeral", 0)] {
-            let state = ClientState { version: 1, keep_ms, bytes: 1, ..Default::default() };
+            let state = ClientState {
+                version: 1,
+                keep_ms,
+                bytes: 1,
+                ..Default::default()
+            };
             table.apply(&create(key, state));
         }
         assert!(table.get("persistent").is_none() && table.get("ephemeral").is_some());
@@ -309,10 +356,20 @@ mod tests {
     #[test]
     fn an_account_quota_has_a_reserve_too() {
         let mut table = ClientStateTable::default();
-        put(&mut table, "a", (0, 1), "fleet", ACCOUNT_BYTES_MAX - RESERVE_BYTES);
+        put(
+            &mut table,
+            "a",
+            (0, 1),
+            "fleet",
+            ACCOUNT_BYTES_MAX - RESERVE_BYTES,
+        );
         let allowed = [1, 0].map(|keep_ms| {
-            let state =
-                ClientState { account: "fleet".into(), keep_ms, bytes: 1, ..Default::default() };
+            let state = ClientState {
+                account: "fleet".into(),
+                keep_ms,
+                bytes: 1,
+                ..Default::default()
+            };
             table.leaves_account_reserve(&create("b", state))
         });
         assert_eq!(allowed, [false, true]);
@@ -323,11 +380,19 @@ mod tests {
         let mut table = ClientStateTable::default();
         put(&mut table, "a", (0, 1), "greedy", ACCOUNT_BYTES_MAX);
         put(&mut table, "b", (0, 1), "greedy", 1);
-        put(&mut table, "c", (0, 1), "other", STATES_BYTES_MAX - ACCOUNT_BYTES_MAX);
+        put(
+            &mut table,
+            "c",
+            (0, 1),
+            "other",
+            STATES_BYTES_MAX - ACCOUNT_BYTES_MAX,
+        );
         put(&mut table, "d", (0, 1), "third", 1);
         put(&mut table, "a", (1, 2), "greedy", ACCOUNT_BYTES_MAX);
-        let stored: Vec<_> =
-            table.with_prefix("").map(|(key, it)| (key.as_str(), it.version)).collect();
+        let stored: Vec<_> = table
+            .with_prefix("")
+            .map(|(key, it)| (key.as_str(), it.version))
+            .collect();
         assert_eq!(stored, [("a", 2), ("c", 1)]);
     }
 }

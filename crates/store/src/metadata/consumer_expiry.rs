@@ -62,7 +62,9 @@ impl OverdueConsumers {
         let before = std::mem::take(&mut self.0);
         let mut expired = Vec::new();
         for consumer in overdue {
-            let waited = before.get(&consumer).map_or(Duration::ZERO, |waited| *waited + elapsed);
+            let waited = before
+                .get(&consumer)
+                .map_or(Duration::ZERO, |waited| *waited + elapsed);
             if waited >= grace {
                 expired.push(consumer.clone());
             }
@@ -83,8 +85,10 @@ mod tests {
         let grace = ConsumerExpiry(Some(Duration::from_hours(30 * 24))).grace();
         let (mut overdue, mut previous) = (OverdueConsumers::default(), 0);
         let expired = checks.iter().find(|(hour, last_seen_us)| {
-            let consumers =
-                last_seen_us.iter().map(|last_seen_us| ("c".to_owned(), *last_seen_us)).collect();
+            let consumers = last_seen_us
+                .iter()
+                .map(|last_seen_us| ("c".to_owned(), *last_seen_us))
+                .collect();
             let elapsed = Duration::from_hours(hour - std::mem::replace(&mut previous, *hour));
             !overdue.expired(consumers, elapsed, grace).is_empty()
         });
@@ -93,12 +97,21 @@ mod tests {
 
     #[test]
     fn the_grace_period_is_two_days_from_the_first_overdue_check() {
-        assert_eq!(expires_at(&[(100, Some(1)), (147, Some(1)), (148, Some(1))]), Some(148));
+        assert_eq!(
+            expires_at(&[(100, Some(1)), (147, Some(1)), (148, Some(1))]),
+            Some(148)
+        );
     }
 
     #[test]
     fn a_corrected_clock_or_a_new_connection_ends_the_grace_period() {
-        assert_eq!(expires_at(&[(0, Some(1)), (1, None), (48, Some(1)), (96, Some(1))]), Some(96));
-        assert_eq!(expires_at(&[(0, Some(1)), (48, Some(2)), (96, Some(2))]), Some(96));
+        assert_eq!(
+            expires_at(&[(0, Some(1)), (1, None), (48, Some(1)), (96, Some(1))]),
+            Some(96)
+        );
+        assert_eq!(
+            expires_at(&[(0, Some(1)), (48, Some(2)), (96, Some(2))]),
+            Some(96)
+        );
     }
 }

@@ -39,7 +39,10 @@ pub struct ConsumerPatterns {
 impl ConsumerPatterns {
     pub fn new(account: &str, mut patterns: Vec<Pattern>) -> Self {
         patterns.sort_unstable();
-        let mut new = Self { account: account.to_owned(), patterns };
+        let mut new = Self {
+            account: account.to_owned(),
+            patterns,
+        };
         if new.bytes() > CONSUMER_BYTES_MAX {
             new.patterns = Vec::new();
         }
@@ -48,7 +51,10 @@ impl ConsumerPatterns {
 
     fn bytes(&self) -> usize {
         // JSON adds two quotes and a comma.
-        self.patterns.iter().map(|pattern| pattern.as_str().len() + 3).sum()
+        self.patterns
+            .iter()
+            .map(|pattern| pattern.as_str().len() + 3)
+            .sum()
     }
 }
 
@@ -91,9 +97,14 @@ impl MetadataStore {
                 if pending.is_empty() {
                     continue;
                 }
-                std::iter::from_fn(|| pending.pop_first()).take(COMMAND_CONSUMERS_MAX).collect()
+                std::iter::from_fn(|| pending.pop_first())
+                    .take(COMMAND_CONSUMERS_MAX)
+                    .collect()
             };
-            if let Err(error) = self.write(&MetadataCommand::SetPatterns(changes.clone())).await {
+            if let Err(error) = self
+                .write(&MetadataCommand::SetPatterns(changes.clone()))
+                .await
+            {
                 tracing::debug!(%error, "the patterns of consumers cannot be stored yet");
                 let mut pending = self.pending_patterns.lock();
                 for (id, patterns) in changes {
@@ -115,11 +126,26 @@ mod tests {
 
     #[test]
     fn patterns_beyond_a_limit_become_unknown_and_are_never_shortened() {
-        assert_eq!([40, 41].map(|count| patterns(count).patterns.len()), [40, 0]);
+        assert_eq!(
+            [40, 41].map(|count| patterns(count).patterns.len()),
+            [40, 0]
+        );
         let mut all = BTreeMap::new();
-        apply(&mut all, (0..600).map(|n| (format!("{n:03}"), patterns(40))).collect());
+        apply(
+            &mut all,
+            (0..600)
+                .map(|n| (format!("{n:03}"), patterns(40)))
+                .collect(),
+        );
         assert_eq!(["523", "524"].map(|id| all[id].patterns.len()), [40, 0]);
-        apply(&mut all, [("000".to_owned(), patterns(1)), ("524".to_owned(), patterns(40))].into());
+        apply(
+            &mut all,
+            [
+                ("000".to_owned(), patterns(1)),
+                ("524".to_owned(), patterns(40)),
+            ]
+            .into(),
+        );
         assert_eq!(["000", "524"].map(|id| all[id].patterns.len()), [1, 40]);
     }
 }

@@ -113,7 +113,10 @@ struct PendingOffsets {
 
 fn register_command(consumer: &str, positions: &PartitionOffsets) -> MetadataCommand {
     let positions = positions.clone();
-    MetadataCommand::Register { consumer: consumer.to_owned(), positions }
+    MetadataCommand::Register {
+        consumer: consumer.to_owned(),
+        positions,
+    }
 }
 
 /// A persistent consumer that is connected to this broker.
@@ -207,7 +210,10 @@ impl MetadataStore {
     #[must_use]
     pub fn connect(self: &Arc<Self>, id: Arc<str>) -> ConnectedConsumer {
         *self.connected.lock().entry(id.clone()).or_default() += 1;
-        ConnectedConsumer { metadata: self.clone(), id }
+        ConnectedConsumer {
+            metadata: self.clone(),
+            id,
+        }
     }
 
     /// Whether a persistent consumer is connected to this broker.
@@ -234,7 +240,8 @@ impl MetadataStore {
     /// it was last known to be connected.
     pub fn overdue(&self) -> Vec<(String, u64)> {
         let expiry_us = u64::try_from(self.expiry.timeout().as_micros()).unwrap_or(u64::MAX);
-        self.state_machine.last_seen_before(self.timestamps.now_us().saturating_sub(expiry_us))
+        self.state_machine
+            .last_seen_before(self.timestamps.now_us().saturating_sub(expiry_us))
     }
 
     /// Whether a persistent consumer is registered in the cluster.
@@ -297,7 +304,9 @@ impl MetadataStore {
         // The consumer's last acknowledgements at this broker are stored first, so that they cannot undo the change.
         let count = self.pending.lock().count;
         let timed_out = |_| MetadataError::Unavailable("acknowledgements are waiting".to_owned());
-        timeout(WRITE_TIMEOUT, self.wait_durable(count)).await.map_err(timed_out)??;
+        timeout(WRITE_TIMEOUT, self.wait_durable(count))
+            .await
+            .map_err(timed_out)??;
         self.write(command).await
     }
 
@@ -354,7 +363,10 @@ impl MetadataStore {
     async fn run_commit_loop(&self, stop: &CancellationToken) {
         let mut written = 0;
         loop {
-            let stopping = stop.run_until_cancelled(self.pending_notify.notified()).await.is_none();
+            let stopping = stop
+                .run_until_cancelled(self.pending_notify.notified())
+                .await
+                .is_none();
             let (offsets, count) = {
                 let mut pending = self.pending.lock();
                 let offsets = std::mem::take(&mut pending.offsets);
@@ -386,8 +398,13 @@ impl MetadataStore {
         streams: Option<Arc<StreamTable>>,
     ) -> Result<(), MetadataError> {
         let format_version = FORMAT_VERSION_MIN;
-        self.write(&MetadataCommand::Create { format_version, partitions, brokers, streams })
-            .await?;
+        self.write(&MetadataCommand::Create {
+            format_version,
+            partitions,
+            brokers,
+            streams,
+        })
+        .await?;
         self.group.request_checkpoint();
         Ok(())
     }
@@ -423,18 +440,25 @@ impl MetadataStore {
             .iter()
             .map(|((consumer, partition), next)| (consumer.to_string(), partition.0, next.0))
             .collect();
-        match self.write(&MetadataCommand::Acknowledge { acknowledged }).await {
+        match self
+            .write(&MetadataCommand::Acknowledge { acknowledged })
+            .await
+        {
             Ok(()) => {
                 // The offsets are stored now, so `writing` is cleared. Otherwise `positions` would still report these
                 // offsets after a user has rewound the consumer.
                 self.pending.lock().writing.clear();
-                self.durable.send_replace(CommitProgress { count, failed: None });
+                self.durable.send_replace(CommitProgress {
+                    count,
+                    failed: None,
+                });
             }
             Err(error) => {
                 tracing::warn!(%error, "acknowledged offsets cannot be stored yet");
                 self.requeue(offsets);
                 if matches!(error, MetadataError::Stopped(_)) {
-                    self.durable.send_modify(|durable| durable.failed = Some(error));
+                    self.durable
+                        .send_modify(|durable| durable.failed = Some(error));
                 } else {
                     // Wake the task that writes acknowledgements, so that it tries again without waiting for another
                     // acknowledgement.
@@ -459,7 +483,9 @@ impl MetadataStore {
         if self.group.log().bounds().bytes < METADATA_BYTES_MAX {
             return;
         }
-        let Some(applied) = self.group.applied() else { return };
+        let Some(applied) = self.group.applied() else {
+            return;
+        };
         if let Err(error) = self.group.purge(applied).await {
             tracing::warn!(%error, "cannot purge the metadata's log, which continues to grow");
         }
@@ -472,8 +498,15 @@ impl MetadataStore {
     #[boxed]
     pub async fn write(&self, command: &MetadataCommand) -> Result<(), MetadataError> {
         let body = serde_json::to_vec(command);
-        let body = body.map_err(|e| MetadataError::Unavailable(e.to_string()))?.into();
-        self.group.write(Proposal::command(body, self.timestamps.now_us()), WRITE_TIMEOUT).await?;
+        let body = body
+            .map_err(|e| MetadataError::Unavailable(e.to_string()))?
+            .into();
+        self.group
+            .write(
+                Proposal::command(body, self.timestamps.now_us()),
+                WRITE_TIMEOUT,
+            )
+            .await?;
         Ok(())
     }
 }

@@ -61,11 +61,22 @@ impl SettingTable {
     }
 
     pub(super) fn retention(&self) -> RetentionSetting {
-        let stored = self.0.get(&setting_key(SettingKind::Retention, RetentionSetting::NAME));
-        stored.and_then(|it| RetentionSetting::deserialize(&it.fields).ok()).unwrap_or_default()
+        let stored = self
+            .0
+            .get(&setting_key(SettingKind::Retention, RetentionSetting::NAME));
+        stored
+            .and_then(|it| RetentionSetting::deserialize(&it.fields).ok())
+            .unwrap_or_default()
     }
 
-    pub(super) fn apply(&mut self, SettingChange { key, replaces, setting }: SettingChange) {
+    pub(super) fn apply(
+        &mut self,
+        SettingChange {
+            key,
+            replaces,
+            setting,
+        }: SettingChange,
+    ) {
         if self.revision(&key) == replaces {
             match setting {
                 Some(setting) => self.0.insert(key, setting),

@@ -66,7 +66,10 @@ pub enum MetadataCommand {
     /// Removes a broker from the cluster. The broker's id is never used again.
     RemoveBroker { broker: u64 },
     /// Begins or cancels moving all replicas away from a broker, which is then removed.
-    SetDecommissioning { broker: u64, is_decommissioning: bool },
+    SetDecommissioning {
+        broker: u64,
+        is_decommissioning: bool,
+    },
     /// Makes a broker the preferred leader of a Raft group. The preferred broker leads the group whenever it can.
     SetPreferredLeader { group: u32, broker: u64 },
     /// Registers a persistent consumer, or records that a registered consumer is still in use.
@@ -86,7 +89,10 @@ pub enum MetadataCommand {
         positions: PartitionOffsets,
     },
     /// Sets the positions of a persistent consumer in some partitions.
-    SetPositions { consumer: String, positions: PartitionOffsets },
+    SetPositions {
+        consumer: String,
+        positions: PartitionOffsets,
+    },
     /// Records what persistent consumers subscribe to, by their ids.
     SetPatterns(BTreeMap<String, ConsumerPatterns>),
     /// Deletes a topic.
@@ -248,7 +254,9 @@ impl MetadataStateMachine {
     }
 
     fn update_authenticator(&self) {
-        let Some(authenticator) = self.authenticator.get() else { return };
+        let Some(authenticator) = self.authenticator.get() else {
+            return;
+        };
         // The lock is held during `set_directory`, so that outdated accounts cannot overwrite newer ones in the
         // authenticator.
         let state = self.state.read();
@@ -286,7 +294,10 @@ impl MetadataStateMachine {
         let state = &mut *self.state.write();
         state.transactions.fence_all(transactions_version);
         (state.retired, state.decommissioning, state.preferred) = Default::default();
-        state.consumers.values_mut().for_each(|it| it.retain(|id, _| !streams.is_deleted(id)));
+        state
+            .consumers
+            .values_mut()
+            .for_each(|it| it.retain(|id, _| !streams.is_deleted(id)));
         state.streams = state.streams.is_some().then_some(streams);
         state.object_directory = (brokers.len() > 1).then_some(ObjectDirectory::Undecided);
         state.brokers = brokers;
@@ -324,7 +335,11 @@ impl MetadataStateMachine {
     /// Returns the brokers of the cluster, including those that were added but have not joined yet.
     pub fn brokers(&self) -> BTreeMap<BrokerId, BrokerInfo> {
         let state = self.state.read();
-        state.brokers.iter().map(|(id, info)| (BrokerId(*id), info.clone())).collect()
+        state
+            .brokers
+            .iter()
+            .map(|(id, info)| (BrokerId(*id), info.clone()))
+            .collect()
     }
 
     /// Returns the brokers that have joined the cluster, in the order of their ids.
@@ -345,7 +360,11 @@ impl MetadataStateMachine {
         if state.retired.contains(&broker.0) {
             return MemberStatus::Removed;
         }
-        match state.brokers.get(&broker.0).map(|info| info.incarnation.as_str()) {
+        match state
+            .brokers
+            .get(&broker.0)
+            .map(|info| info.incarnation.as_str())
+        {
             None => MemberStatus::Unknown,
             Some("") => MemberStatus::Expected,
             Some(existing) if existing == incarnation => MemberStatus::Member,
@@ -355,7 +374,12 @@ impl MetadataStateMachine {
 
     /// Returns the preferred leader of a Raft group, if a user has chosen one.
     pub fn preferred(&self, group: GroupId) -> Option<BrokerId> {
-        self.state.read().preferred.get(&group.number()).copied().map(BrokerId)
+        self.state
+            .read()
+            .preferred
+            .get(&group.number())
+            .copied()
+            .map(BrokerId)
     }
 
     /// Returns the positions of a persistent consumer, or `None` if it is not known.
@@ -373,8 +397,13 @@ impl MetadataStateMachine {
     /// is returned with the time of that last activity.
     pub fn last_seen_before(&self, time_us: u64) -> Vec<(String, u64)> {
         let state = self.state.read();
-        let before = state.last_seen_us.iter().filter(|(_, last_seen_us)| **last_seen_us < time_us);
-        before.map(|(consumer, last_seen_us)| (consumer.clone(), *last_seen_us)).collect()
+        let before = state
+            .last_seen_us
+            .iter()
+            .filter(|(_, last_seen_us)| **last_seen_us < time_us);
+        before
+            .map(|(consumer, last_seen_us)| (consumer.clone(), *last_seen_us))
+            .collect()
     }
 
     pub fn has_consumer(&self, consumer: &str) -> bool {
@@ -390,7 +419,9 @@ impl MetadataStateMachine {
     pub fn count_consumers_with_prefix(&self, prefix: &str) -> usize {
         let state = self.state.read();
         let from_prefix = state.consumers.range(prefix.to_owned()..);
-        from_prefix.take_while(|(id, _)| id.starts_with(prefix)).count()
+        from_prefix
+            .take_while(|(id, _)| id.starts_with(prefix))
+            .count()
     }
 }
 
@@ -413,9 +444,13 @@ impl Metadata {
         if !change.fits_members(&self.members()) {
             return;
         }
-        let Ok(streams) = self.streams().apply(change) else { return };
+        let Ok(streams) = self.streams().apply(change) else {
+            return;
+        };
         if matches!(change, StreamChange::Delete { .. }) {
-            self.consumers.values_mut().for_each(|it| it.retain(|id, _| !streams.is_deleted(id)));
+            self.consumers
+                .values_mut()
+                .for_each(|it| it.retain(|id, _| !streams.is_deleted(id)));
             self.preferred.retain(|group, _| {
                 !matches!(GroupId::from_number(*group), GroupId::Partition(id) if streams.is_deleted(id))
             });
@@ -429,7 +464,12 @@ impl Metadata {
                 self.directory.apply(change, index, time_us / 1_000_000)
             }
             MetadataCommand::Stream(change) => self.change_streams(&change),
-            MetadataCommand::Create { format_version, partitions, brokers, streams } => {
+            MetadataCommand::Create {
+                format_version,
+                partitions,
+                brokers,
+                streams,
+            } => {
                 if self.partitions.is_none() {
                     self.partitions = Some(partitions);
                     self.brokers = brokers;
@@ -444,7 +484,10 @@ impl Metadata {
             }
             MetadataCommand::ExpectBroker { broker, peer } => {
                 if !self.retired.contains(&broker) {
-                    let expected = BrokerInfo { peer, ..BrokerInfo::default() };
+                    let expected = BrokerInfo {
+                        peer,
+                        ..BrokerInfo::default()
+                    };
                     self.brokers.entry(broker).or_insert(expected);
                 }
             }
@@ -456,7 +499,10 @@ impl Metadata {
                     self.preferred.retain(|_, preferred| *preferred != broker);
                 }
             }
-            MetadataCommand::SetDecommissioning { broker, is_decommissioning } => {
+            MetadataCommand::SetDecommissioning {
+                broker,
+                is_decommissioning,
+            } => {
                 match is_decommissioning && self.brokers.contains_key(&broker) {
                     true => self.decommissioning.insert(broker),
                     false => self.decommissioning.remove(&broker),
@@ -471,14 +517,24 @@ impl Metadata {
                 self.format_version = self.format_version.max(format_version)
             }
             MetadataCommand::DeleteConsumer { consumer } => self.delete_consumer(&consumer),
-            MetadataCommand::Rewind { consumer, positions } => self.rewind(&consumer, &positions),
-            MetadataCommand::SetPositions { consumer, positions } => {
+            MetadataCommand::Rewind {
+                consumer,
+                positions,
+            } => self.rewind(&consumer, &positions),
+            MetadataCommand::SetPositions {
+                consumer,
+                positions,
+            } => {
                 let streams = self.streams();
                 if let Some(stored) = self.consumers.get_mut(&consumer) {
-                    positions.iter().for_each(|(id, offset)| stored.set(id, offset));
+                    positions
+                        .iter()
+                        .for_each(|(id, offset)| stored.set(id, offset));
                     // Position 0 needs an entry only in the stream `default`.
                     stored.retain(|id, offset| {
-                        streams.for_partition(id).is_some_and(|it| offset.0 > 0 || it.is_default())
+                        streams
+                            .for_partition(id)
+                            .is_some_and(|it| offset.0 > 0 || it.is_default())
                     });
                 }
             }
@@ -492,7 +548,10 @@ impl Metadata {
             }
             MetadataCommand::Topic(change) => self.topics.apply(change),
             MetadataCommand::States(changes) => changes.iter().for_each(|it| self.states.apply(it)),
-            MetadataCommand::Register { consumer, positions } => {
+            MetadataCommand::Register {
+                consumer,
+                positions,
+            } => {
                 self.last_seen_us.insert(consumer.clone(), time_us);
                 self.consumers.entry(consumer).or_insert(positions);
             }
@@ -517,8 +576,10 @@ impl Metadata {
 
     fn rewind(&mut self, consumer: &str, positions: &PartitionOffsets) {
         if let Some(stored) = self.consumers.get_mut(consumer) {
-            *stored =
-                stored.iter().map(|(id, position)| (id, position.min(positions.get(id)))).collect();
+            *stored = stored
+                .iter()
+                .map(|(id, position)| (id, position.min(positions.get(id))))
+                .collect();
         }
     }
 
@@ -537,7 +598,10 @@ impl ReplicatedStateMachine for MetadataStateMachine {
         if entry.kind != BatchKind::Command {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("the metadata's log contains an entry of the wrong kind: {:?}", entry.kind),
+                format!(
+                    "the metadata's log contains an entry of the wrong kind: {:?}",
+                    entry.kind
+                ),
             ));
         }
         let command = serde_json::from_slice(&entry.body.bytes).map_err(|error| {
@@ -552,19 +616,24 @@ impl ReplicatedStateMachine for MetadataStateMachine {
         }
         let changes_accounts = matches!(command, MetadataCommand::Accounts(_));
         let changes_settings = matches!(command, MetadataCommand::Setting(_));
-        let changes_streams =
-            matches!(command, MetadataCommand::Stream(_) | MetadataCommand::Create { .. });
+        let changes_streams = matches!(
+            command,
+            MetadataCommand::Stream(_) | MetadataCommand::Create { .. }
+        );
         let keys = match &command {
             MetadataCommand::States(changes) => changes.iter().map(|it| it.key.clone()).collect(),
             _ => Vec::new(),
         };
-        self.state.write().apply_command(command, entry.index.0, entry.body.first_time_us);
+        self.state
+            .write()
+            .apply_command(command, entry.index.0, entry.body.first_time_us);
         keys.iter().for_each(|key| self.listeners.wake(key));
         if changes_streams {
             self.publish_streams(self.state.read().streams());
         }
         if changes_settings {
-            self.retention.send_replace(self.settings(SettingTable::retention));
+            self.retention
+                .send_replace(self.settings(SettingTable::retention));
         }
         if changes_accounts {
             self.update_authenticator();
@@ -591,7 +660,8 @@ impl ReplicatedStateMachine for MetadataStateMachine {
             *self.state.write() = read_checkpoint(checkpoint)?;
             self.update_authenticator();
             self.publish_streams(self.state.read().streams());
-            self.retention.send_replace(self.settings(SettingTable::retention));
+            self.retention
+                .send_replace(self.settings(SettingTable::retention));
             self.listeners.wake_all();
         }
         Ok(())
@@ -603,10 +673,13 @@ const FORMAT_VERSION_PREFIX: &str = "format ";
 
 /// Checks the format version in the first line of the metadata's checkpoint, and returns the rest.
 pub fn strip_format_line(checkpoint: &[u8]) -> Result<&[u8], FormatError> {
-    let rest =
-        checkpoint.strip_prefix(FORMAT_VERSION_PREFIX.as_bytes()).ok_or(FormatError::Older)?;
+    let rest = checkpoint
+        .strip_prefix(FORMAT_VERSION_PREFIX.as_bytes())
+        .ok_or(FormatError::Older)?;
     let end = memchr::memchr(b'\n', rest).unwrap_or(rest.len());
-    let version = std::str::from_utf8(&rest[..end]).ok().and_then(|text| text.parse().ok());
+    let version = std::str::from_utf8(&rest[..end])
+        .ok()
+        .and_then(|text| text.parse().ok());
 
     check_format_version(version.unwrap_or(u32::MAX))?;
     Ok(&rest[end..])
@@ -638,15 +711,31 @@ mod tests {
         assert_eq!(reload().expect("readable").partitions, None);
 
         apply(create(BTreeMap::new()));
-        assert_eq!(reload().expect("readable").format_version, FORMAT_VERSION_MIN);
+        assert_eq!(
+            reload().expect("readable").format_version,
+            FORMAT_VERSION_MIN
+        );
 
-        apply(MetadataCommand::RaiseFormatVersion { format_version: FORMAT_VERSION + 1 });
-        apply(MetadataCommand::RaiseFormatVersion { format_version: FORMAT_VERSION });
+        apply(MetadataCommand::RaiseFormatVersion {
+            format_version: FORMAT_VERSION + 1,
+        });
+        apply(MetadataCommand::RaiseFormatVersion {
+            format_version: FORMAT_VERSION,
+        });
         assert_eq!(metadata.format_version(), FORMAT_VERSION + 1);
 
         let error = reload().expect_err("too new");
-        assert_eq!(error.kind(), io::ErrorKind::Unsupported, "the directory is not corrupt");
-        assert!(error.to_string().contains("use that release or a later one"), "{error}");
+        assert_eq!(
+            error.kind(),
+            io::ErrorKind::Unsupported,
+            "the directory is not corrupt"
+        );
+        assert!(
+            error
+                .to_string()
+                .contains("use that release or a later one"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -655,17 +744,25 @@ mod tests {
             assert_eq!(strip_format_line(older.as_bytes()), Err(FormatError::Older));
         }
         for newer in ["format 999\n{}", "format 99999999999\n", "format x"] {
-            assert!(matches!(strip_format_line(newer.as_bytes()), Err(FormatError::Newer(_))));
+            assert!(matches!(
+                strip_format_line(newer.as_bytes()),
+                Err(FormatError::Newer(_))
+            ));
         }
     }
 
     #[test]
     fn a_deleted_consumer_registers_as_new() {
-        let mut state = Metadata { partitions: Some(2), ..Metadata::default() };
+        let mut state = Metadata {
+            partitions: Some(2),
+            ..Metadata::default()
+        };
         state.apply_command(register("deleted", &[1]), 0, 1);
         state.apply_command(register("kept", &[1]), 0, 2);
         state.apply_command(
-            MetadataCommand::DeleteConsumer { consumer: "deleted".to_owned() },
+            MetadataCommand::DeleteConsumer {
+                consumer: "deleted".to_owned(),
+            },
             0,
             3,
         );
@@ -674,26 +771,45 @@ mod tests {
             !state.consumers.contains_key("deleted") && !state.last_seen_us.contains_key("deleted")
         );
         state.apply_command(register("deleted", &[9]), 0, 5);
-        assert_eq!(["deleted", "kept"].map(|id| state.consumers[id].to_string()), ["0:9", "0:1"]);
+        assert_eq!(
+            ["deleted", "kept"].map(|id| state.consumers[id].to_string()),
+            ["0:9", "0:1"]
+        );
     }
 
     fn register(consumer: &str, offsets: &[u64]) -> MetadataCommand {
-        let positions = (0..).map(PartitionId).zip(offsets.iter().copied().map(Offset)).collect();
-        MetadataCommand::Register { consumer: consumer.to_owned(), positions }
+        let positions = (0..)
+            .map(PartitionId)
+            .zip(offsets.iter().copied().map(Offset))
+            .collect();
+        MetadataCommand::Register {
+            consumer: consumer.to_owned(),
+            positions,
+        }
     }
 
     fn acknowledge(acknowledged: &[(&str, u32, u64)]) -> MetadataCommand {
-        let owned =
-            acknowledged.iter().map(|(id, partition, next)| (id.to_string(), *partition, *next));
-        MetadataCommand::Acknowledge { acknowledged: owned.collect() }
+        let owned = acknowledged
+            .iter()
+            .map(|(id, partition, next)| (id.to_string(), *partition, *next));
+        MetadataCommand::Acknowledge {
+            acknowledged: owned.collect(),
+        }
     }
 
     #[test]
     fn committed_offsets_never_decrease() {
-        let mut state = Metadata { partitions: Some(2), ..Metadata::default() };
+        let mut state = Metadata {
+            partitions: Some(2),
+            ..Metadata::default()
+        };
         state.apply_command(register("c", &[5, 6]), 0, 1);
         state.apply_command(register("c", &[9, 9]), 0, 2);
-        assert_eq!(state.consumers["c"].to_string(), "0:5,1:6", "the first registration counts");
+        assert_eq!(
+            state.consumers["c"].to_string(),
+            "0:5,1:6",
+            "the first registration counts"
+        );
         for next in [8, 7] {
             state.apply_command(acknowledge(&[("c", 1, next), ("deleted", 0, 1)]), 0, 3);
         }
@@ -702,13 +818,19 @@ mod tests {
 
     #[test]
     fn the_time_of_the_last_activity_is_known_for_each_consumer() {
-        let mut state = Metadata { partitions: Some(1), ..Metadata::default() };
+        let mut state = Metadata {
+            partitions: Some(1),
+            ..Metadata::default()
+        };
         state.apply_command(register("older", &[1]), 0, 5);
         state.apply_command(register("old", &[1]), 0, 5);
         state.apply_command(register("new", &[1]), 0, 5);
         state.apply_command(acknowledge(&[("old", 0, 2), ("deleted", 0, 2)]), 0, 6);
         state.apply_command(register("new", &[1]), 0, 7);
-        assert_eq!(["older", "old", "new"].map(|id| state.last_seen_us[id]), [5, 6, 7]);
+        assert_eq!(
+            ["older", "old", "new"].map(|id| state.last_seen_us[id]),
+            [5, 6, 7]
+        );
     }
 
     #[test]
@@ -719,20 +841,41 @@ mod tests {
         };
         let state_after = |commands: Vec<MetadataCommand>| {
             let mut state = Metadata::default();
-            commands.into_iter().for_each(|command| state.apply_command(command, 0, 1));
+            commands
+                .into_iter()
+                .for_each(|command| state.apply_command(command, 0, 1));
             state
         };
         let brokers = [(1, info("a"))].into();
         let create = create(brokers);
-        let expect = MetadataCommand::ExpectBroker { broker: 2, peer: "b:7090".to_owned() };
-        let announce = |disk| MetadataCommand::Announce { broker: 2, info: info(disk) };
-        let state =
-            state_after(vec![create.clone(), expect.clone(), announce("one"), announce("two")]);
-        assert_eq!(state.brokers[&2].incarnation, "one", "the second disk is refused");
+        let expect = MetadataCommand::ExpectBroker {
+            broker: 2,
+            peer: "b:7090".to_owned(),
+        };
+        let announce = |disk| MetadataCommand::Announce {
+            broker: 2,
+            info: info(disk),
+        };
+        let state = state_after(vec![
+            create.clone(),
+            expect.clone(),
+            announce("one"),
+            announce("two"),
+        ]);
+        assert_eq!(
+            state.brokers[&2].incarnation, "one",
+            "the second disk is refused"
+        );
         let state = state_after(vec![create.clone(), announce("one")]);
         assert!(!state.brokers.contains_key(&2), "no broker 2 was expected");
         let retire = MetadataCommand::RemoveBroker { broker: 2 };
-        let state = state_after(vec![create, expect.clone(), announce("one"), retire, expect]);
+        let state = state_after(vec![
+            create,
+            expect.clone(),
+            announce("one"),
+            retire,
+            expect,
+        ]);
         assert!(!state.brokers.contains_key(&2), "it was retired");
     }
 }

@@ -46,18 +46,27 @@ impl TopicRegistry {
 
     /// Returns the deleted records of a topic in a partition.
     pub fn deleted(&self, topic: &str, partition: PartitionId) -> Option<DeletedRange> {
-        self.0.get(topic)?.iter().find(|deleted| deleted.partition == partition.0).copied()
+        self.0
+            .get(topic)?
+            .iter()
+            .find(|deleted| deleted.partition == partition.0)
+            .copied()
     }
 
     /// Returns the offset before which the records of a topic in a partition count as deleted.
     pub fn deleted_before(&self, topic: &str, partition: PartitionId) -> Offset {
-        Offset(self.deleted(topic, partition).map_or(0, |deleted| deleted.end))
+        Offset(
+            self.deleted(topic, partition)
+                .map_or(0, |deleted| deleted.end),
+        )
     }
 
     /// Whether `change` has taken effect. It may not have, if the registry was full.
     pub fn has_applied(&self, change: &TopicChange) -> bool {
         let is_recorded = |deleted: &DeletedRange| {
-            self.deleted_before(&change.name, PartitionId(deleted.partition)).0 >= deleted.end
+            self.deleted_before(&change.name, PartitionId(deleted.partition))
+                .0
+                >= deleted.end
         };
         change.deleted.iter().all(is_recorded)
     }
@@ -66,7 +75,10 @@ impl TopicRegistry {
     pub(super) fn apply(&mut self, change: TopicChange) {
         let mut markers = self.0.get(&change.name).cloned().unwrap_or_default();
         for new in change.deleted {
-            match markers.iter_mut().find(|old| old.partition == new.partition) {
+            match markers
+                .iter_mut()
+                .find(|old| old.partition == new.partition)
+            {
                 Some(old) if old.end < new.end => *old = new,
                 Some(_) => {}
                 None => markers.push(new),
@@ -101,9 +113,17 @@ mod tests {
     use super::*;
 
     fn change(name: &str, end: u64, start: u64) -> TopicChange {
-        let deleted = vec![DeletedRange { partition: 0, end, records: 1 }];
+        let deleted = vec![DeletedRange {
+            partition: 0,
+            end,
+            records: 1,
+        }];
         let starts = [(PartitionId(0), Offset(start))].into_iter().collect();
-        TopicChange { name: name.to_owned(), deleted, starts }
+        TopicChange {
+            name: name.to_owned(),
+            deleted,
+            starts,
+        }
     }
 
     #[test]
@@ -122,7 +142,10 @@ mod tests {
         registry.apply(change("gone", 9, 0));
         for (start, has_capacity) in [(8, false), (9, true)] {
             registry.apply(change("new", 100, start));
-            assert_eq!(registry.has_applied(&change("new", 100, start)), has_capacity);
+            assert_eq!(
+                registry.has_applied(&change("new", 100, start)),
+                has_capacity
+            );
         }
         assert_eq!(registry.0.len(), TOPIC_MARKERS_MAX);
     }

@@ -96,7 +96,10 @@ pub struct TransactionalProducer {
 impl TransactionalProducer {
     /// Returns the producer with its ongoing transaction aborted, and with an epoch that its instance does not have.
     pub fn fenced(&self, previous: Option<ProducerEpoch>) -> Self {
-        let mut new = Self { previous, ..self.clone() };
+        let mut new = Self {
+            previous,
+            ..self.clone()
+        };
         new.current.epoch = new.current.epoch.saturating_add(1);
         new.transaction.state = TransactionState::PrepareAbort;
         new
@@ -104,7 +107,9 @@ impl TransactionalProducer {
 
     /// Returns what the producer counts against the size of the table, in bytes.
     pub fn bytes(&self, key: &str) -> u64 {
-        let TransactionMetadata { branches, offsets, .. } = &self.transaction;
+        let TransactionMetadata {
+            branches, offsets, ..
+        } = &self.transaction;
         // The key is also in the list of unfinished transactions.
         let texts = serde_json::to_vec(&(key, key, offsets)).map_or(0, |json| json.len() as u64);
         (FIXED_BYTES + texts + PARTITION_BYTES * branches.len() as u64).max(PRODUCER_BYTES_MIN)
@@ -172,7 +177,9 @@ impl TransactionTable {
 
     /// Returns the producers whose transaction is ongoing or prepared, in the order of their keys.
     pub fn unfinished(&self) -> impl Iterator<Item = (&String, &Arc<TransactionalProducer>)> {
-        self.unfinished.iter().filter_map(|key| self.producers.get_key_value(key))
+        self.unfinished
+            .iter()
+            .filter_map(|key| self.producers.get_key_value(key))
     }
 
     /// Returns the keys that [`TransactionChange::Expire`] removes.
@@ -193,7 +200,11 @@ impl TransactionTable {
     /// Returns the bytes of an account's producers and of all producers.
     pub fn usage(&self, account: &str) -> QuotaUsage {
         let own = self.bytes.get(account).copied().unwrap_or(0);
-        QuotaUsage { own, used: self.bytes.values().sum(), limit: TABLE_BYTES_MAX }
+        QuotaUsage {
+            own,
+            used: self.bytes.values().sum(),
+            limit: TABLE_BYTES_MAX,
+        }
     }
 
     /// Returns the current marker of each of these partitions.
@@ -201,12 +212,20 @@ impl TransactionTable {
         &self,
         partitions: impl IntoIterator<Item = PartitionId>,
     ) -> BTreeMap<PartitionId, TransactionMarker> {
-        let empty = TransactionMarker { version: self.version, ..TransactionMarker::default() };
-        let mut markers: BTreeMap<_, _> =
-            partitions.into_iter().map(|id| (id, empty.clone())).collect();
+        let empty = TransactionMarker {
+            version: self.version,
+            ..TransactionMarker::default()
+        };
+        let mut markers: BTreeMap<_, _> = partitions
+            .into_iter()
+            .map(|id| (id, empty.clone()))
+            .collect();
         for (_, producer) in self.unfinished() {
             for (id, branch) in &producer.transaction.branches {
-                match (producer.transaction.state, markers.get_mut(&PartitionId(*id))) {
+                match (
+                    producer.transaction.state,
+                    markers.get_mut(&PartitionId(*id)),
+                ) {
                     (TransactionState::Ongoing, Some(marker)) => marker.ongoing.push(*branch),
                     (TransactionState::PrepareCommit, Some(marker)) => {
                         marker.committed.push(*branch)
@@ -215,7 +234,9 @@ impl TransactionTable {
                 }
             }
         }
-        markers.values_mut().for_each(|marker| marker.ongoing.sort_unstable());
+        markers
+            .values_mut()
+            .for_each(|marker| marker.ongoing.sort_unstable());
         markers
     }
 
@@ -228,19 +249,29 @@ impl TransactionTable {
     ) {
         self.version = (self.version + 1).max(time_us);
         match change {
-            TransactionChange::Replace { key, replaces, mut producer, offsets } => {
+            TransactionChange::Replace {
+                key,
+                replaces,
+                mut producer,
+                offsets,
+            } => {
                 let old = self.producers.get(&key);
-                let added =
-                    producer.bytes(&key).saturating_sub(old.map_or(0, |old| old.bytes(&key)));
+                let added = producer
+                    .bytes(&key)
+                    .saturating_sub(old.map_or(0, |old| old.bytes(&key)));
                 if old.map_or(0, |old| old.revision) != replaces
                     || added > TABLE_BYTES_MAX.saturating_sub(self.bytes.values().sum())
                     || !states.apply_all(&offsets)
                 {
                     return;
                 }
-                let TransactionMetadata { number, branches, .. } = &mut producer.transaction;
-                for unassigned in
-                    branches.values_mut().chain([number]).filter(|it| **it == UNASSIGNED)
+                let TransactionMetadata {
+                    number, branches, ..
+                } = &mut producer.transaction;
+                for unassigned in branches
+                    .values_mut()
+                    .chain([number])
+                    .filter(|it| **it == UNASSIGNED)
                 {
                     *unassigned = self.version;
                 }
@@ -253,14 +284,22 @@ impl TransactionTable {
                     TransactionState::PrepareAbort => TransactionState::CompleteAbort,
                     _ => return None,
                 };
-                let transaction =
-                    TransactionMetadata { state, number, ..TransactionMetadata::default() };
-                numbers
-                    .contains(&number)
-                    .then(|| TransactionalProducer { transaction, ..producer.clone() })
+                let transaction = TransactionMetadata {
+                    state,
+                    number,
+                    ..TransactionMetadata::default()
+                };
+                numbers.contains(&number).then(|| TransactionalProducer {
+                    transaction,
+                    ..producer.clone()
+                })
             }),
             TransactionChange::Expire { prefix, before_ms } => {
-                for key in self.expired(&prefix, before_ms).cloned().collect::<Vec<_>>() {
+                for key in self
+                    .expired(&prefix, before_ms)
+                    .cloned()
+                    .collect::<Vec<_>>()
+                {
                     self.set(key, None);
                 }
             }
@@ -285,7 +324,9 @@ impl TransactionTable {
         &mut self,
         update: impl Fn(&TransactionalProducer) -> Option<TransactionalProducer>,
     ) {
-        let updated = self.unfinished().filter_map(|(key, old)| Some((key.clone(), update(old)?)));
+        let updated = self
+            .unfinished()
+            .filter_map(|(key, old)| Some((key.clone(), update(old)?)));
         for (key, new) in updated.collect::<Vec<_>>() {
             self.set(key, Some(new));
         }
@@ -330,8 +371,10 @@ mod tests {
             offsets: Vec<ClientStateChange>,
         ) -> TransactionChange {
             let old = self.0.get(key).map(|it| (**it).clone()).unwrap_or_default();
-            let mut producer =
-                Box::new(TransactionalProducer { revision: old.revision + 1, ..old });
+            let mut producer = Box::new(TransactionalProducer {
+                revision: old.revision + 1,
+                ..old
+            });
             producer.transaction.state = state;
             producer.transaction.branches.entry(4).or_insert(UNASSIGNED);
             TransactionChange::Replace {
@@ -347,14 +390,27 @@ mod tests {
         }
 
         fn branches(&self) -> (Vec<u64>, Vec<u64>) {
-            let marker = self.0.markers([PartitionId(4)]).into_values().next().expect("a marker");
+            let marker = self
+                .0
+                .markers([PartitionId(4)])
+                .into_values()
+                .next()
+                .expect("a marker");
             (marker.ongoing, marker.committed)
         }
     }
 
     fn offsets(group: &str, replaces: u64) -> ClientStateChange {
-        let state = Some(Arc::new(ClientState { version: 1, bytes: 1, ..ClientState::default() }));
-        ClientStateChange { key: group.to_owned(), replaces, state }
+        let state = Some(Arc::new(ClientState {
+            version: 1,
+            bytes: 1,
+            ..ClientState::default()
+        }));
+        ClientStateChange {
+            key: group.to_owned(),
+            replaces,
+            state,
+        }
     }
 
     #[test]
@@ -366,14 +422,20 @@ mod tests {
             TransactionState::PrepareCommit,
             vec![offsets("g", 0), offsets("h", 7)],
         ));
-        assert_eq!((tables.branches(), tables.1.len()), ((vec![100], vec![]), 0));
+        assert_eq!(
+            (tables.branches(), tables.1.len()),
+            ((vec![100], vec![]), 0)
+        );
         let commit = tables.change(
             "a/b",
             TransactionState::PrepareCommit,
             vec![offsets("g", 0), offsets("h", 0)],
         );
         tables.apply(commit.clone());
-        assert_eq!((tables.branches(), tables.1.len()), ((vec![], vec![100]), 2));
+        assert_eq!(
+            (tables.branches(), tables.1.len()),
+            ((vec![], vec![100]), 2)
+        );
         tables.apply(TransactionChange::Complete([100].into()));
         tables.apply(commit);
         assert_eq!(tables.0.unfinished().count(), 0);
@@ -385,8 +447,14 @@ mod tests {
         tables.set_state("a/open", TransactionState::Ongoing);
         tables.set_state("a/idle", TransactionState::CompleteAbort);
         tables.set_state("b/idle", TransactionState::CompleteAbort);
-        tables.apply(TransactionChange::Expire { prefix: "a/".to_owned(), before_ms: 1 });
-        assert_eq!(tables.0.producers.keys().collect::<Vec<_>>(), ["a/open", "b/idle"]);
+        tables.apply(TransactionChange::Expire {
+            prefix: "a/".to_owned(),
+            before_ms: 1,
+        });
+        assert_eq!(
+            tables.0.producers.keys().collect::<Vec<_>>(),
+            ["a/open", "b/idle"]
+        );
         let QuotaUsage { own, used, .. } = tables.0.usage("a");
         assert_eq!((own, used), (PRODUCER_BYTES_MIN, 2 * PRODUCER_BYTES_MIN));
     }
@@ -397,7 +465,16 @@ mod tests {
         tables.set_state("/ongoing", TransactionState::Ongoing);
         tables.set_state("/decided", TransactionState::PrepareCommit);
         tables.0.fence_all(500);
-        assert_eq!((tables.branches(), tables.0.version()), ((vec![], vec![101]), 501));
-        assert!(tables.0.producers.values().all(|it| it.current.epoch == i16::MAX));
+        assert_eq!(
+            (tables.branches(), tables.0.version()),
+            ((vec![], vec![101]), 501)
+        );
+        assert!(
+            tables
+                .0
+                .producers
+                .values()
+                .all(|it| it.current.epoch == i16::MAX)
+        );
     }
 }

@@ -57,23 +57,38 @@ impl NodeContext {
                 .map_or(found, |it| it.default_stream().partition_count().min(found)),
         };
         let partitions = (0..partitions).map(PartitionId).map(|id| async move {
-            self.open(GroupId::Partition(id), &self.data_dir.partition(id)).await
+            self.open(GroupId::Partition(id), &self.data_dir.partition(id))
+                .await
         });
         let metadata = self.open(GroupId::Metadata, &dir);
         let (metadata, partitions) = try_join(metadata, try_join_all(partitions)).await?;
-        Ok(OpenedLogs { metadata, partitions })
+        Ok(OpenedLogs {
+            metadata,
+            partitions,
+        })
     }
 
     /// Checks that the only copy of a partition exists, or replaces it if an operator has accepted its loss.
     pub(super) fn check_only_replica(&self, id: PartitionId) -> Result<(), NodeError> {
-        let configured = self.config.peers.iter().find(|peer| peer.id == self.config.broker);
+        let configured = self
+            .config
+            .peers
+            .iter()
+            .find(|peer| peer.id == self.config.broker);
         let me = Peer {
             id: self.config.broker,
-            address: configured.map(|peer| peer.address.clone()).unwrap_or_default(),
+            address: configured
+                .map(|peer| peer.address.clone())
+                .unwrap_or_default(),
         };
         let create = |path: &Path| {
             let dir = BaseDir::local(self.environment.disk.clone(), path.to_owned());
-            create_lost_partition(dir, &[me], self.timestamps.now_us(), self.timestamps.clock())
+            create_lost_partition(
+                dir,
+                &[me],
+                self.timestamps.now_us(),
+                self.timestamps.clock(),
+            )
         };
         if self.data_dir.check_only_replica(id, create)? {
             let text = format!(
@@ -94,11 +109,18 @@ impl NodeContext {
         let permit = self.open_permits.acquire().await;
         let opened = spawn_blocking_io(move || Ok(open_log(&path, options))).await;
         drop(permit);
-        let io_error = |source| OpenError::Io { operation: "open", path: dir.to_owned(), source };
+        let io_error = |source| OpenError::Io {
+            operation: "open",
+            path: dir.to_owned(),
+            source,
+        };
         let (log, report) = opened
             .map_err(io_error)
             .flatten()
-            .map_err(|cause| NodeError::Log { name: id.to_string(), cause })?;
+            .map_err(|cause| NodeError::Log {
+                name: id.to_string(),
+                cause,
+            })?;
         self.report_recovery(id, &report);
         Ok((log, report))
     }
@@ -107,7 +129,10 @@ impl NodeContext {
     fn report_recovery(&self, id: GroupId, report: &OpenReport) {
         for corruption in &report.corruptions {
             let lost = if corruption.from < corruption.resume {
-                format!("offsets {} to {} (exclusive) are", corruption.from, corruption.resume)
+                format!(
+                    "offsets {} to {} (exclusive) are",
+                    corruption.from, corruption.resume
+                )
             } else {
                 format!(
                     "an entry without records before offset {}, such as the outcome of a transaction, is",

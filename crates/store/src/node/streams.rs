@@ -82,9 +82,15 @@ impl NodeContext {
 
     /// Returns how this broker begins its replica of a partition that is not in the stream `default`.
     pub(super) fn bootstrap_mode(&self, streams: &StreamTable, id: PartitionId) -> BootstrapMode {
-        let members = streams.range_of(id).into_iter().flat_map(|range| &range.members);
+        let members = streams
+            .range_of(id)
+            .into_iter()
+            .flat_map(|range| &range.members);
         let mut members: Vec<_> = members
-            .map(|(id, address)| Peer { id: BrokerId(*id), address: address.clone() })
+            .map(|(id, address)| Peer {
+                id: BrokerId(*id),
+                address: address.clone(),
+            })
             .collect();
         let assignment = streams.assignment(id);
         if let Some(assignment) = assignment {
@@ -98,8 +104,11 @@ impl NodeContext {
             return BootstrapMode::Join;
         }
         // The first member becomes the leader.
-        let preferred = assignment
-            .and_then(|it| members.iter().position(|member| member.id.0 == it.replicas[0]));
+        let preferred = assignment.and_then(|it| {
+            members
+                .iter()
+                .position(|member| member.id.0 == it.replicas[0])
+        });
         let rotation = preferred.unwrap_or(id.0 as usize % members.len());
         members.rotate_left(rotation);
         BootstrapMode::Members(members)
@@ -115,8 +124,10 @@ impl NodeContext {
             !streams.is_revoked(*id, self.config.broker) && partitions.replica(*id).is_none()
         };
         let missing: Vec<_> = streams.partitions().filter(is_missing).collect();
-        let opening =
-            missing.into_iter().take_while(|_| !stop.is_cancelled()).map(|id| async move {
+        let opening = missing
+            .into_iter()
+            .take_while(|_| !stop.is_cancelled())
+            .map(|id| async move {
                 let (disk, dir) = (self.environment.disk.clone(), self.data_dir.partition(id));
                 let finishing =
                     spawn_blocking_io(move || match disk.open_read(&dir.join(DELETION_MARKER)) {
@@ -125,11 +136,15 @@ impl NodeContext {
                     });
                 finishing.await.map_err(NodeError::Streams)?;
                 let bootstrap = self.bootstrap_mode(streams, id);
-                let partition =
-                    self.start_partition(id, None, bootstrap, partitions.watch_streams()).await?;
-                let Some((id, group, state_machine)) = partition else { return Ok(()) };
-                let policy =
-                    streams.for_partition(id).map(|it| it.policy(&partitions.stream_defaults()));
+                let partition = self
+                    .start_partition(id, None, bootstrap, partitions.watch_streams())
+                    .await?;
+                let Some((id, group, state_machine)) = partition else {
+                    return Ok(());
+                };
+                let policy = streams
+                    .for_partition(id)
+                    .map(|it| it.policy(&partitions.stream_defaults()));
                 partitions.insert(id, group, state_machine, |partition| {
                     if let Some(policy) = policy {
                         partition.log.set_segment_bytes(policy.segment_bytes);
@@ -143,14 +158,18 @@ impl NodeContext {
                 });
                 Ok(())
             });
-        let results: Vec<Result<(), NodeError>> =
-            stream::iter(opening).buffer_unordered(GROUPS_AT_ONCE).collect().await;
+        let results: Vec<Result<(), NodeError>> = stream::iter(opening)
+            .buffer_unordered(GROUPS_AT_ONCE)
+            .collect()
+            .await;
         results.into_iter().collect::<Result<(), _>>()?;
         if stop.is_cancelled() || streams.version() == 0 {
             return Ok(());
         }
         let (data_dir, streams) = (self.data_dir.clone(), streams.clone());
-        spawn_blocking_io(move || data_dir.save_streams(&streams)).await.map_err(NodeError::Streams)
+        spawn_blocking_io(move || data_dir.save_streams(&streams))
+            .await
+            .map_err(NodeError::Streams)
     }
 
     async fn delete_replicas(
@@ -162,11 +181,19 @@ impl NodeContext {
         let is_member = !self.rpc_handler.is_removed();
         let is_revoked =
             |id| streams.is_deleted(id) || is_member && streams.is_revoked(id, self.config.broker);
-        let deleted: Vec<_> =
-            partitions.all().iter().filter(|it| is_revoked(it.id)).cloned().collect();
-        let closing =
-            deleted.into_iter().map(|partition| self.close_replica(partitions, partition));
-        stream::iter(closing).buffer_unordered(GROUPS_AT_ONCE).count().await;
+        let deleted: Vec<_> = partitions
+            .all()
+            .iter()
+            .filter(|it| is_revoked(it.id))
+            .cloned()
+            .collect();
+        let closing = deleted
+            .into_iter()
+            .map(|partition| self.close_replica(partitions, partition));
+        stream::iter(closing)
+            .buffer_unordered(GROUPS_AT_ONCE)
+            .count()
+            .await;
         // The directories are listed, because a crash may have interrupted an earlier deletion.
         let (data_dir, disk) = (self.data_dir.clone(), self.environment.disk.clone());
         let dir = data_dir.clone();
@@ -176,8 +203,11 @@ impl NodeContext {
         // The replica is closed by now, so it cannot have taken part in a reassignment that is newer than the barrier.
         let mut confirmed = Ok(());
         if !deleted.iter().all(|id| streams.is_deleted(*id)) {
-            confirmed =
-                partitions.metadata_group.barrier(BARRIER_TIMEOUT).await.map_err(io::Error::other);
+            confirmed = partitions
+                .metadata_group
+                .barrier(BARRIER_TIMEOUT)
+                .await
+                .map_err(io::Error::other);
             let current = partitions.streams();
             deleted.retain(|id| {
                 streams.is_deleted(*id)
@@ -197,10 +227,12 @@ impl NodeContext {
         }
         let streams = streams.clone();
         spawn_blocking_io(move || {
-            deleted.into_iter().try_for_each(|id| match streams.is_deleted(id) {
-                true => remove_dir_all(&*disk, &data_dir.partition(id)),
-                false => delete_dir(&*disk, &data_dir.partition(id)),
-            })
+            deleted
+                .into_iter()
+                .try_for_each(|id| match streams.is_deleted(id) {
+                    true => remove_dir_all(&*disk, &data_dir.partition(id)),
+                    false => delete_dir(&*disk, &data_dir.partition(id)),
+                })
         })
         .await
         .and(confirmed)
@@ -219,7 +251,11 @@ impl NodeContext {
 fn delete_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.create(&dir.join(DELETION_MARKER))?;
     disk.sync_dir(dir)?;
-    for name in disk.list(dir)?.into_iter().filter(|name| name != DELETION_MARKER) {
+    for name in disk
+        .list(dir)?
+        .into_iter()
+        .filter(|name| name != DELETION_MARKER)
+    {
         disk.remove(&dir.join(name))?;
     }
     disk.sync_dir(dir)?;

@@ -102,7 +102,12 @@ impl PartitionActor {
         let is_inline = self.state.queue.is_empty()
             && !self.mailbox.is_closed()
             && self.share_leader_state().await;
-        let ActorState { queue, route, is_closed, .. } = &mut self.state;
+        let ActorState {
+            queue,
+            route,
+            is_closed,
+            ..
+        } = &mut self.state;
         let has_capacity = !*is_closed && queue.len() < MAILBOX_BATCHES_MAX;
         tokio::select! {
             biased;
@@ -159,13 +164,20 @@ impl PartitionActor {
     /// deadline.
     fn next_deadline(&self) -> Option<Instant> {
         let route = match &self.state.route {
-            AppendRoute::Unavailable => {
-                self.state.backoff.map(|(_, until)| until).filter(|until| *until > Instant::now())
-            }
+            AppendRoute::Unavailable => self
+                .state
+                .backoff
+                .map(|(_, until)| until)
+                .filter(|until| *until > Instant::now()),
             AppendRoute::Leader(leader) => leader.deadline(),
             AppendRoute::Follower(follower) => follower.deadline(),
         };
-        self.state.queue.iter().filter_map(PendingBatch::deadline).chain(route).min()
+        self.state
+            .queue
+            .iter()
+            .filter_map(PendingBatch::deadline)
+            .chain(route)
+            .min()
     }
 
     /// Replies with an error to the callers whose deadline has passed.
@@ -223,13 +235,15 @@ impl PartitionActor {
         if matches!(self.state.route, AppendRoute::Unavailable) && !is_backing_off {
             self.state.route = match role {
                 Role::Leader(term) => {
-                    self.leader.replica().map_or(AppendRoute::Unavailable, |it| {
-                        AppendRoute::Leader(LeaderState::new(
-                            term,
-                            it.proposer.clone(),
-                            it.applied_state.clone(),
-                        ))
-                    })
+                    self.leader
+                        .replica()
+                        .map_or(AppendRoute::Unavailable, |it| {
+                            AppendRoute::Leader(LeaderState::new(
+                                term,
+                                it.proposer.clone(),
+                                it.applied_state.clone(),
+                            ))
+                        })
                 }
                 // Most partitions get no records at this broker, and so need no stream to their leader.
                 Role::Follower(_) if self.state.queue.is_empty() => AppendRoute::Unavailable,
@@ -296,7 +310,9 @@ impl PartitionActor {
     /// Sends waiting batches to the leader, until the limit of in-flight batches is reached.
     async fn send(&mut self) {
         while self.state.route.has_capacity() {
-            let Some(batch) = self.next_merged_batch() else { return };
+            let Some(batch) = self.next_merged_batch() else {
+                return;
+            };
             match &mut self.state.route {
                 AppendRoute::Unavailable => return,
                 AppendRoute::Leader(leader) => leader.send(batch).await,
@@ -352,7 +368,10 @@ impl PartitionActor {
         match &self.state.route {
             AppendRoute::Unavailable => {
                 let error = ProduceError::NotStored("the broker is shutting down".to_owned());
-                self.state.queue.drain(..).for_each(|batch| batch.fail(&error));
+                self.state
+                    .queue
+                    .drain(..)
+                    .for_each(|batch| batch.fail(&error));
                 true
             }
             route => self.state.queue.is_empty() && route.is_drained(),

@@ -50,7 +50,8 @@ impl AdmissionControl {
     }
 
     pub(super) fn set_quota(&self, bytes: u64) {
-        self.quota_bytes.store(i64::try_from(bytes).unwrap_or(i64::MAX), Ordering::Relaxed);
+        self.quota_bytes
+            .store(i64::try_from(bytes).unwrap_or(i64::MAX), Ordering::Relaxed);
     }
 
     pub(super) fn set_tombstone_quota(&self, bytes: u64) {
@@ -67,19 +68,31 @@ impl AdmissionControl {
     /// Fails the waiters whose records are not accepted, and returns the rest of the batch.
     #[inline]
     pub(super) fn admit(&self, batch: PendingBatch, state: &AppliedState) -> Option<PendingBatch> {
-        let AppliedState { sequences, transactions, .. } = state;
+        let AppliedState {
+            sequences,
+            transactions,
+            ..
+        } = state;
         let is_stale = {
             let streams = self.streams.borrow();
             // A fence applies to the batches that are proposed after it, even before it is committed.
             if batch.is_fence {
-                self.fence_version.fetch_max(streams.version(), Ordering::AcqRel);
+                self.fence_version
+                    .fetch_max(streams.version(), Ordering::AcqRel);
             }
             batch.streams_version < self.fence_version.load(Ordering::Acquire)
                 || batch.streams_version < streams.version() && streams.is_deleted(self.partition)
         };
-        let batch = if is_stale { self.check_routing(batch, sequences)? } else { batch };
+        let batch = if is_stale {
+            self.check_routing(batch, sequences)?
+        } else {
+            batch
+        };
         // Every record of a transaction has a sequence number.
-        let batch = match (batch.sequenced > 0).then(|| transactions.newest_marker()).flatten() {
+        let batch = match (batch.sequenced > 0)
+            .then(|| transactions.newest_marker())
+            .flatten()
+        {
             Some(marker) => refuse_ended_transactions(batch, &marker)?,
             None => batch,
         };
@@ -95,21 +108,33 @@ impl AdmissionControl {
     fn refuse_over_quota(
         &self,
         batch: PendingBatch,
-        AppliedState { retained, transactions, .. }: &AppliedState,
+        AppliedState {
+            retained,
+            transactions,
+            ..
+        }: &AppliedState,
     ) -> Option<PendingBatch> {
         let clears = |record: Record<'_>| {
             record.payload.is_empty()
                 && record.attributes.header(RETAIN_HEADER).is_some()
-                && retained.get(record.topic).is_some_and(|entry| !entry.is_cleared)
+                && retained
+                    .get(record.topic)
+                    .is_some_and(|entry| !entry.is_cleared)
         };
         let is_tombstone = |record: Record<'_>| {
             let bytes = aklight_queue::size(&record).into();
             record.attributes.has_null_payload()
-                && self.tombstone_quota_bytes.fetch_sub(bytes, Ordering::Relaxed) > 0
+                && self
+                    .tombstone_quota_bytes
+                    .fetch_sub(bytes, Ordering::Relaxed)
+                    > 0
         };
         let is_accepted = |record| clears(record) || is_tombstone(record);
-        let accepted: Vec<_> =
-            batch.body.records().map(|record| record.is_ok_and(is_accepted)).collect();
+        let accepted: Vec<_> = batch
+            .body
+            .records()
+            .map(|record| record.is_ok_and(is_accepted))
+            .collect();
         let mut text = format!(
             "the stream of partition {} never deletes records to free space, and has used up its share of the disk: if it uses an object store, check that the uploads work; otherwise delete records or streams, set a retention, or give the brokers larger disks",
             self.partition
@@ -136,7 +161,11 @@ impl AdmissionControl {
         let is_current = streams.version() >= self.fence_version.load(Ordering::Acquire);
         // With more partitions, a key belongs to another one.
         let stream = streams.for_partition(self.partition).filter(|stream| {
-            is_current && stream.ranges.iter().all(|range| range.version <= batch.streams_version)
+            is_current
+                && stream
+                    .ranges
+                    .iter()
+                    .all(|range| range.version <= batch.streams_version)
         });
         let is_accepted = |record: Record<'_>| {
             stream.is_some_and(|stream| streams.for_topic(record.topic).id == stream.id)
@@ -145,8 +174,11 @@ impl AdmissionControl {
                     sequences.read(|table| table.lookup(it.producer, it.sequence)) != SequenceStatus::New
                 })
         };
-        let accepted: Vec<_> =
-            batch.body.records().map(|record| record.is_ok_and(is_accepted)).collect();
+        let accepted: Vec<_> = batch
+            .body
+            .records()
+            .map(|record| record.is_ok_and(is_accepted))
+            .collect();
         let reason = "a stream was created, changed or deleted while the records were sent";
         batch.retain(
             |waiter| accepts_all(&accepted, waiter),
@@ -161,7 +193,12 @@ fn refuse_ended_transactions(
     marker: &TransactionMarker,
 ) -> Option<PendingBatch> {
     let accepted: Vec<_> = checked_records(&batch.body)
-        .map(|record| record.attributes.branch().is_none_or(|it| !marker.has_ended(it)))
+        .map(|record| {
+            record
+                .attributes
+                .branch()
+                .is_none_or(|it| !marker.has_ended(it))
+        })
         .collect();
     batch.retain(
         |waiter| accepts_all(&accepted, waiter),
@@ -171,5 +208,9 @@ fn refuse_ended_transactions(
 
 /// Whether `accepted`, which has an item for each record of a batch, is true for all records of a waiter.
 fn accepts_all(accepted: &[bool], waiter: &BatchWaiter) -> bool {
-    accepted.iter().skip(waiter.first as usize).take(waiter.records as usize).all(|it| *it)
+    accepted
+        .iter()
+        .skip(waiter.first as usize)
+        .take(waiter.records as usize)
+        .all(|it| *it)
 }

@@ -87,7 +87,11 @@ impl AppendResult {
             return Self::PerRecord(outcomes);
         };
         let consecutive = (base.0..).map(|offset| AppendOutcome::Stored(Offset(offset)));
-        if outcomes.iter().copied().eq(consecutive.take(outcomes.len())) {
+        if outcomes
+            .iter()
+            .copied()
+            .eq(consecutive.take(outcomes.len()))
+        {
             return Self::Contiguous(base);
         }
         Self::PerRecord(outcomes)
@@ -105,7 +109,10 @@ mod tests {
         let too_old = AppendOutcome::TooOld(9);
         let result = AppendResult::PerRecord(vec![stored(3), too_old, stored(7), stored(8)]);
         assert_eq!(result.slice(2, 2), Some(contiguous(7)));
-        assert_eq!(result.slice(0, 2), Some(AppendResult::PerRecord(vec![stored(3), too_old])));
+        assert_eq!(
+            result.slice(0, 2),
+            Some(AppendResult::PerRecord(vec![stored(3), too_old]))
+        );
         assert_eq!(result.slice(3, 2), None);
         assert_eq!(contiguous(5).slice(2, 2), Some(contiguous(7)));
     }

@@ -40,11 +40,16 @@ pub async fn run(
             .map(|it| it.id)
             .collect::<Vec<_>>()
         {
-            let Some(partition) = partitions.replica(id) else { continue };
+            let Some(partition) = partitions.replica(id) else {
+                continue;
+            };
             let started_us = clock.monotonic_us();
             match compress_next(&partition).await {
                 Ok(None) => continue,
-                Ok(Some(CompressionReport { bytes, compressed_bytes })) => {
+                Ok(Some(CompressionReport {
+                    bytes,
+                    compressed_bytes,
+                })) => {
                     tracing::debug!(%partition.id, bytes, compressed_bytes, "a segment is compressed");
                 }
                 Err(_) if stop.is_cancelled() => return,
@@ -52,8 +57,10 @@ pub async fn run(
                 // A segment that cannot be compressed is reported only once, because its compression is not tried
                 // again. The partition's other segments are compressed later.
                 Err(error) => {
-                    let text =
-                        format!("cannot compress a segment of partition {}: {error}", partition.id);
+                    let text = format!(
+                        "cannot compress a segment of partition {}: {error}",
+                        partition.id
+                    );
                     events.warn("compression", text);
                     continue;
                 }
@@ -62,12 +69,24 @@ pub async fn run(
             // There may be more segments to compress, so the next round over the partitions starts without the usual
             // pause.
             pause = Duration::ZERO;
-            let factor = if partition.log.is_low_on_space() { 0 } else { PAUSE_FACTOR };
-            if stop.run_until_cancelled(tokio::time::sleep(elapsed * factor)).await.is_none() {
+            let factor = if partition.log.is_low_on_space() {
+                0
+            } else {
+                PAUSE_FACTOR
+            };
+            if stop
+                .run_until_cancelled(tokio::time::sleep(elapsed * factor))
+                .await
+                .is_none()
+            {
                 return;
             }
         }
-        if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
+        if stop
+            .run_until_cancelled(tokio::time::sleep(pause))
+            .await
+            .is_none()
+        {
             return;
         }
     }
@@ -79,7 +98,9 @@ fn has_sealed_segment(partition: &Partition) -> bool {
 
 /// Compresses one segment, if there is one in which every entry is committed.
 async fn compress_next(partition: &Partition) -> io::Result<Option<CompressionReport>> {
-    let Some(applied) = partition.group.applied() else { return Ok(None) };
+    let Some(applied) = partition.group.applied() else {
+        return Ok(None);
+    };
     let log = partition.log.clone();
     spawn_blocking_io(move || log.compress_next(applied)).await
 }

@@ -31,7 +31,9 @@ pub(super) struct AcceptedSequences(HashMap<Box<str>, BTreeMap<u64, Range<u32>>>
 impl AcceptedSequences {
     /// Whether the proposal has a record from a gapless producer.
     pub(super) fn has_gapless(&self) -> bool {
-        self.0.keys().any(|producer| producer.ends_with(GAPLESS_SUFFIX))
+        self.0
+            .keys()
+            .any(|producer| producer.ends_with(GAPLESS_SUFFIX))
     }
 
     fn highest(&self, producer: &str) -> Option<u64> {
@@ -50,7 +52,8 @@ impl AcceptedSequences {
         if let Some(sequences) = self.0.get_mut(producer) {
             sequences.insert(sequence, indexes);
         } else {
-            self.0.insert(producer.into(), BTreeMap::from([(sequence, indexes)]));
+            self.0
+                .insert(producer.into(), BTreeMap::from([(sequence, indexes)]));
         }
     }
 }
@@ -81,14 +84,20 @@ impl DedupResult {
     /// Accepts a batch in which no record has a sequence number, because none was sent with PRODUCE_ONCE. Duplicates
     /// cannot be detected then, so all records count as new.
     pub(super) fn all_new(body: RecordBatch) -> Self {
-        Self { body: Some(body), accepted: AcceptedSequences::default(), outcomes: None }
+        Self {
+            body: Some(body),
+            accepted: AcceptedSequences::default(),
+            outcomes: None,
+        }
     }
 
     /// Returns whether the response to the batch must wait for Raft. It must if a record is new, or repeats a record
     /// that is proposed but not stored yet.
     pub(super) fn needs_commit(&self) -> bool {
         self.outcomes.as_ref().is_none_or(|outcomes| {
-            outcomes.iter().any(|e| matches!(e, RecordOutcome::Proposed { .. }))
+            outcomes
+                .iter()
+                .any(|e| matches!(e, RecordOutcome::Proposed { .. }))
         })
     }
 }
@@ -104,7 +113,9 @@ pub(super) fn deduplicate(
     let mut accepted = AcceptedSequences::default();
     let mut outcomes = Vec::with_capacity(body.records as usize);
     let mut new = 0;
-    let mut sequences = checked_records(body).map(|record| record.sequence).peekable();
+    let mut sequences = checked_records(body)
+        .map(|record| record.sequence)
+        .peekable();
     while let Some(sequence) = sequences.next() {
         let check = |sequence| check_sequence(sequence, proposal_id, stored, &accepted, in_flight);
         if let Some(outcome) = sequence.and_then(check) {
@@ -114,12 +125,18 @@ pub(super) fn deduplicate(
         let mut indexes = new..new + 1;
         if let Some(first) = sequence {
             let nth = |n: usize| {
-                Some(ProducerSequence { sequence: first.sequence.checked_add(n as u64)?, ..first })
+                Some(ProducerSequence {
+                    sequence: first.sequence.checked_add(n as u64)?,
+                    ..first
+                })
             };
             // Above the producer's highest number, the numbers that follow are new too and need no lookup.
             if sequences.peek() == Some(&nth(1)) && is_highest(first, stored, &accepted, in_flight)
             {
-                while sequences.next_if(|it| it.is_some() && *it == nth(indexes.len())).is_some() {
+                while sequences
+                    .next_if(|it| it.is_some() && *it == nth(indexes.len()))
+                    .is_some()
+                {
                     indexes.end += 1;
                 }
             }
@@ -129,10 +146,18 @@ pub(super) fn deduplicate(
         outcomes.extend(indexes.map(|index| RecordOutcome::Proposed { proposal_id, index }));
     }
     if new == body.records {
-        return DedupResult { body: Some(body.clone()), accepted, outcomes: None };
+        return DedupResult {
+            body: Some(body.clone()),
+            accepted,
+            outcomes: None,
+        };
     }
     let body = new_records(body, proposal_id, &outcomes);
-    DedupResult { body, accepted, outcomes: Some(outcomes) }
+    DedupResult {
+        body,
+        accepted,
+        outcomes: Some(outcomes),
+    }
 }
 
 /// Returns the outcome for a record that is a duplicate or whose sequence number is refused. Returns `None` if the
@@ -169,8 +194,13 @@ fn is_highest(
     accepted: &AcceptedSequences,
     in_flight: &[(u64, &AcceptedSequences)],
 ) -> bool {
-    let proposals = in_flight.iter().map(|(_, accepted)| *accepted).chain([accepted]);
-    let mut known = proposals.map(|it| it.highest(producer)).chain([stored.highest(producer)]);
+    let proposals = in_flight
+        .iter()
+        .map(|(_, accepted)| *accepted)
+        .chain([accepted]);
+    let mut known = proposals
+        .map(|it| it.highest(producer))
+        .chain([stored.highest(producer)]);
     known.all(|highest| highest < Some(sequence))
 }
 
@@ -184,7 +214,9 @@ fn expected_sequence_if_gap(
     if !sequence.producer.ends_with(GAPLESS_SUFFIX) {
         return None;
     }
-    let highest = accepted.highest(sequence.producer).max(stored.highest(sequence.producer))?;
+    let highest = accepted
+        .highest(sequence.producer)
+        .max(stored.highest(sequence.producer))?;
     Some(highest.saturating_add(1)).filter(|next| sequence.sequence > *next)
 }
 
@@ -196,7 +228,11 @@ fn new_records(
 ) -> Option<RecordBatch> {
     let mut builder = RecordBatchBuilder::new();
     for (record, outcomes) in body.records().zip(outcomes) {
-        let is_new = *outcomes == RecordOutcome::Proposed { proposal_id, index: builder.records() };
+        let is_new = *outcomes
+            == RecordOutcome::Proposed {
+                proposal_id,
+                index: builder.records(),
+            };
         if is_new && let Ok(record) = record {
             builder.push(&record);
         }
@@ -213,9 +249,9 @@ pub(super) fn resolve_offsets(
 ) -> Option<AppendResult> {
     let outcomes = outcome.iter().map(|outcome| match outcome {
         RecordOutcome::Resolved(outcome) => Some(*outcome),
-        RecordOutcome::Proposed { proposal_id, index } => {
-            Some(AppendOutcome::Stored(Offset(base(*proposal_id)?.0 + u64::from(*index))))
-        }
+        RecordOutcome::Proposed { proposal_id, index } => Some(AppendOutcome::Stored(Offset(
+            base(*proposal_id)?.0 + u64::from(*index),
+        ))),
     });
     outcomes.collect::<Option<_>>().map(AppendResult::PerRecord)
 }
@@ -231,7 +267,10 @@ mod tests {
     fn body(sequences: &[Option<u64>]) -> RecordBatch {
         let mut builder = RecordBatchBuilder::new();
         for (n, sequence) in sequences.iter().enumerate() {
-            let sequence = sequence.map(|sequence| ProducerSequence { producer: "p", sequence });
+            let sequence = sequence.map(|sequence| ProducerSequence {
+                producer: "p",
+                sequence,
+            });
             let (payload, time_us) = (format!("{n}"), 100 + n as u64);
             builder.push(&Record {
                 time_us,
@@ -244,24 +283,33 @@ mod tests {
 
     fn check(stored: &[(u64, u64)], earlier: &[&[u64]], sequences: &[Option<u64>]) -> DedupResult {
         let table = ProducerSequences::default();
-        table.store(stored.iter().map(|(sequence, offset)| ("p", *sequence, Offset(*offset))));
+        table.store(
+            stored
+                .iter()
+                .map(|(sequence, offset)| ("p", *sequence, Offset(*offset))),
+        );
         let mut proposals: Vec<(u64, AcceptedSequences)> = Vec::new();
         for (number, sequences) in (0..).zip(earlier) {
             let body = body(&sequences.iter().map(|s| Some(*s)).collect::<Vec<_>>());
-            let before: Vec<_> =
-                proposals.iter().map(|(number, accepted)| (*number, accepted)).collect();
+            let before: Vec<_> = proposals
+                .iter()
+                .map(|(number, accepted)| (*number, accepted))
+                .collect();
             let result = table.read(|table| deduplicate(&body, number, table, &before));
             proposals.push((number, result.accepted));
         }
-        let before: Vec<_> =
-            proposals.iter().map(|(number, accepted)| (*number, accepted)).collect();
+        let before: Vec<_> = proposals
+            .iter()
+            .map(|(number, accepted)| (*number, accepted))
+            .collect();
         let number = proposals.len() as u64;
         table.read(|table| deduplicate(&body(sequences), number, table, &before))
     }
 
     fn payloads(result: &DedupResult) -> Vec<u8> {
         let body = result.body.iter().flat_map(RecordBatch::records);
-        body.flat_map(|record| record.expect("decodes").payload.to_vec()).collect()
+        body.flat_map(|record| record.expect("decodes").payload.to_vec())
+            .collect()
     }
 
     #[test]
@@ -270,18 +318,33 @@ mod tests {
         let deduplicate = |sequences: &[u64]| {
             let mut body = RecordBatchBuilder::new();
             for sequence in sequences {
-                let sequence = Some(ProducerSequence { producer: &producer, sequence: *sequence });
-                body.push(&Record { sequence, ..Record::new("t", b"", b"") });
+                let sequence = Some(ProducerSequence {
+                    producer: &producer,
+                    sequence: *sequence,
+                });
+                body.push(&Record {
+                    sequence,
+                    ..Record::new("t", b"", b"")
+                });
             }
             table.read(|table| deduplicate(&body.finish(), 0, table, &[]))
         };
         let out_of_order = |next| RecordOutcome::Resolved(AppendOutcome::OutOfOrder(next));
-        assert_eq!(deduplicate(&[2, 3]).outcomes, Some(vec![out_of_order(1), out_of_order(1)]));
+        assert_eq!(
+            deduplicate(&[2, 3]).outcomes,
+            Some(vec![out_of_order(1), out_of_order(1)])
+        );
         assert!(deduplicate(&[1, 2]).accepted.has_gapless());
         table.store([(producer.as_str(), 1, Offset(0))].into_iter());
         assert_eq!(
             deduplicate(&[2, 4]).outcomes,
-            Some(vec![RecordOutcome::Proposed { proposal_id: 0, index: 0 }, out_of_order(3)])
+            Some(vec![
+                RecordOutcome::Proposed {
+                    proposal_id: 0,
+                    index: 0
+                },
+                out_of_order(3)
+            ])
         );
     }
 
@@ -299,11 +362,26 @@ mod tests {
         assert_eq!(payloads(&result), b"245");
         let outcomes = [
             RecordOutcome::Resolved(AppendOutcome::Stored(Offset(10))),
-            RecordOutcome::Proposed { proposal_id: 1, index: 1 },
-            RecordOutcome::Proposed { proposal_id: 2, index: 0 },
-            RecordOutcome::Proposed { proposal_id: 2, index: 0 },
-            RecordOutcome::Proposed { proposal_id: 2, index: 1 },
-            RecordOutcome::Proposed { proposal_id: 2, index: 2 },
+            RecordOutcome::Proposed {
+                proposal_id: 1,
+                index: 1,
+            },
+            RecordOutcome::Proposed {
+                proposal_id: 2,
+                index: 0,
+            },
+            RecordOutcome::Proposed {
+                proposal_id: 2,
+                index: 0,
+            },
+            RecordOutcome::Proposed {
+                proposal_id: 2,
+                index: 1,
+            },
+            RecordOutcome::Proposed {
+                proposal_id: 2,
+                index: 2,
+            },
         ];
         assert_eq!(result.outcomes.as_deref(), Some(&outcomes[..]));
         let base = |number| [None, Some(Offset(20)), Some(Offset(30))][number as usize];
@@ -320,7 +398,10 @@ mod tests {
         let run = [Some(1), Some(2), Some(3)];
         assert_eq!(payloads(&check(&[(2, 10)], &[], &run)), b"02");
         assert_eq!(payloads(&check(&[], &[&[2]], &run)), b"02");
-        assert_eq!(payloads(&check(&[], &[], &[Some(2), Some(1), Some(2), Some(3)])), b"013");
+        assert_eq!(
+            payloads(&check(&[], &[], &[Some(2), Some(1), Some(2), Some(3)])),
+            b"013"
+        );
         let highest = [Some(u64::MAX - 1), Some(u64::MAX), None, Some(u64::MAX)];
         assert_eq!(payloads(&check(&[], &[], &highest)), b"012");
     }
@@ -338,6 +419,9 @@ mod tests {
         let stored: Vec<_> = (1..=SEQUENCE_WINDOW + 9).map(|n| (n, n)).collect();
         let too_old = Some(vec![RecordOutcome::Resolved(AppendOutcome::TooOld(9))]);
         assert_eq!(check(&stored, &[], &[Some(9)]).outcomes, too_old);
-        assert_eq!(check(&[(10_000, 0)], &[&[u64::MAX]], &[Some(1)]).outcomes, None);
+        assert_eq!(
+            check(&[(10_000, 0)], &[&[u64::MAX]], &[Some(1)]).outcomes,
+            None
+        );
     }
 }

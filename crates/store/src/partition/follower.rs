@@ -94,7 +94,9 @@ impl FollowerState {
         let peers = peers.clone();
         let connect = async move {
             let bodies = stream::poll_fn(move |cx| queued.poll_recv(cx)).boxed();
-            peers.stream(leader, group, RpcKind::Produce, bodies, HANDSHAKE_TIMEOUT).await
+            peers
+                .stream(leader, group, RpcKind::Produce, bodies, HANDSHAKE_TIMEOUT)
+                .await
         };
         Self {
             leader,
@@ -127,7 +129,9 @@ impl FollowerState {
     /// Whether the callers of all forwarded batches have their responses, and no refused batch waits for the next
     /// leader.
     pub(super) fn all_waiters_notified(&self) -> bool {
-        self.in_flight.iter().all(|entry| entry.batch.all_waiters_notified())
+        self.in_flight
+            .iter()
+            .all(|entry| entry.batch.all_waiters_notified())
             && self.rejected.is_empty()
     }
 
@@ -156,18 +160,28 @@ impl FollowerState {
 
     /// Sends a batch to the leader.
     pub(super) fn send(&mut self, batch: PendingBatch, now: Instant) {
-        let PendingBatch { sequenced, streams_version, .. } = batch;
+        let PendingBatch {
+            sequenced,
+            streams_version,
+            ..
+        } = batch;
         let timeout = batch.forward_timeout(now);
-        let message =
-            ForwardRequest::Batch { body: batch.body.clone(), sequenced, streams_version, timeout };
+        let message = ForwardRequest::Batch {
+            body: batch.body.clone(),
+            sequenced,
+            streams_version,
+            timeout,
+        };
         self.bytes += batch.len();
         if self.bodies.try_send(message.encode()).is_err() {
             // The channel `bodies` closes when the stream to the leader ends. So this batch was not sent.
             self.rejected.push(batch);
             return self.end("the stream to the leader broke");
         }
-        self.in_flight
-            .push_back(InFlightBatch { batch, response_deadline: now + timeout + RESPONSE_MARGIN });
+        self.in_flight.push_back(InFlightBatch {
+            batch,
+            response_deadline: now + timeout + RESPONSE_MARGIN,
+        });
     }
 
     /// Waits for the leader's next response, and passes it to the callers. This method is cancel-safe.
@@ -196,12 +210,17 @@ impl FollowerState {
     }
 
     fn handle_response(&mut self, decoded: ForwardResponse) {
-        match (decoded, std::mem::replace(&mut self.state, ConnectionState::Ended)) {
+        match (
+            decoded,
+            std::mem::replace(&mut self.state, ConnectionState::Ended),
+        ) {
             (ForwardResponse::Accepted, ConnectionState::Handshaking(responses)) => {
                 self.state = ConnectionState::Open(responses)
             }
             (ForwardResponse::Batch(result), ConnectionState::Open(responses)) => {
-                let Some(InFlightBatch { batch, .. }) = self.in_flight.pop_front() else { return };
+                let Some(InFlightBatch { batch, .. }) = self.in_flight.pop_front() else {
+                    return;
+                };
                 self.bytes -= batch.len();
                 match result {
                     Err(ProduceError::NotLeader) => {
@@ -231,12 +250,20 @@ impl FollowerState {
     /// Returns the earliest of these times: a waiting caller's deadline, the deadline for the leader's response, and
     /// the time at which the stream is to be closed.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let in_flight = self.in_flight.iter().filter_map(|entry| entry.batch.deadline());
+        let in_flight = self
+            .in_flight
+            .iter()
+            .filter_map(|entry| entry.batch.deadline());
         let response_deadline = self.in_flight.front().map(|entry| entry.response_deadline);
-        let is_opening = !matches!(self.state, ConnectionState::Open(_) | ConnectionState::Ended);
+        let is_opening = !matches!(
+            self.state,
+            ConnectionState::Open(_) | ConnectionState::Ended
+        );
         let handshake_deadline = is_opening.then_some(self.started_at + HANDSHAKE_TIMEOUT);
         let stream_deadlines = [response_deadline, handshake_deadline, self.drain_deadline];
-        in_flight.chain(stream_deadlines.into_iter().flatten()).min()
+        in_flight
+            .chain(stream_deadlines.into_iter().flatten())
+            .min()
     }
 
     /// Fails the waiters whose deadline has passed, and ends the stream if the leader does not respond in time.
@@ -248,8 +275,13 @@ impl FollowerState {
         }
         let is_open = matches!(self.state, ConnectionState::Open(_));
         if !is_open && self.started_at + HANDSHAKE_TIMEOUT <= now
-            || self.in_flight.front().is_some_and(|entry| entry.response_deadline <= now)
-            || self.drain_deadline.is_some_and(|drain_deadline| drain_deadline <= now)
+            || self
+                .in_flight
+                .front()
+                .is_some_and(|entry| entry.response_deadline <= now)
+            || self
+                .drain_deadline
+                .is_some_and(|drain_deadline| drain_deadline <= now)
         {
             self.end("the leader of the partition does not respond");
         }

@@ -45,7 +45,12 @@ pub(super) enum ForwardRequest {
     /// Checks that the broker leads. This is always the first message.
     Handshake,
     /// Records for the leader to store. `sequenced` of them have a sequence number (PRODUCE_ONCE).
-    Batch { body: RecordBatch, sequenced: u32, streams_version: u64, timeout: Duration },
+    Batch {
+        body: RecordBatch,
+        sequenced: u32,
+        streams_version: u64,
+        timeout: Duration,
+    },
 }
 
 /// The response of a partition's leader to another broker.
@@ -69,7 +74,12 @@ impl ForwardRequest {
         let mut out = with_checksum(HEADER_BYTES + length);
         match self {
             Self::Handshake => out.put_u8(0),
-            Self::Batch { body, sequenced, streams_version, timeout } => {
+            Self::Batch {
+                body,
+                sequenced,
+                streams_version,
+                timeout,
+            } => {
                 out.put_u8(1);
                 out.put_u32_le(body.records);
                 out.put_u32_le(*sequenced);
@@ -92,7 +102,12 @@ impl ForwardRequest {
                 validate_batch(&body, sequenced)?;
                 let streams_version = get_u64(&mut message)?;
                 let timeout = Duration::from_millis(get_u32(&mut message)?.into());
-                Ok(Self::Batch { body, sequenced, streams_version, timeout })
+                Ok(Self::Batch {
+                    body,
+                    sequenced,
+                    streams_version,
+                    timeout,
+                })
             }
             _ => Err(decode_error("this release does not know its kind")),
         }
@@ -124,7 +139,9 @@ fn validate_batch(body: &RecordBatch, sequenced: u32) -> io::Result<()> {
     if found == 0
         || (found, found_sequenced, last_us) != (body.records, sequenced, body.last_time_us)
     {
-        return Err(decode_error("its records do not match their number or their times"));
+        return Err(decode_error(
+            "its records do not match their number or their times",
+        ));
     }
     Ok(())
 }
@@ -173,7 +190,11 @@ impl ForwardResponse {
             4 => Err(ProduceError::DiskFull(get_text(&mut message)?)),
             5 => Err(ProduceError::NotStored(get_text(&mut message)?)),
             6 => Err(ProduceError::Unknown(get_text(&mut message)?)),
-            _ => return Err(decode_error("this release does not know this kind of response")),
+            _ => {
+                return Err(decode_error(
+                    "this release does not know this kind of response",
+                ));
+            }
         }))
     }
 }
@@ -185,7 +206,9 @@ fn get_outcome(message: &mut Bytes) -> io::Result<AppendOutcome> {
         0 => Ok(AppendOutcome::Stored(Offset(number))),
         1 => Ok(AppendOutcome::TooOld(number)),
         2 => Ok(AppendOutcome::OutOfOrder(number)),
-        _ => Err(decode_error("this release does not know this kind of response")),
+        _ => Err(decode_error(
+            "this release does not know this kind of response",
+        )),
     }
 }
 
@@ -207,17 +230,28 @@ mod tests {
     use super::*;
 
     fn batches() -> impl Strategy<Value = ForwardRequest> {
-        let record = (0_u64..1000, ".{0,8}", any::<Vec<u8>>(), proptest::option::of(1_u64..));
+        let record = (
+            0_u64..1000,
+            ".{0,8}",
+            any::<Vec<u8>>(),
+            proptest::option::of(1_u64..),
+        );
         proptest::collection::vec(record, 1..20).prop_map(|records| {
             let mut builder = RecordBatchBuilder::new();
             let (mut time_us, mut found) = (1_000, 0);
             for (pause, key, payload, sequence) in &records {
                 time_us += pause;
-                let sequence =
-                    sequence.map(|sequence| ProducerSequence { producer: "p", sequence });
+                let sequence = sequence.map(|sequence| ProducerSequence {
+                    producer: "p",
+                    sequence,
+                });
                 found += u32::from(sequence.is_some());
                 let record = Record::new("a/b", key.as_bytes(), payload);
-                builder.push(&Record { time_us, sequence, ..record });
+                builder.push(&Record {
+                    time_us,
+                    sequence,
+                    ..record
+                });
             }
             ForwardRequest::Batch {
                 body: builder.finish(),
@@ -254,13 +288,22 @@ mod tests {
     fn a_batch_with_an_invalid_topic_is_rejected() {
         let mut builder = RecordBatchBuilder::new();
         let (topic, key, payload) = ("a/b", &b""[..], &b"x"[..]);
-        builder.push(&Record { time_us: 1_000, ..Record::new(topic, key, payload) });
+        builder.push(&Record {
+            time_us: 1_000,
+            ..Record::new(topic, key, payload)
+        });
         let body = builder.finish();
         for (byte, is_accepted) in [(b'/', true), (b'|', false), (b'#', false), (b'\n', false)] {
             let mut bytes = body.bytes.to_vec();
-            let slash = bytes.iter().position(|b| *b == b'/').expect("a slash in the topic");
+            let slash = bytes
+                .iter()
+                .position(|b| *b == b'/')
+                .expect("a slash in the topic");
             bytes[slash] = byte;
-            let body = RecordBatch { bytes: bytes.into(), ..body.clone() };
+            let body = RecordBatch {
+                bytes: bytes.into(),
+                ..body.clone()
+            };
             let message = ForwardRequest::Batch {
                 body,
                 sequenced: 0,
@@ -304,7 +347,10 @@ mod tests {
     #[test]
     fn a_header_that_contradicts_the_records_is_rejected() {
         let mut builder = RecordBatchBuilder::new();
-        builder.push(&Record { time_us: 5, ..Record::new("a", b"", b"x") });
+        builder.push(&Record {
+            time_us: 5,
+            ..Record::new("a", b"", b"x")
+        });
         let body = builder.finish();
         let decode = |body: RecordBatch, sequenced| {
             ForwardRequest::decode(
@@ -320,8 +366,27 @@ mod tests {
         };
         assert!(decode(body.clone(), 0));
         assert!(!decode(body.clone(), 1));
-        assert!(!decode(RecordBatch { records: 2, ..body.clone() }, 0));
-        assert!(!decode(RecordBatch { last_time_us: 6, ..body.clone() }, 0));
-        assert!(!decode(RecordBatch { bytes: Bytes::new(), records: 0, ..body }, 0));
+        assert!(!decode(
+            RecordBatch {
+                records: 2,
+                ..body.clone()
+            },
+            0
+        ));
+        assert!(!decode(
+            RecordBatch {
+                last_time_us: 6,
+                ..body.clone()
+            },
+            0
+        ));
+        assert!(!decode(
+            RecordBatch {
+                bytes: Bytes::new(),
+                records: 0,
+                ..body
+            },
+            0
+        ));
     }
 }

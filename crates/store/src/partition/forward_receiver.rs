@@ -68,7 +68,12 @@ impl ForwardReceiver {
         roles: watch::Receiver<Role>,
         sessions: Arc<ForwardSessions>,
     ) -> Self {
-        Self { mailbox, roles, sessions, memory: Arc::new(Semaphore::new(BYTES_MAX as usize)) }
+        Self {
+            mailbox,
+            roles,
+            sessions,
+            memory: Arc::new(Semaphore::new(BYTES_MAX as usize)),
+        }
     }
 
     /// Serves a stream on which another broker forwards records, and returns the responses.
@@ -86,8 +91,9 @@ impl ForwardReceiver {
             order: FirstFailure::default(),
             is_closed: false,
         };
-        let pending_responses =
-            stream::unfold((connection, bodies), |(mut connection, mut bodies)| async move {
+        let pending_responses = stream::unfold(
+            (connection, bodies),
+            |(mut connection, mut bodies)| async move {
                 if connection.is_closed {
                     return None;
                 }
@@ -98,15 +104,21 @@ impl ForwardReceiver {
                     PendingResponse::Refused(_) => true,
                 };
                 Some((pending.resolve(), (connection, bodies)))
-            });
+            },
+        );
         // The stream of responses ends after the first error, or after the first batch that is refused because this
         // broker is not the partition's leader.
         let responses = pending_responses.buffered(BATCHES_MAX).boxed();
         let responses = stream::unfold(Some(responses), |responses| async {
             let mut responses = responses?;
             let response = responses.next().await?;
-            let should_continue = response.as_ref().is_ok_and(|response| *response != NOT_LEADER);
-            Some((response.map(|response| response.encode()), should_continue.then_some(responses)))
+            let should_continue = response
+                .as_ref()
+                .is_ok_and(|response| *response != NOT_LEADER);
+            Some((
+                response.map(|response| response.encode()),
+                should_continue.then_some(responses),
+            ))
         });
         responses.boxed()
     }
@@ -127,9 +139,17 @@ impl ForwardConnection {
         match (ForwardRequest::decode(body), self.session) {
             (Ok(ForwardRequest::Handshake), None) => self.handshake(),
             (
-                Ok(ForwardRequest::Batch { body, sequenced, streams_version, timeout }),
+                Ok(ForwardRequest::Batch {
+                    body,
+                    sequenced,
+                    streams_version,
+                    timeout,
+                }),
                 Some(session),
-            ) => self.submit(body, sequenced, streams_version, timeout, session).await,
+            ) => {
+                self.submit(body, sequenced, streams_version, timeout, session)
+                    .await
+            }
             (Ok(_), _) => PendingResponse::Refused(PeerError::refused(
                 "a stream of records must begin with a single handshake",
             )),
@@ -191,7 +211,9 @@ impl PendingResponse {
             Self::Refused(error) => Err(error),
             Self::Waiting(result) => {
                 Ok(ForwardResponse::Batch(result.await.unwrap_or_else(|_| {
-                    Err(ProduceError::Unknown("the leader of the partition is stopping".to_owned()))
+                    Err(ProduceError::Unknown(
+                        "the leader of the partition is stopping".to_owned(),
+                    ))
                 })))
             }
         }

@@ -74,7 +74,10 @@ mod tests {
         let second = sessions.open(BrokerId(1), Term(1));
         assert!(!sessions.is_open(first) && sessions.is_open(second) && sessions.is_open(other));
         sessions.close(first);
-        assert!(sessions.is_open(second), "the end of an old stream leaves the new one open");
+        assert!(
+            sessions.is_open(second),
+            "the end of an old stream leaves the new one open"
+        );
         sessions.close(second);
         assert!(!sessions.is_open(second) && sessions.is_open(other));
     }

@@ -153,7 +153,10 @@ impl LeaderState {
         !self.is_stopped
             && !self.has_failure.load(Ordering::Relaxed)
             && self.in_flight.len() < PROPOSALS_MAX
-            && !self.in_flight.back().is_some_and(|entry| entry.accepted.has_gapless())
+            && !self
+                .in_flight
+                .back()
+                .is_some_and(|entry| entry.accepted.has_gapless())
     }
 
     /// Whether this leader still accepts batches to propose, and the results of all proposed batches are known.
@@ -175,7 +178,9 @@ impl LeaderState {
     /// Whether the callers of all proposed batches have their responses, and no refused batch waits for the next
     /// leader.
     pub(super) fn all_waiters_notified(&self) -> bool {
-        self.in_flight.iter().all(|entry| entry.batch.all_waiters_notified())
+        self.in_flight
+            .iter()
+            .all(|entry| entry.batch.all_waiters_notified())
             && self.rejected.is_empty()
     }
 
@@ -192,8 +197,14 @@ impl LeaderState {
 
     /// Removes duplicate records from a batch, and proposes the rest.
     pub(super) async fn send(&mut self, batch: PendingBatch) {
-        let Some(batch) = batch.retain_ordered() else { return };
-        let Some(batch) = self.applied_state.admission.admit(batch, &self.applied_state) else {
+        let Some(batch) = batch.retain_ordered() else {
+            return;
+        };
+        let Some(batch) = self
+            .applied_state
+            .admission
+            .admit(batch, &self.applied_state)
+        else {
             return;
         };
         let batch = match self.proposer.check_free_space(batch.len()) {
@@ -204,45 +215,66 @@ impl LeaderState {
             },
         };
         let deduplicated = self.deduplicate(&batch);
-        let resolved = deduplicated.outcomes.as_ref().filter(|_| !deduplicated.needs_commit());
+        let resolved = deduplicated
+            .outcomes
+            .as_ref()
+            .filter(|_| !deduplicated.needs_commit());
         if let Some(result) =
             resolved.and_then(|outcomes| dedup::resolve_offsets(outcomes, |_| None))
         {
             return batch.complete(&result);
         }
-        let DedupResult { mut body, accepted, outcomes } = deduplicated;
+        let DedupResult {
+            mut body,
+            accepted,
+            outcomes,
+        } = deduplicated;
         let mut assignments = Vec::new();
         if batch.has_messages
             && !self.in_flight.iter().any(|entry| entry.batch.has_messages)
-            && let Some(assigned) =
-                body.as_ref().and_then(|body| self.applied_state.queues.assign_inline(body))
+            && let Some(assigned) = body
+                .as_ref()
+                .and_then(|body| self.applied_state.queues.assign_inline(body))
         {
             (body, assignments) = (Some(assigned.0), assigned.1);
         }
         let result = match body {
             // This batch only repeats records of earlier batches that are still being stored. It must complete after
             // those batches, so it is queued behind them with a dummy result.
-            None => Box::pin(ready(Ok(AppliedEntry { base_offset: Offset(0) }))),
+            None => Box::pin(ready(Ok(AppliedEntry {
+                base_offset: Offset(0),
+            }))),
             Some(body) => {
                 let proposal = match batch.is_command {
                     true => Proposal::command(body.bytes, 0),
                     false => Proposal::records(self.adjust_timestamps(body)),
                 };
-                self.proposer.propose(proposal, self.term).await.unwrap_or_else(|error| {
-                    self.is_stopped = true;
-                    Box::pin(ready(Err(error)))
-                })
+                self.proposer
+                    .propose(proposal, self.term)
+                    .await
+                    .unwrap_or_else(|error| {
+                        self.is_stopped = true;
+                        Box::pin(ready(Err(error)))
+                    })
             }
         };
         let proposal_id = self.proposal_id;
-        let proposal = InFlightProposal { proposal_id, batch, accepted, outcomes, assignments };
+        let proposal = InFlightProposal {
+            proposal_id,
+            batch,
+            accepted,
+            outcomes,
+            assignments,
+        };
         self.in_flight.push_back(proposal);
         if self.commit_futures.is_empty() {
             self.commit_futures.push_back(result);
         } else {
             let has_failure = self.has_failure.clone();
             let observed = async move {
-                result.await.inspect_err(|_| has_failure.store(true, Ordering::Relaxed))
+                result
+                    .await
+                    .inspect_err(|_| has_failure.store(true, Ordering::Relaxed))
             };
             self.commit_futures.push_back(Box::pin(observed));
         }
@@ -253,7 +285,10 @@ impl LeaderState {
         if batch.sequenced == 0 {
             return DedupResult::all_new(batch.body.clone());
         }
-        let pending = self.in_flight.iter().map(|entry| (entry.proposal_id, &entry.accepted));
+        let pending = self
+            .in_flight
+            .iter()
+            .map(|entry| (entry.proposal_id, &entry.accepted));
         let pending: Vec<_> = pending.collect();
         let stored = &self.applied_state.sequences;
         stored.read(|table| dedup::deduplicate(&batch.body, self.proposal_id, table, &pending))
@@ -263,11 +298,17 @@ impl LeaderState {
     /// differ. If that record is far in the future, its timestamp is considered wrong and is ignored. Only the batch's
     /// first and last timestamps need to change, because each record stores its time relative to the first.
     fn adjust_timestamps(&mut self, body: RecordBatch) -> RecordBatch {
-        let first_time_us =
-            self.applied_state.timestamps.next_batch_us(body.first_time_us, self.latest_us);
+        let first_time_us = self
+            .applied_state
+            .timestamps
+            .next_batch_us(body.first_time_us, self.latest_us);
         let duration_us = body.last_time_us - body.first_time_us;
         self.latest_us = first_time_us.saturating_add(duration_us);
-        RecordBatch { first_time_us, last_time_us: self.latest_us, ..body }
+        RecordBatch {
+            first_time_us,
+            last_time_us: self.latest_us,
+            ..body
+        }
     }
 
     /// Waits until the result of the next proposal is known, and notifies its waiters. Waits forever if there is no
@@ -276,15 +317,20 @@ impl LeaderState {
         let Some(result) = self.commit_futures.next().await else {
             return std::future::pending().await;
         };
-        let Some(mut entry) = self.in_flight.pop_front() else { return };
+        let Some(mut entry) = self.in_flight.pop_front() else {
+            return;
+        };
         let error = match result {
             Ok(applied) => {
-                self.base_offsets.push_back((entry.proposal_id, applied.base_offset));
+                self.base_offsets
+                    .push_back((entry.proposal_id, applied.base_offset));
                 if self.base_offsets.len() > PROPOSALS_MAX {
                     self.base_offsets.pop_front();
                 }
                 for assignment in std::mem::take(&mut entry.assignments) {
-                    self.applied_state.queues.complete_assignment(assignment, applied.base_offset);
+                    self.applied_state
+                        .queues
+                        .complete_assignment(assignment, applied.base_offset);
                 }
                 return self.complete(entry);
             }
@@ -301,8 +347,18 @@ impl LeaderState {
     }
 
     fn complete(&mut self, entry: InFlightProposal) {
-        let InFlightProposal { proposal_id, batch, outcomes, .. } = entry;
-        let base = |id| self.base_offsets.iter().find(|(n, _)| *n == id).map(|(_, base)| *base);
+        let InFlightProposal {
+            proposal_id,
+            batch,
+            outcomes,
+            ..
+        } = entry;
+        let base = |id| {
+            self.base_offsets
+                .iter()
+                .find(|(n, _)| *n == id)
+                .map(|(_, base)| *base)
+        };
         let result = match outcomes {
             None => base(proposal_id).map(AppendResult::Contiguous),
             Some(outcomes) => dedup::resolve_offsets(&outcomes, base),
@@ -320,14 +376,19 @@ impl LeaderState {
     /// already be stored, so a retry could change the order of the records.
     fn fail_overtaken(&mut self) {
         for batch in self.rejected.drain(..) {
-            batch.fail(&ProduceError::NotStored("the leader of the partition changed".into()));
+            batch.fail(&ProduceError::NotStored(
+                "the leader of the partition changed".into(),
+            ));
         }
     }
 
     /// Returns the earliest deadline among the callers that still wait for a response.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let in_flight = self.in_flight.iter().map(|entry| &entry.batch);
-        in_flight.chain(&self.rejected).filter_map(PendingBatch::deadline).min()
+        in_flight
+            .chain(&self.rejected)
+            .filter_map(PendingBatch::deadline)
+            .min()
     }
 
     /// Fails the waiters whose deadline has passed.
@@ -339,7 +400,9 @@ impl LeaderState {
         }
         let rejected = std::mem::take(&mut self.rejected).into_iter();
         let error = |_: &BatchWaiter| no_leader_error(Some(&*self.proposer));
-        self.rejected = rejected.filter_map(|it| it.retain(|w| w.deadline > now, error)).collect();
+        self.rejected = rejected
+            .filter_map(|it| it.retain(|w| w.deadline > now, error))
+            .collect();
     }
 }
 

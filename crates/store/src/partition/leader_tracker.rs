@@ -34,11 +34,17 @@ impl LeaderHint {
         me: BrokerId,
         streams: watch::Receiver<Arc<StreamTable>>,
     ) -> Self {
-        Self { partition, me, streams, broker: watch::channel(None).0 }
+        Self {
+            partition,
+            me,
+            streams,
+            broker: watch::channel(None).0,
+        }
     }
 
     pub(super) fn set(&self, broker: Option<BrokerId>) {
-        self.broker.send_if_modified(|old| std::mem::replace(old, broker) != broker);
+        self.broker
+            .send_if_modified(|old| std::mem::replace(old, broker) != broker);
     }
 
     /// Returns the other brokers that may lead, the most probable one first.
@@ -82,7 +88,12 @@ impl LeaderTracker {
         hint: Arc<LeaderHint>,
     ) -> Self {
         let replica = replicas.borrow_and_update().clone();
-        Self { replicas, replica, hints: hint.broker.subscribe(), hint }
+        Self {
+            replicas,
+            replica,
+            hints: hint.broker.subscribe(),
+            hint,
+        }
     }
 
     pub(super) const fn replica(&self) -> Option<&ActorReplica> {
@@ -100,11 +111,19 @@ impl LeaderTracker {
             self.replica.clone_from(&current);
         }
         drop(current);
-        match self.replica.as_mut().map(|it| *it.roles.borrow_and_update()) {
+        match self
+            .replica
+            .as_mut()
+            .map(|it| *it.roles.borrow_and_update())
+        {
             Some(role) if !self.uses_hint() || matches!(role, Role::Leader(_)) => role,
             _ => {
                 self.hints.mark_unchanged();
-                self.hint.candidates().first().copied().map_or(Role::NoLeader, Role::Follower)
+                self.hint
+                    .candidates()
+                    .first()
+                    .copied()
+                    .map_or(Role::NoLeader, Role::Follower)
             }
         }
     }

@@ -38,7 +38,10 @@ pub fn create_lost_partition(
     let mut writer = BaseFileWriter::new(dir);
     writer.push_loss_at(Offset(0)..end, lost_us)?;
     let base = BaseManifest {
-        bounds: BaseBounds { end: end.0, ..BaseBounds::default() },
+        bounds: BaseBounds {
+            end: end.0,
+            ..BaseBounds::default()
+        },
         files: writer.finish()?.iter().map(|file| file.stored).collect(),
     };
 

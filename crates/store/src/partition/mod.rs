@@ -166,7 +166,11 @@ impl Partition {
             end: self.end().0,
             bytes: self.bytes(),
             remote_bytes: self.base().remote_bytes(),
-            leader: self.group.role().leader(self.peers.me()).map(|broker| broker.0),
+            leader: self
+                .group
+                .role()
+                .leader(self.peers.me())
+                .map(|broker| broker.0),
             has_client_topics: self.topics.has_client_topics(),
         }
     }
@@ -178,21 +182,36 @@ impl Partition {
 
     /// Whether the replica is being deleted.
     pub fn is_detached(&self) -> bool {
-        self.applied_state.admission.streams.borrow().is_revoked(self.id, self.peers.me())
+        self.applied_state
+            .admission
+            .streams
+            .borrow()
+            .is_revoked(self.id, self.peers.me())
     }
 
     /// Returns the log start offset.
     pub fn start(&self) -> Offset {
         // The log is read first, because the base is extended before the log is purged.
         let (log_start, base) = (self.log.bounds().start_offset, self.base().bounds);
-        let start = if log_start.0 > base.end { log_start } else { Offset(base.start) };
+        let start = if log_start.0 > base.end {
+            log_start
+        } else {
+            Offset(base.start)
+        };
         let remote_start = Offset(self.state_machine.remote_log.read().start);
-        start.max(self.deleted_before()).max(remote_start).min(self.end())
+        start
+            .max(self.deleted_before())
+            .max(remote_start)
+            .min(self.end())
     }
 
     /// Returns the offset before which a user has deleted the records.
     pub fn deleted_before(&self) -> Offset {
-        self.applied_state.admission.streams.borrow().deleted_before(self.id)
+        self.applied_state
+            .admission
+            .streams
+            .borrow()
+            .deleted_before(self.id)
     }
 
     /// Whether a reader of `pattern` misses a record if it skips from `from` to the log start offset. The result is exact
@@ -219,15 +238,20 @@ impl Partition {
 
     /// Whether the leader has deleted objects that this replica still uses. Its next round of retention drops them.
     pub fn names_deleted_objects(&self) -> bool {
-        let (remote, base, blocks) =
-            (self.remote_log(), self.base(), self.series().tsdb.manifest().blocks);
+        let (remote, base, blocks) = (
+            self.remote_log(),
+            self.base(),
+            self.series().tsdb.manifest().blocks,
+        );
         let mut objects = base
             .files
             .iter()
             .map(|it| it.stored)
             .filter(|it| it.object.is_some() && it.end <= remote.start);
         objects.any(|file| remote.segments.iter().all(|it| it.file != file))
-            || blocks.iter().any(|it| it.is_remote && Some(it.day()) <= remote.last_deleted_day)
+            || blocks
+                .iter()
+                .any(|it| it.is_remote && Some(it.day()) <= remote.last_deleted_day)
     }
 
     /// Makes this broker move no message of the partition to another queue for a moment.
@@ -236,16 +260,22 @@ impl Partition {
     }
 
     pub fn are_moves_paused(&self) -> bool {
-        self.moves_paused_until.lock().is_some_and(|until| Instant::now() < until)
+        self.moves_paused_until
+            .lock()
+            .is_some_and(|until| Instant::now() < until)
     }
 
     /// Returns a number that rises whenever this replica applies messages that have moved from another queue.
     pub fn received_moves(&self) -> u64 {
-        self.applied_state.received_moves.load(std::sync::atomic::Ordering::Acquire)
+        self.applied_state
+            .received_moves
+            .load(std::sync::atomic::Ordering::Acquire)
     }
 
     pub fn is_pinned(&self) -> bool {
-        self.pinned_until.lock().is_some_and(|until| Instant::now() < until)
+        self.pinned_until
+            .lock()
+            .is_some_and(|until| Instant::now() < until)
     }
 
     pub fn remote_log(&self) -> Arc<RemoteLog> {
@@ -258,9 +288,15 @@ impl Partition {
     /// When it is not certain that the change is committed.
     pub async fn change_remote_log(&self, change: RemoteLogChange, term: Term) -> io::Result<()> {
         let command = Proposal::command(PartitionCommand::Remote(change).encode(), 0);
-        let committed =
-            async { self.group.committed(self.group.propose(command, term).await?).await };
-        tokio::time::timeout(PRODUCE_TIMEOUT, committed).await?.map(drop).map_err(io::Error::other)
+        let committed = async {
+            self.group
+                .committed(self.group.propose(command, term).await?)
+                .await
+        };
+        tokio::time::timeout(PRODUCE_TIMEOUT, committed)
+            .await?
+            .map(drop)
+            .map_err(io::Error::other)
     }
 
     pub fn series(&self) -> &series::PartitionSeries {
@@ -279,7 +315,8 @@ impl Partition {
         dropped: &TopicCounts,
         purging: Option<RaftIndex>,
     ) {
-        self.state_machine.replace_base(base, dropped, self.start(), purging);
+        self.state_machine
+            .replace_base(base, dropped, self.start(), purging);
     }
 
     /// Returns the disk space that the local replica takes, in bytes.
@@ -321,12 +358,20 @@ impl Partition {
     /// Waits until [`Self::end`] has reached an offset.
     pub async fn wait_for_offset(&self, end: Offset) {
         // The sender lives as long as the partition's group.
-        let _ = self.ends.clone().wait_for(|current| current.last_stable >= end).await;
+        let _ = self
+            .ends
+            .clone()
+            .wait_for(|current| current.last_stable >= end)
+            .await;
     }
 
     /// Waits until the high watermark has reached an offset.
     pub async fn wait_for_high_watermark(&self, end: Offset) {
-        let _ = self.ends.clone().wait_for(|current| current.high_watermark >= end).await;
+        let _ = self
+            .ends
+            .clone()
+            .wait_for(|current| current.high_watermark >= end)
+            .await;
     }
 
     pub fn transactions(&self) -> &PartitionTransactions {
@@ -336,7 +381,9 @@ impl Partition {
     /// Whether the partition belongs to a stream of one topic. No other partition has transactions.
     pub fn has_single_topic(&self) -> bool {
         let streams = self.applied_state.admission.streams.borrow();
-        streams.for_partition(self.id).is_some_and(|it| it.single_topic().is_some())
+        streams
+            .for_partition(self.id)
+            .is_some_and(|it| it.single_topic().is_some())
     }
 
     /// Returns the current time in microseconds since the Unix epoch. It comes from the clock that is used for
@@ -363,12 +410,16 @@ impl Partition {
     /// Returns the highest sequence number of a producer in the local replica, or 0 if it has stored no record. Returns
     /// `None` if the partition may have evicted the producer.
     pub fn highest_sequence(&self, producer: &str) -> Option<u64> {
-        self.applied_state.sequences.read(|table| table.highest(producer))
+        self.applied_state
+            .sequences
+            .read(|table| table.highest(producer))
     }
 
     /// Returns whether the local replica has a producer's record with this sequence number.
     pub fn sequence_status(&self, producer: &str, sequence: u64) -> sequences::SequenceStatus {
-        self.applied_state.sequences.read(|table| table.lookup(producer, sequence))
+        self.applied_state
+            .sequences
+            .read(|table| table.lookup(producer, sequence))
     }
 
     pub fn group(&self) -> &RaftGroup {
@@ -395,7 +446,11 @@ impl Partition {
     pub(crate) fn write_paths(&self) -> WritePathCounts {
         // Only a single replica appends inline.
         let (log_inline, log_queued) = self.log.inline_hits_and_misses();
-        WritePathCounts { mailbox_inline: self.mailbox.inline_batches(), log_inline, log_queued }
+        WritePathCounts {
+            mailbox_inline: self.mailbox.inline_batches(),
+            log_inline,
+            log_queued,
+        }
     }
 
     /// Stores records that this broker creates as the leader in `term`, such as state changes of queues. They are never
@@ -405,7 +460,9 @@ impl Partition {
     /// When it is not certain that the records are stored.
     pub async fn append_as_leader(&self, body: RecordBatch, term: Term) -> Result<(), StoreError> {
         let session = self.forward_sessions.open(self.peers.me(), term);
-        self.append(PendingBatch::from_leader(body, session)).await.map(drop)
+        self.append(PendingBatch::from_leader(body, session))
+            .await
+            .map(drop)
     }
 
     /// Writes a fence for this version of the table of streams, after all records that were accepted before. Returns
@@ -414,7 +471,10 @@ impl Partition {
     /// # Errors
     /// When this broker does not lead the partition, or it is not certain that the fence is stored.
     pub async fn write_fence(&self, version: u64) -> Result<Offset, StoreError> {
-        match self.append(PendingBatch::command(&PartitionCommand::Fence { version })).await? {
+        match self
+            .append(PendingBatch::command(&PartitionCommand::Fence { version }))
+            .await?
+        {
             AppendResult::Contiguous(offset) => Ok(offset),
             AppendResult::PerRecord(_) => {
                 Err(StoreError::Internal("a fence has no records".to_owned()))
@@ -428,7 +488,9 @@ impl Partition {
     /// When this broker does not lead the partition, or it is not certain that the marker is stored.
     pub async fn write_marker(&self, marker: TransactionMarker) -> Result<(), StoreError> {
         self.transactions().fence(&marker);
-        self.append(PendingBatch::command(&PartitionCommand::Marker(marker))).await.map(drop)
+        self.append(PendingBatch::command(&PartitionCommand::Marker(marker)))
+            .await
+            .map(drop)
     }
 
     /// Removes retained records on all replicas. Each is given as its topic and the offset at which it was first stored.

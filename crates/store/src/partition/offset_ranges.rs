@@ -42,7 +42,9 @@ impl OffsetRanges {
     }
 
     fn range_of(&self, offset: u64) -> Option<&Range<u64>> {
-        self.ranges_from(offset).first().filter(|range| range.start <= offset)
+        self.ranges_from(offset)
+            .first()
+            .filter(|range| range.start <= offset)
     }
 
     pub fn contains(&self, offset: Offset) -> bool {
@@ -51,24 +53,34 @@ impl OffsetRanges {
 
     /// Returns the first offset at or after `offset` that is in the set.
     pub fn next(&self, offset: Offset) -> Option<Offset> {
-        self.ranges_from(offset.0).first().map(|range| offset.max(Offset(range.start)))
+        self.ranges_from(offset.0)
+            .first()
+            .map(|range| offset.max(Offset(range.start)))
     }
 
     /// Returns the first offset at or after `offset` that is not in the set.
     pub fn next_absent(&self, offset: Offset) -> Offset {
-        self.range_of(offset.0).map_or(offset, |range| Offset(range.end))
+        self.range_of(offset.0)
+            .map_or(offset, |range| Offset(range.end))
     }
 
     /// Returns the last offset before `end` that is not in the set.
     pub fn last_absent(&self, end: Offset) -> Option<Offset> {
         let last = end.0.checked_sub(1)?;
-        self.range_of(last).map_or(Some(last), |range| range.start.checked_sub(1)).map(Offset)
+        self.range_of(last)
+            .map_or(Some(last), |range| range.start.checked_sub(1))
+            .map(Offset)
     }
 
     /// Returns how many of these offsets are in the set.
     pub fn count(&self, Range { start, end }: Range<u64>) -> u64 {
-        let ranges = self.ranges_from(start).iter().take_while(|range| range.start < end);
-        ranges.map(|range| range.end.min(end).saturating_sub(range.start.max(start))).sum()
+        let ranges = self
+            .ranges_from(start)
+            .iter()
+            .take_while(|range| range.start < end);
+        ranges
+            .map(|range| range.end.min(end).saturating_sub(range.start.max(start)))
+            .sum()
     }
 }
 

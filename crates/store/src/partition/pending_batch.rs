@@ -109,7 +109,14 @@ impl PendingBatch {
         let (batch, receiver) =
             Self::with_single_waiter(RecordBatch::opaque(command.encode()), 0, None);
         let is_fence = matches!(command, PartitionCommand::Fence { .. });
-        (Self { is_command: true, is_fence, ..batch }, receiver)
+        (
+            Self {
+                is_command: true,
+                is_fence,
+                ..batch
+            },
+            receiver,
+        )
     }
 
     fn with_single_waiter(
@@ -145,13 +152,19 @@ impl PendingBatch {
     /// Sets the version of the table of streams by which the records were routed.
     #[must_use]
     pub fn with_streams_version(self, streams_version: u64) -> Self {
-        Self { streams_version, ..self }
+        Self {
+            streams_version,
+            ..self
+        }
     }
 
     /// Sets whether any of the records is a message for a queue.
     #[must_use]
     pub fn with_messages(self, has_messages: bool) -> Self {
-        Self { has_messages, ..self }
+        Self {
+            has_messages,
+            ..self
+        }
     }
 
     /// Makes the batch fail instead of overtaking an earlier one that has failed.
@@ -170,8 +183,10 @@ impl PendingBatch {
 
     /// Returns how long the leader has for the batch if it is forwarded at `now`.
     pub(super) fn forward_timeout(&self, now: Instant) -> Duration {
-        let timeouts =
-            self.waiters.iter().map(|waiter| waiter.deadline.saturating_duration_since(now));
+        let timeouts = self
+            .waiters
+            .iter()
+            .map(|waiter| waiter.deadline.saturating_duration_since(now));
         timeouts.fold(PRODUCE_TIMEOUT, Duration::max)
     }
 
@@ -182,7 +197,9 @@ impl PendingBatch {
 
     /// Marks the records as forwarded by another broker over `session`.
     pub(super) fn with_session(mut self, session: ForwardSessionId) -> Self {
-        self.waiters.iter_mut().for_each(|waiter| waiter.from = Some(session));
+        self.waiters
+            .iter_mut()
+            .for_each(|waiter| waiter.from = Some(session));
         self
     }
 
@@ -218,14 +235,21 @@ impl PendingBatch {
         let mut next_us = batches.first().map_or(0, |first| first.body.first_time_us);
         for batch in batches {
             let first = builder.body.records();
-            let RecordBatch { first_time_us, last_time_us, .. } = batch.body;
+            let RecordBatch {
+                first_time_us,
+                last_time_us,
+                ..
+            } = batch.body;
             checked_records(&batch.body).for_each(|record| {
                 let time_us = next_us + (record.time_us - first_time_us);
                 builder.push(RawRecord { time_us, ..record });
             });
             next_us += last_time_us - first_time_us + 1;
             sequenced += batch.sequenced;
-            let shift = |entry: BatchWaiter| BatchWaiter { first: first + entry.first, ..entry };
+            let shift = |entry: BatchWaiter| BatchWaiter {
+                first: first + entry.first,
+                ..entry
+            };
             waiters.extend(batch.waiters.into_iter().map(shift));
         }
         Some(Self {
@@ -246,14 +270,21 @@ impl PendingBatch {
         predicate: impl Fn(&BatchWaiter) -> bool,
         error: impl Fn(&BatchWaiter) -> ProduceError,
     ) -> Option<Self> {
-        if self.waiters.iter().all(|waiter| predicate(waiter) && waiter.order_error().is_none()) {
+        if self
+            .waiters
+            .iter()
+            .all(|waiter| predicate(waiter) && waiter.order_error().is_none())
+        {
             return Some(self);
         }
 
         let mut retained = Vec::new();
         for mut waiter in std::mem::take(&mut self.waiters) {
-            let error =
-                if predicate(&waiter) { waiter.order_error() } else { Some(error(&waiter)) };
+            let error = if predicate(&waiter) {
+                waiter.order_error()
+            } else {
+                Some(error(&waiter))
+            };
             match error {
                 Some(error) => waiter.notify(Err(error)),
                 None => retained.push(waiter),
@@ -264,13 +295,19 @@ impl PendingBatch {
         let mut waiters = Vec::with_capacity(retained.len());
         for entry in retained {
             let first = builder.body.records();
-            let records =
-                checked_records(&self.body).skip(entry.first as usize).take(entry.records as usize);
+            let records = checked_records(&self.body)
+                .skip(entry.first as usize)
+                .take(entry.records as usize);
             records.for_each(|record| builder.push(record));
             waiters.push(BatchWaiter { first, ..entry });
         }
         let (body, sequenced) = (builder.body.finish(), builder.sequenced);
-        (!waiters.is_empty()).then_some(Self { body, sequenced, waiters, ..self })
+        (!waiters.is_empty()).then_some(Self {
+            body,
+            sequenced,
+            waiters,
+            ..self
+        })
     }
 
     /// Sends every waiter the offsets of its records.
@@ -286,12 +323,18 @@ impl PendingBatch {
 
     /// Fails every waiter with `error`: the records were not stored, or their outcome is unknown.
     pub(super) fn fail(mut self, error: &ProduceError) {
-        self.waiters.iter_mut().for_each(|waiter| waiter.notify(Err(error.clone())));
+        self.waiters
+            .iter_mut()
+            .for_each(|waiter| waiter.notify(Err(error.clone())));
     }
 
     /// Fails the waiters whose deadline has passed. Their records stay in the batch and may still be stored.
     pub(super) fn expire_waiters(&mut self, now: Instant, error: &ProduceError) {
-        for waiter in self.waiters.iter_mut().filter(|waiter| waiter.deadline <= now) {
+        for waiter in self
+            .waiters
+            .iter_mut()
+            .filter(|waiter| waiter.deadline <= now)
+        {
             waiter.notify(Err(error.clone()));
         }
     }
@@ -314,7 +357,11 @@ impl BatchWaiter {
     /// knows which of them come from the same producer.
     fn order_error(&self) -> Option<ProduceError> {
         let error = self.order.as_ref()?.0.get()?;
-        Some(if self.from.is_some() { ProduceError::NotLeader } else { error.clone() })
+        Some(if self.from.is_some() {
+            ProduceError::NotLeader
+        } else {
+            error.clone()
+        })
     }
 
     fn notify(&mut self, result: Result<AppendResult, ProduceError>) {
@@ -364,8 +411,10 @@ mod tests {
     ) -> (PendingBatch, ResponseReceiver) {
         let mut builder = MergeBuilder::default();
         for payload in payloads {
-            let sequence =
-                payload.parse().ok().map(|sequence| ProducerSequence { producer: "p", sequence });
+            let sequence = payload.parse().ok().map(|sequence| ProducerSequence {
+                producer: "p",
+                sequence,
+            });
             builder.push(RawRecord {
                 attributes: Default::default(),
                 time_us,
@@ -375,7 +424,9 @@ mod tests {
                 sequence,
             });
         }
-        let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().expect("a permit");
+        let permit = Arc::new(Semaphore::new(1))
+            .try_acquire_owned()
+            .expect("a permit");
         let (mut batch, receiver) =
             PendingBatch::new(builder.body.finish(), builder.sequenced, permit);
         batch.waiters[0].deadline = deadline;
@@ -394,30 +445,50 @@ mod tests {
         let (first, mut first_receiver) = batch(&["a", "1"], 100, now);
         let (second, mut second_receiver) = batch(&["b", "2", "c"], 50, now);
         let merged = PendingBatch::merge(vec![first, second]).expect("joined");
-        assert_eq!((payloads(&merged).concat(), merged.sequenced), ("a1b2c".to_owned(), 2));
-        let times: Vec<_> = checked_records(&merged.body).map(|record| record.time_us).collect();
+        assert_eq!(
+            (payloads(&merged).concat(), merged.sequenced),
+            ("a1b2c".to_owned(), 2)
+        );
+        let times: Vec<_> = checked_records(&merged.body)
+            .map(|record| record.time_us)
+            .collect();
         assert_eq!(times, [100, 101, 102, 103, 104]);
         merged.complete(&AppendResult::Contiguous(Offset(10)));
-        assert_eq!(first_receiver.try_recv(), Ok(Ok(AppendResult::Contiguous(Offset(10)))));
-        assert_eq!(second_receiver.try_recv(), Ok(Ok(AppendResult::Contiguous(Offset(12)))));
+        assert_eq!(
+            first_receiver.try_recv(),
+            Ok(Ok(AppendResult::Contiguous(Offset(10))))
+        );
+        assert_eq!(
+            second_receiver.try_recv(),
+            Ok(Ok(AppendResult::Contiguous(Offset(12))))
+        );
     }
 
     #[test]
     fn the_records_of_rejected_waiters_are_removed() {
         let now = Instant::now();
         let late = now + Duration::from_secs(1);
-        let (parts, mut receiver): (Vec<_>, Vec<_>) =
-            [batch(&["a", "1"], 1, now), batch(&["2"], 1, late), batch(&["c"], 1, now)]
-                .into_iter()
-                .unzip();
+        let (parts, mut receiver): (Vec<_>, Vec<_>) = [
+            batch(&["a", "1"], 1, now),
+            batch(&["2"], 1, late),
+            batch(&["c"], 1, now),
+        ]
+        .into_iter()
+        .unzip();
         let merged = PendingBatch::merge(parts).expect("joined");
         let remaining = merged.retain(|waiter| waiter.deadline > now, |_| ProduceError::NotLeader);
         let remaining = remaining.expect("one is left");
-        assert_eq!((payloads(&remaining).concat(), remaining.sequenced), ("2".to_owned(), 1));
+        assert_eq!(
+            (payloads(&remaining).concat(), remaining.sequenced),
+            ("2".to_owned(), 1)
+        );
         assert_eq!(receiver[0].try_recv(), Ok(Err(ProduceError::NotLeader)));
         assert_eq!(receiver[2].try_recv(), Ok(Err(ProduceError::NotLeader)));
         remaining.complete(&AppendResult::Contiguous(Offset(4)));
-        assert_eq!(receiver[1].try_recv(), Ok(Ok(AppendResult::Contiguous(Offset(4)))));
+        assert_eq!(
+            receiver[1].try_recv(),
+            Ok(Ok(AppendResult::Contiguous(Offset(4))))
+        );
     }
 
     #[test]
@@ -427,6 +498,9 @@ mod tests {
         batch.expire_waiters(now, &ProduceError::Unknown("late".to_owned()));
         assert!(batch.all_waiters_notified() && batch.deadline().is_none());
         batch.complete(&AppendResult::Contiguous(Offset(4)));
-        assert_eq!(receiver.try_recv(), Ok(Err(ProduceError::Unknown("late".to_owned()))));
+        assert_eq!(
+            receiver.try_recv(),
+            Ok(Err(ProduceError::Unknown("late".to_owned())))
+        );
     }
 }

@@ -78,10 +78,15 @@ impl PartitionProxy {
     pub(super) fn start(id: PartitionId, context: Arc<ProxyContext>) -> Arc<Self> {
         let ((mailbox, receiver), (actor_replica, replicas)) =
             (Mailbox::new(), watch::channel(None));
-        let leader_hint =
-            Arc::new(LeaderHint::new(id, context.peers.me(), context.streams.clone()));
-        let (forward_sessions, stop) =
-            (Arc::<ForwardSessions>::default(), context.stop.child_token());
+        let leader_hint = Arc::new(LeaderHint::new(
+            id,
+            context.peers.me(),
+            context.streams.clone(),
+        ));
+        let (forward_sessions, stop) = (
+            Arc::<ForwardSessions>::default(),
+            context.stop.child_token(),
+        );
         let actor = PartitionActor {
             group: GroupId::Partition(id),
             forward_sessions: forward_sessions.clone(),
@@ -115,12 +120,13 @@ impl PartitionProxy {
         // The end that clients see must not go back.
         local.iter().for_each(|old| _ = self.observe(old.state()));
         *local = replica.filter(|_| is_complete).cloned();
-        self.actor_replica.send_replace(replica.map(|it| ActorReplica {
-            proposer: Arc::new(it.group.clone()),
-            applied_state: it.applied_state.clone(),
-            roles: it.group.roles(),
-            is_complete,
-        }));
+        self.actor_replica
+            .send_replace(replica.map(|it| ActorReplica {
+                proposer: Arc::new(it.group.clone()),
+                applied_state: it.applied_state.clone(),
+                roles: it.group.roles(),
+                is_complete,
+            }));
         if was_complete != local.is_some() {
             self.context.notify_readers();
         }
@@ -141,15 +147,21 @@ impl PartitionProxy {
     /// as new as the last read barrier.
     pub fn state(&self) -> PartitionState {
         self.local().map(|local| local.state()).unwrap_or_else(|| {
-            let (state, deleted) =
-                (self.remote.lock().0, self.context.streams.borrow().deleted_before(self.id));
-            PartitionState { start: state.start.max(deleted.0).min(state.end), ..state }
+            let (state, deleted) = (
+                self.remote.lock().0,
+                self.context.streams.borrow().deleted_before(self.id),
+            );
+            PartitionState {
+                start: state.start.max(deleted.0).min(state.end),
+                ..state
+            }
         })
     }
 
     /// Returns the log start offset, as in [`Self::state`].
     pub fn start_offset(&self) -> Offset {
-        self.local().map_or_else(|| Offset(self.state().start), |local| local.start())
+        self.local()
+            .map_or_else(|| Offset(self.state().start), |local| local.start())
     }
 
     /// Returns the last stable offset, as in [`Self::state`].

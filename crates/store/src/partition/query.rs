@@ -110,13 +110,24 @@ impl<Q: PartitionQuery> ErasedQuery for Q {
 }
 
 fn downcast<Q: PartitionQuery>(output: ErasedOutput) -> Q::Output {
-    *output.downcast().expect("a query produces only its own type of output")
+    *output
+        .downcast()
+        .expect("a query produces only its own type of output")
 }
 
 /// Returns each partition's id, with the offset that a replica must have reached.
 fn minimum_ends(proxies: &[&PartitionProxy], is_linearizable: bool) -> Vec<(u32, u64)> {
-    let end_min = |proxy: &PartitionProxy| if is_linearizable { u64::MAX } else { proxy.end().0 };
-    proxies.iter().map(|proxy| (proxy.id.0, end_min(proxy))).collect()
+    let end_min = |proxy: &PartitionProxy| {
+        if is_linearizable {
+            u64::MAX
+        } else {
+            proxy.end().0
+        }
+    };
+    proxies
+        .iter()
+        .map(|proxy| (proxy.id.0, end_min(proxy)))
+        .collect()
 }
 
 /// The form in which a replica sends a [`StoreError`].
@@ -148,7 +159,10 @@ impl From<StoreError> for QueryError {
 impl From<QueryError> for StoreError {
     fn from(error: QueryError) -> Self {
         match error {
-            QueryError::Gap(resume, text) => Self::Gap(LogGap { resume: Offset(resume), text }),
+            QueryError::Gap(resume, text) => Self::Gap(LogGap {
+                resume: Offset(resume),
+                text,
+            }),
             QueryError::OutOfRange(text) => Self::OutOfRange(text),
             QueryError::Refused(text) => Self::Refused(text),
             QueryError::Busy(text) => Self::Busy(text),
@@ -198,10 +212,13 @@ impl PartitionProxy {
         loop {
             let Some(local) = self.local() else {
                 let wait = deadline.saturating_duration_since(Instant::now());
-                return query_remote(std::slice::from_ref(self), query, wait).await.swap_remove(0);
+                return query_remote(std::slice::from_ref(self), query, wait)
+                    .await
+                    .swap_remove(0);
             };
-            let result =
-                self.query_broker(local.group().role().leader(me).unwrap_or(me), query).await;
+            let result = self
+                .query_broker(local.group().role().leader(me).unwrap_or(me), query)
+                .await;
             if result.is_ok() || self.is_deleted() || Instant::now() >= deadline {
                 return result;
             }
@@ -214,7 +231,10 @@ impl PartitionProxy {
         let streams = self.context.streams.borrow().clone();
         match streams.assignment(self.id) {
             Some(assignment) => assignment.replicas.iter().copied().map(BrokerId).collect(),
-            None => self.local().map(|local| local.group().voters()).unwrap_or_default(),
+            None => self
+                .local()
+                .map(|local| local.group().voters())
+                .unwrap_or_default(),
         }
     }
 
@@ -267,7 +287,10 @@ pub async fn query_all<Q: PartitionQuery>(
     query: &Q,
 ) -> Result<Vec<(Arc<PartitionProxy>, Q::Output)>, StoreError> {
     let outputs = query_all_erased(proxies, query).await?;
-    Ok(outputs.into_iter().map(|(proxy, output)| (proxy, downcast::<Q>(output))).collect())
+    Ok(outputs
+        .into_iter()
+        .map(|(proxy, output)| (proxy, downcast::<Q>(output)))
+        .collect())
 }
 
 #[boxed]
@@ -289,7 +312,10 @@ async fn query_all_erased(
         results.sort_by_key(|(proxy, _)| proxy.id);
     }
     results.retain(|(proxy, result)| result.is_ok() || !proxy.is_deleted());
-    results.into_iter().map(|(proxy, result)| Ok((proxy, result?))).collect()
+    results
+        .into_iter()
+        .map(|(proxy, result)| Ok((proxy, result?)))
+        .collect()
 }
 
 /// Runs a query on other brokers, and returns a result for each partition. No attempt begins after `wait`.
@@ -299,7 +325,10 @@ pub async fn query_remote<Q: PartitionQuery>(
     wait: Duration,
 ) -> Vec<Result<Q::Output, StoreError>> {
     let results = query_remote_erased(proxies, query, wait).await;
-    results.into_iter().map(|result| result.map(downcast::<Q>)).collect()
+    results
+        .into_iter()
+        .map(|result| result.map(downcast::<Q>))
+        .collect()
 }
 
 #[boxed]
@@ -311,7 +340,11 @@ async fn query_remote_erased(
     let deadline = Instant::now() + wait;
     let mut results: Vec<Result<ErasedOutput, QueryError>> = proxies
         .iter()
-        .map(|_| Err(QueryError::Unavailable("no other broker has a replica".to_owned())))
+        .map(|_| {
+            Err(QueryError::Unavailable(
+                "no other broker has a replica".to_owned(),
+            ))
+        })
         .collect();
     // The index of each partition that has no result yet, and the number of its failed attempts.
     let mut pending: Vec<_> = (0..proxies.len()).map(|index| (index, 0)).collect();
@@ -320,7 +353,10 @@ async fn query_remote_erased(
         for (index, failures) in std::mem::take(&mut pending) {
             let proxy = &proxies[index];
             let candidates = proxy.leader_hint.candidates();
-            match (proxy.local(), candidates.get(failures % candidates.len().max(1))) {
+            match (
+                proxy.local(),
+                candidates.get(failures % candidates.len().max(1)),
+            ) {
                 // A reassignment has made this broker a replica.
                 (Some(local), _) => results[index] = run_local(&local, query, deadline).await,
                 (None, Some(broker)) => {
@@ -334,16 +370,23 @@ async fn query_remote_erased(
             sleep(RETRY_INTERVAL).await;
         }
         let calls = requests.iter().map(|(broker, attempts)| {
-            call(*broker, attempts.iter().map(|(index, _)| &*proxies[*index]).collect(), query)
+            call(
+                *broker,
+                attempts
+                    .iter()
+                    .map(|(index, _)| &*proxies[*index])
+                    .collect(),
+                query,
+            )
         });
         for (responses, (broker, attempts)) in join_all(calls).await.into_iter().zip(&requests) {
             let mut responses = responses.map(Vec::into_iter);
             for &(index, failures) in attempts {
                 let response = match &mut responses {
                     Ok(responses) => responses.next(),
-                    Err(error) => {
-                        Some(Err(QueryError::Unavailable(format!("broker {broker} {error}"))))
-                    }
+                    Err(error) => Some(Err(QueryError::Unavailable(format!(
+                        "broker {broker} {error}"
+                    )))),
                 };
                 let Some(response) = response else {
                     pending.push((index, failures));
@@ -381,7 +424,10 @@ async fn run_local(
     query: &dyn ErasedQuery,
     deadline: Instant,
 ) -> Result<ErasedOutput, QueryError> {
-    let barrier = local.group().barrier(deadline.saturating_duration_since(Instant::now())).await;
+    let barrier = local
+        .group()
+        .barrier(deadline.saturating_duration_since(Instant::now()))
+        .await;
     barrier.map_err(|error| QueryError::Unavailable(error.to_string()))?;
     Ok(query.run_erased(local).await?)
 }
@@ -397,14 +443,24 @@ async fn call(
 
     let peers = &proxies[0].context.peers;
     let response = peers
-        .call(broker, GroupId::Metadata, RpcKind::Query, seal(request), query.rpc_timeout())
+        .call(
+            broker,
+            GroupId::Metadata,
+            RpcKind::Query,
+            seal(request),
+            query.rpc_timeout(),
+        )
         .await?;
     let response = verify_checksum(response).map_err(PeerError::refused)?;
 
     let mut rest = &response[..];
     let mut responses = Vec::new();
     while responses.is_empty() || !rest.is_empty() {
-        responses.push(query.decode_response(&mut rest).map_err(PeerError::refused)?);
+        responses.push(
+            query
+                .decode_response(&mut rest)
+                .map_err(PeerError::refused)?,
+        );
     }
     Ok(responses)
 }

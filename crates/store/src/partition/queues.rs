@@ -118,7 +118,13 @@ pub struct PendingAssignment {
 impl PartitionQueues {
     pub(super) fn new(timestamps: Arc<TimestampGenerator>) -> Self {
         let (table, requests, changed) = Default::default();
-        Self { table, requests, changed, retention_bytes: u64::MAX.into(), timestamps }
+        Self {
+            table,
+            requests,
+            changed,
+            retention_bytes: u64::MAX.into(),
+            timestamps,
+        }
     }
 
     pub fn now(&self) -> ClockReading {
@@ -187,39 +193,62 @@ impl PartitionQueues {
         }
         let mut extended = RecordBatchBuilder::new();
         extended.reserve(body.bytes.len());
-        body.records().map_while(Result::ok).for_each(|record| extended.push(&record));
+        body.records()
+            .map_while(Result::ok)
+            .for_each(|record| extended.push(&record));
         for (time_us, pending) in (body.last_time_us + 1..).zip(&assignments) {
             let position = u64::from(extended.records());
-            let before =
-                pending.receipts.iter().map(|r| IdRange(position - r.id, r.count)).collect();
+            let before = pending
+                .receipts
+                .iter()
+                .map(|r| IdRange(position - r.id, r.count))
+                .collect();
             let worker = pending.waiter.worker.clone();
             let visibility_timeout_ms = pending.visibility_timeout_ms;
-            let event = QueueEvent::AssignNew { before, visibility_timeout_ms, worker }.encode();
+            let event = QueueEvent::AssignNew {
+                before,
+                visibility_timeout_ms,
+                worker,
+            }
+            .encode();
             let topic = QueueTopic::State.name_for(&pending.queue);
-            extended.push(&Record { time_us, ..Record::new(&topic, b"", &event) });
+            extended.push(&Record {
+                time_us,
+                ..Record::new(&topic, b"", &event)
+            });
         }
         Some((extended.finish(), assignments))
     }
 
     fn select_assignments(&self, body: &RecordBatch) -> Vec<PendingAssignment> {
         let records = body.records().map_while(Result::ok);
-        let mut names: Vec<_> =
-            records.filter_map(|r| Some(QueueTopic::parse(r.topic)?.0)).collect();
+        let mut names: Vec<_> = records
+            .filter_map(|r| Some(QueueTopic::parse(r.topic)?.0))
+            .collect();
         names.sort_unstable();
         names.dedup();
         let ((table, _), mut assignments) = (self.advanced_table(), Vec::new());
         let mut requests = self.requests.lock();
         for name in names {
-            let Some(waiters) = requests.waiters.get_mut(name) else { continue };
+            let Some(waiters) = requests.waiters.get_mut(name) else {
+                continue;
+            };
             let Ok(queue) = name.parse() else { continue };
-            let max = waiters.iter().map(|waiter| u64::from(waiter.request.max)).sum();
+            let max = waiters
+                .iter()
+                .map(|waiter| u64::from(waiter.request.max))
+                .sum();
             let mut assigner = EarlyAssigner::new(&table, &queue, body, max);
             while !assigner.is_empty()
                 && assignments.len() < INLINE_ASSIGNMENTS_MAX
                 && let Some(waiter) = waiters.pop_front()
             {
                 if !waiter.reply.is_closed() {
-                    let first_attempt = |IdRange(id, count)| Receipt { id, count, attempt: 1 };
+                    let first_attempt = |IdRange(id, count)| Receipt {
+                        id,
+                        count,
+                        attempt: 1,
+                    };
                     let picked = assigner.pick(waiter.request.max);
                     let receipts = picked.into_iter().map(first_attempt).collect();
                     let pending = PendingAssignment::new(&table, queue.clone(), waiter, receipts);
@@ -234,19 +263,38 @@ impl PartitionQueues {
     /// assigned ids, which may be positions within a batch. A message is left out if the assignment had no effect on
     /// it, because an earlier event changed its state.
     pub fn complete_assignment(&self, pending: PendingAssignment, base: Offset) {
-        let PendingAssignment { queue, waiter, visibility_timeout_ms, mut receipts } = pending;
+        let PendingAssignment {
+            queue,
+            waiter,
+            visibility_timeout_ms,
+            mut receipts,
+        } = pending;
         receipts.iter_mut().for_each(|receipt| receipt.id += base.0);
-        let slices = self.table().get(queue.as_str()).map(|queue| queue.in_flight(&receipts));
-        let assignment =
-            MessageAssignment { slices: slices.unwrap_or_default(), visibility_timeout_ms };
+        let slices = self
+            .table()
+            .get(queue.as_str())
+            .map(|queue| queue.in_flight(&receipts));
+        let assignment = MessageAssignment {
+            slices: slices.unwrap_or_default(),
+            visibility_timeout_ms,
+        };
         if waiter.reply.send(Ok(assignment)).is_err() {
-            self.nack(queue, receipts, 0, "the worker left before it got the message");
+            self.nack(
+                queue,
+                receipts,
+                0,
+                "the worker left before it got the message",
+            );
         }
     }
 
     /// Returns messages to their queue because they could not be delivered to their worker.
     pub fn nack(&self, queue: QueueName, messages: Vec<Receipt>, delay_ms: u32, reason: &str) {
-        let event = QueueEvent::Nack { messages, delay_ms, reason: reason.to_owned() };
+        let event = QueueEvent::Nack {
+            messages,
+            delay_ms,
+            reason: reason.to_owned(),
+        };
         // The result is ignored. If the write fails, the messages become available after their visibility timeout.
         drop(self.submit(queue, QueueOp::Event(event)));
     }
@@ -258,7 +306,10 @@ impl PartitionQueues {
         op: QueueOp,
     ) -> oneshot::Receiver<Result<QueueWriteResult, StoreError>> {
         let (reply, result) = oneshot::channel();
-        self.requests.lock().writes.push_back(QueueWrite { queue, op, reply });
+        self.requests
+            .lock()
+            .writes
+            .push_back(QueueWrite { queue, op, reply });
         self.changed.notify_one();
         result
     }
@@ -272,11 +323,17 @@ impl PendingAssignment {
         waiter: ReceiveWaiter,
         receipts: Vec<Receipt>,
     ) -> Self {
-        let queue_default =
-            table.get(queue.as_str()).map(|queue| queue.settings().visibility_timeout_ms);
+        let queue_default = table
+            .get(queue.as_str())
+            .map(|queue| queue.settings().visibility_timeout_ms);
         let visibility_timeout_ms = waiter.request.visibility_timeout_ms.or(queue_default);
         let visibility_timeout_ms =
             visibility_timeout_ms.unwrap_or_else(|| QueueSettings::default().visibility_timeout_ms);
-        Self { queue, waiter, visibility_timeout_ms, receipts }
+        Self {
+            queue,
+            waiter,
+            visibility_timeout_ms,
+            receipts,
+        }
     }
 }

@@ -84,7 +84,10 @@ impl Default for RemoteCache {
 impl RemoteCache {
     pub fn get(&self, id: PartitionId, from: Offset) -> Option<Arc<CachedRange>> {
         let ranges = self.ranges.lock();
-        let (_, range) = ranges.by_end.range((id, from.next())..=(id, Offset(u64::MAX))).next()?;
+        let (_, range) = ranges
+            .by_end
+            .range((id, from.next())..=(id, Offset(u64::MAX)))
+            .next()?;
         range.offsets.contains(&from).then(|| range.clone())
     }
 
@@ -110,9 +113,14 @@ impl RemoteCache {
         let ranges = &mut *self.ranges.lock();
         ranges.requested.remove(&(id, from));
         // The new range must be the first that ends after its start, or its reader would not find it.
-        let Some(range) = range.take_if(|range| !range.offsets.is_empty()) else { return };
+        let Some(range) = range.take_if(|range| !range.offsets.is_empty()) else {
+            return;
+        };
         let (key, bytes) = ((id, range.offsets.end), range.bytes());
-        ranges.by_end.extract_if((id, from.next())..=key, |_, _| true).for_each(drop);
+        ranges
+            .by_end
+            .extract_if((id, from.next())..=key, |_, _| true)
+            .for_each(drop);
         while ranges.bytes + bytes > CACHE_BYTES
             && let Some((oldest, bytes)) = ranges.order.pop_front()
         {
@@ -157,8 +165,12 @@ impl PartitionProxy {
         if let Some(local) = &*self.local.read() {
             return (local.high_watermark().0 >= end).then(|| read(&local.applied_state.sequences));
         }
-        if let Some((.., sequences)) =
-            self.sequences.copy.read().as_ref().filter(|it| it.0 >= end && it.1 >= version)
+        if let Some((.., sequences)) = self
+            .sequences
+            .copy
+            .read()
+            .as_ref()
+            .filter(|it| it.0 >= end && it.1 >= version)
         {
             return Some(read(sequences));
         }

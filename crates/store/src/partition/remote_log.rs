@@ -22,7 +22,10 @@ pub struct UploadId {
 
 impl UploadId {
     fn of(file: StoredFile) -> Self {
-        Self { first: file.first, term: file.object.map_or(0, |object| object.term) }
+        Self {
+            first: file.first,
+            term: file.object.map_or(0, |object| object.term),
+        }
     }
 }
 
@@ -68,7 +71,13 @@ impl RemoteLog {
         match change {
             RemoteLogChange::Begin(upload) => {
                 // A second entry stands for the objects of all earlier attempts.
-                if self.unused.iter().filter(|unused| **unused == upload).count() < 2 {
+                if self
+                    .unused
+                    .iter()
+                    .filter(|unused| **unused == upload)
+                    .count()
+                    < 2
+                {
                     self.unused.push(upload);
                 }
             }
@@ -80,15 +89,18 @@ impl RemoteLog {
             RemoteLogChange::Add(segment) => {
                 self.next_index = segment.last_index + 1;
                 self.segments.push(segment);
-                if let Some(index) =
-                    self.unused.iter().rposition(|upload| *upload == UploadId::of(segment.file))
+                if let Some(index) = self
+                    .unused
+                    .iter()
+                    .rposition(|upload| *upload == UploadId::of(segment.file))
                 {
                     self.unused.remove(index);
                 }
             }
             RemoteLogChange::Delete { segments, last_day } => {
-                for deleted in
-                    self.segments.extract_if(.., |segment| segments.contains(&segment.file.first))
+                for deleted in self
+                    .segments
+                    .extract_if(.., |segment| segments.contains(&segment.file.first))
                 {
                     self.start = self.start.max(deleted.file.end);
                     self.unused.push(UploadId::of(deleted.file));

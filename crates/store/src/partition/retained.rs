@@ -79,19 +79,27 @@ pub struct RetainedCheckpoint {
 
 /// Returns what a retained record counts against the quota, in bytes.
 pub fn retained_bytes(record: &Record<'_>) -> u64 {
-    if record.payload.is_empty() { 0 } else { u64::from(aklight_queue::size(record)) + ENTRY_BYTES }
+    if record.payload.is_empty() {
+        0
+    } else {
+        u64::from(aklight_queue::size(record)) + ENTRY_BYTES
+    }
 }
 
 impl RetainedRecords {
     /// Applies a committed record.
     pub(super) fn apply(&self, offset: Offset, record: &Record<'_>) {
-        let Some(header) = record.attributes.header(RETAIN_HEADER) else { return };
+        let Some(header) = record.attributes.header(RETAIN_HEADER) else {
+            return;
+        };
         let mut table = self.0.write();
         if offset.0 < table.next {
             return;
         }
         table.next = offset.0 + 1;
-        let seconds = std::str::from_utf8(header).ok().and_then(|text| text.parse::<u64>().ok());
+        let seconds = std::str::from_utf8(header)
+            .ok()
+            .and_then(|text| text.parse::<u64>().ok());
         let lifetime_us =
             seconds.map(|seconds| seconds.saturating_add(1).saturating_mul(1_000_000));
         let entry = RetainedEntry {
@@ -107,7 +115,11 @@ impl RetainedRecords {
     /// Removes the entry of a topic, if its record is at `offset`.
     pub fn release(&self, topic: &str, offset: u64) {
         let mut table = self.0.write();
-        if table.entries.get(topic).is_some_and(|entry| entry.offset == offset) {
+        if table
+            .entries
+            .get(topic)
+            .is_some_and(|entry| entry.offset == offset)
+        {
             table.bytes -= table.entries.remove(topic).map_or(0, |old| old.bytes);
         }
     }
@@ -127,7 +139,9 @@ impl RetainedRecords {
         self.0
             .read()
             .entries
-            .matching(pattern, &mut |topic, entry| found.push((topic.to_owned(), *entry)));
+            .matching(pattern, &mut |topic, entry| {
+                found.push((topic.to_owned(), *entry))
+            });
         found
     }
 
@@ -143,9 +157,16 @@ impl RetainedRecords {
     /// Returns the table for a checkpoint, or `None` if no record was ever retained.
     pub(super) fn save(&self) -> Option<RetainedCheckpoint> {
         let table = self.0.read();
-        let mut saved = RetainedCheckpoint { next: table.next, ..RetainedCheckpoint::default() };
+        let mut saved = RetainedCheckpoint {
+            next: table.next,
+            ..RetainedCheckpoint::default()
+        };
         table.entries.for_each(&mut |topic, entry| {
-            let list = if entry.is_cleared { &mut saved.cleared } else { &mut saved.positions };
+            let list = if entry.is_cleared {
+                &mut saved.cleared
+            } else {
+                &mut saved.positions
+            };
             list.push((topic.to_owned(), *entry));
         });
         (table.next > 0).then_some(saved)
@@ -153,11 +174,24 @@ impl RetainedRecords {
 
     /// Replaces the table by that of a checkpoint.
     pub(super) fn restore(&self, saved: Option<RetainedCheckpoint>) {
-        let RetainedCheckpoint { positions, cleared, next } = saved.unwrap_or_default();
-        let mut table = RetainedTable { next, ..RetainedTable::default() };
+        let RetainedCheckpoint {
+            positions,
+            cleared,
+            next,
+        } = saved.unwrap_or_default();
+        let mut table = RetainedTable {
+            next,
+            ..RetainedTable::default()
+        };
         for (entries, is_cleared) in [(positions, false), (cleared, true)] {
             for (topic, entry) in entries {
-                table.insert(&topic, RetainedEntry { is_cleared, ..entry });
+                table.insert(
+                    &topic,
+                    RetainedEntry {
+                        is_cleared,
+                        ..entry
+                    },
+                );
             }
         }
         *self.0.write() = table;
@@ -174,12 +208,24 @@ mod tests {
         let mut attributes = RecordAttributesBuf::default();
         attributes.push(RETAIN_HEADER, b"");
         let record = Record::new(topic, b"", payload.as_bytes());
-        table.apply(Offset(offset), &Record { attributes: attributes.get(), ..record });
+        table.apply(
+            Offset(offset),
+            &Record {
+                attributes: attributes.get(),
+                ..record
+            },
+        );
     }
 
     fn offsets(table: &RetainedRecords) -> Vec<u64> {
-        let entries = table.before(Offset(u64::MAX)).into_iter().map(|(_, entry)| entry);
-        entries.filter(|entry| entry.is_live(0)).map(|entry| entry.offset).collect()
+        let entries = table
+            .before(Offset(u64::MAX))
+            .into_iter()
+            .map(|(_, entry)| entry);
+        entries
+            .filter(|entry| entry.is_live(0))
+            .map(|entry| entry.offset)
+            .collect()
     }
 
     #[test]

@@ -63,15 +63,23 @@ impl Scrubber {
 
     /// Reads the files of a partition's base, and its blocks.
     async fn scrub_files(&self, id: PartitionId) {
-        for file in
-            self.partitions.replica(id).map(|it| it.state_machine.files()).unwrap_or_default()
+        for file in self
+            .partitions
+            .replica(id)
+            .map(|it| it.state_machine.files())
+            .unwrap_or_default()
         {
-            let Some(partition) = self.partitions.replica(id) else { return };
+            let Some(partition) = self.partitions.replica(id) else {
+                return;
+            };
             let bytes = file.bytes;
             let text = format!("{} is missing or has a wrong checksum", file.name);
             let is_intact = spawn_blocking_io(move || partition.group().verify_file(&file));
             // Compaction may have replaced the file in the meantime, or its stream may have been deleted.
-            let is_intact = is_intact.await.ok().filter(|_| self.partitions.replica(id).is_some());
+            let is_intact = is_intact
+                .await
+                .ok()
+                .filter(|_| self.partitions.replica(id).is_some());
             let Some(is_intact) = is_intact else { continue };
             let corruption = (!is_intact).then_some(text);
             self.report(GroupId::Partition(id), bytes, corruption).await;
@@ -83,20 +91,29 @@ impl Scrubber {
         self.stats.scrub_read.inc_by(bytes);
         if let Some(corruption) = corruption {
             self.stats.scrub_corrupt.inc();
-            self.events.error("scrub", format!("{id} is corrupt on this disk: {corruption}"));
+            self.events.error(
+                "scrub",
+                format!("{id} is corrupt on this disk: {corruption}"),
+            );
         }
-        tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND as f64)).await;
+        tokio::time::sleep(Duration::from_secs_f64(
+            bytes as f64 / BYTES_PER_SECOND as f64,
+        ))
+        .await;
     }
 
     /// Reads all sealed segments of one log.
     async fn scrub_log(&self, id: GroupId) {
         let mut after = None;
         loop {
-            let Some(log) = self.group(id).map(|group| group.log().clone()) else { return };
+            let Some(log) = self.group(id).map(|group| group.log().clone()) else {
+                return;
+            };
             let report = spawn_blocking_io(move || Ok(log.scrub_next(after))).await;
             let Ok(Some(report)) = report else { return };
             after = Some(report.first);
-            self.report(id, report.bytes, report.corruption.map(|it| it.to_string())).await;
+            self.report(id, report.bytes, report.corruption.map(|it| it.to_string()))
+                .await;
         }
     }
 }
@@ -131,12 +148,17 @@ mod tests {
         (id, dir): (GroupId, &str),
         state_machine: Arc<dyn ReplicatedStateMachine>,
     ) -> RaftGroup {
-        let options =
-            LogOptions { segment_bytes: 4096, tail_cache_bytes: 0, ..LogOptions::default() };
+        let options = LogOptions {
+            segment_bytes: 4096,
+            tail_cache_bytes: 0,
+            ..LogOptions::default()
+        };
         let (log, _) = Log::open(disk.shared(), Path::new(dir), options, ManualClock::at(1))
             .expect("it opens");
-        let bootstrap =
-            BootstrapMode::Members(vec![Peer { id: BrokerId(1), address: String::new() }]);
+        let bootstrap = BootstrapMode::Members(vec![Peer {
+            id: BrokerId(1),
+            address: String::new(),
+        }]);
         let config = GroupConfig {
             id,
             log,
@@ -153,11 +175,18 @@ mod tests {
     fn fill(log: &Log) {
         let (term, last) = log.bounds().last.expect("the first entries");
         for index in (last.0 + 1..60).map(RaftIndex) {
-            let batch =
-                Batch::new(index, term, BatchKind::Command, RecordBatch::opaque(vec![7; 500]));
+            let batch = Batch::new(
+                index,
+                term,
+                BatchKind::Command,
+                RecordBatch::opaque(vec![7; 500]),
+            );
             log.append(vec![batch], Box::new(|_| {})).expect("appended");
         }
-        assert!(log.wait_flushed(RaftIndex(59), Duration::from_secs(30)).expect("no failure"));
+        assert!(
+            log.wait_flushed(RaftIndex(59), Duration::from_secs(30))
+                .expect("no failure")
+        );
     }
 
     /// Starts to scrub a partition with several sealed segments. Returns its log, and the events and the statistics
@@ -166,7 +195,10 @@ mod tests {
         let (id, clock) = (PartitionId(0), ManualClock::at(5_000_000));
         let commits = Arc::new(watch::channel(0).0);
         let timestamps = Arc::new(TimestampGenerator::new(clock.clone()));
-        let state = Arc::new(PartitionStateMachine::in_memory(timestamps, commits.clone()));
+        let state = Arc::new(PartitionStateMachine::in_memory(
+            timestamps,
+            commits.clone(),
+        ));
         let group = start_group(disk, (GroupId::Partition(id), DIR), state.clone()).await;
         let log = group.log().clone();
         fill(&log);
@@ -196,7 +228,12 @@ mod tests {
             Arc::default(),
         ));
         let (events, stats) = (Arc::new(EventLog::new(clock.clone())), Stats::default());
-        let scrub = Scrubber { partitions, clock, events: events.clone(), stats: stats.clone() };
+        let scrub = Scrubber {
+            partitions,
+            clock,
+            events: events.clone(),
+            stats: stats.clone(),
+        };
         tokio::spawn(scrub.run());
         (log, events, stats)
     }
@@ -208,7 +245,10 @@ mod tests {
         tokio::time::sleep(2 * INITIAL_DELAY).await;
         let read = stats.scrub_read.get();
         assert!(read > 20_000 && stats.scrub_finished.get() == 5, "{read}");
-        assert_eq!((stats.scrub_corrupt.get(), log.has_found_corruption()), (0, false));
+        assert_eq!(
+            (stats.scrub_corrupt.get(), log.has_found_corruption()),
+            (0, false)
+        );
         disk.flip_bit(&Path::new(DIR).join("00000000000000000000.log"), 8 * 1000);
         for _ in 0..3 {
             tokio::time::sleep(PASS_INTERVAL).await;
@@ -216,7 +256,10 @@ mod tests {
         }
         let reported = events.recent();
         assert_eq!(reported.len(), 1, "{reported:?}");
-        assert!(reported[0].text.contains("partition 0 is corrupt"), "{reported:?}");
+        assert!(
+            reported[0].text.contains("partition 0 is corrupt"),
+            "{reported:?}"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -225,8 +268,15 @@ mod tests {
         let (_, events, stats) = start_scrub(&disk).await;
         disk.lose_sector(&Path::new(DIR).join("00000000000000000000.log"));
         tokio::time::sleep(2 * INITIAL_DELAY).await;
-        assert_eq!((stats.scrub_corrupt.get(), stats.scrub_finished.get()), (1, 5));
+        assert_eq!(
+            (stats.scrub_corrupt.get(), stats.scrub_finished.get()),
+            (1, 5)
+        );
         assert!(stats.scrub_read.get() > 20_000);
-        assert!(events.recent()[0].text.contains("cannot be read"), "{:?}", events.recent());
+        assert!(
+            events.recent()[0].text.contains("cannot be read"),
+            "{:?}",
+            events.recent()
+        );
     }
 }

@@ -119,8 +119,14 @@ impl ProducerSequences {
     pub fn store<'a>(&self, records: impl Iterator<Item = (&'a str, u64, Offset)>) {
         let (mut table, mut records) = (self.table.lock(), records.peekable());
         while let Some((producer, first, offset)) = records.next() {
-            let mut run = SequenceRun { first, offset, len: 1 };
-            while records.next_if(|it| it.0 == producer && run.is_followed_by(it.1, it.2)).is_some()
+            let mut run = SequenceRun {
+                first,
+                offset,
+                len: 1,
+            };
+            while records
+                .next_if(|it| it.0 == producer && run.is_followed_by(it.1, it.2))
+                .is_some()
             {
                 run.len += 1;
             }
@@ -134,14 +140,20 @@ impl ProducerSequences {
         let table = self.table.lock();
         // The producers are sorted by the log position of their newest record, so that all replicas write the same
         // checkpoint.
-        let producers =
-            table.by_newest.values().filter_map(|id| Some((id, table.producers.get(id)?)));
+        let producers = table
+            .by_newest
+            .values()
+            .filter_map(|id| Some((id, table.producers.get(id)?)));
         producers
             .map(|(id, producer)| ProducerCheckpoint {
                 id: id.to_string(),
                 newest: producer.newest.0,
                 evicted_upto: producer.evicted_upto,
-                runs: producer.runs.iter().filter_map(|run| run.below(below)).collect(),
+                runs: producer
+                    .runs
+                    .iter()
+                    .filter_map(|run| run.below(below))
+                    .collect(),
             })
             .filter(|producer| producer.evicted_upto > 0 || !producer.runs.is_empty())
             .collect()
@@ -150,15 +162,30 @@ impl ProducerSequences {
     /// Replaces all sequence numbers by those of a checkpoint.
     pub fn restore(&self, saved: Vec<ProducerCheckpoint>) {
         let mut table = SequenceTable::default();
-        for ProducerCheckpoint { id, newest, evicted_upto, runs } in saved {
+        for ProducerCheckpoint {
+            id,
+            newest,
+            evicted_upto,
+            runs,
+        } in saved
+        {
             let (id, newest) = (Arc::<str>::from(id), Offset(newest));
             let stored = runs.iter().map(|run| run.len).sum();
             table.runs += runs.len();
-            *table.by_account.entry(account_prefix(&id).into()).or_default() += 1;
+            *table
+                .by_account
+                .entry(account_prefix(&id).into())
+                .or_default() += 1;
             table.by_newest.insert(newest, id.clone());
-            table
-                .producers
-                .insert(id, ProducerState { newest, evicted_upto, stored, runs: runs.into() });
+            table.producers.insert(
+                id,
+                ProducerState {
+                    newest,
+                    evicted_upto,
+                    stored,
+                    runs: runs.into(),
+                },
+            );
         }
         *self.table.lock() = table;
     }
@@ -208,7 +235,10 @@ impl SequenceTable {
         let mut producer = ProducerState::default();
         producer.store(run);
         self.runs += 1;
-        *self.by_account.entry(account_prefix(&id).into()).or_default() += 1;
+        *self
+            .by_account
+            .entry(account_prefix(&id).into())
+            .or_default() += 1;
         self.producers.insert(id.clone(), producer);
         self.by_newest.insert(run.last_offset(), id);
         if self.producers.len() > PRODUCERS_MAX {
@@ -222,9 +252,14 @@ impl SequenceTable {
         let most = self.by_account.values().copied().max().unwrap_or_default();
         let has_many =
             |_: &Offset, id: &mut Arc<str>| self.by_account[account_prefix(id)] > most / 2;
-        let Some((_, id)) = self.by_newest.extract_if(.., has_many).next() else { return };
+        let Some((_, id)) = self.by_newest.extract_if(.., has_many).next() else {
+            return;
+        };
 
-        self.runs -= self.producers.remove(&id).map_or(0, |producer| producer.runs.len());
+        self.runs -= self
+            .producers
+            .remove(&id)
+            .map_or(0, |producer| producer.runs.len());
         if let Some((account, count @ 2..)) = self.by_account.remove_entry(account_prefix(&id)) {
             self.by_account.insert(account, count - 1);
         }
@@ -250,7 +285,9 @@ impl SequenceTable {
 
 impl ProducerState {
     fn highest(&self) -> u64 {
-        self.runs.back().map_or(self.evicted_upto, SequenceRun::last)
+        self.runs
+            .back()
+            .map_or(self.evicted_upto, SequenceRun::last)
     }
 
     fn lookup(&self, sequence: u64) -> SequenceStatus {
@@ -258,7 +295,9 @@ impl ProducerState {
             return SequenceStatus::Evicted(self.evicted_upto);
         }
         let position = self.runs_up_to(sequence);
-        let run = position.checked_sub(1).and_then(|index| self.runs.get(index));
+        let run = position
+            .checked_sub(1)
+            .and_then(|index| self.runs.get(index));
         run.and_then(|run| run.offset_of(sequence))
             .map_or(SequenceStatus::New, SequenceStatus::Stored)
     }
@@ -276,7 +315,10 @@ impl ProducerState {
     fn store(&mut self, run: SequenceRun) {
         (self.newest, self.stored) = (run.last_offset(), self.stored + run.len);
         let position = self.runs_up_to(run.first);
-        match position.checked_sub(1).and_then(|index| self.runs.get_mut(index)) {
+        match position
+            .checked_sub(1)
+            .and_then(|index| self.runs.get_mut(index))
+        {
             Some(before) if before.is_followed_by(run.first, run.offset) => before.len += run.len,
             _ => self.runs.insert(position, run),
         }
@@ -348,7 +390,11 @@ impl SequenceRun {
 
 impl From<(u64, u64, u64)> for SequenceRun {
     fn from((first, offset, len): (u64, u64, u64)) -> Self {
-        Self { first, offset: Offset(offset), len }
+        Self {
+            first,
+            offset: Offset(offset),
+            len,
+        }
     }
 }
 
@@ -368,8 +414,11 @@ mod tests {
 
     fn stored(records: &[(&str, u64, u64)]) -> ProducerSequences {
         let sequences = ProducerSequences::default();
-        sequences
-            .store(records.iter().map(|(id, sequence, offset)| (*id, *sequence, Offset(*offset))));
+        sequences.store(
+            records
+                .iter()
+                .map(|(id, sequence, offset)| (*id, *sequence, Offset(*offset))),
+        );
         sequences
     }
 
@@ -379,7 +428,11 @@ mod tests {
 
     fn runs(sequences: &ProducerSequences) -> usize {
         sequences.read(|table| {
-            let counted: usize = table.producers.values().map(|producer| producer.runs.len()).sum();
+            let counted: usize = table
+                .producers
+                .values()
+                .map(|producer| producer.runs.len())
+                .sum();
             assert_eq!(table.runs, counted);
             counted
         })
@@ -391,8 +444,14 @@ mod tests {
         let last = SEQUENCE_WINDOW + 100;
         sequences.store((1..=last).map(|n| ("p", n, Offset(n))));
         assert_eq!(runs(&sequences), 1, "consecutive sequences form one run");
-        assert_eq!(lookup(&sequences, "p", last), SequenceStatus::Stored(Offset(last)));
-        assert_eq!(lookup(&sequences, "p", 101), SequenceStatus::Stored(Offset(101)));
+        assert_eq!(
+            lookup(&sequences, "p", last),
+            SequenceStatus::Stored(Offset(last))
+        );
+        assert_eq!(
+            lookup(&sequences, "p", 101),
+            SequenceStatus::Stored(Offset(101))
+        );
         assert_eq!(lookup(&sequences, "p", 100), SequenceStatus::Evicted(100));
         assert_eq!(lookup(&sequences, "p", last + 1), SequenceStatus::New);
         assert_eq!(lookup(&sequences, "q", 5), SequenceStatus::New);
@@ -402,10 +461,19 @@ mod tests {
     fn a_huge_sequence_does_not_block_lower_ones() {
         let sequences = stored(&[("p", 7, 0), ("p", u64::MAX, 1)]);
         sequences.store((8..20_000).map(|n| ("p", n, Offset(n))));
-        assert_eq!(lookup(&sequences, "p", u64::MAX), SequenceStatus::Stored(Offset(1)));
-        assert_eq!(lookup(&sequences, "p", 19_999), SequenceStatus::Stored(Offset(19_999)));
+        assert_eq!(
+            lookup(&sequences, "p", u64::MAX),
+            SequenceStatus::Stored(Offset(1))
+        );
+        assert_eq!(
+            lookup(&sequences, "p", 19_999),
+            SequenceStatus::Stored(Offset(19_999))
+        );
         assert_eq!(lookup(&sequences, "p", 20_000), SequenceStatus::New);
-        assert_eq!(lookup(&sequences, "p", 7), SequenceStatus::Evicted(20_000 - SEQUENCE_WINDOW));
+        assert_eq!(
+            lookup(&sequences, "p", 7),
+            SequenceStatus::Evicted(20_000 - SEQUENCE_WINDOW)
+        );
     }
 
     #[test]
@@ -419,22 +487,47 @@ mod tests {
             let id = format!("p{id}");
             sequences.store((0..SEQUENCE_WINDOW).map(|n| {
                 offset += 1;
-                (id.as_str(), if n % 2 == 0 { 2 * n + 1 } else { 100_000 - 2 * n }, Offset(offset))
+                (
+                    id.as_str(),
+                    if n % 2 == 0 {
+                        2 * n + 1
+                    } else {
+                        100_000 - 2 * n
+                    },
+                    Offset(offset),
+                )
             }));
         }
         assert!(runs(&sequences) <= RUNS_MAX, "{}", runs(&sequences));
         let capacity = |table: &SequenceTable| {
-            table.producers.values().map(|p| p.runs.capacity()).sum::<usize>()
+            table
+                .producers
+                .values()
+                .map(|p| p.runs.capacity())
+                .sum::<usize>()
         };
         assert!(sequences.read(capacity) <= 4 * RUNS_MAX);
-        assert!(matches!(lookup(&sequences, "p0", 1), SequenceStatus::Evicted(_)));
+        assert!(matches!(
+            lookup(&sequences, "p0", 1),
+            SequenceStatus::Evicted(_)
+        ));
         // The table of sequence numbers is full. It must still remember all numbers of a producer that needs little
         // space, whether that producer came before the others ("early") or after them ("late").
         for n in (1..1000).step_by(2) {
-            assert_eq!(lookup(&sequences, "early", n), SequenceStatus::Stored(Offset(n)));
+            assert_eq!(
+                lookup(&sequences, "early", n),
+                SequenceStatus::Stored(Offset(n))
+            );
         }
-        sequences.store((1..1000).step_by(2).map(|n| ("late", n, Offset(offset + n))));
-        assert_eq!(lookup(&sequences, "late", 1), SequenceStatus::Stored(Offset(offset + 1)));
+        sequences.store(
+            (1..1000)
+                .step_by(2)
+                .map(|n| ("late", n, Offset(offset + n))),
+        );
+        assert_eq!(
+            lookup(&sequences, "late", 1),
+            SequenceStatus::Stored(Offset(offset + 1))
+        );
     }
 
     #[test]
@@ -443,7 +536,10 @@ mod tests {
         for n in 0..PRODUCERS_MAX as u64 - 1 {
             sequences.store([(format!("p{n}").as_str(), 1, Offset(3 + n))].into_iter());
         }
-        assert_eq!(lookup(&sequences, "first", 1), SequenceStatus::Stored(Offset(0)));
+        assert_eq!(
+            lookup(&sequences, "first", 1),
+            SequenceStatus::Stored(Offset(0))
+        );
         assert_eq!(lookup(&sequences, "second", 1), SequenceStatus::New);
         assert_eq!(sequences.save(END).len(), PRODUCERS_MAX);
         runs(&sequences);
@@ -455,8 +551,14 @@ mod tests {
         for n in 0..PRODUCERS_MAX as u64 {
             sequences.store([(format!("shop:{n}").as_str(), 1, Offset(2 + n))].into_iter());
         }
-        assert_eq!(lookup(&sequences, "web1", 1), SequenceStatus::Stored(Offset(0)));
-        assert_eq!(lookup(&sequences, "bank:1", 1), SequenceStatus::Stored(Offset(1)));
+        assert_eq!(
+            lookup(&sequences, "web1", 1),
+            SequenceStatus::Stored(Offset(0))
+        );
+        assert_eq!(
+            lookup(&sequences, "bank:1", 1),
+            SequenceStatus::Stored(Offset(1))
+        );
         assert_eq!(lookup(&sequences, "shop:1", 1), SequenceStatus::New);
     }
 
@@ -466,7 +568,10 @@ mod tests {
         let saved = stored(&[("q", 7, 70)]).save(END);
         sequences.restore(saved.clone());
         assert_eq!(sequences.save(END), saved);
-        assert_eq!((lookup(&sequences, "p", 1), runs(&sequences)), (SequenceStatus::New, 1));
+        assert_eq!(
+            (lookup(&sequences, "p", 1), runs(&sequences)),
+            (SequenceStatus::New, 1)
+        );
     }
 
     fn records() -> impl Strategy<Value = Vec<(u8, u64)>> {
@@ -485,7 +590,11 @@ mod tests {
         let names = ["a", "b", "c", "d"];
         let records = records.iter().enumerate().skip(from);
         sequences.store(records.map(|(offset, (producer, sequence))| {
-            (names[usize::from(*producer)], *sequence, Offset(offset as u64))
+            (
+                names[usize::from(*producer)],
+                *sequence,
+                Offset(offset as u64),
+            )
         }));
     }
 

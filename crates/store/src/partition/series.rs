@@ -13,8 +13,12 @@ use crate::replication::SnapshotFile;
 use crate::stats::IrregularSamples;
 
 /// The beginnings of the topics from which samples are derived.
-pub const SAMPLE_PREFIXES: [&str; 4] =
-    ["metrics/", "info/docker/", "alerts/", aklight_common::series::OWN_PREFIX];
+pub const SAMPLE_PREFIXES: [&str; 4] = [
+    "metrics/",
+    "info/docker/",
+    "alerts/",
+    aklight_common::series::OWN_PREFIX,
+];
 
 /// Writers of metrics wait while this many bytes of records are not in the series store. Appending them takes about a
 /// tenth of a second.
@@ -88,7 +92,9 @@ pub struct PartitionSeries {
 /// Whether samples are derived from the records of a topic.
 #[inline]
 pub fn is_sample_topic(topic: &[u8]) -> bool {
-    SAMPLE_PREFIXES.iter().any(|prefix| topic.starts_with(prefix.as_bytes()))
+    SAMPLE_PREFIXES
+        .iter()
+        .any(|prefix| topic.starts_with(prefix.as_bytes()))
 }
 
 /// Whether a payload may be a JSON object, a number, or empty.
@@ -103,7 +109,11 @@ pub fn local_block_file(block: &BlockMeta) -> Option<SnapshotFile> {
 }
 
 pub fn block_file(block: &BlockMeta) -> SnapshotFile {
-    SnapshotFile { name: block.file_name(), bytes: block.bytes, crc: block.crc }
+    SnapshotFile {
+        name: block.file_name(),
+        bytes: block.bytes,
+        crc: block.crc,
+    }
 }
 
 impl PartitionSeries {
@@ -115,14 +125,24 @@ impl PartitionSeries {
             });
         let (append_lock, compaction_lock, appended_ms, lag_bytes, samples_end) =
             Default::default();
-        Self { tsdb, shared, append_lock, compaction_lock, appended_ms, lag_bytes, samples_end }
+        Self {
+            tsdb,
+            shared,
+            append_lock,
+            compaction_lock,
+            appended_ms,
+            lag_bytes,
+            samples_end,
+        }
     }
 
     /// Records that a batch of `bytes` bytes which ends at `end` may have samples. Call it before the high watermark
     /// advances.
     pub(super) fn observe(&self, end: Offset, bytes: usize) {
         self.samples_end.store(end.0, Ordering::Release);
-        self.shared.unflushed_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.shared
+            .unflushed_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
         if self.lag_bytes.fetch_add(bytes as u64, Ordering::Relaxed) >= LAG_BYTES_MAX / 8 {
             self.shared.wake.notify_one();
         }

@@ -53,7 +53,10 @@ pub fn find_in(
     id: PartitionId,
 ) -> Option<&Arc<PartitionProxy>> {
     let search = || partitions.get(partitions.binary_search_by_key(&id, |it| it.id).ok()?);
-    partitions.get(id.0 as usize).filter(|partition| partition.id == id).or_else(search)
+    partitions
+        .get(id.0 as usize)
+        .filter(|partition| partition.id == id)
+        .or_else(search)
 }
 
 impl Partitions {
@@ -100,14 +103,20 @@ impl Partitions {
     /// Waits until this broker has every change of streams and stored settings that was committed before the call. Returns
     /// false if a majority has not confirmed that. No data may then be deleted because of a setting.
     pub async fn confirm_settings(&self) -> bool {
-        self.metadata_group.barrier(self.read_timeout()).await.is_ok()
+        self.metadata_group
+            .barrier(self.read_timeout())
+            .await
+            .is_ok()
     }
 
     /// Returns the defaults of streams that are in force.
     pub fn stream_defaults(&self) -> StreamDefaults {
         let (mut defaults, stored) = (self.configured_defaults, self.stored_retention());
         let retention = &mut defaults.retention;
-        retention.age_us = stored.log_ms.map(|ms| ms.saturating_mul(1000)).or(retention.age_us);
+        retention.age_us = stored
+            .log_ms
+            .map(|ms| ms.saturating_mul(1000))
+            .or(retention.age_us);
         retention.bytes = stored.log_bytes.or(retention.bytes);
         defaults
     }
@@ -141,7 +150,9 @@ impl Partitions {
     /// Returns the local replica of a partition, as in [`Self::all`].
     pub fn replica(&self, id: PartitionId) -> Option<Arc<Partition>> {
         let open = self.open.borrow();
-        open.binary_search_by_key(&id, |it| it.id).ok().map(|index| open[index].clone())
+        open.binary_search_by_key(&id, |it| it.id)
+            .ok()
+            .map(|index| open[index].clone())
     }
 
     /// Returns the proxies of all partitions in the order of their ids.
@@ -152,7 +163,9 @@ impl Partitions {
     /// Returns the proxies of those of these partitions that are open.
     pub fn select(&self, ids: impl IntoIterator<Item = PartitionId>) -> Vec<Arc<PartitionProxy>> {
         let open = self.proxies();
-        ids.into_iter().filter_map(|id| find_in(&open, id).cloned()).collect()
+        ids.into_iter()
+            .filter_map(|id| find_in(&open, id).cloned())
+            .collect()
     }
 
     /// Returns the open partitions that may hold records for one of the patterns.
@@ -251,19 +264,25 @@ impl Partitions {
 
     /// Stops using a local replica for clients. It stays in [`Self::all`] until it is removed.
     pub fn detach(&self, replica: &Partition) {
-        self.get(replica.id).inspect(|proxy| proxy.set_replica(None, false));
+        self.get(replica.id)
+            .inspect(|proxy| proxy.set_replica(None, false));
         replica.stop.cancel();
     }
 
     pub fn remove(&self, id: PartitionId) {
-        self.open.send_modify(|open| Arc::make_mut(open).retain(|partition| partition.id != id));
+        self.open
+            .send_modify(|open| Arc::make_mut(open).retain(|partition| partition.id != id));
     }
 
     /// Makes the proxies follow a table. That of a partition with a complete replica here is added with the replica.
     pub fn update_proxies(&self, streams: &StreamTable) {
         let (me, deleted): (_, Vec<_>) = (
             self.context.peers.me(),
-            self.proxies().iter().filter(|it| streams.is_deleted(it.id)).cloned().collect(),
+            self.proxies()
+                .iter()
+                .filter(|it| streams.is_deleted(it.id))
+                .cloned()
+                .collect(),
         );
         if !deleted.is_empty() {
             Arc::make_mut(&mut self.proxies.write()).retain(|proxy| !streams.is_deleted(proxy.id));
@@ -300,7 +319,10 @@ impl Partitions {
         &self,
         positions: impl IntoIterator<Item = (PartitionId, Offset)>,
     ) -> PartitionOffsets {
-        positions.into_iter().filter(|(id, offset)| offset.0 > 0 || self.is_default(*id)).collect()
+        positions
+            .into_iter()
+            .filter(|(id, offset)| offset.0 > 0 || self.is_default(*id))
+            .collect()
     }
 
     /// Returns the high watermarks of these partitions.
@@ -310,18 +332,27 @@ impl Partitions {
 
     /// Returns the complete local replicas among [`Stream::related_partitions`].
     pub fn related(&self, stream: &Stream) -> Vec<Arc<Partition>> {
-        stream.related_partitions().into_iter().filter_map(|id| self.local(id)).collect()
+        stream
+            .related_partitions()
+            .into_iter()
+            .filter_map(|id| self.local(id))
+            .collect()
     }
 
     /// Sets the share of the disk that retained records may take, in bytes.
     pub fn set_retained_bytes_max(&self, bytes: u64) {
-        self.retained_bytes_max.store(bytes.min(RETAINED_BYTES_MAX), Ordering::Relaxed);
+        self.retained_bytes_max
+            .store(bytes.min(RETAINED_BYTES_MAX), Ordering::Relaxed);
     }
 
     /// Returns the quota for retained records and how much of it is left, in bytes.
     pub fn retained_quota(&self) -> (u64, u64) {
         let quota = self.retained_bytes_max.load(Ordering::Relaxed);
-        let used: u64 = self.all().iter().map(|partition| partition.retained().bytes()).sum();
+        let used: u64 = self
+            .all()
+            .iter()
+            .map(|partition| partition.retained().bytes())
+            .sum();
         (quota, quota.saturating_sub(used))
     }
 }
@@ -331,6 +362,8 @@ pub fn newest_retained(
     partitions: &[Arc<Partition>],
     topic: &str,
 ) -> Option<(PartitionId, RetainedEntry)> {
-    let entries = partitions.iter().filter_map(|it| Some((it.id, it.retained().get(topic)?)));
+    let entries = partitions
+        .iter()
+        .filter_map(|it| Some((it.id, it.retained().get(topic)?)));
     entries.max_by_key(|(id, entry)| (entry.time_us, *id))
 }

@@ -71,7 +71,9 @@ pub struct EndOffsets {
 
 impl PartitionCommand {
     pub(super) fn encode(&self) -> Bytes {
-        serde_json::to_vec(self).expect("numbers and strings can be encoded").into()
+        serde_json::to_vec(self)
+            .expect("numbers and strings can be encoded")
+            .into()
     }
 }
 
@@ -163,8 +165,18 @@ pub fn series_manifest(state: &[u8]) -> io::Result<Manifest> {
 /// # Errors
 /// When the bytes are not such a state.
 pub fn snapshot_files(state: &[u8]) -> io::Result<Vec<SnapshotFile>> {
-    let base = base_manifest(state)?.files.into_iter().map(|file| file.to_snapshot_file());
-    Ok(base.chain(series_manifest(state)?.blocks.iter().filter_map(local_block_file)).collect())
+    let base = base_manifest(state)?
+        .files
+        .into_iter()
+        .map(|file| file.to_snapshot_file());
+    Ok(base
+        .chain(
+            series_manifest(state)?
+                .blocks
+                .iter()
+                .filter_map(local_block_file),
+        )
+        .collect())
 }
 
 /// Returns the highest version of a marker that has decided what the base in a snapshot holds.
@@ -172,7 +184,10 @@ pub fn snapshot_files(state: &[u8]) -> io::Result<Vec<SnapshotFile>> {
 /// # Errors
 /// When the bytes are not the state in a checkpoint or snapshot.
 pub fn base_version(state: &[u8]) -> io::Result<u64> {
-    Ok(decode_state(state)?.0.transactions.map_or(0, |it| it.base_version))
+    Ok(decode_state(state)?
+        .0
+        .transactions
+        .map_or(0, |it| it.base_version))
 }
 
 /// Returns the state of a snapshot for a new cluster: its objects are local files, and it has had no marker.
@@ -186,14 +201,21 @@ pub fn localized_state(state: &[u8]) -> io::Result<Vec<u8>> {
         .iter_mut()
         .flat_map(|base| &mut base.files)
         .for_each(|file| *file = file.localized());
-    saved.series.iter_mut().flat_map(|it| &mut it.blocks).for_each(|block| block.is_remote = false);
+    saved
+        .series
+        .iter_mut()
+        .flat_map(|it| &mut it.blocks)
+        .for_each(|block| block.is_remote = false);
     (saved.remote, saved.transactions) = (None, None);
     encode_state(&saved, queue_state)
 }
 
 /// Whether a command in a partition's log concerns the object store.
 pub fn is_remote_command(command: &[u8]) -> bool {
-    matches!(serde_json::from_slice(command), Ok(PartitionCommand::Remote(_)))
+    matches!(
+        serde_json::from_slice(command),
+        Ok(PartitionCommand::Remote(_))
+    )
 }
 
 /// Returns the version of a command in a partition's log, if it is a marker.
@@ -206,7 +228,13 @@ pub fn marker_version(command: &[u8]) -> Option<u64> {
 
 /// Returns the state of a partition that has nothing but a base.
 pub(super) fn state_with_base(base: BaseManifest) -> io::Result<Vec<u8>> {
-    encode_state(&PartitionCheckpoint { base: Some(base), ..PartitionCheckpoint::default() }, &[])
+    encode_state(
+        &PartitionCheckpoint {
+            base: Some(base),
+            ..PartitionCheckpoint::default()
+        },
+        &[],
+    )
 }
 
 fn encode_state(checkpoint: &PartitionCheckpoint, queue_state: &[u8]) -> io::Result<Vec<u8>> {
@@ -220,8 +248,15 @@ fn encode_state(checkpoint: &PartitionCheckpoint, queue_state: &[u8]) -> io::Res
 
 impl PartitionStateMachine {
     pub fn new(context: PartitionContext) -> Self {
-        let PartitionContext { id, timestamps, commits, streams, dir, shared_quota_bytes, series } =
-            context;
+        let PartitionContext {
+            id,
+            timestamps,
+            commits,
+            streams,
+            dir,
+            shared_quota_bytes,
+            series,
+        } = context;
         let (topics, base, sequences, retained, transactions, latest_us) = Default::default();
         let queues = Arc::new(PartitionQueues::new(timestamps.clone()));
         let admission = AdmissionControl::new(id, streams, shared_quota_bytes);
@@ -280,13 +315,20 @@ impl PartitionStateMachine {
     }
 
     fn apply_command(&self, index: RaftIndex, command: &[u8]) -> io::Result<()> {
-        let AppliedState { admission, retained, transactions, .. } = &*self.applied_state;
+        let AppliedState {
+            admission,
+            retained,
+            transactions,
+            ..
+        } = &*self.applied_state;
         match serde_json::from_slice(command)? {
             PartitionCommand::Fence { version } => {
                 admission.fence_version.fetch_max(version, Ordering::AcqRel);
             }
             PartitionCommand::ReleaseRetained(records) => {
-                records.iter().for_each(|(topic, offset)| retained.release(topic, *offset));
+                records
+                    .iter()
+                    .for_each(|(topic, offset)| retained.release(topic, *offset));
             }
             PartitionCommand::Remote(change) => {
                 Arc::make_mut(&mut self.remote_log.write()).apply(index, change)
@@ -312,7 +354,10 @@ impl PartitionStateMachine {
     fn publish_ends(&self, high_watermark: Offset) -> Offset {
         let unstable = self.applied_state.transactions.first_unstable();
         let last_stable = unstable.map_or(high_watermark, |(_, offset)| offset);
-        let before = self.ends.send_replace(EndOffsets { high_watermark, last_stable });
+        let before = self.ends.send_replace(EndOffsets {
+            high_watermark,
+            last_stable,
+        });
         self.commits.send_modify(|commits| *commits += 1);
         before.high_watermark
     }
@@ -343,9 +388,13 @@ impl PartitionStateMachine {
         });
         self.topics.count(records);
         if kinds.has_queues
-            && sequenced.iter().any(|(producer, ..)| producer.starts_with(MOVE_PRODUCER_PREFIX))
+            && sequenced
+                .iter()
+                .any(|(producer, ..)| producer.starts_with(MOVE_PRODUCER_PREFIX))
         {
-            self.applied_state.received_moves.fetch_add(1, Ordering::AcqRel);
+            self.applied_state
+                .received_moves
+                .fetch_add(1, Ordering::AcqRel);
         }
         if !sequenced.is_empty() {
             self.applied_state.sequences.store(sequenced.into_iter());
@@ -364,7 +413,9 @@ impl PartitionStateMachine {
             );
         }
         if kinds.has_queues {
-            self.applied_state.queues.apply(entry.base_offset, entry.body);
+            self.applied_state
+                .queues
+                .apply(entry.base_offset, entry.body);
         }
         if has_headers {
             self.apply_retained(entry);
@@ -397,8 +448,13 @@ impl PartitionStateMachine {
             sequences,
             retained,
             base: Some(base).filter(|base| base.bounds != BaseBounds::default()),
-            fence_version: Some(self.applied_state.admission.fence_version.load(Ordering::Acquire))
-                .filter(|version| *version > 0),
+            fence_version: Some(
+                self.applied_state
+                    .admission
+                    .fence_version
+                    .load(Ordering::Acquire),
+            )
+            .filter(|version| *version > 0),
             series: Some(self.series.tsdb.manifest()).filter(|manifest| manifest.next_offset > 0),
             remote: Some(RemoteLog::clone(&self.remote_log.read()))
                 .filter(|it| *it != RemoteLog::default()),
@@ -411,7 +467,9 @@ impl PartitionStateMachine {
     /// Records the time of the newest record. Records that this broker accepts from now on get timestamps after
     /// `latest_us`, unless `latest_us` is far ahead of this broker's clock.
     fn observe_timestamp(&self, latest_us: u64) {
-        self.applied_state.latest_us.store(latest_us, Ordering::Release);
+        self.applied_state
+            .latest_us
+            .store(latest_us, Ordering::Release);
         self.applied_state.timestamps.observe(latest_us);
     }
 }
@@ -451,13 +509,19 @@ impl ReplicatedStateMachine for PartitionStateMachine {
         if entry.kind != BatchKind::Records {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("a partition's log contains an entry of the wrong kind: {:?}", entry.kind),
+                format!(
+                    "a partition's log contains an entry of the wrong kind: {:?}",
+                    entry.kind
+                ),
             ));
         }
         self.apply_records(entry)?;
         let end = Offset(entry.base_offset.0 + u64::from(entry.body.records));
         let before = self.publish_ends(end);
-        assert!(before <= entry.base_offset, "the high watermark never goes back");
+        assert!(
+            before <= entry.base_offset,
+            "the high watermark never goes back"
+        );
         Ok(())
     }
 
@@ -474,20 +538,30 @@ impl ReplicatedStateMachine for PartitionStateMachine {
             let base = self.base.read();
             (self.topics.save(), base.manifest())
         };
-        self.save(topics, base, self.applied_state.transactions.checkpoint(), Offset(u64::MAX))
+        self.save(
+            topics,
+            base,
+            self.applied_state.transactions.checkpoint(),
+            Offset(u64::MAX),
+        )
     }
 
     fn restore(&self, next_offset: Offset, checkpoint: &[u8]) -> io::Result<()> {
         let (saved, queue_state) = decode_state(checkpoint)?;
         // The base comes first, so that no reader looks for its records in the old log.
-        let base = Arc::new(PartitionBase::open(&self.dir, saved.base.unwrap_or_default()));
+        let base = Arc::new(PartitionBase::open(
+            &self.dir,
+            saved.base.unwrap_or_default(),
+        ));
         *self.base.write() = base.clone();
         *self.remote_log.write() = Arc::new(saved.remote.unwrap_or_default());
         self.applied_state
             .admission
             .fence_version
             .store(saved.fence_version.unwrap_or_default(), Ordering::Release);
-        self.applied_state.received_moves.fetch_add(1, Ordering::AcqRel);
+        self.applied_state
+            .received_moves
+            .fetch_add(1, Ordering::AcqRel);
         let queues = &self.applied_state.queues;
         *queues.table() = QueueTable::restore(queue_state, queues.now())?;
         self.topics.restore(saved.topics, &base);
@@ -512,7 +586,15 @@ impl ReplicatedStateMachine for PartitionStateMachine {
     fn files(&self) -> Vec<SnapshotFile> {
         let base = self.base.read().clone();
         let base = base.files.iter().map(|file| file.stored.to_snapshot_file());
-        base.chain(self.series.tsdb.manifest().blocks.iter().filter_map(local_block_file)).collect()
+        base.chain(
+            self.series
+                .tsdb
+                .manifest()
+                .blocks
+                .iter()
+                .filter_map(local_block_file),
+        )
+        .collect()
     }
 
     fn repairs_file(&self, file: &SnapshotFile) -> bool {
@@ -544,7 +626,10 @@ mod tests {
     fn apply(state_machine: &PartitionStateMachine, offset: u64, topic: &str, sequences: &[u64]) {
         let mut builder = RecordBatchBuilder::new();
         for sequence in sequences {
-            let sequence = Some(ProducerSequence { producer: "p", sequence: *sequence });
+            let sequence = Some(ProducerSequence {
+                producer: "p",
+                sequence: *sequence,
+            });
             builder.push(&Record {
                 time_us: 1_000 + offset,
                 sequence,
@@ -562,7 +647,10 @@ mod tests {
     }
 
     fn lookup(state_machine: &PartitionStateMachine, sequence: u64) -> SequenceStatus {
-        state_machine.applied_state.sequences.read(|table| table.lookup("p", sequence))
+        state_machine
+            .applied_state
+            .sequences
+            .read(|table| table.lookup("p", sequence))
     }
 
     #[test]
@@ -578,12 +666,20 @@ mod tests {
         let (leader, _) = new_state_machine();
         apply(&leader, 0, "old", &[1, 2]);
         apply(&leader, 2, "kept", &[3, 4]);
-        let snapshot = leader.snapshot(Offset(2)).expect("there is one").expect("it is written");
+        let snapshot = leader
+            .snapshot(Offset(2))
+            .expect("there is one")
+            .expect("it is written");
         let (follower, _) = new_state_machine();
         apply(&follower, 0, "of another history", &[7]);
         follower.restore(Offset(2), &snapshot).expect("it is read");
         assert_eq!(follower.high_watermark(), Offset(2));
-        assert!(follower.topics.matching(&"#".parse().expect("a pattern")).is_empty());
+        assert!(
+            follower
+                .topics
+                .matching(&"#".parse().expect("a pattern"))
+                .is_empty()
+        );
         assert_eq!(lookup(&follower, 2), SequenceStatus::Stored(Offset(1)));
         assert_eq!(lookup(&follower, 3), SequenceStatus::New);
         assert_eq!(lookup(&follower, 7), SequenceStatus::New);

@@ -42,12 +42,18 @@ const SEEDS: u64 = 100;
 type SharedRng = Arc<Mutex<StdRng>>;
 
 fn pause(rng: &SharedRng, ms_max: u64) -> tokio::time::Sleep {
-    sleep(Duration::from_micros(rng.lock().random_range(0..ms_max * 1000)))
+    sleep(Duration::from_micros(
+        rng.lock().random_range(0..ms_max * 1000),
+    ))
 }
 
 /// Waits between two batches. Most of these pauses are very short.
 async fn pause_between_batches(rng: &SharedRng) {
-    let ms_max = if rng.lock().random_bool(0.8) { 15 } else { 1_000 };
+    let ms_max = if rng.lock().random_bool(0.8) {
+        15
+    } else {
+        1_000
+    };
     pause(rng, ms_max).await;
 }
 
@@ -99,7 +105,10 @@ impl Proposer for FakeProposer {
             let raft = &self.raft;
             let mut state = raft.state.lock();
             let (sender, receiver) = oneshot::channel();
-            if state.no_lease_until.is_some_and(|until| Instant::now() < until) {
+            if state
+                .no_lease_until
+                .is_some_and(|until| Instant::now() < until)
+            {
                 let _ = sender.send(Err(ProposeError::NoLeader));
             } else if (state.leader, state.term) == (self.me, term.0) {
                 state.entries.push(proposal);
@@ -118,7 +127,9 @@ impl Proposer for FakeProposer {
                 });
             }
             let future: ProposalFuture = Box::pin(async move {
-                receiver.await.unwrap_or_else(|_| Err(ProposeError::Stopped("ended".to_owned())))
+                receiver
+                    .await
+                    .unwrap_or_else(|_| Err(ProposeError::Stopped("ended".to_owned())))
             });
             Ok(future)
         })
@@ -131,7 +142,9 @@ impl FakeRaft {
         let mut state = self.state.lock();
         for _ in 0..max_entries {
             let index = state.committed;
-            let Some(proposal) = state.entries.get(index).cloned() else { return };
+            let Some(proposal) = state.entries.get(index).cloned() else {
+                return;
+            };
             let base_offset = Offset(state.end);
             let entry = CommittedEntry {
                 index: RaftIndex(index as u64),
@@ -172,7 +185,9 @@ impl FakeRaft {
             state.no_lease_until = None;
             (state.leader, state.responders.split_off(retained))
         };
-        let others = (0..).zip(&self.roles).filter(|(broker, _)| *broker != leader);
+        let others = (0..)
+            .zip(&self.roles)
+            .filter(|(broker, _)| *broker != leader);
         for (_, roles) in others {
             let (this, roles, term) = (self.clone(), roles.clone(), self.state.lock().term);
             tokio::spawn(async move {
@@ -259,8 +274,10 @@ impl FakeNetwork {
 }
 
 fn received<T: Send + 'static>(received: mpsc::UnboundedReceiver<T>) -> BoxStream<'static, T> {
-    stream::unfold(received, |mut received| async { Some((received.recv().await?, received)) })
-        .boxed()
+    stream::unfold(received, |mut received| async {
+        Some((received.recv().await?, received))
+    })
+    .boxed()
 }
 
 struct FakeTransport(Arc<FakeNetwork>);
@@ -293,7 +310,11 @@ impl PeerTransport for FakeTransport {
             let (sender, bodies) = mpsc::unbounded_channel();
             let messages = stream::iter([first]).chain(messages).boxed();
             let disconnect = Arc::new(Notify::new());
-            tokio::spawn(network.clone().deliver_requests(messages, sender, disconnect.clone()));
+            tokio::spawn(
+                network
+                    .clone()
+                    .deliver_requests(messages, sender, disconnect.clone()),
+            );
             let responses = forward_receiver.serve(
                 from,
                 received(bodies),
@@ -334,10 +355,17 @@ impl Broker {
         let mut builder = RecordBatchBuilder::new();
         // A small batch may be stored by the caller's own thread, but a large one is sent to the mailbox of the
         // partition's actor. To test both paths, every batch that has four records gets long keys, which make it large.
-        let key = if numbers.len() == 4 { &[b'k'; 5_000][..] } else { b"k" };
+        let key = if numbers.len() == 4 {
+            &[b'k'; 5_000][..]
+        } else {
+            b"k"
+        };
         let first_us = self.timestamps.next_us(self.timestamps.now_us());
         for (time_us, number) in (first_us..).zip(&numbers) {
-            let sequence = ProducerSequence { producer: client, sequence: *number };
+            let sequence = ProducerSequence {
+                producer: client,
+                sequence: *number,
+            };
             let payload = format!("{client} {number}");
             builder.push(&Record {
                 time_us,
@@ -346,14 +374,28 @@ impl Broker {
             });
         }
         let records = if sequenced { numbers.len() as u32 } else { 0 };
-        let permit = self.memory.clone().acquire_many_owned(10).await.expect("it is open");
+        let permit = self
+            .memory
+            .clone()
+            .acquire_many_owned(10)
+            .await
+            .expect("it is open");
         let (batch, receiver) = PendingBatch::new(builder.finish(), records, permit);
         let started = Instant::now();
-        assert!(self.mailbox.send_or_append_inline(batch).await.is_ok(), "the actor runs");
+        assert!(
+            self.mailbox.send_or_append_inline(batch).await.is_ok(),
+            "the actor runs"
+        );
         let client = client.to_owned();
         async move {
             let result = receiver.await.expect("every caller gets a result");
-            ProduceResult { client, numbers, sequenced, result, waited: started.elapsed() }
+            ProduceResult {
+                client,
+                numbers,
+                sequenced,
+                result,
+                waited: started.elapsed(),
+            }
         }
     }
 }
@@ -375,13 +417,16 @@ impl Simulation {
         // The clocks of the brokers deliberately differ by minutes. The timestamps in the log must still increase when
         // the leader changes.
         let clocks = (0..BROKERS).map(|n| ManualClock::at(1_000_000_000 - n * 100_000_000));
-        let generators: Vec<_> =
-            clocks.map(|clock| Arc::new(TimestampGenerator::new(clock))).collect();
+        let generators: Vec<_> = clocks
+            .map(|clock| Arc::new(TimestampGenerator::new(clock)))
+            .collect();
         let state_machines = generators.iter().map(|timestamps| {
             PartitionStateMachine::in_memory(timestamps.clone(), commits.clone())
         });
         let state_machines: Vec<_> = state_machines.map(Arc::new).collect();
-        let roles: Vec<_> = (0..BROKERS).map(|_| watch::channel(Role::NoLeader).0).collect();
+        let roles: Vec<_> = (0..BROKERS)
+            .map(|_| watch::channel(Role::NoLeader).0)
+            .collect();
         let raft = Arc::new(FakeRaft {
             rng: rng.clone(),
             state: Mutex::default(),
@@ -407,7 +452,11 @@ impl Simulation {
             forward_receivers.lock().push(receiver);
             let inline = seed % 2 == 1;
             let replica = ActorReplica {
-                proposer: Arc::new(FakeProposer { raft: raft.clone(), me, inline }),
+                proposer: Arc::new(FakeProposer {
+                    raft: raft.clone(),
+                    me,
+                    inline,
+                }),
                 applied_state: state_machines[me as usize].applied_state.clone(),
                 roles: role.subscribe(),
                 is_complete: true,
@@ -425,14 +474,28 @@ impl Simulation {
             };
             actors.push(tokio::spawn(actor.run()));
             let memory = Arc::new(Semaphore::new(MEMORY));
-            brokers.push(Arc::new(Broker { mailbox, memory, timestamps }));
+            brokers.push(Arc::new(Broker {
+                mailbox,
+                memory,
+                timestamps,
+            }));
         }
-        Self { rng, raft, brokers, actors, stop, faults_per_mille }
+        Self {
+            rng,
+            raft,
+            brokers,
+            actors,
+            stop,
+            faults_per_mille,
+        }
     }
 
     /// Starts a connection that sends batches one after another, without waiting for the responses.
     fn connection(&self, client: usize) -> tokio::task::JoinHandle<Vec<ProduceResult>> {
-        let (rng, broker) = (self.rng.clone(), self.brokers[client % self.brokers.len()].clone());
+        let (rng, broker) = (
+            self.rng.clone(),
+            self.brokers[client % self.brokers.len()].clone(),
+        );
         tokio::spawn(async move {
             let (mut tasks, mut next) = (Vec::new(), 1);
             for _ in 0..BATCHES {
@@ -460,11 +523,17 @@ impl Simulation {
                 let (broker, from, count) = {
                     let mut rng = rng.lock();
                     let from = next - rng.random_range(0..next.min(12));
-                    (rng.random_range(0..brokers.len()), from, rng.random_range(1..8))
+                    (
+                        rng.random_range(0..brokers.len()),
+                        from,
+                        rng.random_range(1..8),
+                    )
                 };
                 let numbers: Vec<_> = (from..from + count).collect();
                 next = next.max(from + count);
-                let future = brokers[broker].produce(&format!("p{client}"), numbers, true).await;
+                let future = brokers[broker]
+                    .produce(&format!("p{client}"), numbers, true)
+                    .await;
                 tasks.push(tokio::spawn(future));
                 pause_between_batches(&rng).await;
             }
@@ -513,7 +582,11 @@ impl Simulation {
                 let record = record.expect("decodes");
                 let payload = String::from_utf8_lossy(record.payload).into_owned();
                 let (client, number) = payload.split_once(' ').expect("two words");
-                (client.to_owned(), number.parse().expect("a number"), record.time_us)
+                (
+                    client.to_owned(),
+                    number.parse().expect("a number"),
+                    record.time_us,
+                )
             })
         });
         records.collect()
@@ -554,7 +627,9 @@ fn check(
     for (client, number, _) in log {
         *occurrences.entry((client, *number)).or_default() += 1;
         if client.starts_with('c')
-            && let Some(before) = last.insert(client, *number).filter(|before| before > number)
+            && let Some(before) = last
+                .insert(client, *number)
+                .filter(|before| before > number)
         {
             errors.push(format!("{client}: {number} is stored after {before}"));
         }
@@ -562,9 +637,18 @@ fn check(
     for (sequence, n) in occurrences.iter().filter(|(_, n)| **n > 1) {
         errors.push(format!("{sequence:?}: {n} times"));
     }
-    for ProduceResult { client, numbers, sequenced, result, waited } in results {
+    for ProduceResult {
+        client,
+        numbers,
+        sequenced,
+        result,
+        waited,
+    } in results
+    {
         if *waited > PRODUCE_TIMEOUT + Duration::from_millis(1) {
-            errors.push(format!("{client} {numbers:?} completed after {waited:?}: {result:?}"));
+            errors.push(format!(
+                "{client} {numbers:?} completed after {waited:?}: {result:?}"
+            ));
         }
         match result {
             Ok(offsets) => {
@@ -583,8 +667,9 @@ fn check(
             }
             Err(ProduceError::NotStored(_)) => {
                 counts.not_stored += 1;
-                let stored =
-                    numbers.iter().filter(|n| occurrences.contains_key(&(client.as_str(), **n)));
+                let stored = numbers
+                    .iter()
+                    .filter(|n| occurrences.contains_key(&(client.as_str(), **n)));
                 if !sequenced && stored.count() > 0 {
                     errors.push(format!(
                         "{client} {numbers:?} is stored, but was reported as not stored"
@@ -614,19 +699,32 @@ async fn run(seed: u64, counts: &mut OutcomeCounts) -> Vec<String> {
     simulation.raft.elect().await;
     sleep(Duration::from_secs(10)).await;
     for (index, broker) in simulation.brokers.iter().enumerate() {
-        let last = broker.produce(&format!("c-last{index}"), vec![1], false).await.await;
-        assert!(last.result.is_ok(), "seed {seed}: broker {index}, no faults: {:?}", last.result);
+        let last = broker
+            .produce(&format!("c-last{index}"), vec![1], false)
+            .await
+            .await;
+        assert!(
+            last.result.is_ok(),
+            "seed {seed}: broker {index}, no faults: {:?}",
+            last.result
+        );
         results.push(last);
     }
     simulation.stop.cancel();
     let log = simulation.log();
-    let Simulation { actors, brokers, .. } = simulation;
+    let Simulation {
+        actors, brokers, ..
+    } = simulation;
     for actor in actors {
         actor.await.expect("it ends");
     }
     commits.abort();
     for broker in brokers {
-        assert_eq!(broker.memory.available_permits(), MEMORY, "seed {seed}: memory is released");
+        assert_eq!(
+            broker.memory.available_permits(),
+            MEMORY,
+            "seed {seed}: memory is released"
+        );
     }
     check(&results, &log, counts)
 }
@@ -644,6 +742,14 @@ fn order_and_responses_are_correct_under_leader_changes_and_faults() {
         assert!(errors.is_empty(), "seed {seed}:\n  {}", errors.join("\n  "));
     }
     eprintln!("{counts:?}");
-    let OutcomeCounts { stored, duplicates, not_stored, unknown } = counts;
-    assert!(stored > 1_000 && duplicates > 100 && not_stored > 0 && unknown > 10, "enough cases");
+    let OutcomeCounts {
+        stored,
+        duplicates,
+        not_stored,
+        unknown,
+    } = counts;
+    assert!(
+        stored > 1_000 && duplicates > 100 && not_stored > 0 && unknown > 10,
+        "enough cases"
+    );
 }

@@ -89,8 +89,12 @@ impl TopicIndex {
     pub fn count<'a>(&self, records: impl Iterator<Item = (&'a [u8], Offset, u64)>) {
         let mut state = self.state.write();
         for (topic, offset, time_us) in records {
-            let newest =
-                TopicStats { records: 1, last: offset.0, last_time_us: time_us, lost_before: 0 };
+            let newest = TopicStats {
+                records: 1,
+                last: offset.0,
+                last_time_us: time_us,
+                lost_before: 0,
+            };
             match state.stats.get_mut(topic) {
                 Some(stats) => {
                     (stats.last, stats.last_time_us) = (offset.0, time_us);
@@ -110,7 +114,11 @@ impl TopicIndex {
 
     /// Whether a topic does not begin with `$`.
     pub fn has_client_topics(&self) -> bool {
-        self.state.read().stats.keys().any(|topic| !topic.starts_with(b"$"))
+        self.state
+            .read()
+            .stats
+            .keys()
+            .any(|topic| !topic.starts_with(b"$"))
     }
 
     /// Whether the maximum number of topics is reached.
@@ -124,7 +132,9 @@ impl TopicIndex {
 
     /// Whether retention has deleted a record at or after `from` whose topic matches a pattern.
     pub fn has_lost(&self, pattern: &Pattern, from: Offset) -> bool {
-        self.search(pattern).flatten().any(|(_, stats)| stats.lost_before > from.0)
+        self.search(pattern)
+            .flatten()
+            .any(|(_, stats)| stats.lost_before > from.0)
             || self
                 .state
                 .read()
@@ -136,7 +146,11 @@ impl TopicIndex {
     /// Returns the statistics of a topic, even if retention has deleted all its records.
     pub fn get_including_emptied(&self, topic: &str) -> Option<TopicStats> {
         let state = self.state.read();
-        state.stats.get(topic.as_bytes()).or_else(|| state.emptied.get(topic)).copied()
+        state
+            .stats
+            .get(topic.as_bytes())
+            .or_else(|| state.emptied.get(topic))
+            .copied()
     }
 
     pub fn contains(&self, topic: &str) -> bool {
@@ -173,7 +187,9 @@ impl TopicIndex {
                 found.extend(stats.map(|stats| (topic.to_owned(), *stats)));
             };
             let rest =
-                state.names.matching_bounded(pattern, from.as_deref(), NODES_PER_STEP, &mut visit);
+                state
+                    .names
+                    .matching_bounded(pattern, from.as_deref(), NODES_PER_STEP, &mut visit);
             next = rest.map(Some);
             Some(found)
         })
@@ -182,7 +198,12 @@ impl TopicIndex {
     /// Returns the time of the newest record, in microseconds since the Unix epoch, or 0 if there is no record.
     pub fn latest_us(&self) -> u64 {
         let state = self.state.read();
-        state.stats.values().map(|stats| stats.last_time_us).max().unwrap_or_default()
+        state
+            .stats
+            .values()
+            .map(|stats| stats.last_time_us)
+            .max()
+            .unwrap_or_default()
     }
 
     /// Returns the log index up to which retention has subtracted records from the topic counts.
@@ -201,7 +222,9 @@ impl TopicIndex {
     ) {
         let state = &mut *self.state.write();
         for (topic, records) in dropped.iter().filter(|(_, records)| **records > 0) {
-            let Some(stats) = state.stats.get_mut(topic.as_bytes()) else { continue };
+            let Some(stats) = state.stats.get_mut(topic.as_bytes()) else {
+                continue;
+            };
             stats.records = stats.records.saturating_sub(*records);
             // Compaction does not move the start, and a reader misses nothing by it.
             if base.bounds.start > start.0 {
@@ -219,7 +242,9 @@ impl TopicIndex {
         }
         if state.emptied.len() > EMPTIED_TOPICS_MAX {
             let mut ends: Vec<_> = state.emptied.values().map(|stats| stats.last).collect();
-            let oldest_kept = *ends.select_nth_unstable(state.emptied.len() - EMPTIED_TOPICS_MAX).1;
+            let oldest_kept = *ends
+                .select_nth_unstable(state.emptied.len() - EMPTIED_TOPICS_MAX)
+                .1;
             state.emptied.retain(|_, stats| stats.last >= oldest_kept);
         }
         state.subtracted_upto = state.subtracted_upto.max(upto);
@@ -231,11 +256,19 @@ impl TopicIndex {
         let state = self.state.read();
         let mut topics = Vec::new();
         state.names.for_each(&mut |topic, ()| {
-            topics
-                .extend(state.stats.get(topic.as_bytes()).map(|stats| (topic.to_owned(), *stats)));
+            topics.extend(
+                state
+                    .stats
+                    .get(topic.as_bytes())
+                    .map(|stats| (topic.to_owned(), *stats)),
+            );
         });
         let subtracted_upto = state.subtracted_upto.map(|index| index.0);
-        TopicsCheckpoint { subtracted_upto, topics, emptied: state.emptied.clone() }
+        TopicsCheckpoint {
+            subtracted_upto,
+            topics,
+            emptied: state.emptied.clone(),
+        }
     }
 
     /// Replaces all topics by those of a checkpoint. A snapshot lists no topics, and has those of its base.
@@ -244,10 +277,16 @@ impl TopicIndex {
             subtracted_upto: saved.subtracted_upto.map(RaftIndex),
             ..CountedTopics::default()
         };
-        for (topic, summary) in
-            base.files.iter().filter(|_| saved.topics.is_empty()).flat_map(|it| it.topics())
+        for (topic, summary) in base
+            .files
+            .iter()
+            .filter(|_| saved.topics.is_empty())
+            .flat_map(|it| it.topics())
         {
-            let earlier = state.stats.get(topic.as_bytes()).map_or(0, |stats| stats.records);
+            let earlier = state
+                .stats
+                .get(topic.as_bytes())
+                .map_or(0, |stats| stats.records);
             let (last, last_time_us) = (summary.last, summary.last_time_us);
             state.insert(
                 topic,

@@ -114,7 +114,8 @@ impl PartitionTransactions {
                 _ => offsets.push(run),
             }
         }
-        open.values_mut().for_each(|branch| branch.unstable_bytes += bytes);
+        open.values_mut()
+            .for_each(|branch| branch.unstable_bytes += bytes);
     }
 
     /// Makes the leader refuse the branches that a marker ends. That is right even if the marker is never stored.
@@ -128,7 +129,12 @@ impl PartitionTransactions {
     /// Applies a committed marker.
     pub(super) fn apply(&self, marker: &TransactionMarker) {
         self.fence(marker);
-        let TransactionsCheckpoint { open, aborted, in_doubt, .. } = &mut *self.0.lock();
+        let TransactionsCheckpoint {
+            open,
+            aborted,
+            in_doubt,
+            ..
+        } = &mut *self.0.lock();
         for (branch, ended) in open.extract_if(.., |branch, _| marker.has_ended(*branch)) {
             if !marker.committed.contains(&branch) {
                 if ended.is_in_doubt {
@@ -141,7 +147,11 @@ impl PartitionTransactions {
 
     /// Records that an entry is corrupt, and that no replica has it.
     pub(super) fn skip_lost_entry(&self) {
-        self.0.lock().open.values_mut().for_each(|branch| branch.is_in_doubt = true);
+        self.0
+            .lock()
+            .open
+            .values_mut()
+            .for_each(|branch| branch.is_in_doubt = true);
     }
 
     /// Returns the offsets in [`Self::aborted`] whose marker may have been lost. They must be reported as lost records.
@@ -158,12 +168,22 @@ impl PartitionTransactions {
     /// Returns the first entry with an undecided record, and the offset at which it begins.
     pub fn first_unstable(&self) -> Option<(RaftIndex, Offset)> {
         let state = self.0.lock();
-        state.open.values().map(|it| (RaftIndex(it.index), Offset(it.base_offset))).min()
+        state
+            .open
+            .values()
+            .map(|it| (RaftIndex(it.index), Offset(it.base_offset)))
+            .min()
     }
 
     /// Returns the size of the records from the last stable offset on, which retention cannot delete, in bytes.
     pub fn unstable_bytes(&self) -> u64 {
-        self.0.lock().open.values().map(|it| it.unstable_bytes).max().unwrap_or(0)
+        self.0
+            .lock()
+            .open
+            .values()
+            .map(|it| it.unstable_bytes)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Returns the branches that have undecided records.
@@ -209,8 +229,16 @@ impl PartitionTransactions {
 
     /// Returns the state for a snapshot. Its receiver derives the rest from the entries that follow.
     pub(super) fn snapshot(&self) -> Option<TransactionsCheckpoint> {
-        let TransactionsCheckpoint { newest_marker, base_version, .. } = self.checkpoint()?;
-        Some(TransactionsCheckpoint { newest_marker, base_version, ..Default::default() })
+        let TransactionsCheckpoint {
+            newest_marker,
+            base_version,
+            ..
+        } = self.checkpoint()?;
+        Some(TransactionsCheckpoint {
+            newest_marker,
+            base_version,
+            ..Default::default()
+        })
     }
 
     pub(super) fn restore(&self, saved: Option<TransactionsCheckpoint>) {
@@ -223,31 +251,53 @@ mod tests {
     use super::*;
 
     fn marker(version: u64, ongoing: &[u64], committed: &[u64]) -> TransactionMarker {
-        TransactionMarker { version, ongoing: ongoing.to_vec(), committed: committed.to_vec() }
+        TransactionMarker {
+            version,
+            ongoing: ongoing.to_vec(),
+            committed: committed.to_vec(),
+        }
     }
 
     /// Returns a partition in which the branches 1 and 2 share an entry, and branch 3 has the next one.
     fn three_branches() -> PartitionTransactions {
         let transactions = PartitionTransactions::default();
-        transactions.add(RaftIndex(5), Offset(10), 400, vec![(1, 11..13), (2, 13..14)]);
-        transactions.add(RaftIndex(6), Offset(14), 300, vec![(3, 14..16), (1, 16..17)]);
+        transactions.add(
+            RaftIndex(5),
+            Offset(10),
+            400,
+            vec![(1, 11..13), (2, 13..14)],
+        );
+        transactions.add(
+            RaftIndex(6),
+            Offset(14),
+            300,
+            vec![(3, 14..16), (1, 16..17)],
+        );
         transactions
     }
 
     fn aborted(transactions: &PartitionTransactions) -> Vec<u64> {
         let aborted = transactions.aborted().unwrap_or_default();
-        (0..20).filter(|offset| aborted.contains(Offset(*offset))).collect()
+        (0..20)
+            .filter(|offset| aborted.contains(Offset(*offset)))
+            .collect()
     }
 
     #[test]
     fn a_marker_ends_all_branches_that_it_does_not_list_as_ongoing() {
         let transactions = three_branches();
-        assert_eq!(transactions.first_unstable(), Some((RaftIndex(5), Offset(10))));
+        assert_eq!(
+            transactions.first_unstable(),
+            Some((RaftIndex(5), Offset(10)))
+        );
         assert_eq!(transactions.unstable_bytes(), 700);
         transactions.apply(&marker(2, &[], &[2]));
         assert_eq!(transactions.unstable_bytes(), 300);
         assert_eq!(aborted(&transactions), [11, 12, 16]);
-        assert_eq!(transactions.first_unstable(), Some((RaftIndex(6), Offset(14))));
+        assert_eq!(
+            transactions.first_unstable(),
+            Some((RaftIndex(6), Offset(14)))
+        );
         transactions.apply(&marker(9, &[3], &[]));
         assert_eq!(transactions.open_branches(), [3]);
     }
@@ -272,7 +322,12 @@ mod tests {
         let markers = [marker(4, &[3], &[2]), marker(9, &[], &[3])];
         markers.iter().for_each(|marker| leader.apply(marker));
         follower.restore(leader.snapshot());
-        follower.add(RaftIndex(6), Offset(14), 300, vec![(3, 14..16), (1, 16..17)]);
+        follower.add(
+            RaftIndex(6),
+            Offset(14),
+            300,
+            vec![(3, 14..16), (1, 16..17)],
+        );
         markers.iter().for_each(|marker| follower.apply(marker));
         leader.end_purge(Offset(14));
         assert_eq!(aborted(&follower), [16]);

@@ -102,12 +102,26 @@ async fn send_remote(
         Some(remote_polls) => acquire_remote_poll(partition, request, deadline, remote_polls).await,
         None => None,
     };
-    let request =
-        with_remaining_wait(request, if permit.is_some() { deadline } else { Instant::now() });
-    let kind = if request.wait().is_zero() { RpcKind::Queue } else { RpcKind::Receive };
+    let request = with_remaining_wait(
+        request,
+        if permit.is_some() {
+            deadline
+        } else {
+            Instant::now()
+        },
+    );
+    let kind = if request.wait().is_zero() {
+        RpcKind::Queue
+    } else {
+        RpcKind::Receive
+    };
     let body = serde_json::to_vec(&request).unwrap_or_default().into();
     let ttl = request.wait() + PRODUCE_TIMEOUT;
-    match partition.peers.call(leader, partition.group().id(), kind, body, ttl).await {
+    match partition
+        .peers
+        .call(leader, partition.group().id(), kind, body, ttl)
+        .await
+    {
         Ok(response) => Some(decode_response(response)),
         Err(PeerError::Refused(reason)) => {
             tracing::debug!(%reason, "the leader refuses a request about queues");
@@ -125,7 +139,9 @@ async fn acquire_remote_poll<'a>(
     deadline: Instant,
     remote_polls: &'a Semaphore,
 ) -> Option<SemaphorePermit<'a>> {
-    let QueueRequest::Receive { queue, .. } = request else { return None };
+    let QueueRequest::Receive { queue, .. } = request else {
+        return None;
+    };
     let has_message = || {
         let (table, now) = partition.queues.advanced_table();
         table

@@ -98,20 +98,33 @@ impl DispatchRound {
         let (table, now) = queues.advanced_table();
         let mut requests = queues.requests.lock();
         let time_us = partition.now_us();
-        let mut round =
-            Self { body: RecordBatchBuilder::new(), time_us, writes: vec![], assignments: vec![] };
+        let mut round = Self {
+            body: RecordBatchBuilder::new(),
+            time_us,
+            writes: vec![],
+            assignments: vec![],
+        };
         round.add_writes(&table, &mut requests);
         for queue in table.iter() {
             if round.has_capacity() {
-                queue.maintenance_events(now).for_each(|event| round.add(queue.name(), &event));
+                queue
+                    .maintenance_events(now)
+                    .for_each(|event| round.add(queue.name(), &event));
             }
             if !queue.moving(1).is_empty() {
                 partition.move_ready.notify_one();
             }
         }
         let waiter = round.add_assignments(&table, &mut requests, now);
-        let timer = table.iter().filter_map(|queue| queue.next_deadline_ms(now)).min();
-        let sleep_for = timer.map(Duration::from_millis).into_iter().chain(waiter).min();
+        let timer = table
+            .iter()
+            .filter_map(|queue| queue.next_deadline_ms(now))
+            .min();
+        let sleep_for = timer
+            .map(Duration::from_millis)
+            .into_iter()
+            .chain(waiter)
+            .min();
         (round, sleep_for.map(|sleep_for| sleep_for.min(SLEEP_MAX)))
     }
 
@@ -124,12 +137,21 @@ impl DispatchRound {
     }
 
     fn add(&mut self, queue: &QueueName, event: &QueueEvent) {
-        self.push(&QueueTopic::State.name_for(queue), b"", &event.encode(), RecordAttributes::NONE);
+        self.push(
+            &QueueTopic::State.name_for(queue),
+            b"",
+            &event.encode(),
+            RecordAttributes::NONE,
+        );
     }
 
     fn push(&mut self, topic: &str, key: &[u8], payload: &[u8], attributes: RecordAttributes<'_>) {
         let time_us = self.time_us + u64::from(self.body.records());
-        self.body.push(&Record { time_us, attributes, ..Record::new(topic, key, payload) });
+        self.body.push(&Record {
+            time_us,
+            attributes,
+            ..Record::new(topic, key, payload)
+        });
     }
 
     fn add_writes(&mut self, table: &QueueTable, requests: &mut PendingRequests) {
@@ -143,18 +165,26 @@ impl DispatchRound {
         {
             if let QueueOp::Event(
                 QueueEvent::Ack(receipts)
-                | QueueEvent::Nack { messages: receipts, .. }
-                | QueueEvent::ChangeVisibility { messages: receipts, .. },
+                | QueueEvent::Nack {
+                    messages: receipts, ..
+                }
+                | QueueEvent::ChangeVisibility {
+                    messages: receipts, ..
+                },
             ) = &write.op
             {
-                named_messages +=
-                    receipts.iter().map(|receipt| u64::from(receipt.count)).sum::<u64>();
+                named_messages += receipts
+                    .iter()
+                    .map(|receipt| u64::from(receipt.count))
+                    .sum::<u64>();
             }
 
             let mut messages = 0;
             match &write.op {
                 QueueOp::Event(QueueEvent::Ack(receipts)) => {
-                    acks.entry(write.queue.clone()).or_default().extend(receipts);
+                    acks.entry(write.queue.clone())
+                        .or_default()
+                        .extend(receipts);
                     ack_bytes += size_of_val(&receipts[..]);
                 }
                 QueueOp::Event(event) => self.add(&write.queue, event),
@@ -163,7 +193,11 @@ impl DispatchRound {
                     if let Some(ids) = queue.and_then(|queue| queue.redrivable(*below)) {
                         messages = ids.iter().map(|ids| u64::from(ids.1)).sum();
                         let to = to.clone();
-                        let event = QueueEvent::Move { messages: ids, to, is_dead_letter: false };
+                        let event = QueueEvent::Move {
+                            messages: ids,
+                            to,
+                            is_dead_letter: false,
+                        };
                         self.add(&write.queue, &event);
                     }
                 }
@@ -173,7 +207,9 @@ impl DispatchRound {
         for (queue, mut receipts) in acks {
             receipts.sort_unstable();
             let mut merged = Vec::new();
-            receipts.into_iter().for_each(|receipt| receipt.add_to(&mut merged));
+            receipts
+                .into_iter()
+                .for_each(|receipt| receipt.add_to(&mut merged));
             self.add(&queue, &QueueEvent::Ack(merged));
         }
     }
@@ -188,8 +224,9 @@ impl DispatchRound {
     ) -> Option<Duration> {
         let (instant, mut earliest) = (Instant::now(), None::<Instant>);
         requests.waiters.retain(|name, waiters| {
-            let mut selector =
-                table.get(name.as_str()).map(|queue| MessageSelector::new(queue, now));
+            let mut selector = table
+                .get(name.as_str())
+                .map(|queue| MessageSelector::new(queue, now));
             for _ in 0..waiters.len() {
                 let Some(waiter) = waiters.pop_front().filter(|w| !w.reply.is_closed()) else {
                     continue;
@@ -203,7 +240,14 @@ impl DispatchRound {
                     let assignment =
                         PendingAssignment::new(table, name.clone(), waiter, messages.clone());
                     let visibility_timeout_ms = assignment.visibility_timeout_ms;
-                    self.add(name, &QueueEvent::Assign { messages, visibility_timeout_ms, worker });
+                    self.add(
+                        name,
+                        &QueueEvent::Assign {
+                            messages,
+                            visibility_timeout_ms,
+                            worker,
+                        },
+                    );
                     self.assignments.push(assignment);
                 } else if has_capacity && waiter.deadline <= instant {
                     // A worker that has disconnected needs no response.
@@ -221,7 +265,12 @@ impl DispatchRound {
     }
 
     async fn run(self, partition: &Partition, term: Term) -> Result<(), StoreError> {
-        let Self { body, writes, assignments, .. } = self;
+        let Self {
+            body,
+            writes,
+            assignments,
+            ..
+        } = self;
         let stored = if body.is_empty() {
             Ok(())
         } else {
@@ -234,7 +283,10 @@ impl DispatchRound {
                     confirmed: partition.queues.table().confirms(&queue, &event),
                     messages,
                 },
-                _ => QueueWriteResult { confirmed: Vec::new(), messages },
+                _ => QueueWriteResult {
+                    confirmed: Vec::new(),
+                    messages,
+                },
             }));
         }
         for assignment in assignments {

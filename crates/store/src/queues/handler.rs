@@ -39,20 +39,34 @@ pub(super) async fn serve(
 ) -> Result<QueueResponse, StoreError> {
     let mut roles = partition.group().roles();
     let role @ Role::Leader(_) = *roles.borrow_and_update() else {
-        return Err(StoreError::Unavailable("the leader of the partition changed".to_owned()));
+        return Err(StoreError::Unavailable(
+            "the leader of the partition changed".to_owned(),
+        ));
     };
-    let written = |written| QueueResponse { written, ..QueueResponse::default() };
+    let written = |written| QueueResponse {
+        written,
+        ..QueueResponse::default()
+    };
     let response = async {
         match request {
-            QueueRequest::Receive { queue, params, worker } => {
+            QueueRequest::Receive {
+                queue,
+                params,
+                worker,
+            } => {
                 let messages = receive(partition, queue, params, worker).await?;
-                Ok(QueueResponse { messages, ..QueueResponse::default() })
+                Ok(QueueResponse {
+                    messages,
+                    ..QueueResponse::default()
+                })
             }
-            QueueRequest::Write { queue, event } => {
-                write(partition, queue, QueueOp::Event(event)).await.map(written)
-            }
+            QueueRequest::Write { queue, event } => write(partition, queue, QueueOp::Event(event))
+                .await
+                .map(written),
             QueueRequest::Redrive { queue, to, below } => {
-                write(partition, queue, QueueOp::Redrive { to, below }).await.map(written)
+                write(partition, queue, QueueOp::Redrive { to, below })
+                    .await
+                    .map(written)
             }
         }
     };
@@ -77,7 +91,11 @@ pub async fn write(
     queue: QueueName,
     op: QueueOp,
 ) -> Result<QueueWriteResult, StoreError> {
-    partition.queues.submit(queue, op).await.map_err(|_| interrupted())?
+    partition
+        .queues
+        .submit(queue, op)
+        .await
+        .map_err(|_| interrupted())?
 }
 
 async fn receive(
@@ -90,16 +108,32 @@ async fn receive(
     let (queues, deadline) = (&partition.queues, Instant::now() + wait);
     loop {
         let (reply, receiver) = oneshot::channel();
-        let waiter =
-            ReceiveWaiter { request: params.clone(), worker: worker.clone(), deadline, reply };
-        queues.requests.lock().waiters.entry(queue.clone()).or_default().push_back(waiter);
+        let waiter = ReceiveWaiter {
+            request: params.clone(),
+            worker: worker.clone(),
+            deadline,
+            reply,
+        };
+        queues
+            .requests
+            .lock()
+            .waiters
+            .entry(queue.clone())
+            .or_default()
+            .push_back(waiter);
         queues.changed.notify_one();
         let assignment = receiver.await.map_err(|_| interrupted())??;
-        let messages = read_messages(partition, &queue, &assignment).await.inspect_err(|_| {
-            let receipts = assignment.slices.iter().map(|slice| slice.receipt).collect();
-            let reason = "the broker could not read the message";
-            queues.nack(queue.clone(), receipts, READ_FAILURE_DELAY_MS, reason);
-        })?;
+        let messages = read_messages(partition, &queue, &assignment)
+            .await
+            .inspect_err(|_| {
+                let receipts = assignment
+                    .slices
+                    .iter()
+                    .map(|slice| slice.receipt)
+                    .collect();
+                let reason = "the broker could not read the message";
+                queues.nack(queue.clone(), receipts, READ_FAILURE_DELAY_MS, reason);
+            })?;
         if !messages.is_empty() || Instant::now() >= deadline {
             return Ok(messages);
         }
@@ -115,12 +149,23 @@ async fn read_messages(
     let reading = read(partition, queue, &assignment.slices, |slice, id, record| {
         match receipts.last_mut() {
             Some((last, _)) if last.ids().end == id && id > slice.receipt.id => last.count += 1,
-            _ => receipts.push((Receipt::new(id, slice.receipt.attempt), slice.first_delivered_ms)),
+            _ => receipts.push((
+                Receipt::new(id, slice.receipt.attempt),
+                slice.first_delivered_ms,
+            )),
         }
         // The worker does not need the topic, so a one-letter placeholder is used to save space.
-        body.push(&Record { topic: "q", sequence: None, ..*record });
+        body.push(&Record {
+            topic: "q",
+            sequence: None,
+            ..*record
+        });
     });
     reading.await?;
     let visibility_timeout_ms = assignment.visibility_timeout_ms;
-    Ok(DeliveredMessages { receipts, visibility_timeout_ms, body: body.finish() })
+    Ok(DeliveredMessages {
+        receipts,
+        visibility_timeout_ms,
+        body: body.finish(),
+    })
 }

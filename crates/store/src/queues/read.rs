@@ -27,9 +27,15 @@ pub async fn read(
     let lost = read_available(partition, queue, slices, sink).await?;
     if !lost.is_empty() {
         tracing::error!(%queue, ?lost, "messages are removed, because their records are corrupt");
-        let event = QueueEvent::Remove { messages: lost, reason: RemovalReason::Corrupt };
+        let event = QueueEvent::Remove {
+            messages: lost,
+            reason: RemovalReason::Corrupt,
+        };
         // A failed write is ignored, because the next read finds the same corrupt messages and tries again.
-        let _ = partition.queues.submit(queue.clone(), QueueOp::Event(event)).await;
+        let _ = partition
+            .queues
+            .submit(queue.clone(), QueueOp::Event(event))
+            .await;
     }
     Ok(())
 }
@@ -41,7 +47,10 @@ pub async fn read_available(
     slices: &[MessageSlice],
     mut sink: impl FnMut(&MessageSlice, u64, &Record<'_>),
 ) -> Result<Vec<IdRange>, StoreError> {
-    let mut cursor = MessageCursor { slices, consumed: 0 };
+    let mut cursor = MessageCursor {
+        slices,
+        consumed: 0,
+    };
     let mut lost = Vec::new();
     while let Some((_, from)) = cursor.first() {
         if from >= partition.end().0 {
@@ -52,11 +61,16 @@ pub async fn read_available(
             Err(StoreError::Gap(_)) => Vec::new(),
             read => read?,
         };
-        for record in batches.iter().take(1).flat_map(|batch| reader::records(batch, Offset(from)))
+        for record in batches
+            .iter()
+            .take(1)
+            .flat_map(|batch| reader::records(batch, Offset(from)))
         {
             let (offset, record) = record?;
             let end = batches[0].header.end_offset().0;
-            let next = cursor.first().filter(|(_, id)| (offset.0..end).contains(id));
+            let next = cursor
+                .first()
+                .filter(|(_, id)| (offset.0..end).contains(id));
             let Some((slice, id)) = next else { break };
             if id == offset.0 {
                 sink(slice, id, &record);
@@ -65,7 +79,10 @@ pub async fn read_available(
         }
         if cursor.first().is_some_and(|(_, next)| next == from) {
             let table = partition.queues.table();
-            if table.get(queue.as_str()).is_some_and(|queue| queue.contains(from)) {
+            if table
+                .get(queue.as_str())
+                .is_some_and(|queue| queue.contains(from))
+            {
                 IdRange(from, 1).add_to(&mut lost);
             }
             cursor.advance();

@@ -22,12 +22,20 @@ use crate::peer_message::{
 #[serde(rename_all = "snake_case")]
 pub enum QueueRequest {
     /// Assigns messages to a worker.
-    Receive { queue: QueueName, params: ReceiveRequest, worker: String },
+    Receive {
+        queue: QueueName,
+        params: ReceiveRequest,
+        worker: String,
+    },
     /// Writes a queue event.
     Write { queue: QueueName, event: QueueEvent },
     /// Moves messages to another queue, such as dead letters back to their origin. One request moves a limited number.
     /// Only messages with an id below `below` are moved, and only if they are not in flight.
-    Redrive { queue: QueueName, to: Option<QueueName>, below: u64 },
+    Redrive {
+        queue: QueueName,
+        to: Option<QueueName>,
+        below: u64,
+    },
 }
 
 /// The response of the leader. Only one of the two fields is filled, depending on the request.
@@ -83,18 +91,22 @@ impl DeliveredMessages {
     /// Returns the messages, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = DeliveredMessage<'_>> {
         let receipts = self.receipts.iter().flat_map(|(range, first_received_ms)| {
-            range.ids().map(|id| (Receipt::new(id, range.attempt), *first_received_ms))
+            range
+                .ids()
+                .map(|id| (Receipt::new(id, range.attempt), *first_received_ms))
         });
         let records = self.body.records().map_while(Result::ok);
-        receipts.zip(records).map(|((receipt, first_received_ms), record)| DeliveredMessage {
-            receipt,
-            sent_ms: record.time_us / 1000,
-            first_received_ms,
-            visibility_timeout_ms: self.visibility_timeout_ms,
-            group: record.key,
-            payload: record.payload,
-            attributes: record.attributes,
-        })
+        receipts
+            .zip(records)
+            .map(|((receipt, first_received_ms), record)| DeliveredMessage {
+                receipt,
+                sent_ms: record.time_us / 1000,
+                first_received_ms,
+                visibility_timeout_ms: self.visibility_timeout_ms,
+                group: record.key,
+                payload: record.payload,
+                attributes: record.attributes,
+            })
     }
 }
 
@@ -127,7 +139,9 @@ pub(super) fn encode_response(response: Result<QueueResponse, StoreError>) -> By
     });
     // Encoding fails only for maps whose keys are not text, and a response has none.
     let header = serde_json::to_vec(&response).unwrap_or_default();
-    let body = response.map(|response| response.messages.body).unwrap_or_default();
+    let body = response
+        .map(|response| response.messages.body)
+        .unwrap_or_default();
     let mut out = with_checksum(64 + header.len() + body.bytes.len());
     put_bytes(&mut out, &header);
     put_record_batch(&mut out, &body);

@@ -65,7 +65,11 @@ impl BackupEntry {
     /// Makes the entry a blank one if it is a marker with a version above `version`.
     pub fn without_marker_after(self, version: u64) -> Self {
         if matches!(self.kind, EntryKind::Command) && marker_version(&self.body.0) > Some(version) {
-            return Self { kind: EntryKind::Blank, body: ByteString::default(), ..self };
+            return Self {
+                kind: EntryKind::Blank,
+                body: ByteString::default(),
+                ..self
+            };
         }
         self
     }
@@ -108,7 +112,12 @@ impl From<BackupEntry> for Batch {
             EntryKind::Command => BatchKind::Command,
             EntryKind::Records => BatchKind::Records,
         };
-        let body = RecordBatch { records, first_time_us, last_time_us, bytes: body.0 };
+        let body = RecordBatch {
+            records,
+            first_time_us,
+            last_time_us,
+            bytes: body.0,
+        };
         Self::new(RaftIndex(index), aklight_common::Term(term), kind, body)
     }
 }
@@ -136,20 +145,30 @@ impl PartitionQuery for BackupQuery {
         }
         if matches!(self, Self::Manifest) && replica.names_deleted_objects() {
             replica.unpin();
-            return Err(failed(&"its retention has not caught up with the leader's yet"));
+            return Err(failed(
+                &"its retention has not caught up with the leader's yet",
+            ));
         }
         replica.pin();
         let _files = match self {
             // Another replica may have made the manifest, and entries that are not applied may yet be replaced.
             Self::Entries { last, .. } if replica.group().applied() < Some(RaftIndex(*last)) => {
-                replica.group().barrier(READ_TIMEOUT).await.map_err(|error| failed(&error))?;
+                replica
+                    .group()
+                    .barrier(READ_TIMEOUT)
+                    .await
+                    .map_err(|error| failed(&error))?;
                 if replica.group().applied() < Some(RaftIndex(*last)) {
                     return Err(failed(&"this replica lags"));
                 }
                 None
             }
             Self::Manifest => {
-                replica.group().barrier(READ_TIMEOUT).await.map_err(|error| failed(&error))?;
+                replica
+                    .group()
+                    .barrier(READ_TIMEOUT)
+                    .await
+                    .map_err(|error| failed(&error))?;
                 Some(replica.group().lock_files().await)
             }
             _ => None,
@@ -179,8 +198,11 @@ impl BackupQuery {
                     RaftIndex(last.saturating_add(1)),
                     CHUNK_BYTES,
                 );
-                let entries: Vec<_> =
-                    batches.map_err(io::Error::other)?.into_iter().map(BackupEntry::from).collect();
+                let entries: Vec<_> = batches
+                    .map_err(io::Error::other)?
+                    .into_iter()
+                    .map(BackupEntry::from)
+                    .collect();
                 postcard::to_allocvec(&entries).map_err(io::Error::other)
             }
         }
@@ -207,5 +229,10 @@ fn read_file(partition: &Partition, name: &str, position: u64) -> io::Result<Vec
         return dir.remote.get(&object, range).map(Vec::from);
     }
     let mut chunk = vec![0; (range.end - range.start) as usize];
-    read_exact_at(&*dir.disk.open_read(&dir.path.join(name))?, &mut chunk, position).map(|()| chunk)
+    read_exact_at(
+        &*dir.disk.open_read(&dir.path.join(name))?,
+        &mut chunk,
+        position,
+    )
+    .map(|()| chunk)
 }

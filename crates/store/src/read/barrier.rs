@@ -53,9 +53,11 @@ impl ReadScope<'_> {
         match self {
             Self::All => streams.partitions().collect(),
             Self::Patterns(patterns) => streams.covering(patterns),
-            Self::Partitions(ids) => {
-                ids.iter().copied().filter(|id| streams.for_partition(*id).is_some()).collect()
-            }
+            Self::Partitions(ids) => ids
+                .iter()
+                .copied()
+                .filter(|id| streams.for_partition(*id).is_some())
+                .collect(),
         }
     }
 }
@@ -74,9 +76,14 @@ pub async fn read_barrier(partitions: &Partitions, scope: ReadScope<'_>) -> Resu
         let streams = partitions.streams();
         let mut remote = scope.resolve(&streams);
         remote.retain(|id| streams.assignment(*id).is_some() && partitions.local(*id).is_none());
-        let proxies =
-            remote.into_iter().map(|id| partitions.find(id)).collect::<Result<Vec<_>, _>>()?;
-        confirm(&proxies, Instant::now()).await.into_iter().collect::<Result<(), _>>()?;
+        let proxies = remote
+            .into_iter()
+            .map(|id| partitions.find(id))
+            .collect::<Result<Vec<_>, _>>()?;
+        confirm(&proxies, Instant::now())
+            .await
+            .into_iter()
+            .collect::<Result<(), _>>()?;
     }
     Ok(())
 }
@@ -116,7 +123,9 @@ async fn catch_up_with(
 ) -> Result<(), ProposeError> {
     let not_open =
         |_| ProposeError::Unknown("this broker is still creating a partition".to_owned());
-    timeout_at(deadline, partitions.wait_until_open(ids)).await.map_err(not_open)?;
+    timeout_at(deadline, partitions.wait_until_open(ids))
+        .await
+        .map_err(not_open)?;
     let confirmed = confirm(&partitions.select(ids.iter().copied()), deadline).await;
     confirmed
         .into_iter()
@@ -133,8 +142,12 @@ pub async fn confirm(
     let replicas: Vec<_> = proxies.iter().map(|proxy| proxy.local()).collect();
     let wait = || deadline.saturating_duration_since(Instant::now());
     let local = confirm_replicas(replicas.iter().flatten().collect(), deadline);
-    let remote: Vec<_> =
-        proxies.iter().zip(&replicas).filter(|it| it.1.is_none()).map(|it| it.0.clone()).collect();
+    let remote: Vec<_> = proxies
+        .iter()
+        .zip(&replicas)
+        .filter(|it| it.1.is_none())
+        .map(|it| it.0.clone())
+        .collect();
     let (local, remote) = match remote.is_empty() {
         true => (local.await, Vec::new()),
         false => Box::pin(join(local, query_remote(&remote, &BarrierQuery, wait()))).await,
@@ -142,7 +155,13 @@ pub async fn confirm(
     let (mut local, mut remote, mut results) = (local.into_iter(), remote.into_iter(), Vec::new());
     for (proxy, replica) in proxies.iter().zip(&replicas) {
         results.push(
-            match if replica.is_some() { local.next() } else { remote.next() }.unwrap_or(Ok(())) {
+            match if replica.is_some() {
+                local.next()
+            } else {
+                remote.next()
+            }
+            .unwrap_or(Ok(()))
+            {
                 Err(_) if proxy.is_deleted() => Ok(()),
                 // The replica has moved away during the wait.
                 Err(_) if replica.is_some() && !proxy.is_local() => {
@@ -161,12 +180,21 @@ pub async fn confirm_replicas(
     replicas: Vec<&Arc<Partition>>,
     deadline: Instant,
 ) -> Vec<Result<(), StoreError>> {
-    let quiescent: Vec<_> =
-        replicas.iter().map(|it| it.group()).filter(|it| it.is_quiescent()).collect();
+    let quiescent: Vec<_> = replicas
+        .iter()
+        .map(|it| it.group())
+        .filter(|it| it.is_quiescent())
+        .collect();
     let mut current = BTreeSet::new();
     if quiescent.len() >= QUIESCENT_BATCH_MIN {
         let confirmed = Box::pin(confirm_current(&quiescent, QUIESCENT_TIMEOUT)).await;
-        current.extend(quiescent.iter().zip(confirmed).filter(|it| it.1).map(|it| it.0.id()));
+        current.extend(
+            quiescent
+                .iter()
+                .zip(confirmed)
+                .filter(|it| it.1)
+                .map(|it| it.0.id()),
+        );
     }
     let (wait, current) = (deadline.saturating_duration_since(Instant::now()), &current);
     let mut barriers = Vec::new();
@@ -175,7 +203,10 @@ pub async fn confirm_replicas(
             if current.contains(&group.id()) {
                 return Ok(());
             }
-            group.barrier(wait).await.map_err(|error| StoreError::Unavailable(error.to_string()))
+            group
+                .barrier(wait)
+                .await
+                .map_err(|error| StoreError::Unavailable(error.to_string()))
         });
     }
     join_all(barriers).await

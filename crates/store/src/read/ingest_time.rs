@@ -41,7 +41,11 @@ pub struct IngestTimes<'a> {
 impl<'a> IngestTimes<'a> {
     /// Prepares a search by time in a partition. The clock is read once, here.
     pub fn new(partition: &'a Partition) -> Self {
-        Self { partition, now_us: partition.now_us(), ranges: OnceCell::new() }
+        Self {
+            partition,
+            now_us: partition.now_us(),
+            ranges: OnceCell::new(),
+        }
     }
 
     /// Returns the parts of the partition in which timestamps never decrease, in order.
@@ -52,14 +56,20 @@ impl<'a> IngestTimes<'a> {
             let (mut end, mut ingest_max_us) = (Offset(u64::MAX), self.now_us);
             let mut ranges: Vec<_> = (self.partition.log.timestamp_ranges().into_iter().rev())
                 .map(|TimestampRange { from, begin_us }| {
-                    let range = MonotonicRange { from, end, ingest_max_us };
+                    let range = MonotonicRange {
+                        from,
+                        end,
+                        ingest_max_us,
+                    };
                     (end, ingest_max_us) = (from, ingest_max_us.min(begin_us));
                     range
                 })
                 .collect();
             let base = self.partition.base();
             ranges.retain(|range| range.end > base.end());
-            ranges.iter_mut().for_each(|range| range.from = range.from.max(base.end()));
+            ranges
+                .iter_mut()
+                .for_each(|range| range.from = range.from.max(base.end()));
             if base.bounds.start < base.bounds.end {
                 // The start time of the log's first segment is no bound, because the base can have records of it.
                 let ingest_max_us = ranges.last().map_or(self.now_us, |next| next.ingest_max_us);

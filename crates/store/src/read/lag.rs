@@ -41,15 +41,24 @@ pub struct LagCounter<'a> {
 
 impl<'a> LagCounter<'a> {
     pub fn new(cache: &'a mut LagCache, deadline: Instant) -> Self {
-        cache.0.retain(|_, cached| cached.used_at.elapsed() < CACHE_TTL);
-        Self { cache, deadline, ends: HashMap::new(), counts: HashMap::new() }
+        cache
+            .0
+            .retain(|_, cached| cached.used_at.elapsed() < CACHE_TTL);
+        Self {
+            cache,
+            deadline,
+            ends: HashMap::new(),
+            counts: HashMap::new(),
+        }
     }
 
     pub fn check_deadline(&self) -> Result<(), StoreError> {
         if Instant::now() < self.deadline {
             return Ok(());
         }
-        Err(StoreError::Busy("counting did not finish in time: try again".to_owned()))
+        Err(StoreError::Busy(
+            "counting did not finish in time: try again".to_owned(),
+        ))
     }
 
     /// Returns the number of selected records at or after `from` that a sequential reader gets. `has_all` is set if the
@@ -73,8 +82,18 @@ impl<'a> LagCounter<'a> {
         }
         self.check_deadline()?;
         let wait = self.deadline.saturating_duration_since(Instant::now());
-        let query = CountQuery { selection: selection.clone(), from: from.0, has_all, wait };
-        block_on(query_remote(std::slice::from_ref(proxy), &query, Duration::ZERO)).swap_remove(0)
+        let query = CountQuery {
+            selection: selection.clone(),
+            from: from.0,
+            has_all,
+            wait,
+        };
+        block_on(query_remote(
+            std::slice::from_ref(proxy),
+            &query,
+            Duration::ZERO,
+        ))
+        .swap_remove(0)
     }
 
     fn count_local(
@@ -98,7 +117,12 @@ impl<'a> LagCounter<'a> {
         let key = (partition.id, selection.clone(), from);
         let is_valid =
             |it: &&CachedCount| from >= base.end() || it.base.as_ptr() == Arc::as_ptr(&base);
-        let cached = self.cache.0.get(&key).filter(is_valid).map(|it| (it.end, it.records));
+        let cached = self
+            .cache
+            .0
+            .get(&key)
+            .filter(is_valid)
+            .map(|it| (it.end, it.records));
         let (mut counted_end, mut records) = cached.unwrap_or((from, 0));
         if counted_end < end.min(selection_end) {
             records += self.count_once(partition, selection, counted_end..end)?;
@@ -107,7 +131,15 @@ impl<'a> LagCounter<'a> {
         let has_space = self.cache.0.len() < CACHED_MAX || self.cache.0.contains_key(&key);
         if has_space && !reader::is_short_range(from, end) {
             let (base, used_at) = (Arc::downgrade(&base), Instant::now());
-            self.cache.0.insert(key, CachedCount { end: counted_end, records, base, used_at });
+            self.cache.0.insert(
+                key,
+                CachedCount {
+                    end: counted_end,
+                    records,
+                    base,
+                    used_at,
+                },
+            );
         }
         Ok(records)
     }
@@ -124,9 +156,16 @@ impl<'a> LagCounter<'a> {
         self.check_deadline()?;
         // The end is read first, so that the topic index has all records before it.
         let end = partition.end();
-        let topics = selection.included.iter().flat_map(|it| partition.topics.search(it)).flatten();
+        let topics = selection
+            .included
+            .iter()
+            .flat_map(|it| partition.topics.search(it))
+            .flatten();
         let selection_end = topics.map(|(_, stats)| Offset(stats.last + 1)).max();
-        Ok(*self.ends.entry(key).or_insert((end, selection_end.unwrap_or_default())))
+        Ok(*self
+            .ends
+            .entry(key)
+            .or_insert((end, selection_end.unwrap_or_default())))
     }
 
     /// Counts a range that ends at the last stable offset of [`Self::ends`], unless this request has already done so.
@@ -143,13 +182,18 @@ impl<'a> LagCounter<'a> {
         let filter = |topic: &str| selection.matches(topic);
         loop {
             self.check_deadline()?;
-            let (aborted, base, id) =
-                (partition.transactions().aborted(), partition.base(), partition.id);
+            let (aborted, base, id) = (
+                partition.transactions().aborted(),
+                partition.base(),
+                partition.id,
+            );
             let in_base = count_in_base(&base, &range, &filter)
                 .map_err(|error| reader::base_error(partition, &error))?;
             let from = range.start.max(base.end()).min(range.end);
-            let in_log =
-                partition.log.count_records(from, range.end, &filter).map_err(|error| {
+            let in_log = partition
+                .log
+                .count_records(from, range.end, &filter)
+                .map_err(|error| {
                     StoreError::Internal(format!("partition {id} cannot be read: {error}"))
                 })?;
             // A partition with aborted records has one topic, so the filter selects all of them or no record at all.
@@ -215,8 +259,9 @@ fn count_in_base(
         while next < to {
             let batches = file.read(next, to, READ_BYTES)?;
             let records = batches.iter().flat_map(|batch| batch.records());
-            count +=
-                records.filter(|it| it.as_ref().is_ok_and(|it| filter(it.topic))).count() as u64;
+            count += records
+                .filter(|it| it.as_ref().is_ok_and(|it| filter(it.topic)))
+                .count() as u64;
             next = batches.last().map_or(to, |batch| batch.header.end_offset());
         }
     }
@@ -248,8 +293,16 @@ mod tests {
             files: vec![write(0..30_000), write(30_000..30_090)],
             ..PartitionBase::default()
         };
-        for (from, to) in [(0, 40_000), (1, 40_000), (29_999, 30_007), (7, 8), (30_090, 40_000)] {
-            let expected = (from..to.min(30_090)).filter(|offset| offset % 6 == 0).count();
+        for (from, to) in [
+            (0, 40_000),
+            (1, 40_000),
+            (29_999, 30_007),
+            (7, 8),
+            (30_090, 40_000),
+        ] {
+            let expected = (from..to.min(30_090))
+                .filter(|offset| offset % 6 == 0)
+                .count();
             let count = count_in_base(&base, &(Offset(from)..Offset(to)), &|topic| topic == "a");
             assert_eq!(count.expect("read"), expected as u64, "{from}..{to}");
         }

@@ -33,8 +33,19 @@ pub struct LatestRecords(BTreeMap<String, LatestRecord>);
 impl LatestRecords {
     /// Adds topics of a partition. If a topic was already added from another partition, the newer record is kept.
     fn add(&mut self, partition: PartitionId, topics: impl Iterator<Item = TopicEntry>) {
-        for TopicEntry { topic, last, time_us, .. } in topics {
-            let candidate = LatestRecord { topic, partition, offset: Offset(last), time_us };
+        for TopicEntry {
+            topic,
+            last,
+            time_us,
+            ..
+        } in topics
+        {
+            let candidate = LatestRecord {
+                topic,
+                partition,
+                offset: Offset(last),
+                time_us,
+            };
             match self.0.get_mut(&candidate.topic) {
                 Some(current) if current.time_us >= candidate.time_us => {}
                 Some(current) => *current = candidate,

@@ -90,13 +90,17 @@ impl MatchRanges {
 
 impl WatchedPattern {
     fn add_range(&self, partition: PartitionId, range: Range<Offset>) {
-        self.ranges.send_modify(|ranges| ranges.entry(partition).or_default().add(range));
+        self.ranges
+            .send_modify(|ranges| ranges.entry(partition).or_default().add(range));
     }
 }
 
 impl WatchRegistry {
     pub fn new(partitions: Arc<Partitions>) -> Arc<Self> {
-        Arc::new(Self { partitions, patterns: Mutex::default() })
+        Arc::new(Self {
+            partitions,
+            patterns: Mutex::default(),
+        })
     }
 
     /// Begins to watch a pattern.
@@ -104,8 +108,13 @@ impl WatchRegistry {
         let mut patterns = self.patterns.lock();
         if patterns.scanner.is_none() {
             let (open, streams) = (self.partitions.proxies(), self.partitions.streams());
-            for partition in open.iter().filter(|it| has_scanned_fences(&open, &streams, it.id)) {
-                partition.scanned.store(partition.end().0, Ordering::Release);
+            for partition in open
+                .iter()
+                .filter(|it| has_scanned_fences(&open, &streams, it.id))
+            {
+                partition
+                    .scanned
+                    .store(partition.end().0, Ordering::Release);
             }
             patterns.scanner = Some(AbortOnDropHandle::new(tokio::spawn(self.clone().scan())));
         }
@@ -121,7 +130,11 @@ impl WatchRegistry {
             let (ranges, receiver) = watch::channel(covering.iter().map(past).collect());
             patterns.tree.insert(
                 &pattern,
-                WatchedPattern { pattern: pattern.clone(), watches: Cell::new(1), ranges },
+                WatchedPattern {
+                    pattern: pattern.clone(),
+                    watches: Cell::new(1),
+                    ranges,
+                },
             );
             patterns.generation += 1;
             if covering.iter().any(|it| !it.is_local()) {
@@ -130,13 +143,19 @@ impl WatchRegistry {
             }
             receiver
         };
-        PatternWatch { watches: self.clone(), pattern, ranges }
+        PatternWatch {
+            watches: self.clone(),
+            pattern,
+            ranges,
+        }
     }
 
     #[boxed]
     async fn scan(self: Arc<Self>) {
-        let (mut commits, mut watched) =
-            (self.partitions.commits.subscribe(), WatchedStreams::default());
+        let (mut commits, mut watched) = (
+            self.partitions.commits.subscribe(),
+            WatchedStreams::default(),
+        );
         loop {
             commits.mark_unchanged();
             let mut has_more = false;
@@ -171,18 +190,27 @@ impl WatchRegistry {
         partition: &PartitionProxy,
         cache: &mut WatchedStreams,
     ) -> bool {
-        let Some(stream) = streams.for_partition(partition.id) else { return false };
+        let Some(stream) = streams.for_partition(partition.id) else {
+            return false;
+        };
         let patterns = &mut *self.patterns.lock();
         if cache.generation != patterns.generation {
-            *cache = WatchedStreams { generation: patterns.generation, by_id: BTreeMap::new() };
+            *cache = WatchedStreams {
+                generation: patterns.generation,
+                by_id: BTreeMap::new(),
+            };
         }
         let is_watched = *cache.by_id.entry(stream.id).or_insert_with(|| {
             let mut any = false;
-            patterns.tree.for_each_mut(&mut |it| any = any || stream.overlaps(&it.pattern));
+            patterns
+                .tree
+                .for_each_mut(&mut |it| any = any || stream.overlaps(&it.pattern));
             any
         });
         if !is_watched && has_scanned_fences(&self.partitions.proxies(), streams, partition.id) {
-            partition.scanned.fetch_max(partition.end().0, Ordering::AcqRel);
+            partition
+                .scanned
+                .fetch_max(partition.end().0, Ordering::AcqRel);
         }
         is_watched
     }
@@ -190,7 +218,9 @@ impl WatchRegistry {
     /// Scans the next batches of a partition. Returns whether there are more.
     fn scan_next(&self, partition: &Arc<PartitionProxy>) -> bool {
         let (id, end) = (partition.id, partition.end());
-        let Some(read) = try_read(partition, scanned(partition), end) else { return false };
+        let Some(read) = try_read(partition, scanned(partition), end) else {
+            return false;
+        };
         let (batches, _) = read.unwrap_or_default();
         let (tree, mut nodes_visited) = (&mut self.patterns.lock().tree, 0);
         // The position is read again under the lock, because a scanner that is being stopped can still change it.
@@ -229,7 +259,9 @@ fn has_scanned_fences(
     partition: PartitionId,
 ) -> bool {
     let position = |id| Some(find_in(open, id).map_or(Offset(0), |older| scanned(older)));
-    streams.range_of(partition).is_some_and(|range| range.is_reached(position))
+    streams
+        .range_of(partition)
+        .is_some_and(|range| range.is_reached(position))
 }
 
 /// Adds the offset range `range` to every pattern that matches a topic of the batch. Returns false if the batch does
@@ -242,10 +274,14 @@ fn match_batch(
     nodes_visited: &mut usize,
 ) -> bool {
     let mut visit = |topic| {
-        tree.matches(std::str::from_utf8(topic).ok()?, nodes_visited, &mut |watched| {
-            watched.add_range(partition, range.clone());
-            ControlFlow::Continue(())
-        });
+        tree.matches(
+            std::str::from_utf8(topic).ok()?,
+            nodes_visited,
+            &mut |watched| {
+                watched.add_range(partition, range.clone());
+                ControlFlow::Continue(())
+            },
+        );
         (*nodes_visited <= MATCH_NODES_MAX).then_some(())
     };
     let mut records = batch.stored_records();
@@ -274,12 +310,18 @@ pub(crate) fn push(
     subscriptions: &mut SubscriptionSet,
     deliver: DeliverFn<'_>,
 ) -> Result<PushResult, StoreError> {
-    watches.iter_mut().for_each(|watch| watch.ranges.mark_unchanged());
+    watches
+        .iter_mut()
+        .for_each(|watch| watch.ranges.mark_unchanged());
     let watches = &*watches;
-    let Some(first) = watches.first() else { return Ok(PushResult::default()) };
-    subscriptions.push_ranges(&first.watches.partitions, deliver, |subscriptions, partition| {
-        skip_to_match(watches, subscriptions, partition)
-    })
+    let Some(first) = watches.first() else {
+        return Ok(PushResult::default());
+    };
+    subscriptions.push_ranges(
+        &first.watches.partitions,
+        deliver,
+        |subscriptions, partition| skip_to_match(watches, subscriptions, partition),
+    )
 }
 
 /// Moves a subscriber to the next offsets that it must read, and returns them.
@@ -293,7 +335,13 @@ fn skip_to_match(
     let (scanned, partition) = (scanned(partition), partition.id);
     let position = subscriptions.next(partition);
     let after = |watch: &PatternWatch| {
-        Some(watch.ranges.borrow().get(&partition)?.next_range(position, scanned))
+        Some(
+            watch
+                .ranges
+                .borrow()
+                .get(&partition)?
+                .next_range(position, scanned),
+        )
     };
     let first = watches
         .iter()
@@ -311,7 +359,9 @@ fn skip_to_match(
 impl Drop for PatternWatch {
     fn drop(&mut self) {
         let mut patterns = self.watches.patterns.lock();
-        let Some(entry) = patterns.tree.get(&self.pattern) else { return };
+        let Some(entry) = patterns.tree.get(&self.pattern) else {
+            return;
+        };
         if entry.watches.replace(entry.watches.get() - 1) == 1 {
             patterns.tree.remove(&self.pattern);
             patterns.generation += 1;

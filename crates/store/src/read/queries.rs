@@ -58,7 +58,12 @@ impl EncodedBatch {
             times_us: (first_time_us, last_time_us),
             body,
         } = self;
-        let body = RecordBatch { records, first_time_us, last_time_us, bytes: body.0 };
+        let body = RecordBatch {
+            records,
+            first_time_us,
+            last_time_us,
+            bytes: body.0,
+        };
         let mut batch = Batch::new(RaftIndex(index), Term(term), BatchKind::Records, body);
         batch.header.base_offset = Offset(base_offset);
         batch
@@ -117,7 +122,10 @@ impl PartitionQuery for ReplicaStartQuery {
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<ReplicaStart, StoreError> {
         let day = run_blocking(|| replica.series().tsdb.days()).pop_first();
-        Ok(ReplicaStart { day: day.unwrap_or(i64::MAX), offset: replica.start().0 })
+        Ok(ReplicaStart {
+            day: day.unwrap_or(i64::MAX),
+            offset: replica.start().0,
+        })
     }
 }
 
@@ -164,16 +172,23 @@ impl PartitionQuery for BatchesQuery {
         if !self.wait.is_zero() {
             let _ = timeout(
                 self.wait,
-                replica.stop.run_until_cancelled(replica.wait_for_offset(next.next())),
+                replica
+                    .stop
+                    .run_until_cancelled(replica.wait_for_offset(next.next())),
             )
             .await;
         }
         let end = replica.end().min(Offset(self.offsets.end));
-        let matches =
-            |topic: &str| self.pattern.as_ref().is_none_or(|pattern| pattern.matches(topic));
+        let matches = |topic: &str| {
+            self.pattern
+                .as_ref()
+                .is_none_or(|pattern| pattern.matches(topic))
+        };
         let has_match = |batch: &Batch| {
             self.pattern.is_none()
-                || batch.records().any(|record| record.map_or(true, |it| matches(it.topic)))
+                || batch
+                    .records()
+                    .any(|record| record.map_or(true, |it| matches(it.topic)))
         };
         let (mut search, mut found) = (replica.log.topic_search(&matches), Vec::new());
         let (mut found_bytes, mut scanned_bytes) = (0, 0);
@@ -189,13 +204,18 @@ impl PartitionQuery for BatchesQuery {
                 Err(_) if scanned_bytes > 0 => break,
                 read => read?,
             };
-            next = batches.last().map_or(end, |last| last.header.end_offset().min(end));
+            next = batches
+                .last()
+                .map_or(end, |last| last.header.end_offset().min(end));
             for batch in batches {
                 scanned_bytes += batch.body.len();
                 if has_match(&batch) {
                     found_bytes += batch.body.len();
-                    let position =
-                        (batch.header.index.0, batch.header.term.0, batch.header.base_offset.0);
+                    let position = (
+                        batch.header.index.0,
+                        batch.header.term.0,
+                        batch.header.base_offset.0,
+                    );
                     found.push(EncodedBatch::new(position, batch.body()));
                 }
             }
@@ -254,12 +274,18 @@ pub struct TopicEntry {
 
 impl TopicsQuery {
     pub fn new(patterns: Vec<Pattern>) -> Self {
-        Self { patterns, includes_emptied: false }
+        Self {
+            patterns,
+            includes_emptied: false,
+        }
     }
 
     /// Returns a query for one topic, even if its records were all deleted.
     pub fn including_emptied(pattern: &Pattern) -> Self {
-        Self { patterns: vec![pattern.clone()], includes_emptied: true }
+        Self {
+            patterns: vec![pattern.clone()],
+            includes_emptied: true,
+        }
     }
 }
 
@@ -272,7 +298,15 @@ impl PartitionQuery for TopicsQuery {
         let mut add = |topics: Vec<(String, TopicStats)>| {
             let times = IngestTimes::new(replica);
             found.extend(topics.into_iter().map(
-                |(topic, TopicStats { records, last, last_time_us, lost_before })| TopicEntry {
+                |(
+                    topic,
+                    TopicStats {
+                        records,
+                        last,
+                        last_time_us,
+                        lost_before,
+                    },
+                )| TopicEntry {
                     topic,
                     records,
                     last,
@@ -315,10 +349,19 @@ fn committed_stats(
     stats: TopicStats,
 ) -> Result<TopicStats, StoreError> {
     let end = replica.end().min(Offset(stats.last + 1));
-    let (aborted, base) = (replica.transactions().aborted().unwrap_or_default(), replica.base());
+    let (aborted, base) = (
+        replica.transactions().aborted().unwrap_or_default(),
+        replica.base(),
+    );
     let hidden = stats.last + 1 - end.0 + aborted.count(base.bounds.end..end.0);
-    let mut committed = TopicStats { records: stats.records.saturating_sub(hidden), ..stats };
-    match (aborted.last_absent(end).filter(|last| *last >= base.end()), base.latest(topic)) {
+    let mut committed = TopicStats {
+        records: stats.records.saturating_sub(hidden),
+        ..stats
+    };
+    match (
+        aborted.last_absent(end).filter(|last| *last >= base.end()),
+        base.latest(topic),
+    ) {
         (Some(last), _) if last.0 == stats.last => {}
         (Some(last), _) => reader::read_at_offsets(replica, &[last], &mut |_, offset, record| {
             (committed.last, committed.last_time_us) = (offset.0, record.time_us);
@@ -330,7 +373,14 @@ fn committed_stats(
     }
     // The newest record may have been deleted in the meantime.
     let is_readable = committed.last < end.0 && !aborted.contains(Offset(committed.last));
-    Ok(if is_readable { committed } else { TopicStats { records: 0, ..committed } })
+    Ok(if is_readable {
+        committed
+    } else {
+        TopicStats {
+            records: 0,
+            ..committed
+        }
+    })
 }
 
 /// Returns whether a reader of the pattern misses a record if it skips from this offset to the log start offset.
@@ -404,7 +454,10 @@ impl PartitionQuery for RetainedQuery {
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<Self::Output, StoreError> {
         let search = || {
-            let entries = self.0.iter().flat_map(|pattern| replica.retained().matching(pattern));
+            let entries = self
+                .0
+                .iter()
+                .flat_map(|pattern| replica.retained().matching(pattern));
             entries
                 .map(|(topic, it)| RetainedPosition {
                     topic,

@@ -40,7 +40,11 @@ impl ReadAheadSize {
     /// Returns the size in bytes of the next read, which begins at `from`. The previous read ended at `previous_end`.
     pub fn next(&mut self, previous_end: Offset, from: Offset) -> usize {
         let is_sequential = from == previous_end && self.0 > 0;
-        self.0 = if is_sequential { (4 * self.0).min(READ_BYTES) } else { FIRST_READ_BYTES };
+        self.0 = if is_sequential {
+            (4 * self.0).min(READ_BYTES)
+        } else {
+            FIRST_READ_BYTES
+        };
         self.0
     }
 
@@ -87,7 +91,12 @@ pub fn read_including_deleted(
     to: Offset,
     bytes_max: usize,
 ) -> Result<Vec<Batch>, StoreError> {
-    read_committed(partition, from..to.min(partition.end()), bytes_max, |_, _| Offset(0))
+    read_committed(
+        partition,
+        from..to.min(partition.end()),
+        bytes_max,
+        |_, _| Offset(0),
+    )
 }
 
 /// Reads like [`read`], but stops after about `bytes_max` bytes.
@@ -100,7 +109,12 @@ pub fn read_with_byte_limit(
     to: Offset,
     bytes_max: usize,
 ) -> Result<Vec<Batch>, StoreError> {
-    read_committed(partition, from..to.min(partition.end()), bytes_max, first_readable)
+    read_committed(
+        partition,
+        from..to.min(partition.end()),
+        bytes_max,
+        first_readable,
+    )
 }
 
 /// Reads like [`read_with_byte_limit`], but also the records of open transactions, and those aborted ones that are still
@@ -134,7 +148,9 @@ fn read_committed(
     // The first record of the read is not aborted, so the result is not empty without need.
     let (from, mut committed) = (aborted.next_absent(offsets.start), Vec::new());
     let in_doubt = partition.transactions().in_doubt();
-    let next_in_doubt = in_doubt.next(offsets.start).filter(|offset| *offset < offsets.end);
+    let next_in_doubt = in_doubt
+        .next(offsets.start)
+        .filter(|offset| *offset < offsets.end);
     if let Some(offset) = next_in_doubt.filter(|offset| *offset < from) {
         let resume = in_doubt.next_absent(offset);
         let text = format!(
@@ -182,7 +198,10 @@ fn push_committed_runs(
 /// Reads from the base or from the log. `start` returns the first offset that may be read.
 fn read_base_or_log(
     partition: &Partition,
-    Range { start: from, end: to }: Range<Offset>,
+    Range {
+        start: from,
+        end: to,
+    }: Range<Offset>,
     bytes_max: usize,
     start: fn(&Partition, &PartitionBase) -> Offset,
 ) -> Result<Vec<Batch>, StoreError> {
@@ -202,13 +221,17 @@ fn read_base_or_log(
         return Err(deleted(first));
     }
     if from < base.end() {
-        let batches =
-            base.read(from, to, bytes_max).map_err(|error| base_error(partition, &error))?;
+        let batches = base
+            .read(from, to, bytes_max)
+            .map_err(|error| base_error(partition, &error))?;
         if !batches.is_empty() || to <= base.end() {
             return Ok(batches);
         }
     }
-    match partition.log.read_offsets(from.max(base.end()), to, bytes_max) {
+    match partition
+        .log
+        .read_offsets(from.max(base.end()), to, bytes_max)
+    {
         Ok(batches) => Ok(batches),
         // The files of a closed replica may be deleted, which must not look like a loss of records.
         Err(_) if partition.is_detached() => Err(StoreError::Unavailable(format!(
@@ -225,7 +248,9 @@ fn read_base_or_log(
                 file.display()
             )))
         }
-        Err(ReadError::Corrupt { from, resume, file, .. }) => Err(StoreError::Gap(LogGap {
+        Err(ReadError::Corrupt {
+            from, resume, file, ..
+        }) => Err(StoreError::Gap(LogGap {
             resume,
             text: format!(
                 "the records from offset {from} on in partition {id} are corrupt on disk (quarantined in {}): the next offset that can be read is {resume}",
@@ -234,7 +259,9 @@ fn read_base_or_log(
         })),
         Err(error) => {
             tracing::error!(partition = id.0, %error, "the log cannot be read");
-            Err(StoreError::Internal(format!("partition {id} cannot be read: {error}")))
+            Err(StoreError::Internal(format!(
+                "partition {id} cannot be read: {error}"
+            )))
         }
     }
 }
@@ -279,7 +306,10 @@ pub fn read_at_offsets(
             Err(StoreError::Gap(_)) => Vec::new(),
             read => read?,
         };
-        let end = batches.last().map_or(first, |batch| batch.header.end_offset()).max(first.next());
+        let end = batches
+            .last()
+            .map_or(first, |batch| batch.header.end_offset())
+            .max(first.next());
         let (in_batch, later) = offsets.split_at(offsets.partition_point(|offset| *offset < end));
         for record in batches.iter().flat_map(|batch| records(batch, first)) {
             let (offset, record) = record?;
@@ -312,10 +342,10 @@ pub fn filtered_records(
     let base = batch.header.base_offset.0;
     let mut records = batch.records();
     let read = std::iter::from_fn(move || records.next_matching(&predicate));
-    read.zip(base..).skip_while(move |(_, offset)| *offset < from.0).filter_map(
-        |(record, offset)| {
+    read.zip(base..)
+        .skip_while(move |(_, offset)| *offset < from.0)
+        .filter_map(|(record, offset)| {
             let record = record.transpose()?.map(|record| (Offset(offset), record));
             Some(record.map_err(StoreError::from))
-        },
-    )
+        })
 }

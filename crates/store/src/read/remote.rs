@@ -42,9 +42,10 @@ pub fn try_read(
     let is_needed =
         |batch: &&Batch| batch.header.end_offset() > from && batch.header.base_offset < to;
     Some(match &range.batches {
-        Ok(batches) => {
-            Ok((batches.iter().filter(is_needed).cloned().collect(), range.offsets.end.min(to)))
-        }
+        Ok(batches) => Ok((
+            batches.iter().filter(is_needed).cloned().collect(),
+            range.offsets.end.min(to),
+        )),
         Err(gap) => Err(gap.clone().into()),
     })
 }
@@ -54,43 +55,66 @@ pub fn try_read(
 #[cold]
 pub fn prefetch(proxy: &Arc<PartitionProxy>, from: Offset) {
     let (cache, is_poll) = (&proxy.context.cache, from >= proxy.end());
-    let permit = is_poll.then(|| cache.polls.clone().try_acquire_owned().ok()).flatten();
+    let permit = is_poll
+        .then(|| cache.polls.clone().try_acquire_owned().ok())
+        .flatten();
     let is_scarce = || {
         cache.polls.available_permits() < IDLE_POLLS_RESERVE
-            && cache.get(proxy.id, Offset(from.0.saturating_sub(1))).is_none()
+            && cache
+                .get(proxy.id, Offset(from.0.saturating_sub(1)))
+                .is_none()
     };
     if is_poll && (permit.is_none() || is_scarce()) || !cache.begin_request(proxy.id, from) {
         return;
     }
     let proxy = proxy.clone();
-    tokio::spawn(proxy.context.stop.clone().run_until_cancelled_owned(async move {
-        let cache = &proxy.context.cache;
-        let _fetch = if is_poll { None } else { cache.fetches.acquire().await.ok() };
-        let wait = if is_poll { POLL_WAIT } else { Duration::ZERO };
-        let range = match proxy
-            .query(&BatchesQuery { offsets: from.0..u64::MAX, pattern: None, wait })
-            .await
-        {
-            Ok((batches, next)) => {
-                let batches = Ok(batches.into_iter().map(EncodedBatch::into_batch).collect());
-                Some(CachedRange { offsets: from..Offset(next), batches })
-            }
-            Err(StoreError::Gap(gap)) => {
-                Some(CachedRange { offsets: from..gap.resume.max(from.next()), batches: Err(gap) })
-            }
-            Err(_) if is_poll => None,
-            Err(error) => {
-                cache.set_error(proxy.id, from, error.to_string());
-                None
-            }
-        };
-        if range.as_ref().is_none_or(|range| range.offsets.is_empty()) {
-            sleep(FAILURE_BACKOFF).await;
-        }
-        drop(permit);
-        cache.end_request(proxy.id, from, range);
-        proxy.context.notify_readers();
-    }));
+    tokio::spawn(
+        proxy
+            .context
+            .stop
+            .clone()
+            .run_until_cancelled_owned(async move {
+                let cache = &proxy.context.cache;
+                let _fetch = if is_poll {
+                    None
+                } else {
+                    cache.fetches.acquire().await.ok()
+                };
+                let wait = if is_poll { POLL_WAIT } else { Duration::ZERO };
+                let range = match proxy
+                    .query(&BatchesQuery {
+                        offsets: from.0..u64::MAX,
+                        pattern: None,
+                        wait,
+                    })
+                    .await
+                {
+                    Ok((batches, next)) => {
+                        let batches =
+                            Ok(batches.into_iter().map(EncodedBatch::into_batch).collect());
+                        Some(CachedRange {
+                            offsets: from..Offset(next),
+                            batches,
+                        })
+                    }
+                    Err(StoreError::Gap(gap)) => Some(CachedRange {
+                        offsets: from..gap.resume.max(from.next()),
+                        batches: Err(gap),
+                    }),
+                    Err(_) if is_poll => None,
+                    Err(error) => {
+                        cache.set_error(proxy.id, from, error.to_string());
+                        None
+                    }
+                };
+                if range.as_ref().is_none_or(|range| range.offsets.is_empty()) {
+                    sleep(FAILURE_BACKOFF).await;
+                }
+                drop(permit);
+                cache.end_request(proxy.id, from, range);
+                proxy.context.notify_readers();
+            }),
+    );
 }
 
 /// Passes the records at these positions to `sink`, in the order of the log. Records that were deleted or are corrupt
@@ -105,7 +129,9 @@ pub async fn read_at_positions(
 ) -> Result<(), StoreError> {
     positions.sort_unstable();
     for in_partition in positions.chunk_by(|one, next| one.0 == next.0) {
-        let Some(proxy) = partitions.get(in_partition[0].0) else { continue };
+        let Some(proxy) = partitions.get(in_partition[0].0) else {
+            continue;
+        };
         if let Some(local) = proxy.local() {
             let offsets: Vec<_> = in_partition.iter().map(|(_, offset)| *offset).collect();
             reader::read_at_offsets(&local, &offsets, &mut sink)?;
@@ -117,7 +143,9 @@ pub async fn read_at_positions(
                 Err(_) if proxy.is_deleted() => break,
                 page => page?,
             };
-            query.0.retain(|offset| page.overflow.is_some_and(|first| *offset >= first));
+            query
+                .0
+                .retain(|offset| page.overflow.is_some_and(|first| *offset >= first));
             page.visit(|offset, record| sink(proxy.id, offset, record))?;
         }
     }

@@ -56,8 +56,14 @@ pub struct TopicFilter {
 impl TopicFilter {
     /// Creates a filter that accepts a topic if it matches `pattern` and `acl` allows reading it.
     pub(crate) fn new(pattern: &Pattern, acl: Acl) -> Self {
-        let acl = if acl.has(Permission::Read, pattern) { Acl::UNLIMITED } else { acl };
-        let literal = pattern.as_literal().map(|topic| Finder::new(topic).into_owned());
+        let acl = if acl.has(Permission::Read, pattern) {
+            Acl::UNLIMITED
+        } else {
+            acl
+        };
+        let literal = pattern
+            .as_literal()
+            .map(|topic| Finder::new(topic).into_owned());
         let (index_matcher, allowed) = (TopicMatcher::new(pattern), acl.clone());
         let predicate = Box::new(move |topic: &str| {
             index_matcher.matches(topic.as_bytes()) && allowed.can_read(topic.as_bytes())
@@ -92,14 +98,18 @@ impl TopicFilter {
     }
 
     fn literal_topic(&self) -> Option<&str> {
-        self.literal.as_ref().and_then(|literal| std::str::from_utf8(literal.needle()).ok())
+        self.literal
+            .as_ref()
+            .and_then(|literal| std::str::from_utf8(literal.needle()).ok())
     }
 
     /// Whether the encoded records in `body` may include a matching topic. The result is always true unless the pattern
     /// is a literal. In that case the bytes are searched for it, which works because a batch contains the full name of
     /// each of its topics.
     fn may_match_batch(&self, body: &[u8]) -> bool {
-        self.literal.as_ref().is_none_or(|literal| literal.find(body).is_some())
+        self.literal
+            .as_ref()
+            .is_none_or(|literal| literal.find(body).is_some())
     }
 }
 
@@ -214,7 +224,10 @@ impl<'a> TopicScan<'a> {
                 self.next = batch.header.end_offset().min(self.end).max(self.next);
                 self.bytes_since_yield += batch.body.len();
                 if self.filter.may_match_batch(&batch.body) {
-                    return Ok(Some(ScanChunk { from: self.from, data: ChunkData::Batch(batch) }));
+                    return Ok(Some(ScanChunk {
+                        from: self.from,
+                        data: ChunkData::Batch(batch),
+                    }));
                 }
                 continue;
             }
@@ -227,7 +240,10 @@ impl<'a> TopicScan<'a> {
                 return Ok(None);
             }
             if let Some(part) = self.read().await? {
-                return Ok(Some(ScanChunk { from: self.from, data: ChunkData::Part(part) }));
+                return Ok(Some(ScanChunk {
+                    from: self.from,
+                    data: ChunkData::Part(part),
+                }));
             }
         }
     }
@@ -236,7 +252,13 @@ impl<'a> TopicScan<'a> {
     /// batches or one part of a large batch. Whole batches go into `self.batches`. A part is returned if it may hold a
     /// matching record.
     async fn read(&mut self) -> Result<Option<BatchChunk>, StoreError> {
-        let Self { local: Some((partition, search)), next, end, .. } = self else {
+        let Self {
+            local: Some((partition, search)),
+            next,
+            end,
+            ..
+        } = self
+        else {
             return Box::pin(self.read_remote()).await.map(|()| None);
         };
         let found = if reader::is_short_range(*next, *end) {
@@ -300,7 +322,10 @@ impl<'a> TopicScan<'a> {
                     // The replica has caught up, so the records that this broker has seen were lost in a power failure.
                     self.end = self.next;
                 }
-                (batches.into_iter().map(EncodedBatch::into_batch).collect(), Offset(scanned))
+                (
+                    batches.into_iter().map(EncodedBatch::into_batch).collect(),
+                    Offset(scanned),
+                )
             }
         };
         (self.from, self.scanned, self.batches) = (self.next, scanned, batches.into_iter());

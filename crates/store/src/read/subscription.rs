@@ -118,7 +118,8 @@ impl SubscriptionSet {
     /// Returns the subscribed patterns, in no particular order.
     pub(crate) fn patterns(&mut self) -> Vec<Pattern> {
         let mut patterns = Vec::new();
-        self.patterns.for_each_mut(&mut |position| patterns.push(position.pattern.clone()));
+        self.patterns
+            .for_each_mut(&mut |position| patterns.push(position.pattern.clone()));
         patterns
     }
 
@@ -182,14 +183,20 @@ impl SubscriptionSet {
         // A position may come from a broker that already knows a newer partition.
         start.retain(|id, _| id >= streams.next_partition() || covered.binary_search(&id).is_ok());
         for id in covered {
-            let (first, cursor) =
-                (start.get(id), self.cursor.contains(id).then(|| self.cursor.get(id)));
+            let (first, cursor) = (
+                start.get(id),
+                self.cursor.contains(id).then(|| self.cursor.get(id)),
+            );
             if let Some(cursor) = cursor.filter(|cursor| first < *cursor) {
-                self.patterns.for_each_mut(&mut |position| position.next.raise(id, cursor));
+                self.patterns
+                    .for_each_mut(&mut |position| position.next.raise(id, cursor));
             }
-            self.cursor.set(id, cursor.map_or(first, |cursor| cursor.min(first)));
+            self.cursor
+                .set(id, cursor.map_or(first, |cursor| cursor.min(first)));
         }
-        start.iter().for_each(|(id, first)| self.max_position.raise(id, first));
+        start
+            .iter()
+            .for_each(|(id, first)| self.max_position.raise(id, first));
         let position = SubscriptionPosition {
             pattern: pattern.clone(),
             next: start.clone(),
@@ -215,12 +222,17 @@ impl SubscriptionSet {
 
     #[cold]
     fn update_partitions(&mut self, streams: &StreamTable) {
-        for positions in [&mut self.cursor, &mut self.max_cursor, &mut self.max_position] {
+        for positions in [
+            &mut self.cursor,
+            &mut self.max_cursor,
+            &mut self.max_position,
+        ] {
             positions.retain(|id, _| !streams.is_deleted(id));
         }
         let (cursor, first_new) = (&mut self.cursor, self.next_partition);
-        for stream in
-            streams.iter().filter(|it| it.ranges.iter().any(|range| range.first >= first_new.0))
+        for stream in streams
+            .iter()
+            .filter(|it| it.ranges.iter().any(|range| range.first >= first_new.0))
         {
             self.patterns.for_each_mut(&mut |position| {
                 for id in stream
@@ -230,7 +242,11 @@ impl SubscriptionSet {
                     let first = position.start.get(id);
                     cursor.set(
                         id,
-                        if cursor.contains(id) { cursor.get(id).min(first) } else { first },
+                        if cursor.contains(id) {
+                            cursor.get(id).min(first)
+                        } else {
+                            first
+                        },
                     );
                 }
             });
@@ -242,7 +258,9 @@ impl SubscriptionSet {
     /// Whether the records that precede a partition in older partitions were read.
     fn has_passed_fences(&self, streams: &StreamTable, partition: PartitionId) -> bool {
         let position = |id| self.cursor.contains(id).then(|| self.cursor.get(id));
-        streams.range_of(partition).is_some_and(|range| range.is_reached(position))
+        streams
+            .range_of(partition)
+            .is_some_and(|range| range.is_reached(position))
     }
 
     /// Whether the subscriber may read some topic of a partition's stream.
@@ -250,7 +268,10 @@ impl SubscriptionSet {
         self.acl.is_unlimited()
             || streams.for_partition(partition).is_some_and(|stream| {
                 stream.is_default()
-                    || stream.topics.iter().any(|claim| !self.acl.readable(claim).is_empty())
+                    || stream
+                        .topics
+                        .iter()
+                        .any(|claim| !self.acl.readable(claim).is_empty())
             })
     }
 
@@ -326,13 +347,18 @@ impl SubscriptionSet {
         self.follow_streams(&streams);
         self.read_errors.retain(|id, _| !streams.is_deleted(*id));
         // If this push continues an earlier one, the partitions that it leaves out may have new records.
-        let mut pushed = PushResult { has_more: self.next_index > 0, ..PushResult::default() };
+        let mut pushed = PushResult {
+            has_more: self.next_index > 0,
+            ..PushResult::default()
+        };
         let nodes_visited = Cell::new(0);
         while let Some(id) = self.cursor.partition_at(self.next_index)
             && pushed.reads < PUSH_READS_MAX
         {
             self.next_index += 1;
-            let Some(partition) = find_in(&open, id) else { continue };
+            let Some(partition) = find_in(&open, id) else {
+                continue;
+            };
             let range = next_range(self, partition);
             if range.is_empty() || !self.has_passed_fences(&streams, id) {
                 self.poll_if_remote(&streams, partition);
@@ -399,10 +425,15 @@ impl SubscriptionSet {
         from: Offset,
     ) -> bool {
         let (mut has_lost, local) = (false, partition.local());
-        self.patterns.for_each_mut(&mut |SubscriptionPosition { pattern, .. }| {
-            let in_topics = || local.as_ref().is_none_or(|it| it.topics.has_lost(pattern, from));
-            has_lost = has_lost || streams.may_have_lost(partition.id, pattern, in_topics);
-        });
+        self.patterns
+            .for_each_mut(&mut |SubscriptionPosition { pattern, .. }| {
+                let in_topics = || {
+                    local
+                        .as_ref()
+                        .is_none_or(|it| it.topics.has_lost(pattern, from))
+                };
+                has_lost = has_lost || streams.may_have_lost(partition.id, pattern, in_topics);
+            });
         has_lost
     }
 
@@ -417,7 +448,13 @@ impl SubscriptionSet {
         end: Offset,
         nodes_visited: &'a Cell<usize>,
     ) -> PendingRecords<'a> {
-        PendingRecords { subscriptions: self, partition, from, end, nodes_visited }
+        PendingRecords {
+            subscriptions: self,
+            partition,
+            from,
+            end,
+            nodes_visited,
+        }
     }
 
     /// Records that all records before `reached` were checked against this connection's subscriptions.
@@ -475,7 +512,11 @@ impl PendingRecords<'_> {
             }
             Some(read) => read?,
         };
-        let mut reached = if batches.is_empty() { covered } else { self.from };
+        let mut reached = if batches.is_empty() {
+            covered
+        } else {
+            self.from
+        };
         for batch in &batches {
             let (sent, upto) = deliver(&self, batch)?;
             pushed.records += sent;
@@ -545,7 +586,11 @@ impl PendingRecords<'_> {
             let next = position.next.get(self.partition);
             pending |= next <= offset;
             sent |= position.start.get(self.partition) <= offset && offset < next;
-            if sent { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if sent {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
         });
         pending && !sent
     }
@@ -559,7 +604,9 @@ impl PendingRecords<'_> {
             return;
         }
         let mut count = self.nodes_visited.get();
-        self.subscriptions.patterns.matches(topic, &mut count, visit);
+        self.subscriptions
+            .patterns
+            .matches(topic, &mut count, visit);
         self.nodes_visited.set(count);
     }
 }

@@ -51,15 +51,25 @@ impl SubscriptionQuota {
         pattern: &Pattern,
         partitions: usize,
     ) -> Result<Option<Box<SubscriptionPermit>>, StoreError> {
-        let Some(account) = principal.quota_account() else { return Ok(None) };
+        let Some(account) = principal.quota_account() else {
+            return Ok(None);
+        };
         let bytes = LEVEL_BYTES * pattern.levels().count()
             + PATTERN_COPIES * pattern.as_str().len()
             + PARTITION_BYTES * partitions;
         let bytes = bytes as u64;
 
         let mut usage = self.0.lock();
-        let own = usage.account_bytes.get(account).copied().unwrap_or_default();
-        let quota = QuotaUsage { own, used: usage.bytes, limit: BYTES_MAX };
+        let own = usage
+            .account_bytes
+            .get(account)
+            .copied()
+            .unwrap_or_default();
+        let quota = QuotaUsage {
+            own,
+            used: usage.bytes,
+            limit: BYTES_MAX,
+        };
         principal
             .check_quota(SharedResource::Subscriptions, quota, bytes)
             .map_err(StoreError::Refused)?;
@@ -67,7 +77,11 @@ impl SubscriptionQuota {
         let account = Arc::<str>::from(account);
         usage.bytes += bytes;
         usage.account_bytes.insert(account.clone(), own + bytes);
-        Ok(Some(Box::new(SubscriptionPermit { usage: self.0.clone(), account, bytes })))
+        Ok(Some(Box::new(SubscriptionPermit {
+            usage: self.0.clone(),
+            account,
+            bytes,
+        })))
     }
 }
 

@@ -41,14 +41,18 @@ impl TopicSet {
         since_us: u64,
         predicate: &dyn Fn(&str) -> bool,
     ) -> Self {
-        let matching = patterns.iter().flat_map(|pattern| partition.topics.matching(pattern));
+        let matching = patterns
+            .iter()
+            .flat_map(|pattern| partition.topics.matching(pattern));
         let selected =
             matching.filter(|(topic, stats)| stats.last_time_us >= since_us && predicate(topic));
         Self::new(selected.map(|(topic, _)| topic))
     }
 
     fn new(topics: impl Iterator<Item = String>) -> Self {
-        let names = topics.map(|topic| topic.into_bytes().into_boxed_slice()).collect();
+        let names = topics
+            .map(|topic| topic.into_bytes().into_boxed_slice())
+            .collect();
         let prefix = Finder::new(&common_prefix(&names)).into_owned();
         Self { names, prefix }
     }
@@ -82,7 +86,11 @@ fn common_prefix(names: &HashSet<Box<[u8]>, RandomState>) -> Vec<u8> {
 /// When the records at that time cannot be read now.
 pub fn offset_for_time(partition: &Partition, time_us: u64) -> Result<Offset, StoreError> {
     let (times, end) = (IngestTimes::new(partition), partition.end());
-    for range in times.ranges().iter().filter(|range| range.ingest_max_us >= time_us) {
+    for range in times
+        .ranges()
+        .iter()
+        .filter(|range| range.ingest_max_us >= time_us)
+    {
         let offset = offset_at_time(partition, range.from, time_us)?;
         if offset < range.end {
             return Ok(offset.max(partition.start()).min(end));
@@ -101,7 +109,10 @@ pub fn offset_at_time(
     time_us: u64,
 ) -> Result<Offset, StoreError> {
     // The log is searched first, because the base is extended before the log is purged.
-    let (in_log, base) = (partition.log.offset_at_time(from, time_us), partition.base());
+    let (in_log, base) = (
+        partition.log.offset_at_time(from, time_us),
+        partition.base(),
+    );
     let in_base = match base
         .offset_at_time(from, time_us)
         .map_err(|error| reader::base_error(partition, &error))
@@ -110,7 +121,11 @@ pub fn offset_at_time(
         Err(StoreError::Gap(gap)) => Offset(gap.resume.0 - 1),
         found => found?,
     };
-    Ok(if in_base < base.end() { in_base } else { in_log.max(base.end()) })
+    Ok(if in_base < base.end() {
+        in_base
+    } else {
+        in_log.max(base.end())
+    })
 }
 
 /// Calls `sink`, in order, with each record that has a topic in `names` and was received within `time_range`
@@ -155,8 +170,9 @@ fn scan_monotonic_range(
     let mut next = start.max(partition.start());
     let mut read_ahead = ReadAheadSize::default();
     while next < end {
-        let from =
-            Some(search.next(next, end)).filter(|_| partition.is_indexed(next)).unwrap_or(next);
+        let from = Some(search.next(next, end))
+            .filter(|_| partition.is_indexed(next))
+            .unwrap_or(next);
         let batches =
             match reader::read_with_byte_limit(partition, from, end, read_ahead.next(next, from)) {
                 // Lost records cannot be shown, but the records after them can.
@@ -171,7 +187,11 @@ fn scan_monotonic_range(
         }
         let mut read = READ_COST_BYTES;
         for batch in &batches {
-            let BatchHeader { base_offset, first_time_us, .. } = batch.header;
+            let BatchHeader {
+                base_offset,
+                first_time_us,
+                ..
+            } = batch.header;
             let ingest_time_us = times.ingest_time_us(base_offset, first_time_us);
             // `ingest_time_us < first_time_us` means that the batch has a wrong timestamp, far in the future, so its
             // arrival time was estimated. `range` is a part of the log in which timestamps never decrease. Its

@@ -49,8 +49,10 @@ impl LogRestorer {
         clock: SharedClock,
     ) -> io::Result<Self> {
         let voters: BTreeSet<_> = members.iter().map(|it| it.id.0).collect();
-        let nodes: BTreeMap<_, _> =
-            members.iter().map(|it| (it.id.0, BasicNode::new(&it.address))).collect();
+        let nodes: BTreeMap<_, _> = members
+            .iter()
+            .map(|it| (it.id.0, BasicNode::new(&it.address)))
+            .collect();
         let membership = Membership::new(vec![voters], nodes).map_err(io::Error::other)?;
         let (log, _) =
             Log::open(disk, dir, LogOptions::default(), clock).map_err(io::Error::other)?;
@@ -65,7 +67,8 @@ impl LogRestorer {
             rewrite_checkpoint(checkpoint, self.membership.clone(), state)?,
         )?;
         wait_for(|done| {
-            self.log.purge_to(end.term, end.index, Some(end.end_offset), done);
+            self.log
+                .purge_to(end.term, end.index, Some(end.end_offset), done);
             Ok(())
         })
     }
@@ -77,9 +80,17 @@ impl LogRestorer {
 
     /// Appends entries. Each membership in them becomes that of the new group.
     pub fn append(&self, mut batches: Vec<Batch>) -> io::Result<()> {
-        for batch in batches.iter_mut().filter(|it| it.header.kind == BatchKind::Membership) {
+        for batch in batches
+            .iter_mut()
+            .filter(|it| it.header.kind == BatchKind::Membership)
+        {
             let body = RecordBatch::opaque(codec::encode_membership(&self.membership)?);
-            *batch = Batch::new(batch.header.index, batch.header.term, BatchKind::Membership, body);
+            *batch = Batch::new(
+                batch.header.index,
+                batch.header.term,
+                BatchKind::Membership,
+                body,
+            );
         }
         wait_for(|done| self.log.append(batches, done).map_err(io::Error::other))
     }
@@ -88,15 +99,25 @@ impl LogRestorer {
     pub fn finish(self) -> io::Result<()> {
         let bounds = self.log.bounds();
         let last = bounds.last.or(bounds.purged);
-        let (term, index) =
-            last.map_or((Term(0), RaftIndex(0)), |(term, index)| (Term(term.0 + 1), index.next()));
-        self.append(vec![Batch::new(index, term, BatchKind::Membership, RecordBatch::default())])?;
-        let vote = Vote::new(term.0, self.membership.voter_ids().next().unwrap_or_default());
+        let (term, index) = last.map_or((Term(0), RaftIndex(0)), |(term, index)| {
+            (Term(term.0 + 1), index.next())
+        });
+        self.append(vec![Batch::new(
+            index,
+            term,
+            BatchKind::Membership,
+            RecordBatch::default(),
+        )])?;
+        let vote = Vote::new(
+            term.0,
+            self.membership.voter_ids().next().unwrap_or_default(),
+        );
         wait_for(|done| {
             self.log.save_vote(codec::encode_vote(&vote), done);
             Ok(())
         })?;
-        self.log.save_committed(codec::encode_log_id(Some(&log_id(term.0, index.0))));
+        self.log
+            .save_committed(codec::encode_log_id(Some(&log_id(term.0, index.0))));
         self.log.close();
         Ok(())
     }

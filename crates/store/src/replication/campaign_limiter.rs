@@ -47,7 +47,14 @@ impl CampaignLimiter {
 
     /// Returns whether a replica that could win an election is waiting for a permit.
     pub fn end_round(&mut self) -> bool {
-        std::mem::replace(self, Self { held: self.confirmed, ..Self::default() }).has_waiters
+        std::mem::replace(
+            self,
+            Self {
+                held: self.confirmed,
+                ..Self::default()
+            },
+        )
+        .has_waiters
     }
 }
 

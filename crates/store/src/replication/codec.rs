@@ -32,7 +32,10 @@ struct StoredMembershipFile {
 fn membership_file(membership: &Membership) -> MembershipFile {
     MembershipFile {
         configs: membership.get_joint_config().clone(),
-        nodes: membership.nodes().map(|(id, node)| (*id, node.addr.clone())).collect(),
+        nodes: membership
+            .nodes()
+            .map(|(id, node)| (*id, node.addr.clone()))
+            .collect(),
     }
 }
 
@@ -41,8 +44,11 @@ fn membership_from(file: MembershipFile) -> io::Result<Membership> {
     if file.configs.iter().any(BTreeSet::is_empty) {
         return Err(decode_error("membership"));
     }
-    let nodes: BTreeMap<_, _> =
-        file.nodes.into_iter().map(|(id, addr)| (id, openraft::BasicNode { addr })).collect();
+    let nodes: BTreeMap<_, _> = file
+        .nodes
+        .into_iter()
+        .map(|(id, addr)| (id, openraft::BasicNode { addr }))
+        .collect();
     Membership::new(file.configs, nodes).map_err(io::Error::other)
 }
 
@@ -59,7 +65,10 @@ pub(super) fn decode_membership(body: &[u8]) -> io::Result<Membership> {
 /// Encodes a membership and its position in the log.
 pub(super) fn encode_stored_membership(stored: &StoredMembership) -> io::Result<Vec<u8>> {
     let file = StoredMembershipFile {
-        log_id: stored.log_id().as_ref().map(|id| (id.leader_id.term, id.index)),
+        log_id: stored
+            .log_id()
+            .as_ref()
+            .map(|id| (id.leader_id.term, id.index)),
         membership: membership_file(stored.membership()),
     };
     Ok(serde_json::to_vec(&file)?)
@@ -112,12 +121,16 @@ pub(super) fn decode_log_id(bytes: &[u8]) -> io::Result<Option<LogId>> {
 pub(super) fn entry_to_batch(entry: Entry) -> io::Result<Batch> {
     let (kind, body) = match entry.payload {
         EntryPayload::Blank => (BatchKind::Blank, RecordBatch::default()),
-        EntryPayload::Membership(membership) => {
-            (BatchKind::Membership, RecordBatch::opaque(encode_membership(&membership)?))
-        }
+        EntryPayload::Membership(membership) => (
+            BatchKind::Membership,
+            RecordBatch::opaque(encode_membership(&membership)?),
+        ),
         EntryPayload::Normal(Proposal { kind, body, .. }) => (kind, body),
     };
-    let (index, term) = (RaftIndex(entry.log_id.index), Term(entry.log_id.leader_id.term));
+    let (index, term) = (
+        RaftIndex(entry.log_id.index),
+        Term(entry.log_id.leader_id.term),
+    );
     Ok(Batch::new(index, term, kind, body))
 }
 
@@ -128,10 +141,17 @@ pub(super) fn batch_to_entry(batch: Batch) -> io::Result<Entry> {
         BatchKind::Membership => Payload::Membership(decode_membership(&batch.body)?),
         BatchKind::Records | BatchKind::Command => {
             let base_offset = Some(header.base_offset);
-            Payload::Normal(Proposal { kind: header.kind, body: batch.body(), base_offset })
+            Payload::Normal(Proposal {
+                kind: header.kind,
+                body: batch.body(),
+                base_offset,
+            })
         }
     };
-    Ok(Entry { log_id: log_id(header.term.0, header.index.0), payload })
+    Ok(Entry {
+        log_id: log_id(header.term.0, header.index.0),
+        payload,
+    })
 }
 
 /// Converts a batch that another broker sent into an entry of openraft. Its offset in this broker's log is not known
@@ -152,7 +172,10 @@ fn take_u64(bytes: &[u8]) -> io::Result<(u64, &[u8])> {
 }
 
 fn decode_error(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("a stored {what} cannot be decoded"))
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("a stored {what} cannot be decoded"),
+    )
 }
 
 #[cfg(test)]

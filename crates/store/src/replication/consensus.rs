@@ -40,12 +40,18 @@ pub(super) async fn start_raft(
     terms: &Arc<TermValidator>,
     is_electable: bool,
 ) -> io::Result<Raft<RaftTypes, StateMachineAdapter>> {
-    let network = RaftClientFactory { peers: peers.clone(), group: id, terms: terms.clone() };
+    let network = RaftClientFactory {
+        peers: peers.clone(),
+        group: id,
+        terms: terms.clone(),
+    };
     let config = Arc::new(Config {
         enable_elect: is_electable,
         ..raft_config(id, peers.election_timeout())?
     });
-    Raft::new(peers.me().0, config, network, store, state.clone()).await.map_err(io::Error::other)
+    Raft::new(peers.me().0, config, network, store, state.clone())
+        .await
+        .map_err(io::Error::other)
 }
 
 /// Returns the configuration of openraft. Each message from the leader renews its lease on a follower for

@@ -19,7 +19,10 @@ const UNSUPPORTED_FORMAT: &str = "the format of the cluster's metadata is not su
 
 /// Returns the error for metadata that this release cannot read. `reason` also says what to do.
 pub fn unsupported_format_error(reason: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::Unsupported, format!("{UNSUPPORTED_FORMAT}: {reason}"))
+    io::Error::new(
+        io::ErrorKind::Unsupported,
+        format!("{UNSUPPORTED_FORMAT}: {reason}"),
+    )
 }
 
 /// Returns advice for the user about a Raft group that does not start. There is no advice if another release wrote the
@@ -37,9 +40,18 @@ mod tests {
 
     #[test]
     fn a_data_directory_of_a_newer_release_gets_no_replace_advice() {
-        let text = |cause| GroupError { id: GroupId::Metadata, what: "fails", cause }.to_string();
-        let through_openraft =
-            io::Error::other(format!("when applying: {}", unsupported_format_error("upgrade")));
+        let text = |cause| {
+            GroupError {
+                id: GroupId::Metadata,
+                what: "fails",
+                cause,
+            }
+            .to_string()
+        };
+        let through_openraft = io::Error::other(format!(
+            "when applying: {}",
+            unsupported_format_error("upgrade")
+        ));
         for cause in [unsupported_format_error("upgrade"), through_openraft] {
             assert!(text(cause).ends_with("upgrade"));
         }

@@ -123,7 +123,11 @@ pub struct RaftGroup {
 fn is_below(log: &Log, floor: Option<(u64, u64)>) -> bool {
     floor.is_some() && {
         let bounds = log.bounds();
-        bounds.last.max(bounds.purged).map(|(term, index)| (term.0, index.0)) < floor
+        bounds
+            .last
+            .max(bounds.purged)
+            .map(|(term, index)| (term.0, index.0))
+            < floor
     }
 }
 
@@ -137,7 +141,11 @@ impl RaftGroup {
         let id = config.id;
         // `recover` runs in a separate task, so that several Raft groups can read their logs in parallel.
         let started = AbortOnDropHandle::new(tokio::spawn(Self::recover(config))).await;
-        let failed = |cause| GroupError { id, what: "does not start", cause };
+        let failed = |cause| GroupError {
+            id,
+            what: "does not start",
+            cause,
+        };
         started.map_err(io::Error::other).map_err(failed)?
     }
 
@@ -157,13 +165,24 @@ impl RaftGroup {
         let state = StateMachineAdapter::open(state_machine, log.clone())
             .map_err(|e| failed("cannot be opened", e))?;
         let terms = Arc::new(TermValidator::default());
-        let mut store =
-            LogStore::new(peers.me(), log.clone(), state.clone(), terms.clone(), is_only_replica);
-        store.finish_install().await.map_err(|e| failed("cannot be recovered", e))?;
+        let mut store = LogStore::new(
+            peers.me(),
+            log.clone(),
+            state.clone(),
+            terms.clone(),
+            is_only_replica,
+        );
+        store
+            .finish_install()
+            .await
+            .map_err(|e| failed("cannot be recovered", e))?;
         let is_initial_leader = match bootstrap {
             BootstrapMode::Members(members) => {
                 let is_first = members.first().is_some_and(|first| first.id == peers.me());
-                store.bootstrap(members).await.map_err(|e| failed("cannot be created", e))?
+                store
+                    .bootstrap(members)
+                    .await
+                    .map_err(|e| failed("cannot be created", e))?
                     && is_first
             }
             BootstrapMode::Join => false,
@@ -240,7 +259,9 @@ impl RaftGroup {
         let group = self.clone();
         // The switch to openraft (`switch_to_raft`) runs in a separate task, so that it completes even if the caller is
         // cancelled. A half-done switch could leave the group with no consensus running at all.
-        tokio::spawn(async move { group.switch_to_raft().await }).await.map_err(io::Error::other)?
+        tokio::spawn(async move { group.switch_to_raft().await })
+            .await
+            .map_err(io::Error::other)?
     }
 
     async fn switch_to_raft(&self) -> io::Result<Raft<RaftTypes, StateMachineAdapter>> {
@@ -260,8 +281,14 @@ impl RaftGroup {
         // Closing fails if the log has failed. `follow_roles` then makes this broker the leader again, so that the log
         // can still be read. Writing to the log requires a restart.
         closed.inspect_err(|_| self.follow_roles())?;
-        let raft =
-            start_raft(self.id, &self.peers, self.log_store(), &self.state, &self.terms, true);
+        let raft = start_raft(
+            self.id,
+            &self.peers,
+            self.log_store(),
+            &self.state,
+            &self.terms,
+            true,
+        );
         let raft = match raft.await {
             Ok(raft) => raft,
             Err(error) => {
@@ -300,7 +327,9 @@ impl RaftGroup {
     /// Starts an election immediately if this broker is the only voter or is chosen to be the group's first leader
     /// (`is_initial_leader`).
     async fn campaign(&self, is_initial_leader: bool) -> io::Result<()> {
-        let Some(raft) = self.raft() else { return Ok(()) };
+        let Some(raft) = self.raft() else {
+            return Ok(());
+        };
         // `is_initialized` must be called before `voters`. Until openraft has completed that call, `voters` may not
         // reflect the membership stored in the log.
         if !raft.is_initialized().await.map_err(io::Error::other)? || self.is_below_floor() {
@@ -317,7 +346,8 @@ impl RaftGroup {
     /// Sets whether this broker may be elected. It votes in any case.
     pub fn set_electable(&self, electable: bool) {
         if let Some(raft) = self.raft() {
-            raft.runtime_config().elect(electable && !self.is_below_floor());
+            raft.runtime_config()
+                .elect(electable && !self.is_below_floor());
         }
     }
 
@@ -436,7 +466,9 @@ impl RaftGroup {
         self.activate_leader().await;
         let (responder, response) = ProgressResponder::complete_only();
         raft.write(proposal)
-            .with_leader(openraft::vote::leader_id_std::CommittedLeaderId::new(term.0))
+            .with_leader(openraft::vote::leader_id_std::CommittedLeaderId::new(
+                term.0,
+            ))
             .responder(responder)
             .await
             .map_err(|error| self.stopped(&error.to_string()))?;
@@ -450,7 +482,9 @@ impl RaftGroup {
     pub async fn committed(&self, proposed: PendingProposal) -> Result<AppliedEntry, ProposeError> {
         let response = match proposed.0 {
             ProposalReceiver::Single(receiver) => {
-                return receiver.await.map_err(|_| self.stopped("the log has failed"));
+                return receiver
+                    .await
+                    .map_err(|_| self.stopped("the log has failed"));
             }
             ProposalReceiver::Raft(response) => response,
         };
@@ -472,8 +506,13 @@ impl RaftGroup {
     /// When the checkpoint cannot be written, or the group has stopped.
     pub async fn purge(&self, upto: RaftIndex) -> io::Result<()> {
         self.checkpoint().await?;
-        let batches = self.log.read_indexes(upto, upto.next(), 1).map_err(io::Error::other)?;
-        let Some(last) = batches.first() else { return Ok(()) };
+        let batches = self
+            .log
+            .read_indexes(upto, upto.next(), 1)
+            .map_err(io::Error::other)?;
+        let Some(last) = batches.first() else {
+            return Ok(());
+        };
         let end = last.header.end_offset();
         let id = log_id(last.header.term.0, upto.0);
         self.state.allow_purge(id, end);
@@ -487,7 +526,10 @@ impl RaftGroup {
         drop(switch_lock);
         raft.trigger().snapshot().await.map_err(io::Error::other)?;
         raft.wait(Some(PURGE_TIMEOUT))
-            .metrics(|m| m.purged.as_ref().is_some_and(|id| id.index >= upto.0), "purged")
+            .metrics(
+                |m| m.purged.as_ref().is_some_and(|id| id.index >= upto.0),
+                "purged",
+            )
             .await
             .map_err(io::Error::other)?;
         Ok(())
@@ -504,14 +546,22 @@ impl RaftGroup {
             Consensus::Single(single) => single.failure(),
             Consensus::Raft(raft) => {
                 let metrics = raft.metrics();
-                metrics.borrow_watched().running_state.as_ref().err().map(ToString::to_string)
+                metrics
+                    .borrow_watched()
+                    .running_state
+                    .as_ref()
+                    .err()
+                    .map(ToString::to_string)
             }
         };
         let failed = match self.log.health() {
             LogHealth::Writable => stopped,
             LogHealth::Failed(reason) => Some(reason),
         };
-        GroupHealth { leader: self.role().leader(self.peers.me()), failed }
+        GroupHealth {
+            leader: self.role().leader(self.peers.me()),
+            failed,
+        }
     }
 
     /// Stops the group. It accepts no more entries, and writes those that it has accepted. It then writes its state to

@@ -40,7 +40,10 @@ impl RaftGroup {
         match kind {
             RpcKind::Append | RpcKind::Heartbeat => {
                 let request = self.decode_append_request(body)?;
-                let response = raft.append_entries(request).await.map_err(PeerError::refused)?;
+                let response = raft
+                    .append_entries(request)
+                    .await
+                    .map_err(PeerError::refused)?;
                 Ok(wire::encode_append_response(&response))
             }
             RpcKind::Vote => {
@@ -56,12 +59,16 @@ impl RaftGroup {
             RpcKind::TransferLeader => {
                 let request = wire::decode_transfer(body).map_err(PeerError::refused)?;
                 self.check_leader(request.from_leader())?;
-                let response =
-                    raft.handle_transfer_leader(request).await.map_err(PeerError::refused)?;
+                let response = raft
+                    .handle_transfer_leader(request)
+                    .await
+                    .map_err(PeerError::refused)?;
                 response.map_err(PeerError::refused)?;
                 Ok(Bytes::new())
             }
-            other => Err(PeerError::Refused(format!("a group does not handle {other:?}"))),
+            other => Err(PeerError::Refused(format!(
+                "a group does not handle {other:?}"
+            ))),
         }
     }
 
@@ -74,8 +81,13 @@ impl RaftGroup {
     }
 
     fn check_leader(&self, vote: &Vote) -> Result<(), PeerError> {
-        if self.floor.is_some_and(|(term, _)| vote.leader_id.term < term) {
-            return Err(PeerError::refused("the partition was reassigned in a later term"));
+        if self
+            .floor
+            .is_some_and(|(term, _)| vote.leader_id.term < term)
+        {
+            return Err(PeerError::refused(
+                "the partition was reassigned in a later term",
+            ));
         }
         self.terms.check(vote).map_err(PeerError::refused)
     }
@@ -97,9 +109,13 @@ impl RaftGroup {
     ) -> Result<VoteRequest<RaftTypes>, PeerError> {
         let request = wire::decode_vote_request(body, local).map_err(PeerError::refused)?;
         if request.last_log_id.map(|id| (id.leader_id.term, id.index)) < self.floor {
-            return Err(PeerError::refused("the candidate lacks the last reassignment"));
+            return Err(PeerError::refused(
+                "the candidate lacks the last reassignment",
+            ));
         }
-        self.terms.check(&request.vote).map_err(PeerError::refused)?;
+        self.terms
+            .check(&request.vote)
+            .map_err(PeerError::refused)?;
         Ok(request)
     }
 
@@ -141,21 +157,26 @@ impl RaftGroup {
             let request = group.decode_append_request(body);
             let warn =
                 |error: &_| tracing::warn!(%error, "a leader sent entries that are not valid");
-            ready(request.inspect_err(warn).ok().map(|request| (request, bytes)))
+            ready(
+                request
+                    .inspect_err(warn)
+                    .ok()
+                    .map(|request| (request, bytes)),
+            )
         });
-        let requests: BoxStream<'static, AppendEntriesRequest<RaftTypes>> = match self
-            .throttled_until
-        {
-            None => requests.map(|(request, _)| request).boxed(),
-            Some(_) => {
-                stream::unfold((requests.boxed(), self.clone()), |(mut requests, group)| async {
-                    let (request, bytes) = requests.next().await?;
-                    group.throttle(&request, bytes).await;
-                    Some((request, (requests, group)))
-                })
-                .boxed()
-            }
-        };
+        let requests: BoxStream<'static, AppendEntriesRequest<RaftTypes>> =
+            match self.throttled_until {
+                None => requests.map(|(request, _)| request).boxed(),
+                Some(_) => stream::unfold(
+                    (requests.boxed(), self.clone()),
+                    |(mut requests, group)| async {
+                        let (request, bytes) = requests.next().await?;
+                        group.throttle(&request, bytes).await;
+                        Some((request, (requests, group)))
+                    },
+                )
+                .boxed(),
+            };
         raft.stream_append(requests)
             .map(|response| match response {
                 Ok(response) => Ok(wire::encode_append_response(&response)),
@@ -194,7 +215,10 @@ impl RaftGroup {
     /// Fetches the files that a snapshot names from the leader, and installs it. Returns this broker's vote.
     async fn install_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<Bytes, PeerError> {
         let raft = self.raft().ok_or_else(single_replica_error)?;
-        let files = self.state.files_of(&snapshot.snapshot).map_err(PeerError::refused)?;
+        let files = self
+            .state
+            .files_of(&snapshot.snapshot)
+            .map_err(PeerError::refused)?;
         let guard = self.lock_files().await;
         let sender = (BrokerId(vote.leader_id.voted_for), self.id);
         fetch_snapshot_files(&self.peers, sender, &self.log, &files).await.map_err(|error| {
@@ -206,7 +230,10 @@ impl RaftGroup {
             let _guard = guard;
             raft.install_full_snapshot(vote, snapshot).await
         });
-        let response = installed.await.map_err(PeerError::refused)?.map_err(PeerError::refused)?;
+        let response = installed
+            .await
+            .map_err(PeerError::refused)?
+            .map_err(PeerError::refused)?;
         Ok(wire::encode_vote(&response.vote))
     }
 
@@ -228,14 +255,18 @@ impl RaftGroup {
     /// broker is repaired.
     pub async fn snapshot_for(&self, index: RaftIndex) -> Result<Bytes, PeerError> {
         if self.applied() < Some(index) {
-            return Err(PeerError::refused(format!("it has not applied entry {index} yet")));
+            return Err(PeerError::refused(format!(
+                "it has not applied entry {index} yet"
+            )));
         }
         let snapshot = match self.log.bounds().purged {
             Some((_, purged)) if purged >= index => self.state.clone().get_current_snapshot().await,
             _ => Ok(None),
         };
         let snapshot = snapshot.map_err(PeerError::refused)?;
-        Ok(snapshot.map(|snapshot| snapshot.snapshot).unwrap_or_default())
+        Ok(snapshot
+            .map(|snapshot| snapshot.snapshot)
+            .unwrap_or_default())
     }
 }
 
@@ -295,7 +326,13 @@ impl IncomingSnapshot {
         if !header.matches(&bytes) {
             return refuse("a snapshot was corrupted in transit");
         }
-        Ok(Self::Complete(header.vote, Snapshot { meta: header.meta, snapshot: bytes.freeze() }))
+        Ok(Self::Complete(
+            header.vote,
+            Snapshot {
+                meta: header.meta,
+                snapshot: bytes.freeze(),
+            },
+        ))
     }
 }
 

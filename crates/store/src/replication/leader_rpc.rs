@@ -70,7 +70,8 @@ impl RaftGroup {
                     with_deadline(deadline, written).await.map(|_| None)
                 }
                 Role::Follower(leader) => {
-                    self.call_leader(leader, RpcKind::Command, body.clone(), deadline).await
+                    self.call_leader(leader, RpcKind::Command, body.clone(), deadline)
+                        .await
                 }
                 Role::NoLeader => Err(ProposeError::NoLeader),
             };
@@ -114,7 +115,10 @@ impl RaftGroup {
         if latest.request_id <= sent_before {
             let request_id = sent.fetch_add(1, Ordering::AcqRel) + 1;
             let committed = self.fetch_read_index(deadline).await?;
-            *latest = LatestResponse { request_id, committed };
+            *latest = LatestResponse {
+                request_id,
+                committed,
+            };
         }
         Ok(latest.committed)
     }
@@ -127,7 +131,8 @@ impl RaftGroup {
                 match role {
                     Role::Leader(_) => self.read_index().await,
                     Role::Follower(leader) => {
-                        self.call_leader(leader, RpcKind::Barrier, Bytes::new(), deadline).await
+                        self.call_leader(leader, RpcKind::Barrier, Bytes::new(), deadline)
+                            .await
                     }
                     Role::NoLeader => Err(ProposeError::NoLeader),
                 }
@@ -151,14 +156,20 @@ impl RaftGroup {
         let Role::Leader(term) = self.role() else {
             return Err(PeerError::refused(ProposeError::NoLeader));
         };
-        let proposed = self.propose_command(&command, term).await.map_err(PeerError::refused)?;
+        let proposed = self
+            .propose_command(&command, term)
+            .await
+            .map_err(PeerError::refused)?;
         self.committed(proposed).await.map_err(PeerError::refused)?;
         Ok(wire::encode_index(self.applied()))
     }
 
     /// Handles another broker's ReadIndex request. The other broker's side of this exchange is [`Self::barrier`].
     pub(super) async fn handle_barrier(&self) -> Result<Bytes, PeerError> {
-        self.read_index().await.map(wire::encode_index).map_err(PeerError::refused)
+        self.read_index()
+            .await
+            .map(wire::encode_index)
+            .map_err(PeerError::refused)
     }
 
     async fn propose_command(
@@ -178,9 +189,12 @@ impl RaftGroup {
 
     /// Returns the commit index of the Raft group, after a majority has confirmed that this broker still leads.
     async fn read_index(&self) -> Result<Option<RaftIndex>, ProposeError> {
-        let Some(raft) = self.raft() else { return Ok(self.applied()) };
+        let Some(raft) = self.raft() else {
+            return Ok(self.applied());
+        };
         let read = raft.ensure_linearizable(ReadPolicy::ReadIndex).await;
-        read.map(|id| Some(RaftIndex(id.log_id().index))).map_err(|_| ProposeError::NoLeader)
+        read.map(|id| Some(RaftIndex(id.log_id().index)))
+            .map_err(|_| ProposeError::NoLeader)
     }
 
     async fn call_leader(
@@ -223,7 +237,9 @@ impl RaftGroup {
         match timeout_at(deadline, reached).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(self.stopped("the group has stopped")),
-            Err(_) => Err(ProposeError::Unknown("this broker's replica is lagging".to_owned())),
+            Err(_) => Err(ProposeError::Unknown(
+                "this broker's replica is lagging".to_owned(),
+            )),
         }
     }
 }
@@ -233,5 +249,7 @@ async fn with_deadline<T>(
     work: impl Future<Output = Result<T, ProposeError>>,
 ) -> Result<T, ProposeError> {
     let timed_out = || ProposeError::Unknown("no majority responds in time".to_owned());
-    timeout_at(deadline, work).await.unwrap_or_else(|_| Err(timed_out()))
+    timeout_at(deadline, work)
+        .await
+        .unwrap_or_else(|_| Err(timed_out()))
 }

@@ -47,9 +47,18 @@ impl LogStore {
         terms: Arc<TermValidator>,
         is_only_replica: bool,
     ) -> Self {
-        let vote = log.read_vote().and_then(|bytes| codec::decode_vote(&bytes).ok());
+        let vote = log
+            .read_vote()
+            .and_then(|bytes| codec::decode_vote(&bytes).ok());
         let is_follower = vote.is_some_and(|vote| vote.leader_id.voted_for != me.0);
-        Self { log, state, terms, is_only_replica, me, is_follower }
+        Self {
+            log,
+            state,
+            terms,
+            is_only_replica,
+            me,
+            is_follower,
+        }
     }
 
     /// Whether no other broker has a replica. Checking the membership is not enough, because a broker that starts
@@ -84,7 +93,10 @@ impl LogStore {
         let nodes: BTreeMap<_, _> = members.into_iter().map(node).collect();
         let voters = vec![nodes.keys().copied().collect()];
         let membership = Membership::new(voters, nodes).map_err(io::Error::other)?;
-        let first = Entry { log_id: log_id(0, 0), payload: Payload::Membership(membership) };
+        let first = Entry {
+            log_id: log_id(0, 0),
+            payload: Payload::Membership(membership),
+        };
         let (done, finished) = completion();
         let batches = vec![codec::entry_to_batch(first)?];
         self.log.append(batches, done).map_err(io::Error::other)?;
@@ -93,7 +105,10 @@ impl LogStore {
     }
 
     fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
-        match self.log.read_indexes(RaftIndex(from), RaftIndex(to), bytes_max) {
+        match self
+            .log
+            .read_indexes(RaftIndex(from), RaftIndex(to), bytes_max)
+        {
             Ok(batches) => batches.into_iter().map(codec::batch_to_entry).collect(),
             Err(ReadError::Corrupt { resume_index, .. }) if self.is_single_replica() => {
                 self.blank_entries(from, resume_index.0.min(to))
@@ -110,7 +125,10 @@ impl LogStore {
     fn blank_entries(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let term = self.term_before(from)?;
         Ok((from..to)
-            .map(|index| Entry { log_id: log_id(term, index), payload: Payload::Blank })
+            .map(|index| Entry {
+                log_id: log_id(term, index),
+                payload: Payload::Blank,
+            })
             .collect())
     }
 
@@ -167,7 +185,10 @@ impl RaftLogReader<RaftTypes> for LogStore {
         let Some(bytes) = vote else { return Ok(None) };
         let last = self.get_log_state().await?.last_log_id;
         let last_log_term = last.map_or(0, |id| id.leader_id.term);
-        Ok(Some(self.terms.sanitize_stored(codec::decode_vote(&bytes)?, last_log_term)))
+        Ok(Some(self.terms.sanitize_stored(
+            codec::decode_vote(&bytes)?,
+            last_log_term,
+        )))
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
@@ -187,7 +208,10 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         let id = |(term, index): (Term, RaftIndex)| log_id(term.0, index.0);
         let purged = bounds.purged.map(id);
         let last = bounds.last.map(id).max(purged);
-        Ok(LogState { last_purged_log_id: purged, last_log_id: last })
+        Ok(LogState {
+            last_purged_log_id: purged,
+            last_log_id: last,
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -203,7 +227,8 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        self.log.save_committed(codec::encode_log_id(committed.as_ref()));
+        self.log
+            .save_committed(codec::encode_log_id(committed.as_ref()));
         Ok(())
     }
 
@@ -223,8 +248,10 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let batches =
-            entries.into_iter().map(codec::entry_to_batch).collect::<io::Result<Vec<_>>>()?;
+        let batches = entries
+            .into_iter()
+            .map(codec::entry_to_batch)
+            .collect::<io::Result<Vec<_>>>()?;
         let done: aklight_log::DoneCallback = Box::new(move |result| callback.io_completed(result));
         // A leader sends the entries only after this call, so it must not wait for its disk here.
         let appended = match self.is_follower {
@@ -236,7 +263,8 @@ impl RaftLogStorage<RaftTypes> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let (done, finished) = completion();
-        self.log.truncate_after(last.map(|id| RaftIndex(id.index)), done);
+        self.log
+            .truncate_after(last.map(|id| RaftIndex(id.index)), done);
         finished.await
     }
 
@@ -259,21 +287,33 @@ impl RaftLogStorage<RaftTypes> for LogStore {
 /// directory without opening the log.
 #[must_use]
 pub fn committed_index(stored: &[u8]) -> Option<RaftIndex> {
-    codec::decode_log_id(stored).ok().flatten().map(|id| RaftIndex(id.index))
+    codec::decode_log_id(stored)
+        .ok()
+        .flatten()
+        .map(|id| RaftIndex(id.index))
 }
 
 /// Returns how many entries of a log are known to be committed. It is meant for a log whose Raft group is not running.
 #[must_use]
 pub fn committed_hint(log: &Log) -> u64 {
-    let stored = log.read_committed().and_then(|bytes| committed_index(&bytes));
+    let stored = log
+        .read_committed()
+        .and_then(|bytes| committed_index(&bytes));
     let end = log.bounds().last.map_or(0, |(_, index)| index.0 + 1);
     stored.map_or(0, |index| (index.0 + 1).min(end))
 }
 
 /// Returns a callback for the log's writer, and a future for the result that the writer passes to it.
-fn completion() -> (aklight_log::DoneCallback, impl Future<Output = io::Result<()>>) {
+fn completion() -> (
+    aklight_log::DoneCallback,
+    impl Future<Output = io::Result<()>>,
+) {
     let (sender, receiver) = oneshot::channel::<io::Result<()>>();
     // Sending fails only if the waiting task was cancelled. Then no task needs the result.
     let done: aklight_log::DoneCallback = Box::new(move |result| drop(sender.send(result)));
-    (done, async move { receiver.await.map_err(|_| io::Error::other("the log was closed"))? })
+    (done, async move {
+        receiver
+            .await
+            .map_err(|_| io::Error::other("the log was closed"))?
+    })
 }

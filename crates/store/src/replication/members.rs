@@ -53,7 +53,9 @@ pub struct RaftGroupState {
 
 impl RaftGroup {
     pub fn view(&self) -> RaftGroupState {
-        let Some(raft) = self.raft() else { return self.single_replica_view() };
+        let Some(raft) = self.raft() else {
+            return self.single_replica_view();
+        };
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -70,7 +72,11 @@ impl RaftGroup {
                 voters: brokers(&mut membership.voter_ids()),
                 learners: brokers(&mut membership.non_write_voter_ids()),
                 changing: configs.len() > 1,
-                committed: metrics.membership_config.log_id().as_ref().map(|id| id.index)
+                committed: metrics
+                    .membership_config
+                    .log_id()
+                    .as_ref()
+                    .map(|id| id.index)
                     <= metrics.local_committed.as_ref().map(|id| id.index),
             },
             replicas: replicas
@@ -109,10 +115,14 @@ impl RaftGroup {
     /// When the change is not complete in time.
     #[boxed]
     pub async fn add_learner(&self, peer: &Peer) -> io::Result<()> {
-        let node = BasicNode { addr: peer.address.clone() };
+        let node = BasicNode {
+            addr: peer.address.clone(),
+        };
         let raft = self.ensure_raft().await?;
         let added = raft.add_learner(peer.id.0, node, false);
-        let result = timeout(CHANGE_TIMEOUT, added).await.map_err(io::Error::other)?;
+        let result = timeout(CHANGE_TIMEOUT, added)
+            .await
+            .map_err(io::Error::other)?;
         result.map(drop).map_err(io::Error::other)
     }
 
@@ -135,14 +145,18 @@ impl RaftGroup {
     /// When the change is not complete in time.
     #[boxed]
     pub async fn remove_learners(&self, learners: &BTreeSet<BrokerId>) -> io::Result<()> {
-        self.change_membership(ChangeMembers::RemoveNodes(learners.iter().map(|id| id.0).collect()))
-            .await
+        self.change_membership(ChangeMembers::RemoveNodes(
+            learners.iter().map(|id| id.0).collect(),
+        ))
+        .await
     }
 
     async fn change_membership(&self, change: ChangeMembers<u64, BasicNode>) -> io::Result<()> {
         let raft = self.ensure_raft().await?;
         let changed = raft.change_membership(change, false);
-        let result = timeout(CHANGE_TIMEOUT, changed).await.map_err(io::Error::other)?;
+        let result = timeout(CHANGE_TIMEOUT, changed)
+            .await
+            .map_err(io::Error::other)?;
         result.map(drop).map_err(io::Error::other)
     }
 
@@ -153,6 +167,9 @@ impl RaftGroup {
     #[boxed]
     pub async fn transfer_to(&self, to: BrokerId) -> io::Result<()> {
         let raft = self.ensure_raft().await?;
-        raft.trigger().transfer_leader(to.0).await.map_err(io::Error::other)
+        raft.trigger()
+            .transfer_leader(to.0)
+            .await
+            .map_err(io::Error::other)
     }
 }

@@ -59,7 +59,13 @@ pub(super) struct RaftClient {
 impl RaftClientFactory {
     fn client(&self, target: u64, append_kind: RpcKind) -> RaftClient {
         let (peers, group, terms) = (self.peers.clone(), self.group, self.terms.clone());
-        RaftClient { peers, group, target: BrokerId(target), terms, append_kind }
+        RaftClient {
+            peers,
+            group,
+            target: BrokerId(target),
+            terms,
+            append_kind,
+        }
     }
 }
 
@@ -89,7 +95,13 @@ impl RaftClient {
     async fn call(&self, kind: RpcKind, body: Bytes) -> Result<Bytes, RPCError<RaftTypes>> {
         let response = self
             .peers
-            .call(self.target, self.group, kind, body, self.peers.election_timeout().call_timeout())
+            .call(
+                self.target,
+                self.group,
+                kind,
+                body,
+                self.peers.election_timeout().call_timeout(),
+            )
             .await;
         response.map_err(unreachable)
     }
@@ -222,7 +234,10 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
                 last = response.map_err(streaming_error)?;
             }
             let vote = wire::decode_vote(last).map_err(streaming_error)?;
-            self.terms.check(&vote).map(|()| vote).map_err(streaming_error)
+            self.terms
+                .check(&vote)
+                .map(|()| vote)
+                .map_err(streaming_error)
         };
         tokio::select! {
             biased;
@@ -236,7 +251,8 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
         req: TransferLeaderRequest<RaftTypes>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<RaftTypes>, RPCError<RaftTypes>> {
-        self.call(RpcKind::TransferLeader, wire::encode_transfer(&req)).await?;
+        self.call(RpcKind::TransferLeader, wire::encode_transfer(&req))
+            .await?;
         Ok(Ok(()))
     }
 }
@@ -321,17 +337,39 @@ mod tests {
         };
         let pending = PendingResponseCount::default();
         let bodies = encode_requests(stream::repeat(request).take(sent), pending.clone());
-        assert_eq!(bodies.take(sent + usize::from(is_closed)).count().await, sent);
+        assert_eq!(
+            bodies.take(sent + usize::from(is_closed)).count().await,
+            sent
+        );
         let response = Ok(wire::encode_append_response(&Ok(Some(log_id(3, 661)))));
-        let responses = stream::repeat(response).take(responses).chain(stream::pending());
+        let responses = stream::repeat(response)
+            .take(responses)
+            .chain(stream::pending());
         let results = decode_responses(responses.boxed(), pending, Arc::default());
-        timeout(APPEND_TIMEOUT * 10, results.map(|result| result.is_ok()).collect()).await.ok()
+        timeout(
+            APPEND_TIMEOUT * 10,
+            results.map(|result| result.is_ok()).collect(),
+        )
+        .await
+        .ok()
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_stream_times_out_only_while_a_response_is_pending() {
-        assert_eq!(results(2, false, 2).await, None, "an idle stream stays open");
-        assert_eq!(results(2, false, 1).await, Some(vec![true, false]), "a response is pending");
-        assert_eq!(results(2, true, 2).await, Some(vec![true, true, false]), "the end is pending");
+        assert_eq!(
+            results(2, false, 2).await,
+            None,
+            "an idle stream stays open"
+        );
+        assert_eq!(
+            results(2, false, 1).await,
+            Some(vec![true, false]),
+            "a response is pending"
+        );
+        assert_eq!(
+            results(2, true, 2).await,
+            Some(vec![true, true, false]),
+            "the end is pending"
+        );
     }
 }

@@ -56,7 +56,10 @@ impl Peers {
     }
 
     pub fn with_election_timeout(self, election_timeout: ElectionTimeout) -> Self {
-        Self { election_timeout, ..self }
+        Self {
+            election_timeout,
+            ..self
+        }
     }
 
     pub const fn election_timeout(&self) -> ElectionTimeout {
@@ -64,7 +67,8 @@ impl Peers {
     }
 
     pub fn set_transfer_rate(&self, bytes_per_second: u64) {
-        self.transfer_rate.store(bytes_per_second.max(1), Ordering::Relaxed);
+        self.transfer_rate
+            .store(bytes_per_second.max(1), Ordering::Relaxed);
     }
 
     /// Waits until `bytes` of existing data may be received. A cancelled call uses nothing of the rate.
@@ -93,7 +97,10 @@ impl Peers {
 
     /// Sets the address at which other brokers reach a broker.
     pub fn set_address(&self, id: BrokerId, address: &str) {
-        self.directory.write().addresses.insert(id, address.to_owned());
+        self.directory
+            .write()
+            .addresses
+            .insert(id, address.to_owned());
     }
 
     /// Whether a broker's address is known.
@@ -105,12 +112,20 @@ impl Peers {
     pub fn all(&self) -> Vec<Peer> {
         let directory = self.directory.read();
         let addresses = directory.addresses.iter();
-        addresses.map(|(id, address)| Peer { id: *id, address: address.clone() }).collect()
+        addresses
+            .map(|(id, address)| Peer {
+                id: *id,
+                address: address.clone(),
+            })
+            .collect()
     }
 
     /// Returns all known brokers except this one.
     pub fn others(&self) -> Vec<Peer> {
-        self.all().into_iter().filter(|peer| peer.id != self.me).collect()
+        self.all()
+            .into_iter()
+            .filter(|peer| peer.id != self.me)
+            .collect()
     }
 
     /// Sends a request to a broker and waits for the reply, no longer than `timeout`.
@@ -126,7 +141,9 @@ impl Peers {
         timeout: Duration,
     ) -> Result<Bytes, PeerError> {
         let (peer, header) = self.header(to, group, kind)?;
-        self.transport.call(&peer, Envelope { body, ..header }, timeout).await
+        self.transport
+            .call(&peer, Envelope { body, ..header }, timeout)
+            .await
     }
 
     /// Sends a stream of messages to a broker. Each message gets one response, in the same order.
@@ -142,7 +159,12 @@ impl Peers {
         timeout: Duration,
     ) -> Result<ResponseStream, PeerError> {
         let (peer, header) = self.header(to, group, kind)?;
-        let messages = bodies.map(move |body| Envelope { body, ..header.clone() }).boxed();
+        let messages = bodies
+            .map(move |body| Envelope {
+                body,
+                ..header.clone()
+            })
+            .boxed();
         self.transport.stream(&peer, kind, messages, timeout).await
     }
 

@@ -57,25 +57,36 @@ pub(super) enum QuiescenceState {
 /// That is so if a majority of the voters has no later entry, because a committed entry is in the log of a majority. A
 /// change of the voters is such an entry too. The result is false for a group that is being written.
 pub async fn confirm_current(groups: &[&RaftGroup], wait: Duration) -> Vec<bool> {
-    let Some(peers) = groups.first().map(|group| &group.peers) else { return Vec::new() };
-    let views: Vec<_> = groups.iter().map(|group| (group.applied(), group.view())).collect();
+    let Some(peers) = groups.first().map(|group| &group.peers) else {
+        return Vec::new();
+    };
+    let views: Vec<_> = groups
+        .iter()
+        .map(|group| (group.applied(), group.view()))
+        .collect();
     let numbers: Vec<_> = groups.iter().map(|group| group.id.number()).collect();
     let body = Bytes::from(serde_json::to_vec(&numbers).unwrap_or_default());
     let request = |peer: Peer| {
         let body = body.clone();
         async move {
-            let response =
-                peers.call(peer.id, GroupId::Metadata, RpcKind::LastIndexes, body, wait).await.ok();
+            let response = peers
+                .call(peer.id, GroupId::Metadata, RpcKind::LastIndexes, body, wait)
+                .await
+                .ok();
             (
                 peer.id,
-                response.and_then(|body| serde_json::from_slice(&body).ok()).unwrap_or_default(),
+                response
+                    .and_then(|body| serde_json::from_slice(&body).ok())
+                    .unwrap_or_default(),
             )
         }
     };
     let own: Vec<_> = groups.iter().map(|group| group.last_index()).collect();
     let others: FuturesUnordered<_> = peers.others().into_iter().map(request).collect();
-    let (mut responses, mut votes) =
-        (stream::iter([(peers.me(), own)]).chain(others), vec![0; groups.len()]);
+    let (mut responses, mut votes) = (
+        stream::iter([(peers.me(), own)]).chain(others),
+        vec![0; groups.len()],
+    );
     let mut confirmed = vec![false; groups.len()];
     while confirmed.contains(&false)
         && let Some((broker, last_indexes)) = responses.next().await
@@ -118,7 +129,10 @@ impl RaftGroup {
 
     pub fn is_quiescent(&self) -> bool {
         let state = *self.quiescence.lock();
-        matches!(state, QuiescenceState::QuiescentLeader(_) | QuiescenceState::QuiescentFollower(_))
+        matches!(
+            state,
+            QuiescenceState::QuiescentLeader(_) | QuiescenceState::QuiescentFollower(_)
+        )
     }
 
     /// Allows a starting replica to campaign, after the time that it needs to learn whether its group is quiescent.
@@ -145,7 +159,11 @@ impl RaftGroup {
         {
             let wait = self.peers.election_timeout().call_timeout();
             // A failure is reported by the proposal that follows.
-            let _ = Box::pin(timeout(wait, raft.ensure_linearizable(ReadPolicy::ReadIndex))).await;
+            let _ = Box::pin(timeout(
+                wait,
+                raft.ensure_linearizable(ReadPolicy::ReadIndex),
+            ))
+            .await;
         }
     }
 
@@ -202,7 +220,11 @@ impl RaftGroup {
                 _ => *state,
             },
             (Role::Leader(_), Announced(position, since)) if Some(position) == applied => {
-                if now >= since + ANNOUNCEMENT_TIME { QuiescentLeader(position) } else { *state }
+                if now >= since + ANNOUNCEMENT_TIME {
+                    QuiescentLeader(position)
+                } else {
+                    *state
+                }
             }
             (Role::Leader(_), QuiescentLeader(position)) if Some(position) == applied => *state,
             _ => Active(applied, now),
@@ -221,8 +243,9 @@ impl RaftGroup {
 
     fn quorum_status(&self, reachable: &BTreeSet<BrokerId>) -> QuorumStatus {
         let voters = self.voters();
-        let responding =
-            voters.iter().filter(|id| **id == self.peers.me() || reachable.contains(id));
+        let responding = voters
+            .iter()
+            .filter(|id| **id == self.peers.me() || reachable.contains(id));
         if 2 * responding.count() > voters.len() {
             QuorumStatus::Reachable
         } else {
@@ -236,7 +259,10 @@ impl RaftGroup {
         self.is_leader()
             || self.is_quiescent()
             || self.raft().is_some_and(|raft| {
-                raft.server_metrics().borrow_watched().last_leader_contact.is_some()
+                raft.server_metrics()
+                    .borrow_watched()
+                    .last_leader_contact
+                    .is_some()
             })
     }
 
@@ -250,7 +276,10 @@ impl RaftGroup {
     /// Whether every entry is committed, and every reachable replica has it.
     fn is_idle(&self, reachable: &BTreeSet<BrokerId>) -> bool {
         let view = self.view();
-        let mut replicas = view.replicas.iter().filter(|(id, _)| reachable.contains(id));
+        let mut replicas = view
+            .replicas
+            .iter()
+            .filter(|(id, _)| reachable.contains(id));
         view.last == view.committed
             && !view.members.changing
             && replicas.all(|(_, last)| *last == view.last)

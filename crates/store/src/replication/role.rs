@@ -55,7 +55,11 @@ pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>)
                 (role_of(&metrics, me), is_stable(&metrics, &server))
             };
             roles.send_if_modified(|role| std::mem::replace(role, current) != current);
-            let changed = if is_stable { server.changed().await } else { metrics.changed().await };
+            let changed = if is_stable {
+                server.changed().await
+            } else {
+                metrics.changed().await
+            };
             if changed.is_err() {
                 break;
             }
@@ -88,7 +92,11 @@ pub(super) fn role_of(metrics: &Metrics, me: BrokerId) -> Role {
     }
     if metrics.state == ServerState::Leader {
         let term = Term(metrics.current_term);
-        return if has_applied_noop(metrics) { Role::Leader(term) } else { Role::NoLeader };
+        return if has_applied_noop(metrics) {
+            Role::Leader(term)
+        } else {
+            Role::NoLeader
+        };
     }
     match metrics.current_leader {
         Some(leader) if leader != me.0 => Role::Follower(BrokerId(leader)),
@@ -152,8 +160,11 @@ mod tests {
         }
         // openraft publishes each change first in the server metrics, and then in the full metrics. In these cases,
         // only the server metrics show the change so far.
-        for (metrics, newer) in [(&candidate, &elected), (&leader, &follower), (&unsaved, &leader)]
-        {
+        for (metrics, newer) in [
+            (&candidate, &elected),
+            (&leader, &follower),
+            (&unsaved, &leader),
+        ] {
             assert!(!is_stable(metrics, &server_of(newer)));
         }
         let mut ended = leader;

@@ -89,10 +89,14 @@ impl Drop for AppendGuard {
     fn drop(&mut self) {
         match &self.result {
             Some(Ok(())) => {
-                self.replica.first_unsynced_index.fetch_max(self.index + 1, Ordering::SeqCst);
+                self.replica
+                    .first_unsynced_index
+                    .fetch_max(self.index + 1, Ordering::SeqCst);
             }
             Some(Err(error)) => self.replica.fail(error),
-            None => self.replica.fail(&"the log failed or was closed before the entry was written"),
+            None => self
+                .replica
+                .fail(&"the log failed or was closed before the entry was written"),
         }
         if !self.is_inline.load(Ordering::SeqCst) {
             self.replica.wakeup.notify_one();
@@ -114,7 +118,10 @@ impl SingleReplica {
             return Ok(None);
         }
         let last = log.bounds().last;
-        let voted_term = store.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
+        let voted_term = store
+            .read_vote()
+            .await?
+            .map_or(0, |vote| vote.leader_id.term);
         let term = voted_term.max(last.map_or(0, |(term, _)| term.0)) + 1;
         // The broker's vote for itself must be on disk before the first entry of the new term is written.
         store.save_vote(&Vote::new_committed(term, me.0)).await?;
@@ -128,8 +135,11 @@ impl SingleReplica {
                 state.apply_one(entry)?;
             }
         }
-        let position =
-            AppendPosition { index: end, offset: log.bounds().end_offset, is_closed: false };
+        let position = AppendPosition {
+            index: end,
+            offset: log.bounds().end_offset,
+            is_closed: false,
+        };
         // If the last entries of the log are corrupt, report their records as lost here. Normally the next readable
         // entry reveals such a loss, but no entry follows them.
         state.skip_lost(position.offset);
@@ -171,8 +181,14 @@ impl SingleReplica {
         let (index, records) = (position.index, proposal.body.records);
         // The proposal carries the offset of its first record (`base_offset`), so that the offset need not be looked up
         // in the log when the entry is applied.
-        let proposal = Proposal { base_offset: Some(position.offset), ..proposal };
-        let entry = Entry { log_id: log_id(self.term, index), payload: Payload::Normal(proposal) };
+        let proposal = Proposal {
+            base_offset: Some(position.offset),
+            ..proposal
+        };
+        let entry = Entry {
+            log_id: log_id(self.term, index),
+            payload: Payload::Normal(proposal),
+        };
         let stopped = |error: io::Error| ProposeError::Stopped(error.to_string());
         let batch = codec::entry_to_batch(entry.clone()).map_err(stopped)?;
         let (reply, receiver) = oneshot::channel();
@@ -204,7 +220,8 @@ impl SingleReplica {
 
     fn fail(&self, error: &dyn std::fmt::Display) {
         tracing::error!(%error, "a log accepts no more writes until the broker is restarted");
-        self.failure_reason.send_if_modified(|reason| reason.replace(error.to_string()).is_none());
+        self.failure_reason
+            .send_if_modified(|reason| reason.replace(error.to_string()).is_none());
     }
 
     /// Applies the entries that the log has synced to disk.
@@ -212,7 +229,8 @@ impl SingleReplica {
         if self.apply_synced() {
             // Save how far the log is committed, as a hint for programs that read the directory without opening the
             // log. This call may wait for the disk, so no lock is held.
-            self.log.save_committed(codec::encode_log_id(self.state.applied().as_ref()));
+            self.log
+                .save_committed(codec::encode_log_id(self.state.applied().as_ref()));
             self.state.maybe_checkpoint();
         }
     }
@@ -268,8 +286,10 @@ impl SingleReplica {
             position.is_closed = true;
             position.index
         };
-        let (mut applied, mut failure_reason) =
-            (self.state.subscribe_applied(), self.failure_reason.subscribe());
+        let (mut applied, mut failure_reason) = (
+            self.state.subscribe_applied(),
+            self.failure_reason.subscribe(),
+        );
         tokio::select! {
             biased;
             _ = applied.wait_for(|id| id.map_or(0, |id| id.index + 1) >= end) => {}
@@ -304,7 +324,9 @@ async fn is_sole_member(
     let mut next = first_unapplied(state);
     loop {
         let entries = store.limited_get_log_entries(next, u64::MAX).await?;
-        let Some(last) = entries.last() else { return Ok(is_known) };
+        let Some(last) = entries.last() else {
+            return Ok(is_known);
+        };
         next = last.log_id.index + 1;
         for entry in &entries {
             if let EntryPayload::Membership(membership) = &entry.payload {

@@ -108,7 +108,10 @@ impl RaftGroup {
 
     /// Whether another broker is fetching files. Replacing them would make it start again.
     pub fn is_sending_files(&self) -> bool {
-        self.files.last_sent_at.lock().is_some_and(|at| at.elapsed() < TRANSFER_IDLE_TIMEOUT)
+        self.files
+            .last_sent_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < TRANSFER_IDLE_TIMEOUT)
     }
 
     pub fn mark_sending_files(&self) {
@@ -117,12 +120,18 @@ impl RaftGroup {
 
     /// Records that another broker needs a snapshot that covers the entry `upto`, to replace a corrupt file.
     pub fn request_snapshot(&self, upto: RaftIndex) {
-        self.files.requested.fetch_max(upto.0.saturating_add(1), Ordering::Relaxed);
+        self.files
+            .requested
+            .fetch_max(upto.0.saturating_add(1), Ordering::Relaxed);
     }
 
     /// Returns the entry that was passed to [`Self::request_snapshot`] since the last call, if any.
     pub fn take_snapshot_request(&self) -> Option<RaftIndex> {
-        self.files.requested.swap(0, Ordering::Relaxed).checked_sub(1).map(RaftIndex)
+        self.files
+            .requested
+            .swap(0, Ordering::Relaxed)
+            .checked_sub(1)
+            .map(RaftIndex)
     }
 
     /// Reports a corrupt file. If there are other replicas, a file of the base is renamed, so that the broker restarts
@@ -135,7 +144,10 @@ impl RaftGroup {
         {
             let dir = self.log.dir();
             // If the rename fails, the corruption is found again after the restart.
-            let _ = self.log.disk().rename(&file.path(dir, ""), &file.path(dir, QUARANTINE_SUFFIX));
+            let _ = self
+                .log
+                .disk()
+                .rename(&file.path(dir, ""), &file.path(dir, QUARANTINE_SUFFIX));
             self.files.has_corruption.store(true, Ordering::Release);
         }
     }
@@ -165,14 +177,20 @@ impl RaftGroup {
         let FetchFileRequest { file, position } =
             serde_json::from_slice(&body).map_err(PeerError::refused)?;
         if !self.state.files().contains(&file) {
-            return Err(PeerError::refused(format!("it no longer has the file {}", file.name)));
+            return Err(PeerError::refused(format!(
+                "it no longer has the file {}",
+                file.name
+            )));
         }
         self.mark_sending_files();
         let group = self.clone();
         let read = spawn_blocking_io(move || {
             let (disk, dir) = (group.log.disk(), group.log.dir());
             if position == 0 && !group.verify_file(&file)? {
-                return Err(io::Error::other(format!("its file {} is corrupt", file.name)));
+                return Err(io::Error::other(format!(
+                    "its file {} is corrupt",
+                    file.name
+                )));
             }
             let mut chunk = vec![0; CHUNK_BYTES.min(file.bytes.saturating_sub(position)) as usize];
             read_exact_at(&*disk.open_read(&file.path(dir, ""))?, &mut chunk, position)?;
@@ -206,9 +224,19 @@ pub async fn fetch_snapshot_files(
             let bytes = CHUNK_BYTES.min(file.bytes - position);
             log.check_space(bytes).map_err(io::Error::other)?;
             peers.throttle_transfer(bytes).await;
-            let request = serde_json::to_vec(&FetchFileRequest { file: file.clone(), position })?;
-            let chunk =
-                peers.call(from, group, RpcKind::FetchFile, request.into(), CHUNK_TIMEOUT).await;
+            let request = serde_json::to_vec(&FetchFileRequest {
+                file: file.clone(),
+                position,
+            })?;
+            let chunk = peers
+                .call(
+                    from,
+                    group,
+                    RpcKind::FetchFile,
+                    request.into(),
+                    CHUNK_TIMEOUT,
+                )
+                .await;
             let (chunk, path) = (chunk.map_err(io::Error::other)?, path.clone());
             run_on_disk(log, move |disk, _| {
                 write_all_at(&*disk.open(&path)?, &mut [IoSlice::new(&chunk)], position)
@@ -253,7 +281,10 @@ fn prepare(
         }
     }
     let mut missing = Vec::new();
-    for file in files.into_iter().filter(|file| !file.verify(disk, dir).unwrap_or(false)) {
+    for file in files
+        .into_iter()
+        .filter(|file| !file.verify(disk, dir).unwrap_or(false))
+    {
         let path = file.path(dir, PARTIAL_SUFFIX);
         let position = disk.open(&path).or_else(|_| disk.create(&path))?.size()?;
         missing.push((file, position));

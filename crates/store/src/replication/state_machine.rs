@@ -141,13 +141,19 @@ impl ApplyProgress {
 
     fn membership_at(&self, log_id: &LogId) -> StoredMembership {
         let effective = |stored: &&StoredMembership| stored.log_id().as_ref() <= Some(log_id);
-        self.memberships.iter().rev().find(effective).cloned().unwrap_or_default()
+        self.memberships
+            .iter()
+            .rev()
+            .find(effective)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Removes the Raft memberships that are older than the one in effect at `log_id`. No later snapshot needs them.
     fn prune_memberships_before(&mut self, log_id: &LogId) {
         let effective = self.membership_at(log_id);
-        self.memberships.retain(|stored| stored.log_id() >= effective.log_id());
+        self.memberships
+            .retain(|stored| stored.log_id() >= effective.log_id());
     }
 }
 
@@ -204,8 +210,10 @@ impl StateMachineAdapter {
         // openraft expects a snapshot that covers all purged entries, even after a restart. So a snapshot is reported
         // up to the entry `newest`.
         let end = this.log.bounds().start_offset;
-        let purged =
-            purged.map(|(term, index)| AppliedPosition { log_id: log_id(term.0, index.0), end });
+        let purged = purged.map(|(term, index)| AppliedPosition {
+            log_id: log_id(term.0, index.0),
+            end,
+        });
         let newest = this.applied_past_log_end().or(purged);
         this.progress.lock().snapshot = newest;
         Ok(this)
@@ -218,7 +226,10 @@ impl StateMachineAdapter {
         let applied = progress.applied?;
         let last = self.log.bounds().last;
         last.is_none_or(|(_, last)| last.0 < applied.index)
-            .then_some(AppliedPosition { log_id: applied, end: progress.next_offset })
+            .then_some(AppliedPosition {
+                log_id: applied,
+                end: progress.next_offset,
+            })
     }
 
     /// Writes a checkpoint of the current state. Blocks on the disk.
@@ -227,7 +238,9 @@ impl StateMachineAdapter {
         let _guard = self.checkpoint_lock.lock();
         let (index, bytes) = {
             let mut progress = self.progress.lock();
-            let Some(applied) = progress.applied else { return Ok(()) };
+            let Some(applied) = progress.applied else {
+                return Ok(());
+            };
             progress.bytes_since_checkpoint = 0;
             (RaftIndex(applied.index), self.encode(&progress)?)
         };
@@ -245,7 +258,9 @@ impl StateMachineAdapter {
 
     /// Returns the term and the index of the last applied entry. Does not wait while a checkpoint is encoded.
     pub(super) fn applied_position(&self) -> Option<(u64, u64)> {
-        self.applied.borrow().map(|id| (id.leader_id.term, id.index))
+        self.applied
+            .borrow()
+            .map(|id| (id.leader_id.term, id.index))
     }
 
     pub(super) fn files(&self) -> Vec<SnapshotFile> {
@@ -290,16 +305,24 @@ impl StateMachineAdapter {
 
     fn encode(&self, progress: &ApplyProgress) -> io::Result<Vec<u8>> {
         if progress.is_partly_applied {
-            return Err(io::Error::other("the state is not saved: an entry could not be applied"));
+            return Err(io::Error::other(
+                "the state is not saved: an entry could not be applied",
+            ));
         }
-        let memberships = progress.memberships.iter().map(codec::encode_stored_membership);
+        let memberships = progress
+            .memberships
+            .iter()
+            .map(codec::encode_stored_membership);
         let mut memberships = memberships.collect::<io::Result<Vec<_>>>()?;
         let membership = match memberships.pop() {
             Some(newest) => newest,
             None => codec::encode_stored_membership(&StoredMembership::default())?,
         };
         let header = CheckpointHeader {
-            applied: progress.applied.as_ref().map(|id| (id.leader_id.term, id.index)),
+            applied: progress
+                .applied
+                .as_ref()
+                .map(|id| (id.leader_id.term, id.index)),
             membership,
             earlier: memberships,
             next_offset: progress.next_offset.0,
@@ -317,8 +340,13 @@ impl StateMachineAdapter {
             log_id: log_id(term.0, index.0),
             end: bounds.start_offset,
         });
-        let snapshot = purged.map(|upto| self.snapshot_at(&progress, upto)).transpose()?;
-        Ok((snapshot.map(|it| it.snapshot), progress.applied.map(|it| RaftIndex(it.index))))
+        let snapshot = purged
+            .map(|upto| self.snapshot_at(&progress, upto))
+            .transpose()?;
+        Ok((
+            snapshot.map(|it| it.snapshot),
+            progress.applied.map(|it| RaftIndex(it.index)),
+        ))
     }
 
     pub(super) fn backup_checkpoint(&self) -> io::Result<Vec<u8>> {
@@ -336,16 +364,28 @@ impl StateMachineAdapter {
                     next_offset: upto.end.0,
                 };
                 (
-                    SnapshotMeta { last_log_id: Some(upto.log_id), last_membership },
+                    SnapshotMeta {
+                        last_log_id: Some(upto.log_id),
+                        last_membership,
+                    },
                     encode_checkpoint(&header, &state?)?,
                 )
             }
             (None, applied) => {
                 let last_membership = progress.membership();
-                (SnapshotMeta { last_log_id: applied, last_membership }, self.encode(progress)?)
+                (
+                    SnapshotMeta {
+                        last_log_id: applied,
+                        last_membership,
+                    },
+                    self.encode(progress)?,
+                )
             }
         };
-        Ok(Snapshot { meta, snapshot: bytes.into() })
+        Ok(Snapshot {
+            meta,
+            snapshot: bytes.into(),
+        })
     }
 
     fn restore(&self, bytes: &[u8]) -> io::Result<()> {
@@ -493,7 +533,11 @@ impl RaftStateMachine<RaftTypes> for StateMachineAdapter {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
         // If the snapshot has a base, readers get the records before its end from them. Hiding these offsets would show
         // them as deleted until the files are open.
-        if !self.files_of(&snapshot)?.iter().any(|file| file.name.ends_with(BASE_FILE_SUFFIX)) {
+        if !self
+            .files_of(&snapshot)?
+            .iter()
+            .any(|file| file.name.ends_with(BASE_FILE_SUFFIX))
+        {
             self.log.hide_before(end_of_snapshot(&snapshot)?.end_offset);
         }
         self.restore(&snapshot)?;
@@ -507,7 +551,9 @@ impl RaftStateMachine<RaftTypes> for StateMachineAdapter {
                 ));
             }
             let end = progress.next_offset;
-            progress.snapshot = progress.applied.map(|log_id| AppliedPosition { log_id, end });
+            progress.snapshot = progress
+                .applied
+                .map(|log_id| AppliedPosition { log_id, end });
         }
         // The checkpoint must be durable before the log drops the entries that the snapshot covers.
         let this = self.clone();
@@ -516,7 +562,9 @@ impl RaftStateMachine<RaftTypes> for StateMachineAdapter {
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let progress = self.progress.lock();
-        let Some(upto) = progress.snapshot else { return Ok(None) };
+        let Some(upto) = progress.snapshot else {
+            return Ok(None);
+        };
         Ok(Some(self.snapshot_at(&progress, upto)?))
     }
 }
@@ -526,14 +574,19 @@ impl RaftSnapshotBuilder<RaftTypes> for StateMachineAdapter {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let mut progress = self.progress.lock();
-        let current =
-            progress.applied.map(|log_id| AppliedPosition { log_id, end: progress.next_offset });
+        let current = progress.applied.map(|log_id| AppliedPosition {
+            log_id,
+            end: progress.next_offset,
+        });
         // `purge_allowed` stays set, because a request that timed out may build its snapshot after a later one.
         let Some(upto) = progress.purge_allowed.or(current) else {
             // No entry is applied yet, so the snapshot covers no entries. Such a snapshot does not allow openraft to
             // purge anything.
             let snapshot = self.encode(&progress)?.into();
-            return Ok(Snapshot { meta: SnapshotMeta::default(), snapshot });
+            return Ok(Snapshot {
+                meta: SnapshotMeta::default(),
+                snapshot,
+            });
         };
         let snapshot = self.snapshot_at(&progress, upto)?;
         // A snapshot that covers more entries may have been installed in the meantime. Keep that newer snapshot,
@@ -541,7 +594,10 @@ impl RaftSnapshotBuilder<RaftTypes> for StateMachineAdapter {
         let newest = progress.snapshot.map(|upto| upto.log_id);
         if let Some(log_id) = snapshot.meta.last_log_id.filter(|id| newest <= Some(*id)) {
             progress.prune_memberships_before(&log_id);
-            progress.snapshot = Some(AppliedPosition { log_id, end: upto.end });
+            progress.snapshot = Some(AppliedPosition {
+                log_id,
+                end: upto.end,
+            });
         }
         Ok(snapshot)
     }
@@ -565,7 +621,9 @@ fn encode_checkpoint(header: &CheckpointHeader, state: &[u8]) -> io::Result<Vec<
 }
 
 fn decode_checkpoint(checkpoint: &[u8]) -> io::Result<(CheckpointHeader, &[u8])> {
-    let (length, rest) = checkpoint.split_first_chunk::<4>().ok_or_else(corrupt_checkpoint)?;
+    let (length, rest) = checkpoint
+        .split_first_chunk::<4>()
+        .ok_or_else(corrupt_checkpoint)?;
     let (header, state) = rest
         .split_at_checked(u32::from_le_bytes(*length) as usize)
         .ok_or_else(corrupt_checkpoint)?;
@@ -595,10 +653,19 @@ pub(super) fn rewrite_checkpoint(
     state: &[u8],
 ) -> io::Result<Vec<u8>> {
     let (header, _) = decode_checkpoint(checkpoint)?;
-    let stored =
-        StoredMembership::new(header.applied.map(|(term, index)| log_id(term, index)), membership);
+    let stored = StoredMembership::new(
+        header.applied.map(|(term, index)| log_id(term, index)),
+        membership,
+    );
     let membership = codec::encode_stored_membership(&stored)?;
-    encode_checkpoint(&CheckpointHeader { membership, earlier: Vec::new(), ..header }, state)
+    encode_checkpoint(
+        &CheckpointHeader {
+            membership,
+            earlier: Vec::new(),
+            ..header
+        },
+        state,
+    )
 }
 
 fn corrupt_checkpoint() -> io::Error {

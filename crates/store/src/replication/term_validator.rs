@@ -88,7 +88,11 @@ mod tests {
     #[test]
     fn a_term_that_is_too_far_ahead_is_refused() {
         let terms = TermValidator::default();
-        assert_eq!(terms.check(&vote(u64::MAX)), Ok(()), "a new replica accepts any term");
+        assert_eq!(
+            terms.check(&vote(u64::MAX)),
+            Ok(()),
+            "a new replica accepts any term"
+        );
         terms.observe(&vote(7));
         terms.observe(&vote(5));
         for (term, is_accepted) in [

@@ -20,7 +20,11 @@ pub struct Proposal {
 
 impl Proposal {
     pub const fn records(body: RecordBatch) -> Self {
-        Self { kind: BatchKind::Records, body, base_offset: None }
+        Self {
+            kind: BatchKind::Records,
+            body,
+            base_offset: None,
+        }
     }
 
     /// Creates a proposal for a command that changes the cluster's metadata. Unlike a record, a command does
@@ -31,14 +35,23 @@ impl Proposal {
             last_time_us: time_us,
             ..RecordBatch::opaque(bytes)
         };
-        Self { kind: BatchKind::Command, body, base_offset: None }
+        Self {
+            kind: BatchKind::Command,
+            body,
+            base_offset: None,
+        }
     }
 }
 
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let RecordBatch { records, bytes, .. } = &self.body;
-        write!(f, "{:?} of {records} records, {} bytes", self.kind, bytes.len())
+        write!(
+            f,
+            "{:?} of {records} records, {} bytes",
+            self.kind,
+            bytes.len()
+        )
     }
 }
 
@@ -78,7 +91,10 @@ pub(super) type SnapshotMeta = alias::SnapshotMetaOf<RaftTypes>;
 pub(super) type Snapshot = alias::SnapshotOf<RaftTypes, Bytes>;
 
 pub(super) fn log_id(term: u64, index: u64) -> LogId {
-    LogId { leader_id: openraft::vote::leader_id_std::CommittedLeaderId::new(term), index }
+    LogId {
+        leader_id: openraft::vote::leader_id_std::CommittedLeaderId::new(term),
+        index,
+    }
 }
 
 /// The reason why a proposed entry was not confirmed as committed.

@@ -52,12 +52,19 @@ pub(super) fn decode_append(body: Bytes) -> io::Result<AppendEntriesRequest<Raft
         // Entries are sent without their offsets, because each broker computes the offsets from its own log.
         .map(|_| codec::received_batch_to_entry(get_batch(&mut body, Offset(0))?))
         .collect::<io::Result<Vec<Entry>>>()?;
-    let ids = prev_log_id.iter().chain(entries.iter().map(|entry| &entry.log_id));
+    let ids = prev_log_id
+        .iter()
+        .chain(entries.iter().map(|entry| &entry.log_id));
     let first = prev_log_id.is_none().then_some(0);
     if !are_in_order(ids, first, vote.leader_id.term) {
         return Err(decode_error("its entries are out of order"));
     }
-    Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
+    Ok(AppendEntriesRequest {
+        vote,
+        prev_log_id,
+        entries,
+        leader_commit,
+    })
 }
 
 /// Whether the log ids are valid: their indexes have no gaps, their terms never decrease, and no term is
@@ -86,7 +93,10 @@ pub(super) fn encode_append_response(response: &AppendResult<RaftTypes>) -> Byte
             put_log_id(&mut out, matching.as_ref());
         }
         // The format has no field for the hint. Without it, the leader finds the last common entry by binary search.
-        Err(AppendError::Conflict { log_id: conflict, hint: _ }) => {
+        Err(AppendError::Conflict {
+            log_id: conflict,
+            hint: _,
+        }) => {
             out.put_u8(1);
             put_log_id(&mut out, Some(conflict));
         }
@@ -104,7 +114,10 @@ pub(super) fn decode_append_response(mut body: Bytes) -> io::Result<AppendResult
         1 => {
             let conflict =
                 get_log_id(&mut body)?.ok_or_else(|| decode_error("a conflict names no entry"))?;
-            Err(AppendError::Conflict { log_id: conflict, hint: None })
+            Err(AppendError::Conflict {
+                log_id: conflict,
+                hint: None,
+            })
         }
         2 => Err(AppendError::HigherVote(get_vote(&mut body)?)),
         _ => return Err(decode_error("the response is of an unknown kind")),
@@ -133,7 +146,11 @@ pub(super) fn decode_vote_request(
     let is_previous_leader =
         local.committed && vote.leader_id.term.checked_sub(1) == Some(local.leader_id.term);
     let leadership_transfer_from = (is_transfer && is_previous_leader).then_some(local);
-    Ok(VoteRequest { vote, last_log_id, leadership_transfer_from })
+    Ok(VoteRequest {
+        vote,
+        last_log_id,
+        leadership_transfer_from,
+    })
 }
 
 pub(super) fn encode_vote_response(response: &VoteResponse<RaftTypes>) -> Bytes {
@@ -148,7 +165,11 @@ pub(super) fn decode_vote_response(mut body: Bytes) -> io::Result<VoteResponse<R
     let vote = get_vote(&mut body)?;
     let vote_granted = get_u8(&mut body)? == 1;
     let last_log_id = get_log_id(&mut body)?;
-    Ok(VoteResponse { vote, vote_granted, last_log_id })
+    Ok(VoteResponse {
+        vote,
+        vote_granted,
+        last_log_id,
+    })
 }
 
 /// Encodes a Raft vote as a whole message. A broker replies with this message when it has received a snapshot.
@@ -217,13 +238,23 @@ pub(super) fn decode_snapshot_header(mut body: Bytes) -> io::Result<SnapshotHead
     let vote = get_vote(&mut body)?;
     let last_log_id = get_log_id(&mut body)?;
     if !are_in_order(last_log_id.iter(), None, vote.leader_id.term) {
-        return Err(decode_error("the last entry of a snapshot has a later term than its leader"));
+        return Err(decode_error(
+            "the last entry of a snapshot has a later term than its leader",
+        ));
     }
     let bytes = get_u32(&mut body)? as usize;
     let membership = get_bytes(&mut body)?;
     let last_membership = codec::decode_stored_membership(&membership)?;
     let crc = get_u32(&mut body)?;
-    Ok(SnapshotHeader { vote, meta: SnapshotMeta { last_log_id, last_membership }, bytes, crc })
+    Ok(SnapshotHeader {
+        vote,
+        meta: SnapshotMeta {
+            last_log_id,
+            last_membership,
+        },
+        bytes,
+        crc,
+    })
 }
 
 /// Encodes a proposal that is sent to the leader.
@@ -237,7 +268,11 @@ pub(super) fn encode_proposal(proposal: &Proposal) -> Bytes {
 pub(super) fn decode_proposal(body: Bytes) -> io::Result<Proposal> {
     let mut body = verify_checksum(body)?;
     let kind = get_kind(&mut body)?;
-    Ok(Proposal { kind, body: get_record_batch(&mut body)?, base_offset: None })
+    Ok(Proposal {
+        kind,
+        body: get_record_batch(&mut body)?,
+        base_offset: None,
+    })
 }
 
 /// Encodes entries as the log holds them, with their offsets. They are used to repair a corrupt replica.
@@ -351,8 +386,16 @@ mod tests {
 
     fn entry(index: u64, body: &'static [u8]) -> Entry {
         let bytes = Bytes::from_static(body);
-        let body = RecordBatch { records: 3, first_time_us: 10, last_time_us: 12, bytes };
-        Entry { log_id: log_id(4, index), payload: Payload::Normal(Proposal::records(body)) }
+        let body = RecordBatch {
+            records: 3,
+            first_time_us: 10,
+            last_time_us: 12,
+            bytes,
+        };
+        Entry {
+            log_id: log_id(4, index),
+            payload: Payload::Normal(Proposal::records(body)),
+        }
     }
 
     fn vote(term: u64) -> Vote {
@@ -361,13 +404,21 @@ mod tests {
 
     #[test]
     fn a_snapshot_corrupted_in_transit_does_not_match_its_header() {
-        let meta = SnapshotMeta { last_log_id: Some(log_id(4, 6)), ..SnapshotMeta::default() };
+        let meta = SnapshotMeta {
+            last_log_id: Some(log_id(4, 6)),
+            ..SnapshotMeta::default()
+        };
         let header = encode_snapshot_header(&vote(5), &meta, b"state").expect("encodes");
         let read = decode_snapshot_header(header.clone()).expect("decodes");
         assert_eq!((read.vote, &read.meta, read.bytes), (vote(5), &meta, 5));
-        let whole: Vec<_> = [&b"state"[..], b"statf", b"stat"].map(|s| read.matches(s)).into();
+        let whole: Vec<_> = [&b"state"[..], b"statf", b"stat"]
+            .map(|s| read.matches(s))
+            .into();
         assert_eq!(whole, [true, false, false]);
-        assert!(decode_snapshot_header(header.slice(..header.len() - 4)).is_err(), "no checksum");
+        assert!(
+            decode_snapshot_header(header.slice(..header.len() - 4)).is_err(),
+            "no checksum"
+        );
         let invalid_header = encode_snapshot_header(&vote(3), &meta, b"state").expect("encodes");
         assert!(
             decode_snapshot_header(invalid_header).is_err(),
@@ -392,7 +443,10 @@ mod tests {
             assert_eq!(decoded.vote, request.vote);
             assert_eq!(decoded.prev_log_id, request.prev_log_id);
             assert_eq!(decoded.leader_commit, None);
-            assert_eq!(format!("{:?}", decoded.entries), format!("{:?}", request.entries));
+            assert_eq!(
+                format!("{:?}", decoded.entries),
+                format!("{:?}", request.entries)
+            );
         }
     }
 
@@ -417,7 +471,10 @@ mod tests {
         for response in [
             Ok(None),
             Ok(Some(log_id(3, 9))),
-            Err(AppendError::Conflict { log_id: log_id(1, 2), hint: None }),
+            Err(AppendError::Conflict {
+                log_id: log_id(1, 2),
+                hint: None,
+            }),
             Err(AppendError::HigherVote(vote(8))),
         ] {
             let body = encode_append_response(&response);
@@ -426,7 +483,11 @@ mod tests {
     }
 
     fn transfer_vote_request() -> VoteRequest<RaftTypes> {
-        VoteRequest { vote: vote(2), last_log_id: None, leadership_transfer_from: Some(vote(1)) }
+        VoteRequest {
+            vote: vote(2),
+            last_log_id: None,
+            leadership_transfer_from: Some(vote(1)),
+        }
     }
 
     #[test]
@@ -434,16 +495,25 @@ mod tests {
         let request = transfer_vote_request();
         let whole = encode_vote_request(&request);
         for length in 0..whole.len() {
-            assert!(decode_vote_request(whole.slice(..length), vote(1)).is_err(), "{length} bytes");
+            assert!(
+                decode_vote_request(whole.slice(..length), vote(1)).is_err(),
+                "{length} bytes"
+            );
         }
-        assert_eq!(decode_vote_request(whole, vote(1)).expect("decodes"), request);
+        assert_eq!(
+            decode_vote_request(whole, vote(1)).expect("decodes"),
+            request
+        );
     }
 
     #[test]
     fn a_leadership_transfer_overrides_only_the_lease_of_the_previous_leader() {
         let transfer = encode_vote_request(&transfer_vote_request());
         // Term, broker, committed, no log id, and the flag of the transfer.
-        assert_eq!(transfer, [&2_u64.to_le_bytes()[..], &2_u64.to_le_bytes(), &[1, 0, 1]].concat());
+        assert_eq!(
+            transfer,
+            [&2_u64.to_le_bytes()[..], &2_u64.to_le_bytes(), &[1, 0, 1]].concat()
+        );
         let election = encode_vote_request(&VoteRequest::new(vote(2), None));
         for (body, local, expected) in [
             (&transfer, vote(1), Some(vote(1))),

@@ -96,10 +96,14 @@ pub(super) async fn clean(
     mut plan: CleanupPlan,
 ) -> io::Result<()> {
     let group = partition.group();
-    let Some(_guard) = group.try_lock_files() else { return Ok(()) };
+    let Some(_guard) = group.try_lock_files() else {
+        return Ok(());
+    };
     let purged = || partition.log.bounds().purged.map(|(_, index)| index);
-    if let Some(interrupted) =
-        partition.topics.subtracted_upto().filter(|upto| Some(*upto) > purged())
+    if let Some(interrupted) = partition
+        .topics
+        .subtracted_upto()
+        .filter(|upto| Some(*upto) > purged())
         && let Err(error) = group.purge(interrupted).await
     {
         // openraft postpones a leader's purge while it replicates the entries. If the broker then stops leading, only a
@@ -137,7 +141,10 @@ pub(super) async fn clean(
     let mut remote_result = Ok(());
     for file in partition.base().files.clone() {
         let (stale, is_remote) = (file.clone(), file.stored.object.is_some());
-        let rewritten = match cleaner.run(move |cleaner| cleaner.needs_rewrite(&stale)).await {
+        let rewritten = match cleaner
+            .run(move |cleaner| cleaner.needs_rewrite(&stale))
+            .await
+        {
             Ok(true) => cleaner.replace_files(vec![file]).await,
             checked => checked.map(drop),
         };
@@ -154,9 +161,17 @@ pub(super) async fn clean(
         }
     }
     while let Some(upto) = plan.purge.filter(|upto| Some(*upto) > purged()) {
-        group.purge(cleaner.run(move |cleaner| cleaner.move_to_base(upto, end)).await?).await?;
+        group
+            .purge(
+                cleaner
+                    .run(move |cleaner| cleaner.move_to_base(upto, end))
+                    .await?,
+            )
+            .await?;
     }
-    partition.transactions().end_purge(partition.log.bounds().start_offset);
+    partition
+        .transactions()
+        .end_purge(partition.log.bounds().start_offset);
     loop {
         let files = partition.base().files.clone();
         let is_mergeable = |[first, second]: &&[Arc<BaseFile>; 2]| {
@@ -164,7 +179,9 @@ pub(super) async fn clean(
             let (first, second) = (first.stored.bytes, second.stored.bytes);
             is_local && first + second <= cleaner.file_bytes_max && first <= MERGE_RATIO * second
         };
-        let Some(pair) = files.array_windows().find(is_mergeable) else { break };
+        let Some(pair) = files.array_windows().find(is_mergeable) else {
+            break;
+        };
         cleaner.replace_files(pair.to_vec()).await?;
     }
     cleaner.finish().await.and(remote_result)
@@ -173,7 +190,15 @@ pub(super) async fn clean(
 /// Returns the offset after the last record of an entry.
 pub(super) fn end_of(partition: &Partition, index: RaftIndex) -> Option<Offset> {
     let read = || {
-        Some(partition.log.read_indexes(index, index.next(), 1).ok()?.first()?.header.end_offset())
+        Some(
+            partition
+                .log
+                .read_indexes(index, index.next(), 1)
+                .ok()?
+                .first()?
+                .header
+                .end_offset(),
+        )
     };
     partition.log.offset_of(index.next()).or_else(read)
 }
@@ -193,8 +218,13 @@ fn last_purged_entry(
     partition: &Partition,
     plan: &CleanupPlan,
 ) -> io::Result<Option<(RaftIndex, Offset)>> {
-    let (log, offset) = (&partition.log, plan.start.max(plan.compaction_end.unwrap_or_default()));
-    let Some(stable) = last_stable_entry(partition) else { return Ok(None) };
+    let (log, offset) = (
+        &partition.log,
+        plan.start.max(plan.compaction_end.unwrap_or_default()),
+    );
+    let Some(stable) = last_stable_entry(partition) else {
+        return Ok(None);
+    };
     let mut upto = plan.purge;
     if offset > log.bounds().start_offset
         && upto.and_then(|upto| end_of(partition, upto)) < Some(offset)
@@ -209,7 +239,9 @@ fn last_purged_entry(
             batches.first().map(|batch| batch.header.index)
         });
     }
-    let upto = upto.map(|upto| upto.min(stable)).filter(|upto| *upto >= log.bounds().first);
+    let upto = upto
+        .map(|upto| upto.min(stable))
+        .filter(|upto| *upto >= log.bounds().first);
     Ok(upto.and_then(|upto| Some((upto, end_of(partition, upto)?))))
 }
 
@@ -232,11 +264,20 @@ impl Cleaner {
         let required = required_records(partitions, &partition, end).map_err(io::Error::other)?;
         let file_bytes_max = partitions.stream_defaults().segment_bytes / 2;
         let aborted = partition.transactions().aborted().unwrap_or_default();
-        let mut cleaner =
-            Self { partition, plan, required, aborted, newest: HashMap::default(), file_bytes_max };
+        let mut cleaner = Self {
+            partition,
+            plan,
+            required,
+            aborted,
+            newest: HashMap::default(),
+            file_bytes_max,
+        };
         if let Some(compaction_end) = cleaner.plan.compaction_end {
-            cleaner.plan.compaction_end =
-                Some(cleaner.read_keys(compaction_end.min(end)).map_err(io::Error::other)?);
+            cleaner.plan.compaction_end = Some(
+                cleaner
+                    .read_keys(compaction_end.min(end))
+                    .map_err(io::Error::other)?,
+            );
         }
         Ok(cleaner)
     }
@@ -253,7 +294,10 @@ impl Cleaner {
                 }
                 read => read?,
             };
-            for record in batches.iter().flat_map(|batch| reader::records(batch, next)) {
+            for record in batches
+                .iter()
+                .flat_map(|batch| reader::records(batch, next))
+            {
                 let (offset, record) = record?;
                 let key = compaction_key(&mut buffer, &record);
                 match self.newest.get_mut(key) {
@@ -265,7 +309,9 @@ impl Cleaner {
                     }
                 }
             }
-            next = batches.last().map_or(end, |batch| batch.header.end_offset());
+            next = batches
+                .last()
+                .map_or(end, |batch| batch.header.end_offset());
         }
         Ok(next.min(end))
     }
@@ -286,7 +332,9 @@ impl Cleaner {
     /// Returns the first offset at or after `offset` whose record may survive.
     fn next_candidate(&self, offset: Offset) -> Offset {
         let start = offset.max(self.plan.start);
-        self.required.next(offset).map_or(start, |required| required.min(start))
+        self.required
+            .next(offset)
+            .map_or(start, |required| required.min(start))
     }
 
     /// Writes the surviving records of a batch.
@@ -307,7 +355,11 @@ impl Cleaner {
     /// Records the loss of records that no replica has, unless retention would have deleted them.
     fn copy_loss(&self, offsets: Range<Offset>, writer: &mut BaseFileWriter) -> io::Result<()> {
         let offsets = offsets.start.max(self.plan.start)..offsets.end;
-        if offsets.is_empty() { Ok(()) } else { writer.push_loss(offsets) }
+        if offsets.is_empty() {
+            Ok(())
+        } else {
+            writer.push_loss(offsets)
+        }
     }
 
     /// Passes the contents of a file to `visit` until it returns false. Returns whether it was passed everything.
@@ -325,13 +377,17 @@ impl Cleaner {
                             return Ok(false);
                         }
                     }
-                    next =
-                        batches.last().map_or(Offset(u64::MAX), |batch| batch.header.end_offset());
+                    next = batches
+                        .last()
+                        .map_or(Offset(u64::MAX), |batch| batch.header.end_offset());
                 }
                 Err(error) => match reader::base_error(&self.partition, &error) {
                     StoreError::Gap(gap) => {
                         let (offsets, is_recorded) = (next..gap.resume, error.is_recorded_loss);
-                        if !visit(ScanItem::Loss { offsets, is_recorded })? {
+                        if !visit(ScanItem::Loss {
+                            offsets,
+                            is_recorded,
+                        })? {
                             return Ok(false);
                         }
                         next = gap.resume;
@@ -357,8 +413,10 @@ impl Cleaner {
             return Ok(2 * required <= records
                 || required < records && self.plan.purge.is_some() && !is_backlog);
         }
-        let has_tombstone =
-            self.plan.tombstones_before.is_some_and(|end| file.has_tombstone_before(end.0));
+        let has_tombstone = self
+            .plan
+            .tombstones_before
+            .is_some_and(|end| file.has_tombstone_before(end.0));
         if first >= start && self.newest.is_empty() && !has_tombstone {
             return Ok(false);
         }
@@ -406,7 +464,8 @@ impl Cleaner {
                 }
             }
             let mut base = PartitionBase::clone(&cleaner.partition.base());
-            base.files.retain(|file| !old.iter().any(|old| Arc::ptr_eq(old, file)));
+            base.files
+                .retain(|file| !old.iter().any(|old| Arc::ptr_eq(old, file)));
             cleaner.commit(base, writer.finish()?, records, None);
             Ok(())
         })
@@ -426,7 +485,11 @@ impl Cleaner {
             .remote
             .as_ref()
             .filter(|(it, _)| (it.file.first, it.file.end) == (first.0, end.0));
-        let mut next = if remote.is_some() { end } else { self.next_candidate(first) };
+        let mut next = if remote.is_some() {
+            end
+        } else {
+            self.next_candidate(first)
+        };
         while next < end {
             let batches = match log.read_offsets(next, end, READ_BYTES) {
                 // No replica has these records.
@@ -440,7 +503,9 @@ impl Cleaner {
                 }
                 read => read.map_err(io::Error::other)?,
             };
-            batches.iter().try_for_each(|batch| self.copy(batch, &mut writer))?;
+            batches
+                .iter()
+                .try_for_each(|batch| self.copy(batch, &mut writer))?;
             let Some(last) = batches.last() else { break };
             next = self.next_candidate(last.header.end_offset());
             if next < end && writer.bytes() >= self.file_bytes_max {
@@ -455,15 +520,19 @@ impl Cleaner {
         // The log still has the entries of an earlier step if its purge is not finished.
         if let Some(moved) = self.partition.topics.subtracted_upto() {
             for (topic, count) in log.topic_counts_before(moved).map_err(io::Error::other)? {
-                records.entry(topic).and_modify(|records| *records = records.saturating_sub(count));
+                records
+                    .entry(topic)
+                    .and_modify(|records| *records = records.saturating_sub(count));
             }
         }
         let mut base = PartitionBase::clone(&self.partition.base());
         base.bounds.end = end.0;
         let file = match remote {
-            Some((segment, footer)) => {
-                Some(BaseFile::create_remote(self.partition.base_dir(), segment.file, footer)?)
-            }
+            Some((segment, footer)) => Some(BaseFile::create_remote(
+                self.partition.base_dir(),
+                segment.file,
+                footer,
+            )?),
             None => writer.finish()?,
         };
         self.commit(base, file, records, Some(upto));
@@ -484,10 +553,17 @@ impl Cleaner {
                     .entry(topic.clone())
                     .and_modify(|count| *count = count.saturating_sub(kept.records));
             }
-            let index = base.files.partition_point(|file| file.stored.first < new.stored.first);
+            let index = base
+                .files
+                .partition_point(|file| file.stored.first < new.stored.first);
             base.files.insert(index, new);
         }
-        base.bounds.start = self.plan.start.0.min(base.bounds.end).max(base.bounds.start);
+        base.bounds.start = self
+            .plan
+            .start
+            .0
+            .min(base.bounds.end)
+            .max(base.bounds.start);
         self.partition.replace_base(base, &records, purging);
     }
 
@@ -495,7 +571,10 @@ impl Cleaner {
     async fn save(self: &Arc<Self>) -> io::Result<()> {
         self.partition.group().checkpoint().await?;
         self.run(|cleaner| {
-            cleaner.partition.base_dir().remove_unused(&cleaner.partition.base().files)
+            cleaner
+                .partition
+                .base_dir()
+                .remove_unused(&cleaner.partition.base().files)
         })
         .await
     }
@@ -507,10 +586,14 @@ impl Cleaner {
             start: self.plan.start.0.min(old.bounds.end).max(old.bounds.start),
             ..old.bounds
         };
-        bounds.compacted_end =
-            bounds.compacted_end.max(self.plan.compaction_end.unwrap_or_default().0);
+        bounds.compacted_end = bounds
+            .compacted_end
+            .max(self.plan.compaction_end.unwrap_or_default().0);
         let has_tombstone = |end| old.files.iter().any(|file| file.has_tombstone_before(end));
-        if !bounds.tombstone_horizon.is_some_and(|(end, _)| has_tombstone(end)) {
+        if !bounds
+            .tombstone_horizon
+            .is_some_and(|(end, _)| has_tombstone(end))
+        {
             let horizon = (bounds.compacted_end, self.partition.now_us() / 1000);
             bounds.tombstone_horizon = has_tombstone(bounds.compacted_end).then_some(horizon);
         }
@@ -518,7 +601,10 @@ impl Cleaner {
             return Ok(());
         }
         self.partition.replace_base(
-            PartitionBase { bounds, files: old.files.clone() },
+            PartitionBase {
+                bounds,
+                files: old.files.clone(),
+            },
             &TopicCounts::new(),
             None,
         );

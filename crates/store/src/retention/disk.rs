@@ -87,15 +87,22 @@ fn unflushed_bytes(partitions: &Partitions) -> u64 {
         .map(|partition| partition.series().tsdb.stats().unflushed_disk_bytes)
         .sum();
     estimate.min(
-        partitions.configured_defaults.disk_bytes.unwrap_or(u64::MAX) / 100 * UNFLUSHED_PERCENT,
+        partitions
+            .configured_defaults
+            .disk_bytes
+            .unwrap_or(u64::MAX)
+            / 100
+            * UNFLUSHED_PERCENT,
     )
 }
 
 impl RetentionTask {
     /// Checks the disk every second until `stop` is cancelled.
     pub(super) async fn run_disk_checks(&self, stop: &CancellationToken) {
-        let (defaults, default_partitions) =
-            (self.partitions.configured_defaults, &self.partitions.default);
+        let (defaults, default_partitions) = (
+            self.partitions.configured_defaults,
+            &self.partitions.default,
+        );
         let limit_queues = |bytes_max: u64| {
             let share = bytes_max / default_partitions.len() as u64;
             let bytes = defaults.retention.bytes.unwrap_or(u64::MAX).min(share);
@@ -103,11 +110,17 @@ impl RetentionTask {
                 .iter()
                 .for_each(|partition| partition.queues.set_retention_bytes(bytes));
         };
-        let Some(disk_bytes) = defaults.disk_bytes else { return limit_queues(u64::MAX) };
+        let Some(disk_bytes) = defaults.disk_bytes else {
+            return limit_queues(u64::MAX);
+        };
         // `capacity` tracks the most disk space that was recently available for records. At startup there are no
         // measurements yet, so assume the whole disk: a low guess could delete records too early. If the broker has no
         // records, a low guess does no harm, so `capacity` starts at 0.
-        let is_empty = self.partitions.all().iter().all(|it| it.log.bounds().end_offset.0 == 0);
+        let is_empty = self
+            .partitions
+            .all()
+            .iter()
+            .all(|it| it.log.bounds().end_offset.0 == 0);
         let mut capacity = DiskCapacity::new(if is_empty { 0 } else { disk_bytes });
         let (mut low_space, mut warned) = (LowSpaceCounter(0), false);
         loop {
@@ -116,15 +129,26 @@ impl RetentionTask {
                 capacity.observe((free + used).saturating_sub(unflushed_bytes(&self.partitions)));
             }
             let bytes_max = capacity.record_bytes_max(self.reserve_bytes);
-            self.stats.disk_bytes_max.set(i64::try_from(bytes_max).unwrap_or(i64::MAX));
+            self.stats
+                .disk_bytes_max
+                .set(i64::try_from(bytes_max).unwrap_or(i64::MAX));
             limit_queues(bytes_max);
-            self.partitions.set_retained_bytes_max(bytes_max / 100 * RETAINED_PERCENT);
+            self.partitions
+                .set_retained_bytes_max(bytes_max / 100 * RETAINED_PERCENT);
             let missing = free.map_or(0, |free| low_space.observe(free, self.reserve_bytes));
             let reduced = used.saturating_sub(missing).max(disk_bytes / 10);
-            let bytes_max = if missing > 0 { bytes_max.min(reduced) } else { bytes_max };
+            let bytes_max = if missing > 0 {
+                bytes_max.min(reduced)
+            } else {
+                bytes_max
+            };
             self.renew_quotas(bytes_max, used);
             warned = self.enforce_disk_limit(bytes_max, used, warned).await;
-            if stop.run_until_cancelled(tokio::time::sleep(DISK_CHECK_INTERVAL)).await.is_none() {
+            if stop
+                .run_until_cancelled(tokio::time::sleep(DISK_CHECK_INTERVAL))
+                .await
+                .is_none()
+            {
                 return;
             }
         }
@@ -139,10 +163,19 @@ impl RetentionTask {
             else {
                 continue;
             };
-            let key = (stream.owner.as_str(), if stream.owner.is_empty() { stream.id } else { 0 });
+            let key = (
+                stream.owner.as_str(),
+                if stream.owner.is_empty() {
+                    stream.id
+                } else {
+                    0
+                },
+            );
             let share = shares.entry(key).or_default();
             // Deleting the oldest records would free no space if they are in the object store.
-            if stream.policy(&self.partitions.stream_defaults()).is_unlimited()
+            if stream
+                .policy(&self.partitions.stream_defaults())
+                .is_unlimited()
                 || partition.base().remote_bytes() > 0
             {
                 share.unlimited.push(partition.clone());
@@ -159,12 +192,18 @@ impl RetentionTask {
     /// guaranteed share even if other streams must then delete records.
     fn renew_quotas(&self, bytes_max: u64, used: u64) {
         let (shares, warn_bytes) = (self.shares(), bytes_max / 100 * WARN_PERCENT);
-        let count = shares.iter().filter(|share| !share.unlimited.is_empty()).count().max(1) as u64;
+        let count = shares
+            .iter()
+            .filter(|share| !share.unlimited.is_empty())
+            .count()
+            .max(1) as u64;
         let unlimited_bytes: u64 = shares.iter().map(|share| share.unlimited_bytes).sum();
         // Half of the space between the warning and the limit remains for the streams that delete records.
         let unlimited_max = warn_bytes.midpoint(bytes_max);
         let obtainable = unlimited_max.saturating_sub(unlimited_bytes);
-        let tombstone_bytes = unlimited_max.midpoint(bytes_max).saturating_sub(unlimited_bytes);
+        let tombstone_bytes = unlimited_max
+            .midpoint(bytes_max)
+            .saturating_sub(unlimited_bytes);
         let guaranteed = |share: &DiskShare| match share.unlimited.is_empty() {
             true => 0,
             false => {
@@ -176,24 +215,34 @@ impl RetentionTask {
         // The leaders on the other brokers fill this disk too.
         let brokers = self.partitions.metadata_group.voters().len().max(1) as u64;
         let free = i64::try_from(warn_bytes.saturating_sub(taken) / brokers).unwrap_or(i64::MAX);
-        self.partitions.shared_quota_bytes.store(free, Ordering::Relaxed);
+        self.partitions
+            .shared_quota_bytes
+            .store(free, Ordering::Relaxed);
         let unstable = |partition: &Partition| partition.transactions().unstable_bytes();
         let (unstable_count, unstable_bytes) = (shares.iter().flat_map(|share| &share.deletable))
             .map(|partition| unstable(partition))
-            .fold((0, 0), |(count, sum), bytes| (count + u64::from(bytes > 0), sum + bytes));
+            .fold((0, 0), |(count, sum), bytes| {
+                (count + u64::from(bytes > 0), sum + bytes)
+            });
         let has_too_many_unstable = |partition: &Partition| {
             unstable_bytes > bytes_max / 100 * UNSTABLE_PERCENT
                 && unstable(partition) >= unstable_bytes / unstable_count
         };
         for share in &shares {
-            let (quota, partitions) =
-                (guaranteed(share).min(obtainable / count), share.unlimited.len() as u64);
+            let (quota, partitions) = (
+                guaranteed(share).min(obtainable / count),
+                share.unlimited.len() as u64,
+            );
             for partition in &share.unlimited {
                 partition.set_quota(quota / partitions);
                 partition.set_tombstone_quota(tombstone_bytes / count / partitions);
             }
             for partition in &share.deletable {
-                partition.set_quota(if has_too_many_unstable(partition) { 0 } else { u64::MAX });
+                partition.set_quota(if has_too_many_unstable(partition) {
+                    0
+                } else {
+                    u64::MAX
+                });
             }
         }
     }
@@ -207,15 +256,25 @@ impl RetentionTask {
         }
         let mut shares = self.shares();
         shares.retain(|share| {
-            share.deletable.iter().any(|partition| partition.start() < partition.end())
+            share
+                .deletable
+                .iter()
+                .any(|partition| partition.start() < partition.end())
         });
         shares.sort_by_key(|share| Reverse(share.deletable_bytes));
         let protected = used.saturating_sub(shares.iter().map(|share| share.deletable_bytes).sum());
         let equal_share = bytes_max.saturating_sub(protected) / shares.len().max(1) as u64;
-        for mut share in shares.into_iter().filter(|share| share.deletable_bytes > equal_share) {
-            share.deletable.sort_by_cached_key(|partition| Reverse(deletable_bytes(partition)));
-            let (partition, rolls) =
-                (&share.deletable[0], !self.partitions.is_default(share.deletable[0].id));
+        for mut share in shares
+            .into_iter()
+            .filter(|share| share.deletable_bytes > equal_share)
+        {
+            share
+                .deletable
+                .sort_by_cached_key(|partition| Reverse(deletable_bytes(partition)));
+            let (partition, rolls) = (
+                &share.deletable[0],
+                !self.partitions.is_default(share.deletable[0].id),
+            );
             let (largest, start) = (partition.clone(), partition.start());
             let plan = spawn_blocking_io(move || {
                 // Segments are sized for the partitions of `default`. The open ones of many more could fill the disk.
@@ -224,11 +283,24 @@ impl RetentionTask {
                 }
                 // To delete exactly one segment, the limit is one byte less than the size of the log's segments.
                 let bytes = largest.log.bounds().stored_bytes.checked_sub(1);
-                let oldest_file =
-                    largest.base().files.iter().map(|it| it.stored.end).find(|end| *end > start.0);
+                let oldest_file = largest
+                    .base()
+                    .files
+                    .iter()
+                    .map(|it| it.stored.end)
+                    .find(|end| *end > start.0);
                 Ok(match oldest_file {
-                    Some(end) => CleanupPlan { start: Offset(end), ..CleanupPlan::default() },
-                    None => plan_for_limits(&largest, &Retention { bytes, age_us: None }),
+                    Some(end) => CleanupPlan {
+                        start: Offset(end),
+                        ..CleanupPlan::default()
+                    },
+                    None => plan_for_limits(
+                        &largest,
+                        &Retention {
+                            bytes,
+                            age_us: None,
+                        },
+                    ),
                 })
             });
             self.clean(partition, plan.await.unwrap_or_default()).await;
@@ -272,14 +344,19 @@ impl RetentionTask {
     }
 
     fn free_bytes(&self) -> Option<u64> {
-        self.partitions.default.iter().find_map(|partition| partition.log.free_bytes().ok())
+        self.partitions
+            .default
+            .iter()
+            .find_map(|partition| partition.log.free_bytes().ok())
     }
 
     /// Whether a segment can be compressed, so that its partition will soon use less space.
     async fn can_compress(&self) -> bool {
         let partitions = self.partitions.all();
         let can_compress = |it: &Arc<Partition>| {
-            it.group.applied().is_some_and(|applied| it.log.can_compress(applied))
+            it.group
+                .applied()
+                .is_some_and(|applied| it.log.can_compress(applied))
         };
         self.compression_enabled
             && spawn_blocking_io(move || io::Result::Ok(partitions.iter().any(can_compress)))
@@ -299,14 +376,22 @@ impl DiskCapacity {
     /// Starts tracking. `previous_max` is an estimate of the disk space, in bytes, that was available for records
     /// before tracking began.
     const fn new(previous_max: u64) -> Self {
-        Self { previous_max, current_max: 0, rounds: 0 }
+        Self {
+            previous_max,
+            current_max: 0,
+            rounds: 0,
+        }
     }
 
     /// Records the disk space that is available for records now. `bytes` is the free space plus the space that records
     /// already use.
     fn observe(&mut self, bytes: u64) {
         if self.rounds == CHECKS_PER_HOUR {
-            *self = Self { previous_max: self.current_max, current_max: 0, rounds: 0 };
+            *self = Self {
+                previous_max: self.current_max,
+                current_max: 0,
+                rounds: 0,
+            };
         }
         self.current_max = self.current_max.max(bytes);
         self.rounds += 1;
@@ -330,10 +415,18 @@ impl LowSpaceCounter {
         // New records are refused when only `reserve_bytes` are free. To delete old records before that happens, the
         // disk counts as nearly full at twice that amount.
         let is_low = free < 2 * reserve_bytes;
-        self.0 =
-            if is_low { self.0 + 1 } else { self.0.saturating_sub(1) }.min(2 * LOW_SPACE_CHECKS);
+        self.0 = if is_low {
+            self.0 + 1
+        } else {
+            self.0.saturating_sub(1)
+        }
+        .min(2 * LOW_SPACE_CHECKS);
         let is_sustained = is_low && self.0 > LOW_SPACE_CHECKS;
-        if is_sustained { (4 * reserve_bytes).saturating_sub(free) } else { 0 }
+        if is_sustained {
+            (4 * reserve_bytes).saturating_sub(free)
+        } else {
+            0
+        }
     }
 }
 
@@ -350,7 +443,11 @@ mod tests {
         };
         assert_eq!(after(1, 900), 800);
         assert_eq!(after(CHECKS_PER_HOUR, 900), 720);
-        assert_eq!(after(CHECKS_PER_HOUR - 1, 100), 720, "for less than an hour");
+        assert_eq!(
+            after(CHECKS_PER_HOUR - 1, 100),
+            720,
+            "for less than an hour"
+        );
         assert_eq!(after(CHECKS_PER_HOUR + 1, 100), 60);
         assert_eq!(after(1, 900), 720);
     }
@@ -359,7 +456,11 @@ mod tests {
     fn space_is_freed_on_a_disk_that_stays_nearly_full() {
         let mut low_space = LowSpaceCounter(0);
         let mut after = |checks, free| (0..checks).map(|_| low_space.observe(free, 20)).last();
-        assert_eq!(after(LOW_SPACE_CHECKS, 30), Some(0), "space was low only briefly");
+        assert_eq!(
+            after(LOW_SPACE_CHECKS, 30),
+            Some(0),
+            "space was low only briefly"
+        );
         assert_eq!(after(1, 30), Some(50));
         assert_eq!(after(LOW_SPACE_CHECKS, 0), Some(80));
         assert_eq!(after(1, 40), Some(0), "there is enough space");

@@ -74,7 +74,9 @@ impl GracePeriod {
     fn confirm(&mut self, end: Offset, age: Duration, now: Instant) -> Offset {
         let grace = (age / GRACE_DIVISOR).min(GRACE_MAX);
         self.confirmed = self.confirmed.min(end);
-        self.pending = self.pending.map(|(pending, since)| (pending.min(end), since));
+        self.pending = self
+            .pending
+            .map(|(pending, since)| (pending.min(end), since));
         if let Some((pending, _)) = self
             .pending
             .take_if(|(pending, since)| *pending <= self.confirmed || now >= *since + grace)
@@ -90,7 +92,11 @@ impl GracePeriod {
     /// Like [`Self::confirm`], for records that the previous round has seen. That is proof enough for a short age.
     fn confirm_seen(&mut self, end: Offset, age_ms: u64, now: Instant) -> Offset {
         let age = Duration::from_millis(age_ms);
-        if age <= ROUND_INTERVAL { end } else { self.confirm(end, age, now) }
+        if age <= ROUND_INTERVAL {
+            end
+        } else {
+            self.confirm(end, age, now)
+        }
     }
 }
 
@@ -135,7 +141,12 @@ impl RetentionTask {
             (plans, schedules) = planned.await.unwrap_or_default();
             // After one failure, the other partitions do not wait for a majority too.
             let mut is_confirmed = true;
-            for PlannedCleanup { partition: id, policy, mut plan } in plans {
+            for PlannedCleanup {
+                partition: id,
+                policy,
+                mut plan,
+            } in plans
+            {
                 if plan.removes_records() && !(is_confirmed && self.is_current(id, &policy).await) {
                     is_confirmed = false;
                     plan = CleanupPlan {
@@ -143,13 +154,19 @@ impl RetentionTask {
                         ..CleanupPlan::default()
                     };
                 }
-                if let Some(partition) =
-                    self.partitions.replica(id).filter(|it| !stop.is_cancelled() && !it.is_pinned())
+                if let Some(partition) = self
+                    .partitions
+                    .replica(id)
+                    .filter(|it| !stop.is_cancelled() && !it.is_pinned())
                 {
                     self.clean(&partition, plan).await;
                 }
             }
-            if stop.run_until_cancelled(sleep(ROUND_INTERVAL)).await.is_none() {
+            if stop
+                .run_until_cancelled(sleep(ROUND_INTERVAL))
+                .await
+                .is_none()
+            {
                 return;
             }
         }
@@ -194,14 +211,19 @@ fn plan_round(
     let (streams, mut plans) = (partitions.streams(), Vec::new());
     schedules.retain(|id, _| partitions.replica(*id).is_some());
     for partition in partitions.all().iter() {
-        let Some(stream) = streams.for_partition(partition.id).filter(|_| !partition.is_pinned())
+        let Some(stream) = streams
+            .for_partition(partition.id)
+            .filter(|_| !partition.is_pinned())
         else {
             continue;
         };
         let policy = stream.policy(&partitions.stream_defaults());
         if stream.name == STATE_STREAM {
             partition.topics.set_over_quota(
-                policy.retention.bytes.is_some_and(|it| partition.base().bytes() > it),
+                policy
+                    .retention
+                    .bytes
+                    .is_some_and(|it| partition.base().bytes() > it),
             );
         }
         let keeps_tombstones = || has_older_records(partitions, stream, partition.id);
@@ -211,7 +233,11 @@ fn plan_round(
             keeps_tombstones,
             now,
         );
-        plans.extend(plan.map(|plan| PlannedCleanup { partition: partition.id, policy, plan }));
+        plans.extend(plan.map(|plan| PlannedCleanup {
+            partition: partition.id,
+            policy,
+            plan,
+        }));
     }
     plans
 }
@@ -219,7 +245,10 @@ fn plan_round(
 /// Whether the partitions that held a partition's topics before it may still have records of them. Compaction cannot
 /// remove those, so a key would come back if its tombstone expired.
 fn has_older_records(partitions: &Partitions, stream: &Stream, id: PartitionId) -> bool {
-    let mut fences = stream.range_of(id).into_iter().flat_map(|range| &range.fences);
+    let mut fences = stream
+        .range_of(id)
+        .into_iter()
+        .flat_map(|range| &range.fences);
     fences.any(|(older, fence)| {
         partitions.get(PartitionId(*older)).is_some_and(|older| {
             let has_topics = |local: Arc<Partition>| {
@@ -250,14 +279,18 @@ impl PartitionSchedule {
         let mut plan = CleanupPlan::default();
         if policy.cleanup.deletes() {
             plan = plan_for_limits(partition, &policy.retention);
-            plan.start = plan.start.max(self.expired_by_clock(partition, policy, now));
+            plan.start = plan
+                .start
+                .max(self.expired_by_clock(partition, policy, now));
             // Deleting a part of an object would bring the rest back to the local disk.
             plan.start = match base.object_boundary(plan.start) {
                 start if start < plan.start && start <= partition.start() => Offset(0),
                 start => start,
             };
         }
-        if partition.deleted_before().max(Offset(partition.remote_log().start))
+        if partition
+            .deleted_before()
+            .max(Offset(partition.remote_log().start))
             > bounds.start_offset.min(Offset(base.bounds.start))
         {
             plan.start = plan.start.max(partition.start());
@@ -269,8 +302,14 @@ impl PartitionSchedule {
             let (end, since_ms) = base.bounds.tombstone_horizon.unwrap_or_default();
             let has_expired = now_ms.saturating_sub(since_ms) >= policy.tombstone_retention_ms;
             let end = Offset(if has_expired { end } else { 0 });
-            let end = self.tombstone_grace.confirm_seen(end, policy.tombstone_retention_ms, now);
-            if base.files.iter().any(|file| file.has_tombstone_before(end.0)) && !keeps_tombstones()
+            let end = self
+                .tombstone_grace
+                .confirm_seen(end, policy.tombstone_retention_ms, now);
+            if base
+                .files
+                .iter()
+                .any(|file| file.has_tombstone_before(end.0))
+                && !keeps_tombstones()
             {
                 plan.tombstones_before = Some(end);
             }
@@ -285,10 +324,14 @@ impl PartitionSchedule {
             && partition.base_dir().has_unused(&base.files);
         let is_interrupted =
             partition.topics.subtracted_upto() > bounds.purged.map(|(_, index)| index);
-        let checks_required =
-            base.files.first().is_some_and(|file| file.stored.first < base.bounds.start)
-                && self.required_checked_at.is_none_or(|at| now >= at + REQUIRED_CHECK_INTERVAL)
-                && !partition.group().is_sending_files();
+        let checks_required = base
+            .files
+            .first()
+            .is_some_and(|file| file.stored.first < base.bounds.start)
+            && self
+                .required_checked_at
+                .is_none_or(|at| now >= at + REQUIRED_CHECK_INTERVAL)
+            && !partition.group().is_sending_files();
         let is_needed = plan != CleanupPlan::default() || is_interrupted || checks_required;
         is_needed.then(|| {
             self.required_checked_at = Some(now);
@@ -303,7 +346,10 @@ impl PartitionSchedule {
         policy: &RetentionPolicy,
         now: Instant,
     ) -> Offset {
-        let Some(age_us) = policy.retention.age_us.filter(|_| partition.start() < partition.end())
+        let Some(age_us) = policy
+            .retention
+            .age_us
+            .filter(|_| partition.start() < partition.end())
         else {
             self.retention_grace = GracePeriod::default();
             return Offset(0);
@@ -311,12 +357,20 @@ impl PartitionSchedule {
         // Only a record's own timestamp counts. For `offset_for_time`, one record with a timestamp far in the past
         // makes all records before it as old.
         let oldest_us = partition.now_us().saturating_sub(age_us);
-        let in_object = partition.base().object_at_time(partition.start(), oldest_us);
+        let in_object = partition
+            .base()
+            .object_at_time(partition.start(), oldest_us);
         let overdue_end = in_object
             .or_else(|| offset_at_time(partition, partition.start(), oldest_us).ok())
             .unwrap_or_default()
             .min(partition.end());
-        let if_stored = |end: Offset| if end > partition.start() { end } else { Offset(0) };
+        let if_stored = |end: Offset| {
+            if end > partition.start() {
+                end
+            } else {
+                Offset(0)
+            }
+        };
         if_stored(self.retention_grace.confirm(
             if_stored(overdue_end),
             Duration::from_micros(age_us),
@@ -337,18 +391,27 @@ impl PartitionSchedule {
             return None;
         }
         let older_than = |ms: u64| {
-            offset_for_time(partition, partition.now_us().saturating_sub(ms.saturating_mul(1000)))
-                .unwrap_or_default()
+            offset_for_time(
+                partition,
+                partition.now_us().saturating_sub(ms.saturating_mul(1000)),
+            )
+            .unwrap_or_default()
         };
-        let end = self.previous_end.min(older_than(policy.compaction_lag_ms_min));
-        let end = self.compaction_grace.confirm_seen(end, policy.compaction_lag_ms_min, now);
+        let end = self
+            .previous_end
+            .min(older_than(policy.compaction_lag_ms_min));
+        let end = self
+            .compaction_grace
+            .confirm_seen(end, policy.compaction_lag_ms_min, now);
         // Compaction reads the whole base, so it waits until there is as much new data. Records that are too young
         // count as new data too, so it also waits until some of them are old enough.
         let dirty_in_base: u64 = base.block_sizes(dirty_start).map(|(_, bytes)| bytes).sum();
         let pause = Duration::from_millis(policy.compaction_lag_ms_min / 2);
         let is_worthwhile = partition.log.bounds().bytes + dirty_in_base
             >= policy.segment_bytes.max(base.bytes() - dirty_in_base)
-            && self.compacted_at.is_none_or(|at| now.duration_since(at) >= pause);
+            && self
+                .compacted_at
+                .is_none_or(|at| now.duration_since(at) >= pause);
         let is_due = end > dirty_start
             && (is_worthwhile
                 || partition.is_over_quota()
@@ -362,8 +425,11 @@ impl PartitionSchedule {
 
 /// Returns the size of the records from the log start offset on, in bytes.
 fn deletable_bytes(partition: &Partition) -> u64 {
-    let in_base: u64 =
-        partition.base().block_sizes(partition.start()).map(|(_, bytes)| bytes).sum();
+    let in_base: u64 = partition
+        .base()
+        .block_sizes(partition.start())
+        .map(|(_, bytes)| bytes)
+        .sum();
     in_base + partition.log.bounds().stored_bytes
 }
 
@@ -372,7 +438,11 @@ fn plan_for_limits(partition: &Partition, retention: &Retention) -> CleanupPlan 
     let is_applied = |upto: &RaftIndex| partition.group().applied() >= Some(*upto);
     if let Some(upto) = partition.log.expired(retention).filter(is_applied) {
         let start = cleaner::end_of(partition, upto).unwrap_or_default();
-        return CleanupPlan { start, purge: Some(upto), ..CleanupPlan::default() };
+        return CleanupPlan {
+            start,
+            purge: Some(upto),
+            ..CleanupPlan::default()
+        };
     }
     let mut excess = deletable_bytes(partition).saturating_sub(retention.bytes.unwrap_or(u64::MAX));
     let mut plan = CleanupPlan::default();

@@ -36,7 +36,10 @@ pub(super) fn required_records(
             offsets.push(entry.offset);
         }
     }
-    let mut ranges: Vec<_> = offsets.into_iter().map(|offset| offset..offset + 1).collect();
+    let mut ranges: Vec<_> = offsets
+        .into_iter()
+        .map(|offset| offset..offset + 1)
+        .collect();
     for queue in partition.queues.table().iter() {
         ranges.extend(queue.offsets_before(below.0));
     }
@@ -53,14 +56,21 @@ fn state_records(
     below: Offset,
 ) -> Result<Vec<u64>, StoreError> {
     let streams = partitions.streams();
-    let related = partitions.related(streams.get(STATE_STREAM).unwrap_or(streams.default_stream()));
+    let related = partitions.related(
+        streams
+            .get(STATE_STREAM)
+            .unwrap_or(streams.default_stream()),
+    );
     if related.iter().all(|other| other.id != partition.id) {
         return Ok(Vec::new());
     }
     let (mut required, mut unless_final) = (Vec::new(), Vec::new());
-    let patterns = STATE_TOPICS.iter().filter_map(|text| Pattern::new(text).ok());
-    for (topic, stats) in
-        patterns.flat_map(|it| partition.topics.matching(&it)).filter(|(_, it)| it.last < below.0)
+    let patterns = STATE_TOPICS
+        .iter()
+        .filter_map(|text| Pattern::new(text).ok());
+    for (topic, stats) in patterns
+        .flat_map(|it| partition.topics.matching(&it))
+        .filter(|(_, it)| it.last < below.0)
     {
         let others = related.iter().filter(|other| other.id != partition.id);
         let times = others
@@ -95,16 +105,21 @@ pub async fn release_older(
     partitions: Vec<Arc<PartitionProxy>>,
     patterns: Vec<Pattern>,
 ) -> Result<BTreeMap<String, (u64, PartitionId)>, StoreError> {
-    let (found, mut newest) =
-        (query_all(partitions, &RetainedQuery(patterns)).await?, BTreeMap::new());
-    for (proxy, entry) in
-        found.iter().flat_map(|(proxy, entries)| entries.iter().map(move |it| (proxy, it)))
+    let (found, mut newest) = (
+        query_all(partitions, &RetainedQuery(patterns)).await?,
+        BTreeMap::new(),
+    );
+    for (proxy, entry) in found
+        .iter()
+        .flat_map(|(proxy, entries)| entries.iter().map(move |it| (proxy, it)))
     {
         let known: &mut (u64, PartitionId) = newest.entry(entry.topic.clone()).or_default();
         *known = (*known).max((entry.time_us, proxy.id));
     }
     for (proxy, entries) in found {
-        let superseded = entries.into_iter().filter(|it| newest[&it.topic].1 != proxy.id);
+        let superseded = entries
+            .into_iter()
+            .filter(|it| newest[&it.topic].1 != proxy.id);
         for records in superseded
             .map(|entry| (entry.topic, entry.offset))
             .collect::<Vec<_>>()
@@ -127,21 +142,28 @@ pub(super) async fn release_superseded(
     partition: &Partition,
     below: Offset,
 ) -> Result<(), StoreError> {
-    let (streams, now_us, mut by_stream) =
-        (partitions.streams(), partition.now_us(), BTreeMap::<_, Vec<_>>::new());
+    let (streams, now_us, mut by_stream) = (
+        partitions.streams(),
+        partition.now_us(),
+        BTreeMap::<_, Vec<_>>::new(),
+    );
     let is_clock_steady = partition.has_steady_clock();
     for (topic, entry) in partition.retained().before(below) {
         let stream = streams.for_topic(&topic);
         by_stream.entry(stream.id).or_default().push((topic, entry));
     }
-    for (stream, entries) in
-        by_stream.iter().filter_map(|(id, entries)| Some((streams.by_id(*id)?, entries)))
+    for (stream, entries) in by_stream
+        .iter()
+        .filter_map(|(id, entries)| Some((streams.by_id(*id)?, entries)))
     {
         let related = partitions.select(stream.related_partitions());
         for entries in entries.chunks(RELEASED_MAX) {
             let newest = release_older(
                 related.clone(),
-                entries.iter().filter_map(|(topic, _)| Pattern::new(topic).ok()).collect(),
+                entries
+                    .iter()
+                    .filter_map(|(topic, _)| Pattern::new(topic).ok())
+                    .collect(),
             )
             .await?;
             for (topic, entry) in entries {

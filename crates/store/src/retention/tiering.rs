@@ -111,9 +111,14 @@ impl TieringTask {
             pause = match result {
                 Ok(has_moved) => {
                     if was_failing {
-                        self.events.info("tiering", "the object store works again".to_owned());
+                        self.events
+                            .info("tiering", "the object store works again".to_owned());
                     }
-                    if has_moved { Duration::ZERO } else { ROUND_INTERVAL }
+                    if has_moved {
+                        Duration::ZERO
+                    } else {
+                        ROUND_INTERVAL
+                    }
                 }
                 Err(error) => {
                     if !was_failing {
@@ -137,10 +142,13 @@ impl TieringTask {
         let may_delete = self.metadata.group().is_leader() && !self.is_restored;
         spawn_blocking_io(move || {
             let names = storage.objects.list(&directory)?;
-            let ids = names.iter().filter_map(|name| RemoteDir::partition_of(name));
-            ids.filter(|id| may_delete && streams.is_deleted(*id)).try_for_each(|id| {
-                RemoteDir::new(Some(storage.clone()), &directory, id).delete_where(|_| true)
-            })
+            let ids = names
+                .iter()
+                .filter_map(|name| RemoteDir::partition_of(name));
+            ids.filter(|id| may_delete && streams.is_deleted(*id))
+                .try_for_each(|id| {
+                    RemoteDir::new(Some(storage.clone()), &directory, id).delete_where(|_| true)
+                })
         })
         .await
     }
@@ -157,7 +165,12 @@ impl TieringTask {
             && super::disk::used_bytes(&self.partitions) > disk_bytes / 100 * DISK_PRESSURE_PERCENT;
         states.retain(|id, _| self.partitions.replica(*id).is_some());
         let mut result = Ok(false);
-        for partition in self.partitions.all().iter().filter(|_| !stop.is_cancelled()) {
+        for partition in self
+            .partitions
+            .all()
+            .iter()
+            .filter(|_| !stop.is_cancelled())
+        {
             let Some(stream) = streams
                 .for_partition(partition.id)
                 .filter(|_| is_pressed || !partition.is_pinned())
@@ -165,8 +178,10 @@ impl TieringTask {
                 continue;
             };
             let moves_all = is_pressed || partition.transactions().has_many_aborted();
-            let local_bytes =
-                stream.policy(&defaults).local_bytes.map(|it| if moves_all { 0 } else { it });
+            let local_bytes = stream
+                .policy(&defaults)
+                .local_bytes
+                .map(|it| if moves_all { 0 } else { it });
             let step = async {
                 self.restore_indexes(partition).await?;
                 let mut has_moved = self.purge_uploaded(partition).await?;
@@ -182,9 +197,10 @@ impl TieringTask {
             };
             result = match (step.await, result) {
                 (Err(_), result) if partition.stop.is_cancelled() => result,
-                (Err(error), _) => {
-                    Err(io::Error::other(format!("partition {}: {error}", partition.id)))
-                }
+                (Err(error), _) => Err(io::Error::other(format!(
+                    "partition {}: {error}",
+                    partition.id
+                ))),
                 (Ok(has_moved), result) => result.map(|other| other || has_moved),
             };
         }
@@ -194,11 +210,23 @@ impl TieringTask {
     /// Replaces the first entries of the log by a committed object. Returns whether the log has become shorter.
     async fn purge_uploaded(&self, partition: &Arc<Partition>) -> io::Result<bool> {
         let (remote, first) = (partition.remote_log(), partition.log.bounds().first);
-        let next = remote.segments.partition_point(|it| it.last_index < first.0);
-        let Some(&segment) = remote.segments.get(next) else { return Ok(false) };
-        let mut plan =
-            CleanupPlan { purge: Some(RaftIndex(segment.last_index)), ..CleanupPlan::default() };
-        if partition.base().end().max(partition.log.bounds().start_offset).0 < segment.file.first {
+        let next = remote
+            .segments
+            .partition_point(|it| it.last_index < first.0);
+        let Some(&segment) = remote.segments.get(next) else {
+            return Ok(false);
+        };
+        let mut plan = CleanupPlan {
+            purge: Some(RaftIndex(segment.last_index)),
+            ..CleanupPlan::default()
+        };
+        if partition
+            .base()
+            .end()
+            .max(partition.log.bounds().start_offset)
+            .0
+            < segment.file.first
+        {
             // The leader had already purged the entries before the object.
             plan.purge = Some(RaftIndex(segment.first_index - 1));
         } else {
@@ -218,16 +246,22 @@ impl TieringTask {
         if !partition.base().files.iter().any(|file| file.lacks_index()) {
             return Ok(());
         }
-        let Some(_guard) = partition.group().try_lock_files() else { return Ok(()) };
+        let Some(_guard) = partition.group().try_lock_files() else {
+            return Ok(());
+        };
 
         let mut base = PartitionBase::clone(&partition.base());
         // The object of a released segment may be deleted already.
         let remote = partition.remote_log();
         let is_released = |file: &BaseFile| {
             file.stored.end <= remote.start
-                && remote.segments.iter().all(|segment| segment.file != file.stored)
+                && remote
+                    .segments
+                    .iter()
+                    .all(|segment| segment.file != file.stored)
         };
-        base.files.retain(|file| !(file.lacks_index() && is_released(file)));
+        base.files
+            .retain(|file| !(file.lacks_index() && is_released(file)));
 
         let dir = partition.base_dir().clone();
         let base = spawn_blocking_io(move || {
@@ -241,7 +275,10 @@ impl TieringTask {
         partition.replace_base(base, &TopicCounts::new(), None);
         self.events.info(
             "tiering",
-            format!("partition {}: a corrupt index was downloaded again", partition.id),
+            format!(
+                "partition {}: a corrupt index was downloaded again",
+                partition.id
+            ),
         );
         Ok(())
     }
@@ -300,7 +337,12 @@ impl TieringTask {
             .collect();
         let last_day = last_day.min(Some(start.day - 1));
         if !segments.is_empty() || last_day > remote.last_deleted_day {
-            commit(partition, RemoteLogChange::Delete { segments, last_day }, term).await;
+            commit(
+                partition,
+                RemoteLogChange::Delete { segments, last_day },
+                term,
+            )
+            .await;
         }
         Ok(())
     }
@@ -313,7 +355,10 @@ impl TieringTask {
         state: &mut TieringState,
     ) -> io::Result<()> {
         let remote = partition.remote_log();
-        let forgotten = state.forgetting.clone().filter(|(_, at)| Instant::now() >= *at);
+        let forgotten = state
+            .forgetting
+            .clone()
+            .filter(|(_, at)| Instant::now() >= *at);
         let has_work = forgotten.is_some()
             || remote.unused != state.deleted_uploads
             || remote.last_deleted_day != state.deleted_day;
@@ -331,8 +376,11 @@ impl TieringTask {
         let last_day = remote.last_deleted_day;
         let dir = partition.base_dir().remote.clone();
         state.deleted_uploads = spawn_blocking_io(move || {
-            let used: BTreeSet<_> =
-                remote.segments.iter().filter_map(|segment| segment.file.object_name()).collect();
+            let used: BTreeSet<_> = remote
+                .segments
+                .iter()
+                .filter_map(|segment| segment.file.object_name())
+                .collect();
             dir.delete_where(|name| match ObjectMeta::parse_name(name) {
                 Some((first, term)) => {
                     unused.contains(&UploadId { first, term }) && !used.contains(name)
@@ -345,7 +393,9 @@ impl TieringTask {
         state.deleted_day = last_day;
 
         if let Some((uploads, _)) = forgotten {
-            state.deleted_uploads.retain(|upload| !uploads.contains(upload));
+            state
+                .deleted_uploads
+                .retain(|upload| !uploads.contains(upload));
             state.forgetting = None;
             commit(partition, RemoteLogChange::Forget(uploads), term).await;
         }
@@ -360,12 +410,19 @@ impl TieringTask {
         let kept_ms = if is_pressed {
             0
         } else {
-            self.local_series_retention.as_millis().try_into().unwrap_or(i64::MAX)
+            self.local_series_retention
+                .as_millis()
+                .try_into()
+                .unwrap_or(i64::MAX)
         };
-        let end_day =
-            (partition.now_us() / 1000).cast_signed().saturating_sub(kept_ms).div_euclid(DAY_MS);
-        let (tsdb, deleted_day) =
-            (&partition.series().tsdb, partition.remote_log().last_deleted_day);
+        let end_day = (partition.now_us() / 1000)
+            .cast_signed()
+            .saturating_sub(kept_ms)
+            .div_euclid(DAY_MS);
+        let (tsdb, deleted_day) = (
+            &partition.series().tsdb,
+            partition.remote_log().last_deleted_day,
+        );
         let blocks = tsdb.manifest().blocks;
         let is_due = |it: &BlockMeta| {
             !it.is_remote
@@ -391,9 +448,13 @@ impl TieringTask {
             {
                 return Ok(false);
             }
-            let mut content =
-                FileReader { file: dir.disk.open_read(&dir.path.join(&name))?, position: 0 };
-            dir.remote.upload(&name, &mut content, block.bytes, block.crc).map(|()| true)
+            let mut content = FileReader {
+                file: dir.disk.open_read(&dir.path.join(&name))?,
+                position: 0,
+            };
+            dir.remote
+                .upload(&name, &mut content, block.bytes, block.crc)
+                .map(|()| true)
         });
         if !is_uploaded.await? {
             tsdb.mark_corrupt(&block.file_name());
@@ -415,7 +476,9 @@ struct FileReader {
 
 impl Read for FileReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.file.read_at(buffer, self.position).inspect(|bytes| self.position += *bytes as u64)
+        self.file
+            .read_at(buffer, self.position)
+            .inspect(|bytes| self.position += *bytes as u64)
     }
 }
 
@@ -435,30 +498,50 @@ async fn upload_records(
     term: Term,
     local_bytes: u64,
 ) -> io::Result<bool> {
-    let limit = Retention { bytes: Some(local_bytes), age_us: None };
-    let Some(upto) = partition.log.expired(&limit).min(last_stable_entry(partition)) else {
+    let limit = Retention {
+        bytes: Some(local_bytes),
+        age_us: None,
+    };
+    let Some(upto) = partition
+        .log
+        .expired(&limit)
+        .min(last_stable_entry(partition))
+    else {
         return Ok(false);
     };
-    let moved = partition.topics.subtracted_upto().map_or(RaftIndex(0), RaftIndex::next);
-    let first =
-        partition.log.bounds().first.max(moved).max(RaftIndex(partition.remote_log().next_index));
+    let moved = partition
+        .topics
+        .subtracted_upto()
+        .map_or(RaftIndex(0), RaftIndex::next);
+    let first = partition
+        .log
+        .bounds()
+        .first
+        .max(moved)
+        .max(RaftIndex(partition.remote_log().next_index));
     if first > upto {
         return Ok(false);
     }
     let uploading = partition.clone();
-    let Some(PendingObject { writer, offsets, last }) =
-        spawn_blocking_io(move || read_records(&uploading, first, upto)).await.unwrap_or_else(
-            |error| {
-                tracing::debug!(%partition.id, %error, "the log cannot be read for an upload");
-                None
-            },
-        )
+    let Some(PendingObject {
+        writer,
+        offsets,
+        last,
+    }) = spawn_blocking_io(move || read_records(&uploading, first, upto))
+        .await
+        .unwrap_or_else(|error| {
+            tracing::debug!(%partition.id, %error, "the log cannot be read for an upload");
+            None
+        })
     else {
         return Ok(false);
     };
     if !commit(
         partition,
-        RemoteLogChange::Begin(UploadId { first: offsets.start, term: term.0 }),
+        RemoteLogChange::Begin(UploadId {
+            first: offsets.start,
+            term: term.0,
+        }),
         term,
     )
     .await
@@ -467,7 +550,11 @@ async fn upload_records(
     }
     let dir = partition.base_dir().remote.clone();
     let file = spawn_blocking_io(move || writer.upload(&dir, offsets, term.0)).await?;
-    let segment = RemoteSegment { file, first_index: first.0, last_index: last.0 };
+    let segment = RemoteSegment {
+        file,
+        first_index: first.0,
+        last_index: last.0,
+    };
     Ok(commit(partition, RemoteLogChange::Add(segment), term).await)
 }
 
@@ -486,7 +573,9 @@ fn read_records(
     upto: RaftIndex,
 ) -> io::Result<Option<PendingObject>> {
     let range = partition.log.offset_of(first).zip(end_of(partition, upto));
-    let Some((mut next, end)) = range.filter(|(start, end)| start < end) else { return Ok(None) };
+    let Some((mut next, end)) = range.filter(|(start, end)| start < end) else {
+        return Ok(None);
+    };
     let (mut writer, start) = (BaseFileWriter::for_object(), next.0);
     let aborted = partition.transactions().aborted().unwrap_or_default();
     let in_doubt = partition.transactions().in_doubt();
@@ -501,7 +590,10 @@ fn read_records(
             }
             read => read.map_err(io::Error::other)?,
         };
-        for record in batches.iter().flat_map(|batch| reader::records(batch, Offset(0))) {
+        for record in batches
+            .iter()
+            .flat_map(|batch| reader::records(batch, Offset(0)))
+        {
             let (offset, record) = record.map_err(io::Error::other)?;
             if in_doubt.contains(offset) {
                 writer.push_loss(offset..offset.next())?;
@@ -509,12 +601,22 @@ fn read_records(
                 writer.push(offset, &record)?;
             }
         }
-        let last =
-            batches.last().ok_or_else(|| io::Error::other("the entries are missing"))?.header;
+        let last = batches
+            .last()
+            .ok_or_else(|| io::Error::other("the entries are missing"))?
+            .header;
         next = last.end_offset();
         if next < end && writer.bytes() >= OBJECT_BYTES {
-            return Ok(Some(PendingObject { writer, offsets: start..next.0, last: last.index }));
+            return Ok(Some(PendingObject {
+                writer,
+                offsets: start..next.0,
+                last: last.index,
+            }));
         }
     }
-    Ok(Some(PendingObject { writer, offsets: start..end.0, last: upto }))
+    Ok(Some(PendingObject {
+        writer,
+        offsets: start..end.0,
+        last: upto,
+    }))
 }

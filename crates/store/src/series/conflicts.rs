@@ -78,7 +78,10 @@ fn select_series(
             && series.labels.get(FIELD) != METADATA_FIELD
             && let Some(times) = times_in_day(series, day)
         {
-            selected.push(AppendedSeries { labels: series.labels.clone(), times });
+            selected.push(AppendedSeries {
+                labels: series.labels.clone(),
+                times,
+            });
         }
     }
     selected
@@ -97,12 +100,17 @@ fn read_page(
         && let Some(AppendedSeries { labels, times }) = remaining.pop()
     {
         let samples = tsdb.first_hashed_samples(labels.encoded(), &times, samples_left, budget)?;
-        let Some(last_ms) = samples.last().map(|sample| sample.ms) else { continue };
+        let Some(last_ms) = samples.last().map(|sample| sample.ms) else {
+            continue;
+        };
 
         samples_left -= samples.len();
         page.insert(labels.encoded().to_owned(), samples);
         if samples_left == 0 && last_ms < *times.end() {
-            remaining.push(AppendedSeries { labels, times: last_ms + 1..=*times.end() });
+            remaining.push(AppendedSeries {
+                labels,
+                times: last_ms + 1..=*times.end(),
+            });
         }
     }
     Ok(page)
@@ -128,7 +136,9 @@ fn compare_page(
         };
         let count = stored.samples.iter().filter(differs).count() as u64;
         if count > 0 {
-            *conflicts.entry(labels::value(series, TOPIC).to_owned()).or_default() += count;
+            *conflicts
+                .entry(labels::value(series, TOPIC).to_owned())
+                .or_default() += count;
         }
     }
     Ok(())
@@ -164,9 +174,12 @@ impl SeriesTasks {
             let streams = self.partitions.streams();
             let mut delayed = std::mem::take(&mut pending_by_stream);
             for stream in streams.iter() {
-                let mut pending =
-                    delayed.remove(&stream.id).unwrap_or_else(|| self.take_new_samples(stream));
-                let Err(error) = self.compare(stream, &mut pending).await else { continue };
+                let mut pending = delayed
+                    .remove(&stream.id)
+                    .unwrap_or_else(|| self.take_new_samples(stream));
+                let Err(error) = self.compare(stream, &mut pending).await else {
+                    continue;
+                };
 
                 pending.failed_attempts += 1;
                 if pending.failed_attempts < ATTEMPTS_MAX {
@@ -225,17 +238,27 @@ impl SeriesTasks {
         pending: &PendingSamples,
         day: i64,
     ) -> Result<(), StoreError> {
-        let new_times =
-            pending.series.values().flatten().filter_map(|series| times_in_day(series, day));
-        let Some(times) = run_blocking(|| span(new_times)) else { return Ok(()) };
-        let query =
-            LabelTextsQuery { name: Some(TOPIC.to_owned()), times, bytes_max: TOPICS_BYTES_MAX };
+        let new_times = pending
+            .series
+            .values()
+            .flatten()
+            .filter_map(|series| times_in_day(series, day));
+        let Some(times) = run_blocking(|| span(new_times)) else {
+            return Ok(());
+        };
+        let query = LabelTextsQuery {
+            name: Some(TOPIC.to_owned()),
+            times,
+            bytes_max: TOPICS_BYTES_MAX,
+        };
         let related =
             query_all(self.partitions.select(stream.related_partitions()), &query).await?;
 
         let mut conflicts = Vec::new();
         for (own, own_topics) in &related {
-            let Some(appended) = pending.series.get(&own.id) else { continue };
+            let Some(appended) = pending.series.get(&own.id) else {
+                continue;
+            };
             // If the replica has moved, its successor compares the samples.
             let Some(replica) = own.local() else { continue };
             for (other, other_topics) in &related {
@@ -248,7 +271,9 @@ impl SeriesTasks {
         }
 
         for (topic, count) in conflicts {
-            self.shared.irregular_samples.add(&topic, Irregularity::Conflict, count);
+            self.shared
+                .irregular_samples
+                .add(&topic, Irregularity::Conflict, count);
         }
         Ok(())
     }
@@ -264,7 +289,11 @@ mod tests {
 
     #[test]
     fn the_pages_have_each_new_sample_once() {
-        let tsdb = Tsdb::new(MemoryDisk::new().shared(), "/".into(), Arc::new(BlockCache::new(0)));
+        let tsdb = Tsdb::new(
+            MemoryDisk::new().shared(),
+            "/".into(),
+            Arc::new(BlockCache::new(0)),
+        );
         let append = |name: &str, times: std::ops::Range<i64>| {
             let labels = Labels::new([(TOPIC, name)]);
             let mut appender = tsdb.appender();

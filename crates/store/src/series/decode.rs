@@ -224,11 +224,16 @@ impl<'a> PayloadFields<'a> {
                 .map(|_| Self(vec![(VALUE.into(), text)]));
         }
         let mut json = serde_json::Deserializer::from_str(text);
-        json.deserialize_map(Self(Vec::with_capacity(16))).ok().filter(|_| json.end().is_ok())
+        json.deserialize_map(Self(Vec::with_capacity(16)))
+            .ok()
+            .filter(|_| json.end().is_ok())
     }
 
     fn get(&self, name: &str) -> Option<&'a str> {
-        self.0.iter().find(|field| field.0 == name).map(|field| field.1)
+        self.0
+            .iter()
+            .find(|field| field.0 == name)
+            .map(|field| field.1)
     }
 
     fn number(&self, name: &str) -> Option<f64> {
@@ -237,12 +242,17 @@ impl<'a> PayloadFields<'a> {
 
     /// Whether the payload is meant as a sample.
     fn has_number(&self) -> bool {
-        self.0.iter().any(|(name, json)| name != "ts" && number(json).is_some())
+        self.0
+            .iter()
+            .any(|(name, json)| name != "ts" && number(json).is_some())
     }
 
     /// Returns the field `ts` as a number. A text of RFC 3339 becomes Unix milliseconds, and any other value NaN.
     fn timestamp(&self) -> Option<f64> {
-        let json = self.get("ts").filter(|json| *json != "null")?.trim_matches('"');
+        let json = self
+            .get("ts")
+            .filter(|json| *json != "null")?
+            .trim_matches('"');
         let from_text = || Some(json.parse::<jiff::Timestamp>().ok()?.as_millisecond() as f64);
         Some(number(json).or_else(from_text).unwrap_or(f64::NAN))
     }
@@ -263,7 +273,12 @@ pub struct SampleDecoder<'a, S> {
 
 impl<'a, S: SampleSink> SampleDecoder<'a, S> {
     pub fn new(sink: &'a mut S) -> Self {
-        Self { sink, key: String::new(), arrival_ms: 0, decoded: DecodedRecord::default() }
+        Self {
+            sink,
+            key: String::new(),
+            arrival_ms: 0,
+            decoded: DecodedRecord::default(),
+        }
     }
 
     pub const fn sink(&mut self) -> &mut S {
@@ -314,7 +329,10 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
 
     /// Returns the field `ts` if it is a plausible time in Unix milliseconds.
     fn stated_ms(&self, fields: &PayloadFields<'_>) -> Option<i64> {
-        fields.number("ts").map(|ms| ms as i64).filter(|ms| self.is_in_window(*ms))
+        fields
+            .number("ts")
+            .map(|ms| ms as i64)
+            .filter(|ms| self.is_in_window(*ms))
     }
 
     /// Returns a time from `ms` on that the current series does not have yet, or else `ms`.
@@ -333,22 +351,31 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
     fn put_json(&mut self, topic: &str, field: &str, ms: i64, value: &impl Serialize) {
         put_field_key(&mut self.key, topic, field, kind::JSON);
         let ms = ms.min(self.arrival_ms);
-        let last_ms =
-            self.sink.newest_ms(&self.key).or_else(|| self.sink.last_ms(&self.key, ms..=i64::MAX));
+        let last_ms = self
+            .sink
+            .newest_ms(&self.key)
+            .or_else(|| self.sink.last_ms(&self.key, ms..=i64::MAX));
         let ms = last_ms.map_or(ms, |last_ms| ms.max(last_ms + 1));
-        self.sink.object(&self.key, ms, &serde_json::to_vec(value).unwrap_or_default());
+        self.sink.object(
+            &self.key,
+            ms,
+            &serde_json::to_vec(value).unwrap_or_default(),
+        );
     }
 
     fn field_record(&mut self, topic: &str, payload: &[u8]) {
-        let Some(fields) = PayloadFields::parse(payload) else { return };
+        let Some(fields) = PayloadFields::parse(payload) else {
+            return;
+        };
         // A host's list of processes would take more space than all its other samples.
         let has_processes = topic.ends_with("/processes") && topic.starts_with("metrics/docker/");
         let stored = fields.0.iter().filter(|(name, json)| {
             name != "ts" && *json != "null" && !(has_processes && name == "top")
         });
         let count = stored.clone().count();
-        let stored =
-            stored.filter(|(name, _)| (1..=FIELD_BYTES_MAX).contains(&name.len())).take(FIELDS_MAX);
+        let stored = stored
+            .filter(|(name, _)| (1..=FIELD_BYTES_MAX).contains(&name.len()))
+            .take(FIELDS_MAX);
         self.decoded.is_from_agent |= fields.get("interval_ms").is_some();
         let mut ms = self.record_ms(fields.timestamp());
         // A time that the broker has set says nothing about whether two records are the same sample.
@@ -373,7 +400,12 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         }
         for (name, json) in stored {
             let value = number(json);
-            put_field_key(&mut self.key, topic, name, value.map_or(kind::JSON, |_| kind::NUMBER));
+            put_field_key(
+                &mut self.key,
+                topic,
+                name,
+                value.map_or(kind::JSON, |_| kind::NUMBER),
+            );
             match value {
                 Some(value) => self.sink.number(&self.key, ms, value),
                 None => self.sink.object(&self.key, ms, json.as_bytes()),
@@ -389,10 +421,16 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         };
         let ms = self.stated_ms(&fields).unwrap_or(self.arrival_ms);
         put_field_key(&mut self.key, topic, CONTAINER_FIELD, kind::JSON);
-        self.sink.object(&self.key, ms, &serde_json::to_vec(&info).unwrap_or_default());
+        self.sink.object(
+            &self.key,
+            ms,
+            &serde_json::to_vec(&info).unwrap_or_default(),
+        );
         for name in ["started", "limit_bytes", "limit_cpus"] {
             put_field_key(&mut self.key, topic, name, kind::NUMBER);
-            fields.number(name).inspect(|value| self.sink.number(&self.key, ms, *value));
+            fields
+                .number(name)
+                .inspect(|value| self.sink.number(&self.key, ms, *value));
         }
     }
 
@@ -421,7 +459,11 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         }
         let mut labels = Vec::new();
         let mut counts = foldhash::HashMap::<u64, i64>::default();
-        let count_max = if record.header.delta.is_some() { DELTAS_AT_ONCE } else { 1 };
+        let count_max = if record.header.delta.is_some() {
+            DELTAS_AT_ONCE
+        } else {
+            1
+        };
         let has_sample = record.samples().any(|(_, value)| value.is_some());
         for (field, value) in record.samples() {
             let is_addable = |value: &&Value| {
@@ -440,7 +482,9 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             // Each of these samples costs a search of its series, and a repeat only a few bytes.
             if shifts || record.header.delta.is_some() {
                 put_series_key(&mut self.key, &labels, topic, kind_of(value));
-                let count = counts.entry(counts.hasher().hash_one(&self.key)).or_default();
+                let count = counts
+                    .entry(counts.hasher().hash_one(&self.key))
+                    .or_default();
                 *count += 1;
                 if *count > count_max {
                     let repeated = || InvalidSample::Repeated(format!("{field:.100}"));
@@ -490,14 +534,23 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         if known.values.contains(&id) {
             return;
         }
-        self.sink.number(&self.key, (ms..).find(|ms| !known.times.contains(ms)).unwrap_or(ms), id);
+        self.sink.number(
+            &self.key,
+            (ms..).find(|ms| !known.times.contains(ms)).unwrap_or(ms),
+            id,
+        );
 
         put_series_key(&mut self.key, labels, topic, kind_of(delta));
         let ms = ms.min(self.arrival_ms + TOTAL_AHEAD_MS_MAX);
-        let stored = self.sink.last(&self.key, ms - TOTAL_IDLE_MS_MAX..=ms + TOTAL_IDLE_MS_MAX);
+        let stored = self
+            .sink
+            .last(&self.key, ms - TOTAL_IDLE_MS_MAX..=ms + TOTAL_IDLE_MS_MAX);
         let Some((last_ms, last)) = stored.iter().next_back() else {
             // The total is known to begin at 0. Without this sample, `increase` would miss the first delta.
-            let name = labels.iter().find(|label| label.0 == NAME).map_or("", |label| &label.1);
+            let name = labels
+                .iter()
+                .find(|label| label.0 == NAME)
+                .map_or("", |label| &label.1);
             let zero = match delta {
                 Value::Float(_) => {
                     (series::family_names(name).count() > 1).then_some(Value::Float(0.0))
@@ -514,14 +567,18 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             return self.put_value(labels, topic, ms, delta);
         };
         let total = match delta {
-            Value::Float(delta) => {
-                Value::Float(if last.is_finite() { last + delta } else { *delta })
-            }
+            Value::Float(delta) => Value::Float(if last.is_finite() {
+                last + delta
+            } else {
+                *delta
+            }),
             Value::Histogram(histogram) => {
                 let total = Histogram::decode(stored.object(last))
                     .and_then(|last| last.add(histogram, 1.0));
-                let total =
-                    total.map(|total| Histogram { reset_hint: ResetHint::Unknown, ..total });
+                let total = total.map(|total| Histogram {
+                    reset_hint: ResetHint::Unknown,
+                    ..total
+                });
                 total
                     .filter(|total| total.validate().is_ok())
                     .map_or_else(|| delta.clone(), Value::from)
@@ -533,5 +590,9 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
 }
 
 pub const fn kind_of(value: &Value) -> &'static str {
-    if matches!(value, Value::Float(_)) { kind::NUMBER } else { kind::HISTOGRAM }
+    if matches!(value, Value::Float(_)) {
+        kind::NUMBER
+    } else {
+        kind::HISTOGRAM
+    }
 }

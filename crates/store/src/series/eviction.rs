@@ -34,7 +34,10 @@ struct SampleOwner {
 impl SampleOwner {
     fn of(topic: &str, writers: &mut TopicWriters) -> Self {
         let has_host_or_job = matches!(topic.split('/').nth(1), Some("docker" | "series"));
-        let levels: Vec<_> = topic.split('/').take(if has_host_or_job { 3 } else { 2 }).collect();
+        let levels: Vec<_> = topic
+            .split('/')
+            .take(if has_host_or_job { 3 } else { 2 })
+            .collect();
         Self {
             account: writers.narrowest(topic).unwrap_or_default().to_owned(),
             source: levels.join("/"),
@@ -55,17 +58,28 @@ fn largest_owners(usage: &BlockUsage, bytes_max: u64) -> Vec<SampleOwner> {
     let all: Vec<_> = usage.keys().cloned().collect();
 
     let accounts = all.chunk_by(|one, next| one.account == next.account);
-    let account = accounts.max_by_key(|owners| total(owners)).unwrap_or_default();
+    let account = accounts
+        .max_by_key(|owners| total(owners))
+        .unwrap_or_default();
     let mut by_source = all.clone();
     by_source.sort_by(|one, other| one.source.cmp(&other.source));
     let sources = by_source.chunk_by(|one, next| one.source == next.source);
-    let source = sources.max_by_key(|owners| total(owners)).unwrap_or_default();
+    let source = sources
+        .max_by_key(|owners| total(owners))
+        .unwrap_or_default();
 
     let without_small = |owners: &[SampleOwner]| {
         // The average is weighted by size, so that many small owners do not lower it.
-        let squares: u128 = owners.iter().map(|owner| u128::from(bytes_of(owner)).pow(2)).sum();
+        let squares: u128 = owners
+            .iter()
+            .map(|owner| u128::from(bytes_of(owner)).pow(2))
+            .sum();
         let average = (squares / u128::from(total(owners).max(1))) as u64;
-        owners.iter().filter(|owner| bytes_of(owner) >= average / 2).cloned().collect()
+        owners
+            .iter()
+            .filter(|owner| bytes_of(owner) >= average / 2)
+            .cloned()
+            .collect()
     };
     if total(account).max(total(source)) <= bytes_max / ACCOUNT_DIVISOR {
         return without_small(&all);
@@ -86,7 +100,9 @@ fn plan(mut usage: BlockUsage, bytes_max: u64, today: i64) -> EvictionPlan {
     while bytes > bytes_max {
         let owners = largest_owners(&usage, bytes_max);
         let days = owners.iter().flat_map(|owner| usage[owner].keys().copied());
-        let Some(day) = days.min_by_key(|day| (Reverse(today.max(*day)), *day)) else { break };
+        let Some(day) = days.min_by_key(|day| (Reverse(today.max(*day)), *day)) else {
+            break;
+        };
         for owner in owners {
             if let Some(freed) = usage.get_mut(&owner).and_then(|days| days.remove(&day)) {
                 bytes -= freed;
@@ -126,16 +142,25 @@ impl SeriesTasks {
     /// Deletes samples if the blocks exceed their space.
     pub(super) async fn evict(&self, stop: &CancellationToken) -> Result<(), TsdbError> {
         let partitions = self.partitions();
-        let bytes: u64 =
-            partitions.iter().map(|partition| partition.series().tsdb.stats().block_bytes).sum();
-        let exceeded_limit =
-            || self.effective_config().bytes_max.filter(|bytes_max| bytes > *bytes_max);
+        let bytes: u64 = partitions
+            .iter()
+            .map(|partition| partition.series().tsdb.stats().block_bytes)
+            .sum();
+        let exceeded_limit = || {
+            self.effective_config()
+                .bytes_max
+                .filter(|bytes_max| bytes > *bytes_max)
+        };
         if exceeded_limit().is_none() || !self.partitions.confirm_settings().await {
             return Ok(());
         }
-        let Some(bytes_max) = exceeded_limit() else { return Ok(()) };
+        let Some(bytes_max) = exceeded_limit() else {
+            return Ok(());
+        };
 
-        let today = (partitions[0].now_us() / 1000).cast_signed().div_euclid(DAY_MS);
+        let today = (partitions[0].now_us() / 1000)
+            .cast_signed()
+            .div_euclid(DAY_MS);
         let mut writers = self.authenticator.topic_writers();
         let measured = partitions.clone();
         let (plan, mut writers) = spawn_blocking_io(move || {
@@ -164,8 +189,10 @@ impl SeriesTasks {
             .iter()
             .filter_map(|partition| partition.series().tsdb.days().pop_first())
             .min();
-        let emptied =
-            plan.range(..first_day.unwrap_or(today).min(today)).next_back().map(|(day, _)| *day);
+        let emptied = plan
+            .range(..first_day.unwrap_or(today).min(today))
+            .next_back()
+            .map(|(day, _)| *day);
         let mut last_deleted_day = self.shared.last_deleted_day.lock();
         *last_deleted_day = emptied.max(*last_deleted_day);
         result
@@ -197,7 +224,9 @@ async fn remove_owners(
 ) -> Result<(), TsdbError> {
     let (mut kept, mut block) =
         spawn_blocking_io(move || Ok((bytes_by_topic(&block)?, block))).await?;
-    let removed = kept.extract_if(.., |topic, _| owners.contains(&SampleOwner::of(topic, writers)));
+    let removed = kept.extract_if(.., |topic, _| {
+        owners.contains(&SampleOwner::of(topic, writers))
+    });
     block.removed_topics = removed.map(|(topic, _)| topic).collect();
     if block.removed_topics.is_empty() {
         return Ok(());
@@ -224,7 +253,10 @@ mod tests {
     const TODAY: i64 = 30;
 
     fn owner(account: &str, source: &str) -> SampleOwner {
-        SampleOwner { account: account.to_owned(), source: source.to_owned() }
+        SampleOwner {
+            account: account.to_owned(),
+            source: source.to_owned(),
+        }
     }
 
     fn month() -> BTreeMap<i64, u64> {
@@ -237,21 +269,32 @@ mod tests {
             let flood = owner(account, "flood");
             let days = [(1, 10), (TODAY, 10), (TODAY + 1, 100)].into();
             let usage = [(owner("db", "db"), month()), (flood.clone(), days)].into();
-            assert_eq!(plan(usage, 100, TODAY), [(TODAY + 1, [flood].into())].into());
+            assert_eq!(
+                plan(usage, 100, TODAY),
+                [(TODAY + 1, [flood].into())].into()
+            );
         }
     }
 
     #[test]
     fn more_sources_give_an_account_no_more_space() {
         let flood = (0..100).map(|index| (owner("shop", &index.to_string()), [(TODAY, 1)].into()));
-        let plan = plan(flood.chain([(owner("db", "db"), month())]).collect(), 100, TODAY);
+        let plan = plan(
+            flood.chain([(owner("db", "db"), month())]).collect(),
+            100,
+            TODAY,
+        );
         assert!(plan.len() == 1 && plan[&TODAY].iter().all(|owner| owner.account == "shop"));
     }
 
     #[test]
     fn more_accounts_give_a_source_no_more_space() {
         let flood = (0..100).map(|index| (owner(&index.to_string(), "shop"), [(TODAY, 1)].into()));
-        let plan = plan(flood.chain([(owner("db", "db"), month())]).collect(), 100, TODAY);
+        let plan = plan(
+            flood.chain([(owner("db", "db"), month())]).collect(),
+            100,
+            TODAY,
+        );
         assert!(plan.len() == 1 && plan[&TODAY].iter().all(|owner| owner.source == "shop"));
     }
 

@@ -23,23 +23,30 @@ use crate::stats::Irregularity;
 /// A [`LogGap`](crate::LogGap) if records are purged or lost, and the other errors of a read.
 pub fn read_records(
     partition: &Partition,
-    Range { start: mut next, end }: Range<Offset>,
+    Range {
+        start: mut next,
+        end,
+    }: Range<Offset>,
     mut visit: impl FnMut(Range<Offset>, &[Batch]) -> Result<bool, StoreError>,
 ) -> Result<(), StoreError> {
     let predicate = |topic: &str| is_sample_topic(topic.as_bytes());
-    let (mut search, mut read_ahead) =
-        (partition.log.topic_search(&predicate), ReadAheadSize::default());
+    let (mut search, mut read_ahead) = (
+        partition.log.topic_search(&predicate),
+        ReadAheadSize::default(),
+    );
     while next < end {
         let found = match partition.series().has_samples_from(next.0) {
             false => end,
             true if reader::is_short_range(next, end) => next,
-            true => {
-                Some(search.next(next, end)).filter(|_| partition.is_indexed(next)).unwrap_or(next)
-            }
+            true => Some(search.next(next, end))
+                .filter(|_| partition.is_indexed(next))
+                .unwrap_or(next),
         };
         let batches =
             reader::read_including_deleted(partition, found, end, read_ahead.next(next, found))?;
-        let covered = next..batches.last().map_or(end, |batch| batch.header.end_offset());
+        let covered = next..batches
+            .last()
+            .map_or(end, |batch| batch.header.end_offset());
         next = covered.end;
         if !visit(covered, &batches)? {
             break;
@@ -107,9 +114,15 @@ fn append(
             decoder.sink().begin_record(offset.0, arrival_ms);
             let decoded = decoder.decode(&record);
             if decoded.invalid.is_some() {
-                series.shared.irregular_samples.add(record.topic, Irregularity::Invalid, 1);
+                series
+                    .shared
+                    .irregular_samples
+                    .add(record.topic, Irregularity::Invalid, 1);
             } else if decoded.has_replaced_time {
-                series.shared.irregular_samples.add(record.topic, Irregularity::ReplacedTime, 1);
+                series
+                    .shared
+                    .irregular_samples
+                    .add(record.topic, Irregularity::ReplacedTime, 1);
             }
             series.appended_ms.store(arrival_ms, Ordering::Relaxed);
         }
@@ -118,7 +131,9 @@ fn append(
     let bytes: usize = batches.iter().map(|batch| batch.body.len()).sum();
     series
         .lag_bytes
-        .update(Ordering::Relaxed, Ordering::Relaxed, |lag| lag.saturating_sub(bytes as u64));
+        .update(Ordering::Relaxed, Ordering::Relaxed, |lag| {
+            lag.saturating_sub(bytes as u64)
+        });
     Ok(true)
 }
 
@@ -188,6 +203,8 @@ pub async fn flush_before(partition: &Arc<Partition>, end: Offset) -> io::Result
     if is_flushed() {
         Ok(())
     } else {
-        Err(io::Error::other("their samples are not in the series store yet"))
+        Err(io::Error::other(
+            "their samples are not in the series store yet",
+        ))
     }
 }

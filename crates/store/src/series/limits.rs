@@ -192,7 +192,9 @@ fn stores(partitions: &[Arc<Partition>]) -> impl Iterator<Item = &Tsdb> {
 
 /// Returns the memory of all active series, in bytes.
 fn all_bytes(partitions: &[Arc<Partition>]) -> usize {
-    stores(partitions).map(|tsdb| tsdb.stats().active_series.bytes).sum()
+    stores(partitions)
+        .map(|tsdb| tsdb.stats().active_series.bytes)
+        .sum()
 }
 
 fn is_active(partitions: &[Arc<Partition>], series: &str) -> bool {
@@ -200,7 +202,9 @@ fn is_active(partitions: &[Arc<Partition>], series: &str) -> bool {
 }
 
 fn active_series(partitions: &[Arc<Partition>], topic: &str) -> SeriesSize {
-    stores(partitions).map(|tsdb| tsdb.active_series(topic)).sum()
+    stores(partitions)
+        .map(|tsdb| tsdb.active_series(topic))
+        .sum()
 }
 
 /// Whether only a broker may write or derive a series.
@@ -228,9 +232,13 @@ impl StoredState {
         searches_left: &mut usize,
     ) -> Self {
         let NewSample { series, ms, value } = *sample;
-        let in_head = stores(partitions).filter_map(|tsdb| tsdb.newest_ms(series)).max();
-        let newest_ms =
-            stores(partitions).map(Tsdb::untracked_until_ms).chain(in_head).fold(0, i64::max);
+        let in_head = stores(partitions)
+            .filter_map(|tsdb| tsdb.newest_ms(series))
+            .max();
+        let newest_ms = stores(partitions)
+            .map(Tsdb::untracked_until_ms)
+            .chain(in_head)
+            .fold(0, i64::max);
 
         // A block that cannot be read here is compared when it is compacted.
         let has_conflict = |tsdb: &Tsdb| {
@@ -240,10 +248,18 @@ impl StoredState {
                 None => tsdb.head_has_conflict(series, ms, value),
             }
         };
-        let mut state = Self { is_active: in_head.is_some(), newest_ms, has_conflict: false };
+        let mut state = Self {
+            is_active: in_head.is_some(),
+            newest_ms,
+            has_conflict: false,
+        };
         if ms <= newest_ms && *searches_left > 0 {
             state.has_conflict = run_blocking(|| stores(partitions).any(has_conflict));
-            *searches_left = if state.has_conflict { 0 } else { *searches_left - 1 };
+            *searches_left = if state.has_conflict {
+                0
+            } else {
+                *searches_left - 1
+            };
         }
         state
     }
@@ -252,24 +268,33 @@ impl StoredState {
 impl SeriesUsage {
     /// Ends a reservation. `is_stored` says whether the series is active now.
     fn release(&mut self, series: SeriesHash, is_stored: bool) {
-        let Some(ReservedSeries { labels, topic, other_account, size, .. }) =
-            self.reserved.remove(&series)
+        let Some(ReservedSeries {
+            labels,
+            topic,
+            other_account,
+            size,
+            ..
+        }) = self.reserved.remove(&series)
         else {
             return;
         };
         if labels.is_some() {
             self.reserved_bytes -= size.bytes;
         }
-        let Some(usage) = self.topics.get_mut(&topic) else { return };
+        let Some(usage) = self.topics.get_mut(&topic) else {
+            return;
+        };
         usage.reserved -= size;
         if !is_stored
-            && let Some(bytes) =
-                other_account.as_ref().and_then(|account| usage.other_accounts.get_mut(account))
+            && let Some(bytes) = other_account
+                .as_ref()
+                .and_then(|account| usage.other_accounts.get_mut(account))
         {
             *bytes = bytes.saturating_sub(size.bytes);
         }
-        if let Some(bytes) =
-            self.account_bytes.get_mut(&other_account.or_else(|| usage.account.clone()))
+        if let Some(bytes) = self
+            .account_bytes
+            .get_mut(&other_account.or_else(|| usage.account.clone()))
         {
             *bytes = bytes.saturating_sub(size.bytes);
         }
@@ -287,7 +312,10 @@ impl SeriesUsage {
     ) -> &mut TopicUsage {
         let usage = self.topics.entry(topic.clone()).or_insert_with(|| {
             *self.account_bytes.entry(None).or_default() += active.bytes;
-            TopicUsage { active, ..TopicUsage::default() }
+            TopicUsage {
+                active,
+                ..TopicUsage::default()
+            }
         });
         if usage.account.is_none() {
             let bytes = usage.active.bytes + usage.reserved.bytes;
@@ -321,7 +349,10 @@ impl SeriesLimiter {
                 account_bytes.insert(account.to_string(), *bytes);
             }
         }
-        SeriesReport { bytes: usage.active_bytes + usage.reserved_bytes, account_bytes }
+        SeriesReport {
+            bytes: usage.active_bytes + usage.reserved_bytes,
+            account_bytes,
+        }
     }
 
     /// Replaces the reports of the other brokers.
@@ -338,13 +369,22 @@ impl SeriesLimiter {
 
     /// Returns the retention of samples that is in force, in milliseconds.
     pub fn retention_ms(&self, partitions: &Partitions) -> i64 {
-        let retention = self.config.with_retention(partitions.stored_retention()).retention;
-        retention.and_then(|retention| retention.as_millis().try_into().ok()).unwrap_or(i64::MAX)
+        let retention = self
+            .config
+            .with_retention(partitions.stored_retention())
+            .retention;
+        retention
+            .and_then(|retention| retention.as_millis().try_into().ok())
+            .unwrap_or(i64::MAX)
     }
 
     /// Records a refusal of the principal's series, and returns its reason.
     pub fn refuse(&self, principal: &Principal, limit: SeriesLimit) -> String {
-        let SeriesConfig { series_max, source_series_max, .. } = self.config;
+        let SeriesConfig {
+            series_max,
+            source_series_max,
+            ..
+        } = self.config;
         match limit {
             SeriesLimit::Total => {
                 // This fires the rule `quota-exceeded`. A host's new containers are not monitored meanwhile.
@@ -391,26 +431,43 @@ impl SeriesLimiter {
 
         // In this order, a series that arrives meanwhile counts twice until the next refresh, and never not at all.
         stored.retain(|(_, labels)| is_active(partitions, labels.encoded()));
-        let sizes: Vec<_> = topics.iter().map(|topic| active_series(partitions, topic)).collect();
-        let alert_bytes =
-            stores(partitions).map(|tsdb| tsdb.active_series_with_prefix("alerts/").bytes).sum();
+        let sizes: Vec<_> = topics
+            .iter()
+            .map(|topic| active_series(partitions, topic))
+            .collect();
+        let alert_bytes = stores(partitions)
+            .map(|tsdb| tsdb.active_series_with_prefix("alerts/").bytes)
+            .sum();
         let active_bytes = all_bytes(partitions).saturating_sub(alert_bytes);
 
         let usage = &mut *self.usage.lock();
         for (topic, active) in topics.iter().zip(sizes) {
-            usage.topics.entry(topic.clone()).and_modify(|topic| topic.active = active);
+            usage
+                .topics
+                .entry(topic.clone())
+                .and_modify(|topic| topic.active = active);
         }
-        stored.into_iter().for_each(|(hash, _)| usage.release(hash, true));
-        usage.topics.retain(|_, topic| topic.active.count + topic.reserved.count > 0);
+        stored
+            .into_iter()
+            .for_each(|(hash, _)| usage.release(hash, true));
+        usage
+            .topics
+            .retain(|_, topic| topic.active.count + topic.reserved.count > 0);
         usage.account_bytes.clear();
         for topic in usage.topics.values_mut() {
             let mut left = topic.active.bytes + topic.reserved.bytes;
             for (account, bytes) in &mut topic.other_accounts {
                 *bytes = left.min(*bytes);
                 left -= *bytes;
-                *usage.account_bytes.entry(Some(account.clone())).or_default() += *bytes;
+                *usage
+                    .account_bytes
+                    .entry(Some(account.clone()))
+                    .or_default() += *bytes;
             }
-            *usage.account_bytes.entry(topic.account.clone()).or_default() += left;
+            *usage
+                .account_bytes
+                .entry(topic.account.clone())
+                .or_default() += left;
         }
         usage.active_bytes = active_bytes;
         usage.alert_bytes = alert_bytes;
@@ -434,13 +491,22 @@ impl SeriesLimiter {
                 .map_or(series.idle_minutes + 1, |sample| sample.idle_minutes);
             let is_remote = series.labels.is_none();
             let has_moved_here = is_remote
-                && usage.topics.get(&series.topic).is_some_and(|topic| topic.active.count > 0);
-            let minutes_max = if is_remote { REMOTE_MINUTES_MAX } else { PENDING_MINUTES_MAX };
+                && usage
+                    .topics
+                    .get(&series.topic)
+                    .is_some_and(|topic| topic.active.count > 0);
+            let minutes_max = if is_remote {
+                REMOTE_MINUTES_MAX
+            } else {
+                PENDING_MINUTES_MAX
+            };
             if series.idle_minutes > minutes_max || has_moved_here {
                 expired.push(*hash);
             }
         }
-        expired.into_iter().for_each(|hash| usage.release(hash, false));
+        expired
+            .into_iter()
+            .for_each(|hash| usage.release(hash, false));
         usage.reserved.shrink_to_fit();
     }
 
@@ -503,12 +569,13 @@ impl SeriesReservation {
         let source = || SeriesSource {
             topic: record.topic,
             partitions: &related,
-            remote: partitions.get(target).filter(|proxy| !proxy.is_local()).map(|proxy| {
-                RemoteUsage {
+            remote: partitions
+                .get(target)
+                .filter(|proxy| !proxy.is_local())
+                .map(|proxy| RemoteUsage {
                     broker_bytes: limiter.peer_bytes(&proxy.replica_brokers()),
                     ..RemoteUsage::default()
-                }
-            }),
+                }),
         };
 
         let mut limit = None;
@@ -521,9 +588,9 @@ impl SeriesReservation {
             }
             newest_ms = newest_ms.max(Some(ms));
             let sample = NewSample { series, ms, value };
-            match self
-                .add(&sample, source, || StoredState::read(&related, &sample, &mut searches_left))
-            {
+            match self.add(&sample, source, || {
+                StoredState::read(&related, &sample, &mut searches_left)
+            }) {
                 // Metadata gets the next free millisecond.
                 Ok(SampleOutcome::Conflict) if labels::value(series, FIELD) != METADATA_FIELD => {
                     has_conflict = true;
@@ -539,7 +606,9 @@ impl SeriesReservation {
         }
         if let Some(limit) = limit {
             let reason = self.limiter.refuse(&self.principal, limit);
-            return Err(StoreError::Refused(format!("the record has new series, and {reason}")));
+            return Err(StoreError::Refused(format!(
+                "the record has new series, and {reason}"
+            )));
         }
 
         let now_ms = (record.time_us / 1000).cast_signed();
@@ -576,12 +645,17 @@ impl SeriesReservation {
     ) -> Result<SampleOutcome, SeriesLimit> {
         let hash = self.limiter.hasher.hash_one(sample.series);
         let value_hash = self.limiter.hasher.hash_one(sample.value);
-        let mut new =
-            LastSample { ms: sample.ms, value_hash, newest_ms: sample.ms, idle_minutes: 0 };
+        let mut new = LastSample {
+            ms: sample.ms,
+            value_hash,
+            newest_ms: sample.ms,
+            idle_minutes: 0,
+        };
 
         let is_known = match self.limiter.usage.lock().last_samples.get_mut(&hash) {
             Some(last) if sample.ms > last.newest_ms => {
-                self.replaced.push((hash, Some(std::mem::replace(last, new))));
+                self.replaced
+                    .push((hash, Some(std::mem::replace(last, new))));
                 return Ok(SampleOutcome::Admitted);
             }
             Some(last) if sample.ms == last.ms => return Ok(last.compare(&new)),
@@ -651,17 +725,32 @@ impl SeriesReservation {
         topic_usage.reserved += size;
         let other_account = account.filter(|account| topic_usage.account.as_ref() != Some(account));
         if let Some(account) = &other_account {
-            *topic_usage.other_accounts.entry(account.clone()).or_default() += size.bytes;
+            *topic_usage
+                .other_accounts
+                .entry(account.clone())
+                .or_default() += size.bytes;
         }
-        let owner = other_account.clone().or_else(|| topic_usage.account.clone());
+        let owner = other_account
+            .clone()
+            .or_else(|| topic_usage.account.clone());
         *usage.account_bytes.entry(owner).or_default() += size.bytes;
-        let labels = source.remote.is_none().then(|| Labels::from_encoded(series));
+        let labels = source
+            .remote
+            .is_none()
+            .then(|| Labels::from_encoded(series));
         if labels.is_some() {
             usage.reserved_bytes += size.bytes;
         }
-        usage
-            .reserved
-            .insert(hash, ReservedSeries { labels, topic, other_account, size, idle_minutes: 0 });
+        usage.reserved.insert(
+            hash,
+            ReservedSeries {
+                labels,
+                topic,
+                other_account,
+                size,
+                idle_minutes: 0,
+            },
+        );
         self.reserved.push(hash);
         Ok(())
     }
@@ -673,7 +762,11 @@ impl SeriesReservation {
         account: &Option<Arc<str>>,
         size: SeriesSize,
     ) -> Result<(), SeriesLimit> {
-        let own_bytes = usage.account_bytes.get(account).copied().unwrap_or_default();
+        let own_bytes = usage
+            .account_bytes
+            .get(account)
+            .copied()
+            .unwrap_or_default();
         let mut used_bytes = usage.active_bytes + usage.reserved_bytes;
         let mut topic_count = usage
             .topics
@@ -681,7 +774,10 @@ impl SeriesReservation {
             .map_or(0, |topic| topic.active.count + topic.reserved.count);
         if let Some(remote) = source.remote {
             // The other broker's numbers lack what is on its way, and this broker's lack what others have sent.
-            let added = self.reserved_by_topic.get(source.topic).map_or(0, |added| added.count);
+            let added = self
+                .reserved_by_topic
+                .get(source.topic)
+                .map_or(0, |added| added.count);
             topic_count = topic_count.max(remote.source_active.count + added);
             used_bytes = own_bytes.max(remote.broker_bytes + self.reserved_bytes);
         }
@@ -693,7 +789,13 @@ impl SeriesReservation {
         let own_bytes = own_bytes.max((own_bytes + peer_bytes).min(used_bytes));
 
         let config = &self.limiter.config;
-        let limit = |count| if self.has_headroom { with_headroom(count) } else { count };
+        let limit = |count| {
+            if self.has_headroom {
+                with_headroom(count)
+            } else {
+                count
+            }
+        };
         let in_series = |bytes: usize| bytes.div_ceil(SeriesSize::BYTES_MIN) as u64;
         let quota = QuotaUsage {
             own: in_series(own_bytes),
@@ -736,7 +838,9 @@ impl Drop for SeriesReservation {
             return;
         }
         let mut usage = self.limiter.usage.lock();
-        self.reserved.iter().for_each(|hash| usage.release(*hash, false));
+        self.reserved
+            .iter()
+            .for_each(|hash| usage.release(*hash, false));
         for (hash, previous) in self.replaced.iter().rev() {
             match previous {
                 Some(previous) => usage.last_samples.insert(*hash, *previous),

@@ -57,20 +57,33 @@ const HEAD_BYTES_MIN: usize = 64 << 20;
 impl SeriesConfig {
     /// Returns the memory of all heads' samples at which the largest is flushed, in bytes. Writers wait at twice that.
     fn head_bytes_max(&self) -> u64 {
-        self.series_max.saturating_mul(SeriesSize::BYTES_MIN / 2).max(HEAD_BYTES_MIN) as u64
+        self.series_max
+            .saturating_mul(SeriesSize::BYTES_MIN / 2)
+            .max(HEAD_BYTES_MIN) as u64
     }
 
     /// Returns these settings with the limits of a stored setting.
     pub(crate) fn with_retention(self, stored: RetentionSetting) -> Self {
-        let retention = stored.series_ms.map(Duration::from_millis).or(self.retention);
-        Self { retention, bytes_max: stored.series_bytes.or(self.bytes_max), ..self }
+        let retention = stored
+            .series_ms
+            .map(Duration::from_millis)
+            .or(self.retention);
+        Self {
+            retention,
+            bytes_max: stored.series_bytes.or(self.bytes_max),
+            ..self
+        }
     }
 
     /// Returns the space for blocks on the disk that `stats` describes, in bytes.
     pub(crate) fn bytes_max_on(&self, stats: &Stats, is_tiered: bool) -> Option<u64> {
-        let disk_bytes =
-            u64::try_from(stats.disk_bytes_max.get()).ok().filter(|bytes| *bytes > 0 && !is_tiered);
-        self.bytes_max.into_iter().chain(disk_bytes.map(|it| it / 100 * BLOCKS_PERCENT)).min()
+        let disk_bytes = u64::try_from(stats.disk_bytes_max.get())
+            .ok()
+            .filter(|bytes| *bytes > 0 && !is_tiered);
+        self.bytes_max
+            .into_iter()
+            .chain(disk_bytes.map(|it| it / 100 * BLOCKS_PERCENT))
+            .min()
     }
 }
 
@@ -92,13 +105,18 @@ fn last_deleted_day(
     config: &SeriesConfig,
     [expired, overdue]: [Option<i64>; 2],
 ) -> Option<i64> {
-    let retention_days =
-        config.retention.map_or(usize::MAX, |it| it.as_millis().div_ceil(DAY_MS as u128) as usize);
+    let retention_days = config.retention.map_or(usize::MAX, |it| {
+        it.as_millis().div_ceil(DAY_MS as u128) as usize
+    });
     let is_deleted = |(later_days, (day, _)): &(usize, (&i64, &u64))| {
         Some(**day) <= overdue.min(expired)
             || Some(**day) <= expired && *later_days >= retention_days
     };
-    days.iter().rev().enumerate().find(is_deleted).map(|(_, (day, _))| *day)
+    days.iter()
+        .rev()
+        .enumerate()
+        .find(is_deleted)
+        .map(|(_, (day, _))| *day)
 }
 
 /// Runs the compactions of a partition that are due at the time `now_ms`. With `i64::MAX`, each day becomes one block.
@@ -108,7 +126,10 @@ fn last_deleted_day(
 pub async fn compact(partition: &Arc<Partition>, now_ms: i64) -> Result<(), TsdbError> {
     let _guard = partition.series().compaction_lock.lock().await;
     for compaction in partition.series().tsdb.compactions(now_ms) {
-        partition.log.check_space(compaction.bytes()).map_err(io::Error::other)?;
+        partition
+            .log
+            .check_space(compaction.bytes())
+            .map_err(io::Error::other)?;
         run_compaction(partition, compaction).await?;
     }
     Ok(())
@@ -147,7 +168,9 @@ impl SeriesTasks {
 
     /// Returns the settings that are in force, with the space for blocks on this disk.
     pub(super) fn effective_config(&self) -> SeriesConfig {
-        let config = self.config.with_retention(self.partitions.stored_retention());
+        let config = self
+            .config
+            .with_retention(self.partitions.stored_retention());
         SeriesConfig {
             bytes_max: config.bytes_max_on(&self.stats, self.partitions.has_object_store()),
             ..config
@@ -155,7 +178,8 @@ impl SeriesTasks {
     }
 
     pub(super) fn partitions(&self) -> Vec<Arc<Partition>> {
-        self.partitions.replicas(self.partitions.streams().covering(&sample_patterns()))
+        self.partitions
+            .replicas(self.partitions.streams().covering(&sample_patterns()))
     }
 
     /// Reports an error unless it repeats the last one of that task, or follows from a shutdown.
@@ -166,8 +190,10 @@ impl SeriesTasks {
         action: &str,
         error: &dyn std::fmt::Display,
     ) {
-        let text =
-            format!("cannot {action} the series store of partition {}: {error}", partition.id);
+        let text = format!(
+            "cannot {action} the series store of partition {}: {error}",
+            partition.id
+        );
         if !partition.stop.is_cancelled() && last.replace(text.clone()).as_ref() != Some(&text) {
             self.events.warn("series", text);
         }
@@ -182,8 +208,12 @@ impl SeriesTasks {
         {
             let partitions = self.partitions();
             for partition in &partitions {
-                let (series, end, behind, stop) =
-                    (partition.series(), partition.end(), partition.clone(), stop.clone());
+                let (series, end, behind, stop) = (
+                    partition.series(),
+                    partition.end(),
+                    partition.clone(),
+                    stop.clone(),
+                );
                 // Most rounds of an idle broker need no thread.
                 let is_idle = series
                     .append_lock
@@ -213,12 +243,18 @@ impl SeriesTasks {
             disk_bytes += stats.unflushed_disk_bytes;
             memory_bytes += stats.unflushed_memory_bytes;
             for (topic, count) in series.tsdb.take_conflicts() {
-                self.shared.irregular_samples.add(&topic, Irregularity::Conflict, count);
+                self.shared
+                    .irregular_samples
+                    .add(&topic, Irregularity::Conflict, count);
             }
         }
 
-        self.shared.unflushed_bytes.store(disk_bytes, Ordering::Relaxed);
-        self.shared.active_bytes.store(self.limiter.refresh(partitions), Ordering::Relaxed);
+        self.shared
+            .unflushed_bytes
+            .store(disk_bytes, Ordering::Relaxed);
+        self.shared
+            .active_bytes
+            .store(self.limiter.refresh(partitions), Ordering::Relaxed);
         let is_full = memory_bytes / 2 > self.config.head_bytes_max();
         if self.shared.is_head_full.swap(is_full, Ordering::Relaxed) {
             self.shared.progress.notify_waiters();
@@ -234,14 +270,25 @@ impl SeriesTasks {
             .iter()
             .map(|partition| (partition.id, partition.series().tsdb.stats()))
             .collect();
-        let disk_bytes: u64 = heads.iter().map(|(_, stats)| stats.unflushed_disk_bytes).sum();
-        let memory_bytes: u64 = heads.iter().map(|(_, stats)| stats.unflushed_memory_bytes).sum();
-        let disk_bytes_max =
-            self.effective_config().bytes_max.map_or(u64::MAX, |bytes| bytes / UNFLUSHED_DIVISOR);
+        let disk_bytes: u64 = heads
+            .iter()
+            .map(|(_, stats)| stats.unflushed_disk_bytes)
+            .sum();
+        let memory_bytes: u64 = heads
+            .iter()
+            .map(|(_, stats)| stats.unflushed_memory_bytes)
+            .sum();
+        let disk_bytes_max = self
+            .effective_config()
+            .bytes_max
+            .map_or(u64::MAX, |bytes| bytes / UNFLUSHED_DIVISOR);
         if disk_bytes <= disk_bytes_max && memory_bytes <= self.config.head_bytes_max() {
             return None;
         }
-        heads.iter().max_by_key(|(_, stats)| stats.unflushed_disk_bytes).map(|(id, _)| *id)
+        heads
+            .iter()
+            .max_by_key(|(_, stats)| stats.unflushed_disk_bytes)
+            .map(|(id, _)| *id)
     }
 
     async fn maintain(&self, stop: &CancellationToken) {
@@ -258,14 +305,19 @@ impl SeriesTasks {
                 .first()
                 .map(|partition| crate::run_blocking(|| partition.log.free_bytes()))
             {
-                self.stats.disk_free_bytes.set(bytes.try_into().unwrap_or(i64::MAX));
+                self.stats
+                    .disk_free_bytes
+                    .set(bytes.try_into().unwrap_or(i64::MAX));
             }
             let last_day = self.plan_retention(&partitions, &mut overdue).await;
             let excessive = self.largest_excessive_head(&partitions);
             for partition in partitions.iter().filter(|_| !stop.is_cancelled()) {
                 if expires_series {
                     crate::run_blocking(|| {
-                        partition.series().tsdb.expire_series(log_time_ms(partition))
+                        partition
+                            .series()
+                            .tsdb
+                            .expire_series(log_time_ms(partition))
                     });
                 }
                 if let Err(error) = self
@@ -290,7 +342,9 @@ impl SeriesTasks {
         stop: &CancellationToken,
     ) -> io::Result<()> {
         let tsdb = &partition.series().tsdb;
-        let Some(_guard) = partition.group().try_lock_files() else { return Ok(()) };
+        let Some(_guard) = partition.group().try_lock_files() else {
+            return Ok(());
+        };
         let last_remote_day = partition.remote_log().last_deleted_day;
         let is_deleted = |block: &BlockMeta| {
             Some(block.day()) <= last_day || block.is_remote && Some(block.day()) <= last_remote_day
@@ -304,7 +358,9 @@ impl SeriesTasks {
         } else if tsdb.may_have_unused_files() {
             save(partition).await?;
         }
-        stop.run_until_cancelled(repair::repair(partition, &self.events)).await.unwrap_or(Ok(()))
+        stop.run_until_cancelled(repair::repair(partition, &self.events))
+            .await
+            .unwrap_or(Ok(()))
     }
 
     /// Returns the last day that is to be deleted, if any is. It is the same for all partitions, so that no sum over
@@ -315,30 +371,49 @@ impl SeriesTasks {
         overdue: &mut Option<(i64, Instant)>,
     ) -> Option<i64> {
         let mut days = BTreeMap::new();
-        for block in
-            partitions.iter().flat_map(|partition| partition.series().tsdb.manifest().blocks)
+        for block in partitions
+            .iter()
+            .flat_map(|partition| partition.series().tsdb.manifest().blocks)
         {
             *days.entry(block.day()).or_default() += block.bytes;
         }
         let config = self.effective_config();
-        let (stats, stores) =
-            (&self.stats.series, || partitions.iter().map(|partition| &partition.series().tsdb));
-        stats.active.set(stores().map(|tsdb| tsdb.stats().active_series.count as i64).sum());
+        let (stats, stores) = (&self.stats.series, || {
+            partitions.iter().map(|partition| &partition.series().tsdb)
+        });
+        stats.active.set(
+            stores()
+                .map(|tsdb| tsdb.stats().active_series.count as i64)
+                .sum(),
+        );
+        stats.block_samples.set(
+            stores()
+                .map(|tsdb| tsdb.stats().block_samples.cast_signed())
+                .sum(),
+        );
+        stats.corrupt_blocks.set(
+            stores()
+                .map(|tsdb| tsdb.corrupt_blocks().len() as i64)
+                .sum(),
+        );
         stats
-            .block_samples
-            .set(stores().map(|tsdb| tsdb.stats().block_samples.cast_signed()).sum());
-        stats.corrupt_blocks.set(stores().map(|tsdb| tsdb.corrupt_blocks().len() as i64).sum());
-        stats.block_bytes.set(days.values().sum::<u64>().cast_signed());
-        stats
-            .block_bytes_max
-            .set(config.bytes_max.map_or(0, |bytes| bytes.try_into().unwrap_or(i64::MAX)));
+            .block_bytes
+            .set(days.values().sum::<u64>().cast_signed());
+        stats.block_bytes_max.set(
+            config
+                .bytes_max
+                .map_or(0, |bytes| bytes.try_into().unwrap_or(i64::MAX)),
+        );
         stats.history_seconds.set(days.len() as i64 * 86_400);
 
         let now_ms = (partitions.first()?.now_us() / 1000).cast_signed();
-        let retention_ms =
-            config.retention.and_then(|retention| i64::try_from(retention.as_millis()).ok());
+        let retention_ms = config
+            .retention
+            .and_then(|retention| i64::try_from(retention.as_millis()).ok());
         let expired = retention_ms.map(|ms| (now_ms - ms).div_euclid(DAY_MS) - 1);
-        let grace = config.retention.map_or(GRACE_MAX, |it| (it / GRACE_DIVISOR).min(GRACE_MAX));
+        let grace = config
+            .retention
+            .map_or(GRACE_MAX, |it| (it / GRACE_DIVISOR).min(GRACE_MAX));
         let due = overdue
             .take_if(|(day, since)| since.elapsed() >= grace || Some(*day) > expired)
             .map(|(day, _)| day);
@@ -358,12 +433,18 @@ impl SeriesTasks {
         let mut last_error = None;
         let mut next_compaction = Instant::now();
         let mut next_eviction = Instant::now();
-        while stop.run_until_cancelled(sleep(ROUND_INTERVAL)).await.is_some() {
+        while stop
+            .run_until_cancelled(sleep(ROUND_INTERVAL))
+            .await
+            .is_some()
+        {
             if Instant::now() >= next_eviction
                 && let Err(error) = self.evict(stop).await
             {
-                self.events
-                    .warn("series", format!("cannot free space in the series store: {error}"));
+                self.events.warn(
+                    "series",
+                    format!("cannot free space in the series store: {error}"),
+                );
                 next_eviction = Instant::now() + EVICTION_BACKOFF;
             }
             if Instant::now() < next_compaction {
@@ -388,7 +469,14 @@ mod tests {
         let days = BTreeMap::from([(10, 5), (11, 5), (12, 5), (13, 5)]);
         let deleted = |retention_days: u64, limits| {
             let retention = Some(Duration::from_hours(24 * retention_days));
-            last_deleted_day(&days, &SeriesConfig { retention, ..SeriesConfig::default() }, limits)
+            last_deleted_day(
+                &days,
+                &SeriesConfig {
+                    retention,
+                    ..SeriesConfig::default()
+                },
+                limits,
+            )
         };
         assert_eq!(deleted(2, [Some(10), None]), Some(10));
         // The clock has jumped years ahead.

@@ -102,7 +102,10 @@ impl Default for SeriesConfig {
 
 /// Returns patterns for all topics from which samples are derived.
 pub fn sample_patterns() -> Vec<Pattern> {
-    SAMPLE_PREFIXES.iter().flat_map(|prefix| Pattern::new(&format!("{prefix}+/#"))).collect()
+    SAMPLE_PREFIXES
+        .iter()
+        .flat_map(|prefix| Pattern::new(&format!("{prefix}+/#")))
+        .collect()
 }
 
 /// Replaces `key` by the encoded labels of the series that holds a field of a topic.
@@ -116,12 +119,20 @@ pub fn put_field_key(key: &mut String, topic: &str, field: &str, kind: &str) {
 /// Replaces `key` by the encoded labels under which a sender's series is stored. Its `labels` are normalized.
 pub fn put_series_key<T: AsRef<str>>(key: &mut String, labels: &[(T, T)], topic: &str, kind: &str) {
     key.clear();
-    let (before, after) =
-        labels.split_at(labels.iter().take_while(|label| label.0.as_ref() < TOPIC).count());
-    before.iter().for_each(|(name, value)| encode(key, name.as_ref(), value.as_ref()));
+    let (before, after) = labels.split_at(
+        labels
+            .iter()
+            .take_while(|label| label.0.as_ref() < TOPIC)
+            .count(),
+    );
+    before
+        .iter()
+        .for_each(|(name, value)| encode(key, name.as_ref(), value.as_ref()));
     encode(key, TOPIC, topic);
     encode(key, KIND, kind);
-    after.iter().for_each(|(name, value)| encode(key, name.as_ref(), value.as_ref()));
+    after
+        .iter()
+        .for_each(|(name, value)| encode(key, name.as_ref(), value.as_ref()));
 }
 
 impl From<BudgetError> for StoreError {
@@ -140,9 +151,9 @@ impl From<TsdbError> for StoreError {
             TsdbError::Io(error) if error.kind() == crate::base::UNAVAILABLE => Self::Unavailable(
                 format!("older samples cannot be read from the object store: {error}"),
             ),
-            TsdbError::Io(error) => {
-                Self::Internal(format!("the series store cannot be read or written: {error}"))
-            }
+            TsdbError::Io(error) => Self::Internal(format!(
+                "the series store cannot be read or written: {error}"
+            )),
         }
     }
 }

@@ -49,13 +49,21 @@ impl<Q: SeriesQuery> PartitionQuery for Q {
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<Q::Output, StoreError> {
         let (query, replica) = (self.clone(), replica.clone());
-        let permit = replica.series().shared.remote_queries.clone().acquire_owned().await;
+        let permit = replica
+            .series()
+            .shared
+            .remote_queries
+            .clone()
+            .acquire_owned()
+            .await;
         let budget = Budget::new(replica.clock(), TIMEOUT, usize::MAX);
         let _cancel = budget.cancel_on_drop();
         run_cancellable(move |_| {
             let _permit = permit;
             if !catch_up(&replica, &|| budget.check().is_err())? {
-                return Err(StoreError::Unavailable("the query was cancelled".to_owned()));
+                return Err(StoreError::Unavailable(
+                    "the query was cancelled".to_owned(),
+                ));
             }
             query.read(&replica, &budget)
         })
@@ -72,10 +80,17 @@ pub fn select_readable(
     set: &mut SeriesSet,
 ) -> Result<(), TsdbError> {
     let tsdb = &replica.series().tsdb;
-    let Some(readable) = readable else { return tsdb.select(matchers, set) };
+    let Some(readable) = readable else {
+        return tsdb.select(matchers, set);
+    };
 
     let prefix = match readable {
-        [only] => only.as_str().split(['+', '#']).next().unwrap_or_default().trim_end_matches('/'),
+        [only] => only
+            .as_str()
+            .split(['+', '#'])
+            .next()
+            .unwrap_or_default()
+            .trim_end_matches('/'),
         _ => "",
     };
     let is_readable = |topic: &str| readable.iter().any(|pattern| pattern.matches(topic));
@@ -179,15 +194,23 @@ impl SeriesQuery for SelectQuery {
     type Output = (ByteString, Option<String>);
 
     fn read(&self, replica: &Partition, budget: &Budget) -> Result<Self::Output, StoreError> {
-        let predicates: Vec<_> =
-            self.matchers.iter().map(|(_, values)| |value: &str| values.contains(value)).collect();
-        let matchers = self.matchers.iter().zip(&predicates).map(|((name, values), predicate)| {
-            match values.first() {
+        let predicates: Vec<_> = self
+            .matchers
+            .iter()
+            .map(|(_, values)| |value: &str| values.contains(value))
+            .collect();
+        let matchers = self
+            .matchers
+            .iter()
+            .zip(&predicates)
+            .map(|((name, values), predicate)| match values.first() {
                 Some(value) if values.len() == 1 => LabelMatcher::equals(name, value),
                 _ => LabelMatcher::satisfies(name, "", predicate),
-            }
-        });
-        let range = SelectRange { times: self.times.clone(), is_last_only: self.is_last_only };
+            });
+        let range = SelectRange {
+            times: self.times.clone(),
+            is_last_only: self.is_last_only,
+        };
         let mut set = SeriesSet::new(range.clone(), budget.child(self.bytes_max));
         select_readable(
             replica,
@@ -233,7 +256,10 @@ impl SeriesQuery for RecentSamplesQuery {
                     found.insert(key.to_owned(), Vec::new());
                 }
                 bytes.update(|bytes| bytes + 2 * size_of::<i64>());
-                found.get_mut(key).into_iter().for_each(|times| times.push(ms));
+                found
+                    .get_mut(key)
+                    .into_iter()
+                    .for_each(|times| times.push(ms));
             }
         });
         let mut decoder = SampleDecoder::new(&mut sink);
@@ -277,7 +303,12 @@ impl SeriesQuery for SampleAtQuery {
     type Output = Option<f64>;
 
     fn read(&self, replica: &Partition, _: &Budget) -> Result<Option<f64>, StoreError> {
-        Ok(replica.series().tsdb.samples(&self.0, self.1..=self.1)?.values.pop())
+        Ok(replica
+            .series()
+            .tsdb
+            .samples(&self.0, self.1..=self.1)?
+            .values
+            .pop())
     }
 }
 
@@ -322,14 +353,23 @@ impl SeriesQuery for StoredSeriesQuery {
             let until_ms = newest_ms.unwrap_or_default().max(untracked_until_ms);
             let times = &times[..times.partition_point(|ms| *ms <= until_ms)];
             // A sample that cannot be compared is stored again, which changes nothing.
-            let samples = tsdb.hashed_samples_at(labels, times, budget).unwrap_or_default();
+            let samples = tsdb
+                .hashed_samples_at(labels, times, budget)
+                .unwrap_or_default();
             budget.check()?;
-            series.push(StoredSeries { is_active: newest_ms.is_some(), samples });
+            series.push(StoredSeries {
+                is_active: newest_ms.is_some(),
+                samples,
+            });
         }
 
         Ok(StoredSeriesResult {
             series,
-            active_by_topic: self.topics.iter().map(|topic| tsdb.active_series(topic)).collect(),
+            active_by_topic: self
+                .topics
+                .iter()
+                .map(|topic| tsdb.active_series(topic))
+                .collect(),
             broker_bytes: replica.series().shared.active_bytes.load(Ordering::Relaxed),
         })
     }

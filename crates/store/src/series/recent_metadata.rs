@@ -23,7 +23,11 @@ impl RecentMetadata {
             *hashes = HashSet::default();
         }
         let hash = hashes.hasher().hash_one(entry);
-        if hashes.len() < ENTRIES_MAX { hashes.insert(hash) } else { !hashes.contains(&hash) }
+        if hashes.len() < ENTRIES_MAX {
+            hashes.insert(hash)
+        } else {
+            !hashes.contains(&hash)
+        }
     }
 
     /// Forgets all entries, because some may not have been stored.

@@ -42,17 +42,26 @@ pub async fn serve_blocks(partition: &Arc<Partition>, body: &[u8]) -> Result<Byt
     let tsdb = &partition.series().tsdb;
     if tsdb.manifest().next_offset < next_offset {
         // The task holds the lock until the flush has ended, even if the request is cancelled.
-        let guard =
-            partition.group().try_lock_files().ok_or_else(|| PeerError::refused("it is busy"))?;
+        let guard = partition
+            .group()
+            .try_lock_files()
+            .ok_or_else(|| PeerError::refused("it is busy"))?;
         let partition = partition.clone();
         let flushing = tokio::spawn(async move {
-            flush_before(&partition, Offset(next_offset)).await.map(|()| drop(guard))
+            flush_before(&partition, Offset(next_offset))
+                .await
+                .map(|()| drop(guard))
         });
-        flushing.await.map_err(PeerError::refused)?.map_err(PeerError::refused)?;
+        flushing
+            .await
+            .map_err(PeerError::refused)?
+            .map_err(PeerError::refused)?;
     }
     let mut manifest = tsdb.manifest();
     manifest.blocks.retain(|block| block.day() == day);
-    serde_json::to_vec(&manifest).map(Bytes::from).map_err(PeerError::refused)
+    serde_json::to_vec(&manifest)
+        .map(Bytes::from)
+        .map_err(PeerError::refused)
 }
 
 /// Repairs the blocks of a partition that are known to be corrupt. The caller holds the lock on its files.
@@ -79,12 +88,18 @@ pub(super) async fn repair(partition: &Arc<Partition>, events: &EventLog) -> io:
             }
         }
         let (disk, path) = (partition.log.disk().clone(), marker.clone());
-        if spawn_blocking_io(move || disk.open_read(&path)).await.is_ok() {
+        if spawn_blocking_io(move || disk.open_read(&path))
+            .await
+            .is_ok()
+        {
             tsdb.replace(|it| *it == block, &[]);
             save(partition).await?;
             events.warn(
                 "repair",
-                format!("partition {id}: the samples of {} in {name} are given up", block.date()),
+                format!(
+                    "partition {id}: the samples of {} in {name} are given up",
+                    block.date()
+                ),
             );
         } else {
             result = Err(io::Error::other(format!(
@@ -101,13 +116,28 @@ async fn fetch_day(
     peer: BrokerId,
     corrupt: &BlockMeta,
 ) -> io::Result<Vec<BlockMeta>> {
-    let (group, next_offset) =
-        (partition.group().id(), partition.series().tsdb.manifest().next_offset);
-    let request = serde_json::to_vec(&FetchBlocksRequest { day: corrupt.day(), next_offset })?;
-    let response =
-        partition.peers.call(peer, group, RpcKind::FetchBlocks, request.into(), RPC_TIMEOUT).await;
-    let Manifest { next_offset, blocks } =
-        serde_json::from_slice(&response.map_err(io::Error::other)?)?;
+    let (group, next_offset) = (
+        partition.group().id(),
+        partition.series().tsdb.manifest().next_offset,
+    );
+    let request = serde_json::to_vec(&FetchBlocksRequest {
+        day: corrupt.day(),
+        next_offset,
+    })?;
+    let response = partition
+        .peers
+        .call(
+            peer,
+            group,
+            RpcKind::FetchBlocks,
+            request.into(),
+            RPC_TIMEOUT,
+        )
+        .await;
+    let Manifest {
+        next_offset,
+        blocks,
+    } = serde_json::from_slice(&response.map_err(io::Error::other)?)?;
     // Its retention may have deleted the day, and late samples may have begun it again.
     if blocks.iter().map(|block| block.samples).sum::<u64>() < corrupt.samples {
         return Err(io::Error::other("it no longer has that day"));

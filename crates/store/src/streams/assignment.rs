@@ -35,7 +35,13 @@ impl Assignment {
     /// Returns a stable assignment. `since` is the version of the table from which on the replicas have existed.
     pub fn new(replicas: Vec<u64>, since: u64, version: u64) -> Self {
         let holders = replicas.iter().map(|broker| (*broker, since)).collect();
-        Self { target: replicas.clone(), replicas, holders, version, floor: None }
+        Self {
+            target: replicas.clone(),
+            replicas,
+            holders,
+            version,
+            floor: None,
+        }
     }
 
     pub fn is_reassigning(&self) -> bool {
@@ -44,7 +50,10 @@ impl Assignment {
 
     /// Returns the brokers of the target that have no complete replica yet.
     pub fn adding(&self) -> impl Iterator<Item = u64> {
-        self.target.iter().copied().filter(|broker| !self.replicas.contains(broker))
+        self.target
+            .iter()
+            .copied()
+            .filter(|broker| !self.replicas.contains(broker))
     }
 
     pub fn target_brokers(&self) -> BTreeSet<BrokerId> {
@@ -63,7 +72,8 @@ impl Assignment {
     }
 
     pub(super) fn complete(&mut self, floor: (u64, u64), version: u64) {
-        self.holders.retain(|broker, _| self.target.contains(broker));
+        self.holders
+            .retain(|broker, _| self.target.contains(broker));
         (self.replicas, self.version, self.floor) = (self.target.clone(), version, Some(floor));
     }
 }

@@ -122,14 +122,26 @@ impl StreamTable {
         new.version += 1;
         match change {
             StreamChange::Create(definition) => {
-                let StreamDefinition { stream, partitions, members, replicas } = &**definition;
+                let StreamDefinition {
+                    stream,
+                    partitions,
+                    members,
+                    replicas,
+                } = &**definition;
                 self.check_name(&stream.name)?;
                 self.check_claims(stream)?;
                 stream.check_settings(&stream.settings)?;
                 let range = self.allocate(&mut new, stream, *partitions, members, replicas)?;
-                new.streams.push(Arc::new(Stream { ranges: vec![range], ..stream.clone() }));
+                new.streams.push(Arc::new(Stream {
+                    ranges: vec![range],
+                    ..stream.clone()
+                }));
             }
-            StreamChange::Alter { stream, old, new: settings } => {
+            StreamChange::Alter {
+                stream,
+                old,
+                new: settings,
+            } => {
                 let stream = find_mut(&mut new, *stream)?;
                 stream.check_settings(settings)?;
                 if stream.settings != **old {
@@ -147,26 +159,41 @@ impl StreamTable {
                 let stream = find_mut(&mut new, *stream)?;
                 let contradiction =
                     || StoreError::Refused("the stream has another partitioner".to_owned());
-                stream.key_routing =
-                    stream.key_routing.combine(routing).ok_or_else(contradiction)?;
+                stream.key_routing = stream
+                    .key_routing
+                    .combine(routing)
+                    .ok_or_else(contradiction)?;
             }
             StreamChange::Reassign { version, targets } => {
                 for (id, target) in targets {
-                    if let Some(old) =
-                        new.assignments.get_mut(id).filter(|it| it.version <= *version)
+                    if let Some(old) = new
+                        .assignments
+                        .get_mut(id)
+                        .filter(|it| it.version <= *version)
                     {
                         Arc::make_mut(old).reassign(target, new.version);
                     }
                 }
             }
-            StreamChange::CompleteReassignment { partition, version, floor } => {
-                if let Some(old) =
-                    new.assignments.get_mut(partition).filter(|it| it.version == *version)
+            StreamChange::CompleteReassignment {
+                partition,
+                version,
+                floor,
+            } => {
+                if let Some(old) = new
+                    .assignments
+                    .get_mut(partition)
+                    .filter(|it| it.version == *version)
                 {
                     Arc::make_mut(old).complete(*floor, new.version);
                 }
             }
-            StreamChange::AddPartitions { stream, total, members, replicas } => {
+            StreamChange::AddPartitions {
+                stream,
+                total,
+                members,
+                replicas,
+            } => {
                 let old = self.by_id(*stream).ok_or_else(deleted_error)?;
                 if !old.is_series() {
                     refuse_built_in(old, "get more partitions")?;
@@ -181,7 +208,11 @@ impl StreamTable {
                 let range = self.allocate(&mut new, old, total - count, members, replicas)?;
                 find_mut(&mut new, *stream)?.ranges.push(range);
             }
-            StreamChange::Fence { partition, version, offset } => {
+            StreamChange::Fence {
+                partition,
+                version,
+                offset,
+            } => {
                 let is_waiting = |range: &PartitionRange| {
                     range.version <= *version
                         && range
@@ -194,8 +225,9 @@ impl StreamTable {
                 });
             }
             StreamChange::DeleteRecords { partition, before } => {
-                let stream =
-                    self.for_partition(PartitionId(*partition)).ok_or_else(deleted_error)?;
+                let stream = self
+                    .for_partition(PartitionId(*partition))
+                    .ok_or_else(deleted_error)?;
                 refuse_built_in(stream, "have records deleted")?;
                 if !stream.settings.cleanup.deletes() {
                     return Err(StoreError::Refused(format!(
@@ -219,12 +251,12 @@ impl StreamTable {
     pub fn has_applied(&self, change: &StreamChange) -> bool {
         match change {
             StreamChange::Create(definition) => self.by_id(definition.stream.id).is_some(),
-            StreamChange::Alter { stream, new, .. } => {
-                self.by_id(*stream).is_some_and(|stream| stream.settings == **new)
-            }
-            StreamChange::AddPartitions { stream, total, .. } => {
-                self.by_id(*stream).is_some_and(|stream| stream.partition_count() == *total)
-            }
+            StreamChange::Alter { stream, new, .. } => self
+                .by_id(*stream)
+                .is_some_and(|stream| stream.settings == **new),
+            StreamChange::AddPartitions { stream, total, .. } => self
+                .by_id(*stream)
+                .is_some_and(|stream| stream.partition_count() == *total),
             StreamChange::RouteKeys { stream, routing } => {
                 self.by_id(*stream).is_some_and(|stream| {
                     stream.key_routing.combine(routing).as_ref() == Some(&stream.key_routing)
@@ -253,12 +285,19 @@ impl StreamTable {
             }
         };
         // The rest of the maximum length is for the suffix.
-        let name: String = topic.chars().map(replace).take(NAME_BYTES_MAX - 9).collect();
+        let name: String = topic
+            .chars()
+            .map(replace)
+            .take(NAME_BYTES_MAX - 9)
+            .collect();
         let is_free = |name: &String| {
             self.check_name(name).is_ok() && ![AUDIT_STREAM, STATE_STREAM].contains(&name.as_str())
         };
         let numbered = (2..).map(|number| format!("{name}-{number}"));
-        std::iter::once(name.clone()).chain(numbered).find(is_free).unwrap_or_default()
+        std::iter::once(name.clone())
+            .chain(numbered)
+            .find(is_free)
+            .unwrap_or_default()
     }
 
     fn check_name(&self, name: &str) -> Result<(), StoreError> {
@@ -288,7 +327,9 @@ impl StreamTable {
                     format!("{claim} cannot be claimed: topics that begin with $ are reserved");
                 return Err(StoreError::Invalid(text));
             }
-            let mut ordered = ORDERED_TOPICS.iter().filter_map(|text| Pattern::new(text).ok());
+            let mut ordered = ORDERED_TOPICS
+                .iter()
+                .filter_map(|text| Pattern::new(text).ok());
             // `default` itself has the claim `#`, which is reported below.
             if *claim != Pattern::all()
                 && let Some(topics) = ordered.find(|it| it.intersection(claim).is_some())
@@ -297,15 +338,17 @@ impl StreamTable {
                     "{claim} cannot be claimed, because SQL and jobs need {topics} in the stream default: claim other topics"
                 )));
             }
-            if let Some(own) =
-                new.topics[..index].iter().find(|it| it.intersection(claim).is_some())
+            if let Some(own) = new.topics[..index]
+                .iter()
+                .find(|it| it.intersection(claim).is_some())
             {
                 let text =
                     format!("{own} and {claim} overlap: the claims of a stream must be disjoint");
                 return Err(StoreError::Invalid(text));
             }
-            for (stream, other) in
-                self.iter().flat_map(|it| it.topics.iter().map(move |other| (it, other)))
+            for (stream, other) in self
+                .iter()
+                .flat_map(|it| it.topics.iter().map(move |other| (it, other)))
             {
                 let name = &stream.name;
                 let reason = match (other.covers(claim), claim.covers(other)) {
@@ -344,7 +387,10 @@ impl StreamTable {
 
     /// Returns the number of partitions in the streams that `account` owns.
     pub(crate) fn partitions_of(&self, account: &str) -> u32 {
-        self.iter().filter(|it| it.owner == account).map(|it| it.partition_count()).sum()
+        self.iter()
+            .filter(|it| it.owner == account)
+            .map(|it| it.partition_count())
+            .sum()
     }
 
     /// Assigns ids to `count` new partitions of `stream`.
@@ -368,7 +414,10 @@ impl StreamTable {
             )));
         }
         // The id of a Raft group is that of its partition plus one.
-        let next = new.next_partition.checked_add(count).filter(|next| *next < u32::MAX);
+        let next = new
+            .next_partition
+            .checked_add(count)
+            .filter(|next| *next < u32::MAX);
         let Some(next) = next.filter(|_| total + count as usize <= PARTITIONS_MAX as usize) else {
             return Err(StoreError::Refused(format!(
                 "the cluster has {total} partitions, and its limit is {PARTITIONS_MAX}: delete a stream"
@@ -378,14 +427,25 @@ impl StreamTable {
             let covers = |claim| other.topics.iter().any(|other| other.covers(claim));
             other.is_default() || stream.topics.iter().any(covers)
         };
-        let sources = self.iter().filter(held_topics).flat_map(|other| other.partitions());
+        let sources = self
+            .iter()
+            .filter(held_topics)
+            .flat_map(|other| other.partitions());
         let fences: BTreeMap<_, _> = sources.map(|id| (id.0, None)).collect();
         let first = std::mem::replace(&mut new.next_partition, next);
         for (id, replicas) in (first..next).zip(replicas) {
-            new.assignments
-                .insert(id, Arc::new(Assignment::new(replicas.clone(), new.version, new.version)));
+            new.assignments.insert(
+                id,
+                Arc::new(Assignment::new(replicas.clone(), new.version, new.version)),
+            );
         }
-        Ok(PartitionRange { first, count, version: new.version, members: members.to_vec(), fences })
+        Ok(PartitionRange {
+            first,
+            count,
+            version: new.version,
+            members: members.to_vec(),
+            fences,
+        })
     }
 }
 
@@ -399,14 +459,22 @@ fn deleted_error() -> StoreError {
 
 fn refuse_built_in(stream: &Stream, action: &str) -> Result<(), StoreError> {
     if stream.is_built_in() {
-        let text = format!("the stream {} is built in, and cannot {action}", stream.name);
+        let text = format!(
+            "the stream {} is built in, and cannot {action}",
+            stream.name
+        );
         return Err(StoreError::Refused(text));
     }
     Ok(())
 }
 
 fn find_mut(stored: &mut StoredStreams, id: u64) -> Result<&mut Stream, StoreError> {
-    stored.streams.iter_mut().find(|it| it.id == id).map(Arc::make_mut).ok_or_else(deleted_error)
+    stored
+        .streams
+        .iter_mut()
+        .find(|it| it.id == id)
+        .map(Arc::make_mut)
+        .ok_or_else(deleted_error)
 }
 
 /// Updates the selected ranges. Only their streams are copied.
@@ -415,8 +483,16 @@ fn update_ranges(
     is_selected: impl Fn(&PartitionRange) -> bool,
     update: impl Fn(&mut PartitionRange),
 ) {
-    for stream in stored.streams.iter_mut().filter(|it| it.ranges.iter().any(&is_selected)) {
-        Arc::make_mut(stream).ranges.iter_mut().filter(|it| is_selected(it)).for_each(&update);
+    for stream in stored
+        .streams
+        .iter_mut()
+        .filter(|it| it.ranges.iter().any(&is_selected))
+    {
+        Arc::make_mut(stream)
+            .ranges
+            .iter_mut()
+            .filter(|it| is_selected(it))
+            .for_each(&update);
     }
 }
 
@@ -432,7 +508,12 @@ fn delete(stored: &mut StoredStreams, stream: &Arc<Stream>) {
         |range| range.fences.retain(|id, _| !is_own(id)),
     );
     stored.deleted.push_back(stream.clone());
-    while stored.deleted.iter().map(|it| it.partition_count()).sum::<u32>() > DELETED_PARTITIONS_MAX
+    while stored
+        .deleted
+        .iter()
+        .map(|it| it.partition_count())
+        .sum::<u32>()
+        > DELETED_PARTITIONS_MAX
     {
         stored.deleted.pop_front();
     }
@@ -446,12 +527,19 @@ mod tests {
         let stream = Stream {
             id: table.version() + 100,
             name: name.to_owned(),
-            topics: topics.iter().map(|it| Pattern::new(it).expect("valid")).collect(),
+            topics: topics
+                .iter()
+                .map(|it| Pattern::new(it).expect("valid"))
+                .collect(),
             ranges: Vec::new(),
             ..(**table.default_stream()).clone()
         };
-        let definition =
-            StreamDefinition { stream, partitions: 1, members: Vec::new(), replicas: Vec::new() };
+        let definition = StreamDefinition {
+            stream,
+            partitions: 1,
+            members: Vec::new(),
+            replicas: Vec::new(),
+        };
         table.apply(&StreamChange::Create(Box::new(definition)))
     }
 
@@ -464,8 +552,14 @@ mod tests {
     #[test]
     fn a_topic_goes_to_the_most_specific_claim() {
         let table = nested();
-        let streams = ["logs/web/debug", "logs/db/debug", "logs/db", "logsx", "$queue/logs"]
-            .map(|topic| table.for_topic(topic).name.as_str());
+        let streams = [
+            "logs/web/debug",
+            "logs/db/debug",
+            "logs/db",
+            "logsx",
+            "$queue/logs",
+        ]
+        .map(|topic| table.for_topic(topic).name.as_str());
         assert_eq!(streams, ["web", "debug", "logs", "default", "default"]);
     }
 
@@ -491,7 +585,10 @@ mod tests {
     #[test]
     fn claims_must_be_nested_or_disjoint() {
         for (topics, reason) in [
-            (&["logs/db/+"][..], "overlaps logs/+/debug of the stream debug"),
+            (
+                &["logs/db/+"][..],
+                "overlaps logs/+/debug of the stream debug",
+            ),
             (&["logs/#"], "the stream logs already claims"),
             (&["#"], "the stream default already claims"),
             (&["a/#", "a/b"], "must be disjoint"),
@@ -499,7 +596,9 @@ mod tests {
             (&["jobs/#"], "jobs need jobs/orders in the stream default"),
             (&["+/#"], "jobs need jobs/orders in the stream default"),
         ] {
-            let error = create(&nested(), "new", topics).expect_err("refused").to_string();
+            let error = create(&nested(), "new", topics)
+                .expect_err("refused")
+                .to_string();
             assert!(error.contains(reason), "{error}");
         }
     }
@@ -510,11 +609,25 @@ mod tests {
             let range = table.range_of(PartitionId(4)).expect("exists");
             range.fences.clone().into_iter().collect::<Vec<_>>()
         };
-        let fence = |partition, version| StreamChange::Fence { partition, version, offset: 7 };
-        let changes = [fence(0, 3), fence(1, 2), StreamChange::Delete { stream: 100 }];
-        let table = changes.iter().fold(nested(), |table, it| table.apply(it).expect("applies"));
+        let fence = |partition, version| StreamChange::Fence {
+            partition,
+            version,
+            offset: 7,
+        };
+        let changes = [
+            fence(0, 3),
+            fence(1, 2),
+            StreamChange::Delete { stream: 100 },
+        ];
+        let table = changes
+            .iter()
+            .fold(nested(), |table, it| table.apply(it).expect("applies"));
         assert_eq!(fences(&table), [(0, Some(7)), (1, None), (3, None)]);
         let numbered = table.numbered_partitions(&Pattern::all());
-        assert_eq!(numbered, [0, 1, 2, 3, 4].map(PartitionId), "a deletion renumbers nothing");
+        assert_eq!(
+            numbered,
+            [0, 1, 2, 3, 4].map(PartitionId),
+            "a deletion renumbers nothing"
+        );
     }
 }

@@ -48,7 +48,10 @@ pub struct KeyRouting {
 
 impl Default for KeyRouting {
     fn default() -> Self {
-        Self { hashes: vec![KeyHash::Murmur2, KeyHash::Crc32], is_final: false }
+        Self {
+            hashes: vec![KeyHash::Murmur2, KeyHash::Crc32],
+            is_final: false,
+        }
     }
 }
 
@@ -68,7 +71,11 @@ impl Stream {
         if self.is_built_in() {
             return djb2(key).into();
         }
-        self.key_routing.hashes.first().unwrap_or(&KeyHash::Murmur2).hash(key)
+        self.key_routing
+            .hashes
+            .first()
+            .unwrap_or(&KeyHash::Murmur2)
+            .hash(key)
     }
 
     /// Whether Kafka's clients choose other partitions than a broker for some keys, even with the same hash.

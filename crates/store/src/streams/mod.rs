@@ -111,8 +111,10 @@ impl Stream {
 
     /// Returns the partitions that may hold records of one of its topics: its own, and those that it has fenced.
     pub fn related_partitions(&self) -> BTreeSet<PartitionId> {
-        let fenced =
-            self.ranges.iter().flat_map(|range| range.fences.keys().copied().map(PartitionId));
+        let fenced = self
+            .ranges
+            .iter()
+            .flat_map(|range| range.fences.keys().copied().map(PartitionId));
         fenced.chain(self.partitions()).collect()
     }
 
@@ -139,7 +141,9 @@ impl Stream {
 
     /// Returns the range that contains a partition, if it belongs to this stream.
     pub fn range_of(&self, partition: PartitionId) -> Option<&PartitionRange> {
-        self.ranges.iter().find(|range| partition.0.wrapping_sub(range.first) < range.count)
+        self.ranges
+            .iter()
+            .find(|range| partition.0.wrapping_sub(range.first) < range.count)
     }
 
     pub const fn is_default(&self) -> bool {
@@ -171,7 +175,11 @@ impl Stream {
 
     /// Whether the stream may hold records that match `pattern`.
     pub fn overlaps(&self, pattern: &Pattern) -> bool {
-        self.is_default() || self.topics.iter().any(|claim| claim.intersection(pattern).is_some())
+        self.is_default()
+            || self
+                .topics
+                .iter()
+                .any(|claim| claim.intersection(pattern).is_some())
     }
 }
 
@@ -224,7 +232,12 @@ impl From<StoredStreams> for StreamTable {
         }
         claim_prefixes.sort_unstable();
         claim_prefixes.dedup_by(|later, earlier| later.starts_with(earlier.as_str()));
-        Self { stored, claims, claim_prefixes, owners }
+        Self {
+            stored,
+            claims,
+            claim_prefixes,
+            owners,
+        }
     }
 }
 
@@ -307,7 +320,9 @@ impl StreamTable {
     /// Returns the stream to which a topic is written.
     #[inline]
     pub fn for_topic(&self, topic: &str) -> &Arc<Stream> {
-        let preceding = self.claim_prefixes.partition_point(|prefix| prefix.as_str() <= topic);
+        let preceding = self
+            .claim_prefixes
+            .partition_point(|prefix| prefix.as_str() <= topic);
         match self.claim_prefixes[..preceding].last() {
             Some(prefix) if topic.starts_with(prefix.as_str()) => self.search(topic),
             _ => self.default_stream(),
@@ -326,7 +341,9 @@ impl StreamTable {
     }
 
     pub fn for_partition(&self, partition: PartitionId) -> Option<&Arc<Stream>> {
-        self.owners.get(&partition).map(|index| &self.stored.streams[*index])
+        self.owners
+            .get(&partition)
+            .map(|index| &self.stored.streams[*index])
     }
 
     pub fn range_of(&self, partition: PartitionId) -> Option<&PartitionRange> {
@@ -345,9 +362,16 @@ impl StreamTable {
 
     /// Returns the partitions that have an assignment.
     pub fn assignments(&self) -> impl Iterator<Item = (PartitionId, &Stream, &Assignment)> {
-        self.stored.assignments.iter().filter_map(|(id, assignment)| {
-            Some((PartitionId(*id), &**self.for_partition(PartitionId(*id))?, &**assignment))
-        })
+        self.stored
+            .assignments
+            .iter()
+            .filter_map(|(id, assignment)| {
+                Some((
+                    PartitionId(*id),
+                    &**self.for_partition(PartitionId(*id))?,
+                    &**assignment,
+                ))
+            })
     }
 
     /// Returns the version from which on a broker has had files of a partition, or `None` if it should have none. The
@@ -366,7 +390,8 @@ impl StreamTable {
 
     /// Whether a broker serves the reads of a partition from its own replica.
     pub fn is_replica(&self, partition: PartitionId, broker: BrokerId) -> bool {
-        self.assignment(partition).is_none_or(|it| it.replicas.contains(&broker.0))
+        self.assignment(partition)
+            .is_none_or(|it| it.replicas.contains(&broker.0))
     }
 
     /// Whether a reader of `pattern` misses a record if it skips deleted records of a partition. `has_lost` decides that if
@@ -377,7 +402,10 @@ impl StreamTable {
         pattern: &Pattern,
         has_lost: impl FnOnce() -> bool,
     ) -> bool {
-        let Some(stream) = self.for_partition(partition).filter(|it| it.overlaps(pattern)) else {
+        let Some(stream) = self
+            .for_partition(partition)
+            .filter(|it| it.overlaps(pattern))
+        else {
             return false;
         };
         let has_claimed = |other: &Arc<Stream>| {
@@ -410,7 +438,12 @@ impl StreamTable {
             });
         } else {
             let overlaps = |stream: &&Arc<Stream>| patterns.iter().any(|it| stream.overlaps(it));
-            ids.extend(self.iter().skip(1).filter(overlaps).flat_map(|it| it.partitions()));
+            ids.extend(
+                self.iter()
+                    .skip(1)
+                    .filter(overlaps)
+                    .flat_map(|it| it.partitions()),
+            );
         }
         ids.sort_unstable();
         ids.dedup();
@@ -424,7 +457,10 @@ impl StreamTable {
         if let Some(topic) = pattern.as_literal() {
             return self.for_topic(topic).partitions().collect();
         }
-        let streams = self.iter().chain(&self.stored.deleted).filter(|it| it.overlaps(pattern));
+        let streams = self
+            .iter()
+            .chain(&self.stored.deleted)
+            .filter(|it| it.overlaps(pattern));
         let mut ids: Vec<_> = streams.flat_map(|stream| stream.partitions()).collect();
         ids.sort_unstable();
         ids
@@ -432,15 +468,27 @@ impl StreamTable {
 
     /// Returns the offset before which a user has deleted the records of a partition.
     pub fn deleted_before(&self, partition: PartitionId) -> Offset {
-        Offset(self.stored.deleted_before.get(&partition.0).copied().unwrap_or_default())
+        Offset(
+            self.stored
+                .deleted_before
+                .get(&partition.0)
+                .copied()
+                .unwrap_or_default(),
+        )
     }
 
     /// Returns the highest fence of each partition that has fences, or `None` if one of them is not written yet.
     pub fn last_fences(&self) -> BTreeMap<PartitionId, Option<Offset>> {
         let mut last = BTreeMap::new();
-        for (id, fence) in self.iter().flat_map(|it| &it.ranges).flat_map(|range| &range.fences) {
+        for (id, fence) in self
+            .iter()
+            .flat_map(|it| &it.ranges)
+            .flat_map(|range| &range.fences)
+        {
             let highest = last.entry(PartitionId(*id)).or_insert(Some(Offset(0)));
-            *highest = highest.zip(*fence).map(|(highest, fence)| highest.max(Offset(fence)));
+            *highest = highest
+                .zip(*fence)
+                .map(|(highest, fence)| highest.max(Offset(fence)));
         }
         last
     }

@@ -54,7 +54,12 @@ pub type PlacementBrokers = BTreeMap<u64, PlacementBroker>;
 
 /// Returns how many of `others` are in the rack of `broker`, apart from itself.
 pub fn rack_peers(brokers: &PlacementBrokers, broker: u64, others: &[u64]) -> usize {
-    let rack = |id: &u64| brokers.get(id).map(|it| &it.rack).filter(|rack| !rack.is_empty());
+    let rack = |id: &u64| {
+        brokers
+            .get(id)
+            .map(|it| &it.rack)
+            .filter(|rack| !rack.is_empty())
+    };
     others
         .iter()
         .filter(|id| **id != broker && rack(id).is_some() && rack(id) == rack(&broker))
@@ -82,8 +87,15 @@ struct BrokerCounts {
 
 impl BrokerCounts {
     fn get(&self, stream: u64, broker: u64) -> (i64, i64) {
-        let in_stream = self.by_stream.get(&(stream, broker)).copied().unwrap_or_default();
-        (in_stream, self.total.get(&broker).copied().unwrap_or_default())
+        let in_stream = self
+            .by_stream
+            .get(&(stream, broker))
+            .copied()
+            .unwrap_or_default();
+        (
+            in_stream,
+            self.total.get(&broker).copied().unwrap_or_default(),
+        )
     }
 
     fn add(&mut self, stream: u64, broker: u64, count: i64) {
@@ -111,7 +123,13 @@ pub struct PlacementPlanner<'a> {
 impl<'a> PlacementPlanner<'a> {
     pub fn new(streams: &'a StreamTable, brokers: &'a PlacementBrokers) -> Self {
         let (replicas, leaders, incoming) = Default::default();
-        let mut planner = Self { streams, brokers, replicas, leaders, incoming };
+        let mut planner = Self {
+            streams,
+            brokers,
+            replicas,
+            leaders,
+            incoming,
+        };
         for (_, stream, assignment) in streams.assignments() {
             planner.count(stream.id, &assignment.target, 1);
         }
@@ -119,31 +137,58 @@ impl<'a> PlacementPlanner<'a> {
     }
 
     fn count(&mut self, stream: u64, target: &[u64], count: i64) {
-        target.iter().for_each(|broker| self.replicas.add(stream, *broker, count));
-        target.iter().take(1).for_each(|broker| self.leaders.add(stream, *broker, count));
+        target
+            .iter()
+            .for_each(|broker| self.replicas.add(stream, *broker, count));
+        target
+            .iter()
+            .take(1)
+            .for_each(|broker| self.leaders.add(stream, *broker, count));
     }
 
     fn replication_factor(&self, stream: &Stream) -> usize {
-        stream.replication_factor(self.brokers.values().filter(|it| !it.is_decommissioning).count())
+        stream.replication_factor(
+            self.brokers
+                .values()
+                .filter(|it| !it.is_decommissioning)
+                .count(),
+        )
     }
 
     /// Returns the rank of a broker as a further replica beside `others`. Lower is better.
     fn rank(&self, stream: u64, broker: u64, others: &[u64]) -> impl Ord + use<> {
         let state = &self.brokers[&broker];
-        let (rack, counts) =
-            (rack_peers(self.brokers, broker, others), self.replicas.get(stream, broker));
-        (state.is_leaving(), state.liveness, rack, counts, state.bytes)
+        let (rack, counts) = (
+            rack_peers(self.brokers, broker, others),
+            self.replicas.get(stream, broker),
+        );
+        (
+            state.is_leaving(),
+            state.liveness,
+            rack,
+            counts,
+            state.bytes,
+        )
     }
 
     /// Returns the best broker for a further replica. `others` are the replicas that stay, and `taken` all current ones.
     fn best(&self, stream: u64, others: &[u64], taken: &[u64]) -> Option<u64> {
-        let free = self.brokers.iter().filter(|(id, it)| it.is_eligible() && !taken.contains(id));
-        free.map(|(id, _)| *id).min_by_key(|id| self.rank(stream, *id, others))
+        let free = self
+            .brokers
+            .iter()
+            .filter(|(id, it)| it.is_eligible() && !taken.contains(id));
+        free.map(|(id, _)| *id)
+            .min_by_key(|id| self.rank(stream, *id, others))
     }
 
     /// Moves the best leader to the front.
     fn choose_leader(&self, stream: u64, target: &mut [u64]) {
-        let rank = |id: u64| (!self.brokers[&id].is_eligible(), self.leaders.get(stream, id));
+        let rank = |id: u64| {
+            (
+                !self.brokers[&id].is_eligible(),
+                self.leaders.get(stream, id),
+            )
+        };
         if let Some(best) = (0..target.len()).min_by_key(|index| rank(target[*index])) {
             target.swap(0, best);
         }
@@ -153,7 +198,11 @@ impl<'a> PlacementPlanner<'a> {
     pub fn place(&mut self, stream: &Stream) -> Vec<u64> {
         let mut target = Vec::new();
         for _ in 0..self.replication_factor(stream) {
-            let free = self.brokers.keys().copied().filter(|id| !target.contains(id));
+            let free = self
+                .brokers
+                .keys()
+                .copied()
+                .filter(|id| !target.contains(id));
             target.extend(free.min_by_key(|id| self.rank(stream.id, *id, &target)));
         }
         self.assign(stream, target)
@@ -170,9 +219,13 @@ impl<'a> PlacementPlanner<'a> {
     /// partition that has a leader. The others cannot change their members.
     pub fn plan(mut self, sizes: &BTreeMap<PartitionId, u64>) -> BTreeMap<PartitionId, Vec<u64>> {
         let cost = |id| {
-            sizes
-                .get(&id)
-                .map(|bytes| if *bytes < LARGE_PARTITION_BYTES { 1 } else { LARGE_PARTITION_COST })
+            sizes.get(&id).map(|bytes| {
+                if *bytes < LARGE_PARTITION_BYTES {
+                    1
+                } else {
+                    LARGE_PARTITION_COST
+                }
+            })
         };
         let streams = self.streams;
         for (id, _, assignment) in streams.assignments() {
@@ -184,19 +237,32 @@ impl<'a> PlacementPlanner<'a> {
         // Missing replicas come first, because the brokers can receive only some at a time.
         for choose in [Self::repair, Self::balance_replicas, Self::balance_leader] {
             for (id, stream, assignment) in streams.assignments() {
-                let Some(cost) = cost(id).filter(|_| !planned.contains_key(&id)) else { continue };
-                let Some(mut target) = choose(&self, stream, assignment) else { continue };
-                let added: BTreeSet<_> =
-                    target.iter().filter(|it| !assignment.target.contains(it)).copied().collect();
+                let Some(cost) = cost(id).filter(|_| !planned.contains_key(&id)) else {
+                    continue;
+                };
+                let Some(mut target) = choose(&self, stream, assignment) else {
+                    continue;
+                };
+                let added: BTreeSet<_> = target
+                    .iter()
+                    .filter(|it| !assignment.target.contains(it))
+                    .copied()
+                    .collect();
                 if added
                     .iter()
                     .any(|it| self.incoming.get(it).unwrap_or(&0) + cost > INCOMING_COST_MAX)
                 {
                     continue;
                 }
-                added.iter().for_each(|broker| *self.incoming.entry(*broker).or_default() += cost);
+                added
+                    .iter()
+                    .for_each(|broker| *self.incoming.entry(*broker).or_default() += cost);
                 self.count(stream.id, &assignment.target, -1);
-                if !assignment.target.first().is_some_and(|leader| target.contains(leader)) {
+                if !assignment
+                    .target
+                    .first()
+                    .is_some_and(|leader| target.contains(leader))
+                {
                     self.choose_leader(stream.id, &mut target);
                 }
                 self.count(stream.id, &target, 1);
@@ -212,7 +278,11 @@ impl<'a> PlacementPlanner<'a> {
         let mut target = assignment.target.clone();
         target.retain(|id| self.brokers.contains_key(id));
         let staying = |target: &[u64]| -> Vec<u64> {
-            target.iter().copied().filter(|id| !self.brokers[id].is_leaving()).collect()
+            target
+                .iter()
+                .copied()
+                .filter(|id| !self.brokers[id].is_leaving())
+                .collect()
         };
         while staying(&target).len() < factor
             && let Some(best) = self.best(stream.id, &staying(&target), &target)
@@ -220,7 +290,10 @@ impl<'a> PlacementPlanner<'a> {
             target.push(best);
         }
         while target.len() > factor {
-            let worst = target.iter().copied().max_by_key(|id| self.rank(stream.id, *id, &target));
+            let worst = target
+                .iter()
+                .copied()
+                .max_by_key(|id| self.rank(stream.id, *id, &target));
             target.retain(|id| Some(*id) != worst);
         }
         (target != assignment.target && !target.is_empty()).then_some(target)
@@ -228,10 +301,11 @@ impl<'a> PlacementPlanner<'a> {
 
     fn is_healthy(&self, assignment: &Assignment) -> bool {
         !assignment.is_reassigning()
-            && assignment
-                .target
-                .iter()
-                .all(|id| self.brokers.get(id).is_some_and(PlacementBroker::is_eligible))
+            && assignment.target.iter().all(|id| {
+                self.brokers
+                    .get(id)
+                    .is_some_and(PlacementBroker::is_eligible)
+            })
     }
 
     fn balance_replicas(&self, stream: &Stream, assignment: &Assignment) -> Option<Vec<u64>> {
@@ -252,7 +326,9 @@ impl<'a> PlacementPlanner<'a> {
     fn balance_leader(&self, stream: &Stream, assignment: &Assignment) -> Option<Vec<u64>> {
         let mut target = Some(assignment.target.clone()).filter(|_| self.is_healthy(assignment))?;
         self.choose_leader(stream.id, &mut target);
-        self.leaders.improves(stream.id, assignment.target[0], target[0]).then_some(target)
+        self.leaders
+            .improves(stream.id, assignment.target[0], target[0])
+            .then_some(target)
     }
 }
 
@@ -262,8 +338,15 @@ mod tests {
     use crate::streams::{StreamChange, StreamDefinition};
 
     fn brokers(count: u64, racks: u64) -> PlacementBrokers {
-        let broker =
-            |id| (id, PlacementBroker { rack: format!("r{}", id % racks), ..Default::default() });
+        let broker = |id| {
+            (
+                id,
+                PlacementBroker {
+                    rack: format!("r{}", id % racks),
+                    ..Default::default()
+                },
+            )
+        };
         (1..=count).map(broker).collect()
     }
 
@@ -279,13 +362,23 @@ mod tests {
         };
         let mut planner = PlacementPlanner::new(&table, brokers);
         let replicas = (0..partitions).map(|_| planner.place(&stream)).collect();
-        let definition = StreamDefinition { stream, partitions, members: Vec::new(), replicas };
-        table.apply(&StreamChange::Create(Box::new(definition))).expect("applies")
+        let definition = StreamDefinition {
+            stream,
+            partitions,
+            members: Vec::new(),
+            replicas,
+        };
+        table
+            .apply(&StreamChange::Create(Box::new(definition)))
+            .expect("applies")
     }
 
     /// Carries out plans until there is none. Returns the number of replicas that were copied.
     fn rebalance(table: &mut StreamTable, brokers: &PlacementBrokers) -> usize {
-        let sizes = table.assignments().map(|(id, ..)| (id, LARGE_PARTITION_BYTES)).collect();
+        let sizes = table
+            .assignments()
+            .map(|(id, ..)| (id, LARGE_PARTITION_BYTES))
+            .collect();
         let mut copied = 0;
         for _ in 0..1000 {
             let planned = PlacementPlanner::new(table, brokers).plan(&sizes);
@@ -299,7 +392,9 @@ mod tests {
                     .iter()
                     .filter(|it| !old.contains(it))
                     .for_each(|it| *incoming.entry(*it).or_default() += 1);
-                stored.assignments.insert(id.0, Assignment::new(target, 1, 1).into());
+                stored
+                    .assignments
+                    .insert(id.0, Assignment::new(target, 1, 1).into());
             }
             assert!(incoming.values().all(|count| *count <= 2), "{incoming:?}");
             (copied, *table) = (copied + incoming.values().sum::<usize>(), stored.into());
@@ -310,7 +405,10 @@ mod tests {
     /// Returns how many of the first `positions` replicas of all partitions each broker has.
     fn counts(table: &StreamTable, brokers: &PlacementBrokers, positions: usize) -> Vec<usize> {
         let count = |id| {
-            table.assignments().filter(|(.., it)| it.replicas[..positions].contains(id)).count()
+            table
+                .assignments()
+                .filter(|(.., it)| it.replicas[..positions].contains(id))
+                .count()
         };
         brokers.keys().map(count).collect()
     }
@@ -321,7 +419,11 @@ mod tests {
         assert_eq!(counts(&table, &brokers(3, 3), 1), [4; 3]);
         assert_eq!(rebalance(&mut table, &grown), 18);
         assert_eq!(counts(&table, &grown, 3), [6; 6]);
-        assert!(counts(&table, &grown, 1).iter().all(|leaders| (1..=3).contains(leaders)));
+        assert!(
+            counts(&table, &grown, 1)
+                .iter()
+                .all(|leaders| (1..=3).contains(leaders))
+        );
     }
 
     #[test]

@@ -10,13 +10,22 @@ impl StreamTable {
         let mut stored = self.stored.clone();
         stored.assignments.clear();
         for stream in stored.streams.iter_mut().map(Arc::make_mut) {
-            stream.settings.replicas.take_if(|replicas| *replicas as usize > brokers.len());
+            stream
+                .settings
+                .replicas
+                .take_if(|replicas| *replicas as usize > brokers.len());
             // A broker that later gets one of the former ids must not form a group with them.
-            stream.ranges.iter_mut().for_each(|range| range.members.clear());
+            stream
+                .ranges
+                .iter_mut()
+                .for_each(|range| range.members.clear());
         }
         let (unplaced, brokers) = (
             Self::from(stored.clone()),
-            brokers.iter().map(|id| (*id, PlacementBroker::default())).collect(),
+            brokers
+                .iter()
+                .map(|id| (*id, PlacementBroker::default()))
+                .collect(),
         );
         let mut planner = PlacementPlanner::new(&unplaced, &brokers);
         for stream in unplaced.iter().filter(|stream| !stream.is_on_all_brokers()) {
@@ -32,10 +41,16 @@ impl StreamTable {
     /// Returns the table without the streams that a `later` one has deleted, and with at least its version. A partition
     /// that was copied later may have a fence of that version, and would refuse all records of a lower one.
     pub fn without_deleted(self, later: &Self) -> Self {
-        let deleted: Vec<_> =
-            self.iter().filter(|it| later.by_id(it.id).is_none()).map(|it| it.id).collect();
-        let delete =
-            |table: Self, stream| table.apply(&StreamChange::Delete { stream }).unwrap_or(table);
+        let deleted: Vec<_> = self
+            .iter()
+            .filter(|it| later.by_id(it.id).is_none())
+            .map(|it| it.id)
+            .collect();
+        let delete = |table: Self, stream| {
+            table
+                .apply(&StreamChange::Delete { stream })
+                .unwrap_or(table)
+        };
         let mut stored = deleted.into_iter().fold(self, delete).stored;
         stored.version = stored.version.max(later.version());
         stored.into()

@@ -85,39 +85,66 @@ impl RetentionPolicy {
 impl Stream {
     pub fn policy(&self, defaults: &StreamDefaults) -> RetentionPolicy {
         let settings = &self.settings;
-        let series_ms = SERIES_RETENTION_MS
-            .min(defaults.retention.age_us.map_or(u64::MAX, |us| us.div_ceil(1000)));
-        let age_ms =
-            settings.retention_ms.or((self.name == AUDIT_STREAM).then_some(AUDIT_RETENTION_MS));
+        let series_ms = SERIES_RETENTION_MS.min(
+            defaults
+                .retention
+                .age_us
+                .map_or(u64::MAX, |us| us.div_ceil(1000)),
+        );
+        let age_ms = settings
+            .retention_ms
+            .or((self.name == AUDIT_STREAM).then_some(AUDIT_RETENTION_MS));
         let age_ms = age_ms.or(self.is_series().then_some(series_ms));
-        let age_us = age_ms.map(|ms| ms.saturating_mul(1000)).or(defaults.retention.age_us);
+        let age_us = age_ms
+            .map(|ms| ms.saturating_mul(1000))
+            .or(defaults.retention.age_us);
         let default_bytes = if self.is_series() {
             Some(SERIES_BYTES.min(defaults.retention.bytes.unwrap_or(u64::MAX)))
         } else if self.is_built_in() && !self.is_default() {
-            let share = defaults.disk_bytes.map_or(u64::MAX, |bytes| bytes / BUILT_IN_DISK_DIVISOR);
+            let share = defaults
+                .disk_bytes
+                .map_or(u64::MAX, |bytes| bytes / BUILT_IN_DISK_DIVISOR);
             Some(BUILT_IN_BYTES.min(share))
         } else {
             // A size limit that the user did not choose must not shorten a retention that the user did choose.
-            defaults.retention.bytes.filter(|_| settings.retention_ms.is_none())
+            defaults
+                .retention
+                .bytes
+                .filter(|_| settings.retention_ms.is_none())
         };
         let retention = Retention {
             age_us: age_us.filter(|us| *us > 0),
-            bytes: settings.retention_bytes.or(default_bytes).filter(|bytes| *bytes > 0),
+            bytes: settings
+                .retention_bytes
+                .or(default_bytes)
+                .filter(|bytes| *bytes > 0),
         };
-        let share =
-            retention.bytes.filter(|_| !self.is_default()).map(|it| it / SEGMENTS_PER_LIMIT);
+        let share = retention
+            .bytes
+            .filter(|_| !self.is_default())
+            .map(|it| it / SEGMENTS_PER_LIMIT);
         let is_tiered = settings.cleanup == CleanupPolicy::Delete
             && (self.is_default() || !self.is_built_in())
-            && settings.kafka_configs.get("remote.storage.enable").is_none_or(|it| it == "true");
-        let local_bytes =
-            defaults.local_bytes.map(|bytes| settings.local_retention_bytes.unwrap_or(bytes));
+            && settings
+                .kafka_configs
+                .get("remote.storage.enable")
+                .is_none_or(|it| it == "true");
+        let local_bytes = defaults
+            .local_bytes
+            .map(|bytes| settings.local_retention_bytes.unwrap_or(bytes));
         let local_bytes = local_bytes.filter(|bytes| *bytes > 0 && is_tiered);
         let local_share = local_bytes.map(|it| it / SEGMENTS_PER_LIMIT);
-        let segment_bytes =
-            share.into_iter().chain(local_share).chain(settings.segment_bytes).min();
+        let segment_bytes = share
+            .into_iter()
+            .chain(local_share)
+            .chain(settings.segment_bytes)
+            .min();
         let compaction_lag_ms_min = settings.compaction_lag_ms_min.unwrap_or_default();
         // Kafka compacts a segment when it is closed, so its users set `segment.ms` to get an earlier compaction.
-        let segment_ms = settings.kafka_configs.get("segment.ms").and_then(|it| it.parse().ok());
+        let segment_ms = settings
+            .kafka_configs
+            .get("segment.ms")
+            .and_then(|it| it.parse().ok());
         RetentionPolicy {
             cleanup: settings.cleanup,
             retention,
@@ -139,24 +166,34 @@ impl Stream {
 
     /// Checks that this stream can have these settings.
     pub(super) fn check_settings(&self, settings: &StreamSettings) -> Result<(), StoreError> {
-        let lags = settings.compaction_lag_ms_min.zip(settings.compaction_lag_ms_max);
+        let lags = settings
+            .compaction_lag_ms_min
+            .zip(settings.compaction_lag_ms_max);
         if self.is_default() {
             let text = "the stream default has a replica on every broker, and only its retention can be changed: use `aklight retention set`, or --retention and --retention-size of each broker";
             Err(StoreError::Refused(text.to_owned()))
         } else if self.is_built_in() && settings.cleanup != CleanupPolicy::Delete {
-            let text = format!("the cleanup policy of the stream {} cannot be changed", self.name);
+            let text = format!(
+                "the cleanup policy of the stream {} cannot be changed",
+                self.name
+            );
             Err(StoreError::Refused(text))
         } else if self.is_on_all_brokers() && settings.replicas.is_some() {
             Err(StoreError::Refused(format!(
                 "the stream {} has a replica on every broker",
                 self.name
             )))
-        } else if settings.local_retention_bytes.is_some_and(|bytes| bytes > 0)
+        } else if settings
+            .local_retention_bytes
+            .is_some_and(|bytes| bytes > 0)
             && (self.is_built_in() || settings.cleanup.compacts())
         {
             let text = "a compacted or built-in stream keeps all its records on the local disk: omit the local retention size";
             Err(StoreError::Invalid(text.to_owned()))
-        } else if settings.segment_bytes.is_some_and(|bytes| bytes < SEGMENT_BYTES_MIN) {
+        } else if settings
+            .segment_bytes
+            .is_some_and(|bytes| bytes < SEGMENT_BYTES_MIN)
+        {
             let text = format!("the segment size must be at least {SEGMENT_BYTES_MIN} bytes");
             Err(StoreError::Invalid(text))
         } else if lags.is_some_and(|(min, max)| min > max) {

@@ -24,8 +24,11 @@ pub struct AuditedWrite {
 /// Whether records of this topic may be audited. This check is cheap.
 #[inline]
 pub fn is_audited_topic(topic: &str) -> bool {
-    let is_below =
-        |prefix: &str| topic.strip_prefix(prefix).is_some_and(|name| !name.contains('/'));
+    let is_below = |prefix: &str| {
+        topic
+            .strip_prefix(prefix)
+            .is_some_and(|name| !name.contains('/'))
+    };
     topic == ACTIONS_TOPIC || is_below(HOSTS_PREFIX) || is_below(CONSUMERS_PREFIX)
 }
 
@@ -46,7 +49,10 @@ pub fn audited_write(
     let forgets = is_audited_topic(topic)
         && (topic.starts_with(HOSTS_PREFIX)
             || serde_json::from_slice(payload).is_ok_and(is_forgotten));
-    Ok(forgets.then(|| AuditedWrite { action: format!("forget {topic}"), payload: None }))
+    Ok(forgets.then(|| AuditedWrite {
+        action: format!("forget {topic}"),
+        payload: None,
+    }))
 }
 
 fn audited_action(account: &str, payload: &[u8]) -> Result<AuditedWrite, StoreError> {
@@ -58,18 +64,29 @@ fn audited_action(account: &str, payload: &[u8]) -> Result<AuditedWrite, StoreEr
     fields.insert("by".to_owned(), account.into());
     let [action, rule, pattern] = ["action", "rule", "match"]
         .map(|name| fields.get(name).and_then(Value::as_str).unwrap_or("?"));
-    let until = fields.get("until").map(|until| format!(" until {until}")).unwrap_or_default();
+    let until = fields
+        .get("until")
+        .map(|until| format!(" until {until}"))
+        .unwrap_or_default();
     // A mute lasts for `until` minus `ts`, so `until` alone would not show its end.
-    let ts = fields.get("ts").filter(|_| !until.is_empty()).map(|ts| format!(" from {ts}"));
-    let action =
-        format!("act on alerts: {action} {rule} for {pattern}{until}{}", ts.unwrap_or_default());
+    let ts = fields
+        .get("ts")
+        .filter(|_| !until.is_empty())
+        .map(|ts| format!(" from {ts}"));
+    let action = format!(
+        "act on alerts: {action} {rule} for {pattern}{until}{}",
+        ts.unwrap_or_default()
+    );
     let payload = Value::Object(fields).to_string().into_bytes();
     if payload.len() > ACTION_BYTES_MAX {
         let text =
             format!("a record of {ACTIONS_TOPIC} must have at most {ACTION_BYTES_MAX} bytes");
         return Err(StoreError::Invalid(text));
     }
-    Ok(AuditedWrite { action, payload: Some(payload) })
+    Ok(AuditedWrite {
+        action,
+        payload: Some(payload),
+    })
 }
 
 #[cfg(test)]
@@ -84,10 +101,24 @@ mod tests {
     #[test]
     fn payloads_are_audited_as_a_consumer_parses_them() {
         let forget = audit("consumers/c", r#"{"state":"x","state":"forgotten"}"#);
-        assert_eq!(forget.expect("valid").as_deref(), Some("forget consumers/c"));
-        let mute =
-            audit(ACTIONS_TOPIC, r#"{"action":"mute","rule":"+","match":"a","ts":0,"until":9}"#);
-        assert!(mute.expect("valid").is_some_and(|action| action.ends_with("until 9 from 0")));
-        assert!(audit(ACTIONS_TOPIC, &format!(r#"{{"reason":"{}"}}"#, "x".repeat(5000))).is_err());
+        assert_eq!(
+            forget.expect("valid").as_deref(),
+            Some("forget consumers/c")
+        );
+        let mute = audit(
+            ACTIONS_TOPIC,
+            r#"{"action":"mute","rule":"+","match":"a","ts":0,"until":9}"#,
+        );
+        assert!(
+            mute.expect("valid")
+                .is_some_and(|action| action.ends_with("until 9 from 0"))
+        );
+        assert!(
+            audit(
+                ACTIONS_TOPIC,
+                &format!(r#"{{"reason":"{}"}}"#, "x".repeat(5000))
+            )
+            .is_err()
+        );
     }
 }

@@ -25,8 +25,10 @@ struct OwnedJob {
 /// Checks a record whose topic begins with `jobs/`.
 #[cold]
 pub(super) fn check(principal: &Principal, record: &Record<'_>) -> Result<(), StoreError> {
-    let is_status =
-        record.topic.strip_prefix(STATUS).is_some_and(|it| it.is_empty() || it.starts_with('/'));
+    let is_status = record
+        .topic
+        .strip_prefix(STATUS)
+        .is_some_and(|it| it.is_empty() || it.starts_with('/'));
     if record.topic != COMMANDS && !is_status {
         return Ok(());
     }
@@ -39,8 +41,9 @@ pub(super) fn check(principal: &Principal, record: &Record<'_>) -> Result<(), St
     };
     // A job without an owner has the permissions of the server.
     let owner = parsed.and_then(|it| it.job.owner);
-    let required =
-        owner.as_ref().map_or_else(|| format!("{PRIVATE}/#"), |it| format!("{PRIVATE}/{it}/#"));
+    let required = owner
+        .as_ref()
+        .map_or_else(|| format!("{PRIVATE}/#"), |it| format!("{PRIVATE}/{it}/#"));
     let pattern =
         Pattern::new(&required).map_err(|error| StoreError::Invalid(error.to_string()))?;
     let action = format_args!(

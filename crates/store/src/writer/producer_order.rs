@@ -44,7 +44,9 @@ impl ProducerOrder {
         self.refused.take_if(|refused| {
             sequence <= refused.last_sequence || refused.until <= Instant::now()
         });
-        let Some(refused) = &mut self.refused else { return Ok(()) };
+        let Some(refused) = &mut self.refused else {
+            return Ok(());
+        };
         refused.last_sequence = sequence;
         if refused.topics.len() >= TOPICS_MAX || refused.topics.contains(topic) {
             return Err(StoreError::Busy(FirstFailure::REASON.to_owned()));
@@ -57,8 +59,15 @@ impl ProducerOrder {
     pub(super) fn refuse(&mut self, topic: &str, sequence: u64, error: &StoreError) {
         if matches!(error, StoreError::Busy(_) | StoreError::Unavailable(_)) {
             let until = Instant::now() + APPEND_TIMEOUT;
-            let new = RefusedTopics { topics: BTreeSet::new(), last_sequence: sequence, until };
-            self.refused.get_or_insert(new).topics.insert(topic.to_owned());
+            let new = RefusedTopics {
+                topics: BTreeSet::new(),
+                last_sequence: sequence,
+                until,
+            };
+            self.refused
+                .get_or_insert(new)
+                .topics
+                .insert(topic.to_owned());
         }
     }
 

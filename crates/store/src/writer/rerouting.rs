@@ -51,9 +51,11 @@ impl BatchWriter {
             let mut writer = Self::new(store.clone(), self.principal.clone());
             // The records were audited when they were first added.
             writer.has_account = false;
-            let added = body.records().try_for_each(|record| -> Result<(), StoreError> {
-                writer.add_by_topic(&record?).map(drop)
-            });
+            let added = body
+                .records()
+                .try_for_each(|record| -> Result<(), StoreError> {
+                    writer.add_by_topic(&record?).map(drop)
+                });
             match added {
                 Ok(()) => return writer.flush().await,
                 Err(StoreError::Unavailable(_)) if Instant::now() < deadline => {}

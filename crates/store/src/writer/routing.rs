@@ -49,9 +49,9 @@ impl RecordRouter {
         let stream = self.streams.for_topic(record.topic);
         if stream.is_default() {
             return Ok(match record.sequence {
-                Some(sequence) => {
-                    partitions.partitioner.route_idempotent(sequence.sequence, record.key)
-                }
+                Some(sequence) => partitions
+                    .partitioner
+                    .route_idempotent(sequence.sequence, record.key),
                 None => partitions.partitioner.route(record.key),
             });
         }
@@ -61,8 +61,11 @@ impl RecordRouter {
             _ if !record.key.is_empty() => stream.key_hash(record.key),
             Some(ProducerSequence { producer, sequence }) => {
                 let by_topic = topic_hash(stream, record.topic);
-                let (current, other) =
-                    if compacts { (by_topic, sequence) } else { (sequence, by_topic) };
+                let (current, other) = if compacts {
+                    (by_topic, sequence)
+                } else {
+                    (sequence, by_topic)
+                };
                 // The cleanup policy may have changed since the original of a repeated record was stored.
                 let status = match (
                     partitions.get(stream.partition_for(other)),
@@ -77,7 +80,11 @@ impl RecordRouter {
                         .and_then(|it| it.local())
                         .map(|it| it.sequence_status(producer, sequence)),
                 };
-                if matches!(status, Some(SequenceStatus::Stored(_))) { other } else { current }
+                if matches!(status, Some(SequenceStatus::Stored(_))) {
+                    other
+                } else {
+                    current
+                }
             }
             None if compacts => topic_hash(stream, record.topic),
             None => {
@@ -101,7 +108,10 @@ impl RecordRouter {
         stream: &Stream,
         implied: &KeyRouting,
     ) -> Result<(), StoreError> {
-        let current = self.new_routings.get(&stream.id).unwrap_or(&stream.key_routing);
+        let current = self
+            .new_routings
+            .get(&stream.id)
+            .unwrap_or(&stream.key_routing);
         if let Some(combined) = current.combine(implied) {
             self.new_routings.insert(stream.id, combined);
         } else if stream.settings.cleanup.compacts() {
@@ -138,11 +148,19 @@ impl RecordRouter {
             let is_committed = || store.partitions.streams().has_applied(&change);
             if !is_committed() {
                 // The table shows whether the write has succeeded.
-                drop(store.metadata.write(&MetadataCommand::Stream(change.clone())).await);
+                drop(
+                    store
+                        .metadata
+                        .write(&MetadataCommand::Stream(change.clone()))
+                        .await,
+                );
             }
             if !is_committed() {
                 failed.extend(
-                    self.streams.by_id(stream).into_iter().flat_map(|stream| stream.partitions()),
+                    self.streams
+                        .by_id(stream)
+                        .into_iter()
+                        .flat_map(|stream| stream.partitions()),
                 );
             }
         }
@@ -167,8 +185,11 @@ impl RecordRouter {
         if stream.is_default() {
             return false;
         }
-        let is_known =
-            |id, covered| partitions.get(id).is_some_and(|it| it.knows_sequences(covered));
+        let is_known = |id, covered| {
+            partitions
+                .get(id)
+                .is_some_and(|it| it.knows_sequences(covered))
+        };
         let fences = stream.ranges.iter().flat_map(|range| &range.fences);
         let unknown = fences
             .filter(|(id, fence)| {
@@ -179,7 +200,10 @@ impl RecordRouter {
         // All partitions are visited, because each starts its request for the sequence numbers then.
         unknown
             + change.map_or(0, |version| {
-                stream.partitions().filter(|id| !is_known(*id, (0, version))).count()
+                stream
+                    .partitions()
+                    .filter(|id| !is_known(*id, (0, version)))
+                    .count()
             })
             > 0
     }
@@ -206,8 +230,13 @@ fn moving_error(stream: &Stream) -> StoreError {
 
 /// Hashes the levels of a topic by which a stream partitions the messages of MQTT.
 fn topic_hash(stream: &Stream, topic: &str) -> u64 {
-    let Some(last) = usize::from(stream.mqtt_partition_levels).checked_sub(1) else { return 0 };
-    let end = topic.match_indices('/').nth(last).map_or(topic.len(), |(end, _)| end);
+    let Some(last) = usize::from(stream.mqtt_partition_levels).checked_sub(1) else {
+        return 0;
+    };
+    let end = topic
+        .match_indices('/')
+        .nth(last)
+        .map_or(topic.len(), |(end, _)| end);
     djb2(&topic.as_bytes()[..end]).into()
 }
 
@@ -221,10 +250,14 @@ fn original_partition(
     stream: &Stream,
     sequence: Option<ProducerSequence<'_>>,
 ) -> Result<Option<PartitionId>, StoreError> {
-    let Some(ProducerSequence { producer, sequence }) = sequence else { return Ok(None) };
+    let Some(ProducerSequence { producer, sequence }) = sequence else {
+        return Ok(None);
+    };
     for (id, fence) in stream.ranges.iter().flat_map(|range| &range.fences) {
-        let (older, fence) =
-            partitions.get(PartitionId(*id)).zip(*fence).ok_or_else(|| moving_error(stream))?;
+        let (older, fence) = partitions
+            .get(PartitionId(*id))
+            .zip(*fence)
+            .ok_or_else(|| moving_error(stream))?;
         match older
             .sequence_status((fence, 0), producer, sequence)
             .ok_or_else(|| moving_error(stream))?

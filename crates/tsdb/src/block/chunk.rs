@@ -53,7 +53,10 @@ impl FrameRef {
     fn decode(reader: &mut VarintReader<'_>) -> Option<Option<Self>> {
         Some(match reader.unsigned()?.try_into().ok()? {
             0 => None,
-            length => Some(Self { length, position: reader.unsigned()? }),
+            length => Some(Self {
+                length,
+                position: reader.unsigned()?,
+            }),
         })
     }
 }
@@ -82,8 +85,16 @@ impl ChunkMeta {
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let ChunkInfo { first_ms, last_ms, summary } = self.info;
-        for number in [self.count as i64, first_ms.rem_euclid(DAY_MS), last_ms - first_ms] {
+        let ChunkInfo {
+            first_ms,
+            last_ms,
+            summary,
+        } = self.info;
+        for number in [
+            self.count as i64,
+            first_ms.rem_euclid(DAY_MS),
+            last_ms - first_ms,
+        ] {
             put_varint(out, number.cast_unsigned());
         }
         match self.times {
@@ -100,7 +111,10 @@ impl ChunkMeta {
                 frame.encode(out);
                 let numbers =
                     summary.map(|it| [it.first, it.last, it.min, it.max, it.sum, it.reset_sum]);
-                numbers.into_iter().flatten().for_each(|number| put_float(out, number));
+                numbers
+                    .into_iter()
+                    .flatten()
+                    .for_each(|number| put_float(out, number));
             }
             ChunkValues::Objects { frame, bytes } => {
                 out.push(3);
@@ -112,10 +126,15 @@ impl ChunkMeta {
 
     pub fn decode(reader: &mut VarintReader<'_>, day: i64) -> Option<Self> {
         let mut below = |limit: i64| {
-            reader.unsigned().and_then(|it| i64::try_from(it).ok()).filter(|it| *it < limit)
+            reader
+                .unsigned()
+                .and_then(|it| i64::try_from(it).ok())
+                .filter(|it| *it < limit)
         };
-        let (count, start_ms) =
-            (below(SAMPLES_MAX as i64 + 1).filter(|count| *count > 0)?, below(DAY_MS)?);
+        let (count, start_ms) = (
+            below(SAMPLES_MAX as i64 + 1).filter(|count| *count > 0)?,
+            below(DAY_MS)?,
+        );
         let first_ms = day.checked_mul(DAY_MS)?.checked_add(start_ms)?;
         let last_ms = first_ms.checked_add(below(DAY_MS - start_ms)?)?;
         let (times, kind) = (FrameRef::decode(reader)?, reader.unsigned()?);
@@ -149,7 +168,16 @@ impl ChunkMeta {
             sum,
             reset_sum,
         });
-        let info = ChunkInfo { first_ms, last_ms, summary: summary.filter(Summary::is_reliable) };
-        Some(Self { count: count as usize, info, times, values })
+        let info = ChunkInfo {
+            first_ms,
+            last_ms,
+            summary: summary.filter(Summary::is_reliable),
+        };
+        Some(Self {
+            count: count as usize,
+            info,
+            times,
+            values,
+        })
     }
 }

@@ -94,7 +94,10 @@ impl BlockMeta {
     /// Returns the day in the name of a block's file, or `None` if it is not such a name.
     #[must_use]
     pub fn day_of(file_name: &str) -> Option<i64> {
-        let date = file_name.strip_suffix(BLOCK_SUFFIX)?.rsplitn(3, '-').nth(2)?;
+        let date = file_name
+            .strip_suffix(BLOCK_SUFFIX)?
+            .rsplitn(3, '-')
+            .nth(2)?;
         let start: jiff::Timestamp = format!("{date}T00:00Z").parse().ok()?;
         Some(start.as_millisecond().div_euclid(DAY_MS))
     }
@@ -102,7 +105,12 @@ impl BlockMeta {
     /// Returns the name of the file, which depends only on its content.
     #[must_use]
     pub fn file_name(&self) -> String {
-        format!("{}-{:x}-{:08x}{BLOCK_SUFFIX}", self.date(), self.bytes, self.crc)
+        format!(
+            "{}-{:x}-{:08x}{BLOCK_SUFFIX}",
+            self.date(),
+            self.bytes,
+            self.crc
+        )
     }
 }
 
@@ -171,7 +179,12 @@ pub struct Block {
 impl Block {
     pub fn new(dir: &Arc<BlockDir>, meta: BlockMeta) -> Arc<Self> {
         let id = dir.cache.next_id.fetch_add(1, Ordering::Relaxed);
-        Arc::new(Self { meta, is_corrupt: AtomicBool::new(false), id, dir: dir.clone() })
+        Arc::new(Self {
+            meta,
+            is_corrupt: AtomicBool::new(false),
+            id,
+            dir: dir.clone(),
+        })
     }
 }
 

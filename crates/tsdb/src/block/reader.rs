@@ -29,7 +29,13 @@ type PageEntry = [u8; PAGE_ENTRY_BYTES];
 /// Returns the number of a page's first entry, and its frame.
 fn split_page_entry(entry: &PageEntry) -> (u32, FrameRef) {
     let number = u128::from_le_bytes(*entry);
-    (number as u32, FrameRef { length: (number >> 32) as u32, position: (number >> 64) as u64 })
+    (
+        number as u32,
+        FrameRef {
+            length: (number >> 32) as u32,
+            position: (number >> 64) as u64,
+        },
+    )
 }
 
 fn decompress(bytes: &[u8]) -> Option<Vec<u8>> {
@@ -57,8 +63,9 @@ impl SeriesCursor<'_> {
             let [pages, _] = block.check(tables(&self.footer))?;
             let after = pages.partition_point(|entry| split_page_entry(entry).0 <= id);
             let (first_id, frame) = split_page_entry(block.check(pages[..after].last())?);
-            self.end_id =
-                pages.get(after).map_or(block.meta.series, |entry| split_page_entry(entry).0);
+            self.end_id = pages
+                .get(after)
+                .map_or(block.meta.series, |entry| split_page_entry(entry).0);
             (self.page, self.position, self.next_id) = (block.page(frame)?, 0, first_id);
         }
         let mut reader = VarintReader::new(&self.page[self.position..]);
@@ -66,8 +73,10 @@ impl SeriesCursor<'_> {
             block.check(reader.bytes().and(reader.bytes()))?;
         }
         let entry = block.check(reader.text().zip(reader.bytes()))?;
-        (self.position, self.next_id) =
-            (self.page.len() - reader.remaining().len(), id.saturating_add(1));
+        (self.position, self.next_id) = (
+            self.page.len() - reader.remaining().len(),
+            id.saturating_add(1),
+        );
         Ok(entry)
     }
 }
@@ -75,7 +84,11 @@ impl SeriesCursor<'_> {
 /// Returns the pages of the series and those of the postings.
 fn tables(footer: &[u8]) -> Option<[&[PageEntry]; 2]> {
     let (count, pages) = footer.split_first_chunk()?;
-    pages.as_chunks().0.split_at_checked(u32::from_le_bytes(*count) as usize).map(Into::into)
+    pages
+        .as_chunks()
+        .0
+        .split_at_checked(u32::from_le_bytes(*count) as usize)
+        .map(Into::into)
 }
 
 impl Block {
@@ -88,10 +101,17 @@ impl Block {
     }
 
     fn read(&self, position: u64, length: u64) -> Result<Vec<u8>, TsdbError> {
-        self.check(position.checked_add(length).filter(|end| *end <= self.meta.bytes))?;
+        self.check(
+            position
+                .checked_add(length)
+                .filter(|end| *end <= self.meta.bytes),
+        )?;
         let open = || match &self.dir.open_remote {
             Some(open_remote) if self.meta.is_remote => Ok(open_remote(&self.meta)),
-            _ => self.dir.disk.open_read(&self.dir.path.join(self.meta.file_name())),
+            _ => self
+                .dir
+                .disk
+                .open_read(&self.dir.path.join(self.meta.file_name())),
         };
         let mut bytes = vec![0; length as usize];
         let file = self.dir.cache.files.get_or_insert_with(&self.id, open);
@@ -115,24 +135,31 @@ impl Block {
     }
 
     fn page(&self, frame: FrameRef) -> Result<Arc<[u8]>, TsdbError> {
-        self.dir.cache.pages.get_or_insert_with(&(self.id, frame.position), || {
-            self.frame(frame, decompress).map(Arc::from)
-        })
+        self.dir
+            .cache
+            .pages
+            .get_or_insert_with(&(self.id, frame.position), || {
+                self.frame(frame, decompress).map(Arc::from)
+            })
     }
 
     fn footer(&self) -> Result<Arc<[u8]>, TsdbError> {
-        self.dir.cache.pages.get_or_insert_with(&(self.id, FOOTER_POSITION), || {
-            let end = self.meta.bytes.saturating_sub(TRAILER_BYTES);
-            let trailer = self.read(end, TRAILER_BYTES)?;
-            let length = self.check(
-                trailer
-                    .strip_suffix(&MAGIC)
-                    .and_then(|it| it.try_into().ok())
-                    .map(u32::from_le_bytes),
-            )?;
-            let position = self.check(end.checked_sub(length.into()))?;
-            self.frame(FrameRef { position, length }, decompress).map(Arc::from)
-        })
+        self.dir
+            .cache
+            .pages
+            .get_or_insert_with(&(self.id, FOOTER_POSITION), || {
+                let end = self.meta.bytes.saturating_sub(TRAILER_BYTES);
+                let trailer = self.read(end, TRAILER_BYTES)?;
+                let length = self.check(
+                    trailer
+                        .strip_suffix(&MAGIC)
+                        .and_then(|it| it.try_into().ok())
+                        .map(u32::from_le_bytes),
+                )?;
+                let position = self.check(end.checked_sub(length.into()))?;
+                self.frame(FrameRef { position, length }, decompress)
+                    .map(Arc::from)
+            })
     }
 
     /// Passes the entries of a table to `visit`, from the first whose key is at least `from` until it breaks. It also
@@ -174,14 +201,20 @@ impl Block {
         from: &str,
         mut visit: impl FnMut(&str, &[u8]) -> Option<bool>,
     ) -> Result<(), TsdbError> {
-        let (footer, from) =
-            (self.footer()?, [name.as_bytes(), &[SEPARATOR], from.as_bytes()].concat());
+        let (footer, from) = (
+            self.footer()?,
+            [name.as_bytes(), &[SEPARATOR], from.as_bytes()].concat(),
+        );
         self.scan(self.check(tables(&footer))?[1], &from, |_, key, ids| {
             let continues = match key.strip_prefix(&from[..=name.len()]) {
                 Some(value) => visit(std::str::from_utf8(value).ok()?, ids)?,
                 None => false,
             };
-            Some(if continues { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+            Some(if continues {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            })
         })
     }
 
@@ -241,31 +274,45 @@ impl Block {
         let mut topics = BTreeMap::<String, TopicBytes>::new();
         let mut counted = foldhash::HashSet::default();
         self.select(&[], &Budget::unlimited(), |_, encoded, chunks| {
-            let bytes = topics.entry(labels::value(encoded, TOPIC).to_owned()).or_default();
+            let bytes = topics
+                .entry(labels::value(encoded, TOPIC).to_owned())
+                .or_default();
             bytes.entries += (encoded.len() + chunks.len()) as u64;
             for chunk in self.chunks(chunks) {
-                for frame in chunk?.frames_mut().filter(|frame| counted.insert(frame.position)) {
+                for frame in chunk?
+                    .frames_mut()
+                    .filter(|frame| counted.insert(frame.position))
+                {
                     bytes.columns += u64::from(frame.length);
                 }
             }
             Ok(())
         })?;
 
-        let index_bytes =
-            self.meta.bytes.saturating_sub(topics.values().map(|bytes| bytes.columns).sum());
+        let index_bytes = self
+            .meta
+            .bytes
+            .saturating_sub(topics.values().map(|bytes| bytes.columns).sum());
         let ratio =
             index_bytes as f64 / topics.values().map(|bytes| bytes.entries).sum::<u64>() as f64;
         let total = |bytes: TopicBytes| bytes.columns + (bytes.entries as f64 * ratio) as u64;
-        Ok(topics.into_iter().map(|(topic, bytes)| (topic, total(bytes))).collect())
+        Ok(topics
+            .into_iter()
+            .map(|(topic, bytes)| (topic, total(bytes)))
+            .collect())
     }
 
     /// Returns the id of the series with these encoded labels.
     pub fn find(&self, encoded: &str) -> Result<Option<u32>, TsdbError> {
         let (footer, mut found) = (self.footer()?, None);
-        self.scan(self.check(tables(&footer))?[0], encoded.as_bytes(), |id, key, _| {
-            found = (key == encoded.as_bytes()).then_some(id);
-            Some(ControlFlow::Break(()))
-        })?;
+        self.scan(
+            self.check(tables(&footer))?[0],
+            encoded.as_bytes(),
+            |id, key, _| {
+                found = (key == encoded.as_bytes()).then_some(id);
+                Some(ControlFlow::Break(()))
+            },
+        )?;
         Ok(found)
     }
 
@@ -309,7 +356,9 @@ impl Block {
 
     /// Appends the samples of a chunk to `out`.
     pub fn decode(&self, chunk: &ChunkMeta, out: &mut Samples) -> Result<(), TsdbError> {
-        self.check(decode_chunk(chunk, out, |frame, decode| self.frame(frame, decode).map(Some))?)
+        self.check(decode_chunk(chunk, out, |frame, decode| {
+            self.frame(frame, decode).map(Some)
+        })?)
     }
 }
 
@@ -321,11 +370,18 @@ pub fn decode_chunk(
     with_frame: impl Fn(FrameRef, &mut dyn FnMut(&[u8]) -> Option<()>) -> Result<Option<()>, TsdbError>,
 ) -> Result<Option<()>, TsdbError> {
     let (start, first_ms, last_ms) = (out.times.len(), chunk.info.first_ms, chunk.info.last_ms);
-    let interval_ms = (last_ms - first_ms).checked_div(chunk.count as i64 - 1).unwrap_or_default();
-    out.times.extend((0..chunk.count as i64).map(|index| first_ms + index * interval_ms));
+    let interval_ms = (last_ms - first_ms)
+        .checked_div(chunk.count as i64 - 1)
+        .unwrap_or_default();
+    out.times
+        .extend((0..chunk.count as i64).map(|index| first_ms + index * interval_ms));
     out.values.resize(
         start + chunk.count,
-        if let ChunkValues::Constant(value) = chunk.values { value } else { 0.0 },
+        if let ChunkValues::Constant(value) = chunk.values {
+            value
+        } else {
+            0.0
+        },
     );
     let (times, values) = (&mut out.times[start..], &mut out.values[start..]);
     if let Some(frame) = chunk.times
@@ -353,14 +409,21 @@ pub fn decode_chunk(
 /// Returns the distinct objects of a chunk, and writes the index of each sample's object to `values`.
 fn get_objects(bytes: &[u8], values: &mut [f64]) -> Option<Vec<Arc<[u8]>>> {
     let mut reader = VarintReader::new(bytes);
-    let objects: Vec<_> =
-        (0..reader.unsigned()?).map(|_| reader.bytes().map(Arc::from)).collect::<Option<_>>()?;
+    let objects: Vec<_> = (0..reader.unsigned()?)
+        .map(|_| reader.bytes().map(Arc::from))
+        .collect::<Option<_>>()?;
     let mut indexes = vec![0; values.len()];
     if objects.len() > 1 {
         get_integers(reader.remaining(), &mut indexes)?;
     }
-    values.iter_mut().zip(&indexes).for_each(|(value, index)| *value = *index as f64);
-    indexes.iter().all(|index| (0..objects.len() as i64).contains(index)).then_some(objects)
+    values
+        .iter_mut()
+        .zip(&indexes)
+        .for_each(|(value, index)| *value = *index as f64);
+    indexes
+        .iter()
+        .all(|index| (0..objects.len() as i64).contains(index))
+        .then_some(objects)
 }
 
 /// Whether an error means that the file is missing or too short. Other errors may be temporary.

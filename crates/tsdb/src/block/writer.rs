@@ -77,7 +77,10 @@ pub struct BlockWriter {
 impl FrameWriter {
     fn push(&mut self, bytes: &[u8]) -> io::Result<FrameRef> {
         let length = u32::try_from(bytes.len() + 4).map_err(io::Error::other)?;
-        let frame = FrameRef { position: self.written + self.buffer.len() as u64, length };
+        let frame = FrameRef {
+            position: self.written + self.buffer.len() as u64,
+            length,
+        };
         self.buffer.extend(frame_crc(self.day, bytes).to_le_bytes());
         self.buffer.extend_from_slice(bytes);
         if self.buffer.len() >= WRITE_BYTES {
@@ -129,15 +132,25 @@ impl TableWriter {
         put_length_prefixed(&mut self.page, key);
         put_length_prefixed(&mut self.page, value);
         self.entries += 1;
-        if self.page.len() >= PAGE_BYTES { self.finish_page(frames) } else { Ok(()) }
+        if self.page.len() >= PAGE_BYTES {
+            self.finish_page(frames)
+        } else {
+            Ok(())
+        }
     }
 
     fn finish_page(&mut self, frames: &mut FrameWriter) -> io::Result<()> {
         if !self.page.is_empty() {
             let frame = frames.push(&lz4_flex::compress_prepend_size(&self.page))?;
-            self.pages.extend(std::mem::replace(&mut self.page_start, self.entries).to_le_bytes());
             self.pages
-                .extend(frame.length.to_le_bytes().into_iter().chain(frame.position.to_le_bytes()));
+                .extend(std::mem::replace(&mut self.page_start, self.entries).to_le_bytes());
+            self.pages.extend(
+                frame
+                    .length
+                    .to_le_bytes()
+                    .into_iter()
+                    .chain(frame.position.to_le_bytes()),
+            );
             self.page.clear();
         }
         Ok(())
@@ -170,7 +183,17 @@ impl BlockWriter {
             flushed_ms,
         };
         let (series, postings, times, values, chunks) = Default::default();
-        Ok(Self { dir: dir.clone(), path, frames, series, postings, times, values, chunks, meta })
+        Ok(Self {
+            dir: dir.clone(),
+            path,
+            frames,
+            series,
+            postings,
+            times,
+            values,
+            chunks,
+            meta,
+        })
     }
 
     /// Adds the samples at `indexes` to the current series. They are ordered by time, follow those that were added
@@ -192,7 +215,10 @@ impl BlockWriter {
         let mut start = indexes.start;
         while start < indexes.end {
             let times = &samples.times[start..indexes.end];
-            let end = match minutes.split_first().filter(|_| indexes.len() > SAMPLES_MAX) {
+            let end = match minutes
+                .split_first()
+                .filter(|_| indexes.len() > SAMPLES_MAX)
+            {
                 Some((period, shorter)) => {
                     let number = |ms: &i64| ms.div_euclid(period * 60_000);
                     let end = start + times.partition_point(|ms| number(ms) == number(&times[0]));
@@ -200,8 +226,12 @@ impl BlockWriter {
                 }
                 None => {
                     let end = start + chunk_length(samples, &samples.values[start..indexes.end]);
-                    self.add_chunk(samples, &samples.times[start..end], &samples.values[start..end])
-                        .map(|()| end)?
+                    self.add_chunk(
+                        samples,
+                        &samples.times[start..end],
+                        &samples.values[start..end],
+                    )
+                    .map(|()| end)?
                 }
             };
             start = end;
@@ -211,10 +241,14 @@ impl BlockWriter {
 
     fn add_chunk(&mut self, samples: &Samples, times: &[i64], values: &[f64]) -> io::Result<()> {
         let (first_ms, last_ms, mut summary) = (times[0], times[times.len() - 1], None);
-        let is_even = times.array_windows().all(|[a, b]| b - a == times[1] - first_ms);
+        let is_even = times
+            .array_windows()
+            .all(|[a, b]| b - a == times[1] - first_ms);
         let time_frame = (!is_even).then(|| {
             let describe = |key: &mut _| put_differences(times.iter().copied(), key);
-            self.times.frame(&mut self.frames, describe, |_, out| put_integers(times, out))
+            self.times.frame(&mut self.frames, describe, |_, out| {
+                put_integers(times, out)
+            })
         });
         let values = if !samples.objects.is_empty() {
             let describe =
@@ -222,8 +256,14 @@ impl BlockWriter {
             let encode =
                 |key: &[u8], out: &mut Vec<u8>| *out = lz4_flex::compress_prepend_size(&key[1..]);
             let frame = self.values.frame(&mut self.frames, describe, encode)?;
-            ChunkValues::Objects { frame, bytes: self.values.key[1..].len() as u32 }
-        } else if values.iter().all(|value| value.to_bits() == values[0].to_bits()) {
+            ChunkValues::Objects {
+                frame,
+                bytes: self.values.key[1..].len() as u32,
+            }
+        } else if values
+            .iter()
+            .all(|value| value.to_bits() == values[0].to_bits())
+        {
             ChunkValues::Constant(values[0])
         } else {
             if values.len() >= SUMMARY_SAMPLES_MIN {
@@ -231,17 +271,30 @@ impl BlockWriter {
             }
             let describe = |key: &mut Vec<u8>| {
                 key.push(0);
-                values.iter().for_each(|value| key.extend(value.to_le_bytes()));
+                values
+                    .iter()
+                    .for_each(|value| key.extend(value.to_le_bytes()));
             };
-            ChunkValues::Numbers(
-                self.values.frame(&mut self.frames, describe, |_, out| put_numbers(values, out))?,
-            )
+            ChunkValues::Numbers(self.values.frame(&mut self.frames, describe, |_, out| {
+                put_numbers(values, out)
+            })?)
         };
-        let info = ChunkInfo { first_ms, last_ms, summary: summary.filter(Summary::is_reliable) };
-        ChunkMeta { count: times.len(), info, times: time_frame.transpose()?, values }
-            .encode(&mut self.chunks);
-        (self.meta.min_ms, self.meta.max_ms) =
-            (self.meta.min_ms.min(first_ms), self.meta.max_ms.max(last_ms));
+        let info = ChunkInfo {
+            first_ms,
+            last_ms,
+            summary: summary.filter(Summary::is_reliable),
+        };
+        ChunkMeta {
+            count: times.len(),
+            info,
+            times: time_frame.transpose()?,
+            values,
+        }
+        .encode(&mut self.chunks);
+        (self.meta.min_ms, self.meta.max_ms) = (
+            self.meta.min_ms.min(first_ms),
+            self.meta.max_ms.max(last_ms),
+        );
         self.meta.samples += times.len() as u64;
         Ok(())
     }
@@ -258,7 +311,8 @@ impl BlockWriter {
             };
             put_varint(postings, (id - std::mem::replace(last, id)).into());
         }
-        self.series.push(&mut self.frames, encoded.as_bytes(), &self.chunks)?;
+        self.series
+            .push(&mut self.frames, encoded.as_bytes(), &self.chunks)?;
         self.chunks.clear();
         Ok(())
     }
@@ -272,10 +326,18 @@ impl BlockWriter {
         }
         postings.finish_page(&mut self.frames)?;
         let series_pages = (self.series.pages.len() / PAGE_ENTRY_BYTES) as u32;
-        let footer =
-            [&series_pages.to_le_bytes()[..], &self.series.pages, &postings.pages].concat();
-        let footer = self.frames.push(&lz4_flex::compress_prepend_size(&footer))?;
-        self.frames.buffer.extend(footer.length.to_le_bytes().into_iter().chain(MAGIC));
+        let footer = [
+            &series_pages.to_le_bytes()[..],
+            &self.series.pages,
+            &postings.pages,
+        ]
+        .concat();
+        let footer = self
+            .frames
+            .push(&lz4_flex::compress_prepend_size(&footer))?;
+        self.frames
+            .buffer
+            .extend(footer.length.to_le_bytes().into_iter().chain(MAGIC));
         self.frames.write()?;
         self.frames.file.sync()?;
         (self.times, self.values) = Default::default();

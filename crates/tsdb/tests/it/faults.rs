@@ -26,16 +26,28 @@ fn a_flush_or_compaction_that_fails_at_any_step_loses_nothing() {
         let is_complete = is_flushed && compact(&tsdb).is_ok();
         disk.clear_faults();
         assert_eq!(content(&tsdb).expect("readable"), expected);
-        assert_eq!(tsdb.manifest().next_offset, if is_flushed { 2 } else { saved.next_offset });
+        assert_eq!(
+            tsdb.manifest().next_offset,
+            if is_flushed { 2 } else { saved.next_offset }
+        );
 
         let restarted = open(&disk.crash(operations as u64));
         restarted.restore(&tsdb.manifest());
-        append(&restarted, &labels("m", 1), wave(100).filter(|_| !is_flushed));
+        append(
+            &restarted,
+            &labels("m", 1),
+            wave(100).filter(|_| !is_flushed),
+        );
         assert_eq!(content(&restarted).expect("readable"), expected);
 
         flush(&tsdb);
-        compact(&tsdb).and_then(|()| Ok(tsdb.remove_unused()?)).expect("the disk works");
-        assert_eq!((content(&tsdb).expect("readable"), disk.files().len()), (expected, 2));
+        compact(&tsdb)
+            .and_then(|()| Ok(tsdb.remove_unused()?))
+            .expect("the disk works");
+        assert_eq!(
+            (content(&tsdb).expect("readable"), disk.files().len()),
+            (expected, 2)
+        );
         if is_complete {
             return assert!(operations > 10);
         }
@@ -83,11 +95,17 @@ fn a_running_query_keeps_the_files_that_retention_has_removed() {
     tsdb.remove_unused().expect("the disk works");
     assert_eq!(content(&tsdb).expect("readable").len(), 100);
     assert_eq!(
-        (selected[0].samples(&ALL).expect("readable").times.len(), disk.files().len()),
+        (
+            selected[0].samples(&ALL).expect("readable").times.len(),
+            disk.files().len()
+        ),
         (300, 2)
     );
     drop(selected);
     assert!(tsdb.may_have_unused_files());
     tsdb.remove_unused().expect("the disk works");
-    assert_eq!((disk.files().len(), tsdb.may_have_unused_files()), (1, false));
+    assert_eq!(
+        (disk.files().len(), tsdb.may_have_unused_files()),
+        (1, false)
+    );
 }

@@ -26,18 +26,28 @@ fn open(disk: &MemoryDisk) -> Tsdb {
     disk.create_dir_all(Path::new("/p"))
         .and_then(|()| disk.sync_dir(Path::new("/")))
         .expect("a directory");
-    Tsdb::new(disk.shared(), "/p".into(), Arc::new(BlockCache::new(1 << 20)))
+    Tsdb::new(
+        disk.shared(),
+        "/p".into(),
+        Arc::new(BlockCache::new(1 << 20)),
+    )
 }
 
 fn labels(name: &str, instance: usize) -> Labels {
-    Labels::new([(NAME, name), ("instance", &instance.to_string()), (TOPIC, "t")])
+    Labels::new([
+        (NAME, name),
+        ("instance", &instance.to_string()),
+        (TOPIC, "t"),
+    ])
 }
 
 /// Appends samples of one series as one record.
 fn append(tsdb: &Tsdb, labels: &Labels, samples: impl IntoIterator<Item = (i64, f64)>) {
     let mut appender = tsdb.appender();
     appender.begin_record(appender.next_offset(), START_MS);
-    samples.into_iter().for_each(|(ms, value)| appender.append(labels.encoded(), ms, value));
+    samples
+        .into_iter()
+        .for_each(|(ms, value)| appender.append(labels.encoded(), ms, value));
 }
 
 fn flush(tsdb: &Tsdb) {
@@ -71,14 +81,20 @@ fn content(tsdb: &Tsdb) -> Result<Content, TsdbError> {
                     aklight_common::sample::Summary::from_samples(samples.iter()).expect("samples");
                 assert!((summary.sum - expected.sum).abs() <= 1e-12 * expected.sum.abs());
                 assert_eq!(
-                    aklight_common::sample::Summary { sum: expected.sum, ..summary },
+                    aklight_common::sample::Summary {
+                        sum: expected.sum,
+                        ..summary
+                    },
                     expected
                 );
             }
             for (ms, value) in samples.iter() {
                 assert!(std::mem::replace(&mut previous_ms, ms) < ms);
                 let object = samples.object(value).try_into().map(f64::from_le_bytes);
-                content.insert((series.labels.clone(), ms), object.unwrap_or(value).to_bits());
+                content.insert(
+                    (series.labels.clone(), ms),
+                    object.unwrap_or(value).to_bits(),
+                );
             }
         }
     }

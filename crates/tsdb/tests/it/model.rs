@@ -31,10 +31,19 @@ enum Action {
 
 impl Record {
     fn samples(&self) -> impl Iterator<Item = (i64, f64)> {
-        (0..self.count).zip(self.values.iter().cycle()).map(|(n, value)| {
-            let ms = self.first_ms + n * self.interval_ms + n * n % 7 * self.jitter_ms;
-            (ms, if self.slope == 0.0 { *value } else { value + n as f64 * self.slope })
-        })
+        (0..self.count)
+            .zip(self.values.iter().cycle())
+            .map(|(n, value)| {
+                let ms = self.first_ms + n * self.interval_ms + n * n % 7 * self.jitter_ms;
+                (
+                    ms,
+                    if self.slope == 0.0 {
+                        *value
+                    } else {
+                        value + n as f64 * self.slope
+                    },
+                )
+            })
     }
 
     fn append(&self, tsdb: &Tsdb, offset: u64) {
@@ -50,8 +59,15 @@ impl Record {
 }
 
 fn action() -> impl Strategy<Value = Action> {
-    let special =
-        [STALE, f64::NAN, -0.0, f64::INFINITY, 2.0_f64.powi(53) + 2.0, f64::MIN_POSITIVE, 1e300];
+    let special = [
+        STALE,
+        f64::NAN,
+        -0.0,
+        f64::INFINITY,
+        2.0_f64.powi(53) + 2.0,
+        f64::MIN_POSITIVE,
+        1e300,
+    ];
     let value = prop_oneof![
         6 => (-100_000..100_000, 0..4).prop_map(|(n, digits)| f64::from(n) / 10_f64.powi(digits)),
         1 => prop::sample::select(special.to_vec()),
@@ -68,7 +84,10 @@ fn action() -> impl Strategy<Value = Action> {
             0..3_i64,
             prop_oneof![4 => 1..40_i64, 1 => 1..2500_i64],
         ),
-        (prop::collection::vec(value, 1..4), prop::sample::select(vec![0.0, 1.0, 0.25, 0.1])),
+        (
+            prop::collection::vec(value, 1..4),
+            prop::sample::select(vec![0.0, 1.0, 0.25, 0.1]),
+        ),
     );
     let record = record.prop_map(
         |((series, first_ms), (interval_ms, jitter_ms, count), (values, slope))| Record {

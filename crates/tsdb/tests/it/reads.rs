@@ -19,39 +19,65 @@ const HOUR_MS: i64 = 3_600_000;
 fn the_head_and_a_block_find_the_same_series_and_labels() {
     let tsdb = open(&MemoryDisk::new());
     for instance in 0..6000 {
-        append(&tsdb, &labels(["a", "b"][instance % 2], instance), [(START_MS, instance as f64)]);
+        append(
+            &tsdb,
+            &labels(["a", "b"][instance % 2], instance),
+            [(START_MS, instance as f64)],
+        );
     }
     for _ in ["head", "block"] {
         let count =
             |matchers: &[LabelMatcher<'_>]| select(&tsdb, matchers).expect("readable").len();
-        let (name, ends_in_zero) =
-            (LabelMatcher::equals(NAME, "a"), |value: &str| value.ends_with('0'));
+        let (name, ends_in_zero) = (LabelMatcher::equals(NAME, "a"), |value: &str| {
+            value.ends_with('0')
+        });
         assert_eq!(
-            [count(&[]), count(&[name]), count(&[LabelMatcher::equals(NAME, "c")])],
+            [
+                count(&[]),
+                count(&[name]),
+                count(&[LabelMatcher::equals(NAME, "c")])
+            ],
             [6000, 3000, 0]
         );
         assert_eq!(count(&[name, LabelMatcher::equals("instance", "5998")]), 1);
         assert_eq!(count(&[name, LabelMatcher::equals("instance", "5999")]), 0);
-        assert_eq!(count(&[name, LabelMatcher::satisfies("instance", "12", &ends_in_zero)]), 11);
+        assert_eq!(
+            count(&[
+                name,
+                LabelMatcher::satisfies("instance", "12", &ends_in_zero)
+            ]),
+            11
+        );
         assert_eq!(count(&[name, LabelMatcher::equals("missing", "")]), 3000);
         assert_eq!(
-            tsdb.samples(labels("b", 4321).encoded(), ALL).expect("readable").values,
+            tsdb.samples(labels("b", 4321).encoded(), ALL)
+                .expect("readable")
+                .values,
             [4321.0]
         );
         let texts = |name, from_ms| {
             let mut texts = BTreeSet::new();
-            tsdb.label_texts(name, from_ms..=i64::MAX, &Budget::unlimited(), &mut |text| {
-                _ = texts.insert(text.to_owned())
-            })
+            tsdb.label_texts(
+                name,
+                from_ms..=i64::MAX,
+                &Budget::unlimited(),
+                &mut |text| _ = texts.insert(text.to_owned()),
+            )
             .expect("readable");
             Vec::from_iter(texts)
         };
         assert_eq!(texts(None, 0), ["__name__", "__topic__", "instance"]);
         assert_eq!(
-            (texts(Some("instance"), 0).len(), texts(Some(NAME), START_MS + 1).len()),
+            (
+                texts(Some("instance"), 0).len(),
+                texts(Some(NAME), START_MS + 1).len()
+            ),
             (6000, 0)
         );
-        let full = tsdb.select(&[], &mut SeriesSet::new(ALL.into(), Budget::from_bytes(100_000)));
+        let full = tsdb.select(
+            &[],
+            &mut SeriesSet::new(ALL.into(), Budget::from_bytes(100_000)),
+        );
         assert!(matches!(full, Err(TsdbError::Budget(_))));
         flush(&tsdb);
     }
@@ -60,10 +86,21 @@ fn the_head_and_a_block_find_the_same_series_and_labels() {
 #[test]
 fn chunks_are_aligned_and_a_late_sample_costs_only_its_chunk_the_summary() {
     let (tsdb, series) = (open(&MemoryDisk::new()), labels("m", 1));
-    append(&tsdb, &series, (0..2 * 43_200).map(|n| (START_MS + 2000 * n, (n % 100) as f64)));
+    append(
+        &tsdb,
+        &series,
+        (0..2 * 43_200).map(|n| (START_MS + 2000 * n, (n % 100) as f64)),
+    );
     flush(&tsdb);
-    assert!(tsdb.stats().block_bytes < 2000, "equal columns are stored once");
-    append(&tsdb, &series, [(START_MS + 1, -1.0), (START_MS + 2 * DAY_MS, 5.0)]);
+    assert!(
+        tsdb.stats().block_bytes < 2000,
+        "equal columns are stored once"
+    );
+    append(
+        &tsdb,
+        &series,
+        [(START_MS + 1, -1.0), (START_MS + 2 * DAY_MS, 5.0)],
+    );
     let without_summary = || {
         let selected = select(&tsdb, &[]).expect("readable");
         let infos = selected[0].chunks(&ALL).expect("readable").infos;
@@ -87,21 +124,38 @@ fn the_last_sample_is_found_wherever_it_is() {
     append(
         &tsdb,
         &series,
-        [(START_MS + 5, 5.0), (START_MS + 9, 9.0), (START_MS + 9, 0.0), (START_MS + 7, 7.0)],
+        [
+            (START_MS + 5, 5.0),
+            (START_MS + 9, 9.0),
+            (START_MS + 9, 0.0),
+            (START_MS + 7, 7.0),
+        ],
     );
     for _ in ["head", "block"] {
         for (end, expected) in [(10, 9.0), (8, 7.0)] {
             let mut set = SeriesSet::new(
-                SelectRange { times: 0..=START_MS + end, is_last_only: true },
+                SelectRange {
+                    times: 0..=START_MS + end,
+                    is_last_only: true,
+                },
                 Budget::unlimited(),
             );
             tsdb.select(&[], &mut set).expect("readable");
             assert_eq!(
-                set.into_series()[0].last(&(0..=START_MS + end)).expect("readable").values,
+                set.into_series()[0]
+                    .last(&(0..=START_MS + end))
+                    .expect("readable")
+                    .values,
                 [expected]
             );
         }
-        assert_eq!(tsdb.appender().last(series.encoded(), ALL).expect("readable").values, [9.0]);
+        assert_eq!(
+            tsdb.appender()
+                .last(series.encoded(), ALL)
+                .expect("readable")
+                .values,
+            [9.0]
+        );
         flush(&tsdb);
     }
 }
@@ -117,11 +171,20 @@ fn a_series_stops_counting_after_an_hour_and_leaves_the_head_at_a_flush() {
     assert!(!tsdb.needs_flush(START_MS + HOUR_MS) && tsdb.needs_flush(START_MS + 2 * HOUR_MS));
     assert_eq!(tsdb.active_series("t").count, 3);
     tsdb.expire_series(START_MS + 3 * HOUR_MS / 2);
-    assert_eq!((tsdb.active_series("t").count, tsdb.stats().active_series.count), (1, 1));
+    assert_eq!(
+        (
+            tsdb.active_series("t").count,
+            tsdb.stats().active_series.count
+        ),
+        (1, 1)
+    );
     flush(&tsdb);
     append(&tsdb, &labels("m", 2), [(START_MS + 2, 3.0)]);
     let selected = select(&tsdb, &[LabelMatcher::equals("instance", "2")]).expect("readable");
-    assert_eq!(selected[0].samples(&ALL).expect("readable").values, [1.0, 2.0, 3.0]);
+    assert_eq!(
+        selected[0].samples(&ALL).expect("readable").values,
+        [1.0, 2.0, 3.0]
+    );
     assert_eq!(
         [0, 2].map(|it| tsdb.newest_ms(labels("m", it).encoded())),
         [None, Some(START_MS + 2)]
@@ -134,8 +197,14 @@ fn a_day_is_compacted_when_it_is_complete_or_has_many_blocks() {
     for count in 1..=16 {
         append(&tsdb, &labels("m", 1), [(START_MS + count, 1.0)]);
         flush(&tsdb);
-        assert_eq!(tsdb.compactions(START_MS + DAY_MS - 1).len(), usize::from(count == 16));
-        assert_eq!(tsdb.compactions(START_MS + DAY_MS).len(), usize::from(count > 1));
+        assert_eq!(
+            tsdb.compactions(START_MS + DAY_MS - 1).len(),
+            usize::from(count == 16)
+        );
+        assert_eq!(
+            tsdb.compactions(START_MS + DAY_MS).len(),
+            usize::from(count > 1)
+        );
     }
 }
 
@@ -151,7 +220,9 @@ fn a_predicate_runs_while_the_store_accepts_samples() {
         true
     };
     assert_eq!(
-        select(&tsdb, &[LabelMatcher::satisfies(NAME, "", &predicate)]).expect("readable").len(),
+        select(&tsdb, &[LabelMatcher::satisfies(NAME, "", &predicate)])
+            .expect("readable")
+            .len(),
         1
     );
 }
@@ -163,7 +234,8 @@ fn large_objects_are_compacted_and_read_in_pieces() {
     let object = vec![0; 1 << 20];
     for first in 0..2 {
         for index in (first..COUNT).step_by(2) {
-            tsdb.appender().append_object(labels("a", 1).encoded(), START_MS + index, &object);
+            tsdb.appender()
+                .append_object(labels("a", 1).encoded(), START_MS + index, &object);
         }
         flush(&tsdb);
     }
@@ -173,7 +245,14 @@ fn large_objects_are_compacted_and_read_in_pieces() {
     let series = &select(&tsdb, &[]).expect("readable")[0];
     assert!(matches!(series.samples(&ALL), Err(TsdbError::Budget(_))));
     let end_ms = series.window_end(&ALL, 10 << 20).expect("readable");
-    assert_eq!(series.samples(&(START_MS..=end_ms)).expect("readable").times.len(), 9);
+    assert_eq!(
+        series
+            .samples(&(START_MS..=end_ms))
+            .expect("readable")
+            .times
+            .len(),
+        9
+    );
 }
 
 #[test]
@@ -181,11 +260,23 @@ fn only_the_samples_at_the_requested_times_are_returned() {
     let tsdb = open(&MemoryDisk::new());
     let series = labels("m", 1);
     let at_hour = |hour: i64| START_MS + hour * HOUR_MS;
-    append(&tsdb, &series, (0..100).map(|hour| (at_hour(hour), hour as f64)));
+    append(
+        &tsdb,
+        &series,
+        (0..100).map(|hour| (at_hour(hour), hour as f64)),
+    );
 
-    let times = [at_hour(0) - 1, at_hour(0), at_hour(30) + 1, at_hour(99), at_hour(100)];
-    let expected =
-        [0, 99].map(|hour| HashedSample { ms: at_hour(hour), value_hash: (hour as f64).to_bits() });
+    let times = [
+        at_hour(0) - 1,
+        at_hour(0),
+        at_hour(30) + 1,
+        at_hour(99),
+        at_hour(100),
+    ];
+    let expected = [0, 99].map(|hour| HashedSample {
+        ms: at_hour(hour),
+        value_hash: (hour as f64).to_bits(),
+    });
     for place in ["head", "blocks"] {
         let found = tsdb.hashed_samples_at(series.encoded(), &times, &Budget::unlimited());
         assert_eq!(found.expect("readable"), expected, "{place}");
@@ -207,8 +298,13 @@ fn a_search_of_the_appender_does_not_hold_up_the_admission_of_samples() {
     let object_store = disk.shared();
     let tsdb = open(&disk).with_remote(move |block| {
         started.send(()).expect("the test waits");
-        may_resume.lock().recv_timeout(Duration::from_secs(30)).expect("the store is not locked");
-        object_store.open_read(&Path::new("/p").join(block.file_name())).expect("the block")
+        may_resume
+            .lock()
+            .recv_timeout(Duration::from_secs(30))
+            .expect("the store is not locked");
+        object_store
+            .open_read(&Path::new("/p").join(block.file_name()))
+            .expect("the block")
     });
     let series = labels("m", 1);
     append(&tsdb, &series, [(START_MS, 1.0)]);
@@ -219,11 +315,18 @@ fn a_search_of_the_appender_does_not_hold_up_the_admission_of_samples() {
         scope.spawn(|| {
             let mut appender = tsdb.appender();
             appender.begin_record(1, START_MS);
-            assert_eq!(appender.last_ms(series.encoded(), ALL).expect("readable"), Some(START_MS));
+            assert_eq!(
+                appender.last_ms(series.encoded(), ALL).expect("readable"),
+                Some(START_MS)
+            );
         });
         has_started.recv().expect("the search reads the block");
         assert_eq!(tsdb.newest_ms(series.encoded()), Some(START_MS));
-        assert_eq!(tsdb.manifest().next_offset, 1, "the record is not appended yet");
+        assert_eq!(
+            tsdb.manifest().next_offset,
+            1,
+            "the record is not appended yet"
+        );
         resume.send(()).expect("the search waits");
     });
     assert_eq!(tsdb.next_offset(), 2);
@@ -235,10 +338,24 @@ fn the_appender_searches_only_the_last_chunks_of_samples_in_random_order() {
     let series = labels("m", 1);
     let count = 100_000;
     // 7,919 is a prime, so each time occurs once.
-    append(&tsdb, &series, (0..count).map(|index| (START_MS + index * 7919 % count, 1.0)));
+    append(
+        &tsdb,
+        &series,
+        (0..count).map(|index| (START_MS + index * 7919 % count, 1.0)),
+    );
 
-    let searched = tsdb.appender().samples(series.encoded(), ALL).expect("readable").times;
+    let searched = tsdb
+        .appender()
+        .samples(series.encoded(), ALL)
+        .expect("readable")
+        .times;
     assert!(searched.len() < 10_000, "{}", searched.len());
     assert!(searched.contains(&(START_MS + (count - 1) * 7919 % count)));
-    assert_eq!(tsdb.samples(series.encoded(), ALL).expect("readable").times.len(), count as usize);
+    assert_eq!(
+        tsdb.samples(series.encoded(), ALL)
+            .expect("readable")
+            .times
+            .len(),
+        count as usize
+    );
 }

@@ -30,7 +30,9 @@ const SUBJECT_COLUMN: usize = 3;
 
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let consumers = consumer_lines(app, theme);
-    let consumer_height = u16::try_from(consumers.len()).unwrap_or(u16::MAX).min(area.height / 3);
+    let consumer_height = u16::try_from(consumers.len())
+        .unwrap_or(u16::MAX)
+        .min(area.height / 3);
     let parts = [
         Constraint::Length(1),
         Constraint::Length(consumer_height),
@@ -41,23 +43,40 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     frame.render_widget(Text::from(consumers), above);
     let mut scroll = app.scroll;
     let alerts = app.alerts();
-    let count = |state: &str| alerts.iter().filter(|(_, alert)| alert.state == state).count();
+    let count = |state: &str| {
+        alerts
+            .iter()
+            .filter(|(_, alert)| alert.state == state)
+            .count()
+    };
     let counts = format!("{} firing · {} pending", count("firing"), count("pending"));
-    let title = vec![Span::styled("Alerts ", theme.accent()), Span::styled(counts, theme.dim())];
+    let title = vec![
+        Span::styled("Alerts ", theme.accent()),
+        Span::styled(counts, theme.dim()),
+    ];
     frame.render_widget(section_title(theme, title, area.width), line);
     if alerts.is_empty() {
         let lines = if app.loaded {
-            ["No alert in the last day.", "", "aklight consumer   applies rules to the samples"]
+            [
+                "No alert in the last day.",
+                "",
+                "aklight consumer   applies rules to the samples",
+            ]
         } else {
             ["Reading stored records…", "", ""]
         };
         return draw_placeholder(theme, frame, list, &lines);
     }
     let selected = app.selected_alert.as_ref();
-    let selected = alerts.iter().position(|(topic, _)| Some(*topic) == selected).unwrap_or(0);
+    let selected = alerts
+        .iter()
+        .position(|(topic, _)| Some(*topic) == selected)
+        .unwrap_or(0);
     scroll.select(Some(selected));
     let longest = |text: &dyn Fn(&Alert) -> String, min: usize, max: usize| {
-        let widths = alerts.iter().map(|(_, alert)| Span::raw(text(alert)).width());
+        let widths = alerts
+            .iter()
+            .map(|(_, alert)| Span::raw(text(alert)).width());
         let width = widths.max().unwrap_or(0).clamp(min, max);
         Constraint::Length(u16::try_from(width).unwrap_or(u16::MAX))
     };
@@ -70,23 +89,37 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         Constraint::Length(6),
         Constraint::Fill(1),
     ];
-    let header = ["STATE", "SEVERITY", "RULE", "SUBJECT", "VALUE", " SINCE", "TEXT"];
+    let header = [
+        "STATE", "SEVERITY", "RULE", "SUBJECT", "VALUE", " SINCE", "TEXT",
+    ];
     let heading = theme.dim().add_modifier(Modifier::BOLD);
     let heading = Row::new(header.map(|name| Span::styled(name, heading)));
     // The column widths are computed here so that long names can be shortened in the middle. The table
     // widget would cut off their ends instead.
     let widths = Layout::horizontal(widths).spacing(1).split(list);
     let widths: Vec<u16> = widths.iter().map(|column| column.width).collect();
-    let subjects: Vec<String> = alerts.iter().map(|(_, alert)| alert.subject_label()).collect();
+    let subjects: Vec<String> = alerts
+        .iter()
+        .map(|(_, alert)| alert.subject_label())
+        .collect();
     let subjects: Vec<&str> = subjects.iter().map(String::as_str).collect();
     let subjects = fit_names(&subjects, usize::from(widths[SUBJECT_COLUMN]));
-    let rows = alerts.iter().zip(subjects).enumerate().map(|(index, ((_, alert), subject))| {
-        let row = row(app, theme, alert, subject, usize::from(widths[RULE_COLUMN]));
-        if index == selected { row.style(theme.selected()) } else { row }
-    });
+    let rows = alerts
+        .iter()
+        .zip(subjects)
+        .enumerate()
+        .map(|(index, ((_, alert), subject))| {
+            let row = row(app, theme, alert, subject, usize::from(widths[RULE_COLUMN]));
+            if index == selected {
+                row.style(theme.selected())
+            } else {
+                row
+            }
+        });
     let rows: Vec<Row<'_>> = rows.collect();
-    let table =
-        Table::new(rows, widths).header(heading).row_highlight_style(theme.selected_background());
+    let table = Table::new(rows, widths)
+        .header(heading)
+        .row_highlight_style(theme.selected_background());
     frame.render_stateful_widget(table, list, &mut scroll);
     let [line, below] = Layout::vertical([Constraint::Length(1), Constraint::Min(1)]).areas(text);
     let (_, alert) = alerts[selected];
@@ -101,7 +134,10 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         title.push(Span::styled(text, theme.level(StatusLevel::Warn)));
     }
     frame.render_widget(section_title(theme, title, area.width), line);
-    frame.render_widget(Paragraph::new(alert.text.clone()).wrap(Wrap { trim: true }), below);
+    frame.render_widget(
+        Paragraph::new(alert.text.clone()).wrap(Wrap { trim: true }),
+        below,
+    );
     app.scroll = scroll;
 }
 
@@ -110,15 +146,29 @@ fn consumer_lines(app: &App, theme: Theme) -> Vec<Line<'static>> {
     let consumers: Vec<_> = app.model.consumer_statuses(app.now_ms).collect();
     let mut lines = Vec::new();
     if app.loaded && !consumers.iter().any(|consumer| consumer.is_active) {
-        lines.push(Line::styled(NO_CONSUMER_MESSAGE, theme.level(StatusLevel::Bad)));
+        lines.push(Line::styled(
+            NO_CONSUMER_MESSAGE,
+            theme.level(StatusLevel::Bad),
+        ));
     }
     for consumer in &consumers {
-        let level = if consumer.is_active { StatusLevel::Neutral } else { StatusLevel::Bad };
+        let level = if consumer.is_active {
+            StatusLevel::Neutral
+        } else {
+            StatusLevel::Bad
+        };
         lines.push(Line::styled(consumer.describe(), theme.level(level)));
     }
     let active = consumers.iter().filter(|consumer| consumer.is_active);
-    let mutes: BTreeSet<_> = active.flat_map(ConsumerStatus::mutes).map(format_mute).collect();
-    lines.extend(mutes.into_iter().map(|mute| Line::styled(mute, theme.level(StatusLevel::Warn))));
+    let mutes: BTreeSet<_> = active
+        .flat_map(ConsumerStatus::mutes)
+        .map(format_mute)
+        .collect();
+    lines.extend(
+        mutes
+            .into_iter()
+            .map(|mute| Line::styled(mute, theme.level(StatusLevel::Warn))),
+    );
     lines
 }
 
@@ -135,7 +185,11 @@ fn row(app: &App, theme: Theme, alert: &Alert, subject: String, rule_width: usiz
     };
     let resolved = alert.is_resolved();
     let dim = theme.dim();
-    let since = if resolved { alert.ts_ms } else { alert.since_ms };
+    let since = if resolved {
+        alert.ts_ms
+    } else {
+        alert.since_ms
+    };
     let row = Row::new([
         Line::styled(format!("{glyph} {label}"), theme.level(level)),
         Line::styled(alert.severity.clone(), theme.level(level)),

@@ -18,14 +18,23 @@ const SPARKLINE_GLYPHS: [char; 7] = ['▁', '▂', '▃', '▄', '▅', '▆', '
 /// Returns a horizontal bar of `width` characters. Its thick part shows `ratio`, the used fraction of a resource.
 pub fn bar(theme: Theme, ratio: f64, width: u16) -> Vec<Span<'static>> {
     let width = usize::from(width);
-    let ratio = if ratio.is_finite() { ratio.clamp(0.0, 1.0) } else { 0.0 };
+    let ratio = if ratio.is_finite() {
+        ratio.clamp(0.0, 1.0)
+    } else {
+        0.0
+    };
     // Any use above 0 is drawn as at least half a character, so that it is visible.
-    let halves = (ratio * width as f64 * 2.0).round().max(f64::from(u8::from(ratio > 0.0)));
+    let halves = (ratio * width as f64 * 2.0)
+        .round()
+        .max(f64::from(u8::from(ratio > 0.0)));
     let halves = halves as usize;
     let (full, half) = (halves / 2, halves % 2);
     let used = "━".repeat(full) + if half == 1 { "╸" } else { "" };
     let free = "─".repeat(width - full - half);
-    vec![Span::styled(used, theme.utilization(ratio)), Span::styled(free, theme.track())]
+    vec![
+        Span::styled(used, theme.utilization(ratio)),
+        Span::styled(free, theme.track()),
+    ]
 }
 
 /// Returns a sparkline. The tallest glyph stands for the highest value, or for
@@ -72,7 +81,10 @@ pub fn fit_name(name: &str, width: usize) -> String {
     if Span::raw(name).width() <= width {
         return name.to_owned();
     }
-    shorten(name, width, |c| Span::raw(&*c.encode_utf8(&mut [0; 4])).width()).into_owned()
+    shorten(name, width, |c| {
+        Span::raw(&*c.encode_utf8(&mut [0; 4])).width()
+    })
+    .into_owned()
 }
 
 /// Below this width, a shortened name has no space for its beginning and its end.
@@ -88,13 +100,21 @@ pub fn fit_names(names: &[&str], width: usize) -> Vec<String> {
     }
     let collisions: Vec<Vec<usize>> = groups
         .into_values()
-        .filter(|indexes| indexes.iter().any(|index| names[*index] != names[indexes[0]]))
+        .filter(|indexes| {
+            indexes
+                .iter()
+                .any(|index| names[*index] != names[indexes[0]])
+        })
         .collect();
     for indexes in collisions.into_iter().filter(|_| width > NAME_WIDTH_MIN) {
-        let common =
-            indexes.iter().map(|index| common_prefix_len(names[indexes[0]], names[*index])).min();
-        let suffixes: Vec<&str> =
-            indexes.iter().map(|index| &names[*index][common.unwrap_or(0)..]).collect();
+        let common = indexes
+            .iter()
+            .map(|index| common_prefix_len(names[indexes[0]], names[*index]))
+            .min();
+        let suffixes: Vec<&str> = indexes
+            .iter()
+            .map(|index| &names[*index][common.unwrap_or(0)..])
+            .collect();
         for (index, rest) in indexes.into_iter().zip(fit_names(&suffixes, width - 1)) {
             fitting[index] = format!("…{}", rest.trim_start_matches('…'));
         }
@@ -120,12 +140,19 @@ mod tests {
         let render = |ratio| text(&bar(Theme::new(false), ratio, 4));
         let ratios = [0.0, 0.01, 0.5, 0.6, 1.0, 7.0, f64::NAN];
         let bars = ratios.map(render);
-        assert_eq!(bars, ["────", "╸───", "━━──", "━━╸─", "━━━━", "━━━━", "────"]);
+        assert_eq!(
+            bars,
+            ["────", "╸───", "━━──", "━━╸─", "━━━━", "━━━━", "────"]
+        );
     }
 
     #[test]
     fn a_sparkline_has_gaps_without_samples() {
-        let line = sparkline(&[None, Some(0.0), Some(50.0), Some(100.0)], 1.0, Style::new());
+        let line = sparkline(
+            &[None, Some(0.0), Some(50.0), Some(100.0)],
+            1.0,
+            Style::new(),
+        );
         assert_eq!(line.content, " ▁▄▇");
         let idle = sparkline(&[Some(0.1), Some(0.2)], 5.0, Style::new());
         assert_eq!(idle.content, "▁▁");
@@ -147,11 +174,17 @@ mod tests {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         for width in 8..70 {
             let fitting = fit_names(&names, width);
-            assert!(fitting.iter().all(|name| Span::raw(name).width() <= width), "{fitting:?}");
+            assert!(
+                fitting.iter().all(|name| Span::raw(name).width() <= width),
+                "{fitting:?}"
+            );
             let distinct: std::collections::BTreeSet<_> = fitting.iter().collect();
             assert_eq!(distinct.len(), names.len(), "{width}: {fitting:#?}");
         }
-        assert_eq!(fit_names(&["web-frontend-1", "web-frontend-1"], 8), ["web…nd-1", "web…nd-1"]);
+        assert_eq!(
+            fit_names(&["web-frontend-1", "web-frontend-1"], 8),
+            ["web…nd-1", "web…nd-1"]
+        );
     }
 
     #[test]

@@ -77,12 +77,24 @@ pub fn draw(theme: Theme, spec: ChartSpec<'_>, now_ms: u64, frame: &mut Frame<'_
             segments.into_iter().map(|segment| (segment, *style))
         })
         .collect();
-    let values = || segments.iter().flat_map(|(points, _)| points).map(|(_, y)| *y);
+    let values = || {
+        segments
+            .iter()
+            .flat_map(|(points, _)| points)
+            .map(|(_, y)| *y)
+    };
     let (lowest, highest) = (values().fold(0.0, f64::min), values().fold(0.0, f64::max));
     let top = spec.scale.top(highest);
     // The top of the axis is limited to `max`, the value for full use of the resource, unless a sample is higher.
-    let top = spec.max.filter(|max| highest <= *max).map_or(top, |max| top.min(max));
-    let bottom = if lowest < 0.0 { -round_up(-lowest) } else { 0.0 };
+    let top = spec
+        .max
+        .filter(|max| highest <= *max)
+        .map_or(top, |max| top.min(max));
+    let bottom = if lowest < 0.0 {
+        -round_up(-lowest)
+    } else {
+        0.0
+    };
     let datasets = segments
         .iter()
         .map(|(points, style)| {
@@ -98,14 +110,24 @@ pub fn draw(theme: Theme, spec: ChartSpec<'_>, now_ms: u64, frame: &mut Frame<'_
     let x = Axis::default()
         .bounds([0.0, spec.span_ms as f64])
         .style(theme.track())
-        .labels([Span::styled(spec.start_label.clone(), dim), Span::styled("now", dim)]);
+        .labels([
+            Span::styled(spec.start_label.clone(), dim),
+            Span::styled("now", dim),
+        ]);
     let labels = [bottom, bottom.midpoint(top), top].map(label);
-    let y = Axis::default().bounds([bottom, top]).style(theme.track()).labels(labels);
+    let y = Axis::default()
+        .bounds([bottom, top])
+        .style(theme.track())
+        .labels(labels);
     let block = Block::new()
         .borders(Borders::TOP)
         .border_style(theme.track())
         .title(Line::from(spec.title));
-    let chart = Chart::new(datasets).block(block).x_axis(x).y_axis(y).legend_position(None);
+    let chart = Chart::new(datasets)
+        .block(block)
+        .x_axis(x)
+        .y_axis(y)
+        .legend_position(None);
     frame.render_widget(chart, area);
 }
 
@@ -114,7 +136,10 @@ pub fn draw(theme: Theme, spec: ChartSpec<'_>, now_ms: u64, frame: &mut Frame<'_
 fn segments(series: &Series, from_ms: u64, now_ms: u64, gap_ms: u64) -> Vec<Vec<(f64, f64)>> {
     let mut segments: Vec<Vec<(f64, f64)>> = Vec::new();
     let mut previous = None;
-    for (ts, value) in series.iter().filter(|(ts, _)| (from_ms..=now_ms).contains(ts)) {
+    for (ts, value) in series
+        .iter()
+        .filter(|(ts, _)| (from_ms..=now_ms).contains(ts))
+    {
         let point = ((ts - from_ms) as f64, value);
         match segments.last_mut() {
             Some(segment) if previous.is_some_and(|previous| ts - previous <= gap_ms) => {
@@ -137,7 +162,11 @@ fn segments(series: &Series, from_ms: u64, now_ms: u64, gap_ms: u64) -> Vec<Vec<
 fn round_up(value: f64) -> f64 {
     let unit = 10_f64.powf(value.max(f64::MIN_POSITIVE).log10().floor());
     let steps = [1.0, 1.5, 2.0, 3.0, 4.0, 6.0, 8.0, 10.0];
-    steps.iter().map(|step| step * unit).find(|round| *round >= value).unwrap_or(value)
+    steps
+        .iter()
+        .map(|step| step * unit)
+        .find(|round| *round >= value)
+        .unwrap_or(value)
 }
 
 #[cfg(test)]
@@ -159,6 +188,12 @@ mod tests {
             series.insert(ts, 1.0);
         }
         let found = segments(&series, 1_000, 10_000, 1_500);
-        assert_eq!(found, [vec![(0.0, 1.0), (1000.0, 1.0)], vec![(8000.0, 1.0), (8001.0, 1.0)]]);
+        assert_eq!(
+            found,
+            [
+                vec![(0.0, 1.0), (1000.0, 1.0)],
+                vec![(8000.0, 1.0), (8001.0, 1.0)]
+            ]
+        );
     }
 }

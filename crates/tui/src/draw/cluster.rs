@@ -56,18 +56,31 @@ fn brokers(snapshot: &ClusterSnapshot) -> TableText {
     let header = ["BROKER", "ADDRESS", "STATE"].map(str::to_owned).to_vec();
     let row = |broker: &aklight_client::BrokerInfo| {
         let text = |text: &str| printable(text.as_bytes());
-        vec![broker.id.to_string(), text(&broker.address), text(&broker.state)]
+        vec![
+            broker.id.to_string(),
+            text(&broker.address),
+            text(&broker.state),
+        ]
     };
     (header, snapshot.info.brokers.iter().map(row).collect())
 }
 
 fn partitions(snapshot: &ClusterSnapshot, before: Option<&ClusterSnapshot>) -> TableText {
-    let header = ["PARTITION", "LEADER", "RETAINED", "NEXT OFFSET", "RECORDS/S"];
+    let header = [
+        "PARTITION",
+        "LEADER",
+        "RETAINED",
+        "NEXT OFFSET",
+        "RECORDS/S",
+    ];
     let rows = snapshot.info.partitions.iter().map(|partition| {
         let previous = before.and_then(|before| {
             let seconds = snapshot.at_ms.saturating_sub(before.at_ms) as f64 / 1000.0;
-            let previous =
-                before.info.partitions.iter().find(|previous| previous.id == partition.id)?;
+            let previous = before
+                .info
+                .partitions
+                .iter()
+                .find(|previous| previous.id == partition.id)?;
             (seconds > 0.0).then(|| {
                 let added = partition.end.get().saturating_sub(previous.end.get());
                 format!("{:.0}", added as f64 / seconds)
@@ -75,8 +88,14 @@ fn partitions(snapshot: &ClusterSnapshot, before: Option<&ClusterSnapshot>) -> T
         });
         vec![
             partition.id.to_string(),
-            partition.leader.map_or_else(|| "none".to_owned(), |id| id.to_string()),
-            partition.end.get().saturating_sub(partition.start.get()).to_string(),
+            partition
+                .leader
+                .map_or_else(|| "none".to_owned(), |id| id.to_string()),
+            partition
+                .end
+                .get()
+                .saturating_sub(partition.start.get())
+                .to_string(),
             partition.end.to_string(),
             previous.unwrap_or_default(),
         ]
@@ -87,13 +106,18 @@ fn partitions(snapshot: &ClusterSnapshot, before: Option<&ClusterSnapshot>) -> T
 fn table(theme: Theme, (header, rows): TableText) -> Table<'static> {
     let width = |n: usize| {
         let cells = rows.iter().filter_map(|row| row.get(n)).chain([&header[n]]);
-        cells.map(|cell| Span::raw(cell.as_str()).width()).max().unwrap_or(0)
+        cells
+            .map(|cell| Span::raw(cell.as_str()).width())
+            .max()
+            .unwrap_or(0)
     };
     let widths: Vec<Constraint> = (0..header.len())
         .map(|n| Constraint::Length(u16::try_from(width(n)).unwrap_or(u16::MAX)))
         .collect();
     let heading = theme.dim().add_modifier(Modifier::BOLD);
-    let header = header.into_iter().map(|text| Cell::from(Line::styled(text, heading)));
+    let header = header
+        .into_iter()
+        .map(|text| Cell::from(Line::styled(text, heading)));
     let lines = rows.into_iter().map(|row| {
         Row::new(row.into_iter().map(|text| {
             let style = match text.as_str() {
@@ -104,5 +128,7 @@ fn table(theme: Theme, (header, rows): TableText) -> Table<'static> {
             Cell::from(Span::styled(text, style))
         }))
     });
-    Table::new(lines, widths).header(Row::new(header)).column_spacing(3)
+    Table::new(lines, widths)
+        .header(Row::new(header))
+        .column_spacing(3)
 }

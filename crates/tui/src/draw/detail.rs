@@ -54,8 +54,9 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let halves = Layout::horizontal([Constraint::Fill(1), Constraint::Fill(1)]).spacing(2);
     let [cpu, memory] = halves.areas(upper);
     let [network, disk] = halves.areas(lower);
-    for (spec, area) in
-        chart_specs(theme, detail, container).into_iter().zip([cpu, memory, network, disk])
+    for (spec, area) in chart_specs(theme, detail, container)
+        .into_iter()
+        .zip([cpu, memory, network, disk])
     {
         charts::draw(theme, spec, app.now_ms, frame, area);
     }
@@ -69,7 +70,12 @@ fn summary(
     container: &Container,
     width: u16,
 ) -> Text<'static> {
-    let alerts = app.model.firing_counts().get(&detail.key).copied().unwrap_or_default();
+    let alerts = app
+        .model
+        .firing_counts()
+        .get(&detail.key)
+        .copied()
+        .unwrap_or_default();
     let row = ContainerRow::new(&detail.key, container, alerts, app.now_ms);
     let no_info = ContainerInfo::default();
     let info = container.info().unwrap_or(&no_info);
@@ -78,7 +84,10 @@ fn summary(
         Span::styled(format!(" {}/", detail.key.producer), dim),
         Span::styled(fit_name(&row.name, usize::from(width) / 3), theme.accent()),
         Span::raw("  "),
-        Span::styled(format!("{}{}", row.glyph(), row.status), theme.level(row.level)),
+        Span::styled(
+            format!("{}{}", row.glyph(), row.status),
+            theme.level(row.level),
+        ),
     ];
     let mut add_field = |name: &str, value: String| {
         first.push(Span::styled(format!("   {name} "), dim));
@@ -115,14 +124,21 @@ fn summary(
         } else {
             String::new()
         };
-        add_field(&metric.short.to_lowercase(), in_unit(value, metric.unit) + &suffix);
+        add_field(
+            &metric.short.to_lowercase(),
+            in_unit(value, metric.unit) + &suffix,
+        );
     }
     add_field("previous name", info.previous_name.clone());
     add_field("network", info.network.clone());
     add_field("source", info.source.clone());
     let mut spans = vec![Span::styled("Charts ", theme.accent())];
     for range in TIME_RANGES {
-        let style = if range == detail.range { theme.selected() } else { dim };
+        let style = if range == detail.range {
+            theme.selected()
+        } else {
+            dim
+        };
         spans.push(Span::styled(format!(" {} ", range.name), style));
     }
     if !detail.loaded {
@@ -136,7 +152,11 @@ fn summary(
             Some(Err(error)) => Span::styled(format!(" {error} "), theme.level(StatusLevel::Bad)),
         });
     }
-    Text::from(vec![Line::from(first), Line::from(second), section_title(theme, spans, width)])
+    Text::from(vec![
+        Line::from(first),
+        Line::from(second),
+        section_title(theme, spans, width),
+    ])
 }
 
 fn chart_specs<'a>(
@@ -146,7 +166,10 @@ fn chart_specs<'a>(
 ) -> [ChartSpec<'a>; 4] {
     let usage = &container.usage;
     let (primary, second, dim) = (theme.primary_line(), theme.secondary_line(), theme.dim());
-    let charts = detail.charts.as_ref().and_then(|charts| charts.as_ref().ok());
+    let charts = detail
+        .charts
+        .as_ref()
+        .and_then(|charts| charts.as_ref().ok());
     let spec = |title, series, scale, max| ChartSpec {
         title,
         series,
@@ -184,7 +207,11 @@ fn chart_specs<'a>(
         memory.extend(bar(theme, utilization, 8));
         let limited = info.is_some_and(|info| info.limit_bytes > 0.0);
         let suffix = if limited { "limit" } else { "of" };
-        let suffix = format!(" {} {suffix} {} ", bytes(sample.bytes), bytes(sample.limit_bytes));
+        let suffix = format!(
+            " {} {suffix} {} ",
+            bytes(sample.bytes),
+            bytes(sample.limit_bytes)
+        );
         memory.push(Span::styled(suffix, dim));
     }
     let throughput_title = |name, throughput: Option<&Throughput>, labels: [&'static str; 2]| {
@@ -201,19 +228,36 @@ fn chart_specs<'a>(
     if detail.range.is_live() {
         let pair = |(into, out): &'a (Series, Series)| vec![(into, primary), (out, second)];
         [
-            spec(cpu, vec![(&usage.cpu_series, primary)], AxisUnit::Percent, None),
-            spec(memory, vec![(&usage.memory_series, primary)], AxisUnit::Percent, Some(100.0)),
+            spec(
+                cpu,
+                vec![(&usage.cpu_series, primary)],
+                AxisUnit::Percent,
+                None,
+            ),
+            spec(
+                memory,
+                vec![(&usage.memory_series, primary)],
+                AxisUnit::Percent,
+                Some(100.0),
+            ),
             spec(network, pair(&usage.network_series), AxisUnit::Bytes, None),
             spec(disk, pair(&usage.disk_series), AxisUnit::Bytes, None),
         ]
     } else {
         let lines = |names: &[&str]| {
             let styled = names.iter().zip([primary, second]);
-            styled.filter_map(|(name, style)| Some((charts?.lines.get(*name)?, style))).collect()
+            styled
+                .filter_map(|(name, style)| Some((charts?.lines.get(*name)?, style)))
+                .collect()
         };
         [
             spec(cpu, lines(&["cpu/value"]), AxisUnit::Percent, None),
-            spec(memory, lines(&["memory/value"]), AxisUnit::Percent, Some(100.0)),
+            spec(
+                memory,
+                lines(&["memory/value"]),
+                AxisUnit::Percent,
+                Some(100.0),
+            ),
             spec(
                 network,
                 lines(&["network/rx_bytes_s", "network/tx_bytes_s"]),
@@ -245,7 +289,11 @@ fn draw_events(
     ];
     frame.render_widget(section_title(theme, title, area.width), line);
     if container.events.is_empty() {
-        let text = if detail.loaded { " No event was recorded in the last day." } else { "" };
+        let text = if detail.loaded {
+            " No event was recorded in the last day."
+        } else {
+            ""
+        };
         return frame.render_widget(Span::styled(text, theme.dim()), below);
     }
     let glyphs = LAST_MINUTE_WIDTHS[usize::from(area.width < WIDE_SCREEN_WIDTH)];
@@ -255,19 +303,34 @@ fn draw_events(
     let newest_first: Vec<&ContainerEvent> = container.events.iter().rev().collect();
     let selected_index = detail.selected_event(&container.events);
     let rows = newest_first.iter().enumerate().map(|(index, event)| {
-        let level = if event.is_problem { StatusLevel::Bad } else { StatusLevel::Neutral };
+        let level = if event.is_problem {
+            StatusLevel::Bad
+        } else {
+            StatusLevel::Neutral
+        };
         let row = Row::new([
             Line::styled(format_ago(app.now_ms, event.ts_ms), theme.dim()).right_aligned(),
             Line::styled(event.kind.clone(), theme.level(level)),
             Line::raw(event.details.clone()),
         ]);
-        if index == selected_index { row.style(theme.selected()) } else { row }
+        if index == selected_index {
+            row.style(theme.selected())
+        } else {
+            row
+        }
     });
-    let widths = [Constraint::Length(10), Constraint::Length(8), Constraint::Fill(1)];
+    let widths = [
+        Constraint::Length(10),
+        Constraint::Length(8),
+        Constraint::Fill(1),
+    ];
     let table = Table::new(rows, widths).row_highlight_style(theme.selected_background());
     let mut scroll = TableState::new().with_selected(selected_index);
     frame.render_stateful_widget(table, list, &mut scroll);
-    frame.render_widget(last_minute(theme, newest_first[selected_index], glyphs), last);
+    frame.render_widget(
+        last_minute(theme, newest_first[selected_index], glyphs),
+        last,
+    );
 }
 
 /// Returns small charts of the container's CPU and memory use in the minute before an event.

@@ -10,7 +10,10 @@ use super::theme::Theme;
 /// Every key with what it does; a line without a key is a heading.
 const KEYS: [(&str, &str); 20] = [
     ("", "Everywhere"),
-    ("1-6  tab", "containers, alerts, cluster, queues, jobs, metrics"),
+    (
+        "1-6  tab",
+        "containers, alerts, cluster, queues, jobs, metrics",
+    ),
     ("↑ ↓  j k", "select; PgUp PgDn Home End (g G) go further"),
     ("esc  ←", "go back from a container, a filter, another page"),
     ("ctrl-z", "suspend; fg resumes"),
@@ -25,7 +28,10 @@ const KEYS: [(&str, &str); 20] = [
     ("", "Alerts"),
     ("a", "acknowledge"),
     ("m  u", "mute for an hour, unmute"),
-    ("", "Metrics: / searches, a adds a rule for the selected one"),
+    (
+        "",
+        "Metrics: / searches, a adds a rule for the selected one",
+    ),
     ("", "Symbols"),
     ("▲", "an alert is firing for this container"),
     ("grey", "no sample for 10 s; hidden after an hour"),
@@ -45,8 +51,12 @@ pub fn draw(theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         })
         .collect();
     let height = u16::try_from(lines.len() + 2).unwrap_or(area.height);
-    let [area] = Layout::horizontal([Constraint::Length(WIDTH)]).flex(Flex::Center).areas(area);
-    let [area] = Layout::vertical([Constraint::Length(height)]).flex(Flex::Center).areas(area);
+    let [area] = Layout::horizontal([Constraint::Length(WIDTH)])
+        .flex(Flex::Center)
+        .areas(area);
+    let [area] = Layout::vertical([Constraint::Length(height)])
+        .flex(Flex::Center)
+        .areas(area);
     let block = Block::bordered()
         .border_style(theme.track())
         .title(Span::styled(" Keys ", theme.accent()))

@@ -30,10 +30,30 @@ struct HostLayout {
 /// The possible column widths (layouts) of a host's line, the widest first. The first layout that leaves enough space
 /// for the host names is used. If no layout does, the last one is used.
 const LAYOUTS: [HostLayout; 4] = [
-    HostLayout { bar: 10, sparkline_width: 12, disk: 26, agent_usage: 24 },
-    HostLayout { bar: 10, sparkline_width: 12, disk: 26, agent_usage: 0 },
-    HostLayout { bar: 10, sparkline_width: 12, disk: 0, agent_usage: 0 },
-    HostLayout { bar: 6, sparkline_width: 0, disk: 0, agent_usage: 0 },
+    HostLayout {
+        bar: 10,
+        sparkline_width: 12,
+        disk: 26,
+        agent_usage: 24,
+    },
+    HostLayout {
+        bar: 10,
+        sparkline_width: 12,
+        disk: 26,
+        agent_usage: 0,
+    },
+    HostLayout {
+        bar: 10,
+        sparkline_width: 12,
+        disk: 0,
+        agent_usage: 0,
+    },
+    HostLayout {
+        bar: 6,
+        sparkline_width: 0,
+        disk: 0,
+        agent_usage: 0,
+    },
 ];
 
 /// The maximum width that is reserved for a host's name when a layout is chosen.
@@ -55,10 +75,18 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     // Hosts that have stopped sending samples are sorted last, so that they are the first to be left out if there is no
     // space for all.
     hosts.sort_by_key(|(_, host)| host.usage.stale_ms(app.now_ms).is_some());
-    let shown = if hosts.len() > LINES_MAX { LINES_MAX - 1 } else { hosts.len() };
+    let shown = if hosts.len() > LINES_MAX {
+        LINES_MAX - 1
+    } else {
+        hosts.len()
+    };
     let names: Vec<String> = hosts.iter().map(|(name, _)| unescape(name)).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let longest = names.iter().map(|name| Span::raw(*name).width()).max().unwrap_or(0);
+    let longest = names
+        .iter()
+        .map(|name| Span::raw(*name).width())
+        .max()
+        .unwrap_or(0);
     let (layout, name_width) = HostLayout::fitting(longest.min(NAME_WIDTH), area.width);
     let mut rows: Vec<Row<'_>> = hosts[..shown]
         .iter()
@@ -70,18 +98,31 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         .collect();
     if shown < hosts.len() {
         let omitted_note = format!("… and {} more", hosts.len() - shown);
-        rows.push(Row::new([Span::raw(""), Span::styled(omitted_note, theme.dim())]));
+        rows.push(Row::new([
+            Span::raw(""),
+            Span::styled(omitted_note, theme.dim()),
+        ]));
     }
     let name_width = u16::try_from(name_width).unwrap_or(u16::MAX);
-    let widths = [1, name_width].into_iter().chain(layout.widths()).map(Constraint::Length);
+    let widths = [1, name_width]
+        .into_iter()
+        .chain(layout.widths())
+        .map(Constraint::Length);
     frame.render_widget(Table::new(rows, widths), area);
 }
 
 impl HostLayout {
     fn widths(self) -> impl Iterator<Item = u16> {
-        let Self { bar, sparkline_width, disk, agent_usage } = self;
+        let Self {
+            bar,
+            sparkline_width,
+            disk,
+            agent_usage,
+        } = self;
         let optional = [disk, agent_usage].into_iter().filter(|width| *width > 0);
-        [3, bar, 11, sparkline_width, 3, bar, 11, 18].into_iter().chain(optional)
+        [3, bar, 11, sparkline_width, 3, bar, 11, 18]
+            .into_iter()
+            .chain(optional)
     }
 
     /// Chooses the widest layout that leaves space for a name of `longest` characters. Returns the layout and
@@ -93,8 +134,10 @@ impl HostLayout {
             usize::from(width.saturating_sub(used))
         };
         let [.., narrowest] = LAYOUTS;
-        let layout =
-            LAYOUTS.into_iter().find(|layout| name_width(*layout) >= longest).unwrap_or(narrowest);
+        let layout = LAYOUTS
+            .into_iter()
+            .find(|layout| name_width(*layout) >= longest)
+            .unwrap_or(narrowest);
         (layout, name_width(layout))
     }
 }
@@ -110,8 +153,11 @@ fn row<'a>(
     let usage = &host.usage;
     let stale = usage.stale_ms(app.now_ms);
     let dim = theme.dim();
-    let mark =
-        if stale.is_some() { ("○", StatusLevel::Neutral) } else { ("●", StatusLevel::Good) };
+    let mark = if stale.is_some() {
+        ("○", StatusLevel::Neutral)
+    } else {
+        ("●", StatusLevel::Good)
+    };
     let mut cells = vec![
         Cell::from(Span::styled(mark.0, theme.level(mark.1))),
         Cell::from(Span::styled(name, theme.accent())),
@@ -137,7 +183,11 @@ fn row<'a>(
         Some(memory) => cells.extend([
             Cell::from(Span::styled("MEM", dim)),
             Line::from(bar(theme, memory.percent / 100.0, layout.bar)).into(),
-            right_aligned_cell(format!("{}/{}", bytes(memory.bytes), bytes(memory.limit_bytes))),
+            right_aligned_cell(format!(
+                "{}/{}",
+                bytes(memory.bytes),
+                bytes(memory.limit_bytes)
+            )),
         ]),
         None => cells.extend([const { "" }; 3].map(Cell::from)),
     }
@@ -145,14 +195,21 @@ fn row<'a>(
     // in this cell, because there is no space for both.
     cells.push(match skew_warning.is_empty() {
         true => throughput_cell(theme, "NET", usage.network.get(), ["↓", "↑"]),
-        false => Line::styled(skew_warning, theme.level(StatusLevel::Warn)).right_aligned().into(),
+        false => Line::styled(skew_warning, theme.level(StatusLevel::Warn))
+            .right_aligned()
+            .into(),
     });
     if layout.disk > 0 {
         let full = host.fullest_disk().map(|(mount, full)| match mount {
             "/" => format!("DISK {full:.0}%"),
             mount => format!("{} {full:.0}%", fit_name(mount, 8)),
         });
-        cells.push(throughput_cell(theme, &full.unwrap_or_default(), usage.disk.get(), ["r", "w"]));
+        cells.push(throughput_cell(
+            theme,
+            &full.unwrap_or_default(),
+            usage.disk.get(),
+            ["r", "w"],
+        ));
     }
     if layout.agent_usage > 0 {
         let agent_usage = host.agent_usage.get().map(|(cpu, memory)| {
@@ -173,7 +230,9 @@ fn throughput_cell<'a>(
     throughput: Option<&Throughput>,
     labels: [&'static str; 2],
 ) -> Cell<'a> {
-    let Some(throughput) = throughput else { return Cell::from("") };
+    let Some(throughput) = throughput else {
+        return Cell::from("");
+    };
     Line::from(vec![
         Span::styled(format!("{prefix} "), theme.dim()),
         Span::styled(labels[0], theme.primary_line()),

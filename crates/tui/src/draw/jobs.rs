@@ -28,8 +28,13 @@ const JOB_COLUMNS: &TableColumns = &[
     ("COMPLETED", true),
 ];
 
-const WORKER_COLUMNS: &TableColumns =
-    &[("WORKER", false), ("SCORE", true), ("BUSY", true), ("DONE", true), ("FAILED", true)];
+const WORKER_COLUMNS: &TableColumns = &[
+    ("WORKER", false),
+    ("SCORE", true),
+    ("BUSY", true),
+    ("DONE", true),
+    ("FAILED", true),
+];
 
 const NO_JOBS: [&str; 4] = [
     "There are no jobs yet. A file describes one, and a server keeps it running:",
@@ -50,26 +55,34 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let width = usize::from(area.width);
     let shorten = |name: &str| fit_name(&printable(name.as_bytes()), width / NAME_WIDTH_DIVISOR);
     let mut lines = vec![title(format!("Jobs {}", jobs.len()))];
-    let rows = jobs.iter().map(|(name, it)| job_row(shorten(name), it, server, app.now_ms, theme));
+    let rows = jobs
+        .iter()
+        .map(|(name, it)| job_row(shorten(name), it, server, app.now_ms, theme));
     lines.extend(table(theme, JOB_COLUMNS, rows.collect()));
     for (name, status) in jobs {
         let line = |(text, level): (String, StatusLevel)| {
-            Line::styled(fit(&format!(" {}: {text}", shorten(name)), width), theme.level(level))
+            Line::styled(
+                fit(&format!(" {}: {text}", shorten(name)), width),
+                theme.level(level),
+            )
         };
         lines.extend(problems(name, status).map(line));
     }
     lines.extend([Line::default(), title("Server".to_owned())]);
     let note = |text: &'static str| Line::styled(text, theme.dim());
     match server {
-        ServerState::Hidden => {
-            lines.push(note(" Not shown: it needs the permission 'read jobs/server'."))
-        }
-        ServerState::Absent => {
-            lines.push(note(" No server running. Start one with: aklight-jobs server"))
-        }
+        ServerState::Hidden => lines.push(note(
+            " Not shown: it needs the permission 'read jobs/server'.",
+        )),
+        ServerState::Absent => lines.push(note(
+            " No server running. Start one with: aklight-jobs server",
+        )),
         ServerState::Present(lease) => {
             let (name, queries, workers) = (shorten(&lease.server), lease.queries, &lease.workers);
-            let text = format!("{name}  running queries: {queries}  workers: {}", workers.len());
+            let text = format!(
+                "{name}  running queries: {queries}  workers: {}",
+                workers.len()
+            );
             lines.push(Line::raw(text));
             if !workers.is_empty() {
                 let rows = workers.iter().map(|it| worker_row(shorten(&it.name), it));
@@ -94,7 +107,11 @@ fn job_row(
         (state @ JobState::Stopped, _) => (state.as_str(), StatusLevel::Neutral),
     };
     let (done, tasks) = status.progress();
-    let dead = if status.dead > 0 { theme.level(StatusLevel::Warn) } else { Style::new() };
+    let dead = if status.dead > 0 {
+        theme.level(StatusLevel::Warn)
+    } else {
+        Style::new()
+    };
     vec![
         Span::raw(name),
         Span::styled(format!("● {state}"), theme.level(level)),
@@ -103,24 +120,54 @@ fn job_row(
         Span::raw(status.rows.to_string()),
         Span::raw(status.retries.to_string()),
         Span::styled(status.dead.to_string(), dead),
-        Span::raw(status.result_ts.map(|ms| format_ago(now_ms, ms)).unwrap_or_default()),
+        Span::raw(
+            status
+                .result_ts
+                .map(|ms| format_ago(now_ms, ms))
+                .unwrap_or_default(),
+        ),
     ]
 }
 
 /// Returns the job's error, and the command that lists its dead letters.
 fn problems(name: &str, status: &JobStatus) -> impl Iterator<Item = (String, StatusLevel)> + use<> {
-    let level = if status.state == JobState::Failed { StatusLevel::Bad } else { StatusLevel::Warn };
-    let error = status.error.as_ref().map(|error| (printable(error.as_bytes()), level));
+    let level = if status.state == JobState::Failed {
+        StatusLevel::Bad
+    } else {
+        StatusLevel::Warn
+    };
+    let error = status
+        .error
+        .as_ref()
+        .map(|error| (printable(error.as_bytes()), level));
     // Only a valid name is safe to copy into a shell.
     let name = check_name(name).unwrap_or_default();
     let hint = || {
-        (format!("list the dead letters with: aklight job dead-letters {name}"), StatusLevel::Warn)
+        (
+            format!("list the dead letters with: aklight job dead-letters {name}"),
+            StatusLevel::Warn,
+        )
     };
     error.into_iter().chain((status.dead > 0).then(hint))
 }
 
 fn worker_row(name: String, worker: &WorkerStatus) -> Vec<Span<'static>> {
-    let WorkerStatus { score, busy, slots, done, failed, .. } = worker;
+    let WorkerStatus {
+        score,
+        busy,
+        slots,
+        done,
+        failed,
+        ..
+    } = worker;
     let busy = format!("{busy}/{slots}");
-    [name, score.to_string(), busy, done.to_string(), failed.to_string()].map(Span::raw).into()
+    [
+        name,
+        score.to_string(),
+        busy,
+        done.to_string(),
+        failed.to_string(),
+    ]
+    .map(Span::raw)
+    .into()
 }

@@ -93,30 +93,52 @@ const OPTIONAL_COLUMNS: [ColumnKind; 11] = [
 /// Draws the hosts and the list of containers.
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let host_lines = hosts::height(app);
-    let parts = [Constraint::Length(host_lines), Constraint::Length(1), Constraint::Min(1)];
+    let parts = [
+        Constraint::Length(host_lines),
+        Constraint::Length(1),
+        Constraint::Min(1),
+    ];
     let [top, line, below] = Layout::vertical(parts).areas(area);
     hosts::draw(app, theme, frame, top);
     let mut scroll = app.scroll;
     let rows = app.rows();
-    frame.render_widget(section_title(theme, title(app, theme, rows.len()), area.width), line);
+    frame.render_widget(
+        section_title(theme, title(app, theme, rows.len()), area.width),
+        line,
+    );
     if rows.is_empty() {
         return draw_placeholder(theme, frame, below, empty_text(app));
     }
     let selected = app.selected.as_ref();
-    let selected = rows.iter().position(|row| Some(row.key) == selected).unwrap_or(0);
+    let selected = rows
+        .iter()
+        .position(|row| Some(row.key) == selected)
+        .unwrap_or(0);
     let selected_key = rows.get(selected).map(|row| row.key);
     scroll.select(Some(selected));
     let columns = fit_columns(app, &rows, below.width);
-    let header = columns.iter().map(|(column, width)| heading(app, theme, column, *width));
-    let widths: Vec<_> = columns.iter().map(|(_, width)| Constraint::Length(*width)).collect();
+    let header = columns
+        .iter()
+        .map(|(column, width)| heading(app, theme, column, *width));
+    let widths: Vec<_> = columns
+        .iter()
+        .map(|(_, width)| Constraint::Length(*width))
+        .collect();
     let fitted = |kind, names: Vec<&str>| {
-        let width =
-            columns.iter().find(|(column, _)| column.0 == kind).map_or(0, |(_, width)| *width);
+        let width = columns
+            .iter()
+            .find(|(column, _)| column.0 == kind)
+            .map_or(0, |(_, width)| *width);
         fit_names(&names, usize::from(width))
     };
-    let names = fitted(ColumnKind::Name, rows.iter().map(|row| row.name.as_str()).collect());
-    let hosts =
-        fitted(ColumnKind::Host, rows.iter().map(|row| row.key.producer.as_str()).collect());
+    let names = fitted(
+        ColumnKind::Name,
+        rows.iter().map(|row| row.name.as_str()).collect(),
+    );
+    let hosts = fitted(
+        ColumnKind::Host,
+        rows.iter().map(|row| row.key.producer.as_str()).collect(),
+    );
     let lines: Vec<Row<'_>> = rows
         .iter()
         .zip(names.into_iter().zip(hosts))
@@ -143,12 +165,21 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 
 fn title(app: &App, theme: Theme, listed: usize) -> Vec<Span<'static>> {
     let total = app.model.visible_containers(app.now_ms).count();
-    let count = if listed == total { total.to_string() } else { format!("{listed} of {total}") };
-    let mut title =
-        vec![Span::styled("Containers ", theme.accent()), Span::styled(count, theme.dim())];
+    let count = if listed == total {
+        total.to_string()
+    } else {
+        format!("{listed} of {total}")
+    };
+    let mut title = vec![
+        Span::styled("Containers ", theme.accent()),
+        Span::styled(count, theme.dim()),
+    ];
     if !app.filter.text().is_empty() {
         title.push(Span::styled(" · only ", theme.dim()));
-        title.push(Span::styled(fit(app.filter.text(), 40), theme.level(StatusLevel::Warn)));
+        title.push(Span::styled(
+            fit(app.filter.text(), 40),
+            theme.level(StatusLevel::Warn),
+        ));
     }
     if app.model.omitted > 0 {
         let text = " · too many containers: some are omitted";
@@ -162,7 +193,11 @@ fn empty_text(app: &App) -> &'static [&'static str] {
     let has_containers = app.model.visible_containers(app.now_ms).next().is_some();
     match (app.loaded, has_containers) {
         (false, _) => &["Reading stored records…"],
-        (true, true) => &["No container matches that filter.", "", "esc shows all of them"],
+        (true, true) => &[
+            "No container matches that filter.",
+            "",
+            "esc shows all of them",
+        ],
         (true, false) => &[
             "No container is monitored yet.",
             "",
@@ -181,7 +216,9 @@ fn fit_columns(
     width: u16,
 ) -> Vec<(&'static ColumnSpec, u16)> {
     let one_host = app.model.hosts.len() < 2
-        && rows.windows(2).all(|pair| pair[0].key.producer == pair[1].key.producer);
+        && rows
+            .windows(2)
+            .all(|pair| pair[0].key.producer == pair[1].key.producer);
     let mut shown: Vec<&ColumnSpec> = COLUMNS.iter().collect();
     if one_host {
         shown.retain(|column| column.0 != ColumnKind::Host);
@@ -198,9 +235,15 @@ fn fit_columns(
         u16::try_from(rows.iter().map(text).max().unwrap_or(0).min(max)).unwrap_or(0)
     };
     let preferred = [
-        (ColumnKind::Name, longest(&|row| Span::raw(row.name.as_str()).width(), NAME_WIDTH_MAX)),
+        (
+            ColumnKind::Name,
+            longest(&|row| Span::raw(row.name.as_str()).width(), NAME_WIDTH_MAX),
+        ),
         (ColumnKind::Sparkline, 15),
-        (ColumnKind::Image, longest(&|row| Span::raw(row.image()).width(), NAME_WIDTH_MAX)),
+        (
+            ColumnKind::Image,
+            longest(&|row| Span::raw(row.image()).width(), NAME_WIDTH_MAX),
+        ),
         (ColumnKind::Host, longest(&|row| row.key.producer.len(), 20)),
         (ColumnKind::Sparkline, SPARKLINE_WIDTH_MAX),
         (ColumnKind::MemoryBar, 12),
@@ -225,9 +268,17 @@ fn heading<'a>(app: &App, theme: Theme, column: &ColumnSpec, width: u16) -> Cell
         (true, true) => format!("{}▲", column.1),
         (true, false) => format!("{}▼", column.1),
     };
-    let style = if sorted { theme.accent() } else { theme.dim().add_modifier(Modifier::BOLD) };
+    let style = if sorted {
+        theme.accent()
+    } else {
+        theme.dim().add_modifier(Modifier::BOLD)
+    };
     let line = Line::styled(fit(&text, usize::from(width)), style);
-    if is_number(column.0) { line.right_aligned().into() } else { line.into() }
+    if is_number(column.0) {
+        line.right_aligned().into()
+    } else {
+        line.into()
+    }
 }
 
 fn is_number(kind: ColumnKind) -> bool {
@@ -251,7 +302,14 @@ fn cell<'a>(
     let live = row.is_running() && !row.stale;
     let rate = |rate: Option<f64>| {
         let Some(rate) = rate else { return blank() };
-        number(bytes(rate), if row.stale || rate < 1.0 { dim } else { Style::new() })
+        number(
+            bytes(rate),
+            if row.stale || rate < 1.0 {
+                dim
+            } else {
+                Style::new()
+            },
+        )
     };
     match kind {
         ColumnKind::Mark if row.alerts > 0 => {
@@ -275,38 +333,58 @@ fn cell<'a>(
         ColumnKind::Sparkline => {
             let span_ms = (SPARKLINE_MS / u64::from(width)).max(1_000);
             let peaks = usage.cpu_series.peaks(app.now_ms, span_ms, cell_width);
-            let style = if row.stale { theme.track() } else { theme.sparkline() };
+            let style = if row.stale {
+                theme.track()
+            } else {
+                theme.sparkline()
+            };
             sparkline(&peaks, PERCENT_AXIS_MIN, style).into()
         }
         ColumnKind::Cpu => usage.cpu.get().map_or_else(blank, |cpu| {
             let idle = row.stale || cpu.percent < 0.05;
-            let style = if idle { dim } else { theme.utilization(cpu.utilization()) };
+            let style = if idle {
+                dim
+            } else {
+                theme.utilization(cpu.utilization())
+            };
             number(percent(cpu.percent), style)
         }),
-        ColumnKind::CpuBar => usage
-            .cpu
-            .get()
-            .filter(|_| live)
-            .map_or_else(blank, |cpu| Line::from(bar(theme, cpu.utilization(), width)).into()),
+        ColumnKind::CpuBar => usage.cpu.get().filter(|_| live).map_or_else(blank, |cpu| {
+            Line::from(bar(theme, cpu.utilization(), width)).into()
+        }),
         ColumnKind::Memory => usage.memory.get().map_or_else(blank, |memory| {
             let style = if row.stale { dim } else { Style::new() };
             number(bytes(memory.bytes), style)
         }),
-        ColumnKind::MemoryBar => usage.memory.get().filter(|_| live).map_or_else(blank, |memory| {
-            Line::from(bar(theme, memory.percent / 100.0, width)).into()
-        }),
+        ColumnKind::MemoryBar => usage
+            .memory
+            .get()
+            .filter(|_| live)
+            .map_or_else(blank, |memory| {
+                Line::from(bar(theme, memory.percent / 100.0, width)).into()
+            }),
         ColumnKind::Limit => {
             let limit = row.container.info().map_or(0.0, |info| info.limit_bytes);
-            let text = if limit > 0.0 { bytes(limit) } else { "–".to_owned() };
+            let text = if limit > 0.0 {
+                bytes(limit)
+            } else {
+                "–".to_owned()
+            };
             number(text, dim)
         }
         ColumnKind::Received => rate(usage.network.get().map(|it| it.inbound)),
         ColumnKind::Sent => rate(usage.network.get().map(|it| it.outbound)),
         ColumnKind::Read => rate(usage.disk.get().map(|it| it.inbound)),
         ColumnKind::Written => rate(usage.disk.get().map(|it| it.outbound)),
-        ColumnKind::Pids => row.container.number(Metric::Pids).map_or_else(blank, |count| {
-            number(count.to_string(), if row.stale { dim } else { Style::new() })
-        }),
+        ColumnKind::Pids => row
+            .container
+            .number(Metric::Pids)
+            .map_or_else(blank, |count| {
+                number(
+                    count.to_string(),
+                    if row.stale { dim } else { Style::new() },
+                )
+            }),
     }
 }
 

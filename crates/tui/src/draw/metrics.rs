@@ -33,18 +33,31 @@ const NO_METRICS: [&str; 5] = [
 pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let query = &app.metrics.query;
     let listing = app.metrics.listing.as_ref();
-    let Some(listing) = data_or_placeholder(listing, "metrics", theme, frame, area) else { return };
+    let Some(listing) = data_or_placeholder(listing, "metrics", theme, frame, area) else {
+        return;
+    };
     let index = listing.selected_index(query);
     let Some(selected) = listing.rows.get(index) else {
         let no_match = format!("No metric matches {}. Esc shows all.", query.search);
-        let lines: &[&str] =
-            if query.search.is_empty() { &NO_METRICS } else { &[no_match.as_str()] };
+        let lines: &[&str] = if query.search.is_empty() {
+            &NO_METRICS
+        } else {
+            &[no_match.as_str()]
+        };
         return draw_placeholder(theme, frame, area, lines);
     };
-    let parts = [Constraint::Fill(1), Constraint::Fill(1), Constraint::Length(2)];
+    let parts = [
+        Constraint::Fill(1),
+        Constraint::Fill(1),
+        Constraint::Length(2),
+    ];
     let [list, chart, labels] = Layout::vertical(parts).areas(area);
     let count = listing.rows.len();
-    let title = format!("Metrics {count} of {} {}", count as u64 + listing.omitted, query.search);
+    let title = format!(
+        "Metrics {count} of {} {}",
+        count as u64 + listing.omitted,
+        query.search
+    );
     let mut lines = vec![text_title(theme, title.trim().to_owned(), area.width)];
     let width = usize::from(area.width);
     let cells = |row: &MetricRow| {
@@ -56,19 +69,34 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         ]
     };
     let page_size = usize::from(list.height).saturating_sub(2).max(1);
-    let shown = listing.rows.iter().skip(index / page_size * page_size).take(page_size);
+    let shown = listing
+        .rows
+        .iter()
+        .skip(index / page_size * page_size)
+        .take(page_size);
     lines.extend(table(theme, COLUMNS, shown.map(cells).collect()));
-    lines[2 + index % page_size].spans.iter_mut().for_each(|span| span.style = theme.selected());
+    lines[2 + index % page_size]
+        .spans
+        .iter_mut()
+        .for_each(|span| span.style = theme.selected());
     frame.render_widget(Paragraph::new(lines), list);
     let title = printable(format!("{} {} ", selected.name, format_value(selected)).as_bytes());
-    let series = listing.chart.iter().filter(|(topic, _)| *topic == selected.topic);
+    let series = listing
+        .chart
+        .iter()
+        .filter(|(topic, _)| *topic == selected.topic);
     let spec = ChartSpec {
         title: vec![Span::styled(title, theme.accent())],
-        series: series.map(|(_, series)| (series, theme.primary_line())).collect(),
+        series: series
+            .map(|(_, series)| (series, theme.primary_line()))
+            .collect(),
         scale: AxisUnit::Plain,
         max: None,
         span_ms: CHART_RANGE_MS,
-        gap_ms: selected.interval_ms.saturating_mul(GAP_INTERVALS).max(GAP_MS_MIN),
+        gap_ms: selected
+            .interval_ms
+            .saturating_mul(GAP_INTERVALS)
+            .max(GAP_MS_MIN),
         start_label: format!("-{}", compact::duration(CHART_RANGE_MS)),
     };
     charts::draw(theme, spec, app.now_ms, frame, chart);

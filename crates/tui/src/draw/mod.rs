@@ -35,7 +35,11 @@ const WIDE_SCREEN_WIDTH: u16 = 108;
 /// Draws the whole screen.
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
     let area = frame.area();
-    let rows = [Constraint::Length(1), Constraint::Min(1), Constraint::Length(1)];
+    let rows = [
+        Constraint::Length(1),
+        Constraint::Min(1),
+        Constraint::Length(1),
+    ];
     let [top, page, bottom] = Layout::vertical(rows).areas(area);
     draw_header(app, theme, frame, top);
     match (app.page, app.detail.is_some()) {
@@ -72,13 +76,22 @@ fn draw_header(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 /// Returns the page tabs and the container counts. Only the first `named_tabs` tabs and the current tab show their
 /// names.
 fn tabs(app: &App, theme: Theme, width: u16, named_tabs: usize) -> Line<'static> {
-    let firing = app.model.alerts.values().filter(|alert| alert.is_firing()).count();
+    let firing = app
+        .model
+        .alerts
+        .values()
+        .filter(|alert| alert.is_firing())
+        .count();
     let mut left = Vec::new();
     if width >= WIDE_SCREEN_WIDTH {
         left.push(Span::styled(" aklight ", theme.accent()));
     }
     for ((page, name), number) in PAGES.iter().zip(1..) {
-        let style = if *page == app.page { theme.selected() } else { theme.dim() };
+        let style = if *page == app.page {
+            theme.selected()
+        } else {
+            theme.dim()
+        };
         left.push(Span::styled(format!(" {number} "), style));
         if number <= named_tabs || *page == app.page {
             left.push(Span::styled(format!("{name} "), style));
@@ -103,12 +116,22 @@ fn counts(app: &App, theme: Theme, width: u16) -> Vec<Span<'static>> {
         unhealthy += usize::from(rows::status(container, app.now_ms).1 == StatusLevel::Bad);
     }
     let mut spans = Vec::new();
-    if app.loaded && !app.model.consumer_statuses(app.now_ms).any(|consumer| consumer.is_active) {
-        spans.push(Span::styled("  alerting is down", theme.level(StatusLevel::Bad)));
+    if app.loaded
+        && !app
+            .model
+            .consumer_statuses(app.now_ms)
+            .any(|consumer| consumer.is_active)
+    {
+        spans.push(Span::styled(
+            "  alerting is down",
+            theme.level(StatusLevel::Bad),
+        ));
     }
     if unhealthy > 0 {
-        spans
-            .push(Span::styled(format!("  {unhealthy} unhealthy"), theme.level(StatusLevel::Warn)));
+        spans.push(Span::styled(
+            format!("  {unhealthy} unhealthy"),
+            theme.level(StatusLevel::Warn),
+        ));
     }
     if running > 0 && width >= WIDE_SCREEN_WIDTH {
         spans.push(Span::styled(format!("  {running} running"), theme.dim()));
@@ -136,25 +159,41 @@ fn connection_status(app: &App, theme: Theme, width_max: usize) -> Line<'static>
 fn draw_footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     if let Some((text, hint)) = prompt(app, theme) {
         let typed = Line::raw(text.clone());
-        let cursor = u16::try_from(typed.width()).unwrap_or(area.width).min(area.width - 1);
-        frame.render_widget(Line::from(vec![Span::styled(text, theme.accent()), hint]), area);
+        let cursor = u16::try_from(typed.width())
+            .unwrap_or(area.width)
+            .min(area.width - 1);
+        frame.render_widget(
+            Line::from(vec![Span::styled(text, theme.accent()), hint]),
+            area,
+        );
         frame.set_cursor_position((area.x + cursor, area.y));
         return;
     }
     if let Some(message) = &app.status_message {
-        let level = if message.is_error { StatusLevel::Bad } else { StatusLevel::Good };
+        let level = if message.is_error {
+            StatusLevel::Bad
+        } else {
+            StatusLevel::Good
+        };
         let text = bars::fit(&format!(" {}", message.text), usize::from(area.width));
         frame.render_widget(Span::styled(text, theme.level(level)), area);
         return;
     }
     let keys: &[(&str, &str)] = match (app.page, app.detail.is_some()) {
-        (Page::Containers, false) => {
-            &[("↑↓", "select"), ("⏎", "open"), ("/", "filter"), ("s", "sort"), ("r", "reverse")]
-        }
+        (Page::Containers, false) => &[
+            ("↑↓", "select"),
+            ("⏎", "open"),
+            ("/", "filter"),
+            ("s", "sort"),
+            ("r", "reverse"),
+        ],
         (Page::Containers, true) => &[("t", "longer"), ("↑↓", "event"), ("esc", "back")],
-        (Page::Alerts, _) => {
-            &[("↑↓", "select"), ("a", "acknowledge"), ("m", "mute 1h"), ("u", "unmute")]
-        }
+        (Page::Alerts, _) => &[
+            ("↑↓", "select"),
+            ("a", "acknowledge"),
+            ("m", "mute 1h"),
+            ("u", "unmute"),
+        ],
         (Page::Cluster, _) => &[],
         (Page::Metrics, _) => &[("↑↓", "select"), ("/", "search"), ("a", "alert me")],
         (Page::Queues | Page::Jobs, _) => &[("↑↓", "scroll")],
@@ -171,12 +210,14 @@ fn draw_footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 /// Returns the text that the user is typing, and a hint for it.
 fn prompt(app: &App, theme: Theme) -> Option<(String, Span<'static>)> {
     let (text, hint) = match &app.metrics.typing {
-        Some(InputMode::Search) => {
-            (format!(" / {}", app.metrics.query.search), "words in the name or the labels")
-        }
-        Some(InputMode::Limit(text)) => {
-            (format!(" alert me when it is {text}"), "as in > 90 or < 0.5")
-        }
+        Some(InputMode::Search) => (
+            format!(" / {}", app.metrics.query.search),
+            "words in the name or the labels",
+        ),
+        Some(InputMode::Limit(text)) => (
+            format!(" alert me when it is {text}"),
+            "as in > 90 or < 0.5",
+        ),
         None if app.typing => (
             format!(" / {}", app.filter.text()),
             "part of a name, image or state; or a pattern: metrics/docker/+/db/#",
@@ -184,8 +225,9 @@ fn prompt(app: &App, theme: Theme) -> Option<(String, Span<'static>)> {
         None => return None,
     };
     let error = app.filter.error().filter(|_| app.typing);
-    let (hint, style) =
-        error.map_or((hint, theme.dim()), |error| (error, theme.level(StatusLevel::Warn)));
+    let (hint, style) = error.map_or((hint, theme.dim()), |error| {
+        (error, theme.level(StatusLevel::Warn))
+    });
     Some((text, Span::styled(format!("   {hint}"), style)))
 }
 
@@ -195,7 +237,10 @@ fn section_title(theme: Theme, title: Vec<Span<'static>>, width: u16) -> Line<'s
     spans.extend(title);
     spans.push(Span::raw(" "));
     let used: usize = spans.iter().map(Span::width).sum();
-    spans.push(Span::styled("─".repeat(usize::from(width).saturating_sub(used)), theme.track()));
+    spans.push(Span::styled(
+        "─".repeat(usize::from(width).saturating_sub(used)),
+        theme.track(),
+    ));
     Line::from(spans)
 }
 
@@ -215,7 +260,10 @@ fn data_or_placeholder<'a, T>(
     match data {
         Some(Ok(data)) => return Some(data),
         Some(Err(error)) => {
-            let text = format!("The {what} cannot be loaded: {}", printable(error.as_bytes()));
+            let text = format!(
+                "The {what} cannot be loaded: {}",
+                printable(error.as_bytes())
+            );
             let text = Paragraph::new(text).style(theme.level(StatusLevel::Warn));
             frame.render_widget(text.wrap(Wrap { trim: true }), area);
         }
@@ -231,20 +279,37 @@ fn draw_scrolled(
     frame: &mut Frame<'_>,
     area: Rect,
 ) {
-    let first = scroll.offset().min(lines.len().saturating_sub(area.height.into()));
+    let first = scroll
+        .offset()
+        .min(lines.len().saturating_sub(area.height.into()));
     *scroll.offset_mut() = first;
     frame.render_widget(Paragraph::new(lines.split_off(first)), area);
 }
 
 /// Draws a text in the middle of the area, in place of a table.
 fn draw_placeholder(theme: Theme, frame: &mut Frame<'_>, area: Rect, lines: &[&str]) {
-    let lines: Vec<Line<'_>> = lines.iter().map(|line| Line::styled(*line, theme.dim())).collect();
-    let height = u16::try_from(lines.len()).unwrap_or(area.height).min(area.height);
+    let lines: Vec<Line<'_>> = lines
+        .iter()
+        .map(|line| Line::styled(*line, theme.dim()))
+        .collect();
+    let height = u16::try_from(lines.len())
+        .unwrap_or(area.height)
+        .min(area.height);
     let top = area.y + (area.height - height) / 3;
-    let area = Rect { y: top, height, ..area };
+    let area = Rect {
+        y: top,
+        height,
+        ..area
+    };
     let text = Text::from(lines);
-    let width = u16::try_from(text.width()).unwrap_or(area.width).min(area.width);
-    let area = Rect { x: area.x + (area.width - width) / 2, width, ..area };
+    let width = u16::try_from(text.width())
+        .unwrap_or(area.width)
+        .min(area.width);
+    let area = Rect {
+        x: area.x + (area.width - width) / 2,
+        width,
+        ..area
+    };
     frame.render_widget(text, area);
 }
 

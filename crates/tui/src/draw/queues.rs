@@ -63,18 +63,25 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let title = |text: String| text_title(theme, text, area.width);
     let name_width = usize::from(area.width) / NAME_WIDTH_DIVISOR;
     let mut lines = vec![title(format!("Queues {}", queues.len()))];
-    let rows: Vec<_> =
-        queues.iter().map(|it| queue_row(it, app.now_ms, theme, name_width)).collect();
+    let rows: Vec<_> = queues
+        .iter()
+        .map(|it| queue_row(it, app.now_ms, theme, name_width))
+        .collect();
     lines.extend(table(theme, QUEUE_COLUMNS, rows));
     lines.extend([Line::default(), title("Workers".to_owned())]);
     let note = |text: &'static str| Line::styled(text, theme.dim());
     match workers.as_deref() {
-        None => lines.push(note(" Not shown: they need the permission 'read workers/#'.")),
-        Some([]) => {
-            lines.push(note(" No workers running. Start one with: aklight work QUEUE -- COMMAND"))
-        }
+        None => lines.push(note(
+            " Not shown: they need the permission 'read workers/#'.",
+        )),
+        Some([]) => lines.push(note(
+            " No workers running. Start one with: aklight work QUEUE -- COMMAND",
+        )),
         Some(workers) => {
-            let rows = workers.iter().map(|it| worker_row(it, theme, name_width)).collect();
+            let rows = workers
+                .iter()
+                .map(|it| worker_row(it, theme, name_width))
+                .collect();
             lines.extend(table(theme, WORKER_COLUMNS, rows));
         }
     }
@@ -82,19 +89,40 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 }
 
 fn queue_row(view: &QueueView, now_ms: u64, theme: Theme, name_width: usize) -> Vec<Span<'static>> {
-    let QueueCounts { sent, ready, delayed, in_flight, moving, done, dead_lettered } = view.counts;
+    let QueueCounts {
+        sent,
+        ready,
+        delayed,
+        in_flight,
+        moving,
+        done,
+        dead_lettered,
+    } = view.counts;
     let done = done.saturating_sub(dead_lettered);
     let has_dead_letters = view.name.source_queue().is_some() && ready > 0;
-    let style = if has_dead_letters { theme.level(StatusLevel::Warn) } else { Style::new() };
-    let mut cells = vec![Span::styled(fit_name(view.name.as_str(), name_width), style)];
+    let style = if has_dead_letters {
+        theme.level(StatusLevel::Warn)
+    } else {
+        Style::new()
+    };
+    let mut cells = vec![Span::styled(
+        fit_name(view.name.as_str(), name_width),
+        style,
+    )];
     cells.extend([ready, delayed, in_flight, moving, done, sent].map(|n| Span::raw(n.to_string())));
-    let age = view.oldest_ms.map(|ms| compact::duration(now_ms.saturating_sub(ms)));
+    let age = view
+        .oldest_ms
+        .map(|ms| compact::duration(now_ms.saturating_sub(ms)));
     cells.push(Span::raw(age.unwrap_or_default()));
     cells
 }
 
 fn worker_row(
-    QueueWorker { queue, name, report }: &QueueWorker,
+    QueueWorker {
+        queue,
+        name,
+        report,
+    }: &QueueWorker,
     theme: Theme,
     name_width: usize,
 ) -> Vec<Span<'static>> {
@@ -123,14 +151,24 @@ pub fn table(
     mut rows: Vec<Vec<Span<'static>>>,
 ) -> Vec<Line<'static>> {
     let heading = theme.dim().add_modifier(Modifier::BOLD);
-    rows.insert(0, columns.iter().map(|(title, _)| Span::styled(*title, heading)).collect());
+    rows.insert(
+        0,
+        columns
+            .iter()
+            .map(|(title, _)| Span::styled(*title, heading))
+            .collect(),
+    );
     let width = |n: usize| rows.iter().map(|row| row[n].width()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..columns.len()).map(width).collect();
     let line = |row: Vec<Span<'static>>| {
         let cells = row.into_iter().zip(&widths).zip(columns);
         let spans = cells.flat_map(|((cell, width), (_, is_number))| {
             let (fill, gap) = (Span::raw(" ".repeat(width - cell.width())), Span::raw("  "));
-            if *is_number { [fill, cell, gap] } else { [cell, fill, gap] }
+            if *is_number {
+                [fill, cell, gap]
+            } else {
+                [cell, fill, gap]
+            }
         });
         spans.collect()
     };

@@ -37,7 +37,11 @@ impl Theme {
     }
 
     fn fg(self, colour: Color) -> Style {
-        if self.uses_colours { Style::new().fg(colour) } else { Style::new() }
+        if self.uses_colours {
+            Style::new().fg(colour)
+        } else {
+            Style::new()
+        }
     }
 
     /// Returns the style of names and titles.
@@ -47,12 +51,20 @@ impl Theme {
 
     /// Returns the style of less important text.
     pub fn dim(self) -> Style {
-        if self.uses_colours { self.fg(DIM_TEXT) } else { Style::new().add_modifier(Modifier::DIM) }
+        if self.uses_colours {
+            self.fg(DIM_TEXT)
+        } else {
+            Style::new().add_modifier(Modifier::DIM)
+        }
     }
 
     /// Returns the style of borders, separators and axes, and of the empty part of a bar.
     pub fn track(self) -> Style {
-        if self.uses_colours { self.fg(TRACK) } else { Style::new().add_modifier(Modifier::DIM) }
+        if self.uses_colours {
+            self.fg(TRACK)
+        } else {
+            Style::new().add_modifier(Modifier::DIM)
+        }
     }
 
     /// Returns the style of lines for received or read data.
@@ -91,7 +103,11 @@ impl Theme {
 
     /// Returns the background of the selected line. The text on it keeps its colours.
     pub fn selected_background(self) -> Style {
-        if self.uses_colours { Style::new().bg(SELECTED.1) } else { self.selected() }
+        if self.uses_colours {
+            Style::new().bg(SELECTED.1)
+        } else {
+            self.selected()
+        }
     }
 
     /// Returns the style of selected text that has no colour of its own.

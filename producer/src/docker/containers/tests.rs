@@ -13,7 +13,10 @@ const ID: &str = "1a2b3c4d5e6f1a2b3c4d5e6f";
 /// Returns fake `/proc` and `/sys` files for a host that runs one container.
 fn host_files() -> FakeFs {
     let tree = FakeFs::new(&[
-        ("/proc/meminfo", "MemTotal:  1048576 kB\nMemAvailable:  786432 kB\n"),
+        (
+            "/proc/meminfo",
+            "MemTotal:  1048576 kB\nMemAvailable:  786432 kB\n",
+        ),
         ("/proc/1/net/dev", ""),
         ("/sys/fs/cgroup/cgroup.controllers", "cpu memory\n"),
     ]);
@@ -39,7 +42,10 @@ fn put_group(tree: &FakeFs, id: &str) {
 /// half of one CPU.
 fn advance_cpu_time(tree: &FakeFs, seconds: u64) {
     let ticks = 1000 + seconds * 100;
-    tree.put("/proc/stat", &format!("cpu  {ticks} 0 0 {ticks} 0 0 0\ncpu0 1\ncpu1 1\n"));
+    tree.put(
+        "/proc/stat",
+        &format!("cpu  {ticks} 0 0 {ticks} 0 0 0\ncpu0 1\ncpu1 1\n"),
+    );
     let stat = format!("usage_usec {}\n", seconds * 500_000);
     tree.put(&format!("/sys/fs/cgroup/docker/{ID}/cpu.stat"), &stat);
 }
@@ -68,7 +74,14 @@ impl Fixture {
     fn with_filter(filter: ContainerFilter) -> Self {
         let (tree, dir) = (host_files(), tempfile::tempdir().expect("a directory"));
         let containers = Self::containers(&tree, &filter, &dir);
-        Self { tree, filter, dir, containers, lines: PipeBuffer::default(), seconds: 0 }
+        Self {
+            tree,
+            filter,
+            dir,
+            containers,
+            lines: PipeBuffer::default(),
+            seconds: 0,
+        }
     }
 
     fn containers(tree: &FakeFs, filter: &ContainerFilter, dir: &TempDir) -> ContainerRegistry {
@@ -99,7 +112,8 @@ impl Fixture {
     }
 
     fn apply(&mut self, update: DockerUpdate) -> Records {
-        self.containers.apply(ENGINE, update, at(self.seconds), &mut self.lines);
+        self.containers
+            .apply(ENGINE, update, at(self.seconds), &mut self.lines);
         self.take_records()
     }
 
@@ -111,17 +125,23 @@ impl Fixture {
 
     /// Applies an event of `web` for which the container's details are not available.
     fn event(&mut self, action: EngineEventKind, ts_ms: u64) -> Records {
-        self.apply(DockerUpdate::Event(ID.to_owned(), ContainerEvent { action, ts_ms }))
+        self.apply(DockerUpdate::Event(
+            ID.to_owned(),
+            ContainerEvent { action, ts_ms },
+        ))
     }
 
     fn take_records(&mut self) -> Records {
         let bytes = self.lines.take_all();
-        let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+        let lines = bytes
+            .split(|byte| *byte == b'\n')
+            .filter(|line| !line.is_empty());
         lines
             .map(|line| match parse_line(line) {
-                Some(PipeMessage::Record(record)) => {
-                    (record.topic, serde_json::from_slice(&record.payload).expect("JSON"))
-                }
+                Some(PipeMessage::Record(record)) => (
+                    record.topic,
+                    serde_json::from_slice(&record.payload).expect("JSON"),
+                ),
                 other => panic!("{other:?}"),
             })
             .collect()
@@ -134,12 +154,21 @@ fn topics(records: &[(String, Json)]) -> Vec<&str> {
 
 /// Returns the payload of the first record whose topic ends in `suffix`.
 fn find<'a>(records: &'a [(String, Json)], suffix: &str) -> &'a Json {
-    &records.iter().find(|(topic, _)| topic.ends_with(suffix)).expect(suffix).1
+    &records
+        .iter()
+        .find(|(topic, _)| topic.ends_with(suffix))
+        .expect(suffix)
+        .1
 }
 
 fn exited(code: i64) -> ContainerDetails {
     let state = "exited".to_owned();
-    ContainerDetails { state, exit_code: code, pid: None, ..running(ID, "web") }
+    ContainerDetails {
+        state,
+        exit_code: code,
+        pid: None,
+        ..running(ID, "web")
+    }
 }
 
 fn restarted(restarts: u64) -> ContainerDetails {
@@ -154,8 +183,12 @@ type Records = Vec<(String, Json)>;
 
 /// Returns the names of the events of the container `web` among these records.
 fn events(records: &[(String, Json)]) -> Vec<&str> {
-    let of_web = records.iter().filter(|(topic, _)| topic == "events/docker/p/web");
-    of_web.filter_map(|(_, event)| event["event"].as_str()).collect()
+    let of_web = records
+        .iter()
+        .filter(|(topic, _)| topic == "events/docker/p/web");
+    of_web
+        .filter_map(|(_, event)| event["event"].as_str())
+        .collect()
 }
 
 #[test]
@@ -169,10 +202,19 @@ fn changes_while_no_producer_ran_are_reported_by_the_next() {
     let listed = [ID, "33", "44"].map(str::to_owned).into();
     let removed = fixture.apply(DockerUpdate::Listed(listed));
     assert_eq!(topics(&removed), ["info/docker/p/removed"]);
-    assert_eq!((&removed[0].1["value"], &removed[0].1["id"]), (&0.into(), &"22".into()));
+    assert_eq!(
+        (&removed[0].1["value"], &removed[0].1["id"]),
+        (&0.into(), &"22".into())
+    );
     let renamed = fixture.inspected(running(ID, "old_web"), None);
-    assert_eq!(topics(&renamed), ["info/docker/p/web", "info/docker/p/old_web"]);
-    assert_eq!((&renamed[0].1["value"], &renamed[0].1["renamed"]), (&0.into(), &"old_web".into()));
+    assert_eq!(
+        topics(&renamed),
+        ["info/docker/p/web", "info/docker/p/old_web"]
+    );
+    assert_eq!(
+        (&renamed[0].1["value"], &renamed[0].1["renamed"]),
+        (&0.into(), &"old_web".into())
+    );
     assert_eq!(renamed[1].1["formerly"], "web");
     let same = fixture.inspected(running("33", "same"), None);
     assert_eq!((same.len(), &same[0].1["value"]), (1, &1.into()));
@@ -194,7 +236,9 @@ fn a_stop_request_survives_restarts_of_the_engine_and_the_producer() {
         }
         fixture.tick();
         let state = |records: Records| {
-            let mut states = records.into_iter().filter(|(topic, _)| topic.ends_with("/state"));
+            let mut states = records
+                .into_iter()
+                .filter(|(topic, _)| topic.ends_with("/state"));
             states.next_back().expect("a state").1["failed"].clone()
         };
         // Simulate a restart of the container engine. The producer must still know whether the container failed or was
@@ -210,7 +254,11 @@ fn a_stop_request_survives_restarts_of_the_engine_and_the_producer() {
     }
     let mut fixture = Fixture::new();
     fixture.inspected(exited(3), None);
-    assert_eq!(find(&fixture.tick(), "/state")["failed"], 0, "the reason is unknown");
+    assert_eq!(
+        find(&fixture.tick(), "/state")["failed"],
+        0,
+        "the reason is unknown"
+    );
 }
 
 #[test]
@@ -219,10 +267,16 @@ fn an_exit_detected_before_its_event_is_classified_when_the_event_arrives() {
         let mut fixture = Fixture::with_web();
         fixture.tick();
         let records = fixture.inspected(exited(137), None);
-        assert_eq!((events(&records), &records[0].1["failed"]), (vec!["die"], &0.into()));
+        assert_eq!(
+            (events(&records), &records[0].1["failed"]),
+            (vec!["die"], &0.into())
+        );
         let kill = signal.map(|signal| EngineEventKind::Kill(Some(signal)));
         for action in kill.into_iter().chain([EngineEventKind::Die(Some(137))]) {
-            let event = ContainerEvent { action, ts_ms: fixture.seconds * 1000 - 1 };
+            let event = ContainerEvent {
+                action,
+                ts_ms: fixture.seconds * 1000 - 1,
+            };
             let records =
                 fixture.apply(DockerUpdate::Inspected(Box::new(exited(137)), Some(event)));
             assert_eq!(events(&records), [""; 0]);
@@ -240,12 +294,19 @@ fn an_oom_kill_is_inferred_near_the_memory_limit() {
         let mut fixture = Fixture::new();
         fixture.tree.put("/proc/vmstat", "pgfault 1\noom_kill 7\n");
         let group = format!("/sys/fs/cgroup/docker/{ID}");
-        fixture.tree.put(&format!("{group}/memory.current"), &format!("{bytes}\n"));
+        fixture
+            .tree
+            .put(&format!("{group}/memory.current"), &format!("{bytes}\n"));
         fixture.inspected(running(ID, "web"), None);
         fixture.tick();
-        fixture.tree.put("/proc/vmstat", &format!("pgfault 1\noom_kill {kills}\n"));
+        fixture
+            .tree
+            .put("/proc/vmstat", &format!("pgfault 1\noom_kill {kills}\n"));
         let records = fixture.inspected(restarted(1), Some(EngineEventKind::Die(Some(137))));
-        assert_eq!(records[0].1["oom_killed"], expected, "{bytes} of 1024 bytes, {kills} kills");
+        assert_eq!(
+            records[0].1["oom_killed"], expected,
+            "{bytes} of 1024 bytes, {kills} kills"
+        );
     }
 }
 
@@ -278,11 +339,20 @@ fn slow_metrics_are_reported_every_five_seconds_and_a_restart_at_once() {
     let mut fixture = Fixture::new();
     for resource in ["cpu", "memory", "io"] {
         let file = format!("/sys/fs/cgroup/docker/{ID}/{resource}.pressure");
-        fixture.tree.put(&file, "some avg10=7.5 avg60=1.4 avg300=0.3 total=1\n");
+        fixture
+            .tree
+            .put(&file, "some avg10=7.5 avg60=1.4 avg300=0.3 total=1\n");
     }
-    fixture.tree.put(&format!("/sys/fs/cgroup/docker/{ID}/pids.current"), "3\n");
-    fixture.tree.put(&format!("/sys/fs/cgroup/docker/{ID}/memory.swap.current"), "0\n");
-    fixture.tree.put("/proc/swaps", "Filename Type\n/swapfile file\n");
+    fixture
+        .tree
+        .put(&format!("/sys/fs/cgroup/docker/{ID}/pids.current"), "3\n");
+    fixture.tree.put(
+        &format!("/sys/fs/cgroup/docker/{ID}/memory.swap.current"),
+        "0\n",
+    );
+    fixture
+        .tree
+        .put("/proc/swaps", "Filename Type\n/swapfile file\n");
     fixture.inspected(running(ID, "web"), None);
     let mut records = Vec::new();
     for second in 1..=11 {
@@ -294,13 +364,24 @@ fn slow_metrics_are_reported_every_five_seconds_and_a_restart_at_once() {
             let metric = topic.strip_prefix("metrics/docker/p/web/")?.to_owned();
             let is_slow = ["pids", "pressure", "swap", "restarts"].contains(&metric.as_str());
             assert_eq!(sample.get("interval_ms").is_some(), is_slow, "{metric}");
-            is_slow
-                .then(|| (second, metric, sample["value"].as_f64(), sample["interval_ms"].as_u64()))
+            is_slow.then(|| {
+                (
+                    second,
+                    metric,
+                    sample["value"].as_f64(),
+                    sample["interval_ms"].as_u64(),
+                )
+            })
         }));
     }
     let expect = [1, 6, 9, 11].into_iter().flat_map(|second| {
         let restarts = f64::from(second / 9);
-        let all = [("pids", 3.0), ("pressure", 7.5), ("swap", 0.0), ("restarts", restarts)];
+        let all = [
+            ("pids", 3.0),
+            ("pressure", 7.5),
+            ("swap", 0.0),
+            ("restarts", restarts),
+        ];
         let records =
             all.map(|(metric, value)| (second, metric.to_owned(), Some(value), Some(5000)));
         records.into_iter().skip(if second == 9 { 3 } else { 0 })
@@ -311,8 +392,9 @@ fn slow_metrics_are_reported_every_five_seconds_and_a_restart_at_once() {
 #[test]
 fn info_is_repeated_each_minute() {
     let mut fixture = Fixture::with_web();
-    let infos =
-        (0..120).flat_map(|_| fixture.tick()).filter(|(topic, _)| topic.starts_with("info"));
+    let infos = (0..120)
+        .flat_map(|_| fixture.tick())
+        .filter(|(topic, _)| topic.starts_with("info"));
     assert_eq!(infos.count(), 2);
 }
 
@@ -320,14 +402,22 @@ fn info_is_repeated_each_minute() {
 fn an_exit_is_reported_before_the_state_shows_it() {
     let mut fixture = Fixture::with_web();
     (0..3).for_each(|_| drop(fixture.tick()));
-    let die = ContainerEvent { action: EngineEventKind::Die(Some(137)), ts_ms: 3500 };
+    let die = ContainerEvent {
+        action: EngineEventKind::Die(Some(137)),
+        ts_ms: 3500,
+    };
     let update = DockerUpdate::Inspected(Box::new(exited(137)), Some(die));
-    fixture.containers.apply(ENGINE, update, at(3), &mut fixture.lines);
+    fixture
+        .containers
+        .apply(ENGINE, update, at(3), &mut fixture.lines);
     let records = fixture.tick();
     let state = "metrics/docker/p/web/state";
     assert_eq!(topics(&records), ["events/docker/p/web", state, state]);
     let die = &records[0].1;
-    assert_eq!((&die["exit_code"], &die["oom_killed"]), (&137.into(), &0.into()));
+    assert_eq!(
+        (&die["exit_code"], &die["oom_killed"]),
+        (&137.into(), &0.into())
+    );
     assert_eq!(die["last_cpu"], serde_json::json!([50, 50, 50]));
     assert_eq!(die["ts"], 3500);
     for (_, state) in &records[1..3] {
@@ -338,9 +428,10 @@ fn an_exit_is_reported_before_the_state_shows_it() {
 #[test]
 fn an_exit_in_the_details_of_an_earlier_event_is_sampled_after_its_own_event() {
     let has_state = |records: Records| topics(&records).iter().any(|it| it.ends_with("/state"));
-    for (mut fixture, earlier) in
-        [(Fixture::with_web(), EngineEventKind::Oom), (Fixture::new(), EngineEventKind::Start)]
-    {
+    for (mut fixture, earlier) in [
+        (Fixture::with_web(), EngineEventKind::Oom),
+        (Fixture::new(), EngineEventKind::Start),
+    ] {
         fixture.inspected(exited(137), Some(earlier));
         assert!(!has_state(fixture.tick()));
         let records = fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))));
@@ -357,10 +448,19 @@ fn a_late_exit_is_no_older_than_the_previous_state() {
     let mut fixture = Fixture::with_web();
     let before = fixture.tick();
     let state = find(&before, "/state");
-    let die = ContainerEvent { action: EngineEventKind::Die(Some(1)), ts_ms: 900 };
+    let die = ContainerEvent {
+        action: EngineEventKind::Die(Some(1)),
+        ts_ms: 900,
+    };
     let records = fixture.apply(DockerUpdate::Inspected(Box::new(restarted(1)), Some(die)));
-    assert_eq!((&records[0].1["event"], &records[0].1["ts"]), (&"die".into(), &900.into()));
-    assert_eq!((&state["ts"], &records[1].1["ts"]), (&1000.into(), &1001.into()));
+    assert_eq!(
+        (&records[0].1["event"], &records[0].1["ts"]),
+        (&"die".into(), &900.into())
+    );
+    assert_eq!(
+        (&state["ts"], &records[1].1["ts"]),
+        (&1000.into(), &1001.into())
+    );
     assert_eq!(records[1].1["failed"], 1);
 }
 
@@ -378,7 +478,10 @@ fn an_oom_kill_is_detected_from_the_engine_its_event_or_the_kernel() {
         fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))))
     };
     let by_kernel = |fixture: &mut Fixture| {
-        fixture.tree.put(&format!("/sys/fs/cgroup/docker/{ID}/memory.events"), "oom_kill 1\n");
+        fixture.tree.put(
+            &format!("/sys/fs/cgroup/docker/{ID}/memory.events"),
+            "oom_kill 1\n",
+        );
         fixture.tick();
         fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))))
     };
@@ -387,7 +490,10 @@ fn an_oom_kill_is_detected_from_the_engine_its_event_or_the_kernel() {
         let mut fixture = Fixture::with_web();
         fixture.tick();
         let records = scenario(&mut fixture);
-        assert_eq!((&records[0].1["oom_killed"], &records[0].1["failed"]), (&1.into(), &1.into()));
+        assert_eq!(
+            (&records[0].1["oom_killed"], &records[0].1["failed"]),
+            (&1.into(), &1.into())
+        );
         // The container engine may forget the OOM kill. The producer's state samples must still report the kill until
         // the container is started again.
         fixture.inspected(exited(137), None);
@@ -395,14 +501,19 @@ fn an_oom_kill_is_detected_from_the_engine_its_event_or_the_kernel() {
         fixture.inspected(restarted(0), Some(EngineEventKind::Start));
         assert_eq!(find(&fixture.tick(), "/state")["oom_killed"], 0);
         let records = fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))));
-        assert_eq!(records[0].1["oom_killed"], 0, "the kill was before the last start");
+        assert_eq!(
+            records[0].1["oom_killed"], 0,
+            "the kill was before the last start"
+        );
     }
 }
 
 #[test]
 fn a_temporarily_unreadable_oom_counter_is_not_a_kill() {
     let kills = |fixture: &Fixture, text: &str| {
-        fixture.tree.put(&format!("/sys/fs/cgroup/docker/{ID}/memory.events"), text);
+        fixture
+            .tree
+            .put(&format!("/sys/fs/cgroup/docker/{ID}/memory.events"), text);
     };
     let without_baseline = |fixture: &mut Fixture| {
         fixture.tree.remove("/proc/stat");
@@ -429,7 +540,10 @@ fn a_temporarily_unreadable_oom_counter_is_not_a_kill() {
         fixture.tick();
     }
     let records = fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))));
-    assert_eq!(records[0].1["oom_killed"], 1, "a kill between two readings counts");
+    assert_eq!(
+        records[0].1["oom_killed"], 1,
+        "a kill between two readings counts"
+    );
 }
 
 #[test]
@@ -441,13 +555,22 @@ fn an_automatic_restart_is_reported_instead_of_a_start() {
     assert_eq!(events(&records), ["die"]);
     assert_eq!(records[0].1["exit_code"], 1);
     let (topic, state) = &records[1];
-    assert!(topic.ends_with("/state"), "the exit has a state sample: {topic}");
-    assert_eq!((&state["state"], &state["failed"]), (&"exited".into(), &1.into()));
+    assert!(
+        topic.ends_with("/state"),
+        "the exit has a state sample: {topic}"
+    );
+    assert_eq!(
+        (&state["state"], &state["failed"]),
+        (&"exited".into(), &1.into())
+    );
     let records = fixture.inspected(restarted(1), Some(EngineEventKind::Start));
     assert_eq!(events(&records), ["restart"]);
     assert_eq!(records[0].1["restarts"], 1);
     assert_eq!(find(&fixture.tick(), "/restarts")["value"], 1);
-    assert_eq!(events(&fixture.inspected(restarted(0), Some(EngineEventKind::Start))), ["start"]);
+    assert_eq!(
+        events(&fixture.inspected(restarted(0), Some(EngineEventKind::Start))),
+        ["start"]
+    );
 }
 
 #[test]
@@ -457,7 +580,10 @@ fn missed_events_are_inferred_and_reported_once() {
     assert_eq!(events(&fixture.inspected(exited(3), None)), ["die"]);
     // The container engine's `die` event arrives after the producer has already reported the exit. The exit must not be
     // reported again.
-    let late = ContainerEvent { action: EngineEventKind::Die(Some(3)), ts_ms: 900 };
+    let late = ContainerEvent {
+        action: EngineEventKind::Die(Some(3)),
+        ts_ms: 900,
+    };
     let records = fixture.apply(DockerUpdate::Inspected(Box::new(exited(3)), Some(late)));
     assert_eq!(events(&records), [""; 0]);
     fixture.tick();
@@ -468,36 +594,62 @@ fn missed_events_are_inferred_and_reported_once() {
 #[test]
 fn a_clock_that_is_set_back_suppresses_no_records() {
     let mut fixture = Fixture::new();
-    let hour = |seconds: u64| ClockReading { wall_ms: 3_600_000 + seconds * 1000, ..at(seconds) };
+    let hour = |seconds: u64| ClockReading {
+        wall_ms: 3_600_000 + seconds * 1000,
+        ..at(seconds)
+    };
     let apply = |fixture: &mut Fixture, update, now| {
-        fixture.containers.apply(ENGINE, update, now, &mut fixture.lines);
+        fixture
+            .containers
+            .apply(ENGINE, update, now, &mut fixture.lines);
         fixture.take_records()
     };
-    apply(&mut fixture, DockerUpdate::Inspected(Box::new(running(ID, "web")), None), hour(1));
-    let records = apply(&mut fixture, DockerUpdate::Inspected(Box::new(exited(3)), None), hour(2));
+    apply(
+        &mut fixture,
+        DockerUpdate::Inspected(Box::new(running(ID, "web")), None),
+        hour(1),
+    );
+    let records = apply(
+        &mut fixture,
+        DockerUpdate::Inspected(Box::new(exited(3)), None),
+        hour(2),
+    );
     assert_eq!(events(&records), ["die"]);
     // The test sets the wall clock back by an hour, and lets half a minute pass, after which the producer no longer
     // ignores events that look old. Events and `info` records must still be sent.
-    let event = ContainerEvent { action: EngineEventKind::Start, ts_ms: 33_000 };
+    let event = ContainerEvent {
+        action: EngineEventKind::Start,
+        ts_ms: 33_000,
+    };
     let started = DockerUpdate::Inspected(Box::new(restarted(0)), Some(event));
     assert_eq!(events(&apply(&mut fixture, started, at(33))), ["start"]);
     let infos = (34..100).flat_map(|seconds| {
         fixture.containers.tick(at(seconds), &mut fixture.lines);
         fixture.take_records()
     });
-    assert_eq!(infos.filter(|(topic, _)| topic.starts_with("info")).count(), 1);
+    assert_eq!(
+        infos.filter(|(topic, _)| topic.starts_with("info")).count(),
+        1
+    );
 }
 
 #[test]
 fn a_removed_container_has_a_final_record_and_no_more_samples() {
-    let destroyed = ContainerEvent { action: EngineEventKind::Destroy, ts_ms: 1500 };
-    for update in
-        [DockerUpdate::Event(ID.to_owned(), destroyed), DockerUpdate::Listed(HashSet::new())]
-    {
+    let destroyed = ContainerEvent {
+        action: EngineEventKind::Destroy,
+        ts_ms: 1500,
+    };
+    for update in [
+        DockerUpdate::Event(ID.to_owned(), destroyed),
+        DockerUpdate::Listed(HashSet::new()),
+    ] {
         let mut fixture = Fixture::with_web();
         fixture.tick();
         let records = fixture.apply(update);
-        assert_eq!(topics(&records), ["events/docker/p/web", "info/docker/p/web"]);
+        assert_eq!(
+            topics(&records),
+            ["events/docker/p/web", "info/docker/p/web"]
+        );
         assert_eq!(
             (&records[0].1["event"], &records[1].1["value"]),
             (&"destroy".into(), &0.into())
@@ -511,7 +663,10 @@ fn a_removed_container_has_a_final_record_and_no_more_samples() {
 fn a_container_removed_on_exit_is_reported_with_its_last_details() {
     let mut fixture = Fixture::with_web();
     let records = fixture.event(EngineEventKind::Die(Some(9)), 700);
-    assert_eq!((&records[0].1["event"], &records[0].1["exit_code"]), (&"die".into(), &9.into()));
+    assert_eq!(
+        (&records[0].1["event"], &records[0].1["exit_code"]),
+        (&"die".into(), &9.into())
+    );
     assert_eq!(fixture.tick().len(), 2, "state and restarts only");
 }
 
@@ -519,22 +674,38 @@ fn a_container_removed_on_exit_is_reported_with_its_last_details() {
 fn a_rename_switches_topics_and_marks_the_old_name_absent() {
     let mut fixture = Fixture::with_web();
     let records = fixture.inspected(running(ID, "shop"), Some(EngineEventKind::Change));
-    assert_eq!(topics(&records), ["info/docker/p/web", "info/docker/p/shop"]);
-    assert_eq!((&records[0].1["value"], &records[1].1["value"]), (&0.into(), &1.into()));
+    assert_eq!(
+        topics(&records),
+        ["info/docker/p/web", "info/docker/p/shop"]
+    );
+    assert_eq!(
+        (&records[0].1["value"], &records[1].1["value"]),
+        (&0.into(), &1.into())
+    );
     assert_eq!(
         (&records[0].1["renamed"], &records[1].1["formerly"]),
         (&"shop".into(), &"web".into())
     );
     assert_eq!(records[0].1["id"], records[1].1["id"]);
-    assert!(fixture.tick().iter().all(|(topic, _)| topic.contains("/shop/")));
+    assert!(
+        fixture
+            .tick()
+            .iter()
+            .all(|(topic, _)| topic.contains("/shop/"))
+    );
 }
 
 #[test]
 fn a_container_that_stops_matching_is_reported_as_removed() {
-    let filter =
-        ContainerFilter { include: Vec::new(), exclude: vec!["tmp-*".parse().expect("a pattern")] };
+    let filter = ContainerFilter {
+        include: Vec::new(),
+        exclude: vec!["tmp-*".parse().expect("a pattern")],
+    };
     let mut fixture = Fixture::with_filter(filter);
-    assert_eq!(fixture.inspected(running(ID, "tmp-1"), Some(EngineEventKind::Start)), []);
+    assert_eq!(
+        fixture.inspected(running(ID, "tmp-1"), Some(EngineEventKind::Start)),
+        []
+    );
     fixture.inspected(running(ID, "web"), None);
     let records = fixture.inspected(running(ID, "tmp-2"), Some(EngineEventKind::Change));
     assert_eq!(topics(&records), ["info/docker/p/web"]);
@@ -549,7 +720,12 @@ fn without_an_engine_only_readable_containers_are_reported() {
     other.pid = None;
     "exited".clone_into(&mut other.state);
     fixture.inspected(other, None);
-    assert!(fixture.tick().iter().any(|(topic, _)| topic.contains("/stopped/")));
+    assert!(
+        fixture
+            .tick()
+            .iter()
+            .any(|(topic, _)| topic.contains("/stopped/"))
+    );
     fixture.apply(DockerUpdate::Disconnected("it does not respond".to_owned()));
     let records = fixture.tick();
     assert!(topics(&records).contains(&"metrics/docker/p/web/cpu"));
@@ -562,7 +738,11 @@ fn a_container_without_cgroup_files_is_measured_by_the_engine() {
     let mut fixture = Fixture::new();
     let records = fixture.inspected(running("ffff", "far"), None);
     assert_eq!(records[0].1["source"], "engine");
-    let targets: Vec<_> = fixture.containers.stats_targets().map(|(_, id)| id).collect();
+    let targets: Vec<_> = fixture
+        .containers
+        .stats_targets()
+        .map(|(_, id)| id)
+        .collect();
     assert_eq!(targets, ["ffff"]);
     let stats = |n: u64| {
         let stats = serde_json::json!({"cpu_stats": {"cpu_usage": {"total_usage": n * 1_000_000_000},
@@ -574,7 +754,10 @@ fn a_container_without_cgroup_files_is_measured_by_the_engine() {
     fixture.tree.remove("/proc/stat");
     fixture.containers.tick(at(1), &mut fixture.lines);
     let records = fixture.take_records();
-    assert!(topics(&records).contains(&"metrics/docker/p/far/state"), "{records:?}");
+    assert!(
+        topics(&records).contains(&"metrics/docker/p/far/state"),
+        "{records:?}"
+    );
     fixture.apply(DockerUpdate::Stats("ffff".to_owned(), stats(1), at(1)));
     let records = fixture.apply(DockerUpdate::Stats("ffff".to_owned(), stats(2), at(2)));
     assert_eq!(find(&records, "metrics/docker/p/far/cpu")["value"], 100);
@@ -592,7 +775,10 @@ fn the_number_of_watched_containers_is_limited() {
     // The limit is reached, but none of the watched containers is running. One of them must be evicted for a running
     // container.
     let records = fixture.inspected(running(ID, "web"), None);
-    assert!(topics(&records).contains(&"info/docker/p/web"), "{records:?}");
+    assert!(
+        topics(&records).contains(&"info/docker/p/web"),
+        "{records:?}"
+    );
     assert_eq!(fixture.containers.count(), CONTAINERS_MAX);
 }
 
@@ -600,9 +786,17 @@ fn the_number_of_watched_containers_is_limited() {
 /// event.
 fn failed(records: &[(String, Json)]) -> (Json, Json) {
     let last = |matches: &dyn Fn(&(String, Json)) -> bool| {
-        records.iter().rfind(|record| matches(record)).expect("a record").1["failed"].clone()
+        records
+            .iter()
+            .rfind(|record| matches(record))
+            .expect("a record")
+            .1["failed"]
+            .clone()
     };
-    (last(&|(topic, _)| topic.ends_with("/state")), last(&|(_, record)| record["event"] == "die"))
+    (
+        last(&|(topic, _)| topic.ends_with("/state")),
+        last(&|(_, record)| record["event"] == "die"),
+    )
 }
 
 #[test]
@@ -651,8 +845,12 @@ fn networks_of(fixture: &mut Fixture, names: [&str; 3]) -> [(Json, bool); 3] {
     let mut records = fixture.tick();
     records.extend(fixture.tick());
     names.map(|name| {
-        let info = records.iter().rfind(|(topic, _)| *topic == format!("info/docker/p/{name}"));
-        let network = info.map(|(_, info)| info["network"].clone()).unwrap_or_default();
+        let info = records
+            .iter()
+            .rfind(|(topic, _)| *topic == format!("info/docker/p/{name}"));
+        let network = info
+            .map(|(_, info)| info["network"].clone())
+            .unwrap_or_default();
         let metric = format!("metrics/docker/p/{name}/network");
         (network, topics(&records).contains(&metric.as_str()))
     })
@@ -670,8 +868,16 @@ fn a_network_belongs_to_its_creator_regardless_of_configuration() {
     let mut put = |name: &str, pid: i32, network_mode: &str, namespace_pid: i32| {
         let id = name.repeat(8);
         put_group(&fixture.tree, &id);
-        fixture.tree.put(&format!("/proc/{pid}/cgroup"), &format!("0::/docker/{id}\n"));
-        let path = |pid| fixture.tree.root().path(format!("/proc/{pid}/net/dev").as_ref());
+        fixture.tree.put(
+            &format!("/proc/{pid}/cgroup"),
+            &format!("0::/docker/{id}\n"),
+        );
+        let path = |pid| {
+            fixture
+                .tree
+                .root()
+                .path(format!("/proc/{pid}/net/dev").as_ref())
+        };
         std::fs::create_dir_all(path(pid).parent().expect("a directory")).expect("made");
         if namespace_pid != pid {
             std::fs::hard_link(path(namespace_pid), path(pid)).expect("linked");
@@ -680,7 +886,9 @@ fn a_network_belongs_to_its_creator_regardless_of_configuration() {
         details.pid = Some(pid);
         network_mode.clone_into(&mut details.network_mode);
         let update = DockerUpdate::Inspected(Box::new(details), None);
-        fixture.containers.apply(ENGINE, update, at(0), &mut fixture.lines);
+        fixture
+            .containers
+            .apply(ENGINE, update, at(0), &mut fixture.lines);
     };
     put("db", 6, "bridge", 5);
     put("app", 7, "container:dbdbdbdbdbdbdbdb", 5);
@@ -691,9 +899,15 @@ fn a_network_belongs_to_its_creator_regardless_of_configuration() {
         [(Json::Null, true), of_db, ("host".into(), false)]
     );
     // `app` shares the network of `db`. After `db` is removed, the network's traffic is counted for `app`.
-    let destroyed = ContainerEvent { action: EngineEventKind::Destroy, ts_ms: 1500 };
+    let destroyed = ContainerEvent {
+        action: EngineEventKind::Destroy,
+        ts_ms: 1500,
+    };
     fixture.apply(DockerUpdate::Event("db".repeat(8), destroyed));
-    assert_eq!(networks_of(&mut fixture, ["app", "far", "db"])[0], (Json::Null, true));
+    assert_eq!(
+        networks_of(&mut fixture, ["app", "far", "db"])[0],
+        (Json::Null, true)
+    );
 }
 
 #[test]
@@ -711,11 +925,16 @@ fn without_processes_the_configuration_determines_the_network() {
 
 #[test]
 fn a_crash_and_restart_without_events_is_reported_once() {
-    let crashed =
-        |previous_exit| ContainerDetails { finished_ms: Some(500), previous_exit, ..restarted(1) };
-    for (restarts_producer, previous_exit) in
-        [(false, Some((137, true))), (true, Some((137, true))), (true, None)]
-    {
+    let crashed = |previous_exit| ContainerDetails {
+        finished_ms: Some(500),
+        previous_exit,
+        ..restarted(1)
+    };
+    for (restarts_producer, previous_exit) in [
+        (false, Some((137, true))),
+        (true, Some((137, true))),
+        (true, None),
+    ] {
         let mut fixture = Fixture::with_web();
         fixture.tick();
         if restarts_producer {
@@ -723,38 +942,61 @@ fn a_crash_and_restart_without_events_is_reported_once() {
         }
         let records = fixture.inspected(crashed(previous_exit), None);
         assert_eq!(events(&records), ["die", "restart"]);
-        assert_eq!((&records[0].1["failed"], &records[1].1["failed"]), (&1.into(), &1.into()));
-        assert_eq!(records[0].1["exit_code"].as_i64(), previous_exit.map(|(code, _)| code));
+        assert_eq!(
+            (&records[0].1["failed"], &records[1].1["failed"]),
+            (&1.into(), &1.into())
+        );
+        assert_eq!(
+            records[0].1["exit_code"].as_i64(),
+            previous_exit.map(|(code, _)| code)
+        );
         fixture.tick();
         fixture.restart();
-        assert_eq!(events(&fixture.inspected(crashed(previous_exit), None)), [""; 0]);
+        assert_eq!(
+            events(&fixture.inspected(crashed(previous_exit), None)),
+            [""; 0]
+        );
     }
     let mut installed_later = Fixture::new();
-    assert_eq!(events(&installed_later.inspected(crashed(None), None)), [""; 0]);
+    assert_eq!(
+        events(&installed_later.inspected(crashed(None), None)),
+        [""; 0]
+    );
 }
 
 #[test]
 fn two_engines_keep_their_own_containers_and_names() {
     const PODMAN: &str = "unix:///run/user/1000/podman/podman.sock";
     let from_podman = |fixture: &mut Fixture, update| {
-        fixture.containers.apply(PODMAN, update, at(0), &mut fixture.lines);
+        fixture
+            .containers
+            .apply(PODMAN, update, at(0), &mut fixture.lines);
         topics(&fixture.take_records()).join(" ")
     };
     let web = || DockerUpdate::Inspected(Box::new(running("ffff", "web")), None);
     let listed = || DockerUpdate::Listed(["ffff".to_owned()].into());
     let mut fixture = Fixture::with_web();
     assert_eq!(from_podman(&mut fixture, listed()), "");
-    assert_eq!(from_podman(&mut fixture, web()), "info/docker/p/web@podman-1000");
+    assert_eq!(
+        from_podman(&mut fixture, web()),
+        "info/docker/p/web@podman-1000"
+    );
     fixture.tick();
 
     // After a restart, Podman responds first.
     fixture.restart();
     fixture.containers.add_engine(ENGINE);
     assert_eq!(from_podman(&mut fixture, listed()), "");
-    assert_eq!(from_podman(&mut fixture, web()), "info/docker/p/web@podman-1000");
+    assert_eq!(
+        from_podman(&mut fixture, web()),
+        "info/docker/p/web@podman-1000"
+    );
     fixture.apply(DockerUpdate::Disconnected("idle".to_owned()));
     assert_eq!(fixture.containers.engine_error(), "");
-    assert_eq!(topics(&fixture.apply(DockerUpdate::Listed(HashSet::new()))), ["info/docker/p/web"]);
+    assert_eq!(
+        topics(&fixture.apply(DockerUpdate::Listed(HashSet::new()))),
+        ["info/docker/p/web"]
+    );
     from_podman(&mut fixture, DockerUpdate::Disconnected("lost".to_owned()));
     assert_eq!(fixture.containers.engine_error(), "lost");
 }

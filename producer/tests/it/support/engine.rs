@@ -55,7 +55,9 @@ pub fn event(action: &str, id: &str, nanos: u64, attributes: &Value) -> Value {
 /// Returns the output of a container without a terminal. Each piece has a header with the stream and the length.
 pub fn frames(pieces: &[&str]) -> Vec<u8> {
     let frame = |piece: &&str| {
-        let length = u32::try_from(piece.len()).expect("a short piece").to_be_bytes();
+        let length = u32::try_from(piece.len())
+            .expect("a short piece")
+            .to_be_bytes();
         [&[2, 0, 0, 0], &length, piece.as_bytes()].concat()
     };
     pieces.iter().flat_map(frame).collect()
@@ -65,7 +67,11 @@ impl FakeEngine {
     pub fn start(dir: &Path, version: Value) -> Self {
         let shared = Arc::<SharedEngineState>::default();
         let socket = dir.join("engine.sock");
-        let mut engine = Self { socket, shared, accept_thread: None };
+        let mut engine = Self {
+            socket,
+            shared,
+            accept_thread: None,
+        };
         engine.set_response("/version", version);
         engine.set_response("/containers/json", json!([]));
         engine.restart();
@@ -77,7 +83,10 @@ impl FakeEngine {
     }
 
     pub fn set_response(&self, path: &str, response: Value) {
-        self.shared.state().responses.insert(path.to_owned(), response);
+        self.shared
+            .state()
+            .responses
+            .insert(path.to_owned(), response);
     }
 
     /// Sets the body of a response as it is sent, in place of any JSON.
@@ -105,13 +114,19 @@ impl FakeEngine {
                 "StartedAt": "2026-11-26T01:20:36.466780314Z"},
             "Config": {"Image": "nginx:1", "Labels": {}}});
         let overrides = inspected.as_object().expect("an object").clone();
-        description.as_object_mut().expect("an object").extend(overrides);
+        description
+            .as_object_mut()
+            .expect("an object")
+            .extend(overrides);
         let listed = json!({"Id": id, "Names": [format!("/{name}")],
             "Image": description["Config"]["Image"], "State": description["State"]["Status"],
             "Labels": description["Config"]["Labels"]});
         self.set_response(&format!("/containers/{id}/json"), description);
         let mut state = self.shared.state();
-        let list = state.responses.get_mut("/containers/json").and_then(Value::as_array_mut);
+        let list = state
+            .responses
+            .get_mut("/containers/json")
+            .and_then(Value::as_array_mut);
         let list = list.expect("a list");
         list.retain(|entry| entry["Id"] != id);
         list.push(listed);
@@ -120,7 +135,10 @@ impl FakeEngine {
     pub fn remove(&self, id: &str) {
         let mut state = self.shared.state();
         state.responses.remove(&format!("/containers/{id}/json"));
-        let list = state.responses.get_mut("/containers/json").and_then(Value::as_array_mut);
+        let list = state
+            .responses
+            .get_mut("/containers/json")
+            .and_then(Value::as_array_mut);
         list.expect("a list").retain(|entry| entry["Id"] != id);
     }
 
@@ -195,18 +213,35 @@ fn serve(mut stream: UnixStream, shared: &SharedEngineState) {
         line.clear();
     }
     let request_line = request_line.trim().trim_end_matches(" HTTP/1.1").to_owned();
-    let path =
-        request_line.split(' ').nth(1).unwrap_or_default().split('?').next().unwrap_or_default();
-    let path = match path.strip_prefix("/v1.").and_then(|rest| rest.split_once('/')) {
+    let path = request_line
+        .split(' ')
+        .nth(1)
+        .unwrap_or_default()
+        .split('?')
+        .next()
+        .unwrap_or_default();
+    let path = match path
+        .strip_prefix("/v1.")
+        .and_then(|rest| rest.split_once('/'))
+    {
         Some((_, rest)) => format!("/{rest}"),
         None => path.to_owned(),
     };
     let (response, failing, hanging) = {
         let mut state = shared.state();
         state.requests.push(request_line);
-        let json = || state.responses.get(&path).map(|json| json.to_string().into_bytes());
+        let json = || {
+            state
+                .responses
+                .get(&path)
+                .map(|json| json.to_string().into_bytes())
+        };
         let response = state.bodies.get(&path).cloned().or_else(json);
-        (response, state.failing.contains(&path), state.hanging.contains(&path))
+        (
+            response,
+            state.failing.contains(&path),
+            state.hanging.contains(&path),
+        )
     };
     if hanging {
         // Waits until the client closes the connection.
@@ -217,7 +252,9 @@ fn serve(mut stream: UnixStream, shared: &SharedEngineState) {
         let headers = "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n";
         stream.write_all(headers.as_bytes()).expect("written");
         let mut state = shared.state();
-        stream.write_all(state.past_events.concat().as_bytes()).expect("written");
+        stream
+            .write_all(state.past_events.concat().as_bytes())
+            .expect("written");
         state.streams.push(stream);
         drop(state);
         // Waits until the client closes the connection.
@@ -225,12 +262,19 @@ fn serve(mut stream: UnixStream, shared: &SharedEngineState) {
         return;
     }
     let (status, body) = match response {
-        _ if failing => {
-            ("500 Internal Server Error", br#"{"message": "layer does not exist"}"#.to_vec())
-        }
+        _ if failing => (
+            "500 Internal Server Error",
+            br#"{"message": "layer does not exist"}"#.to_vec(),
+        ),
         Some(body) => ("200 OK", body),
-        None => ("404 Not Found", br#"{"message": "No such container"}"#.to_vec()),
+        None => (
+            "404 Not Found",
+            br#"{"message": "No such container"}"#.to_vec(),
+        ),
     };
-    let headers = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n", body.len());
+    let headers = format!(
+        "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    );
     let _ = stream.write_all(&[headers.into_bytes(), body].concat());
 }

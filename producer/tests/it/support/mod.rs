@@ -12,5 +12,8 @@ use tempfile::TempDir;
 
 /// Returns a directory for a producer's spool, and a broker that has been started.
 pub fn dir_and_broker() -> (TempDir, FakeBroker) {
-    (tempfile::tempdir().expect("a directory"), FakeBroker::start_ordered())
+    (
+        tempfile::tempdir().expect("a directory"),
+        FakeBroker::start_ordered(),
+    )
 }

@@ -35,11 +35,15 @@ impl ProducerProcess {
     pub fn collector(&self, name: &str) -> Option<u32> {
         // The kernel truncates the short name (`comm`) to 15 bytes, so only these are compared.
         let short = &name[..name.len().min(15)];
-        children(self.pid()).into_iter().map(|(pid, _)| pid).find(|pid| {
-            let comm = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-            let cmdline = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            comm.trim() == short && cmdline.trim_end_matches('\0') == name
-        })
+        children(self.pid())
+            .into_iter()
+            .map(|(pid, _)| pid)
+            .find(|pid| {
+                let comm = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+                let cmdline =
+                    fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+                comm.trim() == short && cmdline.trim_end_matches('\0') == name
+            })
     }
 
     /// Waits until the three collectors that always run have set their process names. Returns

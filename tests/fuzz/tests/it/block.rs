@@ -24,7 +24,11 @@ const ALL: RangeInclusive<i64> = i64::MIN..=i64::MAX;
 
 fn open(disk: &MemoryDisk) -> Tsdb {
     disk.create_dir_all(Path::new(DIR)).expect("a directory");
-    Tsdb::new(disk.shared(), DIR.into(), Arc::new(BlockCache::new(1 << 16)))
+    Tsdb::new(
+        disk.shared(),
+        DIR.into(),
+        Arc::new(BlockCache::new(1 << 16)),
+    )
 }
 
 /// Returns a block with each kind of column.
@@ -35,11 +39,15 @@ fn valid_block() -> (Manifest, Vec<u8>) {
     appender.begin_record(0, DAY_MS);
     let series = |name| Labels::new([(NAME, name), (TOPIC, "t")]);
     for nth in 0..300_i32 {
-        let (ms, number) =
-            (i64::from(DAY) * DAY_MS + i64::from(nth * 15_000 + nth % 7), f64::from(nth));
-        for (name, value) in
-            [("constant", 1.0), ("decimal", number / 10.0), ("float", (number - 1.0).sqrt())]
-        {
+        let (ms, number) = (
+            i64::from(DAY) * DAY_MS + i64::from(nth * 15_000 + nth % 7),
+            f64::from(nth),
+        );
+        for (name, value) in [
+            ("constant", 1.0),
+            ("decimal", number / 10.0),
+            ("float", (number - 1.0).sqrt()),
+        ] {
             appender.append(series(name).encoded(), ms, value);
         }
         appender.append_object(series("text").encoded(), ms, &[b'a'; 3][..nth as usize % 4]);
@@ -51,7 +59,9 @@ fn valid_block() -> (Manifest, Vec<u8>) {
         Path::new(DIR).join(manifest.blocks[0].file_name()),
         vec![0; manifest.blocks[0].bytes as usize],
     );
-    disk.open(&path).and_then(|file| read_exact_at(&*file, &mut bytes, 0)).expect("it exists");
+    disk.open(&path)
+        .and_then(|file| read_exact_at(&*file, &mut bytes, 0))
+        .expect("it exists");
     (manifest, bytes)
 }
 
@@ -77,15 +87,23 @@ fn read_all(tsdb: &Tsdb) -> Result<(), TsdbError> {
     tsdb.select(&[], &mut set)?;
     for series in set.into_series() {
         let samples = series.samples(&ALL)?;
-        samples.iter().for_each(|(_, value)| _ = samples.object(value));
+        samples
+            .iter()
+            .for_each(|(_, value)| _ = samples.object(value));
         series.last(&ALL)?;
     }
     let mut appender = tsdb.appender();
     appender.begin_record(1, DAY_MS);
-    appender.append(Labels::new([(NAME, "decimal"), (TOPIC, "t")]).encoded(), DAY_MS + 1, 0.0);
+    appender.append(
+        Labels::new([(NAME, "decimal"), (TOPIC, "t")]).encoded(),
+        DAY_MS + 1,
+        0.0,
+    );
     drop(appender);
     tsdb.flush(DAY_MS, &|| false)?;
-    tsdb.compactions(i64::MAX).into_iter().try_for_each(|it| it.run(&|| false).map(drop))
+    tsdb.compactions(i64::MAX)
+        .into_iter()
+        .try_for_each(|it| it.run(&|| false).map(drop))
 }
 
 #[test]
@@ -94,8 +112,10 @@ fn mutated_blocks() {
     let frames = find_frames(&valid);
     assert_eq!(frames.last().map(|it| it.end + 8), Some(valid.len()));
     let manifest = AssertUnwindSafe(manifest);
-    bolero::check!().with_test_time(crate::duration()).with_max_len(12).for_each(
-        |input: &[u8]| {
+    bolero::check!()
+        .with_test_time(crate::duration())
+        .with_max_len(12)
+        .for_each(|input: &[u8]| {
             let mut block = valid.clone();
             for &[high, low, byte] in input.as_chunks().0 {
                 block[usize::from(u16::from_be_bytes([high, low])) % valid.len()] = byte;
@@ -113,6 +133,5 @@ fn mutated_blocks() {
             tsdb.restore(&manifest);
             let result = read_all(&tsdb);
             assert!(result.is_ok() || block != valid, "{result:?}");
-        },
-    );
+        });
 }

@@ -15,7 +15,10 @@ const LINE_BYTES_MAX: usize = 64;
 /// takes the lines one by one. The second way feeds the stream in two parts and takes all lines of a part at once. The
 /// value of the first byte determines where the stream is split.
 fn split_lines(stream: &[u8]) -> Vec<Line> {
-    let split = stream.first().map_or(0, |byte| usize::from(*byte)).min(stream.len());
+    let split = stream
+        .first()
+        .map_or(0, |byte| usize::from(*byte))
+        .min(stream.len());
     let (before, after) = stream.split_at(split);
     let mut decoder = LineDecoder::new(LINE_BYTES_MAX);
     let mut in_parts = Vec::new();
@@ -46,50 +49,68 @@ fn for_each_line(stream: &[u8], mut check: impl FnMut(&[u8])) {
 
 #[test]
 fn commands() {
-    bolero::check!().with_test_time(crate::duration()).for_each(|stream: &[u8]| {
-        for_each_line(stream, |line| {
-            let Ok(command) = Command::decode(line) else { return };
-            let mut canonical = Vec::new();
-            command.encode(&mut canonical);
-            assert_eq!(canonical.pop(), Some(b'\n'));
-            assert_eq!(Command::decode(&canonical), Ok(command));
+    bolero::check!()
+        .with_test_time(crate::duration())
+        .for_each(|stream: &[u8]| {
+            for_each_line(stream, |line| {
+                let Ok(command) = Command::decode(line) else {
+                    return;
+                };
+                let mut canonical = Vec::new();
+                command.encode(&mut canonical);
+                assert_eq!(canonical.pop(), Some(b'\n'));
+                assert_eq!(Command::decode(&canonical), Ok(command));
+            });
         });
-    });
 }
 
 #[test]
 fn replies() {
-    bolero::check!().with_test_time(crate::duration()).for_each(|stream: &[u8]| {
-        for_each_line(stream, |line| {
-            let Ok(reply) = Reply::decode(line) else { return };
-            let mut canonical = Vec::new();
-            reply.encode(&mut canonical);
-            assert_eq!(canonical.pop(), Some(b'\n'));
-            assert_eq!(Reply::decode(&canonical), Ok(reply));
+    bolero::check!()
+        .with_test_time(crate::duration())
+        .for_each(|stream: &[u8]| {
+            for_each_line(stream, |line| {
+                let Ok(reply) = Reply::decode(line) else {
+                    return;
+                };
+                let mut canonical = Vec::new();
+                reply.encode(&mut canonical);
+                assert_eq!(canonical.pop(), Some(b'\n'));
+                assert_eq!(Reply::decode(&canonical), Ok(reply));
+            });
         });
-    });
 }
 
 #[test]
 fn bodies() {
-    bolero::check!().with_test_time(crate::duration()).for_each(|bytes: &[u8]| {
-        let read: Vec<_> = Records::new(bytes, 1_000).collect();
-        assert!(read.iter().rev().skip(1).all(Result::is_ok), "nothing follows an error");
-        let Ok(records) = read.into_iter().collect::<Result<Vec<_>, _>>() else { return };
-        // The decoder accepts records whose timestamps decrease. Such input is skipped here,
-        // because the encoder is never given such records.
-        if !records.is_sorted_by_key(|record| record.time_us) {
-            return;
-        }
-        // The decoder also accepts topic names that every broker rejects. Such input is skipped,
-        // because these names are never written.
-        if records.iter().any(|record| check_topic(record.topic.as_bytes()).is_err()) {
-            return;
-        }
-        let mut builder = RecordBatchBuilder::new();
-        records.iter().for_each(|record| builder.push(record));
-        let body = builder.finish();
-        let decoded: Result<Vec<_>, _> = body.records().collect();
-        assert_eq!(decoded, Ok(records));
-    });
+    bolero::check!()
+        .with_test_time(crate::duration())
+        .for_each(|bytes: &[u8]| {
+            let read: Vec<_> = Records::new(bytes, 1_000).collect();
+            assert!(
+                read.iter().rev().skip(1).all(Result::is_ok),
+                "nothing follows an error"
+            );
+            let Ok(records) = read.into_iter().collect::<Result<Vec<_>, _>>() else {
+                return;
+            };
+            // The decoder accepts records whose timestamps decrease. Such input is skipped here,
+            // because the encoder is never given such records.
+            if !records.is_sorted_by_key(|record| record.time_us) {
+                return;
+            }
+            // The decoder also accepts topic names that every broker rejects. Such input is skipped,
+            // because these names are never written.
+            if records
+                .iter()
+                .any(|record| check_topic(record.topic.as_bytes()).is_err())
+            {
+                return;
+            }
+            let mut builder = RecordBatchBuilder::new();
+            records.iter().for_each(|record| builder.push(record));
+            let body = builder.finish();
+            let decoded: Result<Vec<_>, _> = body.records().collect();
+            assert_eq!(decoded, Ok(records));
+        });
 }

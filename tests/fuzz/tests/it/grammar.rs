@@ -20,9 +20,20 @@ fn expand(
     let Some((_, productions)) = grammar.iter().find(|(known, _)| *known == symbol) else {
         return symbol.to_string();
     };
-    let choice = if depth < DEPTH_MAX { choices.next().unwrap_or(0) } else { 0 };
-    let production = productions.split(';').cycle().nth(choice.into()).unwrap_or_default();
-    production.chars().map(|symbol| expand(grammar, symbol, choices, depth + 1)).collect()
+    let choice = if depth < DEPTH_MAX {
+        choices.next().unwrap_or(0)
+    } else {
+        0
+    };
+    let production = productions
+        .split(';')
+        .cycle()
+        .nth(choice.into())
+        .unwrap_or_default();
+    production
+        .chars()
+        .map(|symbol| expand(grammar, symbol, choices, depth + 1))
+        .collect()
 }
 
 /// Calls `target` within the limits for the input itself, a valid text, that text with one other character, and that text
@@ -33,12 +44,20 @@ pub fn check_texts(grammar: &Grammar, input: &[u8], target: impl Fn(&str, &Budge
 
     let position = usize::from(u16::from_be_bytes([high, low])) % (valid.len() + 1);
     let (before, after) = valid.split_at(valid.floor_char_boundary(position));
-    let changed =
-        format!("{before}{}{}", char::from(replacement), &after[after.ceil_char_boundary(1)..]);
+    let changed = format!(
+        "{before}{}{}",
+        char::from(replacement),
+        &after[after.ceil_char_boundary(1)..]
+    );
     let piece = &after[..after.floor_char_boundary(usize::from(length % 16) + 1)];
     let repeated = format!("{before}{}{after}", piece.repeat(1 << (copies % 14)));
 
-    for text in [&*String::from_utf8_lossy(input), &valid, &changed, &repeated] {
+    for text in [
+        &*String::from_utf8_lossy(input),
+        &valid,
+        &changed,
+        &repeated,
+    ] {
         run_limited(text, |budget| target(text, budget));
     }
 }

@@ -29,7 +29,9 @@ struct LimitingAllocator;
 unsafe impl GlobalAlloc for LimitingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if let Some(left) = BYTES_LEFT.take() {
-            let Some(left) = left.checked_sub(layout.size()) else { return std::ptr::null_mut() };
+            let Some(left) = left.checked_sub(layout.size()) else {
+                return std::ptr::null_mut();
+            };
             BYTES_LEFT.set(Some(left));
         }
         unsafe { System.alloc(layout) }

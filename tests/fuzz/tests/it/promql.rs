@@ -13,8 +13,17 @@ use aklight_promql::{
 
 use crate::grammar::check_texts;
 
-const VALUES: [f64; 9] =
-    [STALE, 0.0, 1.0, -2.5, 7.0, f64::NAN, f64::INFINITY, f64::MAX, f64::MIN_POSITIVE];
+const VALUES: [f64; 9] = [
+    STALE,
+    0.0,
+    1.0,
+    -2.5,
+    7.0,
+    f64::NAN,
+    f64::INFINITY,
+    f64::MAX,
+    f64::MIN_POSITIVE,
+];
 
 /// In these productions, `V` stands for a vector, `S` for a scalar, `R` for a range, `D` for a duration, `L` for a
 /// label, `O` for an operator and `M` for its matching.
@@ -29,12 +38,18 @@ const GRAMMAR: [(char, &str); 7] = [
            a @ 60;b @ end();histogram_fraction(S,S,V);histogram_stddev(V);histogram_avg(V);resets(R);sum_over_time(R);\
            label_replace(V,\"L\",\"$1$9\",\"L\",\"(.*)\");label_join(V,\"L\",\"-\",\"L\",\"L\")",
     ),
-    ('S', "1;0;0.5;-1;1e308;nan;inf;time();scalar(V);(S + S);(S ^ S);(S < bool S)"),
+    (
+        'S',
+        "1;0;0.5;-1;1e308;nan;inf;time();scalar(V);(S + S);(S ^ S);(S < bool S)",
+    ),
     ('R', "a[D];b[D] offset D;(V)[D:D];(V)[D:] offset -D"),
     ('D', "1m;1ms;(1m*2);90;20s;1h;31000y"),
     ('L', "le;x;__name__"),
     ('O', "+;/;%;^;==;>"),
-    ('M', "on(L);ignoring(L);on();on(L) group_left(L);ignoring(L) group_right()"),
+    (
+        'M',
+        "on(L);ignoring(L);on();on(L) group_left(L);ignoring(L) group_right()",
+    ),
 ];
 
 /// `M` stands for matchers, `L` for a label, `O` for an operator and `E` for a regular expression.
@@ -69,14 +84,30 @@ impl Querier for FuzzQuerier<'_> {
                 value: histogram.map_or(value.into(), Into::into),
             }
         };
-        let names = [("a", "1"), ("a", "+Inf"), ("a", "NaN"), ("b", "1"), ("b", "x")];
+        let names = [
+            ("a", "1"),
+            ("a", "+Inf"),
+            ("a", "NaN"),
+            ("b", "1"),
+            ("b", "x"),
+        ];
         for (nth, (name, le)) in names.into_iter().enumerate() {
             let labels = Labels::new([("__name__", name), ("le", le)]);
-            if selection.matchers.iter().all(|matcher| matcher.matches(&labels)) {
+            if selection
+                .matchers
+                .iter()
+                .all(|matcher| matcher.matches(&labels))
+            {
                 visit(
                     labels,
                     &DecodedChunk::new(
-                        self.0.array_windows().skip(nth).step_by(3).take(20).map(sample).collect(),
+                        self.0
+                            .array_windows()
+                            .skip(nth)
+                            .step_by(3)
+                            .take(20)
+                            .map(sample)
+                            .collect(),
                     ),
                 )?;
             }
@@ -92,38 +123,48 @@ impl Querier for FuzzQuerier<'_> {
 #[test]
 fn queries() {
     let steps = EvalSteps::new(0, 600_000, 100_000).expect("valid");
-    bolero::check!().with_test_time(crate::duration()).for_each(|input: &[u8]| {
-        check_texts(&GRAMMAR, input, |text, budget| {
-            let Ok(query) = Query::parse(text, budget) else { return };
-            drop(query.instant_query(
-                300_000,
-                &FuzzQuerier(input, budget),
-                &mut Annotations::default(),
-            ));
-            if let Ok(results) =
-                query.range_query(steps, &FuzzQuerier(input, budget), &mut Annotations::default())
-            {
-                let distinct: BTreeSet<_> = results.iter().map(|it| &it.labels).collect();
-                assert_eq!(distinct.len(), results.len(), "{text}");
-                let count = steps.times().count();
-                assert!(results.iter().all(|it| it.values.len() == count), "{text}");
-            }
+    bolero::check!()
+        .with_test_time(crate::duration())
+        .for_each(|input: &[u8]| {
+            check_texts(&GRAMMAR, input, |text, budget| {
+                let Ok(query) = Query::parse(text, budget) else {
+                    return;
+                };
+                drop(query.instant_query(
+                    300_000,
+                    &FuzzQuerier(input, budget),
+                    &mut Annotations::default(),
+                ));
+                if let Ok(results) = query.range_query(
+                    steps,
+                    &FuzzQuerier(input, budget),
+                    &mut Annotations::default(),
+                ) {
+                    let distinct: BTreeSet<_> = results.iter().map(|it| &it.labels).collect();
+                    assert_eq!(distinct.len(), results.len(), "{text}");
+                    let count = steps.times().count();
+                    assert!(results.iter().all(|it| it.values.len() == count), "{text}");
+                }
+            });
         });
-    });
 }
 
 #[test]
 fn selectors() {
-    bolero::check!().with_test_time(crate::duration()).for_each(|input: &[u8]| {
-        let value = String::from_utf8_lossy(input).repeat(16);
-        check_texts(&SELECTORS, input, |text, budget| {
-            let matchers = Query::parse(text, budget).ok().and_then(Query::into_matchers);
-            for matcher in matchers.into_iter().flatten() {
-                let is_accepted = matcher.accepts(&value);
-                if let Some(only_value) = matcher.only_value() {
-                    assert_eq!(is_accepted, value == only_value, "{text}");
+    bolero::check!()
+        .with_test_time(crate::duration())
+        .for_each(|input: &[u8]| {
+            let value = String::from_utf8_lossy(input).repeat(16);
+            check_texts(&SELECTORS, input, |text, budget| {
+                let matchers = Query::parse(text, budget)
+                    .ok()
+                    .and_then(Query::into_matchers);
+                for matcher in matchers.into_iter().flatten() {
+                    let is_accepted = matcher.accepts(&value);
+                    if let Some(only_value) = matcher.only_value() {
+                        assert_eq!(is_accepted, value == only_value, "{text}");
+                    }
                 }
-            }
+            });
         });
-    });
 }

@@ -16,7 +16,10 @@ const TEMPLATES: [(char, &str); 6] = [
         "a;TT;{{C}};{{- C -}};{{$x = C}};{{if C}}T{{else if C}}T{{else}}T{{end}};{{with C}}T{{end}};{{/* a */}};\
          {{range 99}}TT{{end}};{{range $k, $v := V}}T{{continue}}{{else}}T{{end}};{{$x = print $x $x}}",
     ),
-    ('C', r#"V;F V;F V V;F V V V;C | F;printf "GG" V V;reReplaceAll "(.?)" V V;slice V V V"#),
+    (
+        'C',
+        r#"V;F V;F V V;F V V V;C | F;printf "GG" V V;reReplaceAll "(.?)" V V;slice V V V"#,
+    ),
     (
         'V',
         r#"$x;(C);(C).a;$labels;$labels.a;$value;.;$;0;1;2;-1;9223372036854775807;1e308;'é';true;nil;"$1$1";`[`"#,
@@ -45,45 +48,61 @@ const TOML_FILES: [(char, &str); 7] = [
     ('C', "> N;<= N%;== é;!= N;>= N MiB"),
     ('D', "1m;Ns;Nd;NhNms;N"),
     ('N', "1;0;2;0.5;-1;1e308;18446744073709551615;nan"),
-    ('V', "\"critical\";N;[V,V];{a = V};\"{{$labels.é}}\";\"22:N\";'''\né''';1979-05-27"),
+    (
+        'V',
+        "\"critical\";N;[V,V];{a = V};\"{{$labels.é}}\";\"22:N\";'''\né''';1979-05-27",
+    ),
 ];
 
 /// The symbols are those of [`TOML_FILES`].
 const YAML_FILES: [(char, &str); 6] = [
-    ('S', "groups:\n- name: &a g\n  interval: D\n  rules:\nR;S---\nS;x: &b V\nS"),
-    ('R', "  - alert: aN\n    expr: rate(a[D]) > (N)\nK;  - record: b\n    expr: V\nK;RR"),
+    (
+        'S',
+        "groups:\n- name: &a g\n  interval: D\n  rules:\nR;S---\nS;x: &b V\nS",
+    ),
+    (
+        'R',
+        "  - alert: aN\n    expr: rate(a[D]) > (N)\nK;  - record: b\n    expr: V\nK;RR",
+    ),
     (
         'K',
         ";KK;    for: D\n;    keep_firing_for: D\n;    labels: {a: V}\n;    annotations: {summary: V}\n;    <<: V\n",
     ),
     ('D', "1m;Ns;Ny;NhNms;N"),
     ('N', "1;0;2;0.5;-1;1e308;18446744073709551615;.nan"),
-    ('V', "é;N;[V,V];{a: V};'{{ ($value) }}';*a;&b [V,V];[*b,*b,*b];!!binary V;~"),
+    (
+        'V',
+        "é;N;[V,V];{a: V};'{{ ($value) }}';*a;&b [V,V];[*b,*b,*b];!!binary V;~",
+    ),
 ];
 
 #[test]
 fn templates() {
     let labels = Labels::new([("a", "[::1]:80"), ("b", "é")]);
-    bolero::check!().with_test_time(crate::duration()).for_each(|input: &[u8]| {
-        let value = f64::from_le_bytes(input.last_chunk().copied().unwrap_or_default());
-        check_texts(&TEMPLATES, input, |text, budget| {
-            // This name has a symbol of the grammar.
-            if let Ok(template) = Template::parse(&text.replace('W', "humanizeTimestamp")) {
-                drop(template.expander(budget).expand(&labels, value));
-            }
+    bolero::check!()
+        .with_test_time(crate::duration())
+        .for_each(|input: &[u8]| {
+            let value = f64::from_le_bytes(input.last_chunk().copied().unwrap_or_default());
+            check_texts(&TEMPLATES, input, |text, budget| {
+                // This name has a symbol of the grammar.
+                if let Ok(template) = Template::parse(&text.replace('W', "humanizeTimestamp")) {
+                    drop(template.expander(budget).expand(&labels, value));
+                }
+            });
         });
-    });
 }
 
 #[test]
 fn rule_files() {
     let path = Path::new("rules");
-    bolero::check!().with_test_time(crate::duration()).for_each(|input: &[u8]| {
-        check_texts(&TOML_FILES, input, |text, _| {
-            drop(file::parse(path, text).map_err(|errors| errors.to_string()))
+    bolero::check!()
+        .with_test_time(crate::duration())
+        .for_each(|input: &[u8]| {
+            check_texts(&TOML_FILES, input, |text, _| {
+                drop(file::parse(path, text).map_err(|errors| errors.to_string()))
+            });
+            check_texts(&YAML_FILES, input, |text, _| {
+                drop(prometheus_file::parse(path, text).map_err(|errors| errors.to_string()))
+            });
         });
-        check_texts(&YAML_FILES, input, |text, _| {
-            drop(prometheus_file::parse(path, text).map_err(|errors| errors.to_string()))
-        });
-    });
 }

@@ -26,24 +26,37 @@ impl ConsumerDeliveries {
     fn subscribes_to(&self, history: &EventHistory, record: crate::RecordId) -> bool {
         // A record that the test harness did not send need not be delivered. Its topic may begin with `$`, and the
         // pattern `#` does not match such a topic.
-        let Some(sent) = history.record(record) else { return false };
-        self.topics.as_ref().is_none_or(|topics| topics.contains(&sent.topic))
+        let Some(sent) = history.record(record) else {
+            return false;
+        };
+        self.topics
+            .as_ref()
+            .is_none_or(|topics| topics.contains(&sent.topic))
     }
 }
 
 impl Invariant for AtLeastOnce {
     fn observe(&mut self, event: &Event, _history: &EventHistory, _violations: &mut Violations) {
         match event {
-            Event::Registered { consumer, topics, positions } => {
-                self.consumers.entry(*consumer).or_insert_with(|| ConsumerDeliveries {
-                    topics: topics.clone(),
-                    start_offsets: positions.iter().copied().collect(),
-                    delivered: BTreeMap::new(),
-                });
+            Event::Registered {
+                consumer,
+                topics,
+                positions,
+            } => {
+                self.consumers
+                    .entry(*consumer)
+                    .or_insert_with(|| ConsumerDeliveries {
+                        topics: topics.clone(),
+                        start_offsets: positions.iter().copied().collect(),
+                        delivered: BTreeMap::new(),
+                    });
             }
             Event::Delivered { consumer, observed } => {
                 let delivered = &mut self.consumers.entry(*consumer).or_default().delivered;
-                delivered.entry(observed.partition).or_default().insert(observed.offset);
+                delivered
+                    .entry(observed.partition)
+                    .or_default()
+                    .insert(observed.offset);
             }
             _ => {}
         }
@@ -86,17 +99,33 @@ mod tests {
 
     #[test]
     fn a_record_that_a_consumer_never_got_is_found() {
-        let history =
-            || HistoryBuilder::new().sent(1).acked(0, 0).registered(1).sent(1).acked(1, 1);
+        let history = || {
+            HistoryBuilder::new()
+                .sent(1)
+                .acked(0, 0)
+                .registered(1)
+                .sent(1)
+                .acked(1, 1)
+        };
         expect(&[], history().delivered(1, 1).replicas(&[0, 1]));
         expect(&[Rule::AtLeastOnce], history().replicas(&[0, 1]));
     }
 
     #[test]
     fn an_unsubscribed_topic_is_not_missed() {
-        let history = || HistoryBuilder::new().registered_for(&[5], 0).sent(1).acked(0, 0);
+        let history = || {
+            HistoryBuilder::new()
+                .registered_for(&[5], 0)
+                .sent(1)
+                .acked(0, 0)
+        };
         expect(&[], history().replicas(&[0]));
-        let history = || HistoryBuilder::new().registered_for(&[0], 0).sent(1).acked(0, 0);
+        let history = || {
+            HistoryBuilder::new()
+                .registered_for(&[0], 0)
+                .sent(1)
+                .acked(0, 0)
+        };
         expect(&[Rule::AtLeastOnce], history().replicas(&[0]));
     }
 }

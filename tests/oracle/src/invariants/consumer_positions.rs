@@ -56,16 +56,28 @@ impl ConsumerPositions {
 impl Invariant for ConsumerPositions {
     fn observe(&mut self, event: &Event, _history: &EventHistory, violations: &mut Violations) {
         match event {
-            Event::Registered { consumer, positions, .. } => {
+            Event::Registered {
+                consumer,
+                positions,
+                ..
+            } => {
                 for (partition, position) in positions {
                     self.check_position((*consumer, *partition), *position, violations);
                 }
             }
-            Event::Acking { consumer, partition, upto } => {
+            Event::Acking {
+                consumer,
+                partition,
+                upto,
+            } => {
                 let first_unacked = self.acking.entry((*consumer, *partition)).or_default();
                 *first_unacked = (*first_unacked).max(upto.next());
             }
-            Event::Confirmed { consumer, partition, upto } => {
+            Event::Confirmed {
+                consumer,
+                partition,
+                upto,
+            } => {
                 let next = self.confirmed.entry((*consumer, *partition)).or_default();
                 *next = (*next).max(upto.next());
             }
@@ -85,7 +97,10 @@ impl Invariant for ConsumerPositions {
 
     fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
         for ((consumer, partition), position, first_unacked) in &self.skips {
-            if history.start(*partition).is_none_or(|start| position > &start) {
+            if history
+                .start(*partition)
+                .is_none_or(|start| position > &start)
+            {
                 let text = format!(
                     "consumer {consumer} was resumed at {position} of partition {partition}, but had acknowledged only up to {first_unacked} (exclusive)"
                 );
@@ -101,21 +116,35 @@ mod tests {
     use crate::Rule;
 
     fn history() -> HistoryBuilder {
-        let history = HistoryBuilder::new().registered(0).sent(1).acked(0, 0).sent(1).acked(1, 1);
+        let history = HistoryBuilder::new()
+            .registered(0)
+            .sent(1)
+            .acked(0, 0)
+            .sent(1)
+            .acked(1, 1);
         history.delivered(0, 0).delivered(1, 1)
     }
 
     #[test]
     fn a_position_before_the_confirmed_offset_is_found() {
         expect(&[], history().confirmed(0).registered(1).delivered(1, 1));
-        expect(&[Rule::ConsumerPositions], history().confirmed(0).registered(0));
-        expect(&[Rule::ConsumerPositions], history().confirmed(1).delivered(1, 1));
+        expect(
+            &[Rule::ConsumerPositions],
+            history().confirmed(0).registered(0),
+        );
+        expect(
+            &[Rule::ConsumerPositions],
+            history().confirmed(1).delivered(1, 1),
+        );
     }
 
     #[test]
     fn a_position_that_skips_unacknowledged_records_is_found() {
         expect(&[], history().acking(1).registered(1));
         expect(&[], history().acking(1).registered(2));
-        expect(&[Rule::ConsumerPositions], history().acking(0).registered(2));
+        expect(
+            &[Rule::ConsumerPositions],
+            history().acking(0).registered(2),
+        );
     }
 }

@@ -38,14 +38,27 @@ impl ContiguousOffsets {
 impl Invariant for ContiguousOffsets {
     fn observe(&mut self, event: &Event, _history: &EventHistory, violations: &mut Violations) {
         match event {
-            Event::ReplicaStart { broker, partition, start } => {
+            Event::ReplicaStart {
+                broker,
+                partition,
+                start,
+            } => {
                 self.next.insert((*broker, *partition), *start);
             }
             Event::Stored { broker, observed } => {
                 let replica = (*broker, observed.partition);
-                self.check_offset(replica, observed.offset, "has a record at offset", violations);
+                self.check_offset(
+                    replica,
+                    observed.offset,
+                    "has a record at offset",
+                    violations,
+                );
             }
-            Event::ReplicaEnd { broker, partition, end } => {
+            Event::ReplicaEnd {
+                broker,
+                partition,
+                end,
+            } => {
                 self.check_offset((*broker, *partition), *end, "ends at offset", violations);
             }
             _ => {}
@@ -62,13 +75,29 @@ mod tests {
 
     fn replica(offsets: &[u64], end: u64) -> HistoryBuilder {
         let (broker, partition) = (BrokerId(1), PartitionId(0));
-        let mut history =
-            HistoryBuilder::new().sent(1).unknown(0).sent(2).unknown(1).sent(3).unknown(2);
-        history = history.event(Event::ReplicaStart { broker, partition, start: Offset(5) });
+        let mut history = HistoryBuilder::new()
+            .sent(1)
+            .unknown(0)
+            .sent(2)
+            .unknown(1)
+            .sent(3)
+            .unknown(2);
+        history = history.event(Event::ReplicaStart {
+            broker,
+            partition,
+            start: Offset(5),
+        });
         for (record, offset) in (0..).zip(offsets) {
-            history = history.event(Event::Stored { broker, observed: observed(*offset, record) });
+            history = history.event(Event::Stored {
+                broker,
+                observed: observed(*offset, record),
+            });
         }
-        history.event(Event::ReplicaEnd { broker, partition, end: Offset(end) })
+        history.event(Event::ReplicaEnd {
+            broker,
+            partition,
+            end: Offset(end),
+        })
     }
 
     #[test]

@@ -9,8 +9,12 @@ pub(super) struct Durability;
 
 impl Invariant for Durability {
     fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
-        let Event::Stored { broker, observed } = event else { return };
-        let Some(previous) = history.record_at(observed.partition, observed.offset) else { return };
+        let Event::Stored { broker, observed } = event else {
+            return;
+        };
+        let Some(previous) = history.record_at(observed.partition, observed.offset) else {
+            return;
+        };
         if previous != observed.record
             && history.is_acked_at(previous, observed.partition, observed.offset)
         {
@@ -24,7 +28,9 @@ impl Invariant for Durability {
 
     fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
         for (id, record) in history.records() {
-            let Some((partition, offset)) = record.acked() else { continue };
+            let Some((partition, offset)) = record.acked() else {
+                continue;
+            };
             if let Some(end) = history.end(partition)
                 && offset >= end
             {
@@ -44,9 +50,21 @@ mod tests {
 
     #[test]
     fn an_acknowledged_record_that_no_replica_holds_is_lost() {
-        let lost = || HistoryBuilder::new().sent(1).acked(0, 0).sent(1).acked(1, 1);
+        let lost = || {
+            HistoryBuilder::new()
+                .sent(1)
+                .acked(0, 0)
+                .sent(1)
+                .acked(1, 1)
+        };
         expect(&[Rule::Durability], lost().replicas(&[0]));
-        expect(&[Rule::Durability], lost().replica(1, &[0, 1]).replica(2, &[0]).equal_ends(false));
+        expect(
+            &[Rule::Durability],
+            lost()
+                .replica(1, &[0, 1])
+                .replica(2, &[0])
+                .equal_ends(false),
+        );
         expect(&[], lost().replicas(&[0, 1]));
     }
 
@@ -54,7 +72,12 @@ mod tests {
     fn an_acknowledged_record_that_was_overwritten_is_lost() {
         expect(
             &[Rule::Durability],
-            HistoryBuilder::new().sent(1).acked(0, 0).sent(1).unknown(1).replicas(&[1]),
+            HistoryBuilder::new()
+                .sent(1)
+                .acked(0, 0)
+                .sent(1)
+                .unknown(1)
+                .replicas(&[1]),
         );
     }
 }

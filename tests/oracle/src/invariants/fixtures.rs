@@ -30,7 +30,11 @@ pub(crate) fn observed(offset: u64, record: u64) -> ObservedRecord {
 
 impl HistoryBuilder {
     pub(crate) fn new() -> Self {
-        Self { events: Vec::new(), keys: Vec::new(), equal_ends: true }
+        Self {
+            events: Vec::new(),
+            keys: Vec::new(),
+            equal_ends: true,
+        }
     }
 
     pub(crate) fn event(mut self, event: Event) -> Self {
@@ -42,9 +46,18 @@ impl HistoryBuilder {
         if usize::try_from(record).expect("small") == self.keys.len() {
             self.keys.push(key);
         }
-        let sequence = idempotent.then_some(ProducerSequence { producer: 1, sequence: record + 1 });
+        let sequence = idempotent.then_some(ProducerSequence {
+            producer: 1,
+            sequence: record + 1,
+        });
         let record = RecordId(record);
-        self.event(Event::Sent { record, connection: 1, key, topic: 0, sequence })
+        self.event(Event::Sent {
+            record,
+            connection: 1,
+            key,
+            topic: 0,
+            sequence,
+        })
     }
 
     pub(crate) fn sent(self, key: u32) -> Self {
@@ -63,11 +76,18 @@ impl HistoryBuilder {
     }
 
     fn key(&self, record: u64) -> u32 {
-        self.keys.get(usize::try_from(record).expect("small")).copied().unwrap_or(0)
+        self.keys
+            .get(usize::try_from(record).expect("small"))
+            .copied()
+            .unwrap_or(0)
     }
 
     fn completed(self, record: u64, outcome: ProduceOutcome) -> Self {
-        self.event(Event::ProduceCompleted { record: RecordId(record), outcome, at_us: 0 })
+        self.event(Event::ProduceCompleted {
+            record: RecordId(record),
+            outcome,
+            at_us: 0,
+        })
     }
 
     pub(crate) fn acked(self, record: u64, offset: u64) -> Self {
@@ -75,7 +95,10 @@ impl HistoryBuilder {
     }
 
     pub(crate) fn acked_in(self, partition: u32, record: u64, offset: u64) -> Self {
-        self.completed(record, ProduceOutcome::Acked(PartitionId(partition), Offset(offset)))
+        self.completed(
+            record,
+            ProduceOutcome::Acked(PartitionId(partition), Offset(offset)),
+        )
     }
 
     pub(crate) fn refused(self, record: u64) -> Self {
@@ -87,7 +110,10 @@ impl HistoryBuilder {
     }
 
     fn observation(&self, offset: u64, record: u64) -> ObservedRecord {
-        ObservedRecord { key: self.key(record), ..observed(offset, record) }
+        ObservedRecord {
+            key: self.key(record),
+            ..observed(offset, record)
+        }
     }
 
     pub(crate) fn read(self, offset: u64, record: u64) -> Self {
@@ -105,34 +131,57 @@ impl HistoryBuilder {
 
     fn register(self, topics: Option<Vec<u16>>, position: u64) -> Self {
         let positions = vec![(PartitionId(0), Offset(position))];
-        self.event(Event::Registered { consumer: CONSUMER, topics, positions })
+        self.event(Event::Registered {
+            consumer: CONSUMER,
+            topics,
+            positions,
+        })
     }
 
     pub(crate) fn delivered(self, offset: u64, record: u64) -> Self {
         let observed = self.observation(offset, record);
-        self.event(Event::Delivered { consumer: CONSUMER, observed })
+        self.event(Event::Delivered {
+            consumer: CONSUMER,
+            observed,
+        })
     }
 
     pub(crate) fn acking(self, upto: u64) -> Self {
         let (partition, upto) = (PartitionId(0), Offset(upto));
-        self.event(Event::Acking { consumer: CONSUMER, partition, upto })
+        self.event(Event::Acking {
+            consumer: CONSUMER,
+            partition,
+            upto,
+        })
     }
 
     pub(crate) fn confirmed(self, upto: u64) -> Self {
         let (partition, offset) = (PartitionId(0), Offset(upto));
-        self.acking(upto).event(Event::Confirmed { consumer: CONSUMER, partition, upto: offset })
+        self.acking(upto).event(Event::Confirmed {
+            consumer: CONSUMER,
+            partition,
+            upto: offset,
+        })
     }
 
     /// Adds the replica of one broker, which holds these records from offset 0.
     pub(crate) fn replica(mut self, broker: u64, records: &[u64]) -> Self {
         let (broker, partition) = (BrokerId(broker), PartitionId(0));
-        self = self.event(Event::ReplicaStart { broker, partition, start: Offset(0) });
+        self = self.event(Event::ReplicaStart {
+            broker,
+            partition,
+            start: Offset(0),
+        });
         for (offset, record) in (0..).zip(records) {
             let observed = self.observation(offset, *record);
             self = self.event(Event::Stored { broker, observed });
         }
         let end = Offset(records.len() as u64);
-        self.event(Event::ReplicaEnd { broker, partition, end })
+        self.event(Event::ReplicaEnd {
+            broker,
+            partition,
+            end,
+        })
     }
 
     /// Adds two identical replicas with these records, one for broker 1 and one for broker 2.
@@ -150,8 +199,10 @@ impl HistoryBuilder {
 
 /// Passes the events of `history` to the oracle, and asserts that it reports violations of exactly the given `rules`.
 pub(crate) fn expect(rules: &[Rule], history: HistoryBuilder) {
-    let mut oracle =
-        Oracle::new(TimeLimits { converge_us_max: CONVERGE_US, retention_us: RETENTION_US });
+    let mut oracle = Oracle::new(TimeLimits {
+        converge_us_max: CONVERGE_US,
+        retention_us: RETENTION_US,
+    });
     for event in &history.events {
         oracle.observe(event);
     }

@@ -36,7 +36,10 @@ impl HighWatermarks {
         end: Offset,
         violations: &mut Violations,
     ) {
-        let floor = self.requests.get(&request_id).and_then(|floors| floors.get(&partition));
+        let floor = self
+            .requests
+            .get(&request_id)
+            .and_then(|floors| floors.get(&partition));
         if let Some(floor) = floor.filter(|floor| end < **floor) {
             let text = format!(
                 "a broker reported that partition {partition} ends at {end}, although records up to {floor} were acknowledged or delivered before the request"
@@ -66,8 +69,17 @@ impl Invariant for HighWatermarks {
                 }
                 self.requests.insert(*request_id, self.known.clone());
             }
-            Event::EndOffsetObserved { broker, incarnation, partition, end, request_id } => {
-                let last = self.last.entry((*broker, *incarnation, *partition)).or_insert(*end);
+            Event::EndOffsetObserved {
+                broker,
+                incarnation,
+                partition,
+                end,
+                request_id,
+            } => {
+                let last = self
+                    .last
+                    .entry((*broker, *incarnation, *partition))
+                    .or_insert(*end);
                 if end < last {
                     let text = format!(
                         "broker {broker} reported that partition {partition} ends at {last}, and later at {end}"
@@ -106,7 +118,13 @@ mod tests {
 
     fn end(incarnation: u32, end: u64, request_id: Option<u64>) -> Event {
         let (broker, partition) = (BrokerId(1), PartitionId(0));
-        Event::EndOffsetObserved { broker, incarnation, partition, end: Offset(end), request_id }
+        Event::EndOffsetObserved {
+            broker,
+            incarnation,
+            partition,
+            end: Offset(end),
+            request_id,
+        }
     }
 
     #[test]
@@ -120,19 +138,36 @@ mod tests {
     fn a_high_watermark_beyond_the_log_end_is_found() {
         let history = || HistoryBuilder::new().sent(1).acked(0, 0);
         expect(&[], history().event(end(1, 1, None)).replicas(&[0]));
-        expect(&[Rule::HighWatermarks], history().event(end(1, 2, None)).replicas(&[0]));
+        expect(
+            &[Rule::HighWatermarks],
+            history().event(end(1, 2, None)).replicas(&[0]),
+        );
     }
 
     #[test]
     fn a_stale_high_watermark_is_found() {
         let requested = Event::EndOffsetsRequested { request_id: 9 };
-        let before = || HistoryBuilder::new().sent(1).acked(0, 0).event(requested.clone());
+        let before = || {
+            HistoryBuilder::new()
+                .sent(1)
+                .acked(0, 0)
+                .event(requested.clone())
+        };
         expect(&[], before().event(end(1, 1, Some(9))));
         expect(&[Rule::HighWatermarks], before().event(end(1, 0, Some(9))));
-        let shown = || HistoryBuilder::new().sent(1).unknown(0).read(0, 0).event(requested.clone());
+        let shown = || {
+            HistoryBuilder::new()
+                .sent(1)
+                .unknown(0)
+                .read(0, 0)
+                .event(requested.clone())
+        };
         expect(&[], shown().event(end(1, 1, Some(9))));
         expect(&[Rule::HighWatermarks], shown().event(end(1, 0, Some(9))));
-        let after = HistoryBuilder::new().event(requested.clone()).sent(1).acked(0, 0);
+        let after = HistoryBuilder::new()
+            .event(requested.clone())
+            .sent(1)
+            .acked(0, 0);
         expect(&[], after.event(end(1, 0, Some(9))));
     }
 }

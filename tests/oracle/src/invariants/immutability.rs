@@ -9,11 +9,15 @@ pub(super) struct Immutability;
 
 impl Invariant for Immutability {
     fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
-        let observed =
-            event.observed().map(|observed| (observed.record, observed.partition, observed.offset));
-        let Some((record, partition, offset)) = event.acked().or(observed) else { return };
-        let Some(previous) =
-            history.record_at(partition, offset).filter(|previous| *previous != record)
+        let observed = event
+            .observed()
+            .map(|observed| (observed.record, observed.partition, observed.offset));
+        let Some((record, partition, offset)) = event.acked().or(observed) else {
+            return;
+        };
+        let Some(previous) = history
+            .record_at(partition, offset)
+            .filter(|previous| *previous != record)
         else {
             return;
         };
@@ -47,14 +51,21 @@ mod tests {
         expect(&[], history().read(0, 0).read(0, 0).replicas(&[0]));
         expect(&[Rule::Immutability], history().read(0, 0).read(0, 1));
         expect(&[Rule::Immutability], history().read(0, 0).replicas(&[1]));
-        expect(&[Rule::Immutability], history().replica(1, &[0]).replica(2, &[1]));
+        expect(
+            &[Rule::Immutability],
+            history().replica(1, &[0]).replica(2, &[1]),
+        );
     }
 
     #[test]
     fn an_acknowledgement_for_an_occupied_offset_is_found() {
         expect(
             &[Rule::Immutability],
-            HistoryBuilder::new().sent(1).acked(0, 0).sent(1).acked(1, 0),
+            HistoryBuilder::new()
+                .sent(1)
+                .acked(0, 0)
+                .sent(1)
+                .acked(1, 0),
         );
     }
 }

@@ -57,8 +57,14 @@ mod tests {
     fn reordered_records_are_found() {
         let same_key = || HistoryBuilder::new().sent(1).sent(1);
         expect(&[], same_key().acked(0, 0).acked(1, 1).replicas(&[0, 1]));
-        expect(&[Rule::KeyOrder], same_key().acked(0, 1).acked(1, 0).replicas(&[1, 0]));
-        expect(&[Rule::KeyOrder], same_key().unknown(0).acked(1, 0).replicas(&[1, 0]));
+        expect(
+            &[Rule::KeyOrder],
+            same_key().acked(0, 1).acked(1, 0).replicas(&[1, 0]),
+        );
+        expect(
+            &[Rule::KeyOrder],
+            same_key().unknown(0).acked(1, 0).replicas(&[1, 0]),
+        );
         for (first, second) in [(1, 2), (0, 0)] {
             let unordered = HistoryBuilder::new().sent(first).sent(second);
             expect(&[], unordered.acked(0, 1).acked(1, 0).replicas(&[1, 0]));
@@ -67,13 +73,21 @@ mod tests {
 
     #[test]
     fn a_retry_may_be_reordered() {
-        let history = HistoryBuilder::new().sent_once(1).unknown(0).sent_once(1).acked(1, 0);
+        let history = HistoryBuilder::new()
+            .sent_once(1)
+            .unknown(0)
+            .sent_once(1)
+            .acked(1, 0);
         expect(&[], history.resent(0).acked(0, 1).replicas(&[1, 0]));
     }
 
     #[test]
     fn a_key_in_two_partitions_is_found() {
-        let history = HistoryBuilder::new().sent(1).acked(0, 0).sent(1).acked_in(7, 1, 0);
+        let history = HistoryBuilder::new()
+            .sent(1)
+            .acked(0, 0)
+            .sent(1)
+            .acked_in(7, 1, 0);
         expect(&[Rule::KeyOrder], history);
     }
 }

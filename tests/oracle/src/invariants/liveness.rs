@@ -13,7 +13,11 @@ pub(super) struct Liveness {
 
 impl Liveness {
     pub(super) fn new(limits: TimeLimits) -> Self {
-        Self { limits, healed_at: None, converged: false }
+        Self {
+            limits,
+            healed_at: None,
+            converged: false,
+        }
     }
 }
 
@@ -40,7 +44,10 @@ impl Invariant for Liveness {
 
     fn finish(&mut self, _history: &EventHistory, violations: &mut Violations) {
         if self.healed_at.is_some() && !self.converged {
-            violations.add(Rule::Liveness, "the healed cluster did not converge".to_owned());
+            violations.add(
+                Rule::Liveness,
+                "the healed cluster did not converge".to_owned(),
+            );
         }
     }
 }
@@ -53,8 +60,18 @@ mod tests {
     #[test]
     fn a_cluster_that_does_not_recover_is_found() {
         let healed = || HistoryBuilder::new().event(Event::Healed { at_us: 7 });
-        expect(&[], healed().event(Event::Converged { at_us: 7 + CONVERGE_US }));
-        expect(&[Rule::Liveness], healed().event(Event::Converged { at_us: 8 + CONVERGE_US }));
+        expect(
+            &[],
+            healed().event(Event::Converged {
+                at_us: 7 + CONVERGE_US,
+            }),
+        );
+        expect(
+            &[Rule::Liveness],
+            healed().event(Event::Converged {
+                at_us: 8 + CONVERGE_US,
+            }),
+        );
         expect(&[Rule::Liveness], healed());
     }
 }

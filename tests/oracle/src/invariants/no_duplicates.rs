@@ -14,7 +14,9 @@ pub(super) struct NoDuplicates;
 
 impl Invariant for NoDuplicates {
     fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
-        let Some((id, partition, offset)) = event.acked() else { return };
+        let Some((id, partition, offset)) = event.acked() else {
+            return;
+        };
         let first = history.record(id).and_then(|record| record.acked());
         if let Some(first) = first.filter(|first| *first != (partition, offset)) {
             let text = format!(
@@ -65,16 +67,35 @@ mod tests {
     fn a_duplicate_record_is_found() {
         expect(
             &[],
-            HistoryBuilder::new().sent_once(1).unknown(0).resent(0).acked(0, 0).replicas(&[0]),
+            HistoryBuilder::new()
+                .sent_once(1)
+                .unknown(0)
+                .resent(0)
+                .acked(0, 0)
+                .replicas(&[0]),
         );
-        let duplicated = HistoryBuilder::new().sent_once(1).unknown(0).resent(0).acked(0, 1);
+        let duplicated = HistoryBuilder::new()
+            .sent_once(1)
+            .unknown(0)
+            .resent(0)
+            .acked(0, 1);
         expect(&[Rule::NoDuplicates], duplicated.replicas(&[0, 0]));
-        expect(&[Rule::NoDuplicates], HistoryBuilder::new().sent(1).unknown(0).replicas(&[0, 0]));
+        expect(
+            &[Rule::NoDuplicates],
+            HistoryBuilder::new().sent(1).unknown(0).replicas(&[0, 0]),
+        );
     }
 
     #[test]
     fn a_retry_acknowledged_at_another_offset_is_found() {
-        let history = HistoryBuilder::new().sent_once(1).acked(0, 0).sent_once(1).acked(1, 1);
-        expect(&[Rule::NoDuplicates, Rule::Immutability], history.resent(0).acked(0, 1));
+        let history = HistoryBuilder::new()
+            .sent_once(1)
+            .acked(0, 0)
+            .sent_once(1)
+            .acked(1, 1);
+        expect(
+            &[Rule::NoDuplicates, Rule::Immutability],
+            history.resent(0).acked(0, 1),
+        );
     }
 }

@@ -9,12 +9,16 @@ pub(super) struct NoPhantomRecords;
 
 impl Invariant for NoPhantomRecords {
     fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
-        let Some(observed) = event.observed().filter(|observed| !observed.record.is_foreign())
+        let Some(observed) = event
+            .observed()
+            .filter(|observed| !observed.record.is_foreign())
         else {
             return;
         };
-        let position =
-            format_args!("offset {} of partition {}", observed.offset, observed.partition);
+        let position = format_args!(
+            "offset {} of partition {}",
+            observed.offset, observed.partition
+        );
         match history.record(observed.record) {
             None => {
                 let text = format!("{} at {position} was never sent", observed.record);
@@ -34,7 +38,10 @@ impl Invariant for NoPhantomRecords {
     fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
         for (partition, records) in history.partitions() {
             for (offset, id) in records.iter() {
-                if history.record(id).is_some_and(|sent| sent.refused && !sent.resent) {
+                if history
+                    .record(id)
+                    .is_some_and(|sent| sent.refused && !sent.resent)
+                {
                     let text = format!(
                         "{id} was refused but is stored at offset {offset} of partition {partition}"
                     );
@@ -52,20 +59,53 @@ mod tests {
 
     #[test]
     fn a_refused_record_that_is_stored_is_found() {
-        expect(&[], HistoryBuilder::new().sent(1).refused(0).sent(1).acked(1, 0).replicas(&[1]));
-        expect(&[Rule::NoPhantomRecords], HistoryBuilder::new().sent(1).refused(0).replicas(&[0]));
         expect(
             &[],
-            HistoryBuilder::new().sent_once(1).refused(0).resent(0).unknown(0).replicas(&[0]),
+            HistoryBuilder::new()
+                .sent(1)
+                .refused(0)
+                .sent(1)
+                .acked(1, 0)
+                .replicas(&[1]),
+        );
+        expect(
+            &[Rule::NoPhantomRecords],
+            HistoryBuilder::new().sent(1).refused(0).replicas(&[0]),
+        );
+        expect(
+            &[],
+            HistoryBuilder::new()
+                .sent_once(1)
+                .refused(0)
+                .resent(0)
+                .unknown(0)
+                .replicas(&[0]),
         );
     }
 
     #[test]
     fn a_record_that_was_never_sent_is_found() {
-        expect(&[Rule::NoPhantomRecords], HistoryBuilder::new().sent(1).unknown(0).replicas(&[3]));
-        let other_key = ObservedRecord { key: 2, ..observed(0, 0) };
-        let read = |observed| HistoryBuilder::new().sent(1).unknown(0).event(Event::Read(observed));
-        expect(&[], read(ObservedRecord { key: 1, ..observed(0, 0) }));
+        expect(
+            &[Rule::NoPhantomRecords],
+            HistoryBuilder::new().sent(1).unknown(0).replicas(&[3]),
+        );
+        let other_key = ObservedRecord {
+            key: 2,
+            ..observed(0, 0)
+        };
+        let read = |observed| {
+            HistoryBuilder::new()
+                .sent(1)
+                .unknown(0)
+                .event(Event::Read(observed))
+        };
+        expect(
+            &[],
+            read(ObservedRecord {
+                key: 1,
+                ..observed(0, 0)
+            }),
+        );
         expect(&[Rule::NoPhantomRecords], read(other_key));
     }
 }

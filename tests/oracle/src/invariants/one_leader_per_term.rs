@@ -16,7 +16,14 @@ pub(super) struct OneLeaderPerTerm {
 
 impl Invariant for OneLeaderPerTerm {
     fn observe(&mut self, event: &Event, _history: &EventHistory, violations: &mut Violations) {
-        let Event::LeaderObserved { group, term, broker } = event else { return };
+        let Event::LeaderObserved {
+            group,
+            term,
+            broker,
+        } = event
+        else {
+            return;
+        };
         let leader = self.by_term.entry((*group, *term)).or_insert(*broker);
         if leader != broker {
             let text = format!("term {term} of group {group} had two leaders: {leader}, {broker}");

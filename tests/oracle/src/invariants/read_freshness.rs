@@ -67,9 +67,10 @@ impl Invariant for ReadFreshness {
                 }
                 self.requests.insert(*request_id, self.known.clone());
             }
-            Event::LatestObserved { request_id, latest: newest } => {
-                self.check_response(*request_id, newest, violations)
-            }
+            Event::LatestObserved {
+                request_id,
+                latest: newest,
+            } => self.check_response(*request_id, newest, violations),
             _ => {}
         }
     }
@@ -85,18 +86,35 @@ mod tests {
         let requested = Event::EndOffsetsRequested { request_id: 9 };
         let newest = |newest: &[(u64, u64)]| Event::LatestObserved {
             request_id: 9,
-            latest: newest.iter().map(|(offset, record)| observed(*offset, *record)).collect(),
+            latest: newest
+                .iter()
+                .map(|(offset, record)| observed(*offset, *record))
+                .collect(),
         };
         let acked = || {
-            HistoryBuilder::new().sent(1).acked(0, 0).sent(2).acked(1, 1).event(requested.clone())
+            HistoryBuilder::new()
+                .sent(1)
+                .acked(0, 0)
+                .sent(2)
+                .acked(1, 1)
+                .event(requested.clone())
         };
         expect(&[], acked().event(newest(&[(1, 1)])));
         expect(&[Rule::ReadFreshness], acked().event(newest(&[(0, 0)])));
         expect(&[Rule::ReadFreshness], acked().event(newest(&[])));
-        let shown = || HistoryBuilder::new().sent(1).unknown(0).read(0, 0).event(requested.clone());
+        let shown = || {
+            HistoryBuilder::new()
+                .sent(1)
+                .unknown(0)
+                .read(0, 0)
+                .event(requested.clone())
+        };
         expect(&[], shown().event(newest(&[(0, 0)])));
         expect(&[Rule::ReadFreshness], shown().event(newest(&[])));
-        let after = HistoryBuilder::new().event(requested.clone()).sent(1).acked(0, 0);
+        let after = HistoryBuilder::new()
+            .event(requested.clone())
+            .sent(1)
+            .acked(0, 0);
         expect(&[], after.event(newest(&[])));
     }
 }

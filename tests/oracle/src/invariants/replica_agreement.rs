@@ -15,7 +15,14 @@ pub(super) struct ReplicaAgreement {
 
 impl Invariant for ReplicaAgreement {
     fn observe(&mut self, event: &Event, _history: &EventHistory, violations: &mut Violations) {
-        let Event::ReplicaEnd { broker, partition, end } = event else { return };
+        let Event::ReplicaEnd {
+            broker,
+            partition,
+            end,
+        } = event
+        else {
+            return;
+        };
         let (first_end, first_broker) = *self.ends.entry(*partition).or_insert((*end, *broker));
         if first_end != *end {
             let text = format!(
@@ -35,6 +42,9 @@ mod tests {
     fn replicas_with_different_end_offsets_are_found() {
         let history = || HistoryBuilder::new().sent(1).unknown(0);
         expect(&[], history().replica(1, &[0]).replica(2, &[0]));
-        expect(&[Rule::ReplicaAgreement], history().replica(1, &[0]).replica(2, &[]));
+        expect(
+            &[Rule::ReplicaAgreement],
+            history().replica(1, &[0]).replica(2, &[]),
+        );
     }
 }

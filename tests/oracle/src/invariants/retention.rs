@@ -17,7 +17,11 @@ pub(super) struct MinimumRetention {
 
 impl MinimumRetention {
     pub(super) const fn new(limits: TimeLimits) -> Self {
-        Self { retention_us: limits.retention_us, acked: BTreeMap::new(), starts: BTreeMap::new() }
+        Self {
+            retention_us: limits.retention_us,
+            acked: BTreeMap::new(),
+            starts: BTreeMap::new(),
+        }
     }
 }
 
@@ -29,15 +33,22 @@ impl Invariant for MinimumRetention {
                 at_us,
                 ..
             } => {
-                self.acked.entry(*partition).or_default().insert(*offset, *at_us);
+                self.acked
+                    .entry(*partition)
+                    .or_default()
+                    .insert(*offset, *at_us);
             }
-            Event::ReplicaStart { partition, start, .. } => {
+            Event::ReplicaStart {
+                partition, start, ..
+            } => {
                 let highest = self.starts.entry(*partition).or_insert(*start);
                 *highest = (*highest).max(*start);
             }
             Event::Converged { at_us } => {
                 for (partition, start) in &self.starts {
-                    let Some(acked) = self.acked.get(partition) else { continue };
+                    let Some(acked) = self.acked.get(partition) else {
+                        continue;
+                    };
                     let deleted = acked.range(..start);
                     let Some((offset, acked_us)) = deleted.max_by_key(|(_, acked_us)| **acked_us)
                     else {
@@ -70,10 +81,21 @@ mod tests {
     fn a_record_that_is_deleted_too_early_is_found() {
         let (broker, partition) = (BrokerId(1), PartitionId(0));
         let history = |at_us| {
-            let replica_start = Event::ReplicaStart { broker, partition, start: Offset(1) };
-            let replica_end = Event::ReplicaEnd { broker, partition, end: Offset(1) };
+            let replica_start = Event::ReplicaStart {
+                broker,
+                partition,
+                start: Offset(1),
+            };
+            let replica_end = Event::ReplicaEnd {
+                broker,
+                partition,
+                end: Offset(1),
+            };
             let acked = HistoryBuilder::new().sent(1).acked(0, 0);
-            acked.event(replica_start).event(replica_end).event(Event::Converged { at_us })
+            acked
+                .event(replica_start)
+                .event(replica_end)
+                .event(Event::Converged { at_us })
         };
         expect(&[Rule::Retention], history(RETENTION_US - 1));
         expect(&[], history(RETENTION_US));

@@ -23,8 +23,10 @@ impl RecordKind {
     /// Returns the payload and the attributes of a record of this kind.
     #[must_use]
     pub fn encode(self, record: RecordId) -> (Vec<u8>, RecordAttributesBuf) {
-        let (id, mut attributes) =
-            (record.0.to_string().into_bytes(), RecordAttributesBuf::default());
+        let (id, mut attributes) = (
+            record.0.to_string().into_bytes(),
+            RecordAttributesBuf::default(),
+        );
         if self != Self::Tombstone {
             return (id, attributes);
         }
@@ -58,9 +60,18 @@ impl StoredRecord {
         attributes: RecordAttributes<'_>,
     ) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let id = attributes.header(ID_HEADER).filter(|_| attributes.has_null_payload());
-        let record = text(id.unwrap_or(payload)).parse().map_or(RecordId::foreign(0), RecordId);
-        Self { record, topic: text(topic), key: text(key), position }
+        let id = attributes
+            .header(ID_HEADER)
+            .filter(|_| attributes.has_null_payload());
+        let record = text(id.unwrap_or(payload))
+            .parse()
+            .map_or(RecordId::foreign(0), RecordId);
+        Self {
+            record,
+            topic: text(topic),
+            key: text(key),
+            position,
+        }
     }
 }
 

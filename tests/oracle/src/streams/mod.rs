@@ -71,11 +71,18 @@ impl StreamOracle {
     pub fn observe(&mut self, at_us: u64, event: &StreamEvent) {
         match event {
             StreamEvent::Subscribed { consumer, pattern } => {
-                let state =
-                    ConsumerState { pattern: pattern.clone(), undelivered: BTreeMap::new() };
+                let state = ConsumerState {
+                    pattern: pattern.clone(),
+                    undelivered: BTreeMap::new(),
+                };
                 self.consumers.insert(*consumer, state);
             }
-            StreamEvent::Sent { record, topic, key, kind } => {
+            StreamEvent::Sent {
+                record,
+                topic,
+                key,
+                kind,
+            } => {
                 self.add_record(*record, (topic.clone(), key.clone()), *kind, at_us);
             }
             StreamEvent::Acked { record, position } => self.check_ack(*record, *position, at_us),
@@ -85,13 +92,20 @@ impl StreamOracle {
                     sent.last_error = Some(reason.clone());
                 }
             }
-            StreamEvent::Delivered { consumer, broker, stored } => {
-                let observer =
-                    format!("consumer {consumer} at broker {broker}, at {},", seconds(at_us));
+            StreamEvent::Delivered {
+                consumer,
+                broker,
+                stored,
+            } => {
+                let observer = format!(
+                    "consumer {consumer} at broker {broker}, at {},",
+                    seconds(at_us)
+                );
                 self.check_delivery(*consumer, stored, &observer);
             }
             StreamEvent::Listed { stream, partitions } => {
-                self.streams.extend(partitions.iter().map(|id| (*id, stream.clone())));
+                self.streams
+                    .extend(partitions.iter().map(|id| (*id, stream.clone())));
             }
             StreamEvent::DeletingRecords { partition, before } => {
                 let highest = self.deleting_before.entry(*partition).or_default();
@@ -101,9 +115,14 @@ impl StreamOracle {
                 self.deleting.insert(stream.clone());
             }
             StreamEvent::Deleted { partitions } => {
-                self.deleted_us.extend(partitions.iter().map(|id| (*id, at_us)));
+                self.deleted_us
+                    .extend(partitions.iter().map(|id| (*id, at_us)));
             }
-            StreamEvent::Read { broker, started_us, records } => {
+            StreamEvent::Read {
+                broker,
+                started_us,
+                records,
+            } => {
                 self.check_read(*broker, *started_us, records);
             }
         }
@@ -132,8 +151,15 @@ impl StreamOracle {
     #[must_use]
     pub fn undelivered(&self) -> Option<String> {
         self.consumers.iter().find_map(|(consumer, state)| {
-            let id = state.undelivered.values().flatten().find(|id| self.must_exist(**id))?;
-            Some(format!("the delivery to consumer {consumer} of {}", self.describe(*id)))
+            let id = state
+                .undelivered
+                .values()
+                .flatten()
+                .find(|id| self.must_exist(**id))?;
+            Some(format!(
+                "the delivery to consumer {consumer} of {}",
+                self.describe(*id)
+            ))
         })
     }
 
@@ -141,19 +167,36 @@ impl StreamOracle {
     #[must_use]
     pub fn finish(mut self) -> (Vec<Violation>, u64) {
         if let Some(text) = self.undelivered() {
-            self.violations.add(Rule::AtLeastOnce, format!("the run has ended without {text}"));
+            self.violations.add(
+                Rule::AtLeastOnce,
+                format!("the run has ended without {text}"),
+            );
         }
         (self.violations.list, self.violations.omitted)
     }
 
     fn add_record(&mut self, id: RecordId, key: TopicKey, kind: RecordKind, sent_us: u64) {
         self.counts.sent += 1;
-        for consumer in self.consumers.values_mut().filter(|it| it.pattern.matches(&key.0)) {
-            consumer.undelivered.entry(key.clone()).or_default().push_back(id);
+        for consumer in self
+            .consumers
+            .values_mut()
+            .filter(|it| it.pattern.matches(&key.0))
+        {
+            consumer
+                .undelivered
+                .entry(key.clone())
+                .or_default()
+                .push_back(id);
         }
         self.by_key.entry(key.clone()).or_default().push(id);
-        let sent =
-            SentRecord { key, kind, sent_us, acked: None, positions: Vec::new(), last_error: None };
+        let sent = SentRecord {
+            key,
+            kind,
+            sent_us,
+            acked: None,
+            positions: Vec::new(),
+            last_error: None,
+        };
         self.records.insert(id, sent);
     }
 
@@ -168,17 +211,28 @@ impl StreamOracle {
 
     /// Whether a record is acknowledged, and no request may have deleted it.
     fn must_exist(&self, id: RecordId) -> bool {
-        self.records[&id].acked.is_some_and(|((partition, offset), _)| {
-            !self.is_deleting(partition)
-                && self.deleting_before.get(&partition).is_none_or(|before| offset >= *before)
-        })
+        self.records[&id]
+            .acked
+            .is_some_and(|((partition, offset), _)| {
+                !self.is_deleting(partition)
+                    && self
+                        .deleting_before
+                        .get(&partition)
+                        .is_none_or(|before| offset >= *before)
+            })
     }
 
     fn check_ack(&mut self, id: RecordId, position: Position, at_us: u64) {
-        let Some(sent) = self.records.get_mut(&id) else { return };
+        let Some(sent) = self.records.get_mut(&id) else {
+            return;
+        };
         self.counts.acked += u64::from(sent.acked.is_none());
         sent.acked.get_or_insert((position, at_us));
-        let deleted_us = self.deleted_us.get(&position.0).copied().filter(|us| *us < sent.sent_us);
+        let deleted_us = self
+            .deleted_us
+            .get(&position.0)
+            .copied()
+            .filter(|us| *us < sent.sent_us);
         self.check_position(id, position, &format!("a producer, at {},", seconds(at_us)));
         if let Some(deleted_us) = deleted_us {
             let text = format!(
@@ -209,10 +263,18 @@ impl StreamOracle {
             return;
         }
         let is_duplicate = !self.is_deleting(position.0)
-            && known.iter().any(|(partition, _)| !self.is_deleting(*partition));
-        self.records.entry(id).and_modify(|sent| sent.positions.push(position));
+            && known
+                .iter()
+                .any(|(partition, _)| !self.is_deleting(*partition));
+        self.records
+            .entry(id)
+            .and_modify(|sent| sent.positions.push(position));
         if is_duplicate {
-            self.report(Rule::NoDuplicates, id, &format!("{observer} finds another position of"));
+            self.report(
+                Rule::NoDuplicates,
+                id,
+                &format!("{observer} finds another position of"),
+            );
         }
         let previous = *self.by_position.entry(position).or_insert(id);
         if previous != id {
@@ -229,12 +291,19 @@ impl StreamOracle {
         }
         let key = &self.records[&stored.record].key;
         let state = self.consumers.get_mut(&consumer);
-        let Some(undelivered) = state.and_then(|it| it.undelivered.get_mut(key)) else { return };
+        let Some(undelivered) = state.and_then(|it| it.undelivered.get_mut(key)) else {
+            return;
+        };
         let count = undelivered.partition_point(|id| *id <= stored.record);
         let passed: Vec<_> = undelivered.drain(..count).collect();
-        let skipped = passed.into_iter().find(|id| *id != stored.record && self.must_exist(*id));
+        let skipped = passed
+            .into_iter()
+            .find(|id| *id != stored.record && self.must_exist(*id));
         if let Some(skipped) = skipped {
-            let text = format!("{observer} receives {} before", self.describe(stored.record));
+            let text = format!(
+                "{observer} receives {} before",
+                self.describe(stored.record)
+            );
             self.report(Rule::DeliveryOrder, skipped, &text);
         }
     }
@@ -252,9 +321,14 @@ impl StreamOracle {
         let mut violations = Vec::new();
         for ids in self.by_key.values() {
             let kind = |id: RecordId| self.records[&id].kind;
-            let is_acked =
-                |id: &RecordId| self.records[id].acked.is_some_and(|(_, us)| us < started_us);
-            let Some(last) = ids.iter().copied().rfind(is_acked) else { continue };
+            let is_acked = |id: &RecordId| {
+                self.records[id]
+                    .acked
+                    .is_some_and(|(_, us)| us < started_us)
+            };
+            let Some(last) = ids.iter().copied().rfind(is_acked) else {
+                continue;
+            };
             let lacks = |id: RecordId| (Rule::Durability, id, format!("{observer} lacks"));
             if kind(last) == RecordKind::Plain {
                 let is_lost =
@@ -262,13 +336,18 @@ impl StreamOracle {
                 violations.extend(ids.iter().copied().filter(is_lost).map(lacks));
                 continue;
             }
-            let may_be_absent =
-                ids.iter().any(|id| *id >= last && kind(*id) == RecordKind::Tombstone);
+            let may_be_absent = ids
+                .iter()
+                .any(|id| *id >= last && kind(*id) == RecordKind::Tombstone);
             match ids.iter().copied().rfind(|id| found.contains(id)) {
                 Some(newest) if newest >= last => {}
                 Some(newest) if kind(newest) == RecordKind::Value => {
                     let is_deleted = kind(last) == RecordKind::Tombstone;
-                    let rule = if is_deleted { Rule::Tombstones } else { Rule::Durability };
+                    let rule = if is_deleted {
+                        Rule::Tombstones
+                    } else {
+                        Rule::Durability
+                    };
                     let text = format!("{observer} finds {}, but not", self.describe(newest));
                     violations.push((rule, last, text));
                 }
@@ -290,15 +369,31 @@ impl StreamOracle {
     }
 
     fn describe(&self, id: RecordId) -> String {
-        let Some(sent) = self.records.get(&id) else { return format!("{id} (never sent)") };
-        let SentRecord { key: (topic, key), kind, .. } = sent;
-        let mut facts = vec![format!("{kind:?} {topic} {key}, sent at {}", seconds(sent.sent_us))];
-        facts.extend(sent.last_error.as_ref().map(|error| format!("last error: {error}")));
+        let Some(sent) = self.records.get(&id) else {
+            return format!("{id} (never sent)");
+        };
+        let SentRecord {
+            key: (topic, key),
+            kind,
+            ..
+        } = sent;
+        let mut facts = vec![format!(
+            "{kind:?} {topic} {key}, sent at {}",
+            seconds(sent.sent_us)
+        )];
+        facts.extend(
+            sent.last_error
+                .as_ref()
+                .map(|error| format!("last error: {error}")),
+        );
         facts.extend(sent.acked.map(|((partition, offset), us)| {
             format!("acknowledged as {partition}:{offset} at {}", seconds(us))
         }));
         facts.extend(sent.positions.iter().map(|(partition, offset)| {
-            let stream = self.streams.get(partition).map_or("an unlisted stream", String::as_str);
+            let stream = self
+                .streams
+                .get(partition)
+                .map_or("an unlisted stream", String::as_str);
             format!("offset {offset} of partition {partition} in {stream}")
         }));
         format!("{id} ({})", facts.join("; "))
@@ -316,29 +411,52 @@ mod tests {
 
     fn stored((record, partition, offset): (u64, u32, u64)) -> StoredRecord {
         let position = (PartitionId(partition), Offset(offset));
-        StoredRecord { record: RecordId(record), topic: "t".into(), key: "k".into(), position }
+        StoredRecord {
+            record: RecordId(record),
+            topic: "t".into(),
+            key: "k".into(),
+            position,
+        }
     }
 
     fn sent(record: u64, kind: RecordKind) -> StreamEvent {
-        StreamEvent::Sent { record: RecordId(record), topic: "t".into(), key: "k".into(), kind }
+        StreamEvent::Sent {
+            record: RecordId(record),
+            topic: "t".into(),
+            key: "k".into(),
+            kind,
+        }
     }
 
     fn acked(record: u64, partition: u32, offset: u64) -> StreamEvent {
         let position = (PartitionId(partition), Offset(offset));
-        StreamEvent::Acked { record: RecordId(record), position }
+        StreamEvent::Acked {
+            record: RecordId(record),
+            position,
+        }
     }
 
     fn delivered(record: (u64, u32, u64)) -> StreamEvent {
-        StreamEvent::Delivered { consumer: 1, broker: BrokerId(1), stored: stored(record) }
+        StreamEvent::Delivered {
+            consumer: 1,
+            broker: BrokerId(1),
+            stored: stored(record),
+        }
     }
 
     fn read(records: &[(u64, u32, u64)]) -> StreamEvent {
         let records = records.iter().copied().map(stored).collect();
-        StreamEvent::Read { broker: BrokerId(1), started_us: u64::MAX, records }
+        StreamEvent::Read {
+            broker: BrokerId(1),
+            started_us: u64::MAX,
+            records,
+        }
     }
 
     fn deleting(stream: &str) -> StreamEvent {
-        StreamEvent::Deleting { stream: stream.to_owned() }
+        StreamEvent::Deleting {
+            stream: stream.to_owned(),
+        }
     }
 
     /// Returns the rules that `first` followed by `rest` violates. The time of an event is its index.
@@ -351,7 +469,12 @@ mod tests {
         for (at_us, event) in (0..).zip(listed.iter().chain(first).chain(rest)) {
             oracle.observe(at_us, event);
         }
-        oracle.finish().0.iter().map(|violation| violation.rule).collect()
+        oracle
+            .finish()
+            .0
+            .iter()
+            .map(|violation| violation.rule)
+            .collect()
     }
 
     #[test]
@@ -364,15 +487,26 @@ mod tests {
         assert_eq!(violated(&history, &[read(&[(0, NEW, 5)])]), []);
         assert_eq!(violated(&history, &[deleting("new"), read(&[])]), []);
         assert_eq!(violated(&history, &[before(6), read(&[])]), []);
-        assert_eq!(violated(&history, &[before(5), read(&[])]), [Rule::Durability]);
-        assert_eq!(violated(&history, &[deleting("old"), read(&[])]), [Rule::Durability]);
+        assert_eq!(
+            violated(&history, &[before(5), read(&[])]),
+            [Rule::Durability]
+        );
+        assert_eq!(
+            violated(&history, &[deleting("old"), read(&[])]),
+            [Rule::Durability]
+        );
     }
 
     #[test]
     fn a_deleted_stream_acknowledges_no_later_record() {
-        let deleted = || StreamEvent::Deleted { partitions: vec![PartitionId(NEW)] };
+        let deleted = || StreamEvent::Deleted {
+            partitions: vec![PartitionId(NEW)],
+        };
         let history = [deleting("new")];
-        assert_eq!(violated(&history, &[sent(0, Plain), deleted(), acked(0, NEW, 0)]), []);
+        assert_eq!(
+            violated(&history, &[sent(0, Plain), deleted(), acked(0, NEW, 0)]),
+            []
+        );
         let late = [deleted(), sent(0, Plain), acked(0, NEW, 0)];
         assert_eq!(violated(&history, &late), [Rule::Durability]);
     }
@@ -380,38 +514,77 @@ mod tests {
     #[test]
     fn a_record_is_stored_again_only_if_its_stream_is_deleted() {
         let history = [sent(0, Plain), acked(0, NEW, 0)];
-        assert_eq!(violated(&history, &[acked(0, OLD, 0)]), [Rule::NoDuplicates]);
-        assert_eq!(violated(&history, &[read(&[(0, NEW, 1)])]), [Rule::NoDuplicates]);
+        assert_eq!(
+            violated(&history, &[acked(0, OLD, 0)]),
+            [Rule::NoDuplicates]
+        );
+        assert_eq!(
+            violated(&history, &[read(&[(0, NEW, 1)])]),
+            [Rule::NoDuplicates]
+        );
         assert_eq!(violated(&history, &[deleting("new"), acked(0, OLD, 0)]), []);
     }
 
     #[test]
     fn a_consumer_receives_the_records_of_a_key_in_order() {
-        let subscribed = StreamEvent::Subscribed { consumer: 1, pattern: Pattern::all() };
-        let history =
-            [subscribed, sent(0, Plain), acked(0, OLD, 0), sent(1, Plain), acked(1, NEW, 0)];
+        let subscribed = StreamEvent::Subscribed {
+            consumer: 1,
+            pattern: Pattern::all(),
+        };
+        let history = [
+            subscribed,
+            sent(0, Plain),
+            acked(0, OLD, 0),
+            sent(1, Plain),
+            acked(1, NEW, 0),
+        ];
         let (first, second) = (|| delivered((0, OLD, 0)), || delivered((1, NEW, 0)));
         assert_eq!(violated(&history, &[first(), second(), first()]), []);
-        assert_eq!(violated(&history, &[second(), first()]), [Rule::DeliveryOrder]);
+        assert_eq!(
+            violated(&history, &[second(), first()]),
+            [Rule::DeliveryOrder]
+        );
         assert_eq!(violated(&history, &[deleting("old"), second()]), []);
         assert_eq!(violated(&history, &[first()]), [Rule::AtLeastOnce]);
     }
 
     #[test]
     fn compaction_keeps_the_newest_value_of_a_key() {
-        let history = [sent(0, Value), acked(0, NEW, 0), sent(1, Value), acked(1, NEW, 1)];
+        let history = [
+            sent(0, Value),
+            acked(0, NEW, 0),
+            sent(1, Value),
+            acked(1, NEW, 1),
+        ];
         assert_eq!(violated(&history, &[read(&[(1, NEW, 1)])]), []);
-        assert_eq!(violated(&history, &[sent(2, Value), read(&[(2, NEW, 2)])]), []);
+        assert_eq!(
+            violated(&history, &[sent(2, Value), read(&[(2, NEW, 2)])]),
+            []
+        );
         assert_eq!(violated(&history, &[sent(2, Tombstone), read(&[])]), []);
-        assert_eq!(violated(&history, &[read(&[(0, NEW, 0)])]), [Rule::Durability]);
+        assert_eq!(
+            violated(&history, &[read(&[(0, NEW, 0)])]),
+            [Rule::Durability]
+        );
         assert_eq!(violated(&history, &[read(&[])]), [Rule::Durability]);
     }
 
     #[test]
     fn a_deleted_key_does_not_reappear() {
-        let history = [sent(0, Value), acked(0, NEW, 0), sent(1, Tombstone), acked(1, NEW, 1)];
-        assert_eq!(violated(&history, &[read(&[(0, NEW, 0), (1, NEW, 1)]), read(&[])]), []);
-        assert_eq!(violated(&history, &[read(&[(0, NEW, 0)])]), [Rule::Tombstones]);
+        let history = [
+            sent(0, Value),
+            acked(0, NEW, 0),
+            sent(1, Tombstone),
+            acked(1, NEW, 1),
+        ];
+        assert_eq!(
+            violated(&history, &[read(&[(0, NEW, 0), (1, NEW, 1)]), read(&[])]),
+            []
+        );
+        assert_eq!(
+            violated(&history, &[read(&[(0, NEW, 0)])]),
+            [Rule::Tombstones]
+        );
     }
 
     #[test]

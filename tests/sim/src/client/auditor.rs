@@ -26,11 +26,17 @@ type ReplicaContents = BTreeMap<(u64, PartitionId), Vec<ObservedRecord>>;
 pub async fn audit(mut ctx: ClientContext, brokers: Vec<u64>, status: AuditStatus) {
     while !ctx.progress.is_drained() {
         let producing = ctx.progress.producing.load(Ordering::Relaxed);
-        set_status(&status, format!("{producing} producers, senders or workers"));
+        set_status(
+            &status,
+            format!("{producing} producers, senders or workers"),
+        );
         ctx.pause_ms(100, 100).await;
     }
     for broker in &brokers {
-        set_status(&status, format!("broker {broker} to accept a record for each key"));
+        set_status(
+            &status,
+            format!("broker {broker} to accept a record for each key"),
+        );
         while probe(&mut ctx, *broker).await.is_err() {
             ctx.pause_ms(100, 300).await;
         }
@@ -47,7 +53,9 @@ pub async fn audit(mut ctx: ClientContext, brokers: Vec<u64>, status: AuditStatu
         ctx.pause_ms(100, 100).await;
     }
     report_replicas(&ctx, &ends, &replicas);
-    ctx.recorder.observe(&Event::Converged { at_us: ctx.recorder.now_us() });
+    ctx.recorder.observe(&Event::Converged {
+        at_us: ctx.recorder.now_us(),
+    });
     set_status(&status, String::new());
 }
 
@@ -61,16 +69,25 @@ async fn probe(ctx: &mut ClientContext, broker: u64) -> Result<(), ConnectionLos
     for key in 1..=KEYS {
         let record = ctx.recorder.send(connection.number, key, 0, None);
         let (topic, key, payload) = (topic_name(0), key_name(key), record.0.to_string());
-        let (key, payload) = (Cow::Borrowed(key.as_bytes()), Cow::Borrowed(payload.as_bytes()));
-        let sent = connection.send(&[Command::Produce { topic: &topic, key, payload }]).await;
+        let (key, payload) = (
+            Cow::Borrowed(key.as_bytes()),
+            Cow::Borrowed(payload.as_bytes()),
+        );
+        let sent = connection
+            .send(&[Command::Produce {
+                topic: &topic,
+                key,
+                payload,
+            }])
+            .await;
         let response = match sent {
             Ok(()) => connection.read_response().await,
             Err(error) => Err(error),
         };
         let outcome = match response.as_ref().map(|line| Reply::decode(line)) {
-            Ok(Ok(Reply::Ack { offset, partition, .. })) => {
-                ProduceOutcome::Acked(partition, offset)
-            }
+            Ok(Ok(Reply::Ack {
+                offset, partition, ..
+            })) => ProduceOutcome::Acked(partition, offset),
             _ => ProduceOutcome::Unknown,
         };
         ctx.recorder.complete(record, outcome);
@@ -90,7 +107,12 @@ async fn agreed_offset_ranges(
     for broker in brokers {
         let refused = || format!("broker {broker} to report its end offsets");
         let mut connection = Connection::connect(ctx, *broker).ok_or_else(refused)?;
-        let ends = connection.fetch_offset_ranges(ctx).await.ok().flatten().ok_or_else(refused)?;
+        let ends = connection
+            .fetch_offset_ranges(ctx)
+            .await
+            .ok()
+            .flatten()
+            .ok_or_else(refused)?;
         match &mut first {
             None => first = Some(ends),
             Some(first) if first.len() != ends.len() => return Err(refused()),
@@ -134,10 +156,15 @@ async fn read_replica(
     let mut connection = Connection::connect(ctx, broker)?;
     let mut records = Vec::new();
     // The pattern `#` does not match the topics of queues.
-    for pattern in ["#"].into_iter().chain(ctx.has_queues.then_some("$queue/#")) {
+    for pattern in ["#"]
+        .into_iter()
+        .chain(ctx.has_queues.then_some("$queue/#"))
+    {
         let mut next = start;
         while next < end {
-            let fetched = connection.fetch(pattern, partition, next, FETCH_RECORDS, 100).await;
+            let fetched = connection
+                .fetch(pattern, partition, next, FETCH_RECORDS, 100)
+                .await;
             let fetched = fetched.ok()??;
             next = fetched.next.filter(|advanced| *advanced > next)?;
             records.extend(fetched.observed_records);
@@ -160,8 +187,14 @@ fn lagging_consumer(ctx: &ClientContext, replicas: &ReplicaContents) -> Option<S
                 !observed.record.is_foreign()
                     && topics.is_none_or(|topics| topics.contains(&observed.topic))
             };
-            let Some(last) = records.iter().rev().find(is_subscribed) else { continue };
-            let first = state.start_offsets.get(partition).copied().unwrap_or_default();
+            let Some(last) = records.iter().rev().find(is_subscribed) else {
+                continue;
+            };
+            let first = state
+                .start_offsets
+                .get(partition)
+                .copied()
+                .unwrap_or_default();
             if last.offset >= first && state.highest.get(partition) < Some(&last.offset) {
                 return Some(format!(
                     "consumer {consumer} to be sent offset {} of partition {partition}",
@@ -175,12 +208,25 @@ fn lagging_consumer(ctx: &ClientContext, replicas: &ReplicaContents) -> Option<S
 
 fn report_replicas(ctx: &ClientContext, ends: &OffsetRanges, replicas: &ReplicaContents) {
     for ((broker, partition), records) in replicas {
-        let Some((_, start, end)) = ends.iter().find(|(id, ..)| id == partition) else { continue };
+        let Some((_, start, end)) = ends.iter().find(|(id, ..)| id == partition) else {
+            continue;
+        };
         let (broker, partition) = (BrokerId(*broker), *partition);
-        ctx.recorder.observe(&Event::ReplicaStart { broker, partition, start: *start });
+        ctx.recorder.observe(&Event::ReplicaStart {
+            broker,
+            partition,
+            start: *start,
+        });
         for observed in records {
-            ctx.recorder.observe(&Event::Stored { broker, observed: *observed });
+            ctx.recorder.observe(&Event::Stored {
+                broker,
+                observed: *observed,
+            });
         }
-        ctx.recorder.observe(&Event::ReplicaEnd { broker, partition, end: *end });
+        ctx.recorder.observe(&Event::ReplicaEnd {
+            broker,
+            partition,
+            end: *end,
+        });
     }
 }

@@ -29,12 +29,16 @@ pub async fn back_up(mut ctx: ClientContext) {
     loop {
         match try_backup(&mut ctx).await {
             Ok(backup) => {
-                ctx.recorder
-                    .log(format_args!("the backup from {} µs is complete", backup.started_us));
+                ctx.recorder.log(format_args!(
+                    "the backup from {} µs is complete",
+                    backup.started_us
+                ));
                 *ctx.progress.backup.lock() = Some(backup);
                 return;
             }
-            Err(error) => ctx.recorder.log(format_args!("a backup has failed: {error}")),
+            Err(error) => ctx
+                .recorder
+                .log(format_args!("a backup has failed: {error}")),
         }
         ctx.pause_ms(100, 1000).await;
     }
@@ -72,9 +76,11 @@ fn fetch_part(
 ) -> BoxFuture<'static, io::Result<Bytes>> {
     let response = async move {
         ctx.pause_ms(latency_ms, latency_ms).await;
-        request(&ctx, broker, |store| async move { store.read_backup(part).await })
-            .await
-            .map_err(io::Error::other)
+        request(&ctx, broker, |store| async move {
+            store.read_backup(part).await
+        })
+        .await
+        .map_err(io::Error::other)
     };
     response.boxed()
 }

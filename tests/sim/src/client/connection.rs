@@ -96,7 +96,9 @@ impl Connection {
 
     /// Returns the response to a command. A missing response is an error.
     pub async fn read_response(&mut self) -> Result<Bytes, ConnectionLost> {
-        self.read_line(RESPONSE_TIMEOUT).await?.ok_or(ConnectionLost)
+        self.read_line(RESPONSE_TIMEOUT)
+            .await?
+            .ok_or(ConnectionLost)
     }
 
     /// Sends a command, and returns an error if the response is not OK.
@@ -112,16 +114,44 @@ impl Connection {
 /// Returns the record in a MESSAGE line, or `None` for other lines. A record of a queue is identified by a checksum of
 /// its content (`RecordId::foreign`), because most such records are written by brokers and not by simulated clients.
 pub fn observed_record(reply: &Reply<'_>) -> Option<ObservedRecord> {
-    let Reply::Message { topic, offset, partition, key, payload, .. } = reply else { return None };
+    let Reply::Message {
+        topic,
+        offset,
+        partition,
+        key,
+        payload,
+        ..
+    } = reply
+    else {
+        return None;
+    };
     if topic.starts_with(TOPIC_PREFIX) {
-        let digest = [topic.as_bytes(), key, payload].into_iter().fold(0, crc32c::crc32c_append);
+        let digest = [topic.as_bytes(), key, payload]
+            .into_iter()
+            .fold(0, crc32c::crc32c_append);
         let (record, key, topic) = (RecordId::foreign(digest.into()), u32::MAX, u16::MAX);
-        return Some(ObservedRecord { partition: *partition, offset: *offset, record, key, topic });
+        return Some(ObservedRecord {
+            partition: *partition,
+            offset: *offset,
+            record,
+            key,
+            topic,
+        });
     }
-    let key = if key.is_empty() { 0 } else { parse_number(key, "k", u32::MAX) };
+    let key = if key.is_empty() {
+        0
+    } else {
+        parse_number(key, "k", u32::MAX)
+    };
     let record = RecordId(parse_number(payload, "", u64::MAX >> 1));
     let topic = parse_number(topic.as_bytes(), "t/", u16::MAX);
-    Some(ObservedRecord { partition: *partition, offset: *offset, record, key, topic })
+    Some(ObservedRecord {
+        partition: *partition,
+        offset: *offset,
+        record,
+        key,
+        topic,
+    })
 }
 
 /// The result of a FETCH.
@@ -142,7 +172,10 @@ struct FreshRead {
 
 impl FreshRead {
     fn start(ctx: &ClientContext) -> Self {
-        Self { request_id: ctx.recorder.request_end_offsets(), at_us: ctx.recorder.now_us() }
+        Self {
+            request_id: ctx.recorder.request_end_offsets(),
+            at_us: ctx.recorder.now_us(),
+        }
     }
 
     fn is_in_time(&self, ctx: &ClientContext) -> bool {
@@ -160,7 +193,13 @@ impl Connection {
         max: u64,
         wait_ms: u64,
     ) -> Result<Option<FetchResult>, ConnectionLost> {
-        let fetch = Command::Fetch { pattern, offset, partition: Some(partition), max, wait_ms };
+        let fetch = Command::Fetch {
+            pattern,
+            offset,
+            partition: Some(partition),
+            max,
+            wait_ms,
+        };
         self.send(&[fetch]).await?;
         let mut fetched = FetchResult::default();
         loop {
@@ -219,7 +258,8 @@ impl Connection {
         // A run with queues skips this check, because retention may have deleted all records of a topic.
         if read.is_in_time(ctx) && !ctx.has_queues {
             let request_id = read.request_id;
-            ctx.recorder.observe(&Event::LatestObserved { request_id, latest });
+            ctx.recorder
+                .observe(&Event::LatestObserved { request_id, latest });
         }
         Ok(())
     }
@@ -256,7 +296,11 @@ impl Connection {
     ) -> Result<(), ConnectionLost> {
         let request_id = ctx.recorder.request_end_offsets();
         let id = format!("r{}", self.number);
-        self.send(&[Command::RegisterConsumer { id: &id, persistent: false }]).await?;
+        self.send(&[Command::RegisterConsumer {
+            id: &id,
+            persistent: false,
+        }])
+        .await?;
         let line = self.read_response().await?;
         if let Ok(Reply::OkPositions(ends)) = Reply::decode(&line) {
             for (partition, end) in ends {

@@ -72,8 +72,10 @@ impl ConsumerSession {
             None => vec!["#".to_owned()],
             Some(topics) => topics.iter().map(|topic| topic_name(*topic)).collect(),
         };
-        let commands: Vec<_> =
-            patterns.iter().map(|pattern| Command::Subscribe { pattern }).collect();
+        let commands: Vec<_> = patterns
+            .iter()
+            .map(|pattern| Command::Subscribe { pattern })
+            .collect();
         self.connection.send(&commands).await?;
         let steps = self.ctx.rng.between(20, 1500);
         for _ in 0..steps {
@@ -89,21 +91,32 @@ impl ConsumerSession {
     async fn register(&mut self) -> Result<(), ConnectionLost> {
         let id = format!("c{}", self.consumer.number);
         let persistent = self.consumer.persistent;
-        self.connection.send(&[Command::RegisterConsumer { id: &id, persistent }]).await?;
+        self.connection
+            .send(&[Command::RegisterConsumer {
+                id: &id,
+                persistent,
+            }])
+            .await?;
         let line = self.connection.read_response().await?;
         let Ok(Reply::OkPositions(positions)) = Reply::decode(&line) else {
             return Err(ConnectionLost);
         };
         if persistent {
             let mut delivered = self.ctx.progress.delivered.lock();
-            delivered.entry(self.consumer.number).or_insert_with(|| super::ConsumerProgress {
-                topics: self.consumer.topics.clone(),
-                start_offsets: positions.iter().copied().collect(),
-                highest: BTreeMap::new(),
-            });
+            delivered
+                .entry(self.consumer.number)
+                .or_insert_with(|| super::ConsumerProgress {
+                    topics: self.consumer.topics.clone(),
+                    start_offsets: positions.iter().copied().collect(),
+                    highest: BTreeMap::new(),
+                });
             drop(delivered);
             let (consumer, topics) = (self.consumer.number, self.consumer.topics.clone());
-            self.ctx.recorder.observe(&Event::Registered { consumer, topics, positions });
+            self.ctx.recorder.observe(&Event::Registered {
+                consumer,
+                topics,
+                positions,
+            });
         }
         Ok(())
     }
@@ -111,7 +124,9 @@ impl ConsumerSession {
     async fn handle_line(&mut self, line: &[u8]) -> Result<(), ConnectionLost> {
         match Reply::decode(line) {
             Ok(reply @ Reply::Message { .. }) => {
-                let Some(observed) = observed_record(&reply) else { return Err(ConnectionLost) };
+                let Some(observed) = observed_record(&reply) else {
+                    return Err(ConnectionLost);
+                };
                 self.deliver(observed);
                 if self.ctx.rng.one_in(12) {
                     self.acknowledge().await?;
@@ -131,7 +146,9 @@ impl ConsumerSession {
         }
         self.unacked.insert(observed.partition, observed);
         let consumer = self.consumer.number;
-        self.ctx.recorder.observe(&Event::Delivered { consumer, observed });
+        self.ctx
+            .recorder
+            .observe(&Event::Delivered { consumer, observed });
         let mut delivered = self.ctx.progress.delivered.lock();
         let highest = &mut delivered.entry(consumer).or_default().highest;
         let highest = highest.entry(observed.partition).or_insert(observed.offset);
@@ -145,20 +162,38 @@ impl ConsumerSession {
             return Ok(());
         }
         let unacked = std::mem::take(&mut self.unacked);
-        let names: Vec<_> =
-            unacked.values().map(|observed| (topic_name(observed.topic), *observed)).collect();
+        let names: Vec<_> = unacked
+            .values()
+            .map(|observed| (topic_name(observed.topic), *observed))
+            .collect();
         let mut commands = Vec::new();
-        for (topic, ObservedRecord { partition, offset, .. }) in &names {
+        for (
+            topic,
+            ObservedRecord {
+                partition, offset, ..
+            },
+        ) in &names
+        {
             let (consumer, partition, upto) = (self.consumer.number, *partition, *offset);
-            self.ctx.recorder.observe(&Event::Acking { consumer, partition, upto });
+            self.ctx.recorder.observe(&Event::Acking {
+                consumer,
+                partition,
+                upto,
+            });
             self.unconfirmed.push((partition, upto));
-            commands.push(Command::Ack { topic, offset: upto, partition });
+            commands.push(Command::Ack {
+                topic,
+                offset: upto,
+                partition,
+            });
         }
         let token = (self.last_token + 1).to_string();
         if !self.unconfirmed.is_empty() && self.ctx.rng.below(3) > 0 {
             self.last_token += 1;
             self.pings.insert(self.last_token, self.unconfirmed.clone());
-            commands.push(Command::Ping { token: token.as_bytes() });
+            commands.push(Command::Ping {
+                token: token.as_bytes(),
+            });
         }
         self.connection.send(&commands).await
     }
@@ -167,7 +202,11 @@ impl ConsumerSession {
         let consumer = self.consumer.number;
         for (partition, upto) in self.pings.remove(&token).into_iter().flatten() {
             self.unconfirmed.retain(|other| *other != (partition, upto));
-            self.ctx.recorder.observe(&Event::Confirmed { consumer, partition, upto });
+            self.ctx.recorder.observe(&Event::Confirmed {
+                consumer,
+                partition,
+                upto,
+            });
         }
     }
 }

@@ -20,7 +20,11 @@ pub enum SessionError {
 
 /// Returns [`SessionError::Violation`] with the text from `description` if `condition` is false.
 pub fn ensure(condition: bool, description: impl FnOnce() -> String) -> Result<(), SessionError> {
-    if condition { Ok(()) } else { Err(SessionError::Violation(description())) }
+    if condition {
+        Ok(())
+    } else {
+        Err(SessionError::Violation(description()))
+    }
 }
 
 pub struct FramedConnection {
@@ -39,8 +43,10 @@ pub async fn run_sessions(
 ) {
     loop {
         let brokers = ctx.listeners.brokers();
-        if let Some(frames) =
-            ctx.rng.pick(&brokers).and_then(|id| FramedConnection::connect(ctx, *id, protocol))
+        if let Some(frames) = ctx
+            .rng
+            .pick(&brokers)
+            .and_then(|id| FramedConnection::connect(ctx, *id, protocol))
         {
             match session(ctx, frames).await {
                 Ok(true) => break,
@@ -59,7 +65,11 @@ impl FramedConnection {
     /// Returns `None` if the broker accepts no clients.
     pub fn connect(ctx: &ClientContext, broker: u64, protocol: Protocol) -> Option<Self> {
         let (stream, _) = ctx.listeners.connect(broker, protocol)?;
-        Some(Self { stream, unread: Vec::new(), number: ctx.recorder.next_connection_id() })
+        Some(Self {
+            stream,
+            unread: Vec::new(),
+            number: ctx.recorder.next_connection_id(),
+        })
     }
 
     pub async fn send(&mut self, bytes: &[u8]) -> Result<(), SessionError> {

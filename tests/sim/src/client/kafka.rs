@@ -37,7 +37,11 @@ struct KafkaClient {
 
 /// Writes to a partition and reads it, until the simulation stops the clients.
 pub async fn run(partition: i32, mut ctx: ClientContext) {
-    let mut client = KafkaClient { partition, committed: -1, ..KafkaClient::default() };
+    let mut client = KafkaClient {
+        partition,
+        committed: -1,
+        ..KafkaClient::default()
+    };
     run_sessions(&mut ctx, Protocol::Kafka, async move |ctx, mut frames| {
         for _ in 0..ctx.rng.between(1, 60) {
             client.produce(ctx, &mut frames).await?;
@@ -66,7 +70,14 @@ pub(super) fn encode_batch(
         batches.push(
             &mut bytes,
             offset,
-            &RawRecord { time_us: 0, topic, key, payload, sequence: None, attributes },
+            &RawRecord {
+                time_us: 0,
+                topic,
+                key,
+                payload,
+                sequence: None,
+                attributes,
+            },
             false,
         );
     }
@@ -122,7 +133,10 @@ impl KafkaClient {
     ) -> Result<T, SessionError> {
         let frame = frames.next(frame_length).await?;
         let mut r = Decoder::new(&frame);
-        let before = r.take(8 + prefix_bytes + 4).and_then(|_| r.string()).and_then(|_| r.take(8));
+        let before = r
+            .take(8 + prefix_bytes + 4)
+            .and_then(|_| r.string())
+            .and_then(|_| r.take(8));
         before
             .and_then(|_| read(&mut r))
             .ok_or_else(|| SessionError::Violation("a Kafka response is not valid".to_owned()))
@@ -134,10 +148,17 @@ impl KafkaClient {
         frames: &mut FramedConnection,
     ) -> Result<(), SessionError> {
         while !ctx.is_draining() && self.unacknowledged.len() < IN_FLIGHT_MAX {
-            let producer_sequence = Some(ProducerSequence { producer: 100, sequence: 0 });
-            let new = || ctx.recorder.send(frames.number, 0, TOPIC.0, producer_sequence);
-            let records: Vec<_> =
-                std::iter::repeat_with(new).take(1 + self.produced.len() / 7 % 3).collect();
+            let producer_sequence = Some(ProducerSequence {
+                producer: 100,
+                sequence: 0,
+            });
+            let new = || {
+                ctx.recorder
+                    .send(frames.number, 0, TOPIC.0, producer_sequence)
+            };
+            let records: Vec<_> = std::iter::repeat_with(new)
+                .take(1 + self.produced.len() / 7 % 3)
+                .collect();
             self.unread.extend(&records);
             self.produced.extend(&records);
             let count = records.len() as i32;
@@ -145,10 +166,16 @@ impl KafkaClient {
             self.sequence += count;
         }
         for (sequence, records) in &self.unacknowledged {
-            let payloads: Vec<_> =
-                records.iter().map(|record| record.0.to_string().into_bytes()).collect();
+            let payloads: Vec<_> = records
+                .iter()
+                .map(|record| record.0.to_string().into_bytes())
+                .collect();
             let bytes = encode_batch(
-                BatchProducer { id: 7, epoch: 0, sequence: *sequence },
+                BatchProducer {
+                    id: 7,
+                    epoch: 0,
+                    sequence: *sequence,
+                },
                 false,
                 b"",
                 &payloads,
@@ -173,7 +200,8 @@ impl KafkaClient {
             }
             let partition = PartitionId(self.partition.cast_unsigned());
             for (offset, record) in (first.cast_unsigned()..).zip(records) {
-                ctx.recorder.complete(*record, ProduceOutcome::Acked(partition, Offset(offset)));
+                ctx.recorder
+                    .complete(*record, ProduceOutcome::Acked(partition, Offset(offset)));
             }
             self.unacknowledged.pop_front();
         }
@@ -193,11 +221,15 @@ impl KafkaClient {
             Some((r.i16()?, r.take(20).and_then(|_| r.bytes())?.to_vec()))
         })
         .await?;
-        ensure(error_code != 1, || format!("Kafka: the offset {} is out of range", self.position))?;
+        ensure(error_code != 1, || {
+            format!("Kafka: the offset {} is out of range", self.position)
+        })?;
         let invalid = || SessionError::Violation("Kafka: a batch is not valid".to_owned());
         let (payloads, next) = decode_batches(&bytes).ok_or_else(invalid)?;
         self.position = next.unwrap_or(self.position);
-        let read = payloads.iter().map(|payload| RecordId(parse_number(payload, "", u64::MAX)));
+        let read = payloads
+            .iter()
+            .map(|payload| RecordId(parse_number(payload, "", u64::MAX)));
         for record in read.filter(|record| self.produced.contains(record)) {
             let next = self.unread.pop_front();
             ensure(next == Some(record), || {
@@ -210,13 +242,22 @@ impl KafkaClient {
     /// Fetches the committed offset, then commits the current position. Only the group's coordinator accepts a commit.
     async fn commit(&mut self, frames: &mut FramedConnection) -> Result<(), SessionError> {
         let group = format!("g{}", self.partition);
-        self.send_request(frames, (ApiKey::OffsetFetch, 1), |out| out.string(&group), |out| out)
-            .await?;
-        let (offset, error_code) =
-            Self::read_response(frames, 0, |r| Some((r.i64()?, r.string().and_then(|_| r.i16())?)))
-                .await?;
+        self.send_request(
+            frames,
+            (ApiKey::OffsetFetch, 1),
+            |out| out.string(&group),
+            |out| out,
+        )
+        .await?;
+        let (offset, error_code) = Self::read_response(frames, 0, |r| {
+            Some((r.i64()?, r.string().and_then(|_| r.i16())?))
+        })
+        .await?;
         ensure(error_code != 0 || offset >= self.committed, || {
-            format!("Kafka: {} was committed, and {offset} is stored", self.committed)
+            format!(
+                "Kafka: {} was committed, and {offset} is stored",
+                self.committed
+            )
         })?;
         self.send_request(
             frames,

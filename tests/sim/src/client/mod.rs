@@ -113,9 +113,14 @@ impl ClientContext {
     fn report(&self, rule: Rule, text: &str) {
         let rule = rule.as_str();
         let mut violations = self.progress.violations.lock();
-        if !violations.iter().any(|violation| violation.starts_with(rule)) {
-            violations
-                .push(format!("{rule}: at {:.3} s, {text}", self.recorder.now_us() as f64 / 1e6));
+        if !violations
+            .iter()
+            .any(|violation| violation.starts_with(rule))
+        {
+            violations.push(format!(
+                "{rule}: at {:.3} s, {text}",
+                self.recorder.now_us() as f64 / 1e6
+            ));
         }
     }
 
@@ -140,11 +145,17 @@ fn topic_name(topic: u16) -> String {
 
 /// Returns the record key with the id `key`, such as `k7`. Id 0 stands for the empty key.
 fn key_name(key: u32) -> String {
-    if key == 0 { String::new() } else { format!("k{key}") }
+    if key == 0 {
+        String::new()
+    } else {
+        format!("k{key}")
+    }
 }
 
 /// Returns the number in the name of a topic or key, or `fallback` if the name does not have the expected form.
 fn parse_number<T: std::str::FromStr>(name: &[u8], prefix: &str, fallback: T) -> T {
-    let text = std::str::from_utf8(name).ok().and_then(|name| name.strip_prefix(prefix));
+    let text = std::str::from_utf8(name)
+        .ok()
+        .and_then(|name| name.strip_prefix(prefix));
     text.and_then(|text| text.parse().ok()).unwrap_or(fallback)
 }

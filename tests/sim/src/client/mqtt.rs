@@ -49,7 +49,10 @@ pub async fn run(mut ctx: ClientContext) {
             }
             let free = (1..=IN_FLIGHT_MAX).find(|id| !client.sent.contains_key(id));
             if let Some(id) = free.filter(|_| client.is_subscribed && !ctx.is_draining()) {
-                let sequence = Some(ProducerSequence { producer: 101, sequence: 0 });
+                let sequence = Some(ProducerSequence {
+                    producer: 101,
+                    sequence: 0,
+                });
                 let record = ctx.recorder.send(frames.number, 0, TOPIC, sequence);
                 client.sent.insert(id, (record, false));
                 client.unread.push_back(record);
@@ -69,7 +72,12 @@ fn ack(kind: u8, id: u16) -> Vec<u8> {
 }
 
 fn publish(id: u16, record: RecordId) -> Vec<u8> {
-    let body = [b"\0\x03t/2", &id.to_be_bytes()[..], record.0.to_string().as_bytes()].concat();
+    let body = [
+        b"\0\x03t/2",
+        &id.to_be_bytes()[..],
+        record.0.to_string().as_bytes(),
+    ]
+    .concat();
     [&[PUBLISH | 2 << 1, body.len() as u8], &body[..]].concat()
 }
 
@@ -79,14 +87,20 @@ impl MqttClient {
         let [CONNACK, 2, is_present, 0] = frames.next(packet::frame_length).await?[..] else {
             return Err(SessionError::Lost);
         };
-        ensure(is_present == 1 || !self.is_subscribed, || "MQTT: the session is lost".to_owned())?;
+        ensure(is_present == 1 || !self.is_subscribed, || {
+            "MQTT: the session is lost".to_owned()
+        })?;
         if !self.is_subscribed {
             frames.send(SUBSCRIBE_PACKET).await?;
         }
         let mut resends: Vec<_> = self.sent.iter().collect();
         resends.sort_by_key(|(_, (record, _))| *record);
         for (id, (record, is_received)) in resends {
-            let packet = if *is_received { ack(PUBREL, *id) } else { publish(*id, *record) };
+            let packet = if *is_received {
+                ack(PUBREL, *id)
+            } else {
+                publish(*id, *record)
+            };
             frames.send(&packet).await?;
         }
         Ok(())
@@ -106,15 +120,23 @@ impl MqttClient {
                 ack(PUBREC, id)
             }
             Ok(Packet::Publish { id, .. }) => ack(PUBACK, id),
-            Ok(Packet::Ack { kind: PUBREC, id, .. }) => {
-                self.sent.entry(id).and_modify(|(_, is_received)| *is_received = true);
+            Ok(Packet::Ack {
+                kind: PUBREC, id, ..
+            }) => {
+                self.sent
+                    .entry(id)
+                    .and_modify(|(_, is_received)| *is_received = true);
                 ack(PUBREL, id)
             }
-            Ok(Packet::Ack { kind: PUBREL, id, .. }) => {
+            Ok(Packet::Ack {
+                kind: PUBREL, id, ..
+            }) => {
                 self.received.remove(&id);
                 ack(PUBCOMP, id)
             }
-            Ok(Packet::Ack { kind: PUBCOMP, id, .. }) => {
+            Ok(Packet::Ack {
+                kind: PUBCOMP, id, ..
+            }) => {
                 self.sent.remove(&id);
                 return Ok(());
             }

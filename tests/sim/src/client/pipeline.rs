@@ -55,7 +55,10 @@ pub struct PipelineHistory {
 
 impl PipelineHistory {
     pub fn acked(&self) -> u64 {
-        self.records.iter().filter(|record| record.acked_us.is_some()).count() as u64
+        self.records
+            .iter()
+            .filter(|record| record.acked_us.is_some())
+            .count() as u64
     }
 
     /// Checks the numbers that a read has found by `now_us`, in a cluster or a backup that was current at `as_of_us`.
@@ -67,8 +70,10 @@ impl PipelineHistory {
             ));
         }
 
-        let limited_until_us =
-            self.unlimited_since_us.filter(|since_us| *since_us < as_of_us).unwrap_or(now_us);
+        let limited_until_us = self
+            .unlimited_since_us
+            .filter(|since_us| *since_us < as_of_us)
+            .unwrap_or(now_us);
         for (number, record) in self.records.iter().enumerate() {
             let is_kept = record.sent_us + self.kept_us > limited_until_us;
             let is_acked = record.acked_us.is_some_and(|acked_us| acked_us < as_of_us);
@@ -92,11 +97,18 @@ pub async fn set_up(store: StoreHandle, features: Features) -> Result<(), StoreE
     if store.stream(STREAM).await.is_ok() {
         return Ok(());
     }
-    let retention_ms = if features.changed_retention { RETENTION_US / 1000 } else { 0 };
+    let retention_ms = if features.changed_retention {
+        RETENTION_US / 1000
+    } else {
+        0
+    };
     let stream = NewStream {
         name: STREAM.to_owned(),
         topics: vec![STREAM.to_owned()],
-        settings: StreamSettings { retention_ms: Some(retention_ms), ..StreamSettings::default() },
+        settings: StreamSettings {
+            retention_ms: Some(retention_ms),
+            ..StreamSettings::default()
+        },
         ..NewStream::default()
     };
     store.create_stream(stream, false).await
@@ -109,7 +121,11 @@ pub fn start(clients: &Runtime, features: Features, context: impl Fn(&str) -> Cl
         records: Vec::new(),
         unlimited_since_us: (!features.changed_retention).then_some(0),
         // A wrong clock may shorten a retention to its grace period.
-        kept_us: if features.clock_jumps == Some(false) { RETENTION_US } else { 0 },
+        kept_us: if features.clock_jumps == Some(false) {
+            RETENTION_US
+        } else {
+            0
+        },
     };
 
     ctx.progress.producing.fetch_add(1, Ordering::Relaxed);
@@ -146,7 +162,10 @@ async fn run_session(
     unacked: &mut BTreeSet<usize>,
 ) -> Result<(), ConnectionLost> {
     connection
-        .request_ok(&Command::RegisterProducer { id: STREAM, mode: ProducerMode::PerRecord })
+        .request_ok(&Command::RegisterProducer {
+            id: STREAM,
+            mode: ProducerMode::PerRecord,
+        })
         .await?;
     loop {
         send_until_refused(ctx, &mut connection, unacked).await?;
@@ -164,7 +183,9 @@ async fn send_until_refused(
     unacked: &mut BTreeSet<usize>,
 ) -> Result<(), ConnectionLost> {
     let mut in_flight: VecDeque<_> = unacked.iter().copied().collect();
-    connection.send(&Vec::from_iter(unacked.iter().copied().map(command))).await?;
+    connection
+        .send(&Vec::from_iter(unacked.iter().copied().map(command)))
+        .await?;
 
     let mut is_refused = false;
     let mut next_us = 0;
@@ -176,7 +197,9 @@ async fn send_until_refused(
             }
             Some(connection.read_response().await?)
         } else if now_us < next_us {
-            connection.read_line(Duration::from_micros(next_us - now_us)).await?
+            connection
+                .read_line(Duration::from_micros(next_us - now_us))
+                .await?
         } else {
             let number = add_record(ctx);
             unacked.insert(number);
@@ -204,7 +227,10 @@ async fn send_until_refused(
 
 fn add_record(ctx: &ClientContext) -> usize {
     let records = &mut ctx.progress.pipeline.lock().records;
-    records.push(SentRecord { sent_us: ctx.recorder.now_us(), acked_us: None });
+    records.push(SentRecord {
+        sent_us: ctx.recorder.now_us(),
+        acked_us: None,
+    });
     records.len() - 1
 }
 
@@ -223,7 +249,9 @@ async fn lift_retention(mut ctx: ClientContext) {
 
     loop {
         ctx.pause_ms(100, 500).await;
-        let Some(broker) = random_broker(&mut ctx) else { continue };
+        let Some(broker) = random_broker(&mut ctx) else {
+            continue;
+        };
         let lift = |store: StoreHandle| async move {
             let update = |settings: &mut StreamSettings| {
                 settings.retention_ms = Some(0);
@@ -257,19 +285,31 @@ pub async fn audit(mut ctx: ClientContext, brokers: Vec<u64>, status: AuditStatu
 
     for broker in brokers {
         while let Err(reason) = check(&ctx, broker, ctx.recorder.now_us()).await {
-            set_status(&status, format!("broker {broker} to read the stream {STREAM}: {reason}"));
+            set_status(
+                &status,
+                format!("broker {broker} to read the stream {STREAM}: {reason}"),
+            );
             ctx.pause_ms(300, 300).await;
         }
     }
-    ctx.recorder.observe(&Event::Converged { at_us: ctx.recorder.now_us() });
+    ctx.recorder.observe(&Event::Converged {
+        at_us: ctx.recorder.now_us(),
+    });
 }
 
 /// Reads the stream at a broker, and reports a wrong result as a violation. Returns the reason if there is no result.
 pub(super) async fn check(ctx: &ClientContext, broker: u64, as_of_us: u64) -> Result<(), String> {
     let found = request(ctx, broker, |store| read_numbers(store, STREAM)).await?;
-    let checked = ctx.progress.pipeline.lock().check(&found, as_of_us, ctx.recorder.now_us());
+    let checked = ctx
+        .progress
+        .pipeline
+        .lock()
+        .check(&found, as_of_us, ctx.recorder.now_us());
     if let Err((rule, text)) = checked {
-        ctx.report(rule, &format!("the stream {STREAM} at broker {broker} {text}"));
+        ctx.report(
+            rule,
+            &format!("the stream {STREAM} at broker {broker} {text}"),
+        );
     }
     Ok(())
 }
@@ -297,9 +337,15 @@ mod tests {
 
     #[test]
     fn a_read_has_the_kept_records_in_order() {
-        let records = [10, 20, 30].map(|sent_us| SentRecord { sent_us, acked_us: Some(sent_us) });
-        let history =
-            PipelineHistory { records: records.into(), unlimited_since_us: Some(25), kept_us: 10 };
+        let records = [10, 20, 30].map(|sent_us| SentRecord {
+            sent_us,
+            acked_us: Some(sent_us),
+        });
+        let history = PipelineHistory {
+            records: records.into(),
+            unlimited_since_us: Some(25),
+            kept_us: 10,
+        };
         let broken_rule = |found| history.check(found, 100, 100).err().map(|(rule, _)| rule);
 
         assert_eq!(broken_rule(&[1, 2]), None);

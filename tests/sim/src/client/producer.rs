@@ -44,8 +44,13 @@ struct ProducerState {
 /// Produces records until the simulation stops the clients. Returns when no record needs to be resent
 /// any more.
 pub async fn produce(producer: ProducerSpec, ctx: ClientContext) {
-    let mut run =
-        ProducerState { producer, ctx, sequence: 0, retries: VecDeque::new(), last_acked: None };
+    let mut run = ProducerState {
+        producer,
+        ctx,
+        sequence: 0,
+        retries: VecDeque::new(),
+        last_acked: None,
+    };
     let mut last_broker = None;
     while !run.is_done() {
         let Some(connection) = Connection::connect_any(&mut run.ctx, last_broker) else {
@@ -79,14 +84,20 @@ impl ProducerState {
         if self.producer.is_idempotent {
             let id = format!("p{}", self.producer.number);
             let mode = ProducerMode::PerRecord;
-            connection.request_ok(&Command::RegisterProducer { id: &id, mode }).await?;
+            connection
+                .request_ok(&Command::RegisterProducer { id: &id, mode })
+                .await?;
         }
         let rounds = self.ctx.rng.between(5, 200);
         for _ in 0..rounds {
             if self.is_done() {
                 break;
             }
-            let burst = self.ctx.rng.between(1, 8).min(PIPELINE_MAX - sent.len() as u64);
+            let burst = self
+                .ctx
+                .rng
+                .between(1, 8)
+                .min(PIPELINE_MAX - sent.len() as u64);
             let batch: Vec<_> = (0..burst).filter_map(|_| self.next(&connection)).collect();
             // The records are added to `sent` before the first byte is written, because they may reach the
             // broker even if sending fails.
@@ -131,12 +142,23 @@ impl ProducerState {
             self.sequence += 1;
             sequence = Some(self.producer_sequence(self.sequence));
         }
-        let record = self.ctx.recorder.send(connection.number, key, topic, sequence);
-        Some(PendingRecord { record, key, topic, sequence: self.sequence })
+        let record = self
+            .ctx
+            .recorder
+            .send(connection.number, key, topic, sequence);
+        Some(PendingRecord {
+            record,
+            key,
+            topic,
+            sequence: self.sequence,
+        })
     }
 
     fn producer_sequence(&self, sequence: u64) -> ProducerSequence {
-        ProducerSequence { producer: self.producer.number, sequence }
+        ProducerSequence {
+            producer: self.producer.number,
+            sequence,
+        }
     }
 
     async fn send(
@@ -146,7 +168,14 @@ impl ProducerState {
     ) -> Result<(), ConnectionLost> {
         let texts: Vec<_> = batch
             .iter()
-            .map(|p| (topic_name(p.topic), key_name(p.key), p.record.0.to_string(), p.sequence))
+            .map(|p| {
+                (
+                    topic_name(p.topic),
+                    key_name(p.key),
+                    p.record.0.to_string(),
+                    p.sequence,
+                )
+            })
             .collect();
         let commands: Vec<_> = texts
             .iter()
@@ -154,9 +183,18 @@ impl ProducerState {
                 let key = Cow::Borrowed(key.as_bytes());
                 let payload = Cow::Borrowed(payload.as_bytes());
                 if self.producer.is_idempotent {
-                    Command::ProduceOnce { sequence: *sequence, topic, key, payload }
+                    Command::ProduceOnce {
+                        sequence: *sequence,
+                        topic,
+                        key,
+                        payload,
+                    }
                 } else {
-                    Command::Produce { topic, key, payload }
+                    Command::Produce {
+                        topic,
+                        key,
+                        payload,
+                    }
                 }
             })
             .collect();
@@ -171,7 +209,9 @@ impl ProducerState {
     ) -> Result<(), ConnectionLost> {
         let line = connection.read_response().await?;
         let outcome = match Reply::decode(&line) {
-            Ok(Reply::Ack { offset, partition, .. }) => ProduceOutcome::Acked(partition, offset),
+            Ok(Reply::Ack {
+                offset, partition, ..
+            }) => ProduceOutcome::Acked(partition, offset),
             Ok(Reply::Err(error)) => match error.code {
                 ErrorCode::Unavailable | ErrorCode::Internal => ProduceOutcome::Unknown,
                 _ => ProduceOutcome::Refused,

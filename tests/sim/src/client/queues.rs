@@ -24,12 +24,20 @@ pub struct QueueSpec {
 }
 
 /// A queue with the default settings. It is created automatically when its first message is sent.
-const JOBS: QueueSpec =
-    QueueSpec { number: 0, name: "jobs", dead_letter_queue: "jobs.dead", attempts: 5 };
+const JOBS: QueueSpec = QueueSpec {
+    number: 0,
+    name: "jobs",
+    dead_letter_queue: "jobs.dead",
+    attempts: 5,
+};
 
 /// A queue that is created with settings. It allows few delivery attempts, so that many messages become dead letters.
-const MAIL: QueueSpec =
-    QueueSpec { number: 1, name: "mail", dead_letter_queue: "bounced", attempts: 2 };
+const MAIL: QueueSpec = QueueSpec {
+    number: 1,
+    name: "mail",
+    dead_letter_queue: "bounced",
+    attempts: 2,
+};
 
 pub const QUEUES: [QueueSpec; 2] = [JOBS, MAIL];
 
@@ -38,14 +46,23 @@ pub const QUEUES: [QueueSpec; 2] = [JOBS, MAIL];
 /// # Errors
 /// When the cluster cannot store the settings now. The call can be repeated.
 pub async fn create(store: &StoreHandle) -> Result<(), StoreError> {
-    let named = |name: &str| name.parse::<QueueName>().expect("the names above are valid");
+    let named = |name: &str| {
+        name.parse::<QueueName>()
+            .expect("the names above are valid")
+    };
     let limited = QueueSettings {
         max_attempts: Some(MAIL.attempts),
         dead_letter_queue: Some(named(MAIL.dead_letter_queue)),
         ..QueueSettings::default()
     };
-    let unlimited = QueueSettings { max_attempts: None, ..QueueSettings::default() };
-    store.queue(named(MAIL.dead_letter_queue)).create(unlimited).await?;
+    let unlimited = QueueSettings {
+        max_attempts: None,
+        ..QueueSettings::default()
+    };
+    store
+        .queue(named(MAIL.dead_letter_queue))
+        .create(unlimited)
+        .await?;
     store.queue(named(MAIL.name)).create(limited).await?;
     Ok(())
 }
@@ -89,7 +106,15 @@ mod tests {
 
     #[test]
     fn dead_letters_move_within_a_partition_and_between_partitions() {
-        let names = [JOBS.name, JOBS.dead_letter_queue, MAIL.name, MAIL.dead_letter_queue];
-        assert_eq!(names.map(|name| QueueName::partition_of(name, PARTITIONS).0), [1, 1, 0, 1]);
+        let names = [
+            JOBS.name,
+            JOBS.dead_letter_queue,
+            MAIL.name,
+            MAIL.dead_letter_queue,
+        ];
+        assert_eq!(
+            names.map(|name| QueueName::partition_of(name, PARTITIONS).0),
+            [1, 1, 0, 1]
+        );
     }
 }

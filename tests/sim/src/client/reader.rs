@@ -29,7 +29,9 @@ async fn run_session(
         connection.report_fresh_end_offsets(ctx).await?;
     }
     for _ in 0..ctx.rng.between(1, 10) {
-        let Some(ends) = connection.fetch_offset_ranges(ctx).await? else { return Ok(()) };
+        let Some(ends) = connection.fetch_offset_ranges(ctx).await? else {
+            return Ok(());
+        };
         for (partition, start, _) in ends {
             // The reader usually continues where it stopped in the partition. Sometimes it goes back to an earlier
             // offset.
@@ -38,7 +40,9 @@ async fn run_session(
                 *position = Offset(ctx.rng.between(start.0, position.0.max(start.0)));
             }
             let (max, wait_ms) = (ctx.rng.between(1, 200), ctx.rng.below(3) * 100);
-            let fetched = connection.fetch_checked(ctx, partition, *position, max, wait_ms).await?;
+            let fetched = connection
+                .fetch_checked(ctx, partition, *position, max, wait_ms)
+                .await?;
             let Some(fetched) = fetched else { continue };
             for observed in fetched.observed_records {
                 ctx.recorder.observe(&Event::Read(observed));

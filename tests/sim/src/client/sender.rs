@@ -33,7 +33,11 @@ struct SenderState {
 
 /// Sends messages until the simulation stops the clients, and all messages are acknowledged.
 pub async fn send(queue: QueueSpec, ctx: ClientContext) {
-    let mut run = SenderState { queue, ctx, pending: BTreeMap::new() };
+    let mut run = SenderState {
+        queue,
+        ctx,
+        pending: BTreeMap::new(),
+    };
     let mut last_broker = None;
     while !run.is_done() {
         if let Some(connection) = Connection::connect_any(&mut run.ctx, last_broker) {
@@ -53,7 +57,9 @@ impl SenderState {
 
     async fn run_session(&mut self, mut connection: Connection) -> Result<(), ConnectionLost> {
         let (id, mode) = (format!("s{}", self.queue.number), ProducerMode::PerRecord);
-        connection.request_ok(&Command::RegisterProducer { id: &id, mode }).await?;
+        connection
+            .request_ok(&Command::RegisterProducer { id: &id, mode })
+            .await?;
         let topic = format!("{TOPIC_PREFIX}{}", self.queue.name);
         for _ in 0..self.ctx.rng.between(5, 100) {
             if self.is_done() {
@@ -62,8 +68,11 @@ impl SenderState {
             if self.pending.is_empty() {
                 (0..self.ctx.rng.between(1, 5)).for_each(|_| self.add());
             }
-            let commands: Vec<_> =
-                self.pending.iter().map(|(number, it)| it.command(&topic, *number)).collect();
+            let commands: Vec<_> = self
+                .pending
+                .iter()
+                .map(|(number, it)| it.command(&topic, *number))
+                .collect();
             connection.send(&commands).await?;
             while let Some(oldest) = self.pending.first_entry() {
                 let line = connection.read_response().await?;
@@ -71,7 +80,10 @@ impl SenderState {
                     return Err(ConnectionLost);
                 };
                 let (message, _) = oldest.remove_entry();
-                self.ctx.recorder.queue(QueueClientEvent::Accepted { message, id: offset.0 });
+                self.ctx.recorder.queue(QueueClientEvent::Accepted {
+                    message,
+                    id: offset.0,
+                });
             }
             self.ctx.throttle_ms(1, 250).await;
         }
@@ -80,15 +92,29 @@ impl SenderState {
 
     fn add(&mut self) {
         let rng = &mut self.ctx.rng;
-        let group = if rng.one_in(2) { 0 } else { rng.between(1, GROUPS) };
+        let group = if rng.one_in(2) {
+            0
+        } else {
+            rng.between(1, GROUPS)
+        };
         let group = u32::try_from(group).unwrap_or(0);
         // A delayed message blocks its group, so only messages without a group get long delays.
-        let longest_ms = if group == 0 { DELAY_MS_MAX } else { DELAY_MS_MAX / 10 };
+        let longest_ms = if group == 0 {
+            DELAY_MS_MAX
+        } else {
+            DELAY_MS_MAX / 10
+        };
         let delay_ms = rng.one_in(12).then(|| rng.between(1, longest_ms));
         let (queue, attempts_max) = (self.queue.number, self.queue.attempts);
         let message = self.ctx.recorder.queue_counts().sent;
-        self.ctx.recorder.queue(QueueClientEvent::Sent { message, queue, group, attempts_max });
-        self.pending.insert(message, PendingMessage { group, delay_ms });
+        self.ctx.recorder.queue(QueueClientEvent::Sent {
+            message,
+            queue,
+            group,
+            attempts_max,
+        });
+        self.pending
+            .insert(message, PendingMessage { group, delay_ms });
     }
 }
 
@@ -97,11 +123,25 @@ impl PendingMessage {
         let key = key_name(self.group).into_bytes().into();
         let (sequence, payload) = (number + 1, number.to_string().into_bytes().into());
         let Some(delay_ms) = self.delay_ms else {
-            return Command::ProduceOnce { sequence, topic, key, payload };
+            return Command::ProduceOnce {
+                sequence,
+                topic,
+                key,
+                payload,
+            };
         };
-        let mut options =
-            Box::new(ProduceOptions { sequence: Some(sequence), ..ProduceOptions::default() });
-        options.attributes.push(header::DELAY, delay_ms.to_string().as_bytes());
-        Command::ProduceWith { options, topic, key, payload }
+        let mut options = Box::new(ProduceOptions {
+            sequence: Some(sequence),
+            ..ProduceOptions::default()
+        });
+        options
+            .attributes
+            .push(header::DELAY, delay_ms.to_string().as_bytes());
+        Command::ProduceWith {
+            options,
+            topic,
+            key,
+            payload,
+        }
     }
 }

@@ -71,15 +71,23 @@ async fn write_burst(
         let value = times.len() as u64;
         let ms = START_US / 1000 - ctx.rng.between(1, 3) * DAY_MS + value;
         let topic = ctx.rng.pick(&TOPICS).copied().unwrap_or_default();
-        let payload = format!(r#"{{"ts":{ms},"value":{value}}}"#).into_bytes().into();
-        commands.push(Command::Produce { topic, key: Vec::new().into(), payload });
+        let payload = format!(r#"{{"ts":{ms},"value":{value}}}"#)
+            .into_bytes()
+            .into();
+        commands.push(Command::Produce {
+            topic,
+            key: Vec::new().into(),
+            payload,
+        });
         times.push(ms);
         values.push(value);
     }
     connection.send(&commands).await?;
     for value in values {
         let line = connection.read_response().await?;
-        let Ok(Reply::Ack { .. }) = Reply::decode(&line) else { return Err(ConnectionLost) };
+        let Ok(Reply::Ack { .. }) = Reply::decode(&line) else {
+            return Err(ConnectionLost);
+        };
         history.samples.lock().acknowledged.push(value);
     }
     Ok(())
@@ -90,8 +98,9 @@ async fn flush(mut ctx: ClientContext) {
         ctx.pause_ms(500, 12_000).await;
         let (brokers, compact) = (ctx.listeners.brokers(), ctx.rng.one_in(2));
         if let Some(broker) = ctx.rng.pick(&brokers) {
-            ctx.listeners
-                .spawn(*broker, move |store| async move { store.flush_series(compact).await });
+            ctx.listeners.spawn(*broker, move |store| async move {
+                store.flush_series(compact).await
+            });
         }
     }
 }
@@ -112,12 +121,16 @@ pub async fn audit(mut ctx: ClientContext, status: AuditStatus) {
     }
     for broker in ctx.listeners.brokers() {
         while let Some(connection) = Connection::connect(&ctx, broker) {
-            let Err(error) = check(&ctx, connection).await else { break };
+            let Err(error) = check(&ctx, connection).await else {
+                break;
+            };
             *status.lock() = format!("a query at broker {broker} to succeed: {error}");
             ctx.pause_ms(500, 500).await;
         }
     }
-    ctx.recorder.observe(&Event::Converged { at_us: ctx.recorder.now_us() });
+    ctx.recorder.observe(&Event::Converged {
+        at_us: ctx.recorder.now_us(),
+    });
 }
 
 /// Queries all samples, and reports a wrong result as a violation. Returns the reason if there is no result.
@@ -134,8 +147,12 @@ pub(super) async fn check_first(
 ) -> Result<(), String> {
     let history: &Mutex<SampleHistory> = &ctx.progress.samples;
     let scope = HistoryScope::Before(PartitionOffsets::default());
-    let command =
-        Command::History { pattern: "metrics/#", times: 0..=u64::MAX, scope, after: None };
+    let command = Command::History {
+        pattern: "metrics/#",
+        times: 0..=u64::MAX,
+        scope,
+        after: None,
+    };
     let lost = |ConnectionLost| "the connection is lost".to_owned();
     connection.send(&[command]).await.map_err(lost)?;
     let (mut found, mut wrong) = (BTreeSet::new(), None);
@@ -158,13 +175,18 @@ pub(super) async fn check_first(
     }
     let mut history = history.lock();
     history.queries += 1;
-    let missing: Vec<_> =
-        history.acknowledged[..required].iter().filter(|it| !found.contains(*it)).collect();
+    let missing: Vec<_> = history.acknowledged[..required]
+        .iter()
+        .filter(|it| !found.contains(*it))
+        .collect();
     if let Some(text) = wrong.or(missing
         .first()
         .map(|first| format!("lacks {} samples, the first being {first}", missing.len())))
     {
-        ctx.report(Rule::ExactQueries, &format!("broker {} {text}", connection.broker));
+        ctx.report(
+            Rule::ExactQueries,
+            &format!("broker {} {text}", connection.broker),
+        );
     }
     Ok(())
 }

@@ -51,10 +51,18 @@ struct WorkerState {
 
 /// Works until the queues are empty and every DONE has a response.
 pub async fn work(worker: WorkerSpec, ctx: ClientContext) {
-    let queue =
-        if worker.is_dead_letter { worker.queue.dead_letter_queue } else { worker.queue.name };
-    let mut run =
-        WorkerState { worker, queue, ctx, in_flight: Vec::new(), pending_acks: Vec::new() };
+    let queue = if worker.is_dead_letter {
+        worker.queue.dead_letter_queue
+    } else {
+        worker.queue.name
+    };
+    let mut run = WorkerState {
+        worker,
+        queue,
+        ctx,
+        in_flight: Vec::new(),
+        pending_acks: Vec::new(),
+    };
     // The worker for dead letters often starts only when the load ends. This tests that retention does not lose the
     // dead letters while they wait.
     while worker.is_dead_letter && !run.ctx.is_draining() && !run.ctx.rng.one_in(30) {
@@ -86,8 +94,10 @@ impl WorkerState {
         while !self.is_done() && (rounds > 0 || self.ctx.is_draining()) {
             rounds = rounds.saturating_sub(1);
             let now_us = self.ctx.recorder.now_us();
-            while let Some(i) =
-                self.in_flight.iter().position(|message| message.action_at_us <= now_us)
+            while let Some(i) = self
+                .in_flight
+                .iter()
+                .position(|message| message.action_at_us <= now_us)
             {
                 let message = self.in_flight.remove(i);
                 self.act(connection, message).await?;
@@ -124,7 +134,12 @@ impl WorkerState {
             let line = connection.read_response().await?;
             self.report_alive(connection.number, requested_us);
             let (receipt, group, payload) = match Reply::decode(&line) {
-                Ok(Reply::Task { receipt, group, payload, .. }) => (receipt, group, payload),
+                Ok(Reply::Task {
+                    receipt,
+                    group,
+                    payload,
+                    ..
+                }) => (receipt, group, payload),
                 Ok(Reply::End { .. }) => return Ok(()),
                 _ => return self.after_error().await,
             };
@@ -132,7 +147,11 @@ impl WorkerState {
                 message: parse_number(&payload, "", u64::MAX),
                 queue: self.worker.queue.number,
                 is_dead_letter: self.worker.is_dead_letter,
-                group: if group.is_empty() { 0 } else { parse_number(&group, "k", u32::MAX) },
+                group: if group.is_empty() {
+                    0
+                } else {
+                    parse_number(&group, "k", u32::MAX)
+                },
                 id: receipt.id,
                 attempt: receipt.attempt,
             };
@@ -148,7 +167,11 @@ impl WorkerState {
             });
             let is_slow = !self.ctx.is_draining() && self.ctx.rng.one_in(12);
             self.schedule(
-                InFlightMessage { received, visibility_timeout_ms, action_at_us: at_us },
+                InFlightMessage {
+                    received,
+                    visibility_timeout_ms,
+                    action_at_us: at_us,
+                },
                 is_slow,
             );
         }
@@ -157,9 +180,16 @@ impl WorkerState {
     /// Simulates work on a message by scheduling the worker's next action on it. The action runs at once or, if
     /// `is_slow` is set, after up to one and a half visibility timeouts.
     fn schedule(&mut self, message: InFlightMessage, is_slow: bool) {
-        let longest_us = if is_slow { u64::from(message.visibility_timeout_ms) * 1500 } else { 0 };
+        let longest_us = if is_slow {
+            u64::from(message.visibility_timeout_ms) * 1500
+        } else {
+            0
+        };
         let action_at_us = self.ctx.recorder.now_us() + self.ctx.rng.below(longest_us);
-        self.in_flight.push(InFlightMessage { action_at_us, ..message });
+        self.in_flight.push(InFlightMessage {
+            action_at_us,
+            ..message
+        });
     }
 
     /// Decides at random whether to finish a message, return it, extend its timeout or abandon it.
@@ -168,7 +198,11 @@ impl WorkerState {
         connection: &mut Connection,
         message: InFlightMessage,
     ) -> Result<(), ConnectionLost> {
-        let InFlightMessage { received, visibility_timeout_ms, .. } = message;
+        let InFlightMessage {
+            received,
+            visibility_timeout_ms,
+            ..
+        } = message;
         let (queue, receipt, at_us) = (self.queue, receipt(received), self.ctx.recorder.now_us());
         let is_poison = !received.is_dead_letter && received.message.is_multiple_of(POISON_EVERY);
         let mut chance = |once_in| !self.ctx.is_draining() && self.ctx.rng.one_in(once_in);
@@ -178,17 +212,39 @@ impl WorkerState {
         }
         if extends {
             self.schedule(message, true);
-            let hold = Command::Hold { queue, receipt, visibility_timeout_ms };
+            let hold = Command::Hold {
+                queue,
+                receipt,
+                visibility_timeout_ms,
+            };
             if self.request(connection, hold).await? == Some(true) {
-                self.ctx
-                    .recorder
-                    .queue(QueueClientEvent::Extended { received, requested_us: at_us });
+                self.ctx.recorder.queue(QueueClientEvent::Extended {
+                    received,
+                    requested_us: at_us,
+                });
             }
         } else if is_poison || fails {
-            self.ctx.recorder.queue(QueueClientEvent::NackSent { received, at_us });
-            let (delay_ms, reason) =
-                (if delays { visibility_timeout_ms / 10 } else { 0 }, b"failed"[..].into());
-            self.request(connection, Command::Return { queue, receipt, delay_ms, reason }).await?;
+            self.ctx
+                .recorder
+                .queue(QueueClientEvent::NackSent { received, at_us });
+            let (delay_ms, reason) = (
+                if delays {
+                    visibility_timeout_ms / 10
+                } else {
+                    0
+                },
+                b"failed"[..].into(),
+            );
+            self.request(
+                connection,
+                Command::Return {
+                    queue,
+                    receipt,
+                    delay_ms,
+                    reason,
+                },
+            )
+            .await?;
         } else {
             self.pending_acks.push(received);
         }
@@ -200,16 +256,26 @@ impl WorkerState {
         let (acks, at_us) = (self.pending_acks.clone(), self.ctx.recorder.now_us());
         let mut commands = Vec::new();
         for received in &acks {
-            self.ctx.recorder.queue(QueueClientEvent::AckSent { received: *received, at_us });
-            commands.push(Command::Done { queue: self.queue, receipts: vec![receipt(*received)] });
+            self.ctx.recorder.queue(QueueClientEvent::AckSent {
+                received: *received,
+                at_us,
+            });
+            commands.push(Command::Done {
+                queue: self.queue,
+                receipts: vec![receipt(*received)],
+            });
         }
         connection.send(&commands).await?;
         for received in acks {
-            let Some(is_done) = self.receive_response(connection, at_us).await? else { continue };
+            let Some(is_done) = self.receive_response(connection, at_us).await? else {
+                continue;
+            };
             self.pending_acks.retain(|other| *other != received);
             if is_done {
                 let at_us = self.ctx.recorder.now_us();
-                self.ctx.recorder.queue(QueueClientEvent::AckConfirmed { received, at_us });
+                self.ctx
+                    .recorder
+                    .queue(QueueClientEvent::AckConfirmed { received, at_us });
             }
         }
         Ok(())
@@ -242,13 +308,20 @@ impl WorkerState {
     }
 
     fn report_alive(&self, connection: u32, requested_us: u64) {
-        self.ctx.recorder.queue(QueueClientEvent::ConnectionAlive { connection, requested_us });
+        self.ctx.recorder.queue(QueueClientEvent::ConnectionAlive {
+            connection,
+            requested_us,
+        });
     }
 
     /// Pauses after an error. The worker usually keeps its connection, so that its messages stay in flight during an
     /// election.
     async fn after_error(&mut self) -> Result<(), ConnectionLost> {
         self.ctx.pause_ms(10, 100).await;
-        if self.ctx.rng.one_in(4) { Err(ConnectionLost) } else { Ok(()) }
+        if self.ctx.rng.one_in(4) {
+            Err(ConnectionLost)
+        } else {
+            Ok(())
+        }
     }
 }

@@ -46,13 +46,20 @@ impl InMemoryBroker {
             transport: Arc::new(NoPeers),
             authenticator: Authenticator::new(AuthConfig::DISABLED, clock.clone()),
         };
-        let addresses =
-            AdvertisedAddresses { client: "here:7000".into(), ..AdvertisedAddresses::default() };
+        let addresses = AdvertisedAddresses {
+            client: "here:7000".into(),
+            ..AdvertisedAddresses::default()
+        };
         let server = Arc::new(PeerRpcHandler::new(ID, Arc::new(FaultInjector::new(false))));
         let config = config(tail_cache_bytes);
         let telemetry = Telemetry::new(clock.clone());
-        let node =
-            runtime.block_on(Node::start(config, addresses, environment, server, telemetry))?;
+        let node = runtime.block_on(Node::start(
+            config,
+            addresses,
+            environment,
+            server,
+            telemetry,
+        ))?;
         let store = node.store().clone();
         let limits = ClientLimits {
             line_bytes_max: 1 << 20,
@@ -60,7 +67,12 @@ impl InMemoryBroker {
             stall_timeout: Duration::from_secs(30),
         };
         let server = LineServer::new(store.clone(), limits, clock);
-        Ok(Self { runtime, store, server, _node: node })
+        Ok(Self {
+            runtime,
+            store,
+            server,
+            _node: node,
+        })
     }
 }
 
@@ -89,10 +101,16 @@ fn config(tail_cache_bytes: usize) -> StoreConfig {
     StoreConfig {
         broker: ID,
         data_dir: PathBuf::from("/data"),
-        peers: vec![Peer { id: ID, address: "here:7090".into() }],
+        peers: vec![Peer {
+            id: ID,
+            address: "here:7090".into(),
+        }],
         election_timeout: ElectionTimeout::default(),
         partitions: None,
-        log: LogOptions { tail_cache_bytes, ..no_fsync_options() },
+        log: LogOptions {
+            tail_cache_bytes,
+            ..no_fsync_options()
+        },
         compression_enabled: false,
         retention: Retention::default(),
         consumer_expiry: None,

@@ -65,7 +65,9 @@ pub fn push(rounds: u64) -> anyhow::Result<u64> {
                 Arc::new(ConnectionPermit::unlimited()),
             );
             let session = tokio::spawn(session);
-            client.write_all(format!("{REGISTER}SUBSCRIBE|metrics/#\n").as_bytes()).await?;
+            client
+                .write_all(format!("{REGISTER}SUBSCRIBE|metrics/#\n").as_bytes())
+                .await?;
             while pushed.get() < round * STORED_RECORDS {
                 tokio::task::yield_now().await;
             }
@@ -73,7 +75,11 @@ pub fn push(rounds: u64) -> anyhow::Result<u64> {
             session.await?
         })?;
     }
-    ensure!(pushed.get() == rounds * STORED_RECORDS, "{} records were pushed", pushed.get());
+    ensure!(
+        pushed.get() == rounds * STORED_RECORDS,
+        "{} records were pushed",
+        pushed.get()
+    );
     Ok(rounds * STORED_RECORDS)
 }
 
@@ -94,6 +100,10 @@ fn run_session(broker: &InMemoryBroker, lines: RepeatReader) -> anyhow::Result<T
     );
     broker.runtime.block_on(session)?;
     let refused = broker.store.stats().commands_refused.get();
-    ensure!(refused == 0, "{refused} lines were refused: {}", output.last_line());
+    ensure!(
+        refused == 0,
+        "{refused} lines were refused: {}",
+        output.last_line()
+    );
     Ok(output)
 }

@@ -20,7 +20,11 @@ pub struct RepeatReader {
 impl RepeatReader {
     /// Returns a reader that repeats these bytes `times` times.
     pub fn new(bytes: impl Into<Bytes>, times: u64) -> Self {
-        Self { bytes: bytes.into(), position: 0, times }
+        Self {
+            bytes: bytes.into(),
+            position: 0,
+            times,
+        }
     }
 }
 

@@ -47,7 +47,9 @@ pub fn parse(rounds: u64) -> anyhow::Result<u64> {
 /// one batch per partition.
 pub fn route(rounds: u64) -> anyhow::Result<u64> {
     let bytes = load::lines(RECORDS);
-    let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+    let lines = bytes
+        .split(|byte| *byte == b'\n')
+        .filter(|line| !line.is_empty());
     let commands: Vec<_> = lines.map(Command::decode).collect::<Result<_, _>>()?;
     let records_per_read = READ_BYTES * commands.len() / bytes.len();
     let partitioner = Partitioner::new(PARTITIONS);
@@ -56,16 +58,31 @@ pub fn route(rounds: u64) -> anyhow::Result<u64> {
         for read in commands.chunks(records_per_read) {
             let mut bodies = [RecordBatchBuilder::new(), RecordBatchBuilder::new()];
             // Reserve space in advance. A real connection does so too, because it knows how many bytes it has read.
-            bodies.iter_mut().for_each(|body| body.reserve(READ_BYTES / 2));
+            bodies
+                .iter_mut()
+                .for_each(|body| body.reserve(READ_BYTES / 2));
             for command in read {
-                let Command::Produce { topic, key, payload } = command else { continue };
+                let Command::Produce {
+                    topic,
+                    key,
+                    payload,
+                } = command
+                else {
+                    continue;
+                };
                 let body = &mut bodies[partitioner.route(key).0 as usize];
-                body.push(&Record { time_us: routed, ..Record::new(topic, key, payload) });
+                body.push(&Record {
+                    time_us: routed,
+                    ..Record::new(topic, key, payload)
+                });
                 routed += 1;
             }
             black_box(bodies.map(RecordBatchBuilder::finish));
         }
     }
-    ensure!(routed == rounds * RECORDS, "{routed} records were routed to a partition");
+    ensure!(
+        routed == rounds * RECORDS,
+        "{routed} records were routed to a partition"
+    );
     Ok(routed)
 }

@@ -30,22 +30,36 @@ pub const BATCH_RECORDS: u64 = 100;
 /// Returns the default options of a log, but without preallocation. The in-memory disk fills preallocated
 /// space with zeros, which would add a cost that real disks do not have.
 pub fn log_options() -> LogOptions {
-    LogOptions { preallocate_bytes: 0, ..LogOptions::default() }
+    LogOptions {
+        preallocate_bytes: 0,
+        ..LogOptions::default()
+    }
 }
 
 /// Returns the options of `log_options`, but without syncs, because a disk in memory would copy the data at each sync.
 pub fn no_fsync_options() -> LogOptions {
-    LogOptions { fsync: Fsync::Never, ..log_options() }
+    LogOptions {
+        fsync: Fsync::Never,
+        ..log_options()
+    }
 }
 
 pub fn topic(n: u64) -> String {
     let topic = n % TOPICS;
-    format!("metrics/docker/web{}/{}", topic / 4, METRICS[topic as usize % 4])
+    format!(
+        "metrics/docker/web{}/{}",
+        topic / 4,
+        METRICS[topic as usize % 4]
+    )
 }
 
 /// Returns the key of record `n`. It is empty if `n` is even. The other records cycle through `web0`, `web1` and so on.
 pub fn key(n: u64) -> String {
-    if n.is_multiple_of(2) { String::new() } else { format!("web{}", n % TOPICS / 4) }
+    if n.is_multiple_of(2) {
+        String::new()
+    } else {
+        format!("web{}", n % TOPICS / 4)
+    }
 }
 
 pub fn payload(n: u64) -> String {
@@ -78,7 +92,10 @@ fn batch(index: u64) -> Batch {
         // would go back at each repetition, and the log would begin a new segment.
         let time_us = u64::from(START_S) * 1_000_000;
         let (topic, key, payload) = (topic.as_str(), key.as_bytes(), payload.as_bytes());
-        builder.push(&Record { time_us, ..Record::new(topic, key, payload) });
+        builder.push(&Record {
+            time_us,
+            ..Record::new(topic, key, payload)
+        });
     }
     let (index, term) = (RaftIndex(index), Term(1));
     Batch::new(index, term, BatchKind::Records, builder.finish())

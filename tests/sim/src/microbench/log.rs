@@ -34,7 +34,10 @@ fn fill(log: &Log, driver: &mut WriterDriver, rounds: u64) -> anyhow::Result<()>
     }
     let stored = log.bounds().end_offset.0;
     ensure!(stored == rounds * TOPICS, "{stored} records were stored");
-    ensure!(log.bounds().flushed == log.bounds().last.map(|(_, index)| index), "not all synced");
+    ensure!(
+        log.bounds().flushed == log.bounds().last.map(|(_, index)| index),
+        "not all synced"
+    );
     Ok(())
 }
 

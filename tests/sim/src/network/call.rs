@@ -52,10 +52,20 @@ impl NetworkState {
         let (response, receiver) = oneshot::channel();
         let (from, to, kind, group) = (message.from, message.to, message.kind, message.group);
         let id = self.new_id();
-        let Some(from_incarnation) = self.incarnation(from) else { return receiver };
+        let Some(from_incarnation) = self.incarnation(from) else {
+            return receiver;
+        };
         self.calls.waiting.insert(
             id,
-            PendingCall { from, from_incarnation, to, kind, group, is_replayed, response },
+            PendingCall {
+                from,
+                from_incarnation,
+                to,
+                kind,
+                group,
+                is_replayed,
+                response,
+            },
         );
         let link = self.link(from, to);
         if is_replayed
@@ -63,7 +73,13 @@ impl NetworkState {
             && let Some(response) = self.calls.last_responses.get(&(kind, group)).cloned()
         {
             let arrival_us = now_us + self.delay_us(from, to);
-            self.enqueue(arrival_us, Packet::CallResult { id, response: Ok(response) });
+            self.enqueue(
+                arrival_us,
+                Packet::CallResult {
+                    id,
+                    response: Ok(response),
+                },
+            );
             return receiver;
         }
         if link.drops(&mut self.rng) {
@@ -73,7 +89,13 @@ impl NetworkState {
         if link.duplicates(&mut self.rng) {
             self.stats.duplicated += 1;
             let arrival_us = now_us + self.delay_us(from, to);
-            self.enqueue(arrival_us, Packet::Call { id, message: message.clone() });
+            self.enqueue(
+                arrival_us,
+                Packet::Call {
+                    id,
+                    message: message.clone(),
+                },
+            );
         }
         let arrival_us = now_us + self.delay_us(from, to);
         self.enqueue(arrival_us, Packet::Call { id, message });
@@ -87,7 +109,9 @@ impl NetworkState {
 
     /// Delivers the responses that have arrived, and returns the calls that have arrived.
     pub(super) fn step_calls(&mut self, now_us: u64, trace: &Trace) -> Vec<InboundRpc> {
-        self.calls.waiting.retain(|_, waiting| !waiting.response.is_closed());
+        self.calls
+            .waiting
+            .retain(|_, waiting| !waiting.response.is_closed());
         let later = self.calls.packets.split_off(&(now_us + 1, 0));
         let arrived = std::mem::replace(&mut self.calls.packets, later);
         let mut deliveries = Vec::new();
@@ -139,7 +163,9 @@ impl NetworkState {
 
     /// Sends the response to call `id` back to the calling broker.
     fn send_response(&mut self, id: u64, response: CallResult, now_us: u64) {
-        let Some(waiting) = self.calls.waiting.get(&id) else { return };
+        let Some(waiting) = self.calls.waiting.get(&id) else {
+            return;
+        };
         let (from, to, key) = (waiting.from, waiting.to, (waiting.kind, waiting.group));
         if let Ok(bytes) = &response
             && waiting.is_replayed
@@ -155,17 +181,26 @@ impl NetworkState {
     }
 
     fn deliver_response(&mut self, id: u64, response: CallResult, trace: &Trace) {
-        let Some(waiting) = self.calls.waiting.get(&id) else { return };
+        let Some(waiting) = self.calls.waiting.get(&id) else {
+            return;
+        };
         if self.link(waiting.to, waiting.from).is_cut {
             self.stats.lost += 1;
             return;
         }
-        let Some(waiting) = self.calls.waiting.remove(&id) else { return };
+        let Some(waiting) = self.calls.waiting.remove(&id) else {
+            return;
+        };
         if self.incarnation(waiting.from) != Some(waiting.from_incarnation) {
             return;
         }
-        let digest = response.as_ref().map_or(1, |bytes| u64::from(crc32c::crc32c(bytes)));
-        trace.record("response", &[waiting.from, waiting.to, u64::from(waiting.kind), digest]);
+        let digest = response
+            .as_ref()
+            .map_or(1, |bytes| u64::from(crc32c::crc32c(bytes)));
+        trace.record(
+            "response",
+            &[waiting.from, waiting.to, u64::from(waiting.kind), digest],
+        );
         // The send fails if the caller no longer waits for the response.
         let _ = waiting.response.send(response);
     }
@@ -174,7 +209,9 @@ impl NetworkState {
 impl SimNetwork {
     /// Dispatches a call to the receiving broker.
     pub(super) fn dispatch_call(&self, id: u64, to: u64, message: Envelope) {
-        let Some((runtime, handler)) = self.endpoint(to) else { return };
+        let Some((runtime, handler)) = self.endpoint(to) else {
+            return;
+        };
         let net = self.clone();
         let incarnation = self.inner.lock().incarnation(to);
         runtime.spawn(async move {

@@ -110,7 +110,10 @@ impl SimNetwork {
             bug,
             next_id: 0,
         };
-        Self { inner: Arc::new(Mutex::new(inner)), trace }
+        Self {
+            inner: Arc::new(Mutex::new(inner)),
+            trace,
+        }
     }
 
     /// Adds a broker that is up and accepts messages. Returns the broker's incarnation.
@@ -119,9 +122,15 @@ impl SimNetwork {
         let incarnation = inner.incarnations.entry(broker).or_default();
         *incarnation += 1;
         let incarnation = *incarnation;
-        inner
-            .endpoints
-            .insert(broker, Endpoint { incarnation, is_paused: false, runtime, handler });
+        inner.endpoints.insert(
+            broker,
+            Endpoint {
+                incarnation,
+                is_paused: false,
+                runtime,
+                handler,
+            },
+        );
         incarnation
     }
 
@@ -154,7 +163,10 @@ impl SimNetwork {
     /// Sets the properties of all links.
     pub fn set_links(&self, link: &Link) {
         let mut inner = self.inner.lock();
-        inner.links.values_mut().for_each(|each| *each = link.clone());
+        inner
+            .links
+            .values_mut()
+            .for_each(|each| *each = link.clone());
     }
 
     pub fn link(&self, from: u64, to: u64) -> Link {
@@ -166,7 +178,10 @@ impl SimNetwork {
     }
 
     pub fn transport(&self, from: u64) -> Arc<SimTransport> {
-        Arc::new(SimTransport { net: self.clone(), from })
+        Arc::new(SimTransport {
+            net: self.clone(),
+            from,
+        })
     }
 
     /// Delivers the messages that have arrived.
@@ -204,11 +219,15 @@ impl NetworkState {
     }
 
     fn is_paused(&self, broker: u64) -> bool {
-        self.endpoints.get(&broker).is_some_and(|endpoint| endpoint.is_paused)
+        self.endpoints
+            .get(&broker)
+            .is_some_and(|endpoint| endpoint.is_paused)
     }
 
     fn incarnation(&self, broker: u64) -> Option<u32> {
-        self.endpoints.get(&broker).map(|endpoint| endpoint.incarnation)
+        self.endpoints
+            .get(&broker)
+            .map(|endpoint| endpoint.incarnation)
     }
 
     fn new_id(&mut self) -> u64 {
@@ -220,9 +239,16 @@ impl NetworkState {
 /// Records a message between brokers in the simulation's trace of events.
 fn trace_message(trace: &Trace, event: &str, message: &Envelope) {
     let digest = u64::from(crc32c::crc32c(&message.body));
-    let (from, to, group, kind) =
-        (message.from, message.to, u64::from(message.group), u64::from(message.kind));
-    trace.record(event, &[from, to, group, kind, message.body.len() as u64, digest]);
+    let (from, to, group, kind) = (
+        message.from,
+        message.to,
+        u64::from(message.group),
+        u64::from(message.kind),
+    );
+    trace.record(
+        event,
+        &[from, to, group, kind, message.body.len() as u64, digest],
+    );
 }
 
 /// The transport that one broker uses to reach the others.
@@ -239,7 +265,11 @@ impl PeerTransport for SimTransport {
         time_limit: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
         let net = self.net.clone();
-        debug_assert_eq!((message.from, message.to), (self.from, to.id.0), "as addressed");
+        debug_assert_eq!(
+            (message.from, message.to),
+            (self.from, to.id.0),
+            "as addressed"
+        );
         async move {
             let waiting = net.inner.lock().send_call(message, net.trace.now_us());
             match timeout(time_limit, waiting).await {

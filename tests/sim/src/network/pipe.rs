@@ -24,7 +24,11 @@ pub(super) struct Pipe<T> {
 
 impl<T> Pipe<T> {
     pub(super) fn new(receiver: mpsc::UnboundedSender<(T, OwnedSemaphorePermit)>) -> Self {
-        Self { in_flight: VecDeque::new(), last_arrival_us: 0, receiver: Some(receiver) }
+        Self {
+            in_flight: VecDeque::new(),
+            last_arrival_us: 0,
+            receiver: Some(receiver),
+        }
     }
 
     /// Sends an item. It does not overtake earlier ones.
@@ -39,11 +43,16 @@ impl<T> Pipe<T> {
         let count = self.in_flight.len();
         if count >= 2
             && let Some((_, PipeItem::Data(..))) = self.in_flight.back()
-            && let Some(arrival_us) =
-                self.in_flight.get(count - 2).map(|(arrival_us, _)| *arrival_us)
+            && let Some(arrival_us) = self
+                .in_flight
+                .get(count - 2)
+                .map(|(arrival_us, _)| *arrival_us)
         {
             self.in_flight.swap(count - 2, count - 1);
-            self.in_flight.iter_mut().skip(count - 2).for_each(|(time, _)| *time = arrival_us);
+            self.in_flight
+                .iter_mut()
+                .skip(count - 2)
+                .for_each(|(time, _)| *time = arrival_us);
             if let Some((time, _)) = self.in_flight.back_mut() {
                 *time = self.last_arrival_us;
             }
@@ -52,18 +61,20 @@ impl<T> Pipe<T> {
 
     /// Returns the messages that [`Self::deliver`] would deliver now.
     pub(super) fn arrived(&self, now_us: u64) -> impl Iterator<Item = &T> {
-        self.in_flight.iter().take_while(move |(arrival_us, _)| *arrival_us <= now_us).filter_map(
-            |(_, item)| match item {
+        self.in_flight
+            .iter()
+            .take_while(move |(arrival_us, _)| *arrival_us <= now_us)
+            .filter_map(|(_, item)| match item {
                 PipeItem::Data(data, _) => Some(data),
                 PipeItem::End => None,
-            },
-        )
+            })
     }
 
     /// Delivers the items that have arrived. Returns `true` if the end of the stream was among them.
     pub(super) fn deliver(&mut self, now_us: u64) -> bool {
-        while let Some((_, item)) =
-            self.in_flight.pop_front_if(|(arrival_us, _)| *arrival_us <= now_us)
+        while let Some((_, item)) = self
+            .in_flight
+            .pop_front_if(|(arrival_us, _)| *arrival_us <= now_us)
         {
             let PipeItem::Data(data, permit) = item else {
                 self.close();

@@ -64,12 +64,18 @@ pub(crate) struct OpenedStream {
 
 impl StreamEnd {
     fn new(timeout_us: u64) -> Self {
-        Self { is_open: true, notified_at_us: None, timeout_us }
+        Self {
+            is_open: true,
+            notified_at_us: None,
+            timeout_us,
+        }
     }
 
     fn notify(&mut self, at_us: u64) {
-        self.notified_at_us =
-            Some(self.notified_at_us.map_or(at_us, |notified| notified.min(at_us)));
+        self.notified_at_us = Some(
+            self.notified_at_us
+                .map_or(at_us, |notified| notified.min(at_us)),
+        );
     }
 }
 
@@ -103,8 +109,15 @@ impl SimNetwork {
         let (responses_tx, responses) = mpsc::unbounded_channel();
         let (connecting, connected) = oneshot::channel();
         let now_us = self.trace.now_us();
-        let id = self.inner.lock().new_stream(from, to, kind, now_us, connecting, responses_tx);
-        let mut guard = StreamGuard { net: self.clone(), id, pump: None };
+        let id = self
+            .inner
+            .lock()
+            .new_stream(from, to, kind, now_us, connecting, responses_tx);
+        let mut guard = StreamGuard {
+            net: self.clone(),
+            id,
+            pump: None,
+        };
         match timeout(time_limit, connected).await {
             Ok(Ok(connected)) => connected?,
             Ok(Err(_)) | Err(_) => {
@@ -128,16 +141,23 @@ impl SimNetwork {
     /// Passes a newly opened stream to the receiving broker.
     pub(super) fn serve(&self, opened: OpenedStream) {
         let OpenedStream { id, to, messages } = opened;
-        let Some((runtime, handler)) = self.endpoint(to) else { return };
+        let Some((runtime, handler)) = self.endpoint(to) else {
+            return;
+        };
         let net = self.clone();
         let serving = runtime.spawn(async move {
             let mut responses = handler.stream(messages);
             let window = Arc::new(Semaphore::new(WINDOW));
             while let Ok(permit) = window.clone().acquire_owned().await {
-                let Some(response) = responses.next().await else { break };
+                let Some(response) = responses.next().await else {
+                    break;
+                };
                 let is_last = response.is_err();
                 let now_us = net.trace.now_us();
-                if !net.inner.lock().send_backward(id, PipeItem::Data(response, permit), now_us)
+                if !net
+                    .inner
+                    .lock()
+                    .send_backward(id, PipeItem::Data(response, permit), now_us)
                     || is_last
                 {
                     break;
@@ -157,10 +177,16 @@ impl SimNetwork {
 async fn pump(net: SimNetwork, id: u64, mut messages: BoxStream<'static, Envelope>) {
     let window = Arc::new(Semaphore::new(WINDOW));
     while let Ok(permit) = window.clone().acquire_owned().await {
-        let Some(mut message) = messages.next().await else { break };
+        let Some(mut message) = messages.next().await else {
+            break;
+        };
         net.inner.lock().change_move_producer(&mut message);
         let now_us = net.trace.now_us();
-        if !net.inner.lock().send_forward(id, PipeItem::Data(message, permit), now_us) {
+        if !net
+            .inner
+            .lock()
+            .send_forward(id, PipeItem::Data(message, permit), now_us)
+        {
             return;
         }
     }
@@ -220,7 +246,9 @@ impl NetworkState {
         };
         let arrival_us = now_us + self.delay_us(from, to);
         let swaps = self.bug == Some(InjectedBug::ReorderedMessages) && self.rng.one_in(8);
-        let Some(stream) = self.streams.get_mut(&id) else { return false };
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return false;
+        };
         stream.forward.push(arrival_us, item);
         if swaps && stream.kind == RpcKind::Produce {
             stream.forward.swap_last();
@@ -245,16 +273,22 @@ impl NetworkState {
             return false;
         };
         let arrival_us = now_us + self.delay_us(to, from);
-        let Some(stream) = self.streams.get_mut(&id) else { return false };
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return false;
+        };
         stream.backward.push(arrival_us, item);
         stream.receiver.is_open
     }
 
     /// Closes the sender's end of a stream. The receiver learns of this later.
     fn close_sender(&mut self, id: u64, now_us: u64) {
-        let Some((from, to)) = self.streams.get(&id).map(|s| (s.from, s.to)) else { return };
+        let Some((from, to)) = self.streams.get(&id).map(|s| (s.from, s.to)) else {
+            return;
+        };
         let notified_at_us = now_us + self.delay_us(from, to);
-        let Some(stream) = self.streams.get_mut(&id) else { return };
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return;
+        };
         stream.sender.is_open = false;
         stream.receiver.notify(notified_at_us);
     }
@@ -310,7 +344,9 @@ impl NetworkState {
         }
         if stream.sender.is_open && !backward_cut && !self.is_paused(from) {
             for response in stream.backward.arrived(now_us) {
-                let digest = response.as_ref().map_or(1, |bytes| u64::from(crc32c::crc32c(bytes)));
+                let digest = response
+                    .as_ref()
+                    .map_or(1, |bytes| u64::from(crc32c::crc32c(bytes)));
                 trace.record("stream response", &[from, to, stream.kind as u64, digest]);
             }
             if stream.backward.deliver(now_us) {

@@ -42,17 +42,32 @@ impl TwoBrokers {
         for (broker, runtime) in (1..).zip(&runtimes) {
             net.join(broker, runtime.handle().clone(), Arc::new(Echo));
         }
-        Self { net, trace, runtimes }
+        Self {
+            net,
+            trace,
+            runtimes,
+        }
     }
 
     fn message(body: &str) -> Envelope {
         let (from, to, kind) = (1, 2, RpcKind::Produce as u32);
         let (version, body) = (WIRE_VERSION, Bytes::copy_from_slice(body.as_bytes()));
-        Envelope { version, cluster: String::new(), from, to, group: 1, kind, body }
+        Envelope {
+            version,
+            cluster: String::new(),
+            from,
+            to,
+            group: 1,
+            kind,
+            body,
+        }
     }
 
     fn receiver() -> Peer {
-        Peer { id: BrokerId(2), address: "two:1".to_owned() }
+        Peer {
+            id: BrokerId(2),
+            address: "two:1".to_owned(),
+        }
     }
 
     fn advance_ms(&self, ms: u64) {
@@ -91,9 +106,12 @@ impl TwoBrokers {
             .boxed();
         self.runtimes[0].spawn(async move {
             let time_limit = Duration::from_secs(1);
-            let opened =
-                transport.stream(&Self::receiver(), RpcKind::Produce, messages, time_limit).await;
-            let Ok(mut responses) = opened else { return (Vec::new(), true) };
+            let opened = transport
+                .stream(&Self::receiver(), RpcKind::Produce, messages, time_limit)
+                .await;
+            let Ok(mut responses) = opened else {
+                return (Vec::new(), true);
+            };
             let mut got = Vec::new();
             while let Some(response) = responses.next().await {
                 match response {
@@ -107,7 +125,9 @@ impl TwoBrokers {
 }
 
 fn numbers(count: u64) -> Vec<Bytes> {
-    (0..count).map(|number| Bytes::from(number.to_string())).collect()
+    (0..count)
+        .map(|number| Bytes::from(number.to_string()))
+        .collect()
 }
 
 #[test]
@@ -119,26 +139,43 @@ fn a_call_gets_a_response_and_a_dead_broker_refuses() {
     cluster.net.leave(2);
     let call = cluster.call("hello");
     cluster.advance_ms(20);
-    assert!(matches!(cluster.result(call), Err(PeerError::Unreachable(_))));
+    assert!(matches!(
+        cluster.result(call),
+        Err(PeerError::Unreachable(_))
+    ));
 }
 
 #[test]
 fn a_call_over_a_cut_link_ends_only_by_timeout() {
     for (from, to) in [(1, 2), (2, 1)] {
         let cluster = TwoBrokers::new(1);
-        cluster.net.set_link(from, to, Link { is_cut: true, ..Link::default() });
+        cluster.net.set_link(
+            from,
+            to,
+            Link {
+                is_cut: true,
+                ..Link::default()
+            },
+        );
         let call = cluster.call("hello");
         cluster.advance_ms(500);
         assert!(!call.is_finished());
         cluster.advance_ms(600);
-        assert!(matches!(cluster.result(call), Err(PeerError::Unreachable(_))));
+        assert!(matches!(
+            cluster.result(call),
+            Err(PeerError::Unreachable(_))
+        ));
     }
 }
 
 #[test]
 fn a_stream_keeps_its_order_despite_delays() {
     let cluster = TwoBrokers::new(3);
-    let link = Link { late_one_in: 3, late_us_max: 50_000, ..Link::default() };
+    let link = Link {
+        late_one_in: 3,
+        late_us_max: 50_000,
+        ..Link::default()
+    };
     cluster.net.set_link(1, 2, link.clone());
     cluster.net.set_link(2, 1, link);
     let stream = cluster.stream(200);
@@ -165,7 +202,14 @@ fn a_short_cut_stalls_a_stream_and_a_long_one_breaks_it() {
         let cluster = TwoBrokers::new(4);
         let stream = cluster.stream(100);
         cluster.advance_ms(50);
-        cluster.net.set_link(2, 1, Link { is_cut: true, ..Link::default() });
+        cluster.net.set_link(
+            2,
+            1,
+            Link {
+                is_cut: true,
+                ..Link::default()
+            },
+        );
         cluster.advance_ms(ms);
         cluster.net.set_link(2, 1, Link::default());
         cluster.advance_ms(2000);
@@ -174,7 +218,11 @@ fn a_short_cut_stalls_a_stream_and_a_long_one_breaks_it() {
     assert_eq!(cut(200), (numbers(100), false));
     let (responses, is_broken) = cut(20_000);
     assert!(is_broken && responses.len() < 100);
-    assert_eq!(responses, numbers(responses.len() as u64), "the first responses, in order");
+    assert_eq!(
+        responses,
+        numbers(responses.len() as u64),
+        "the first responses, in order"
+    );
 }
 
 #[test]
@@ -192,7 +240,11 @@ fn a_stream_to_a_dying_broker_breaks() {
 fn one_seed_has_one_trace() {
     let digest = |seed| {
         let cluster = TwoBrokers::new(seed);
-        let link = Link { lost_one_in: 3, duplicated_one_in: 3, ..Link::default() };
+        let link = Link {
+            lost_one_in: 3,
+            duplicated_one_in: 3,
+            ..Link::default()
+        };
         cluster.net.set_link(1, 2, link);
         let calls: Vec<_> = (0..50).map(|n| cluster.call(&n.to_string())).collect();
         cluster.advance_ms(3000);

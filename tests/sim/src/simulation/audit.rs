@@ -81,7 +81,10 @@ impl Simulation {
 
     /// Restores a cluster of one to three brokers, which shares the object store of the original, and starts its audit.
     fn start_restored_cluster(&mut self, backup: Backup) -> io::Result<RunningAudit> {
-        let sim = SimContext { listeners: SimListeners::default(), ..self.sim.clone() };
+        let sim = SimContext {
+            listeners: SimListeners::default(),
+            ..self.sim.clone()
+        };
         let ids: Vec<_> = (FIRST_RESTORED_ID..FIRST_RESTORED_ID + self.rng.between(1, 3)).collect();
         for id in &ids {
             let mut host = SimHost::new(sim.clone(), *id, ids.iter().copied().map(peer).collect());
@@ -90,8 +93,15 @@ impl Simulation {
             self.restored_hosts.push(host);
         }
 
-        let ctx = ClientContext { listeners: sim.listeners, ..self.client_context("restore") };
-        Ok(self.spawn_audit(|status| client::backup::audit(ctx, ids, status, sim.features, backup)))
+        let ctx = ClientContext {
+            listeners: sim.listeners,
+            ..self.client_context("restore")
+        };
+        Ok(
+            self.spawn_audit(|status| {
+                client::backup::audit(ctx, ids, status, sim.features, backup)
+            }),
+        )
     }
 
     fn spawn_audit<F>(&self, audit: impl FnOnce(AuditStatus) -> F) -> RunningAudit
@@ -99,7 +109,10 @@ impl Simulation {
         F: Future<Output = ()> + Send + 'static,
     {
         let status = AuditStatus::default();
-        RunningAudit { task: self.clients.spawn(audit(status.clone())), status }
+        RunningAudit {
+            task: self.clients.spawn(audit(status.clone())),
+            status,
+        }
     }
 
     fn wait_for_audits(

@@ -73,11 +73,17 @@ impl Scenario {
 
     /// Returns the features of a script that does not use the plain clients.
     pub(crate) fn features(self) -> Option<Features> {
-        let pipeline = Features { pipeline: true, clock_jumps: Some(false), ..Features::default() };
+        let pipeline = Features {
+            pipeline: true,
+            clock_jumps: Some(false),
+            ..Features::default()
+        };
         match self {
-            Self::MissedRetentionChange => {
-                Some(Features { changed_retention: true, tiering: true, ..pipeline })
-            }
+            Self::MissedRetentionChange => Some(Features {
+                changed_retention: true,
+                tiering: true,
+                ..pipeline
+            }),
             Self::PausedLeaders | Self::WrongClocks => Some(pipeline),
             _ => None,
         }
@@ -111,12 +117,18 @@ impl Scenario {
 }
 
 fn new_cluster(simulation: &mut Simulation) -> Result<()> {
-    let views: Vec<_> = simulation.hosts.iter().filter_map(SimHost::cluster).collect();
+    let views: Vec<_> = simulation
+        .hosts
+        .iter()
+        .filter_map(SimHost::cluster)
+        .collect();
     // A leadership would move five seconds after the start.
     simulation.run_for(Duration::from_secs(8))?;
 
     let after = simulation.view(1)?;
-    views.iter().try_for_each(|before| ensure_unchanged(before, &after))
+    views
+        .iter()
+        .try_for_each(|before| ensure_unchanged(before, &after))
 }
 
 fn long_election_timeout(simulation: &mut Simulation) -> Result<()> {
@@ -140,8 +152,9 @@ fn rolling_failure(simulation: &mut Simulation) -> Result<()> {
     for id in 1..=3 {
         simulation.fail_over(id, id % 3 + 1)?;
         simulation.host(id)?.start()?;
-        simulation
-            .wait_for_view(id, "the preferred brokers lead", |view| leaders(view) == preferred)?;
+        simulation.wait_for_view(id, "the preferred brokers lead", |view| {
+            leaders(view) == preferred
+        })?;
     }
     Ok(())
 }
@@ -169,7 +182,11 @@ fn many_elections(simulation: &mut Simulation) -> Result<()> {
     // Each survivor may campaign in 32 of the 80 partitions that lose their leader.
     simulation.create_stream(240)?;
     simulation.wait_for_view(1, "broker 3 leads its share", |view| {
-        view.groups.iter().filter(|group| group.leader == Some(3)).count() >= 80
+        view.groups
+            .iter()
+            .filter(|group| group.leader == Some(3))
+            .count()
+            >= 80
     })?;
 
     simulation.fail_over(3, 1)
@@ -177,8 +194,13 @@ fn many_elections(simulation: &mut Simulation) -> Result<()> {
 
 fn move_to_new_broker(simulation: &mut Simulation) -> Result<()> {
     simulation.wait_for_acks()?;
-    simulation
-        .change(1, ClusterChange::AddBroker { broker: BrokerId(2), peer: peer(2).address })?;
+    simulation.change(
+        1,
+        ClusterChange::AddBroker {
+            broker: BrokerId(2),
+            peer: peer(2).address,
+        },
+    )?;
     start_new_host(2, &simulation.sim, &mut simulation.hosts)?;
     simulation.wait_for_view(2, "broker 2 serves clients", |_| true)?;
 
@@ -199,17 +221,29 @@ fn shrink_to_one(simulation: &mut Simulation) -> Result<()> {
     simulation.change(1, remove(2))?;
     simulation.wait_for_groups(1, "one broker votes", |group| group.voters == [1])?;
 
-    let error = simulation.change(1, remove(1)).err().context("the last broker was removed")?;
-    ensure!(matches!(error.downcast_ref(), Some(StoreError::Refused(_))), error);
+    let error = simulation
+        .change(1, remove(1))
+        .err()
+        .context("the last broker was removed")?;
+    ensure!(
+        matches!(error.downcast_ref(), Some(StoreError::Refused(_))),
+        error
+    );
     simulation.wait_for_acks()
 }
 
 fn repeated_removal(simulation: &mut Simulation) -> Result<()> {
     let lost = BrokerId(5);
-    let replace =
-        ClusterChange::ReplaceBroker { dead: lost, broker: BrokerId(6), peer: peer(6).address };
-    let changes =
-        [replace, ClusterChange::DecommissionBroker(lost), ClusterChange::RemoveBroker(lost)];
+    let replace = ClusterChange::ReplaceBroker {
+        dead: lost,
+        broker: BrokerId(6),
+        peer: peer(6).address,
+    };
+    let changes = [
+        replace,
+        ClusterChange::DecommissionBroker(lost),
+        ClusterChange::RemoveBroker(lost),
+    ];
     simulation.create_stream(20)?;
     simulation.fail_over(lost.0, 1)?;
     simulation.lose_host(lost.0)?;
@@ -247,7 +281,14 @@ fn missed_retention_change(simulation: &mut Simulation) -> Result<()> {
     ))?;
 
     for (from, to) in [(1, 3), (2, 3), (3, 1), (3, 2)] {
-        simulation.sim.net.set_link(from, to, Link { is_cut: true, ..Link::default() });
+        simulation.sim.net.set_link(
+            from,
+            to,
+            Link {
+                is_cut: true,
+                ..Link::default()
+            },
+        );
     }
     simulation.run_for(Duration::from_secs(40))
 }
@@ -257,7 +298,9 @@ fn paused_leaders(simulation: &mut Simulation) -> Result<()> {
         simulation.run_for(Duration::from_secs(3))?;
         let groups = simulation.view(1)?.groups;
         // The producer's stream is the newest one.
-        let Some(leader) = groups.last().and_then(|group| group.leader) else { continue };
+        let Some(leader) = groups.last().and_then(|group| group.leader) else {
+            continue;
+        };
 
         simulation.host(leader)?.pause();
         simulation.run_for(Duration::from_secs(3))?;
@@ -314,10 +357,16 @@ async fn write_tombstones(store: StoreHandle, name: &str, lag_ms: u64) -> Result
     attributes.set_nulls(false, true);
     let mut writer = store.writer();
     for _ in 0..20 {
-        writer.add(&Record { attributes: attributes.get(), ..Record::new(name, b"key", b"") })?;
+        writer.add(&Record {
+            attributes: attributes.get(),
+            ..Record::new(name, b"key", b"")
+        })?;
     }
     for append in writer.submit().await {
-        append.wait().await.map_err(|error| StoreError::Unavailable(error.to_string()))?;
+        append
+            .wait()
+            .await
+            .map_err(|error| StoreError::Unavailable(error.to_string()))?;
     }
     Ok(())
 }
@@ -331,7 +380,10 @@ fn ensure_unchanged(before: &ClusterView, after: &ClusterView) -> Result<()> {
     };
     let before: Vec<_> = before.groups.iter().map(describe).collect();
     let after: Vec<_> = after.groups.iter().map(describe).collect();
-    ensure!(before == after, "the groups have changed from {before:?} to {after:?}");
+    ensure!(
+        before == after,
+        "the groups have changed from {before:?} to {after:?}"
+    );
     Ok(())
 }
 
@@ -347,7 +399,9 @@ impl Simulation {
     }
 
     fn view(&mut self, id: u64) -> Result<ClusterView> {
-        self.host(id)?.cluster().with_context(|| format!("broker {id} does not serve clients"))
+        self.host(id)?
+            .cluster()
+            .with_context(|| format!("broker {id} does not serve clients"))
     }
 
     fn run_for(&mut self, duration: Duration) -> Result<()> {
@@ -365,7 +419,10 @@ impl Simulation {
     ) -> Result<()> {
         let deadline_us = self.now_us() + WAIT_US_MAX;
         while !condition(self) {
-            ensure!(self.now_us() < deadline_us, "timed out waiting until {description}");
+            ensure!(
+                self.now_us() < deadline_us,
+                "timed out waiting until {description}"
+            );
             self.run_for(POLL_INTERVAL)?;
         }
         Ok(())
@@ -435,7 +492,10 @@ impl Simulation {
     }
 
     fn send_change(&mut self, id: u64, change: ClusterChange) -> Result<PendingResponse<String>> {
-        self.send(id, |store| async move { store.change_cluster(change).await })
+        self.send(
+            id,
+            |store| async move { store.change_cluster(change).await },
+        )
     }
 
     fn change(&mut self, id: u64, change: ClusterChange) -> Result<String> {
@@ -457,8 +517,9 @@ impl Simulation {
             partitions: Some(partitions),
             ..NewStream::default()
         };
-        let pending =
-            self.send(1, |store| async move { store.create_stream(stream, false).await })?;
+        let pending = self.send(1, |store| async move {
+            store.create_stream(stream, false).await
+        })?;
         self.response(pending)
     }
 }

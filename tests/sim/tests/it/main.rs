@@ -20,27 +20,43 @@ fn run(seed: u64, flags: &[&str]) -> BTreeMap<String, String> {
         "seed {seed} {flags:?}: {text} {errors}"
     );
 
-    let done = text.lines().find_map(|line| line.strip_prefix("done ")).expect("a summary");
+    let done = text
+        .lines()
+        .find_map(|line| line.strip_prefix("done "))
+        .expect("a summary");
     let words = done.split(' ').filter_map(|word| word.split_once('='));
-    words.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    words
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect()
 }
 
 #[test]
 fn a_cluster_has_no_violation() {
     let counts = run(2, &["--scenario=move-to-new-broker"]);
-    assert!(counts["acked"].parse::<u64>().expect("a number") > 100, "{counts:?}");
+    assert!(
+        counts["acked"].parse::<u64>().expect("a number") > 100,
+        "{counts:?}"
+    );
 }
 
 #[test]
 fn every_hot_path_processes_all_its_records() {
-    let paths = ["parse", "route", "append", "index", "filter", "deliver", "push", "ingest"];
+    let paths = [
+        "parse", "route", "append", "index", "filter", "deliver", "push", "ingest",
+    ];
     for path in paths {
         let records = ["1", "2"].map(|rounds| {
             let output = sim(&["--microbench", path, "--rounds", rounds]);
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
-            let records = text.trim().strip_prefix("records ").and_then(|n| n.parse::<u64>().ok());
+            let records = text
+                .trim()
+                .strip_prefix("records ")
+                .and_then(|n| n.parse::<u64>().ok());
             records.unwrap_or_else(|| panic!("{path}: {text} {output:?}"))
         });
-        assert!(records[0] > 0 && records[1] == 2 * records[0], "{path}: {records:?}");
+        assert!(
+            records[0] > 0 && records[1] == 2 * records[0],
+            "{path}: {records:?}"
+        );
     }
 }

@@ -32,7 +32,12 @@ fn a_run_with_series_has_one_trace() {
 fn a_run_with_streams_has_one_trace() {
     run_twice(
         &["--streams"],
-        &["stream_acked", "stream_delivered", "stream_read", "stream_changes"],
+        &[
+            "stream_acked",
+            "stream_delivered",
+            "stream_read",
+            "stream_changes",
+        ],
     );
 }
 
@@ -45,7 +50,10 @@ fn a_run_with_transactions_has_one_trace() {
 #[test]
 #[ignore = "needs --profile sim"]
 fn a_single_replica_takes_every_write_path() {
-    for mode in [&["--single-replica"][..], &["--single-replica", "--fsync-interval"]] {
+    for mode in [
+        &["--single-replica"][..],
+        &["--single-replica", "--fsync-interval"],
+    ] {
         let counts = run(1, mode);
         for path in ["mailbox_inline", "log_inline", "log_queued"] {
             assert_ne!(counts[path], "0", "{mode:?} never takes {path}: {counts:?}");
@@ -56,10 +64,20 @@ fn a_single_replica_takes_every_write_path() {
 #[test]
 #[ignore = "needs --profile sim"]
 fn an_injected_bug_is_found() {
-    let output = sim(&["--inject-bug", "reordered-messages", "--seeds", "1..10", "--jobs", "1"]);
+    let output = sim(&[
+        "--inject-bug",
+        "reordered-messages",
+        "--seeds",
+        "1..10",
+        "--jobs",
+        "1",
+    ]);
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{text}");
-    assert!(text.contains("--inject-bug reordered-messages --trace"), "{text}");
+    assert!(
+        text.contains("--inject-bug reordered-messages --trace"),
+        "{text}"
+    );
 }
 
 #[test]

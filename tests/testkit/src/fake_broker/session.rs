@@ -54,8 +54,13 @@ pub(super) fn serve(socket: &TcpStream, number: usize, shared: &SharedState) {
     while reader.read_until(b'\n', &mut line).is_ok() && line.pop() == Some(b'\n') {
         // The lock is held until the reply is written, so that no record is pushed between the lines of a reply.
         let is_paused = |state: &mut BrokerState| state.fault == Some(Fault::Paused);
-        let mut state = shared.fault_changed.wait_while(shared.lock(), is_paused).expect("a lock");
-        let Some(mut session) = state.sessions.remove(&number) else { return };
+        let mut state = shared
+            .fault_changed
+            .wait_while(shared.lock(), is_paused)
+            .expect("a lock");
+        let Some(mut session) = state.sessions.remove(&number) else {
+            return;
+        };
         let mut reply = Vec::new();
         let stays_open =
             session.plan.unresponsive || state.handle(&line, number, &mut session, &mut reply);
@@ -96,7 +101,10 @@ impl BrokerState {
 
     /// Returns the stored positions of a persistent consumer.
     fn positions_of(&self, id: &str) -> PartitionOffsets {
-        self.positions[id].iter().map(|(id, next)| (PartitionId(*id), Offset(*next))).collect()
+        self.positions[id]
+            .iter()
+            .map(|(id, next)| (PartitionId(*id), Offset(*next)))
+            .collect()
     }
 
     /// Appends the reply to a command to `out`. Returns whether the connection stays open.
@@ -131,11 +139,19 @@ impl BrokerState {
             }
             _ if is_isolated => error(ErrorCode::Unavailable, "no leader"),
             Command::ProduceOnce { .. } if session.plan.ignores_records => return true,
-            Command::ProduceOnce { sequence, topic, key, payload } => {
+            Command::ProduceOnce {
+                sequence,
+                topic,
+                key,
+                payload,
+            } => {
                 let (producer, sequence) = (session.producer.clone(), *sequence);
                 assert!(!producer.is_empty(), "a producer registers before it sends");
-                let record =
-                    StoredRecord { producer, sequence, ..StoredRecord::new(topic, key, payload) };
+                let record = StoredRecord {
+                    producer,
+                    sequence,
+                    ..StoredRecord::new(topic, key, payload)
+                };
                 match self.check_record(&record, session) {
                     Some(refusal) => refusal,
                     None => return self.produce_once(record, session, out),
@@ -146,12 +162,24 @@ impl BrokerState {
                 if partition.0 != LEASE_PARTITION && self.fault == Some(Fault::OnePartitionFull) {
                     error(ErrorCode::Busy, "the disk is full")
                 } else {
-                    Reply::Ack { topic, offset: Offset(0), partition }
+                    Reply::Ack {
+                        topic,
+                        offset: Offset(0),
+                        partition,
+                    }
                 }
             }
-            Command::Produce { topic, key, payload } => {
+            Command::Produce {
+                topic,
+                key,
+                payload,
+            } => {
                 let offset = Offset(self.append(StoredRecord::new(topic, key, payload), 0));
-                Reply::Ack { topic, offset, partition: PartitionId(0) }
+                Reply::Ack {
+                    topic,
+                    offset,
+                    partition: PartitionId(0),
+                }
             }
             Command::RegisterConsumer { id, persistent } => {
                 self.registrations += 1;
@@ -170,24 +198,39 @@ impl BrokerState {
                 return true;
             }
             Command::Ack { .. } if session.plan.lose_ack => return false,
-            Command::Ack { partition, .. } | Command::Fetch { partition: Some(partition), .. }
-                if !end_offsets(&self.partitions).contains(*partition) =>
-            {
+            Command::Ack { partition, .. }
+            | Command::Fetch {
+                partition: Some(partition),
+                ..
+            } if !end_offsets(&self.partitions).contains(*partition) => {
                 error(ErrorCode::BadNumber, "there is no such partition")
             }
-            Command::Ack { offset, partition, .. } => {
+            Command::Ack {
+                offset, partition, ..
+            } => {
                 let end = self.partitions[partition.0 as usize].len() as u64;
                 // Without a leader, a replica may lack a record that the consumer received from another broker.
-                assert!(offset.0 < end || self.leaderless, "acknowledged a missing record");
-                if let Some(positions) =
-                    session.consumer.as_ref().and_then(|id| self.positions.get_mut(id))
+                assert!(
+                    offset.0 < end || self.leaderless,
+                    "acknowledged a missing record"
+                );
+                if let Some(positions) = session
+                    .consumer
+                    .as_ref()
+                    .and_then(|id| self.positions.get_mut(id))
                 {
                     let position = positions.entry(partition.0).or_default();
                     *position = (*position).max(offset.0 + 1);
                 }
                 return true;
             }
-            Command::Fetch { pattern, offset, partition, max, .. } => self.fetch(
+            Command::Fetch {
+                pattern,
+                offset,
+                partition,
+                max,
+                ..
+            } => self.fetch(
                 &Pattern::new(pattern).expect("a pattern"),
                 *offset,
                 *partition,
@@ -196,12 +239,22 @@ impl BrokerState {
             ),
             Command::Last { pattern } => self.last(&Pattern::new(pattern).expect("a pattern"), out),
             Command::Topics { .. } => {
-                Reply::Topic { name: "metrics/a", records: 3 }.encode(out);
-                Reply::End { count: 1, next: None }
+                Reply::Topic {
+                    name: "metrics/a",
+                    records: 3,
+                }
+                .encode(out);
+                Reply::End {
+                    count: 1,
+                    next: None,
+                }
             }
             // The fake broker has no series and no settings, so every result is empty.
             Command::Query { .. } | Command::History { .. } | Command::Settings { .. } => {
-                Reply::End { count: 0, next: None }
+                Reply::End {
+                    count: 0,
+                    next: None,
+                }
             }
             Command::Timestamps => Reply::Ok,
             Command::Time => Reply::Time(SystemClock::new().wall_ms()),
@@ -218,8 +271,15 @@ impl BrokerState {
         session: &mut Session,
     ) -> Option<Reply<'static>> {
         let plan = &mut session.plan;
-        if let Some(index) = plan.rejections.iter().position(|(it, _)| *it == record.sequence) {
-            return Some(error(plan.rejections.remove(index).1, "injected by the fault plan"));
+        if let Some(index) = plan
+            .rejections
+            .iter()
+            .position(|(it, _)| *it == record.sequence)
+        {
+            return Some(error(
+                plan.rejections.remove(index).1,
+                "injected by the fault plan",
+            ));
         }
         if self.fault == Some(Fault::DiskFull) {
             return Some(error(ErrorCode::Busy, "the disk is full"));
@@ -228,7 +288,11 @@ impl BrokerState {
             return Some(error(ErrorCode::Forbidden, "not yours"));
         }
         // As at a real broker, no record overtakes a refused one.
-        if session.refused_sequence.take().is_some_and(|refused| record.sequence > refused) {
+        if session
+            .refused_sequence
+            .take()
+            .is_some_and(|refused| record.sequence > refused)
+        {
             session.refused_sequence = Some(record.sequence);
             return Some(error(ErrorCode::Busy, "an earlier record was refused"));
         }
@@ -252,7 +316,10 @@ impl BrokerState {
         session: &mut Session,
         out: &mut Vec<u8>,
     ) -> bool {
-        let (id, topic) = ((record.producer.clone(), record.sequence), record.topic.clone());
+        let (id, topic) = (
+            (record.producer.clone(), record.sequence),
+            record.topic.clone(),
+        );
         let existing = self.offsets.get(&id).copied();
         self.duplicates += usize::from(existing.is_some());
         let (partition, offset) = existing.unwrap_or_else(|| {
@@ -265,14 +332,23 @@ impl BrokerState {
         });
         self.offsets.insert(id, (partition, offset));
         session.stored += 1;
-        let is_last = session.plan.drop_after.is_some_and(|after| session.stored >= after);
-        let skips_ack =
-            self.stop_acking_after.is_some_and(|limit| self.partitions[0].len() > limit);
+        let is_last = session
+            .plan
+            .drop_after
+            .is_some_and(|after| session.stored >= after);
+        let skips_ack = self
+            .stop_acking_after
+            .is_some_and(|limit| self.partitions[0].len() > limit);
         let (offset, partition) = (Offset(offset), PartitionId(partition));
         match session.is_cumulative {
             _ if skips_ack || is_last && session.plan.drop_last_reply => {}
             true => Reply::Acks(1).encode(out),
-            false => Reply::Ack { topic: &topic, offset, partition }.encode(out),
+            false => Reply::Ack {
+                topic: &topic,
+                offset,
+                partition,
+            }
+            .encode(out),
         }
         if is_last && session.plan.truncate_last_reply {
             out.truncate(out.len() / 2);
@@ -285,7 +361,11 @@ impl BrokerState {
         if !self.is_ordered {
             if let Some(id) = &session.consumer {
                 let from = self.positions_of(id);
-                out.extend(messages(&self.partitions, &from, std::slice::from_ref(&pattern)));
+                out.extend(messages(
+                    &self.partitions,
+                    &from,
+                    std::slice::from_ref(&pattern),
+                ));
             }
             (session.next, session.is_pushing) = (end_offsets(&self.partitions), true);
         }
@@ -318,7 +398,10 @@ impl BrokerState {
             }
             next.push((partition, offset));
         }
-        Reply::End { count, next: Some(next) }
+        Reply::End {
+            count,
+            next: Some(next),
+        }
     }
 
     fn last(&self, pattern: &Pattern, out: &mut Vec<u8>) -> Reply<'static> {
@@ -327,21 +410,43 @@ impl BrokerState {
             .map(|(record, partition, offset)| (&record.topic, message(record, partition, offset)))
             .collect();
         newest.values().for_each(|message| message.encode(out));
-        Reply::End { count: newest.len() as u64, next: None }
+        Reply::End {
+            count: newest.len() as u64,
+            next: None,
+        }
     }
 
     fn cluster(&self, session: &Session, is_isolated: bool, out: &mut Vec<u8>) -> Reply<'static> {
         let address = session.socket.local_addr().expect("an address").to_string();
-        Reply::Broker { id: BrokerId(1), address: &address, state: "alive" }.encode(out);
+        Reply::Broker {
+            id: BrokerId(1),
+            address: &address,
+            state: "alive",
+        }
+        .encode(out);
         for (id, state) in (2..).map(BrokerId).zip(&self.peers) {
-            Reply::Broker { id, address: "127.0.0.1:9", state }.encode(out);
+            Reply::Broker {
+                id,
+                address: "127.0.0.1:9",
+                state,
+            }
+            .encode(out);
         }
         let leader = (!is_isolated && !self.leaderless).then_some(BrokerId(1));
         let ends = end_offsets(&self.partitions);
         for (id, end) in ends.iter() {
-            Reply::Partition { id, leader, start: Offset(0), end }.encode(out);
+            Reply::Partition {
+                id,
+                leader,
+                start: Offset(0),
+                end,
+            }
+            .encode(out);
         }
-        Reply::End { count: (1 + self.peers.len() + ends.len()) as u64, next: None }
+        Reply::End {
+            count: (1 + self.peers.len() + ends.len()) as u64,
+            next: None,
+        }
     }
 }
 
@@ -362,7 +467,9 @@ fn visible(
 }
 
 fn end_offsets(partitions: &[Vec<StoredRecord>]) -> PartitionOffsets {
-    visible(partitions).map(|(id, records)| (id, Offset(records.len() as u64))).collect()
+    visible(partitions)
+        .map(|(id, records)| (id, Offset(records.len() as u64)))
+        .collect()
 }
 
 /// Returns the records of all partitions, beginning at these offsets.
@@ -384,7 +491,11 @@ fn messages(
 ) -> Vec<u8> {
     let mut out = Vec::new();
     records_from(partitions, from.clone())
-        .filter(|(record, ..)| patterns.iter().any(|pattern| pattern.matches(&record.topic)))
+        .filter(|(record, ..)| {
+            patterns
+                .iter()
+                .any(|pattern| pattern.matches(&record.topic))
+        })
         .for_each(|(record, partition, offset)| {
             message(record, partition, offset).encode(&mut out)
         });
@@ -392,7 +503,10 @@ fn messages(
 }
 
 fn message(record: &StoredRecord, partition: PartitionId, offset: Offset) -> Reply<'_> {
-    let (key, payload) = (record.key.as_slice().into(), record.payload.as_slice().into());
+    let (key, payload) = (
+        record.key.as_slice().into(),
+        record.payload.as_slice().into(),
+    );
     Reply::Message {
         topic: &record.topic,
         offset,

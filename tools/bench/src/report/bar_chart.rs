@@ -26,7 +26,10 @@ const MEASUREMENTS_MAX: usize = 6;
 /// Draws the chart of a row of the report. Returns `None` if there is nothing to draw.
 pub fn draw(row: &ReportRow, results: &ResultSet<'_>) -> Option<String> {
     let mut groups = Vec::new();
-    let measures = results.measures(row.key).into_iter().filter(|(_, unit)| unit.is_charted());
+    let measures = results
+        .measures(row.key)
+        .into_iter()
+        .filter(|(_, unit)| unit.is_charted());
     for (measure, unit) in measures.take(MEASUREMENTS_MAX) {
         let bars = row
             .systems
@@ -37,12 +40,18 @@ pub fn draw(row: &ReportRow, results: &ResultSet<'_>) -> Option<String> {
     if groups.is_empty() {
         return None;
     }
-    let height: f64 =
-        groups.iter().map(|group| MARGIN_TOP + ROW_HEIGHT * len(group.2.len()) + GROUP_GAP).sum();
+    let height: f64 = groups
+        .iter()
+        .map(|group| MARGIN_TOP + ROW_HEIGHT * len(group.2.len()) + GROUP_GAP)
+        .sum();
     let mut svg = SvgCanvas::new(WIDTH, height);
     let mut top = 0.0;
     for (measure, unit, bars) in groups {
-        let better = if unit.higher_is_better() { "more is better" } else { "less is better" };
+        let better = if unit.higher_is_better() {
+            "more is better"
+        } else {
+            "less is better"
+        };
         let title = format!("{}: {measure}, {} ({better})", row.title, unit.symbol());
         svg.text(MARGIN_LEFT, top + 20.0, 14.0, TextAnchor::Start, &title);
         top += MARGIN_TOP;
@@ -53,17 +62,41 @@ pub fn draw(row: &ReportRow, results: &ResultSet<'_>) -> Option<String> {
 }
 
 fn draw_group(svg: &mut SvgCanvas, top: f64, bars: &[(&str, RoundSummary)], unit: Unit) {
-    let max = bars.iter().map(|(_, summary)| summary.max).fold(f64::MIN_POSITIVE, f64::max);
+    let max = bars
+        .iter()
+        .map(|(_, summary)| summary.max)
+        .fold(f64::MIN_POSITIVE, f64::max);
     let scale = (WIDTH - MARGIN_LEFT - MARGIN_RIGHT) / max;
     for (index, (system, summary)) in bars.iter().enumerate() {
         let y = top + ROW_HEIGHT * len(index);
         let middle = y + BAR_HEIGHT / 2.0;
-        svg.text(MARGIN_LEFT - 8.0, middle + 4.5, 13.0, TextAnchor::End, system);
-        svg.bar(MARGIN_LEFT, y, summary.median * scale, BAR_HEIGHT, colour(system));
-        let (min, max) = (MARGIN_LEFT + summary.min * scale, MARGIN_LEFT + summary.max * scale);
+        svg.text(
+            MARGIN_LEFT - 8.0,
+            middle + 4.5,
+            13.0,
+            TextAnchor::End,
+            system,
+        );
+        svg.bar(
+            MARGIN_LEFT,
+            y,
+            summary.median * scale,
+            BAR_HEIGHT,
+            colour(system),
+        );
+        let (min, max) = (
+            MARGIN_LEFT + summary.min * scale,
+            MARGIN_LEFT + summary.max * scale,
+        );
         svg.line(&[(min, middle), (max, middle)], 1.5, TEXT_COLOUR);
         let number = format!("{} {}", format_number(summary.median), unit.symbol());
-        svg.text(max.max(MARGIN_LEFT) + 8.0, middle + 4.5, 13.0, TextAnchor::Start, &number);
+        svg.text(
+            max.max(MARGIN_LEFT) + 8.0,
+            middle + 4.5,
+            13.0,
+            TextAnchor::Start,
+            &number,
+        );
     }
 }
 

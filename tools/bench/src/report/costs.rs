@@ -12,7 +12,12 @@ pub fn table(costs: &[WorkloadCost]) -> String {
         "| work | instructions per record, server + client | ≤ {} | allocations per record, server + client | ≤ {ALLOCATIONS_MAX} |\n|---|---|---|---|---|\n",
         format_number(INSTRUCTIONS_MAX)
     );
-    for WorkloadCost { title, server, client } in costs {
+    for WorkloadCost {
+        title,
+        server,
+        client,
+    } in costs
+    {
         let instructions =
             |cost: &ResourceCost| (cost.instructions, format_number(cost.instructions));
         let allocations =
@@ -22,7 +27,11 @@ pub fn table(costs: &[WorkloadCost]) -> String {
             (instructions(server), instructions(client), INSTRUCTIONS_MAX),
             (allocations(server), allocations(client), ALLOCATIONS_MAX),
         ] {
-            let mark = if server.0 + client.0 <= limit { "met" } else { "**missed**" };
+            let mark = if server.0 + client.0 <= limit {
+                "met"
+            } else {
+                "**missed**"
+            };
             let _ = write!(out, " {} + {} | {mark} |", server.1, client.1);
         }
         out.push('\n');
@@ -36,14 +45,29 @@ mod tests {
 
     #[test]
     fn the_limit_applies_to_the_sum_of_both_sides() {
-        let cost = |instructions, allocations| ResourceCost { instructions, allocations };
-        let met =
-            WorkloadCost { title: "a", server: cost(1_400.0, 0.009), client: cost(99.0, 0.0) };
-        let missed =
-            WorkloadCost { title: "b", server: cost(1_400.0, 0.009), client: cost(101.0, 0.002) };
+        let cost = |instructions, allocations| ResourceCost {
+            instructions,
+            allocations,
+        };
+        let met = WorkloadCost {
+            title: "a",
+            server: cost(1_400.0, 0.009),
+            client: cost(99.0, 0.0),
+        };
+        let missed = WorkloadCost {
+            title: "b",
+            server: cost(1_400.0, 0.009),
+            client: cost(101.0, 0.002),
+        };
         let text = table(&[met, missed]);
         let rows: Vec<_> = text.lines().skip(2).collect();
-        assert_eq!(rows[0], "| a | 1,400 + 99.0 | met | 0.0090 + 0.0000 | met |");
-        assert_eq!(rows[1], "| b | 1,400 + 101 | **missed** | 0.0090 + 0.0020 | **missed** |");
+        assert_eq!(
+            rows[0],
+            "| a | 1,400 + 99.0 | met | 0.0090 + 0.0000 | met |"
+        );
+        assert_eq!(
+            rows[1],
+            "| b | 1,400 + 101 | **missed** | 0.0090 + 0.0020 | **missed** |"
+        );
     }
 }

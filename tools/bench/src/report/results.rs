@@ -27,7 +27,9 @@ impl<'a> ResultSet<'a> {
 
     /// Whether any system has figures for the row of the report.
     pub fn has_row(&self, row: &str) -> bool {
-        self.outcomes.iter().any(|outcome| outcome.row == row && !outcome.measurements.is_empty())
+        self.outcomes
+            .iter()
+            .any(|outcome| outcome.row == row && !outcome.measurements.is_empty())
     }
 
     /// Returns the values that were measured for one figure of one system, as pairs of round and value.
@@ -45,7 +47,12 @@ impl<'a> ResultSet<'a> {
     /// Returns the median, minimum and maximum of a figure of a system over all rounds.
     pub fn summary(&self, row: &str, system: &str, measure: &str) -> Option<RoundSummary> {
         let rounds = self.rounds(row, system, measure);
-        summarize(&rounds.into_iter().map(|(_, value)| value).collect::<Vec<_>>())
+        summarize(
+            &rounds
+                .into_iter()
+                .map(|(_, value)| value)
+                .collect::<Vec<_>>(),
+        )
     }
 
     /// Returns the names and units of the figures in one row of the report, in the order in which they were measured.
@@ -65,18 +72,28 @@ impl<'a> ResultSet<'a> {
 
     /// Returns the outcomes that failed, with their errors.
     pub fn errors(&self) -> impl Iterator<Item = (&'a RoundResult, &'a str)> {
-        self.outcomes.iter().filter_map(|outcome| Some((outcome, outcome.error.as_deref()?)))
+        self.outcomes
+            .iter()
+            .filter_map(|outcome| Some((outcome, outcome.error.as_deref()?)))
     }
 
     /// Compares AKLight's result in a row of the report with its goal. Returns `None` if a measurement that the
     /// comparison needs is missing.
     pub fn compare_to_goal(&self, row: &ReportRow, goal: &Goal) -> Option<GoalComparison> {
-        let unit = self.measures(row.key).into_iter().find(|(name, _)| *name == goal.measure)?.1;
+        let unit = self
+            .measures(row.key)
+            .into_iter()
+            .find(|(name, _)| *name == goal.measure)?
+            .1;
         let (target, baseline) = match goal.target {
             GoalTarget::Absolute(target) => {
                 let actual = self.summary(row.key, goal.system, goal.measure)?.median;
                 let is_met = unit.meets_goal(actual, target);
-                return Some(GoalComparison { actual, baseline: None, is_met });
+                return Some(GoalComparison {
+                    actual,
+                    baseline: None,
+                    is_met,
+                });
             }
             GoalTarget::Times(target, system) => (target, system),
             GoalTarget::Best(target) => (target, self.best_competitor(row, goal.measure, unit)?),
@@ -85,16 +102,32 @@ impl<'a> ResultSet<'a> {
         let other = self.rounds(row.key, baseline, goal.measure);
         let actual = summarize(&ratios(&own, &other))?.median;
         let is_met = unit.meets_goal(actual, target);
-        Some(GoalComparison { actual, baseline: Some(baseline), is_met })
+        Some(GoalComparison {
+            actual,
+            baseline: Some(baseline),
+            is_met,
+        })
     }
 
     // Returns the system, other than AKLight, that has the best median.
     fn best_competitor(&self, row: &ReportRow, measure: &str, unit: Unit) -> Option<&'static str> {
-        let competitors = row.systems.iter().filter(|system| !system.starts_with("aklight"));
+        let competitors = row
+            .systems
+            .iter()
+            .filter(|system| !system.starts_with("aklight"));
         let medians = competitors.filter_map(|competitor| {
-            Some((*competitor, self.summary(row.key, competitor, measure)?.median))
+            Some((
+                *competitor,
+                self.summary(row.key, competitor, measure)?.median,
+            ))
         });
-        let better = |a: &f64, b: &f64| if unit.higher_is_better() { b > a } else { b < a };
+        let better = |a: &f64, b: &f64| {
+            if unit.higher_is_better() {
+                b > a
+            } else {
+                b < a
+            }
+        };
         medians
             .reduce(|a, b| if better(&a.1, &b.1) { b } else { a })
             .map(|(competitor, _)| competitor)
@@ -129,8 +162,13 @@ mod tests {
             outcome("redis streams", 1, 200.0),
         ];
         let results = ResultSet::new(&outcomes);
-        let row = ROWS.iter().find(|row| row.key == "single-cached").expect("the row");
-        let comparison = results.compare_to_goal(row, &row.goals[0]).expect("figures");
+        let row = ROWS
+            .iter()
+            .find(|row| row.key == "single-cached")
+            .expect("the row");
+        let comparison = results
+            .compare_to_goal(row, &row.goals[0])
+            .expect("figures");
         assert_eq!(comparison.baseline, Some("redis streams"));
         assert!((comparison.actual - 0.9).abs() < 1e-9 && comparison.is_met);
         assert!(results.compare_to_goal(row, &row.goals[1]).is_none());

@@ -30,7 +30,11 @@ pub enum TextAnchor {
 
 impl SvgCanvas {
     pub fn new(width: f64, height: f64) -> Self {
-        Self { width, height, body: String::new() }
+        Self {
+            width,
+            height,
+            body: String::new(),
+        }
     }
 
     /// Draws a text of `size` pixels.
@@ -60,7 +64,10 @@ impl SvgCanvas {
     }
 
     pub fn line(&mut self, points: &[(f64, f64)], width: f64, colour: &str) {
-        let points: Vec<_> = points.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
+        let points: Vec<_> = points
+            .iter()
+            .map(|(x, y)| format!("{x:.1},{y:.1}"))
+            .collect();
         let _ = writeln!(
             self.body,
             "<polyline points=\"{}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"{width}\"/>",

@@ -32,13 +32,26 @@ pub fn write(
         .iter()
         .filter(|row| results.has_row(row.key))
         .partition(|row| matches!(row.workload, Workload::Agents(_)));
-    let queues: Vec<_> = QUEUE_ROWS.iter().filter(|row| results.has_row(row.key)).collect();
-    let loads = [(&servers, describe_topic_load(sizes)), (&queues, describe_queue_load(sizes))];
-    let load: String =
-        loads.into_iter().filter(|(rows, _)| !rows.is_empty()).map(|(_, text)| text).collect();
+    let queues: Vec<_> = QUEUE_ROWS
+        .iter()
+        .filter(|row| results.has_row(row.key))
+        .collect();
+    let loads = [
+        (&servers, describe_topic_load(sizes)),
+        (&queues, describe_queue_load(sizes)),
+    ];
+    let load: String = loads
+        .into_iter()
+        .filter(|(rows, _)| !rows.is_empty())
+        .map(|(_, text)| text)
+        .collect();
     // Writing to a String cannot fail, here and below.
     let _ = write_header(&mut out, host, systems, &load);
-    for (rows, columns) in [(servers, &SERVERS[..]), (agents, &AGENTS), (queues, &QUEUES)] {
+    for (rows, columns) in [
+        (servers, &SERVERS[..]),
+        (agents, &AGENTS),
+        (queues, &QUEUES),
+    ] {
         let _ = write_table(&mut out, &rows, columns, results);
     }
     for (title, file) in charts {
@@ -117,21 +130,29 @@ fn write_table(
     if rows.is_empty() {
         return Ok(());
     }
-    writeln!(out, "\n| work | figure | {} | ratio | goal |", columns.join(" | "))?;
+    writeln!(
+        out,
+        "\n| work | figure | {} | ratio | goal |",
+        columns.join(" | ")
+    )?;
     writeln!(out, "|---|---|{}---|---|", "---|".repeat(columns.len()))?;
     for row in rows {
         for (index, (measure, unit)) in results.measures(row.key).into_iter().enumerate() {
             let title = if index == 0 { row.title } else { "" };
             write!(out, "| {title} | {measure}, {} |", unit.symbol())?;
             for column in columns {
-                let systems = row.systems.iter().filter(|system| system.starts_with(column));
+                let systems = row
+                    .systems
+                    .iter()
+                    .filter(|system| system.starts_with(column));
                 let cells =
                     systems.filter_map(|s| cell(results, row, column, s, measure, index == 0));
                 write!(out, " {} |", cells.collect::<Vec<_>>().join("<br>"))?;
             }
             let goals = row.goals.iter().filter(|goal| goal.measure == measure);
-            let comparisons: Vec<_> =
-                goals.map(|goal| goal_cells(results, row, goal, unit)).collect();
+            let comparisons: Vec<_> = goals
+                .map(|goal| goal_cells(results, row, goal, unit))
+                .collect();
             let (mut ratios, goals): (Vec<_>, Vec<_>) = comparisons.into_iter().unzip();
             if ratios.is_empty() && unit.is_comparable() {
                 ratios.extend(ratio_to_best(results, row, measure));
@@ -152,7 +173,11 @@ fn cell(
 ) -> Option<String> {
     let summary = results.summary(row.key, system, measure)?;
     let variant = system.strip_prefix(column).unwrap_or(system).trim();
-    let mut cell = if variant.is_empty() { String::new() } else { format!("{variant}: ") };
+    let mut cell = if variant.is_empty() {
+        String::new()
+    } else {
+        format!("{variant}: ")
+    };
     let _ = write!(
         cell,
         "{} [{}–{}]",
@@ -160,7 +185,11 @@ fn cell(
         format_number(summary.min),
         format_number(summary.max)
     );
-    let cost = |name| Some(format_number(results.summary(row.key, system, name)?.median));
+    let cost = |name| {
+        Some(format_number(
+            results.summary(row.key, system, name)?.median,
+        ))
+    };
     let costs = (cost(SERVER_CPU), cost(CLIENT_CPU), cost(PEAK_MEMORY));
     if let (true, (Some(server), Some(client), Some(memory))) = (with_costs, costs) {
         let _ = write!(cell, "<br><sub>{server} + {client} µs, {memory} MB</sub>");
@@ -176,9 +205,19 @@ fn ratio_to_best(
     measure: &'static str,
 ) -> Option<String> {
     let system = row.systems.first()?;
-    let comparison =
-        results.compare_to_goal(row, &Goal { system, measure, target: GoalTarget::Best(1.0) })?;
-    Some(format!("{} × {}", format_number(comparison.actual), comparison.baseline?))
+    let comparison = results.compare_to_goal(
+        row,
+        &Goal {
+            system,
+            measure,
+            target: GoalTarget::Best(1.0),
+        },
+    )?;
+    Some(format!(
+        "{} × {}",
+        format_number(comparison.actual),
+        comparison.baseline?
+    ))
 }
 
 // Returns two texts for the table: the result that AKLight reached, and the goal, marked as `met` or `missed`.
@@ -188,8 +227,16 @@ fn goal_cells(
     goal: &Goal,
     unit: Unit,
 ) -> (String, String) {
-    let limit = if unit.higher_is_better() { "≥" } else { "≤" };
-    let variant = if goal.system == "aklight" { "" } else { &goal.system["aklight ".len()..] };
+    let limit = if unit.higher_is_better() {
+        "≥"
+    } else {
+        "≤"
+    };
+    let variant = if goal.system == "aklight" {
+        ""
+    } else {
+        &goal.system["aklight ".len()..]
+    };
     let target = match goal.target {
         GoalTarget::Best(times) => format!("{limit} {times} × the best"),
         GoalTarget::Times(times, other) => format!("{limit} {times} × {other}"),
@@ -204,6 +251,10 @@ fn goal_cells(
         Some(other) => format!("{variant} {actual} × {other}"),
         None => format!("{variant} {actual} {}", unit.symbol()),
     };
-    let mark = if comparison.is_met { "met" } else { "**missed**" };
+    let mark = if comparison.is_met {
+        "met"
+    } else {
+        "**missed**"
+    };
     (actual.trim().to_owned(), format!("{target}: {mark}"))
 }

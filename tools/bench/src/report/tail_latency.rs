@@ -14,8 +14,13 @@ use crate::workloads::to_f64;
 const MINUTE: usize = 60;
 
 /// The quantiles in the report, with their names.
-const QUANTILES: [(&str, f64); 5] =
-    [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999), ("p99.99", 0.9999), ("max", 1.0)];
+const QUANTILES: [(&str, f64); 5] = [
+    ("p50", 0.5),
+    ("p99", 0.99),
+    ("p99.9", 0.999),
+    ("p99.99", 0.9999),
+    ("max", 1.0),
+];
 
 pub fn write(tail: &TailResults, host: &HostInfo, svg: &str) -> String {
     let mut out = String::new();
@@ -30,7 +35,11 @@ pub fn write(tail: &TailResults, host: &HostInfo, svg: &str) -> String {
 fn write_header(out: &mut String, tail: &TailResults, host: &HostInfo) -> std::fmt::Result {
     let config = &tail.config;
     let rate = format_number(to_f64(tail.rate));
-    writeln!(out, "# Tail latency: {} s at {rate} records/s\n", config.seconds)?;
+    writeln!(
+        out,
+        "# Tail latency: {} s at {rate} records/s\n",
+        config.seconds
+    )?;
     let durability = match config.durability {
         Durability::Synced => "synced before they are acknowledged",
         Durability::Cached => "acknowledged when they are in the page cache",
@@ -87,17 +96,29 @@ fn write_header(out: &mut String, tail: &TailResults, host: &HostInfo) -> std::f
 
 fn write_latencies(out: &mut String, tail: &TailResults) -> std::fmt::Result {
     let names = QUANTILES.map(|(name, _)| name);
-    writeln!(out, "\n| µs | {} |\n|---|{}", names.join(" | "), "---|".repeat(names.len()))?;
+    writeln!(
+        out,
+        "\n| µs | {} |\n|---|{}",
+        names.join(" | "),
+        "---|".repeat(names.len())
+    )?;
     for (label, latencies) in [("ACK", &tail.acks), ("delivery", &tail.deliveries)] {
         let format_quantile =
             |(_, quantile)| format_number(to_f64(latencies.value_at_quantile(quantile)) / 1e3);
-        writeln!(out, "| {label} | {} |", QUANTILES.map(format_quantile).join(" | "))?;
+        writeln!(
+            out,
+            "| {label} | {} |",
+            QUANTILES.map(format_quantile).join(" | ")
+        )?;
     }
     Ok(())
 }
 
 fn write_minutes(out: &mut String, tail: &TailResults) -> std::fmt::Result {
-    writeln!(out, "\n| minute | memory, MB | disk, MB | longest ACK, ms | longest delivery, ms |")?;
+    writeln!(
+        out,
+        "\n| minute | memory, MB | disk, MB | longest ACK, ms | longest delivery, ms |"
+    )?;
     writeln!(out, "|---|---|---|---|---|")?;
     for (minute, seconds) in (1..).zip(tail.seconds.chunks(MINUTE)) {
         let (min, max) = min_max(seconds, |second| to_f64(second.memory_bytes) / 1e6);
@@ -133,21 +154,43 @@ pub fn draw(tail: &TailResults) -> String {
     let mut svg = SvgCanvas::new(WIDTH, 3.0 * HEIGHT);
     // Maps a latency to a height from 0 to 1. The axis spans six powers of ten, from 10 µs to 10 s.
     let decades = |us: f64| (us.max(10.0).log10() - 1.0) / 6.0;
-    let ticks = [(10.0, "10 µs"), (1e3, "1 ms"), (1e5, "100 ms"), (1e7, "10 s")];
+    let ticks = [
+        (10.0, "10 µs"),
+        (1e3, "1 ms"),
+        (1e5, "100 ms"),
+        (1e7, "10 s"),
+    ];
     let ticks = ticks.map(|(us, name)| (decades(us), name.to_owned()));
     for (top, label, select) in [
-        (0.0, "ACK", (|second| second.acks_us) as fn(&PerSecondStats) -> (f64, f64)),
+        (
+            0.0,
+            "ACK",
+            (|second| second.acks_us) as fn(&PerSecondStats) -> (f64, f64),
+        ),
         (HEIGHT, "delivery", |second| second.deliveries_us),
     ] {
         let title = format!("{label}: p99 and longest (pale) of each second");
         draw_axes(&mut svg, top, &title, &ticks, tail.seconds.len());
-        draw_series(&mut svg, top, tail, AKLIGHT_PALE_COLOUR, |second| decades(select(second).1));
-        draw_series(&mut svg, top, tail, AKLIGHT_COLOUR, |second| decades(select(second).0));
+        draw_series(&mut svg, top, tail, AKLIGHT_PALE_COLOUR, |second| {
+            decades(select(second).1)
+        });
+        draw_series(&mut svg, top, tail, AKLIGHT_COLOUR, |second| {
+            decades(select(second).0)
+        });
     }
     let megabytes = |second: &PerSecondStats| to_f64(second.memory_bytes) / 1e6;
     let (_, max) = min_max(&tail.seconds, megabytes);
-    let ticks = [(0.0, "0".to_owned()), (1.0, format!("{} MB", format_number(max)))];
-    draw_axes(&mut svg, 2.0 * HEIGHT, "the broker's memory", &ticks, tail.seconds.len());
+    let ticks = [
+        (0.0, "0".to_owned()),
+        (1.0, format!("{} MB", format_number(max))),
+    ];
+    draw_axes(
+        &mut svg,
+        2.0 * HEIGHT,
+        "the broker's memory",
+        &ticks,
+        tail.seconds.len(),
+    );
     draw_series(&mut svg, 2.0 * HEIGHT, tail, AKLIGHT_COLOUR, |second| {
         megabytes(second) / max.max(1.0)
     });
@@ -162,11 +205,21 @@ fn draw_axes(svg: &mut SvgCanvas, top: f64, title: &str, ticks: &[(f64, String)]
     svg.text(MARGIN_LEFT, top + 20.0, 14.0, TextAnchor::Start, title);
     for (fraction, name) in ticks {
         let y = y(top, *fraction);
-        svg.line(&[(MARGIN_LEFT, y), (WIDTH - MARGIN_RIGHT, y)], 0.5, TEXT_COLOUR);
+        svg.line(
+            &[(MARGIN_LEFT, y), (WIDTH - MARGIN_RIGHT, y)],
+            0.5,
+            TEXT_COLOUR,
+        );
         svg.text(MARGIN_LEFT - 6.0, y + 4.0, 12.0, TextAnchor::End, name);
     }
     let end = format!("{seconds} s");
-    svg.text(WIDTH - MARGIN_RIGHT, y(top, 0.0) + 18.0, 12.0, TextAnchor::End, &end);
+    svg.text(
+        WIDTH - MARGIN_RIGHT,
+        y(top, 0.0) + 18.0,
+        12.0,
+        TextAnchor::End,
+        &end,
+    );
 }
 
 fn draw_series(

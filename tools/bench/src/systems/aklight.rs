@@ -120,7 +120,9 @@ impl SystemDriver for Aklight {
         clear_aklight_env(&mut command);
         command.arg("broker").arg("--data-dir").arg(config.dir);
         command.arg("--listen").arg(config.own.clients.to_string());
-        command.arg("--listen-http").arg(config.own.service.to_string());
+        command
+            .arg("--listen-http")
+            .arg(config.own.service.to_string());
         command.args(["--log-level", "warn", "--fsync"]);
         command.arg(match config.durability {
             Durability::Synced => "always",
@@ -135,10 +137,16 @@ impl SystemDriver for Aklight {
             command.args(["--partitions", "1"]);
         }
         if let Some(own) = config.members.get(config.number) {
-            let peers = (1..).zip(config.members).map(|(id, m)| format!("{id}@{}", m.peers));
-            command.arg("--node-id").arg((config.number + 1).to_string());
+            let peers = (1..)
+                .zip(config.members)
+                .map(|(id, m)| format!("{id}@{}", m.peers));
+            command
+                .arg("--node-id")
+                .arg((config.number + 1).to_string());
             command.arg("--listen-peer").arg(own.peers.to_string());
-            command.arg("--peers").arg(peers.collect::<Vec<_>>().join(","));
+            command
+                .arg("--peers")
+                .arg(peers.collect::<Vec<_>>().join(","));
         }
         match &self.valgrind {
             Some((tool, log)) => tool.wrap(&command, log),
@@ -159,10 +167,15 @@ impl SystemDriver for Aklight {
         for _ in 0..ATTEMPTS_MAX {
             let mut all_acked = false;
             conn.round_trip(b"PRODUCE|info/bench||\nPRODUCE|info/bench||\n", |bytes| {
-                let Some(first) = memchr(b'\n', bytes) else { return Ok(None) };
-                let Some(second) = memchr(b'\n', &bytes[first + 1..]) else { return Ok(None) };
-                all_acked =
-                    [&bytes[..first], &bytes[first + 1..]].iter().all(|a| a.starts_with(b"ACK|"));
+                let Some(first) = memchr(b'\n', bytes) else {
+                    return Ok(None);
+                };
+                let Some(second) = memchr(b'\n', &bytes[first + 1..]) else {
+                    return Ok(None);
+                };
+                all_acked = [&bytes[..first], &bytes[first + 1..]]
+                    .iter()
+                    .all(|a| a.starts_with(b"ACK|"));
                 Ok(Some(first + second + 2))
             })?;
             if all_acked {
@@ -176,7 +189,9 @@ impl SystemDriver for Aklight {
     fn leader(&self, server: SocketAddr) -> Result<Option<usize>> {
         let mut leader = None;
         self.connect(server)?.round_trip(b"CLUSTER\n", |bytes| {
-            let Some(end) = memmem::find(bytes, b"\nEND|") else { return Ok(None) };
+            let Some(end) = memmem::find(bytes, b"\nEND|") else {
+                return Ok(None);
+            };
             let mut lines = bytes[..end].split(|byte| *byte == b'\n');
             if let Some(line) = lines.find_map(|line| line.strip_prefix(b"PARTITION|0|")) {
                 // `line` now begins with the leader's id. If the partition has no leader, it begins with `-`, so
@@ -284,7 +299,9 @@ fn authenticate(conn: &mut Connection, key: Option<&str>) -> Result<()> {
 
 fn expect_reply(conn: &mut Connection, request: &[u8], expected: &[u8]) -> Result<()> {
     conn.round_trip(request, |bytes| {
-        let Some((line, length)) = first_line(bytes)? else { return Ok(None) };
+        let Some((line, length)) = first_line(bytes)? else {
+            return Ok(None);
+        };
         ensure!(line == expected, unexpected(line));
         Ok(Some(length))
     })
@@ -323,8 +340,13 @@ impl AklightPublisher {
 
     // Checks an acknowledgement. `rest` is the part after `ACK|`.
     fn check_ack(&mut self, rest: &[u8]) -> Result<()> {
-        let RecordEncoder { load, shard, sent, .. } = &self.records;
-        ensure!(self.acked < *sent, "an ACK for a record that was never sent");
+        let RecordEncoder {
+            load, shard, sent, ..
+        } = &self.records;
+        ensure!(
+            self.acked < *sent,
+            "an ACK for a record that was never sent"
+        );
         let topic = load.topic(load.topic_index(shard.record_number(self.acked)));
         let numbers = rest
             .strip_prefix(topic)
@@ -344,7 +366,11 @@ impl AklightPublisher {
         if let Some(expected) = self.next[partition] {
             // Offsets may have gaps if the client authenticates, because the broker then also writes audit records.
             let is_sole_writer = shard.step == 1 && self.key.is_none();
-            let is_valid = if is_sole_writer { offset == expected } else { offset >= expected };
+            let is_valid = if is_sole_writer {
+                offset == expected
+            } else {
+                offset >= expected
+            };
             ensure!(
                 is_valid,
                 "offset {offset} of partition {partition}, but {expected} was expected"
@@ -357,20 +383,32 @@ impl AklightPublisher {
 
     fn parse_response(&mut self, line: &[u8]) -> Result<u64> {
         if let Some(rest) = line.strip_prefix(b"ACK|") {
-            ensure!(self.acks == AckMode::PerRecord, "an ACK, but ACKS was requested");
+            ensure!(
+                self.acks == AckMode::PerRecord,
+                "an ACK, but ACKS was requested"
+            );
             self.check_ack(rest)?;
             return Ok(1);
         }
         if let Some(rest) = line.strip_prefix(b"ACKS|") {
-            ensure!(self.acks == AckMode::Cumulative, "an ACKS, but ACK was requested");
+            ensure!(
+                self.acks == AckMode::Cumulative,
+                "an ACKS, but ACK was requested"
+            );
             let (count, rest) = parse_number(rest).context("an ACKS without a number")?;
             ensure!(rest.is_empty() && count > 0, "an ACKS with a wrong number");
             self.acked += count;
             let (acked, sent) = (self.acked, self.records.sent);
-            ensure!(acked <= sent, "{acked} records were acknowledged, but only {sent} were sent");
+            ensure!(
+                acked <= sent,
+                "{acked} records were acknowledged, but only {sent} were sent"
+            );
             return Ok(count);
         }
-        ensure!(line == b"OK" && !self.registered, "not a response to PRODUCE");
+        ensure!(
+            line == b"OK" && !self.registered,
+            "not a response to PRODUCE"
+        );
         self.registered = true;
         Ok(0)
     }
@@ -383,7 +421,10 @@ impl PublishCodec for AklightPublisher {
 
     fn start(&mut self, out: &mut Vec<u8>) {
         if self.acks == AckMode::Cumulative {
-            let id = format!("REGISTER_PRODUCER|bench-{}|cumulative\n", self.records.shard.first);
+            let id = format!(
+                "REGISTER_PRODUCER|bench-{}|cumulative\n",
+                self.records.shard.first
+            );
             out.extend_from_slice(id.as_bytes());
         }
     }
@@ -399,7 +440,9 @@ impl PublishCodec for AklightPublisher {
 
     fn parse(&mut self, bytes: &[u8], _out: &mut Vec<u8>, acked: &mut u64) -> Result<usize> {
         parse_frames(bytes, first_line, |line| {
-            *acked += self.parse_response(line).with_context(|| unexpected(line))?;
+            *acked += self
+                .parse_response(line)
+                .with_context(|| unexpected(line))?;
             Ok(())
         })
     }

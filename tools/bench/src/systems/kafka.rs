@@ -66,7 +66,13 @@ fn put_length(out: &mut Vec<u8>, length: usize) {
 /// Reads a length that is a varint in zigzag encoding. The length -1 (null) is read as 0.
 fn take_length(bytes: &mut &[u8]) -> Option<usize> {
     let digits = bytes.split_off(..=bytes.iter().position(|byte| *byte < 128)?)?;
-    Some(digits.iter().rev().fold(0, |value, byte| value << 7 | usize::from(byte & 127)) / 2)
+    Some(
+        digits
+            .iter()
+            .rev()
+            .fold(0, |value, byte| value << 7 | usize::from(byte & 127))
+            / 2,
+    )
 }
 
 fn read_be_uint(bytes: &[u8], start: usize, width: usize) -> Option<usize> {
@@ -99,7 +105,9 @@ fn partition_response(response: &[u8], topics_start: usize) -> Result<&[u8]> {
 pub fn handshake(conn: &mut Connection) -> Result<()> {
     let mut out = Vec::new();
     put_request(&mut out, API_VERSIONS, |_| {});
-    conn.round_trip(&out, |bytes| Ok(first_response(bytes)?.map(|(_, length)| length)))
+    conn.round_trip(&out, |bytes| {
+        Ok(first_response(bytes)?.map(|(_, length)| length))
+    })
 }
 
 /// Encodes each record as a Kafka produce request, and parses the responses.
@@ -112,7 +120,12 @@ pub struct KafkaProducer {
 
 impl KafkaProducer {
     pub fn new(load: &Arc<RecordGenerator>, shard: LoadShard) -> Self {
-        Self { load: Arc::clone(load), shard, sent: 0, record: Vec::new() }
+        Self {
+            load: Arc::clone(load),
+            shard,
+            sent: 0,
+            record: Vec::new(),
+        }
     }
 }
 
@@ -167,7 +180,11 @@ impl KafkaConsumer {
     /// Creates a consumer that begins at offset 0. Returns `None` if `selection` selects only some of the topics.
     pub fn new(selection: ReadSelection) -> Option<Self> {
         let is_live = selection == ReadSelection::Live;
-        let consumer = Self { is_live, offset: 0, is_finished: false };
+        let consumer = Self {
+            is_live,
+            offset: 0,
+            is_finished: false,
+        };
         (is_live || selection == ReadSelection::All).then_some(consumer)
     }
 
@@ -195,7 +212,10 @@ impl ConsumeCodec for KafkaConsumer {
         put_request(out, FETCH, |out| {
             let wait_ms = if self.is_live { 500 } else { 0 };
             out.extend(
-                [-1, wait_ms, 1, FETCH_BYTES].into_iter().flat_map(i32::to_be_bytes).chain([0]),
+                [-1, wait_ms, 1, FETCH_BYTES]
+                    .into_iter()
+                    .flat_map(i32::to_be_bytes)
+                    .chain([0]),
             );
             put_partition(out, b"metrics._all_");
             out.extend_from_slice(&(self.offset as u64).to_be_bytes());
@@ -208,13 +228,17 @@ impl ConsumeCodec for KafkaConsumer {
     }
 
     fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
-        let Some((response, length)) = first_response(bytes)? else { return Ok(0) };
+        let Some((response, length)) = first_response(bytes)? else {
+            return Ok(0);
+        };
         // The 24 skipped bytes hold two offsets, an empty list of aborted transactions, and the batches' length.
-        let mut batches =
-            partition_response(response, 12)?.get(24..).context("truncated response")?;
+        let mut batches = partition_response(response, 12)?
+            .get(24..)
+            .context("truncated response")?;
         self.is_finished = batches.is_empty() && !self.is_live;
         while !batches.is_empty() {
-            self.decode_batch(&mut batches, sink).context("a batch is not valid")?;
+            self.decode_batch(&mut batches, sink)
+                .context("a batch is not valid")?;
         }
         if !self.is_finished {
             self.start(out);

@@ -38,7 +38,10 @@ pub struct AklightListener {
 impl AklightListener {
     pub fn new(program: &Path, protocol: ListenerProtocol) -> Self {
         Self {
-            broker: Aklight { kind: AklightMode::OnePartition, ..Aklight::new(program) },
+            broker: Aklight {
+                kind: AklightMode::OnePartition,
+                ..Aklight::new(program)
+            },
             protocol,
         }
     }
@@ -62,8 +65,13 @@ impl SystemDriver for AklightListener {
 
     fn command(&self, program: &Path, config: &ServerConfig<'_>) -> Result<Command> {
         let unused = SocketAddr::new(config.own.clients.ip(), 0);
-        let own = ServerAddresses { clients: unused, ..config.own };
-        let mut command = self.broker.command(program, &ServerConfig { own, ..*config })?;
+        let own = ServerAddresses {
+            clients: unused,
+            ..config.own
+        };
+        let mut command = self
+            .broker
+            .command(program, &ServerConfig { own, ..*config })?;
         let flag = if self.protocol == ListenerProtocol::Mqtt {
             "--listen-mqtt"
         } else {

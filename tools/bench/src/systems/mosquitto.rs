@@ -62,7 +62,11 @@ impl SystemDriver for Mosquitto {
             server.low_latency,
             // When started as root, Mosquitto switches by default to another user, who cannot write to this
             // directory.
-            if nix::unistd::geteuid().is_root() { "user root\n" } else { "" },
+            if nix::unistd::geteuid().is_root() {
+                "user root\n"
+            } else {
+                ""
+            },
         );
         let path = server.dir.join("mosquitto.conf");
         fs::write(&path, config).with_context(|| format!("writing {}", path.display()))?;
@@ -73,7 +77,9 @@ impl SystemDriver for Mosquitto {
 
     fn handshake(&self, conn: &mut Connection) -> Result<()> {
         conn.round_trip(&encode_connect(""), |bytes| {
-            let Some((packet, length)) = decode_packet(bytes)? else { return Ok(None) };
+            let Some((packet, length)) = decode_packet(bytes)? else {
+                return Ok(None);
+            };
             check_connack(&packet)?;
             Ok(Some(length))
         })
@@ -81,7 +87,13 @@ impl SystemDriver for Mosquitto {
 
     fn publisher(&self, load: &Arc<RecordGenerator>, shard: LoadShard) -> Box<dyn PublishCodec> {
         let load = Arc::clone(load);
-        Box::new(MqttPublisher { load, shard, qos: *self, sent: 0, ready: false })
+        Box::new(MqttPublisher {
+            load,
+            shard,
+            qos: *self,
+            sent: 0,
+            ready: false,
+        })
     }
 
     fn read_codec(
@@ -89,8 +101,12 @@ impl SystemDriver for Mosquitto {
         _load: &Arc<RecordGenerator>,
         selection: ReadSelection,
     ) -> Option<Box<dyn ConsumeCodec>> {
-        (selection == ReadSelection::Live)
-            .then(|| Box::new(MqttSubscriber { qos: *self, ready: false }) as _)
+        (selection == ReadSelection::Live).then(|| {
+            Box::new(MqttSubscriber {
+                qos: *self,
+                ready: false,
+            }) as _
+        })
     }
 }
 
@@ -128,15 +144,27 @@ struct MqttPacket<'a> {
 /// Parses the first packet. Returns it with its length in bytes, or `None` if it is incomplete.
 #[inline]
 fn decode_packet(bytes: &[u8]) -> Result<Option<(MqttPacket<'_>, usize)>> {
-    let Some(first_byte) = bytes.first() else { return Ok(None) };
+    let Some(first_byte) = bytes.first() else {
+        return Ok(None);
+    };
     let mut length = 0;
     for index in 1..=4 {
-        let Some(byte) = bytes.get(index) else { return Ok(None) };
+        let Some(byte) = bytes.get(index) else {
+            return Ok(None);
+        };
         length |= usize::from(byte & 127) << (7 * (index - 1));
         if byte & 128 == 0 {
             let total = index + 1 + length;
             let body = bytes.get(index + 1..total);
-            return Ok(body.map(|body| (MqttPacket { first_byte: *first_byte, body }, total)));
+            return Ok(body.map(|body| {
+                (
+                    MqttPacket {
+                        first_byte: *first_byte,
+                        body,
+                    },
+                    total,
+                )
+            }));
         }
     }
     bail!("not MQTT: a length of more than four bytes")
@@ -180,7 +208,10 @@ impl PublishCodec for MqttPublisher {
         let topic = self.load.topic(self.load.topic_index(n));
         let needs_ack = self.qos == Mosquitto::Qos1;
         out.push(if needs_ack { PUBLISH | QOS_1 } else { PUBLISH });
-        put_length(out, 2 + topic.len() + 2 * usize::from(needs_ack) + self.load.payload_bytes());
+        put_length(
+            out,
+            2 + topic.len() + 2 * usize::from(needs_ack) + self.load.payload_bytes(),
+        );
         put_string(out, topic);
         if needs_ack {
             out.extend_from_slice(&self.id().to_be_bytes());

@@ -86,25 +86,35 @@ impl SystemDriver for Nats {
 
     fn command(&self, program: &Path, server: &ServerConfig<'_>) -> Result<Command> {
         let mut command = Command::new(program);
-        command.arg("--addr").arg(server.own.clients.ip().to_string());
-        command.arg("--port").arg(server.own.clients.port().to_string());
-        command.arg("--jetstream").arg("--store_dir").arg(server.dir);
+        command
+            .arg("--addr")
+            .arg(server.own.clients.ip().to_string());
+        command
+            .arg("--port")
+            .arg(server.own.clients.port().to_string());
+        command
+            .arg("--jetstream")
+            .arg("--store_dir")
+            .arg(server.dir);
         if let Some(own) = server.members.get(server.number) {
             let routes = server.members.iter().map(|m| format!("nats://{}", m.peers));
-            command.arg("--server_name").arg(format!("bench-{}", server.number));
+            command
+                .arg("--server_name")
+                .arg(format!("bench-{}", server.number));
             command.args(["--cluster_name", "bench", "--cluster"]);
             command.arg(format!("nats://{}", own.peers));
-            command.arg("--routes").arg(routes.collect::<Vec<_>>().join(","));
+            command
+                .arg("--routes")
+                .arg(routes.collect::<Vec<_>>().join(","));
         }
         Ok(command)
     }
 
     fn handshake(&self, conn: &mut Connection) -> Result<()> {
         // The response begins with the server's INFO and ends with PONG.
-        conn.round_trip(
-            CONNECT,
-            |bytes| Ok(memmem::find(bytes, b"PONG\r\n").map(|index| index + 6)),
-        )
+        conn.round_trip(CONNECT, |bytes| {
+            Ok(memmem::find(bytes, b"PONG\r\n").map(|index| index + 6))
+        })
     }
 
     fn prepare(&self, server: SocketAddr, replicas: usize) -> Result<()> {
@@ -113,8 +123,10 @@ impl SystemDriver for Nats {
         }
         // Only JetStream's leader responds to this request, so a new cluster does not respond until it has elected
         // a leader.
-        self.retry_until(server, "$JS.API.STREAM.NAMES", |response| !is_error(response))
-            .context("JetStream has no leader")?;
+        self.retry_until(server, "$JS.API.STREAM.NAMES", |response| {
+            !is_error(response)
+        })
+        .context("JetStream has no leader")?;
         let config = format!(
             "{{\"name\":\"{STREAM}\",\"subjects\":[\"metrics.>\"],\"retention\":\"limits\",\
              \"storage\":\"file\",\"num_replicas\":{replicas},\"max_consumers\":-1,\"max_msgs\":-1,\
@@ -123,15 +135,25 @@ impl SystemDriver for Nats {
         // The request to create the stream is sent only once. When it was repeated every half second, some streams
         // later had no leader. It is not proven that the repetition was the cause.
         let mut conn = self.connect(server, CREATE_TIMEOUT_MS)?;
-        let response = request(&mut conn, &format!("$JS.API.STREAM.CREATE.{STREAM}"), &config)?;
-        ensure!(!is_error(&response), "the stream was not created: {}", response.escape_ascii());
+        let response = request(
+            &mut conn,
+            &format!("$JS.API.STREAM.CREATE.{STREAM}"),
+            &config,
+        )?;
+        ensure!(
+            !is_error(&response),
+            "the stream was not created: {}",
+            response.escape_ascii()
+        );
         if replicas == 1 {
             return Ok(());
         }
         for _ in 0..READY_CHECKS {
-            self.retry_until(server, &format!("$JS.API.STREAM.INFO.{STREAM}"), |response| {
-                memmem::find(response, LEADER).is_some()
-            })
+            self.retry_until(
+                server,
+                &format!("$JS.API.STREAM.INFO.{STREAM}"),
+                |response| memmem::find(response, LEADER).is_some(),
+            )
             .context("its stream has no leader")?;
             self.retry_until(server, "metrics.ready", |response| {
                 response.starts_with(PUB_ACK_PREFIX)
@@ -158,7 +180,11 @@ impl SystemDriver for Nats {
         let records = RecordEncoder::new(load, shard, |topic| {
             format!("PUB {}{reply} {}\r\n", subject(topic), load.payload_bytes()).into_bytes()
         });
-        Box::new(NatsPublisher { records, mode: *self, ready: false })
+        Box::new(NatsPublisher {
+            records,
+            mode: *self,
+            ready: false,
+        })
     }
 
     fn queue(&self) -> Option<&dyn QueueDriver> {
@@ -176,8 +202,14 @@ impl SystemDriver for Nats {
             ReadSelection::Topic(topic) => subject(load.topic(topic)),
         };
         let is_live = selection == ReadSelection::Live;
-        (is_live || self.is_persistent())
-            .then(|| Box::new(NatsSubscriber { mode: *self, filter, is_live, ready: false }) as _)
+        (is_live || self.is_persistent()).then(|| {
+            Box::new(NatsSubscriber {
+                mode: *self,
+                filter,
+                is_live,
+                ready: false,
+            }) as _
+        })
     }
 }
 
@@ -222,7 +254,10 @@ fn subject(topic: &[u8]) -> String {
 
 /// Sends a request to JetStream and returns the response.
 fn request(conn: &mut Connection, subject: &str, body: &str) -> Result<Vec<u8>> {
-    let commands = format!("SUB _INBOX.q 9\r\nPUB {subject} _INBOX.q {}\r\n{body}\r\n", body.len());
+    let commands = format!(
+        "SUB _INBOX.q 9\r\nPUB {subject} _INBOX.q {}\r\n{body}\r\n",
+        body.len()
+    );
     let mut response = Vec::new();
     conn.round_trip(commands.as_bytes(), |bytes| {
         let mut consumed = 0;
@@ -242,7 +277,11 @@ fn request(conn: &mut Connection, subject: &str, body: &str) -> Result<Vec<u8>> 
 #[derive(Debug, PartialEq, Eq)]
 enum ServerMessage<'a> {
     /// A message for one of the client's subscriptions. `reply` is the subject for a reply, if it has one.
-    Message { subscription: &'a [u8], reply: &'a [u8], body: &'a [u8] },
+    Message {
+        subscription: &'a [u8],
+        reply: &'a [u8],
+        body: &'a [u8],
+    },
     /// The server checks that the client is alive.
     Ping,
     /// The server has processed everything before the client's PING.
@@ -257,8 +296,12 @@ enum ServerMessage<'a> {
 /// When the server reports an error, or reports that a request has no receiver.
 #[inline]
 fn parse_message(bytes: &[u8]) -> Result<Option<(ServerMessage<'_>, usize)>> {
-    let Some(end) = memchr(b'\n', bytes) else { return Ok(None) };
-    let line = bytes[..end].strip_suffix(b"\r").context("a line without \\r\\n")?;
+    let Some(end) = memchr(b'\n', bytes) else {
+        return Ok(None);
+    };
+    let line = bytes[..end]
+        .strip_suffix(b"\r")
+        .context("a line without \\r\\n")?;
     let body_start = end + 1;
     if let Some(rest) = line.strip_prefix(b"MSG ") {
         return parse_msg(rest, 0, bytes, body_start);
@@ -292,13 +335,26 @@ fn parse_msg<'a>(
 ) -> Result<Option<(ServerMessage<'a>, usize)>> {
     let (_, total) = last_word(line)?;
     let total = parse_number(total)?;
-    let Some(whole) = bytes.get(body_start..body_start + total + 2) else { return Ok(None) };
+    let Some(whole) = bytes.get(body_start..body_start + total + 2) else {
+        return Ok(None);
+    };
     let mut words = line.split(|byte| *byte == b' ');
     let subscription = words.nth(1).unwrap_or_default();
     // The line ends with one length, or with two if the message has headers.
-    let reply = words.nth_back(1 + usize::from(headers_len > 0)).unwrap_or_default();
-    let body = whole.get(headers_len..total).context("headers longer than their message")?;
-    Ok(Some((ServerMessage::Message { subscription, reply, body }, body_start + total + 2)))
+    let reply = words
+        .nth_back(1 + usize::from(headers_len > 0))
+        .unwrap_or_default();
+    let body = whole
+        .get(headers_len..total)
+        .context("headers longer than their message")?;
+    Ok(Some((
+        ServerMessage::Message {
+            subscription,
+            reply,
+            body,
+        },
+        body_start + total + 2,
+    )))
 }
 
 fn last_word(line: &[u8]) -> Result<(&[u8], &[u8])> {
@@ -309,7 +365,11 @@ fn last_word(line: &[u8]) -> Result<(&[u8], &[u8])> {
 fn parse_number(digits: &[u8]) -> Result<usize> {
     ensure!(!digits.is_empty() && digits.len() < 12, "not a length");
     digits.iter().try_fold(0, |value, digit| {
-        ensure!(digit.is_ascii_digit(), "not a length: {}", digits.escape_ascii());
+        ensure!(
+            digit.is_ascii_digit(),
+            "not a length: {}",
+            digits.escape_ascii()
+        );
         Ok(value * 10 + usize::from(digit - b'0'))
     })
 }
@@ -394,9 +454,11 @@ impl ConsumeCodec for NatsSubscriber {
     fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
         parse_frames(bytes, parse_message, |parsed| {
             match parsed {
-                ServerMessage::Message { subscription: b"1", body, .. } => {
-                    sink(ReceivedRecord::from_payload(body))
-                }
+                ServerMessage::Message {
+                    subscription: b"1",
+                    body,
+                    ..
+                } => sink(ReceivedRecord::from_payload(body)),
                 ServerMessage::Message { body, .. } => {
                     ensure!(
                         !is_error(body),
@@ -428,7 +490,10 @@ impl QueueDriver for Nats {
         let consumer = json!({ "stream_name": QUEUE_NAME, "config": config });
         for (subject, body) in [
             (format!("$JS.API.STREAM.CREATE.{QUEUE_NAME}"), stream),
-            (format!("$JS.API.CONSUMER.DURABLE.CREATE.{QUEUE_NAME}.{CONSUMER}"), consumer),
+            (
+                format!("$JS.API.CONSUMER.DURABLE.CREATE.{QUEUE_NAME}.{CONSUMER}"),
+                consumer,
+            ),
         ] {
             let mut conn = self.connect(server, CREATE_TIMEOUT_MS)?;
             let response = request(&mut conn, &subject, &body.to_string())?;
@@ -460,7 +525,10 @@ const EMPTY: &[u8] = b" 0\r\n\r\n";
 impl WorkerCodec for PullConsumer {
     fn open(&self, conn: &mut Connection) -> Result<()> {
         Nats::JetStream.handshake(conn)?;
-        Ok(write!(conn.out, "SUB {MESSAGES} 1\r\nSUB {CONFIRMATIONS} 2\r\n")?)
+        Ok(write!(
+            conn.out,
+            "SUB {MESSAGES} 1\r\nSUB {CONFIRMATIONS} 2\r\n"
+        )?)
     }
 
     fn request(&mut self, count: u64, out: &mut Vec<u8>) {
@@ -471,7 +539,9 @@ impl WorkerCodec for PullConsumer {
     }
 
     fn ack(&mut self, out: &mut Vec<u8>) {
-        let Some(acks) = self.acks.strip_suffix(EMPTY) else { return };
+        let Some(acks) = self.acks.strip_suffix(EMPTY) else {
+            return;
+        };
         out.extend_from_slice(acks);
         let _ = write!(out, " {CONFIRMATIONS}");
         out.extend_from_slice(EMPTY);
@@ -486,11 +556,19 @@ impl WorkerCodec for PullConsumer {
     fn parse(&mut self, bytes: &[u8], out: &mut Vec<u8>, sink: RecordSink<'_>) -> Result<usize> {
         parse_frames(bytes, parse_message, |parsed| {
             match parsed {
-                ServerMessage::Message { subscription, reply, body } => {
+                ServerMessage::Message {
+                    subscription,
+                    reply,
+                    body,
+                } => {
                     ensure!(self.outstanding > 0, "a message that was not requested");
                     self.outstanding -= 1;
                     if subscription == b"1" {
-                        ensure!(!reply.is_empty(), "the server sent {}", bytes.escape_ascii());
+                        ensure!(
+                            !reply.is_empty(),
+                            "the server sent {}",
+                            bytes.escape_ascii()
+                        );
                         for part in [b"PUB ", reply, EMPTY] {
                             self.acks.extend_from_slice(part);
                         }

@@ -55,7 +55,11 @@ impl SystemDriver for RabbitMq {
     }
 
     fn command(&self, program: &Path, server: &ServerConfig<'_>) -> Result<Command> {
-        let ServerAddresses { clients, peers, service } = server.own;
+        let ServerAddresses {
+            clients,
+            peers,
+            service,
+        } = server.own;
         let config = format!(
             "listeners.tcp.1 = {clients}\ndistribution.listener.interface = {}\n",
             peers.ip()
@@ -93,8 +97,12 @@ impl SystemDriver for RabbitMq {
     fn handshake(&self, conn: &mut Connection) -> Result<()> {
         exchange(conn, b"AMQP\x00\x00\x09\x01", amqp::START)?;
         let (mut request, login) = (Vec::new(), long_string(b"\0guest\0guest"));
-        let arguments: [&[u8]; 4] =
-            [&long_string(b""), &short_string("PLAIN"), &login, &short_string("en_US")];
+        let arguments: [&[u8]; 4] = [
+            &long_string(b""),
+            &short_string("PLAIN"),
+            &login,
+            &short_string("en_US"),
+        ];
         put_method(&mut request, amqp::START_OK, &arguments);
         exchange(conn, &request, amqp::TUNE)?;
         // The client requests at most one channel, and disables heartbeats.
@@ -103,7 +111,11 @@ impl SystemDriver for RabbitMq {
             amqp::TUNE_OK,
             &[&[0, 1], &FRAME_BYTES_MAX.to_be_bytes(), &[0, 0]],
         );
-        call(conn, amqp::OPEN, &[&short_string("/"), &short_string(""), &[0]])?;
+        call(
+            conn,
+            amqp::OPEN,
+            &[&short_string("/"), &short_string(""), &[0]],
+        )?;
         call(conn, amqp::CHANNEL_OPEN, &[&short_string("")])
     }
 
@@ -116,7 +128,13 @@ impl SystemDriver for RabbitMq {
             &[RESERVED, &short_string(""), &short_string(QUEUE_NAME), &[0]],
         );
         amqp::put_header(&mut prefix, load.payload_bytes());
-        Box::new(ConfirmPublisher { load: Arc::clone(load), shard, prefix, sent: 0, confirmed: 0 })
+        Box::new(ConfirmPublisher {
+            load: Arc::clone(load),
+            shard,
+            prefix,
+            sent: 0,
+            confirmed: 0,
+        })
     }
 
     fn queue(&self) -> Option<&dyn QueueDriver> {
@@ -138,7 +156,12 @@ impl QueueDriver for RabbitMq {
         let mut conn = Connection::connect(server)?;
         self.handshake(&mut conn)?;
         let table = long_string(
-            &[short_string("x-queue-type"), b"S".to_vec(), long_string(b"quorum")].concat(),
+            &[
+                short_string("x-queue-type"),
+                b"S".to_vec(),
+                long_string(b"quorum"),
+            ]
+            .concat(),
         );
         call(
             &mut conn,
@@ -185,7 +208,9 @@ impl PublishCodec for ConfirmPublisher {
 
     fn publish(&mut self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.prefix);
-        amqp::put_body(out, |out| self.load.payload(self.shard.record_number(self.sent), out));
+        amqp::put_body(out, |out| {
+            self.load.payload(self.shard.record_number(self.sent), out)
+        });
         self.sent += 1;
     }
 
@@ -198,7 +223,11 @@ impl PublishCodec for ConfirmPublisher {
             // confirmed too.
             let (tag, flag) = amqp::parse_tag(arguments)?;
             let is_next = tag == self.confirmed + 1 || (flag == [1] && tag > self.confirmed);
-            ensure!(is_next, "message {tag} was confirmed after message {}", self.confirmed);
+            ensure!(
+                is_next,
+                "message {tag} was confirmed after message {}",
+                self.confirmed
+            );
             *acked += tag - self.confirmed;
             self.confirmed = tag;
             Ok(())
@@ -217,7 +246,11 @@ impl WorkerCodec for AmqpConsumer {
     fn open(&self, conn: &mut Connection) -> Result<()> {
         RabbitMq.handshake(conn)?;
         // The prefetch count is one batch, and the prefetch size is unlimited.
-        call(conn, amqp::QOS, &[&[0; 4], &u16::try_from(BATCH_SIZE)?.to_be_bytes(), &[0]])
+        call(
+            conn,
+            amqp::QOS,
+            &[&[0; 4], &u16::try_from(BATCH_SIZE)?.to_be_bytes(), &[0]],
+        )
     }
 
     // Only the first call sends a request to the server. From then on, the server pushes a new message for each
@@ -225,7 +258,11 @@ impl WorkerCodec for AmqpConsumer {
     fn request(&mut self, count: u64, out: &mut Vec<u8>) {
         if self.requested == 0 {
             let (queue, tag) = (short_string(QUEUE_NAME), short_string("bench"));
-            put_method(out, amqp::CONSUME, &[RESERVED, &queue, &tag, &[0], &long_string(b"")]);
+            put_method(
+                out,
+                amqp::CONSUME,
+                &[RESERVED, &queue, &tag, &[0], &long_string(b"")],
+            );
         }
         self.requested += count;
     }
@@ -242,8 +279,9 @@ impl WorkerCodec for AmqpConsumer {
         parse_frames(bytes, parse_frame, |found| {
             match found {
                 Frame::Method(amqp::DELIVER, [name_bytes, rest @ ..]) => {
-                    let rest =
-                        rest.get(usize::from(*name_bytes)..).context("truncated delivery")?;
+                    let rest = rest
+                        .get(usize::from(*name_bytes)..)
+                        .context("truncated delivery")?;
                     self.last_tag = amqp::parse_tag(rest)?.0;
                 }
                 Frame::Method(found, _) => {

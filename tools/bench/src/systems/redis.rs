@@ -66,10 +66,22 @@ impl SystemDriver for Redis {
 
     fn command(&self, program: &Path, config: &ServerConfig<'_>) -> Result<Command> {
         let mut command = Command::new(program);
-        command.arg("--bind").arg(config.own.clients.ip().to_string());
-        command.arg("--port").arg(config.own.clients.port().to_string());
+        command
+            .arg("--bind")
+            .arg(config.own.clients.ip().to_string());
+        command
+            .arg("--port")
+            .arg(config.own.clients.port().to_string());
         command.arg("--dir").arg(config.dir);
-        command.args(["--daemonize", "no", "--save", "", "--appendonly", "yes", "--appendfsync"]);
+        command.args([
+            "--daemonize",
+            "no",
+            "--save",
+            "",
+            "--appendonly",
+            "yes",
+            "--appendfsync",
+        ]);
         command.arg(match config.durability {
             Durability::Synced => "always",
             Durability::Cached => "everysec",
@@ -78,7 +90,9 @@ impl SystemDriver for Redis {
     }
 
     fn handshake(&self, conn: &mut Connection) -> Result<()> {
-        conn.round_trip(b"PING\r\n", |bytes| Ok(parse_token(bytes)?.map(|(_, length)| length)))
+        conn.round_trip(b"PING\r\n", |bytes| {
+            Ok(parse_token(bytes)?.map(|(_, length)| length))
+        })
     }
 
     fn publisher(&self, load: &Arc<RecordGenerator>, shard: LoadShard) -> Box<dyn PublishCodec> {
@@ -93,7 +107,10 @@ impl SystemDriver for Redis {
             prefix.extend_from_slice(format!("${}\r\n", load.payload_bytes()).as_bytes());
             prefix
         });
-        Box::new(RedisPublisher { records, mode: *self })
+        Box::new(RedisPublisher {
+            records,
+            mode: *self,
+        })
     }
 
     fn queue(&self) -> Option<&dyn QueueDriver> {
@@ -119,12 +136,14 @@ impl SystemDriver for Redis {
                     entries: EntryParser::new(1),
                 })
             }
-            (Self::Stream, ReadSelection::Live | ReadSelection::All) => {
-                Box::new(BlockingReader { entries: EntryParser::new(2), header_tokens: 0 })
-            }
-            (Self::PubSub, ReadSelection::Live) => {
-                Box::new(PubSubReader { token_index: 0, ready: false })
-            }
+            (Self::Stream, ReadSelection::Live | ReadSelection::All) => Box::new(BlockingReader {
+                entries: EntryParser::new(2),
+                header_tokens: 0,
+            }),
+            (Self::PubSub, ReadSelection::Live) => Box::new(PubSubReader {
+                token_index: 0,
+                ready: false,
+            }),
             // The remaining combinations are not supported. Redis cannot select streams by a pattern. And with one
             // stream per topic, a reader of new records would have to wait on a thousand streams at once.
             _ => return None,
@@ -169,7 +188,12 @@ struct EntryParser {
 
 impl EntryParser {
     fn new(fields: usize) -> Self {
-        Self { remaining: 0, token_index: 0, tokens: 3 + 2 * fields, last_id: b"0-0".to_vec() }
+        Self {
+            remaining: 0,
+            token_index: 0,
+            tokens: 3 + 2 * fields,
+            last_id: b"0-0".to_vec(),
+        }
     }
 
     fn begin(&mut self, count: u64) {
@@ -209,14 +233,26 @@ struct RangeReader {
 
 impl RangeReader {
     fn request(&mut self, topic: usize, from: &[u8], out: &mut Vec<u8>) {
-        put_command(out, &[b"XRANGE", self.load.topic(topic), from, b"+", b"COUNT", READ_ENTRIES]);
+        put_command(
+            out,
+            &[
+                b"XRANGE",
+                self.load.topic(topic),
+                from,
+                b"+",
+                b"COUNT",
+                READ_ENTRIES,
+            ],
+        );
         self.in_flight.push_back(topic);
     }
 
     // Called when a response from Redis is complete. Requests more entries of the same topic, or begins the next topic
     // if the response was empty.
     fn on_response(&mut self, empty: bool, out: &mut Vec<u8>) {
-        let Some(topic) = self.in_flight.pop_front() else { return };
+        let Some(topic) = self.in_flight.pop_front() else {
+            return;
+        };
         if !empty {
             let from = [b"(", self.entries.last_id.as_slice()].concat();
             self.request(topic, &from, out);
@@ -229,7 +265,9 @@ impl RangeReader {
 impl ConsumeCodec for RangeReader {
     fn start(&mut self, out: &mut Vec<u8>) {
         for _ in 0..CONCURRENT_READS {
-            let Some(topic) = self.topics.pop_front() else { return };
+            let Some(topic) = self.topics.pop_front() else {
+                return;
+            };
             self.request(topic, b"-", out);
         }
     }
@@ -270,8 +308,16 @@ struct BlockingReader {
 impl BlockingReader {
     fn request(&self, out: &mut Vec<u8>) {
         let id = &self.entries.last_id;
-        let words: [&[u8]; 8] =
-            [b"XREAD", b"BLOCK", b"0", b"COUNT", READ_ENTRIES, b"STREAMS", STREAM, id];
+        let words: [&[u8]; 8] = [
+            b"XREAD",
+            b"BLOCK",
+            b"0",
+            b"COUNT",
+            READ_ENTRIES,
+            b"STREAMS",
+            STREAM,
+            id,
+        ];
         put_command(out, &words);
     }
 }
@@ -345,9 +391,13 @@ const GROUP: &[u8] = b"workers";
 impl QueueDriver for Redis {
     fn create(&self, server: SocketAddr) -> Result<()> {
         let mut request = Vec::new();
-        put_command(&mut request, &[b"XGROUP", b"CREATE", QUEUE, GROUP, b"0", b"MKSTREAM"]);
-        Connection::connect(server)?
-            .round_trip(&request, |bytes| Ok(parse_token(bytes)?.map(|(_, length)| length)))
+        put_command(
+            &mut request,
+            &[b"XGROUP", b"CREATE", QUEUE, GROUP, b"0", b"MKSTREAM"],
+        );
+        Connection::connect(server)?.round_trip(&request, |bytes| {
+            Ok(parse_token(bytes)?.map(|(_, length)| length))
+        })
     }
 
     fn worker(&self) -> Box<dyn WorkerCodec> {
@@ -379,8 +429,15 @@ impl WorkerCodec for GroupReader {
     fn request(&mut self, count: u64, out: &mut Vec<u8>) {
         let count = count.to_string();
         let reader: [&[u8]; 4] = [b"XREADGROUP", b"GROUP", GROUP, b"bench"];
-        let options: [&[u8]; 7] =
-            [b"COUNT", count.as_bytes(), b"BLOCK", b"0", b"STREAMS", QUEUE, b">"];
+        let options: [&[u8]; 7] = [
+            b"COUNT",
+            count.as_bytes(),
+            b"BLOCK",
+            b"0",
+            b"STREAMS",
+            QUEUE,
+            b">",
+        ];
         put_command(out, &[&reader[..], &options].concat());
         self.is_reading = true;
     }

@@ -25,9 +25,15 @@ pub enum Token<'a> {
 /// When the server reports an error, or speaks another protocol.
 #[inline]
 pub fn parse_token(bytes: &[u8]) -> Result<Option<(Token<'_>, usize)>> {
-    let Some(end) = memchr(b'\n', bytes) else { return Ok(None) };
-    let line = bytes[..end].strip_suffix(b"\r").context("a line without \\r\\n")?;
-    let Some((kind, rest)) = line.split_first() else { bail!("an empty line") };
+    let Some(end) = memchr(b'\n', bytes) else {
+        return Ok(None);
+    };
+    let line = bytes[..end]
+        .strip_suffix(b"\r")
+        .context("a line without \\r\\n")?;
+    let Some((kind, rest)) = line.split_first() else {
+        bail!("an empty line")
+    };
     let line_len = end + 1;
     let found = match kind {
         b'+' => Token::Status(rest),
@@ -36,7 +42,9 @@ pub fn parse_token(bytes: &[u8]) -> Result<Option<(Token<'_>, usize)>> {
         b'*' => Token::Array(parse_number(rest)?.try_into()?),
         b'$' => {
             let length = usize::try_from(parse_number(rest)?)?;
-            let Some(body) = bytes.get(line_len..line_len + length + 2) else { return Ok(None) };
+            let Some(body) = bytes.get(line_len..line_len + length + 2) else {
+                return Ok(None);
+            };
             return Ok(Some((Token::Bulk(&body[..length]), line_len + length + 2)));
         }
         b'-' => bail!("the server reports: {}", rest.escape_ascii()),
@@ -52,7 +60,11 @@ fn parse_number(digits: &[u8]) -> Result<i64> {
     };
     let mut value = 0_i64;
     for digit in digits {
-        anyhow::ensure!(digit.is_ascii_digit(), "not a number: {}", digits.escape_ascii());
+        anyhow::ensure!(
+            digit.is_ascii_digit(),
+            "not a number: {}",
+            digits.escape_ascii()
+        );
         value = value.wrapping_mul(10) + i64::from(digit - b'0');
     }
     Ok(if negative { -value } else { value })

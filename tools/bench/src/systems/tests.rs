@@ -22,7 +22,10 @@ fn load() -> Arc<RecordGenerator> {
 }
 
 fn aklight(kind: AklightMode) -> Aklight {
-    Aklight { kind, ..Aklight::new(Path::new("aklight")) }
+    Aklight {
+        kind,
+        ..Aklight::new(Path::new("aklight"))
+    }
 }
 
 /// Passes bytes to a parser as a connection does, adding `step` new bytes in each call. Bytes that
@@ -62,7 +65,12 @@ fn check_reader(
         result.expect("parsed");
         assert!(codec.is_ready());
         assert_eq!(found, records, "{} by {step}", driver.name());
-        assert_eq!(out.escape_ascii().to_string(), requests, "{} by {step}", driver.name());
+        assert_eq!(
+            out.escape_ascii().to_string(),
+            requests,
+            "{} by {step}",
+            driver.name()
+        );
     }
 }
 
@@ -73,7 +81,9 @@ fn count_acks(driver: &dyn SystemDriver, sent: u64, input: &[u8], step: usize) -
     publisher.start(&mut out);
     (0..sent).for_each(|_| publisher.publish(&mut out));
     let mut count = 0;
-    feed_in_chunks(input, step, |bytes| publisher.parse(bytes, &mut out, &mut count))?;
+    feed_in_chunks(input, step, |bytes| {
+        publisher.parse(bytes, &mut out, &mut count)
+    })?;
     assert!(publisher.is_ready());
     Ok(count)
 }
@@ -87,7 +97,9 @@ fn check_publisher(driver: &dyn SystemDriver, input: &[u8], records: u64) {
 
 fn first_record(driver: &dyn SystemDriver) -> String {
     let mut out = Vec::new();
-    driver.publisher(&load(), LoadShard { first: 2, step: 3 }).publish(&mut out);
+    driver
+        .publisher(&load(), LoadShard { first: 2, step: 3 })
+        .publish(&mut out);
     out.escape_ascii().to_string()
 }
 
@@ -104,14 +116,31 @@ fn aklight_is_read_line_by_line() {
         b"\n",
     ]
     .concat();
-    check_reader(&aklight(AklightMode::PerRecord), ReadSelection::Live, &input, &[1, 2], "");
+    check_reader(
+        &aklight(AklightMode::PerRecord),
+        ReadSelection::Live,
+        &input,
+        &[1, 2],
+        "",
+    );
 }
 
 #[test]
 fn aklight_is_fetched_until_no_partition_advances() {
-    let input = [b"MESSAGE|t|0|0||", ONE, b"\nEND|1|0:1,1:0\nEND|0|0:1\nEND|0|1:0\n"].concat();
+    let input = [
+        b"MESSAGE|t|0|0||",
+        ONE,
+        b"\nEND|1|0:1,1:0\nEND|0|0:1\nEND|0|1:0\n",
+    ]
+    .concat();
     let requests = "FETCH|metrics/#|1|0|10000|0\\nFETCH|metrics/#|0|1|10000|0\\n";
-    check_reader(&aklight(AklightMode::PerRecord), ReadSelection::All, &input, &[1], requests);
+    check_reader(
+        &aklight(AklightMode::PerRecord),
+        ReadSelection::All,
+        &input,
+        &[1],
+        requests,
+    );
 }
 
 #[test]
@@ -119,7 +148,11 @@ fn aklight_acks_per_record_or_cumulatively() {
     let acks = b"ACK|metrics/docker/web0/cpu|7|0\nACK|metrics/docker/web0/mem|3|1\n\
                 ACK|metrics/docker/web0/net|8|0\n";
     check_publisher(&aklight(AklightMode::PerRecord), acks, 3);
-    check_publisher(&aklight(AklightMode::Cumulative), b"OK\nACKS|2\nACKS|1\n", 3);
+    check_publisher(
+        &aklight(AklightMode::Cumulative),
+        b"OK\nACKS|2\nACKS|1\n",
+        3,
+    );
     let record = "PRODUCE|metrics/docker/web0/net||0000000000000002\\n";
     assert_eq!(first_record(&aklight(AklightMode::PerRecord)), record);
 }
@@ -145,13 +178,28 @@ fn an_invalid_aklight_ack_is_an_error() {
 #[test]
 fn redis_streams_are_read_from_their_last_ids() {
     let entry = |id: &str, payload: &[u8]| {
-        [format!("*2\r\n$3\r\n{id}\r\n*2\r\n$1\r\np\r\n$16\r\n").as_bytes(), payload, b"\r\n"]
-            .concat()
+        [
+            format!("*2\r\n$3\r\n{id}\r\n*2\r\n$1\r\np\r\n$16\r\n").as_bytes(),
+            payload,
+            b"\r\n",
+        ]
+        .concat()
     };
-    let input = [b"*2\r\n".to_vec(), entry("7-0", ONE), entry("7-1", TWO), b"*0\r\n".to_vec()];
+    let input = [
+        b"*2\r\n".to_vec(),
+        entry("7-0", ONE),
+        entry("7-1", TWO),
+        b"*0\r\n".to_vec(),
+    ];
     let requests = "*6\\r\\n$6\\r\\nXRANGE\\r\\n$23\\r\\nmetrics/docker/web0/net\\r\\n$4\\r\\n(7-1\\r\\n\
                  $1\\r\\n+\\r\\n$5\\r\\nCOUNT\\r\\n$4\\r\\n1000\\r\\n";
-    check_reader(&Redis::Streams, ReadSelection::Topic(2), &input.concat(), &[1, 2], requests);
+    check_reader(
+        &Redis::Streams,
+        ReadSelection::Topic(2),
+        &input.concat(),
+        &[1, 2],
+        requests,
+    );
 }
 
 #[test]
@@ -182,7 +230,11 @@ fn redis_pubsub_messages_are_parsed() {
 
 #[test]
 fn redis_acknowledges_with_ids_or_counts() {
-    check_publisher(&Redis::Streams, b"$15\r\n1764172800123-0\r\n$15\r\n1764172800123-1\r\n", 2);
+    check_publisher(
+        &Redis::Streams,
+        b"$15\r\n1764172800123-0\r\n$15\r\n1764172800123-1\r\n",
+        2,
+    );
     check_publisher(&Redis::PubSub, b":0\r\n:12\r\n", 2);
     let rejected = count_acks(&Redis::Streams, 1, b"-OOM command not allowed\r\n", 100);
     assert!(rejected.is_err());
@@ -201,8 +253,20 @@ fn nats_is_read_message_by_message() {
         b"\r\n",
     ]
     .concat();
-    check_reader(&Nats::JetStream, ReadSelection::Live, &input, &[1, 2], "PONG\\r\\n");
-    check_reader(&Nats::Core, ReadSelection::Live, &input[..input.len() - 54], &[1], "PONG\\r\\n");
+    check_reader(
+        &Nats::JetStream,
+        ReadSelection::Live,
+        &input,
+        &[1, 2],
+        "PONG\\r\\n",
+    );
+    check_reader(
+        &Nats::Core,
+        ReadSelection::Live,
+        &input[..input.len() - 54],
+        &[1],
+        "PONG\\r\\n",
+    );
 }
 
 #[test]
@@ -225,20 +289,34 @@ fn mosquitto_is_read_packet_by_packet() {
         TWO,
     ]
     .concat();
-    check_reader(&Mosquitto::Qos1, ReadSelection::Live, &input, &[1, 2], "@\\x02\\x00\\x07");
+    check_reader(
+        &Mosquitto::Qos1,
+        ReadSelection::Live,
+        &input,
+        &[1, 2],
+        "@\\x02\\x00\\x07",
+    );
 }
 
 #[test]
 fn mosquitto_acknowledges_packets() {
-    check_publisher(&Mosquitto::Qos1, b"\x20\x02\x00\x00\x40\x02\x00\x01\x40\x02\x00\x02", 2);
+    check_publisher(
+        &Mosquitto::Qos1,
+        b"\x20\x02\x00\x00\x40\x02\x00\x01\x40\x02\x00\x02",
+        2,
+    );
     let record = "2+\\x00\\x17metrics/docker/web0/net\\x00\\x010000000000000002";
     assert_eq!(first_record(&Mosquitto::Qos1), record);
 }
 
 #[test]
 fn a_server_with_another_protocol_is_rejected() {
-    let drivers: [&dyn SystemDriver; 4] =
-        [&aklight(AklightMode::PerRecord), &Redis::Streams, &Nats::JetStream, &Mosquitto::Qos1];
+    let drivers: [&dyn SystemDriver; 4] = [
+        &aklight(AklightMode::PerRecord),
+        &Redis::Streams,
+        &Nats::JetStream,
+        &Mosquitto::Qos1,
+    ];
     for driver in drivers {
         let input = b"HTTP/1.1 400 Bad Request\n\n\xff\xff\xff\xff\xff\xff\n";
         let mut publisher = driver.publisher(&load(), LoadShard::ALL);
@@ -262,14 +340,18 @@ fn run_worker(
     worker.request(2, &mut Vec::new());
     feed_in_chunks(delivered, step, |bytes| {
         assert!(!worker.is_idle(), "the last byte is missing");
-        worker.parse(bytes, &mut acks, &mut |message| found.push(record_number(message.payload)))
+        worker.parse(bytes, &mut acks, &mut |message| {
+            found.push(record_number(message.payload))
+        })
     })?;
     assert!(worker.is_idle());
     assert_eq!(found, [Some(1), Some(2)]);
     worker.ack(&mut acks);
     feed_in_chunks(confirmed, step, |bytes| {
         assert!(!worker.is_idle(), "the confirmation is missing");
-        worker.parse(bytes, &mut Vec::new(), &mut |_| panic!("a confirmation is no message"))
+        worker.parse(bytes, &mut Vec::new(), &mut |_| {
+            panic!("a confirmation is no message")
+        })
     })?;
     assert!(worker.is_idle());
     Ok(acks.escape_ascii().to_string())
@@ -278,13 +360,26 @@ fn run_worker(
 fn check_worker(driver: &dyn SystemDriver, delivered: &[u8], confirmed: &[u8], acks: &[u8]) {
     for step in [1_000, 7, 1] {
         let found = run_worker(driver, delivered, confirmed, step).expect("parsed");
-        assert_eq!(found, acks.escape_ascii().to_string(), "{} by {step}", driver.name());
+        assert_eq!(
+            found,
+            acks.escape_ascii().to_string(),
+            "{} by {step}",
+            driver.name()
+        );
     }
 }
 
 fn tasks(second: &str) -> Vec<u8> {
-    [b"TASK|work|17.1|1||", ONE, b"\nTASK|work|", second.as_bytes(), b"|g|", TWO, b"\nEND|2\n"]
-        .concat()
+    [
+        b"TASK|work|17.1|1||",
+        ONE,
+        b"\nTASK|work|",
+        second.as_bytes(),
+        b"|g|",
+        TWO,
+        b"\nEND|2\n",
+    ]
+    .concat()
 }
 
 #[test]
@@ -328,7 +423,12 @@ fn nats_confirms_the_last_acknowledgement_of_a_batch() {
     ]
     .concat();
     let acks = b"PUB $JS.ACK.a 0\r\n\r\nPUB $JS.ACK.b _INBOX.c 0\r\n\r\n";
-    check_worker(&Nats::JetStream, &delivered, b"MSG _INBOX.c 2 0\r\n\r\n", acks);
+    check_worker(
+        &Nats::JetStream,
+        &delivered,
+        b"MSG _INBOX.c 2 0\r\n\r\n",
+        acks,
+    );
     let timeout = b"HMSG _INBOX.m 1 16 16\r\nNATS/1.0 408\r\n\r\n\r\n";
     assert!(run_worker(&Nats::JetStream, timeout, b"", 7).is_err());
 }
@@ -338,7 +438,11 @@ const CONTENT: &[u8] =
     b"\x02\0\x01\0\0\0\x0f\0\x3c\0\0\0\0\0\0\0\0\0\x10\x10\0\x02\xce\x03\0\x01\0\0\0\x10";
 
 fn amqp_ack(tag: u8, multiple: u8) -> Vec<u8> {
-    [b"\x01\0\x01\0\0\0\x0d\0\x3c\0\x50\0\0\0\0\0\0\0".as_slice(), &[tag, multiple, 0xce]].concat()
+    [
+        b"\x01\0\x01\0\0\0\x0d\0\x3c\0\x50\0\0\0\0\0\0\0".as_slice(),
+        &[tag, multiple, 0xce],
+    ]
+    .concat()
 }
 
 #[test]
@@ -356,8 +460,16 @@ fn rabbitmq_acks_a_batch_by_its_last_tag() {
 fn rabbitmq_confirms_single_or_multiple_messages() {
     check_publisher(&RabbitMq, &[amqp_ack(1, 0), amqp_ack(4, 1)].concat(), 4);
     let closed = b"\x01\0\x01\0\0\0\x06\0\x14\0\x28\x01\x94\xce".to_vec();
-    for input in [amqp_ack(2, 0), [amqp_ack(2, 1), amqp_ack(2, 1)].concat(), closed] {
-        assert!(count_acks(&RabbitMq, 4, &input, 7).is_err(), "{}", input.escape_ascii());
+    for input in [
+        amqp_ack(2, 0),
+        [amqp_ack(2, 1), amqp_ack(2, 1)].concat(),
+        closed,
+    ] {
+        assert!(
+            count_acks(&RabbitMq, 4, &input, 7).is_err(),
+            "{}",
+            input.escape_ascii()
+        );
     }
     let publish = b"\x01\0\x01\0\0\0\x0d\0\x3c\0\x28\0\0\0\x04work\0\xce".as_slice();
     let record = [publish, CONTENT, TWO, b"\xce"].concat();
@@ -370,13 +482,19 @@ fn drain(numbers: [u64; 3]) -> Result<()> {
     let address = listener.local_addr()?;
     std::thread::spawn(move || {
         let (socket, _) = listener.accept().expect("the worker connects");
-        let tasks = numbers.map(|n| format!("TASK|work|{n}.1|1||{n:016x}\n")).concat() + "END|3\n";
+        let tasks = numbers
+            .map(|n| format!("TASK|work|{n}.1|1||{n:016x}\n"))
+            .concat()
+            + "END|3\n";
         for (_, response) in BufReader::new(&socket).lines().zip([&tasks, "OK\n"]) {
             // The worker closes the connection after a wrong message.
             let _ = (&socket).write_all(response.as_bytes());
         }
     });
-    let worker = aklight(AklightMode::PerRecord).queue().expect("a queue").worker();
+    let worker = aklight(AklightMode::PerRecord)
+        .queue()
+        .expect("a queue")
+        .worker();
     QueueConsumer::connect(address, worker)?.drain(3)
 }
 

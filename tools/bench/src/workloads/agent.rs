@@ -38,7 +38,10 @@ impl<'a> AgentContext<'a> {
             agent,
             seconds,
             running: None,
-            last: CpuSample { at_ns: 0, cpu: CpuTime::default() },
+            last: CpuSample {
+                at_ns: 0,
+                cpu: CpuTime::default(),
+            },
         }
     }
 }
@@ -51,16 +54,24 @@ pub fn cost(ctx: &mut AgentContext<'_>) -> Result<Vec<Measurement>> {
     if ctx.running.is_none() {
         let started = ctx.agent.start()?;
         sleep(WARM_UP);
-        ctx.last = CpuSample { at_ns: now_ns(), cpu: CpuTime::from_pids(&started.pids()) };
+        ctx.last = CpuSample {
+            at_ns: now_ns(),
+            cpu: CpuTime::from_pids(&started.pids()),
+        };
         ctx.running = Some(started);
     }
-    let Some(running) = ctx.running.as_mut() else { return Ok(Vec::new()) };
+    let Some(running) = ctx.running.as_mut() else {
+        return Ok(Vec::new());
+    };
     let remaining = ctx.seconds - seconds_since(ctx.last.at_ns);
     sleep(Duration::from_secs_f64(remaining.max(0.0)));
     let pids = running.pids();
     let (cpu, seconds) = (CpuTime::from_pids(&pids), seconds_since(ctx.last.at_ns));
     let percent = cpu.seconds_since(&ctx.last.cpu) / seconds * 100.0;
-    ctx.last = CpuSample { at_ns: now_ns(), cpu };
+    ctx.last = CpuSample {
+        at_ns: now_ns(),
+        cpu,
+    };
     running.check()?;
     Ok(vec![
         measure("CPU", percent, Unit::Percent),

@@ -50,7 +50,10 @@ pub fn during_ingest(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> 
     let mut servers = ctx.start(1)?;
     let mut statuses: Vec<RecordStatus> = Vec::new();
     for _ in 0..KILLS {
-        let shard = LoadShard { first: statuses.len() as u64, step: 1 };
+        let shard = LoadShard {
+            first: statuses.len() as u64,
+            step: 1,
+        };
         let mut publisher = ctx.driver.publisher(&ctx.load, shard);
         publisher.track_positions();
         let mut sender = RecordSender::connect(servers.address(0), publisher)?;
@@ -75,8 +78,16 @@ pub fn during_ingest(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> 
         to_f64(statuses.iter().filter(predicate).count() as u64)
     };
     Ok(vec![
-        measure("lost", count(|status| status.is_acknowledged && !status.is_found), Unit::Lost),
-        measure("acknowledged", count(|status| status.is_acknowledged), Unit::Records),
+        measure(
+            "lost",
+            count(|status| status.is_acknowledged && !status.is_found),
+            Unit::Lost,
+        ),
+        measure(
+            "acknowledged",
+            count(|status| status.is_acknowledged),
+            Unit::Records,
+        ),
         measure("found", count(|status| status.is_found), Unit::Records),
         measure("sent", to_f64(statuses.len() as u64), Unit::Records),
     ])
@@ -131,10 +142,14 @@ fn send_until_killed(
 // of the records, so their count shows which records were acknowledged.
 fn record_acks(statuses: &mut Vec<RecordStatus>, sender: &RecordSender) {
     let positions = sender.publisher().positions();
-    statuses.extend((0..sender.sent()).map(|index| RecordStatus {
-        is_acknowledged: index < sender.acknowledged(),
-        position: usize::try_from(index).ok().and_then(|index| positions.get(index).copied()),
-        is_found: false,
+    statuses.extend((0..sender.sent()).map(|index| {
+        RecordStatus {
+            is_acknowledged: index < sender.acknowledged(),
+            position: usize::try_from(index)
+                .ok()
+                .and_then(|index| positions.get(index).copied()),
+            is_found: false,
+        }
     }));
 }
 
@@ -145,11 +160,15 @@ fn check_record(
     number: u64,
     record: ReceivedRecord<'_>,
 ) -> Result<()> {
-    let status = usize::try_from(number).ok().and_then(|number| statuses.get_mut(number));
+    let status = usize::try_from(number)
+        .ok()
+        .and_then(|number| statuses.get_mut(number));
     let status = status.with_context(|| format!("record {number} was never sent"))?;
     ensure!(!status.is_found, "record {number} is stored twice");
     status.is_found = true;
-    let Some((position, topic)) = driver.parse_position(record.header) else { return Ok(()) };
+    let Some((position, topic)) = driver.parse_position(record.header) else {
+        return Ok(());
+    };
     let expected = load.topic(load.topic_index(number));
     ensure!(
         topic == expected,
@@ -176,12 +195,31 @@ mod tests {
     /// Checks the records in `found` as if they had been read back from a server. The check assumes that two records
     /// were acknowledged, at offsets 7 and 8 of partition 0.
     fn read(found: &[(u64, &str)]) -> Result<()> {
-        let (driver, load) = (Aklight::new(Path::new("aklight")), RecordGenerator::new(4, 16)?);
-        let acked_at = |offset| Some(RecordPosition { partition: 0, offset });
-        let status = |position| RecordStatus { is_acknowledged: true, position, is_found: false };
-        let mut statuses = [status(acked_at(7)), status(acked_at(8)), RecordStatus::default()];
+        let (driver, load) = (
+            Aklight::new(Path::new("aklight")),
+            RecordGenerator::new(4, 16)?,
+        );
+        let acked_at = |offset| {
+            Some(RecordPosition {
+                partition: 0,
+                offset,
+            })
+        };
+        let status = |position| RecordStatus {
+            is_acknowledged: true,
+            position,
+            is_found: false,
+        };
+        let mut statuses = [
+            status(acked_at(7)),
+            status(acked_at(8)),
+            RecordStatus::default(),
+        ];
         found.iter().try_for_each(|(number, header)| {
-            let record = ReceivedRecord { payload: b"", header: header.as_bytes() };
+            let record = ReceivedRecord {
+                payload: b"",
+                header: header.as_bytes(),
+            };
             check_record(&mut statuses, &driver, &load, *number, record)
         })
     }

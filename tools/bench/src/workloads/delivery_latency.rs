@@ -59,7 +59,11 @@ pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
         if received {
             progress_ns = now;
         } else {
-            let next_ns = if sent < records { scheduled_ns(sent) } else { now + SECOND_NS };
+            let next_ns = if sent < records {
+                scheduled_ns(sent)
+            } else {
+                now + SECOND_NS
+            };
             let remaining_ns = next_ns.saturating_sub(now_ns());
             wait_ns(&mut [receiver.poll_fd(), sender.poll_fd()], remaining_ns)?;
         }
@@ -69,7 +73,10 @@ pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
             receiver.records
         );
     }
-    ensure!(receiver.received_each_once(records), "not every record was received exactly once");
+    ensure!(
+        receiver.received_each_once(records),
+        "not every record was received exactly once"
+    );
     let stats = SendStats {
         records,
         seconds: seconds_since(first_ns),

@@ -46,8 +46,13 @@ pub fn downtime(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let (mut last_ns, mut longest_ns, mut consecutive_acks) = (killed_ns, 0, 0);
     let mut sender = Some(sender);
     while consecutive_acks < RECOVERY_ACKS {
-        ensure!(seconds_since(killed_ns) < DOWNTIME_SECONDS_MAX, "the cluster does not recover");
-        let connected = sender.take().map_or_else(|| connect(ctx, &servers, follower), Ok);
+        ensure!(
+            seconds_since(killed_ns) < DOWNTIME_SECONDS_MAX,
+            "the cluster does not recover"
+        );
+        let connected = sender
+            .take()
+            .map_or_else(|| connect(ctx, &servers, follower), Ok);
         let succeeded = connected.and_then(|mut sender| sender.send_one().map(|()| sender));
         if let Ok(succeeded) = succeeded {
             let now = now_ns();
@@ -58,7 +63,11 @@ pub fn downtime(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
             sleep(RETRY_INTERVAL);
         }
     }
-    Ok(vec![measure("downtime", crate::clock::seconds(longest_ns) * 1e3, Unit::Millis)])
+    Ok(vec![measure(
+        "downtime",
+        crate::clock::seconds(longest_ns) * 1e3,
+        Unit::Millis,
+    )])
 }
 
 fn connect(

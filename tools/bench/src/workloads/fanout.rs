@@ -17,9 +17,16 @@ pub fn run(ctx: &WorkloadContext<'_>, subscribers: usize) -> Result<Vec<Measurem
     let (seconds, sent) = (seconds_since(begin_ns), clients.sent);
     let deliveries = sent * subscribers as u64;
     let client_cpu_seconds = own_cpu_seconds() - client_cpu;
-    let stats = SendStats { records: deliveries, seconds, client_cpu_seconds };
-    let mut measurements =
-        vec![measure("deliveries", to_f64(deliveries) / seconds, Unit::PerSecond)];
+    let stats = SendStats {
+        records: deliveries,
+        seconds,
+        client_cpu_seconds,
+    };
+    let mut measurements = vec![measure(
+        "deliveries",
+        to_f64(deliveries) / seconds,
+        Unit::PerSecond,
+    )];
     measurements.extend(costs(&servers, &cpu, &stats));
     Ok(measurements)
 }

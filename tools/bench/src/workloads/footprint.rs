@@ -25,12 +25,21 @@ pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     ];
     if ctx.driver.is_persistent() {
         let bytes = servers.disk_bytes().saturating_sub(empty_bytes);
-        measurements.push(measure("disk per record", to_f64(bytes) / to_f64(records), Unit::Bytes));
+        measurements.push(measure(
+            "disk per record",
+            to_f64(bytes) / to_f64(records),
+            Unit::Bytes,
+        ));
         servers.kill(0)?;
         let begin_ns = now_ns();
         servers.restart(0)?;
-        ctx.receiver(&servers, ReadSelection::Topic(0))?.read_until(1)?;
-        measurements.push(measure("recovery time", seconds_since(begin_ns) * 1e3, Unit::Millis));
+        ctx.receiver(&servers, ReadSelection::Topic(0))?
+            .read_until(1)?;
+        measurements.push(measure(
+            "recovery time",
+            seconds_since(begin_ns) * 1e3,
+            Unit::Millis,
+        ));
     }
     Ok(measurements)
 }

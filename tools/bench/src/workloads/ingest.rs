@@ -15,11 +15,24 @@ pub fn run(ctx: &WorkloadContext<'_>, server_count: usize) -> Result<Vec<Measure
     let sizes = ctx.sizes;
     let servers = ctx.start(server_count)?;
     let mut senders = [ctx.sender(&servers)?];
-    send_pipelined(&mut senders, WARM_UP_RECORDS, sizes.window, sizes.seconds_max)?;
+    send_pipelined(
+        &mut senders,
+        WARM_UP_RECORDS,
+        sizes.window,
+        sizes.seconds_max,
+    )?;
     let before = servers.cpu();
-    let sent = send_pipelined(&mut senders, sizes.ingest_records, sizes.window, sizes.seconds_max)?;
-    let mut measurements =
-        vec![measure("records", to_f64(sent.records) / sent.seconds, Unit::PerSecond)];
+    let sent = send_pipelined(
+        &mut senders,
+        sizes.ingest_records,
+        sizes.window,
+        sizes.seconds_max,
+    )?;
+    let mut measurements = vec![measure(
+        "records",
+        to_f64(sent.records) / sent.seconds,
+        Unit::PerSecond,
+    )];
     measurements.extend(costs(&servers, &before, &sent));
     Ok(measurements)
 }

@@ -48,7 +48,14 @@ impl PubSubClients {
     /// When the window does not fit into memory.
     pub fn new(sender: RecordSender, receivers: Vec<RecordReceiver>, window: u64) -> Result<Self> {
         let sent_ns = vec![0; usize::try_from(window)?];
-        Ok(Self { sender, receivers, window, sent: 0, filling: true, sent_ns })
+        Ok(Self {
+            sender,
+            receivers,
+            window,
+            sent: 0,
+            filling: true,
+            sent_ns,
+        })
     }
 
     /// Sends `records` records, or fewer if `seconds_max` passes first, and waits until every subscriber has received
@@ -62,15 +69,21 @@ impl PubSubClients {
             }
             self.step(readers, !is_finished, &mut |_| {})?;
         }
-        let is_complete =
-            self.receivers.iter().all(|receiver| receiver.received_each_once(self.sent));
+        let is_complete = self
+            .receivers
+            .iter()
+            .all(|receiver| receiver.received_each_once(self.sent));
         ensure!(is_complete, "not every record was received exactly once");
         Ok(())
     }
 
     /// Returns the number of records that all of the first `readers` subscribers have received.
     pub fn min_received(&self, readers: usize) -> u64 {
-        self.receivers[..readers].iter().map(|receiver| receiver.records).min().unwrap_or(0)
+        self.receivers[..readers]
+            .iter()
+            .map(|receiver| receiver.records)
+            .min()
+            .unwrap_or(0)
     }
 
     /// Runs one round of sending and receiving, and waits if there is nothing to do. If `is_sending` is set, sends
@@ -91,7 +104,12 @@ impl PubSubClients {
         }
         let mut progress = self.sender.flush()?;
         progress |= self.sender.receive()?;
-        let Self { receivers, sent_ns, window, .. } = self;
+        let Self {
+            receivers,
+            sent_ns,
+            window,
+            ..
+        } = self;
         for (index, receiver) in receivers[..readers].iter_mut().enumerate() {
             let mut received_ns = None;
             progress |= receiver.receive(&mut |number, _| {
@@ -104,7 +122,9 @@ impl PubSubClients {
             })?;
         }
         if !progress {
-            let fds = self.receivers[..readers].iter().map(RecordReceiver::poll_fd);
+            let fds = self.receivers[..readers]
+                .iter()
+                .map(RecordReceiver::poll_fd);
             let mut fds: Vec<_> = fds.chain([self.sender.poll_fd()]).collect();
             wait(&mut fds).with_context(|| format!("got {slowest} of {} records", self.sent))?;
         }

@@ -46,11 +46,19 @@ struct QueueFixture<'a> {
 impl<'a> QueueFixture<'a> {
     fn start(ctx: &WorkloadContext<'a>, server_count: usize) -> Result<Self> {
         let queue = ctx.driver.queue().context("it has no work queue")?;
-        let load = Arc::new(RecordGenerator::with_topic(QUEUE_NAME, ctx.sizes.payload_bytes)?);
+        let load = Arc::new(RecordGenerator::with_topic(
+            QUEUE_NAME,
+            ctx.sizes.payload_bytes,
+        )?);
         let servers = ctx.start(server_count)?;
         let address = servers.address(0);
         queue.create(address).context("creating the queue")?;
-        Ok(Self { servers, queue, load, address })
+        Ok(Self {
+            servers,
+            queue,
+            load,
+            address,
+        })
     }
 
     fn sender(&self) -> Result<RecordSender> {
@@ -83,11 +91,23 @@ impl<'a> QueueFixture<'a> {
         let (before, client_before, begin_ns) = (self.servers.cpu(), own_cpu_seconds(), now_ns());
         let records = work()?;
         let seconds = seconds_since(begin_ns);
-        let sent =
-            SendStats { records, seconds, client_cpu_seconds: own_cpu_seconds() - client_before };
+        let sent = SendStats {
+            records,
+            seconds,
+            client_cpu_seconds: own_cpu_seconds() - client_before,
+        };
         let [server, client, memory] = costs(&self.servers, &before, &sent);
         let rate = measure("messages", to_f64(records) / seconds, Unit::PerSecond);
-        Ok(vec![rate, Measurement { name: MESSAGE_CPU, ..server }, server, client, memory])
+        Ok(vec![
+            rate,
+            Measurement {
+                name: MESSAGE_CPU,
+                ..server
+            },
+            server,
+            client,
+            memory,
+        ])
     }
 }
 
@@ -96,8 +116,13 @@ fn send_batches(sender: &mut RecordSender, messages: u64, seconds_max: f64) -> R
     let (begin_ns, mut sent) = (now_ns(), 0);
     while sent < messages && seconds_since(begin_ns) < seconds_max {
         let batch = BATCH_SIZE.min(messages - sent);
-        sent +=
-            send_pipelined(std::slice::from_mut(sender), batch, BATCH_SIZE, f64::INFINITY)?.records;
+        sent += send_pipelined(
+            std::slice::from_mut(sender),
+            batch,
+            BATCH_SIZE,
+            f64::INFINITY,
+        )?
+        .records;
     }
     Ok(sent)
 }
@@ -119,7 +144,9 @@ pub fn cluster(ctx: &WorkloadContext<'_>, leader_distance: usize) -> Result<Vec<
     const BROKERS: usize = 3;
     let mut fixture = QueueFixture::start(ctx, BROKERS)?;
     let leader = ctx.wait_for_leader(fixture.address)?;
-    fixture.address = fixture.servers.address((leader + leader_distance) % BROKERS);
+    fixture.address = fixture
+        .servers
+        .address((leader + leader_distance) % BROKERS);
     let (messages, sending) = fixture.fill(ctx)?;
     let acking = fixture.drain(messages)?;
     // Of both sending and acknowledging, only the rate and the CPU time are kept. Each figure gets a distinct name.
@@ -127,7 +154,10 @@ pub fn cluster(ctx: &WorkloadContext<'_>, leader_distance: usize) -> Result<Vec<
     let acking = acking.into_iter().zip(["acked", "CPU to ack"]);
     Ok(sending
         .chain(acking)
-        .map(|(measurement, name)| Measurement { name, ..measurement })
+        .map(|(measurement, name)| Measurement {
+            name,
+            ..measurement
+        })
         .collect())
 }
 
@@ -144,7 +174,14 @@ pub fn round_trip(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     run_cycles(&mut sender, &mut worker, true, seconds / 4.0)?;
     let [p50, p99, _] = percentiles(&run_cycles(&mut sender, &mut worker, true, seconds)?);
     let [late_request, ..] = percentiles(&run_cycles(&mut sender, &mut worker, false, seconds)?);
-    Ok(vec![p50, p99, Measurement { name: "p50 if the worker polls later", ..late_request }])
+    Ok(vec![
+        p50,
+        p99,
+        Measurement {
+            name: "p50 if the worker polls later",
+            ..late_request
+        },
+    ])
 }
 
 fn run_cycles(
@@ -174,13 +211,19 @@ fn run_cycles(
 /// If `is_grouped` is set, each message belongs to a different message group.
 pub fn memory(ctx: &WorkloadContext<'_>, is_grouped: bool) -> Result<Vec<Measurement>> {
     let waiting_messages = ctx.sizes.waiting_messages;
-    let messages = if is_grouped { waiting_messages.min(GROUPS_MAX) } else { waiting_messages };
+    let messages = if is_grouped {
+        waiting_messages.min(GROUPS_MAX)
+    } else {
+        waiting_messages
+    };
     let fixture = QueueFixture::start(ctx, 1)?;
     // A first pass fills the broker's caches and buffers, whose size does not depend on the length of the queue.
     fixture.drain(fixture.fill(ctx)?.0)?;
     let publisher = Box::new(QueueSender::new(&fixture.load, is_grouped));
-    let (mut sender, mut worker) =
-        (RecordSender::connect(fixture.address, publisher)?, fixture.worker()?);
+    let (mut sender, mut worker) = (
+        RecordSender::connect(fixture.address, publisher)?,
+        fixture.worker()?,
+    );
     let empty = fixture.servers.memory().anonymous;
     send_batches(&mut sender, messages, f64::INFINITY)?;
     let waiting = fixture.servers.memory().anonymous;
@@ -190,7 +233,11 @@ pub fn memory(ctx: &WorkloadContext<'_>, is_grouped: bool) -> Result<Vec<Measure
     let per_message =
         |after: u64, before, count| to_f64(after.saturating_sub(before)) / to_f64(count);
     Ok(vec![
-        measure("per waiting message", per_message(waiting, empty, messages), Unit::Bytes),
+        measure(
+            "per waiting message",
+            per_message(waiting, empty, messages),
+            Unit::Bytes,
+        ),
         measure(
             "extra per in-flight message",
             per_message(in_flight.anonymous, waiting, in_flight_count),

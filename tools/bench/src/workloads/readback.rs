@@ -24,21 +24,31 @@ const TOPIC: usize = 500;
 /// Measures how fast all records are read.
 pub fn read_all(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let read = read(ctx, ReadSelection::All, |_| true)?;
-    Ok(read.measurements(measure("records", to_f64(read.records) / read.seconds, Unit::PerSecond)))
+    Ok(read.measurements(measure(
+        "records",
+        to_f64(read.records) / read.seconds,
+        Unit::PerSecond,
+    )))
 }
 
 /// Measures how long it takes to read the records of one topic from a server that holds a thousand topics.
 pub fn read_topic(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let topics = ctx.sizes.topics as u64;
     let number = TOPIC.min(ctx.sizes.topics - 1);
-    let read = read(ctx, ReadSelection::Topic(number), |n| n % topics == number as u64)?;
+    let read = read(ctx, ReadSelection::Topic(number), |n| {
+        n % topics == number as u64
+    })?;
     Ok(read.measurements(measure("time", read.seconds * 1e3, Unit::Millis)))
 }
 
 /// Measures how fast a quarter of all records is read, selected by a pattern.
 pub fn read_quarter(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let read = read(ctx, ReadSelection::Quarter, |n| n % 4 == 0)?;
-    Ok(read.measurements(measure("records", to_f64(read.records) / read.seconds, Unit::PerSecond)))
+    Ok(read.measurements(measure(
+        "records",
+        to_f64(read.records) / read.seconds,
+        Unit::PerSecond,
+    )))
 }
 
 struct ReadStats {
@@ -55,8 +65,16 @@ impl ReadStats {
         let us_per_record = 1e6 / to_f64(self.records);
         vec![
             first,
-            measure(SERVER_CPU, self.server_cpu_seconds * us_per_record, Unit::Micros),
-            measure(CLIENT_CPU, self.client_cpu_seconds * us_per_record, Unit::Micros),
+            measure(
+                SERVER_CPU,
+                self.server_cpu_seconds * us_per_record,
+                Unit::Micros,
+            ),
+            measure(
+                CLIENT_CPU,
+                self.client_cpu_seconds * us_per_record,
+                Unit::Micros,
+            ),
             megabytes(PEAK_MEMORY, self.peak_bytes),
             megabytes("memory added", self.grown_bytes),
         ]
@@ -70,11 +88,14 @@ fn read(
 ) -> Result<ReadStats> {
     fill(ctx)?;
     let servers = ctx.servers.as_ref().context("it was filled")?;
-    let codec =
-        ctx.driver.read_codec(&ctx.load, selection).context("it cannot read these records")?;
+    let codec = ctx
+        .driver
+        .read_codec(&ctx.load, selection)
+        .context("it cannot read these records")?;
     let matching = (0..ctx.stored).filter(|n| matches(*n));
-    let (expected, sum) =
-        matching.fold((0, 0_u64), |(expected, sum), n| (expected + 1, sum.wrapping_add(n)));
+    let (expected, sum) = matching.fold((0, 0_u64), |(expected, sum), n| {
+        (expected + 1, sum.wrapping_add(n))
+    });
     let (cpu, client_cpu, memory) = (servers.cpu(), own_cpu_seconds(), servers.memory());
     let begin_ns = now_ns();
     let mut receiver = RecordReceiver::connect(servers.address(0), codec)?;

@@ -56,7 +56,9 @@ pub fn sizes(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
 /// Measures the rate and the CPU time for 1 to 1,000 connections.
 pub fn connections(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let sizes = ctx.sizes;
-    measure_series(ctx, &CONNECTIONS, |count| (sizes.topics, sizes.payload_bytes, count))
+    measure_series(ctx, &CONNECTIONS, |count| {
+        (sizes.topics, sizes.payload_bytes, count)
+    })
 }
 
 /// Measures the rate and the CPU time for 1 to 1,000,000 topics.
@@ -85,8 +87,14 @@ fn measure_series(
         let records = ctx.sizes.ingest_records.min(POINT_BYTES / bytes);
         let before = servers.cpu();
         let sent = send_pipelined(&mut senders, records, window, ctx.sizes.seconds_max)?;
-        measurements.push(measure(rate, to_f64(sent.records) / sent.seconds, Unit::PerSecond));
-        let server = costs(&servers, &before, &sent).into_iter().find(|m| m.name == SERVER_CPU);
+        measurements.push(measure(
+            rate,
+            to_f64(sent.records) / sent.seconds,
+            Unit::PerSecond,
+        ));
+        let server = costs(&servers, &before, &sent)
+            .into_iter()
+            .find(|m| m.name == SERVER_CPU);
         measurements.extend(server.map(|m| measure(cpu, m.value, m.unit)));
     }
     Ok(measurements)

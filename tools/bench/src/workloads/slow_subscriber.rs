@@ -43,12 +43,20 @@ pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let memory = servers.memory();
     let during = run_phase(&mut clients, FAST_SUBSCRIBERS, seconds)?;
     let added = servers.memory().peak.saturating_sub(memory.peak);
-    let is_complete =
-        clients.receivers[..FAST_SUBSCRIBERS].iter().all(|it| it.received_each_once(clients.sent));
-    ensure!(is_complete, "the nine subscribers did not receive each record once");
+    let is_complete = clients.receivers[..FAST_SUBSCRIBERS]
+        .iter()
+        .all(|it| it.received_each_once(clients.sent));
+    ensure!(
+        is_complete,
+        "the nine subscribers did not receive each record once"
+    );
     let mut measurements = vec![
         measure("deliveries", during.deliveries_per_second, Unit::PerSecond),
-        measure("deliveries before", before.deliveries_per_second, Unit::PerSecond),
+        measure(
+            "deliveries before",
+            before.deliveries_per_second,
+            Unit::PerSecond,
+        ),
         measure("p99", during.p99_us(), Unit::Micros),
         measure("p99 before", before.p99_us(), Unit::Micros),
         megabytes("memory added", added),
@@ -77,7 +85,9 @@ fn run_phase(clients: &mut PubSubClients, readers: usize, seconds: f64) -> Resul
         if is_finished && clients.min_received(readers) == clients.sent {
             break;
         }
-        clients.step(readers, !is_finished, &mut |ns| latencies.saturating_record(ns))?;
+        clients.step(readers, !is_finished, &mut |ns| {
+            latencies.saturating_record(ns)
+        })?;
     }
     let deliveries = (clients.sent - first) * FAST_SUBSCRIBERS as u64;
     Ok(PhaseStats {
@@ -106,7 +116,11 @@ fn resume_slow_subscriber(clients: &mut PubSubClients) -> Result<Vec<Measurement
     let missed = sent - slow.records;
     let mut measurements = vec![
         measure("slow subscriber missed", to_f64(missed), Unit::Lost),
-        measure("slow subscriber disconnected", to_f64(u64::from(is_disconnected)), Unit::Times),
+        measure(
+            "slow subscriber disconnected",
+            to_f64(u64::from(is_disconnected)),
+            Unit::Times,
+        ),
     ];
     if missed == 0 {
         ensure!(

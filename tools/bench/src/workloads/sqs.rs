@@ -59,7 +59,10 @@ struct PhaseStats {
 
 impl PhaseStats {
     fn successful(&self) -> usize {
-        self.responses.iter().map(|response| response.successful.len()).sum()
+        self.responses
+            .iter()
+            .map(|response| response.successful.len())
+            .sum()
     }
 }
 
@@ -80,7 +83,12 @@ pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let batches = |field: &str, values: &[&str]| {
         let entry = |(id, value): (usize, _)| json!({ "Id": id.to_string(), field: value });
         let entries = |values: &[&str]| {
-            values.iter().map(|value| json!(value)).enumerate().map(entry).collect::<Vec<_>>()
+            values
+                .iter()
+                .map(|value| json!(value))
+                .enumerate()
+                .map(entry)
+                .collect::<Vec<_>>()
         };
         let batch = |values| json!({ "QueueUrl": url, "Entries": entries(values) });
         values.chunks(BATCH_MESSAGES).map(batch).collect::<Vec<_>>()
@@ -90,18 +98,33 @@ pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let payloads = payloads(&ctx.load, count)?;
     let payloads: Vec<_> = payloads.iter().map(String::as_str).collect();
     let send = call("SendMessageBatch", batches("MessageBody", &payloads))?;
-    ensure!(send.successful() == payloads.len(), "{} of {count} were sent", send.successful());
+    ensure!(
+        send.successful() == payloads.len(),
+        "{} of {count} were sent",
+        send.successful()
+    );
 
     let request =
         json!({ "QueueUrl": url, "MaxNumberOfMessages": BATCH_MESSAGES, "VisibilityTimeout": 600 });
     let receive = call("ReceiveMessage", vec![request; send.responses.len()])?;
-    let messages = || receive.responses.iter().flat_map(|response| &response.messages);
-    let mut numbers: Vec<_> =
-        messages().map(|message| record_number(message.body.as_bytes())).collect();
+    let messages = || {
+        receive
+            .responses
+            .iter()
+            .flat_map(|response| &response.messages)
+    };
+    let mut numbers: Vec<_> = messages()
+        .map(|message| record_number(message.body.as_bytes()))
+        .collect();
     numbers.sort_unstable();
-    ensure!(numbers.into_iter().eq((0..count).map(Some)), "not every message came exactly once");
+    ensure!(
+        numbers.into_iter().eq((0..count).map(Some)),
+        "not every message came exactly once"
+    );
 
-    let receipts: Vec<_> = messages().map(|message| message.receipt_handle.as_str()).collect();
+    let receipts: Vec<_> = messages()
+        .map(|message| message.receipt_handle.as_str())
+        .collect();
     let delete = call("DeleteMessageBatch", batches("ReceiptHandle", &receipts))?;
     ensure!(
         delete.successful() == receipts.len(),
@@ -136,10 +159,18 @@ fn to_measurements(phases: [(&'static str, &PhaseStats); 3]) -> Vec<Measurement>
             total_requests / sum(&|phase| phase.cpu_seconds),
             Unit::PerSecond,
         ),
-        measure("requests", total_requests / sum(&|phase| phase.seconds), Unit::PerSecond),
+        measure(
+            "requests",
+            total_requests / sum(&|phase| phase.seconds),
+            Unit::PerSecond,
+        ),
     ];
     measurements.extend(phases.map(|(name, phase)| {
-        measure(name, phase.cpu_seconds * 1e6 / requests(phase), Unit::Micros)
+        measure(
+            name,
+            phase.cpu_seconds * 1e6 / requests(phase),
+            Unit::Micros,
+        )
     }));
     measurements
 }
@@ -151,14 +182,25 @@ fn run_phase(
     action: &str,
     bodies: &[Value],
 ) -> Result<PhaseStats> {
-    let requests: Vec<_> =
-        bodies.iter().map(|body| encode_request(servers.http_address(0), action, body)).collect();
+    let requests: Vec<_> = bodies
+        .iter()
+        .map(|body| encode_request(servers.http_address(0), action, body))
+        .collect();
     let (before, begin_ns) = (servers.cpu(), now_ns());
     let responses = exchange(conns, &requests)?;
-    let (seconds, cpu_seconds) = (seconds_since(begin_ns), servers.cpu().seconds_since(&before));
-    let responses =
-        responses.iter().map(|body| serde_json::from_slice(body)).collect::<Result<_, _>>()?;
-    Ok(PhaseStats { responses, seconds, cpu_seconds })
+    let (seconds, cpu_seconds) = (
+        seconds_since(begin_ns),
+        servers.cpu().seconds_since(&before),
+    );
+    let responses = responses
+        .iter()
+        .map(|body| serde_json::from_slice(body))
+        .collect::<Result<_, _>>()?;
+    Ok(PhaseStats {
+        responses,
+        seconds,
+        cpu_seconds,
+    })
 }
 
 fn encode_request(server: SocketAddr, action: &str, body: &Value) -> String {
@@ -180,9 +222,15 @@ fn exchange(conns: &mut [Connection], requests: &[String]) -> Result<Vec<Vec<u8>
         let mut fds: Vec<_> = conns.iter().map(Connection::poll_fd).collect();
         wait(&mut fds)?;
         let ready: Vec<_> = fds.iter().map(|fd| fd.any() != Some(false)).collect();
-        for (conn, _) in conns.iter_mut().zip(ready).filter(|(_, is_ready)| *is_ready) {
+        for (conn, _) in conns
+            .iter_mut()
+            .zip(ready)
+            .filter(|(_, is_ready)| *is_ready)
+        {
             conn.receive(|bytes, out| {
-                let Some((body, length)) = http::parse_response(bytes)? else { return Ok(0) };
+                let Some((body, length)) = http::parse_response(bytes)? else {
+                    return Ok(0);
+                };
                 responses.push(body.to_vec());
                 out.extend_from_slice(unsent.next().map_or(&[], String::as_bytes));
                 Ok(length)

@@ -57,11 +57,23 @@ impl SseClient {
         let mut socket = TcpStream::connect(server)?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         // With a linger time of 0, closing frees the port at once. Otherwise three rounds would use up all ports.
-        setsockopt(&socket, sockopt::Linger, &libc::linger { l_onoff: 1, l_linger: 0 })?;
+        setsockopt(
+            &socket,
+            sockopt::Linger,
+            &libc::linger {
+                l_onoff: 1,
+                l_linger: 0,
+            },
+        )?;
         let request =
             format!("GET /messages/messages/topic/{pattern} HTTP/1.1\r\nHost: {server}\r\n\r\n");
         socket.write_all(request.as_bytes())?;
-        let mut client = Self { socket, events: SseParser::default(), records: 0, sum: 0 };
+        let mut client = Self {
+            socket,
+            events: SseParser::default(),
+            records: 0,
+            sum: 0,
+        };
         while !client.events.is_subscribed {
             client.read(buffer, &mut |_| {})?;
         }
@@ -95,8 +107,10 @@ impl SseClients {
         server: SocketAddr,
         count: usize,
     ) -> Result<Self> {
-        let (epoll, mut buffer) =
-            (Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?, vec![0; READ_BYTES]);
+        let (epoll, mut buffer) = (
+            Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?,
+            vec![0; READ_BYTES],
+        );
         let mut clients = Vec::with_capacity(count);
         for number in 0..count as u64 {
             let topic = str::from_utf8(load.topic(load.topic_index(number)))?;
@@ -105,20 +119,39 @@ impl SseClients {
             epoll.add(&client.socket, EpollEvent::new(EpollFlags::EPOLLIN, number))?;
             clients.push(client);
         }
-        Ok(Self { sender, topics: load.topics() as u64, clients, epoll, buffer })
+        Ok(Self {
+            sender,
+            topics: load.topics() as u64,
+            clients,
+            epoll,
+            buffer,
+        })
     }
 
     /// Sends a record to each topic every second, and waits until all are received. Returns the latency of the events.
     fn run(&mut self, seconds: u64) -> Result<Histogram<u64>> {
-        let Self { sender, topics, clients, epoll, buffer } = self;
-        let (first, records, events) =
-            (sender.sent(), seconds * *topics, seconds * clients.len() as u64);
+        let Self {
+            sender,
+            topics,
+            clients,
+            epoll,
+            buffer,
+        } = self;
+        let (first, records, events) = (
+            sender.sent(),
+            seconds * *topics,
+            seconds * clients.len() as u64,
+        );
         let (mut latency, mut sent_ns) = (new_histogram(), Vec::new());
         let mut ready = [EpollEvent::empty(); READY_MAX];
         let begin_ns = now_ns();
         while latency.len() < events || seconds_since(begin_ns) < to_f64(seconds) {
             let is_in_time = seconds_since(begin_ns) < to_f64(seconds + TIMEOUT.as_secs());
-            ensure!(is_in_time, "the clients received {} of {events} events", latency.len());
+            ensure!(
+                is_in_time,
+                "the clients received {} of {events} events",
+                latency.len()
+            );
             let now = now_ns();
             let scheduled = records.min(1 + (now - begin_ns) * *topics / SECOND_NS);
             while sender.sent() < first + scheduled {
@@ -130,8 +163,9 @@ impl SseClients {
             let count = epoll.wait(&mut ready, TICK_MS)?;
             for event in &ready[..count] {
                 clients[usize::try_from(event.data())?].read(buffer, &mut |number| {
-                    let sent =
-                        number.checked_sub(first).and_then(|index| sent_ns.get(index as usize));
+                    let sent = number
+                        .checked_sub(first)
+                        .and_then(|index| sent_ns.get(index as usize));
                     // Only records sent by this call of `run` are timed. `check` later detects any unexpected record.
                     if let Some(sent) = sent {
                         latency.saturating_record(now_ns() - sent);
@@ -160,10 +194,20 @@ impl SseClients {
 pub fn run(ctx: &WorkloadContext<'_>, topics: usize) -> Result<Vec<Measurement>> {
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
-    let (servers, load) = (ctx.start(1)?, Arc::new(RecordGenerator::new(topics, EVENT_BYTES)?));
-    let mut sender =
-        RecordSender::connect(servers.address(0), ctx.driver.publisher(&load, LoadShard::ALL))?;
-    send_pipelined(std::slice::from_mut(&mut sender), BACKLOG, BATCH_SIZE, f64::INFINITY)?;
+    let (servers, load) = (
+        ctx.start(1)?,
+        Arc::new(RecordGenerator::new(topics, EVENT_BYTES)?),
+    );
+    let mut sender = RecordSender::connect(
+        servers.address(0),
+        ctx.driver.publisher(&load, LoadShard::ALL),
+    )?;
+    send_pipelined(
+        std::slice::from_mut(&mut sender),
+        BACKLOG,
+        BATCH_SIZE,
+        f64::INFINITY,
+    )?;
     let server = servers.http_address(0);
     let mut clients = SseClients::connect(sender, &load, server, ctx.sizes.sse_clients)?;
 
@@ -177,15 +221,28 @@ pub fn run(ctx: &WorkloadContext<'_>, topics: usize) -> Result<Vec<Measurement>>
     clients.check()?;
     let sent = clients.sender.sent();
     while stalled.records < sent {
-        stalled.read(&mut clients.buffer, &mut |_| {}).context("the client that had stopped")?;
+        stalled
+            .read(&mut clients.buffer, &mut |_| {})
+            .context("the client that had stopped")?;
     }
-    ensure!(stalled.sum == sent * (sent - 1) / 2, "the client that had stopped got wrong records");
+    ensure!(
+        stalled.sum == sent * (sent - 1) / 2,
+        "the client that had stopped got wrong records"
+    );
     let latency = |name, latencies: &Histogram<u64>, quantile| {
-        measure(name, to_f64(latencies.value_at_quantile(quantile)) / 1e6, Unit::Millis)
+        measure(
+            name,
+            to_f64(latencies.value_at_quantile(quantile)) / 1e6,
+            Unit::Millis,
+        )
     };
     Ok(vec![
         megabytes("memory", memory.peak),
-        measure("CPU per event", cpu_seconds * 1e6 / to_f64(baseline.len()), Unit::Micros),
+        measure(
+            "CPU per event",
+            cpu_seconds * 1e6 / to_f64(baseline.len()),
+            Unit::Micros,
+        ),
         latency("latency, p50", &baseline, 0.5),
         latency("latency, p99", &baseline, 0.99),
         latency("latency with a stalled client, p50", &with_stalled, 0.5),

@@ -29,18 +29,26 @@ impl TestServer {
     fn health_check(&self, extra_args: &[&str]) -> (bool, String) {
         let mut check = Command::new("bash");
         check
-            .args([concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/docker/health"), "broker"])
+            .args([
+                concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/docker/health"),
+                "broker",
+            ])
             .args(extra_args);
         check.env("AKLIGHT_LISTEN_HTTP", format!("0.0.0.0:{}", self.port + 70));
         let output = check.output().expect("ran");
-        (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
+        (
+            output.status.success(),
+            String::from_utf8_lossy(&output.stdout).into_owned(),
+        )
     }
 
     /// Returns the problems that `aklight doctor` finds.
     fn problems(&self) -> String {
         let output = self.command(&["doctor"]).output().expect("ran");
         let text = String::from_utf8_lossy(&output.stdout);
-        text.lines().filter(|line| line.starts_with("PROBLEM")).collect()
+        text.lines()
+            .filter(|line| line.starts_with("PROBLEM"))
+            .collect()
     }
 
     /// Waits until the consumer has received a new sample of the host `name`.
@@ -54,9 +62,14 @@ impl TestServer {
 fn recovers_from_a_failed_fsync(log: &str) {
     let dir = temp_dir();
     let (library, trigger) = (dir.path().join("fail_fsync.so"), dir.path().join("trigger"));
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/accounts/fail_fsync.c");
-    let compiled =
-        Command::new("cc").args(["-shared", "-fPIC", source, "-o"]).arg(&library).status();
+    let source = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/it/accounts/fail_fsync.c"
+    );
+    let compiled = Command::new("cc")
+        .args(["-shared", "-fPIC", source, "-o"])
+        .arg(&library)
+        .status();
     assert!(compiled.expect("a C compiler").success());
     let variables = [("LD_PRELOAD", &*library), ("FAIL_FSYNC", &*trigger)];
     let mut server = TestServer::start_in(dir, "127.0.0.1", &["--require-auth"], &variables);
@@ -65,12 +78,19 @@ fn recovers_from_a_failed_fsync(log: &str) {
     }
 
     symlink(format!("{log}/0"), &trigger).expect("created");
-    server.serve.wait_for(&["broker", "the log refuses writes", log]);
-    server.serve.wait_for(&["consumer | ", "broker-disk-error", "Input/output error"]);
+    server
+        .serve
+        .wait_for(&["broker", "the log refuses writes", log]);
+    server
+        .serve
+        .wait_for(&["consumer | ", "broker-disk-error", "Input/output error"]);
     wait_until("the broker is ready", || server.is_ready());
     server.wait_for_consumer("after");
     let records = server.stdout(&["fetch", "kept"]);
-    assert!(records.contains("acknowledged-a") && records.contains("acknowledged-b"), "{records}");
+    assert!(
+        records.contains("acknowledged-a") && records.contains("acknowledged-b"),
+        "{records}"
+    );
 }
 
 #[test]
@@ -88,7 +108,9 @@ fn all_health_checks_fail_while_the_consumer_makes_no_progress() {
     let server = TestServer::start("127.0.0.1", &["--require-auth"]);
     wait_until("the check passes", || server.health_check(&[]).0);
     let processes = children(server.serve.child.id());
-    let consumer = processes.iter().find(|(_, line)| line.contains("--id=consumer1"));
+    let consumer = processes
+        .iter()
+        .find(|(_, line)| line.contains("--id=consumer1"));
     let consumer = consumer.expect("a consumer").0;
     send(consumer, Signal::SIGSTOP);
     // A stopped process would outlive a failed test, so the results are checked after it has been resumed.
@@ -104,7 +126,10 @@ fn all_health_checks_fail_while_the_consumer_makes_no_progress() {
     send(consumer, Signal::SIGCONT);
     let ((passed, output), problems) = results.expect("no failure");
     assert!(!passed && output.contains("alerting is down"), "{output}");
-    assert!(problems.contains("consumer1 has not evaluated"), "{problems}");
+    assert!(
+        problems.contains("consumer1 has not evaluated"),
+        "{problems}"
+    );
     assert!(!problems.contains("aklight consumer"), "{problems}");
     wait_until("the broker is ready", || server.is_ready());
 }
@@ -113,11 +138,20 @@ fn all_health_checks_fail_while_the_consumer_makes_no_progress() {
 fn built_in_keys_can_be_renewed_but_not_removed_or_restricted() {
     let mut server = TestServer::start("127.0.0.1", &["--require-auth"]);
     for id in ["producer", "consumer"] {
-        for change in [&["remove"][..], &["set", "--role=viewer"], &["set", "--connections=1"]] {
-            let output =
-                server.command(&[&["keys"], change, &[id]].concat()).output().expect("ran");
+        for change in [
+            &["remove"][..],
+            &["set", "--role=viewer"],
+            &["set", "--connections=1"],
+        ] {
+            let output = server
+                .command(&[&["keys"], change, &[id]].concat())
+                .output()
+                .expect("ran");
             let error = String::from_utf8_lossy(&output.stderr);
-            assert!(!output.status.success() && error.contains("built-in"), "{change:?}: {error}");
+            assert!(
+                !output.status.success() && error.contains("built-in"),
+                "{change:?}: {error}"
+            );
         }
         let renewed = server.stdout(&["keys", "renew", id]);
         let file = server.file(&format!("keys/{id}/{id}.key"));
@@ -137,25 +171,45 @@ fn built_in_keys_can_be_renewed_but_not_removed_or_restricted() {
 #[test]
 fn commands_wait_for_a_broker_that_is_starting() {
     let (dir, port) = (temp_dir(), free_port());
-    let lines = [&["keys", "add", "early", "--role=viewer"][..], &["cluster"], &["alerts", "list"]];
+    let lines = [
+        &["keys", "add", "early", "--role=viewer"][..],
+        &["cluster"],
+        &["alerts", "list"],
+    ];
     let commands = lines.map(|line| {
         let mut command = aklight(line);
         command.env("AKLIGHT_DATA_DIR", dir.path());
         command.env("AKLIGHT_BROKERS", format!("127.0.0.1:{port}"));
-        let mut child =
-            command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("started");
+        let mut child = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("started");
         let mut message = [0; b"waiting for the broker".len()];
-        child.stderr.as_mut().expect("piped").read_exact(&mut message).expect("a message");
+        child
+            .stderr
+            .as_mut()
+            .expect("piped")
+            .read_exact(&mut message)
+            .expect("a message");
         assert_eq!(String::from_utf8_lossy(&message), "waiting for the broker");
         // The command is suspended, so that a slow start of the broker cannot exhaust its attempts.
         send(child.id(), Signal::SIGSTOP);
         child
     });
-    let mut broker = aklight(&["broker", "--require-auth", &format!("--listen=127.0.0.1:{port}")]);
+    let mut broker = aklight(&[
+        "broker",
+        "--require-auth",
+        &format!("--listen=127.0.0.1:{port}"),
+    ]);
     broker.env("AKLIGHT_DATA_DIR", dir.path());
     let _broker = RunningProcess::start(broker);
-    wait_until("the broker listens", || get(port, "/livez").1.contains("alive"));
-    commands.iter().for_each(|child| send(child.id(), Signal::SIGCONT));
+    wait_until("the broker listens", || {
+        get(port, "/livez").1.contains("alive")
+    });
+    commands
+        .iter()
+        .for_each(|child| send(child.id(), Signal::SIGCONT));
     let outputs = commands.map(|child| stdout_text(&child.wait_with_output().expect("ended")));
     assert!(outputs[0].starts_with("early."), "{outputs:?}");
 }

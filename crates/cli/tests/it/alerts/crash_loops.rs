@@ -56,7 +56,9 @@ struct Pipeline {
 }
 
 fn timestamp(at_ms: u64) -> String {
-    jiff::Timestamp::from_millisecond((START_MS + at_ms).cast_signed()).expect("a time").to_string()
+    jiff::Timestamp::from_millisecond((START_MS + at_ms).cast_signed())
+        .expect("a time")
+        .to_string()
 }
 
 const ENGINE: &str = "unix:///run/docker.sock";
@@ -94,14 +96,20 @@ impl Pipeline {
     }
 
     fn now(&self) -> ClockReading {
-        ClockReading { wall_ms: START_MS + self.at_ms, monotonic_us: self.at_ms * 1000 }
+        ClockReading {
+            wall_ms: START_MS + self.at_ms,
+            monotonic_us: self.at_ms * 1000,
+        }
     }
 
     fn event(&mut self, action: Option<EngineEventKind>) {
         let now = self.now();
         let details =
             ContainerDetails::new(serde_json::from_value(self.inspected.clone()).expect("valid"));
-        let cause = action.map(|action| ContainerEvent { action, ts_ms: now.wall_ms });
+        let cause = action.map(|action| ContainerEvent {
+            action,
+            ts_ms: now.wall_ms,
+        });
         let update = DockerUpdate::Inspected(Box::new(details), cause);
         self.containers.apply(ENGINE, update, now, &mut self.lines);
     }
@@ -114,7 +122,10 @@ impl Pipeline {
 
     /// The container exits, and Docker restarts it before the next measurement.
     fn crash(&mut self, code: i64) {
-        let (restarts, now) = (self.inspected["RestartCount"].as_u64(), timestamp(self.at_ms));
+        let (restarts, now) = (
+            self.inspected["RestartCount"].as_u64(),
+            timestamp(self.at_ms),
+        );
         self.inspected["RestartCount"] = json!(restarts.expect("a count") + 1);
         self.inspected["State"] = json!({"Status": "restarting", "ExitCode": code, "FinishedAt": now,
             "OOMKilled": code == 137, "StartedAt": self.inspected["State"]["StartedAt"]});
@@ -134,9 +145,20 @@ impl Pipeline {
     }
 
     fn remove(&mut self) {
-        let (now, id) = (self.now(), self.inspected["Id"].as_str().expect("an id").to_owned());
-        let destroyed = ContainerEvent { action: EngineEventKind::Destroy, ts_ms: now.wall_ms };
-        self.containers.apply(ENGINE, DockerUpdate::Event(id, destroyed), now, &mut self.lines);
+        let (now, id) = (
+            self.now(),
+            self.inspected["Id"].as_str().expect("an id").to_owned(),
+        );
+        let destroyed = ContainerEvent {
+            action: EngineEventKind::Destroy,
+            ts_ms: now.wall_ms,
+        };
+        self.containers.apply(
+            ENGINE,
+            DockerUpdate::Event(id, destroyed),
+            now,
+            &mut self.lines,
+        );
     }
 
     /// Starts a new container of the same name.
@@ -155,7 +177,9 @@ impl Pipeline {
         let update = DockerUpdate::Stats("ab".to_owned(), stats, now);
         self.containers.apply(ENGINE, update, now, &mut self.lines);
         self.containers.tick(now, &mut self.lines);
-        self.lines.write(self.pipe.1.as_fd(), &self.clock).expect("written");
+        self.lines
+            .write(self.pipe.1.as_fd(), &self.clock)
+            .expect("written");
         let mut bytes = [0; 1 << 15];
         // Without a container there is no line, and the read would block.
         self.pipe.1.write_all(b"\n").expect("written");
@@ -163,7 +187,8 @@ impl Pipeline {
         for line in bytes[..length].split(|byte| *byte == b'\n') {
             if let Some(PipeMessage::Record(mut record)) = parse_line(line) {
                 mark_interval(&mut record.payload, INTERVAL_MS * 1000);
-                self.consumer.record(self.at_ms, &record.topic, &record.payload);
+                self.consumer
+                    .record(self.at_ms, &record.topic, &record.payload);
             }
         }
         self.consumer.tick(self.at_ms);
@@ -173,11 +198,18 @@ impl Pipeline {
         let steps = period_ms / INTERVAL_MS;
         for step in 0..steps {
             if step == steps / 2
-                && matches!(fault, FailureMode::Unhealthy | FailureMode::UnhealthyThenCrash)
+                && matches!(
+                    fault,
+                    FailureMode::Unhealthy | FailureMode::UnhealthyThenCrash
+                )
             {
                 self.set_health("unhealthy");
             }
-            self.measure(if fault == FailureMode::OutOfMemory && step > 0 { 98 } else { 20 });
+            self.measure(if fault == FailureMode::OutOfMemory && step > 0 {
+                98
+            } else {
+                20
+            });
         }
         match fault {
             FailureMode::Crash | FailureMode::UnhealthyThenCrash => self.crash(1),
@@ -194,7 +226,10 @@ impl Pipeline {
 /// Runs each period for 20 minutes, so that the first hour includes the end of the incident, and some for the whole hour.
 fn check_all_periods(fault: FailureMode) {
     let mut failures = Vec::new();
-    let cases = PERIODS_S.map(|s| (s, 20)).into_iter().chain([70, 240, 600].map(|s| (s, 60)));
+    let cases = PERIODS_S
+        .map(|s| (s, 20))
+        .into_iter()
+        .chain([70, 240, 600].map(|s| (s, 60)));
     for (period_s, minutes) in cases {
         let (mut pipeline, period_ms) = (Pipeline::new(), period_s * SECOND);
         while pipeline.at_ms < minutes * MINUTE {
@@ -203,10 +238,14 @@ fn check_all_periods(fault: FailureMode) {
         let stable_ms = pipeline.at_ms;
         pipeline.run_stable(13 * MINUTE);
         let sent = &pipeline.consumer.sent;
-        let firing =
-            sent.iter().filter(|(_, notification)| overall_state(notification) == "firing").count();
-        let resolved: Vec<_> =
-            sent.iter().filter(|(_, it)| overall_state(it) == "resolved").collect();
+        let firing = sent
+            .iter()
+            .filter(|(_, notification)| overall_state(notification) == "firing")
+            .count();
+        let resolved: Vec<_> = sent
+            .iter()
+            .filter(|(_, it)| overall_state(it) == "resolved")
+            .collect();
         let is_prompt = |(at_ms, _): &(u64, _)| *at_ms <= period_ms + INTERVAL_MS + GROUP_WAIT_MS;
         let is_correct = if fault == FailureMode::Unhealthy && period_ms / 2 <= MINUTE {
             // The rule waits for a minute.
@@ -219,10 +258,17 @@ fn check_all_periods(fault: FailureMode) {
         };
         if !is_correct {
             let (count, transcript) = (sent.len(), pipeline.consumer.transcript());
-            failures.push(format!("{period_s} s for {minutes} min: {count}\n{transcript:.700}"));
+            failures.push(format!(
+                "{period_s} s for {minutes} min: {count}\n{transcript:.700}"
+            ));
         }
     }
-    assert!(failures.is_empty(), "{} cases:\n{}", failures.len(), failures.join("\n"));
+    assert!(
+        failures.is_empty(),
+        "{} cases:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
 }
 
 #[test]
@@ -247,8 +293,9 @@ fn an_unhealthy_crash_loop_of_any_period_sends_at_most_three_notifications() {
 
 #[test]
 fn a_crash_loop_of_new_containers_with_one_name_is_one_incident() {
-    for (period_s, is_removed_at_once) in
-        [10, 30, 70, 240, 600].map(|s| [(s, true), (s, false)]).concat()
+    for (period_s, is_removed_at_once) in [10, 30, 70, 240, 600]
+        .map(|s| [(s, true), (s, false)])
+        .concat()
     {
         let (mut pipeline, half_ms) = (Pipeline::new(), period_s * SECOND / 2);
         while pipeline.at_ms < 30 * MINUTE {
@@ -261,8 +308,12 @@ fn a_crash_loop_of_new_containers_with_one_name_is_one_incident() {
         }
         pipeline.remove();
         pipeline.run_stable(13 * MINUTE);
-        let states: Vec<_> =
-            pipeline.consumer.sent.iter().map(|(_, it)| overall_state(it)).collect();
+        let states: Vec<_> = pipeline
+            .consumer
+            .sent
+            .iter()
+            .map(|(_, it)| overall_state(it))
+            .collect();
         let transcript = pipeline.consumer.transcript();
         assert_eq!(
             states,
@@ -278,10 +329,18 @@ fn an_inhibited_alert_is_sent_if_it_outlasts_the_failure() {
     pipeline.run_period(FailureMode::Crash, MINUTE);
     pipeline.set_health("unhealthy");
     pipeline.run_stable(11 * MINUTE);
-    assert_eq!(pipeline.consumer.sent.len(), 1, "{}", pipeline.consumer.transcript());
+    assert_eq!(
+        pipeline.consumer.sent.len(),
+        1,
+        "{}",
+        pipeline.consumer.transcript()
+    );
     pipeline.run_stable(2 * MINUTE);
     let transcript = pipeline.consumer.transcript();
-    assert!(transcript.contains("FIRING [critical] container-unhealthy"), "{transcript}");
+    assert!(
+        transcript.contains("FIRING [critical] container-unhealthy"),
+        "{transcript}"
+    );
 }
 
 #[test]
@@ -326,5 +385,10 @@ fn a_crash_while_the_producer_was_stopped_is_notified_once() {
         .iter()
         .map(|(_, notification)| overall_state(notification))
         .collect();
-    assert_eq!(states, ["firing", "resolved"], "{}", pipeline.consumer.transcript());
+    assert_eq!(
+        states,
+        ["firing", "resolved"],
+        "{}",
+        pipeline.consumer.transcript()
+    );
 }

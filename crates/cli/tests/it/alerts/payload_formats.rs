@@ -38,8 +38,16 @@ fn text(topic: &str, payload: impl ToString) -> (String, Vec<u8>) {
 
 fn series(point: &Measurement, kind: SeriesKind, interval_ms: u64) -> (String, Vec<u8>) {
     let labels = Labels::new([(NAME, "errors"), ("job", "shop")]);
-    let metadata = MetricMetadata { r#type: kind, ..MetricMetadata::default() };
-    let payload = sample_payload(&labels, point.ts.cast_signed(), &point.number.into(), &metadata);
+    let metadata = MetricMetadata {
+        r#type: kind,
+        ..MetricMetadata::default()
+    };
+    let payload = sample_payload(
+        &labels,
+        point.ts.cast_signed(),
+        &point.number.into(),
+        &metadata,
+    );
     let mut payload: Value = serde_json::from_slice(&payload).expect("JSON");
     payload["interval_ms"] = interval_ms.into();
     (series_topic(&labels), payload.to_string().into_bytes())
@@ -63,7 +71,12 @@ const SOURCES: [SampleSource; 11] = [
         name: "MQTT JSON",
         gaps: ANY_GAPS,
         fields: (Some("temperature"), Some("door")),
-        record: |it| text("home/fridge", json!({"temperature": it.number, "door": it.word})),
+        record: |it| {
+            text(
+                "home/fridge",
+                json!({"temperature": it.number, "door": it.word}),
+            )
+        },
     },
     SampleSource {
         name: "MQTT JSON, nested, with a quoted number",
@@ -71,7 +84,10 @@ const SOURCES: [SampleSource; 11] = [
         fields: (Some("AM2301.Temperature"), Some("Switch.0")),
         record: |it| {
             let sensor = json!({"Temperature": it.number.to_string()});
-            text("tele/fridge/SENSOR", json!({"AM2301": sensor, "Switch": [it.word]}))
+            text(
+                "tele/fridge/SENSOR",
+                json!({"AM2301": sensor, "Switch": [it.word]}),
+            )
         },
     },
     SampleSource {
@@ -90,14 +106,22 @@ const SOURCES: [SampleSource; 11] = [
         name: "HTTP",
         gaps: ANY_GAPS,
         fields: VALUE,
-        record: |it| text("metrics/shop/orders", json!({"ts": it.ts, "value": it.number})),
+        record: |it| {
+            text(
+                "metrics/shop/orders",
+                json!({"ts": it.ts, "value": it.number}),
+            )
+        },
     },
     SampleSource {
         name: "Kafka JSON, with a time in seconds",
         gaps: ANY_GAPS,
         fields: (Some("amount"), Some("status")),
         record: |it| {
-            text("shop/orders", json!({"ts": it.ts / 1000, "amount": it.number, "status": it.word}))
+            text(
+                "shop/orders",
+                json!({"ts": it.ts / 1000, "amount": it.number, "status": it.word}),
+            )
         },
     },
     SampleSource {
@@ -146,14 +170,23 @@ fn rule(pattern: &str, keys: &str) -> String {
 }
 
 fn kinds(consumer: &TestConsumer) -> Vec<ChangeKind> {
-    consumer.sent.iter().flat_map(|(_, sent)| sent.alerts()).map(|it| it.kind).collect()
+    consumer
+        .sent
+        .iter()
+        .flat_map(|(_, sent)| sent.alerts())
+        .map(|it| it.kind)
+        .collect()
 }
 
 /// Runs a normal phase, a phase with the problem, and another normal phase. Returns what is wrong.
 fn check(source: &SampleSource, gaps: Gaps, form: &str) -> Result<(), String> {
     let (is_absent, is_increase) = (form.contains("absent"), form.contains("increase"));
     let is_word = form.contains("open") || form.contains("closed");
-    let keys = match if is_word { source.fields.1 } else { source.fields.0 } {
+    let keys = match if is_word {
+        source.fields.1
+    } else {
+        source.fields.0
+    } {
         _ if is_absent => form.to_owned(),
         Some(field) => format!("field = '{field}'\n{form}"),
         None => return Ok(()),
@@ -164,14 +197,22 @@ fn check(source: &SampleSource, gaps: Gaps, form: &str) -> Result<(), String> {
     let mut phase = |consumer: &mut TestConsumer, number: f64, word, is_paused: bool| {
         let (mut first_ms, mut count) = (None, 0);
         while count < 3 || at_ms < first_ms.unwrap_or(at_ms) + 2 * MINUTE {
-            let gap_ms =
-                if is_paused { 30 * MINUTE } else { gaps.next().expect("endless") * SECOND };
+            let gap_ms = if is_paused {
+                30 * MINUTE
+            } else {
+                gaps.next().expect("endless") * SECOND
+            };
             for _ in 0..4 {
                 at_ms += gap_ms / 4;
                 consumer.tick(at_ms);
             }
             if !is_paused {
-                let point = Measurement { ts: START_MS + at_ms, gap_ms, number, word };
+                let point = Measurement {
+                    ts: START_MS + at_ms,
+                    gap_ms,
+                    number,
+                    word,
+                };
                 let (topic, payload) = (source.record)(&point);
                 consumer.record(at_ms, &topic, &payload);
                 consumer.tick(at_ms);
@@ -182,26 +223,41 @@ fn check(source: &SampleSource, gaps: Gaps, form: &str) -> Result<(), String> {
     };
     let before = phase(&mut consumer, 4.0, "closed", false);
     let during = phase(&mut consumer, 21.0, "open", is_absent);
-    let after = phase(&mut consumer, if is_increase { 21.0 } else { 4.0 }, "closed", false);
+    let after = phase(
+        &mut consumer,
+        if is_increase { 21.0 } else { 4.0 },
+        "closed",
+        false,
+    );
     let is_correct = before.is_empty()
         && during.first() == Some(&ChangeKind::Fired)
         && after.last() == Some(&ChangeKind::Resolved)
         && after.contains(&ChangeKind::Reminder) == form.contains("repeat");
-    is_correct.then_some(()).ok_or_else(|| format!("{before:?} {during:?} {after:?}"))
+    is_correct
+        .then_some(())
+        .ok_or_else(|| format!("{before:?} {during:?} {after:?}"))
 }
 
 #[test]
 fn every_form_of_rule_fires_and_resolves_for_every_source() {
     let mut failures = Vec::new();
     for source in &SOURCES {
-        for (gaps, form) in source.gaps.iter().flat_map(|gaps| RULE_FORMS.map(|form| (gaps, form)))
+        for (gaps, form) in source
+            .gaps
+            .iter()
+            .flat_map(|gaps| RULE_FORMS.map(|form| (gaps, form)))
         {
             if let Err(kinds) = check(source, gaps, form) {
                 failures.push(format!("{}, gaps {gaps:?}, {form:?}: {kinds}", source.name));
             }
         }
     }
-    assert!(failures.is_empty(), "{} cases:\n{}", failures.len(), failures.join("\n"));
+    assert!(
+        failures.is_empty(),
+        "{} cases:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
 }
 
 /// Delivers each payload at its second, while the clock runs for ten minutes. Returns the notifications.
@@ -213,27 +269,49 @@ fn timeline(keys: &str, topic: &str, payloads: &[(u64, &str)]) -> Vec<(u64, Chan
         }
         consumer.tick(second * SECOND);
     }
-    consumer.sent.iter().map(|(at_ms, sent)| (at_ms / SECOND, sent.alert.kind)).collect()
+    consumer
+        .sent
+        .iter()
+        .map(|(at_ms, sent)| (at_ms / SECOND, sent.alert.kind))
+        .collect()
 }
 
 #[test]
 fn a_sample_interval_above_the_for_duration_fires_on_the_second_sample() {
-    let sent = timeline("fire = '> 8'\nfor = '1m'", "home/fridge", &[(0, "21"), (75, "21")]);
+    let sent = timeline(
+        "fire = '> 8'\nfor = '1m'",
+        "home/fridge",
+        &[(0, "21"), (75, "21")],
+    );
     assert_eq!(sent, [(75, ChangeKind::Fired)]);
 }
 
 #[test]
 fn a_state_that_is_sent_only_when_it_changes_holds_until_the_next_change() {
     let keys = "fire = '== ON'\nfor = '1m'\nclear_for = '1m'";
-    let sent = timeline(keys, "home/door", &[(0, "ON"), (30, "OFF"), (100, "ON"), (300, "OFF")]);
-    assert_eq!(sent, [(160, ChangeKind::Fired), (360, ChangeKind::Resolved)]);
+    let sent = timeline(
+        keys,
+        "home/door",
+        &[(0, "ON"), (30, "OFF"), (100, "ON"), (300, "OFF")],
+    );
+    assert_eq!(
+        sent,
+        [(160, ChangeKind::Fired), (360, ChangeKind::Resolved)]
+    );
 }
 
 #[test]
 fn a_counter_that_is_sent_only_on_change_fires_for_each_increase() {
-    let sent = timeline("fire = '> 0'\nincrease = '1m'", "a/b", &[(0, "7"), (10, "8"), (200, "9")]);
+    let sent = timeline(
+        "fire = '> 0'\nincrease = '1m'",
+        "a/b",
+        &[(0, "7"), (10, "8"), (200, "9")],
+    );
     let (fired, resolved) = (ChangeKind::Fired, ChangeKind::Resolved);
-    assert_eq!(sent, [(10, fired), (70, resolved), (200, fired), (260, resolved)]);
+    assert_eq!(
+        sent,
+        [(10, fired), (70, resolved), (200, fired), (260, resolved)]
+    );
 }
 
 #[test]
@@ -254,32 +332,76 @@ fn the_consumer_reports_rules_that_it_cannot_evaluate() {
         }
         serde_json::to_value(consumer.engine.status()).expect("JSON")["rule_warnings"].take()
     };
-    let (good, bad) = (("home/a", r#"{"temperature":1}"#), ("home/a", r#"{"temp":1}"#));
+    let (good, bad) = (
+        ("home/a", r#"{"temperature":1}"#),
+        ("home/a", r#"{"temp":1}"#),
+    );
     // The built-in rules about file systems do not apply to this sample, which is no reason for a warning.
     let disk = ("metrics/docker/vm/disk", r#"{"value":1}"#);
     assert_eq!(warnings("home/+", &[bad, good, bad, disk]), json!([]));
     for (pattern, records, is_error, text) in [
-        ("home/+", &[bad][..], true, "home/a has no number in the field \"temperature\""),
-        ("home/+", &[("home/a", r#"{"temperature":"warm"}"#)], true, "home/a has no number"),
-        ("home/+", &[[good].as_slice(), &[bad; 10]].concat(), true, "home/a has no number"),
-        ("home/+", &[good, ("home/b", "\u{1}")], false, "1 of 2 topics"),
+        (
+            "home/+",
+            &[bad][..],
+            true,
+            "home/a has no number in the field \"temperature\"",
+        ),
+        (
+            "home/+",
+            &[("home/a", r#"{"temperature":"warm"}"#)],
+            true,
+            "home/a has no number",
+        ),
+        (
+            "home/+",
+            &[[good].as_slice(), &[bad; 10]].concat(),
+            true,
+            "home/a has no number",
+        ),
+        (
+            "home/+",
+            &[good, ("home/b", "\u{1}")],
+            false,
+            "1 of 2 topics",
+        ),
         ("home.a", &[good], false, "has received no sample"),
-        ("events/docker/+/+", &[], true, "rules do not apply to events/docker/#"),
+        (
+            "events/docker/+/+",
+            &[],
+            true,
+            "rules do not apply to events/docker/#",
+        ),
     ] {
         let found = warnings(pattern, records);
         assert_eq!(found.as_array().map(Vec::len), Some(1), "{found}");
         assert_eq!(found[0]["is_error"], is_error, "{found}");
-        assert!(found[0]["text"].as_str().is_some_and(|it| it.contains(text)), "{found}");
+        assert!(
+            found[0]["text"]
+                .as_str()
+                .is_some_and(|it| it.contains(text)),
+            "{found}"
+        );
     }
 }
 
 #[test]
 fn increase_covers_only_the_window() {
-    let totals: Vec<_> = (0..600).map(|second| (second, second.min(500).to_string())).collect();
-    let payloads: Vec<_> = totals.iter().map(|(second, total)| (*second, &**total)).collect();
-    assert_eq!(timeline("fire = '> 130'\nincrease = '2m'", "a/b", &payloads), []);
+    let totals: Vec<_> = (0..600)
+        .map(|second| (second, second.min(500).to_string()))
+        .collect();
+    let payloads: Vec<_> = totals
+        .iter()
+        .map(|(second, total)| (*second, &**total))
+        .collect();
+    assert_eq!(
+        timeline("fire = '> 130'\nincrease = '2m'", "a/b", &payloads),
+        []
+    );
     let sent = timeline("fire = '< 60'\nincrease = '2m'", "a/b", &payloads);
-    assert!(matches!(sent[..], [(560..=563, ChangeKind::Fired)]), "{sent:?}");
+    assert!(
+        matches!(sent[..], [(560..=563, ChangeKind::Fired)]),
+        "{sent:?}"
+    );
 }
 
 #[test]
@@ -288,7 +410,11 @@ fn a_counter_without_new_samples_has_no_increase() {
     let sent = timeline("fire = '< 1'\nincrease = '1m'", "a/b", &payloads);
     assert_eq!(
         sent,
-        [(110, ChangeKind::Fired), (300, ChangeKind::Resolved), (360, ChangeKind::Fired)]
+        [
+            (110, ChangeKind::Fired),
+            (300, ChangeKind::Resolved),
+            (360, ChangeKind::Fired)
+        ]
     );
 }
 
@@ -299,13 +425,19 @@ fn an_outage_pauses_a_rule_timer_without_resetting_it() {
         consumer.record(0, "home/door", b"OPEN");
         for second in 1..300 {
             match second % 50 {
-                0 => consumer.engine.set_receiving_since(Some(START_MS + second * SECOND)),
+                0 => consumer
+                    .engine
+                    .set_receiving_since(Some(START_MS + second * SECOND)),
                 41 => consumer.engine.set_receiving_since(None),
                 _ => {}
             }
             consumer.tick(second * SECOND);
         }
-        let times: Vec<_> = consumer.sent.iter().map(|(at_ms, _)| at_ms / SECOND).collect();
+        let times: Vec<_> = consumer
+            .sent
+            .iter()
+            .map(|(at_ms, _)| at_ms / SECOND)
+            .collect();
         assert_eq!(times, [110], "{keys}");
     }
 }
@@ -320,7 +452,11 @@ fn the_consumer_reports_a_rule_that_it_does_not_add() {
         matches!(&warnings[..], [it] if it.is_error && it.text.contains("rule r was not added"))
     );
     let consumer = TestConsumer::new(&rule("a", "fire = '> 1'\nnotify = ['webhook']"), 0);
-    assert!(consumer.engine.status().rule_warnings[0].text.contains("notifies nobody"));
+    assert!(
+        consumer.engine.status().rule_warnings[0]
+            .text
+            .contains("notifies nobody")
+    );
 }
 
 #[test]
@@ -346,11 +482,19 @@ fn an_unresponsive_container_engine_is_one_incident() {
             100..400 => json!({"value": 1, "engine_lost": 1, "engine_error": "connection refused"}),
             _ => json!({"value": 1, "engine_lost": 0}),
         };
-        consumer.record(second * SECOND, "metrics/docker/vm/cost", usage.to_string().as_bytes());
+        consumer.record(
+            second * SECOND,
+            "metrics/docker/vm/cost",
+            usage.to_string().as_bytes(),
+        );
         consumer.tick(second * SECOND);
     }
     assert_eq!(kinds(&consumer), [ChangeKind::Fired, ChangeKind::Resolved]);
-    assert!(consumer.transcript().contains("connection refused"), "{}", consumer.transcript());
+    assert!(
+        consumer.transcript().contains("connection refused"),
+        "{}",
+        consumer.transcript()
+    );
 }
 
 #[test]
@@ -359,7 +503,13 @@ fn repeated_values_count_as_absent_and_an_assumed_interval_does_not_expire() {
     let repeat = r#"{"repeated":true,"beat":1,"interval_ms":15000}"#;
     let mut payloads = vec![(0, r#"{"beat":1,"interval_ms":15000}"#)];
     payloads.extend((15..600).step_by(15).map(|second| (second, repeat)));
-    assert_eq!(timeline("absent = '1m'", TOPIC, &payloads), [(60, ChangeKind::Fired)]);
+    assert_eq!(
+        timeline("absent = '1m'", TOPIC, &payloads),
+        [(60, ChangeKind::Fired)]
+    );
     let first = r#"{"beat":1}"#;
-    assert_eq!(timeline("fire = '== 1'", TOPIC, &[(0, first)]), [(0, ChangeKind::Fired)]);
+    assert_eq!(
+        timeline("fire = '== 1'", TOPIC, &[(0, first)]),
+        [(0, ChangeKind::Fired)]
+    );
 }

@@ -9,7 +9,12 @@ use crate::support::{BrokerProcess, free_port, temp_dir};
 fn alerts_added_rules_and_mutes_outlive_retention_and_the_state_file() {
     let (dir, port) = (temp_dir(), free_port());
     let process = BrokerProcess::start_on(port, &dir.path().join("data"), &["--retention=5s"]);
-    let broker = TestBroker { process, port, brokers: format!("--brokers=127.0.0.1:{port}"), dir };
+    let broker = TestBroker {
+        process,
+        port,
+        brokers: format!("--brokers=127.0.0.1:{port}"),
+        dir,
+    };
     std::fs::write(broker.path("rules.toml"), RULES).expect("written");
     let status = || {
         let lines = broker.process.connect().listing("LAST|consumers/c1");
@@ -27,7 +32,9 @@ fn alerts_added_rules_and_mutes_outlive_retention_and_the_state_file() {
     for action in [rule, mute] {
         broker.cli(&["produce", "actions/alerts", "alerts", &action.to_string()]);
     }
-    wait_until("all is recorded", || has_settings(&status()) && broker.list().len() == 1);
+    wait_until("all is recorded", || {
+        has_settings(&status()) && broker.list().len() == 1
+    });
     consumer.signal(Signal::SIGTERM);
     consumer.wait();
     std::fs::remove_dir_all(broker.path("offsets")).expect("removed");
@@ -44,7 +51,9 @@ fn alerts_added_rules_and_mutes_outlive_retention_and_the_state_file() {
     });
     assert!(has_settings(&restored), "{restored}");
     broker.cli(&["alerts", "ack", "hot", "--container=web", "--by=ben"]);
-    wait_until("it is acknowledged", || broker.list()[0]["acknowledged_by"] == "ben");
+    wait_until("it is acknowledged", || {
+        broker.list()[0]["acknowledged_by"] == "ben"
+    });
     broker.cli(&["forget", "p"]);
     wait_until("the alert has ended", || {
         broker.process.connect().listing("LAST|alerts/hot/#")[0].contains(r#""state":"ok""#)

@@ -31,7 +31,9 @@ impl TestConsumer {
     pub fn new(rules: &str, group_wait_ms: u64) -> Self {
         let (commands_tx, commands) = mpsc::channel(256);
         let (alert_events_tx, alert_events) = mpsc::channel(256);
-        let destinations = vec![Destination::Email { to: "anna@example.org".to_owned() }];
+        let destinations = vec![Destination::Email {
+            to: "anna@example.org".to_owned(),
+        }];
         let parts = EngineParts {
             evaluator: RuleEvaluator::new(file::parse(Path::new("test"), rules).expect(rules).list),
             quiet_hours: None,
@@ -51,7 +53,13 @@ impl TestConsumer {
         let mut engine = Engine::new(parts, START_MS);
         engine.activate(START_MS);
         engine.set_receiving_since(Some(START_MS));
-        Self { engine, sent: Vec::new(), commands, alert_events, offset: 0 }
+        Self {
+            engine,
+            sent: Vec::new(),
+            commands,
+            alert_events,
+            offset: 0,
+        }
     }
 
     /// Delivers a record `at_ms` after the start.
@@ -78,7 +86,10 @@ impl TestConsumer {
         }
         self.engine.commit(now_ms);
         while let Ok(SendRequest { notification, .. }) = self.commands.try_recv() {
-            let delivered = DeliveryEvent::Delivered { id: notification.id, confirmed: true };
+            let delivered = DeliveryEvent::Delivered {
+                id: notification.id,
+                confirmed: true,
+            };
             self.engine.on_delivery_event(delivered, now_ms);
             self.sent.push((at_ms, notification));
         }

@@ -28,7 +28,12 @@ impl TestBroker {
     pub fn start() -> Self {
         let (dir, port) = (temp_dir(), free_port());
         let process = BrokerProcess::start_on(port, &dir.path().join("data"), &[]);
-        Self { process, port, brokers: format!("--brokers=127.0.0.1:{port}"), dir }
+        Self {
+            process,
+            port,
+            brokers: format!("--brokers=127.0.0.1:{port}"),
+            dir,
+        }
     }
 
     /// Kills the broker with SIGKILL, and waits until it has ended.
@@ -69,7 +74,9 @@ pub fn aklight(args: &[&str]) -> Command {
 /// Returns a command that runs `aklight serve` on loopback, with its data in `dir`.
 pub fn serve_command(dir: &Path, port: u16, flags: &[&str]) -> Command {
     let mut command = aklight(&[&["serve"], flags].concat());
-    command.env("AKLIGHT_DIR", dir).env("AKLIGHT_LISTEN", format!("127.0.0.1:{port}"));
+    command
+        .env("AKLIGHT_DIR", dir)
+        .env("AKLIGHT_LISTEN", format!("127.0.0.1:{port}"));
     command.env("AKLIGHT_LISTEN_HTTP", format!("127.0.0.1:{}", port + 70));
     command
 }
@@ -82,13 +89,21 @@ pub fn run(args: &[&str]) -> Output {
 /// Runs the command, which must succeed, and returns what it printed.
 pub fn stdout_of(args: &[&str]) -> String {
     let output = run(args);
-    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{args:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8(output.stdout).expect("text")
 }
 
 /// Like [`stdout_of`], and writes `input` to the command's standard input.
 pub fn stdout_with_input(mut command: Command, input: &str) -> String {
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("started");
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("started");
     let mut stdin = child.stdin.take().expect("piped");
     let (stdout, input) = (child.stdout.take().expect("piped"), input.to_owned());
     // Each pipe has its own thread, because the input and the output may be longer than a pipe holds.
@@ -119,7 +134,9 @@ pub fn try_http(address: SocketAddr, head: &str, body: &str) -> std::io::Result<
 }
 
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     runtime.expect("a runtime").block_on(future)
 }
 
@@ -129,12 +146,18 @@ pub fn now_ms() -> u64 {
 
 /// Returns an address on which no server listens.
 pub fn unused_address() -> String {
-    aklight_app::port_reservation::reserve(0).expect("a port").to_string()
+    aklight_app::port_reservation::reserve(0)
+        .expect("a port")
+        .to_string()
 }
 
 /// Prefixes a text with its length in two bytes, as MQTT and Kafka do.
 pub fn length_prefixed(text: &str) -> Vec<u8> {
-    [&u16::try_from(text.len()).expect("short").to_be_bytes(), text.as_bytes()].concat()
+    [
+        &u16::try_from(text.len()).expect("short").to_be_bytes(),
+        text.as_bytes(),
+    ]
+    .concat()
 }
 
 /// Starts an HTTP server that responds to every request with `body`. Returns its URL and the bodies of the requests.
@@ -145,7 +168,10 @@ pub fn http_server(body: &'static str) -> (String, mpsc::Receiver<String>) {
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let mut reader = BufReader::new(&stream);
-            let head = (&mut reader).lines().map_while(Result::ok).take_while(|it| !it.is_empty());
+            let head = (&mut reader)
+                .lines()
+                .map_while(Result::ok)
+                .take_while(|it| !it.is_empty());
             let lengths =
                 head.filter_map(|it| it.strip_prefix("content-length: ")?.parse::<u64>().ok());
             let length: u64 = lengths.sum();
@@ -159,9 +185,13 @@ pub fn http_server(body: &'static str) -> (String, mpsc::Receiver<String>) {
 
 /// Returns the first segment of a partition, and the position of `payload` in it.
 pub fn find_payload(data_dir: &Path, partition: u32, payload: &str) -> Option<(PathBuf, usize)> {
-    let path = data_dir.join(format!("partition_{partition}.log/00000000000000000000.log"));
+    let path = data_dir.join(format!(
+        "partition_{partition}.log/00000000000000000000.log"
+    ));
     let bytes = std::fs::read(&path).expect("read");
-    let position = bytes.windows(payload.len()).position(|part| part == payload.as_bytes())?;
+    let position = bytes
+        .windows(payload.len())
+        .position(|part| part == payload.as_bytes())?;
     Some((path, position))
 }
 

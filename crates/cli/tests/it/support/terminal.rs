@@ -27,8 +27,14 @@ pub struct Screen {
 impl Screen {
     /// Returns the lines, without blanks at their ends.
     pub fn text(&self) -> String {
-        let lines = self.cells.iter().map(|line| line.iter().collect::<String>());
-        lines.map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
+        let lines = self
+            .cells
+            .iter()
+            .map(|line| line.iter().collect::<String>());
+        lines
+            .map(|line| line.trim_end().to_owned())
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 
     fn write(&mut self, c: char) {
@@ -54,7 +60,11 @@ impl Screen {
             c => {
                 self.log_char(c);
                 let (row, column) = (self.row, self.column);
-                if let Some(cell) = self.cells.get_mut(row).and_then(|line| line.get_mut(column)) {
+                if let Some(cell) = self
+                    .cells
+                    .get_mut(row)
+                    .and_then(|line| line.get_mut(column))
+                {
                     *cell = c;
                 }
                 self.column += 1;
@@ -72,7 +82,10 @@ impl Screen {
         let (arguments, command) = escape.split_at(escape.len() - 1);
         let arguments = arguments.trim_start_matches('[');
         let number = |n: usize| {
-            let number = arguments.split(';').nth(n).and_then(|text| text.parse().ok());
+            let number = arguments
+                .split(';')
+                .nth(n)
+                .and_then(|text| text.parse().ok());
             number.unwrap_or(1_usize).max(1) - 1
         };
         match (command, arguments) {
@@ -113,7 +126,10 @@ impl Terminal {
         let keys = script.stdin.take();
         let mut output = script.stdout.take().expect("piped");
         let cells = vec![vec![' '; columns]; rows];
-        let screen = Arc::new(Mutex::new(Screen { cells, ..Screen::default() }));
+        let screen = Arc::new(Mutex::new(Screen {
+            cells,
+            ..Screen::default()
+        }));
         let shared = Arc::clone(&screen);
         std::thread::spawn(move || {
             let (mut chunk, mut rest) = ([0; 4096], Vec::new());
@@ -126,10 +142,16 @@ impl Terminal {
                 };
                 let text: Vec<u8> = rest.drain(..valid).collect();
                 let mut screen = shared.lock().expect("not poisoned");
-                String::from_utf8_lossy(&text).chars().for_each(|c| screen.write(c));
+                String::from_utf8_lossy(&text)
+                    .chars()
+                    .for_each(|c| screen.write(c));
             }
         });
-        Self { script, keys, screen }
+        Self {
+            script,
+            keys,
+            screen,
+        }
     }
 
     pub fn screen(&self) -> Screen {
@@ -138,7 +160,10 @@ impl Terminal {
 
     pub fn press(&mut self, keys: &str) {
         let stdin = self.keys.as_mut().expect("open");
-        stdin.write_all(keys.as_bytes()).and_then(|()| stdin.flush()).expect("typed");
+        stdin
+            .write_all(keys.as_bytes())
+            .and_then(|()| stdin.flush())
+            .expect("typed");
     }
 
     /// Waits until the screen contains all of these parts. Returns the text of the screen.
@@ -153,7 +178,9 @@ impl Terminal {
 
     /// Waits until this text was written outside of the alternate screen.
     pub fn wait_for_log(&self, part: &str) {
-        wait_until_or(part, &|| self.screen().log, || self.screen().log.contains(part));
+        wait_until_or(part, &|| self.screen().log, || {
+            self.screen().log.contains(part)
+        });
     }
 
     /// Waits until the shell in the terminal has started the command `name`, and returns its process
@@ -179,7 +206,11 @@ impl Drop for Terminal {
 fn descendant(pid: u32, name: &str) -> Option<u32> {
     children(pid).into_iter().find_map(|(child, words)| {
         let program = words.split(' ').next().unwrap_or_default();
-        if program.ends_with(name) { Some(child) } else { descendant(child, name) }
+        if program.ends_with(name) {
+            Some(child)
+        } else {
+            descendant(child, name)
+        }
     })
 }
 
@@ -189,5 +220,9 @@ fn wait_until_or(what: &str, context: &dyn Fn() -> String, mut condition: impl F
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         wait_until(what, &mut condition);
     }));
-    assert!(outcome.is_ok(), "timed out waiting for {what}; found:\n{}", context());
+    assert!(
+        outcome.is_ok(),
+        "timed out waiting for {what}; found:\n{}",
+        context()
+    );
 }

@@ -125,8 +125,10 @@ pub(crate) async fn handler(
     }
     super::search_words(query.search.as_deref())?;
     let host = query.host.as_deref().unwrap_or("+");
-    let patterns =
-        parse_patterns(&[&format!("metrics/docker/{host}/#"), &format!("info/docker/{host}/#")])?;
+    let patterns = parse_patterns(&[
+        &format!("metrics/docker/{host}/#"),
+        &format!("info/docker/{host}/#"),
+    ])?;
     let read = context.read(patterns.clone(), move |store, _| {
         serde_json::to_vec(&build(store, &patterns, &query)?).map_err(Problem::internal)
     });
@@ -160,7 +162,12 @@ fn load(
     budget: &Budget,
 ) -> Result<(), Problem> {
     let records = read_json(store, latest, PAYLOAD_BYTES_MAX, budget)?;
-    for JsonRecord { topic, time, mut payload } in records {
+    for JsonRecord {
+        topic,
+        time,
+        mut payload,
+    } in records
+    {
         if let Some((host, container, metric)) = split_topic(&topic)
             && let Some(entity) = entities.get_mut(&(host.to_owned(), container.to_owned()))
             && entity.metrics.len() < METRICS_MAX
@@ -182,7 +189,11 @@ fn build(
         split_topic(&it.topic).is_some_and(|(_, container, _)| {
             let is_recent = now.saturating_sub(it.time_us / 1000) < CONTAINER_TTL_MS;
             container.is_empty()
-                || is_recent && query.container.as_ref().is_none_or(|name| name == container)
+                || is_recent
+                    && query
+                        .container
+                        .as_ref()
+                        .is_none_or(|name| name == container)
         })
     });
     let mut last_seen = foldhash::HashMap::<_, u64>::default();
@@ -196,7 +207,12 @@ fn build(
         let (host, container) = (host.to_owned(), container.to_owned());
         (
             (host.clone(), container.clone()),
-            MonitoredEntity { host, container, last_seen, ..MonitoredEntity::default() },
+            MonitoredEntity {
+                host,
+                container,
+                last_seen,
+                ..MonitoredEntity::default()
+            },
         )
     };
     let mut entities: Entities = last_seen.into_iter().map(entity).collect();
@@ -212,12 +228,15 @@ fn build(
     load(store, &first, &mut entities, &budget)?;
     remove_deleted(&mut entities);
     add_alerts(store, &mut entities, &budget)?;
-    entities.values_mut().for_each(|entity| entity.evaluate(now));
+    entities
+        .values_mut()
+        .for_each(|entity| entity.evaluate(now));
     count_containers(&mut entities);
 
     let search = query.search.as_deref().unwrap_or_default().trim();
-    let (hosts, containers) =
-        entities.into_values().partition(|entity| entity.container.is_empty());
+    let (hosts, containers) = entities
+        .into_values()
+        .partition(|entity| entity.container.is_empty());
     let mut hosts = select(hosts, search, None, query.hosts);
     let mut containers = select(
         containers,
@@ -231,8 +250,11 @@ fn build(
         .chain(&containers.items)
         .map(|it| (it.host.clone(), it.container.clone()))
         .collect();
-    let mut selected: Entities =
-        keys.iter().cloned().zip(hosts.items.drain(..).chain(containers.items.drain(..))).collect();
+    let mut selected: Entities = keys
+        .iter()
+        .cloned()
+        .zip(hosts.items.drain(..).chain(containers.items.drain(..)))
+        .collect();
     others.retain(|it| {
         split_topic(&it.topic).is_some_and(|(host, container, metric)| {
             (metric != "processes" || query.host.is_some())
@@ -242,19 +264,34 @@ fn build(
     load(store, &others, &mut selected, &budget)?;
     for mut entity in keys.iter().filter_map(|key| selected.remove(key)) {
         entity.evaluate(now);
-        if entity.container.is_empty() { &mut hosts } else { &mut containers }.items.push(entity);
+        if entity.container.is_empty() {
+            &mut hosts
+        } else {
+            &mut containers
+        }
+        .items
+        .push(entity);
     }
-    Ok(Overview { now, hosts, containers })
+    Ok(Overview {
+        now,
+        hosts,
+        containers,
+    })
 }
 
 /// Removes the containers that were deleted, and the hosts that a user has removed and that have not reported since.
 fn remove_deleted(entities: &mut Entities) {
     let is_deleted = |it: &MonitoredEntity| it.field("info", "value") == 0;
-    let hosts = entities.values().filter(|it| it.container.is_empty() && is_deleted(it));
-    let removed: BTreeMap<_, _> =
-        hosts.map(|it| (it.host.clone(), it.field("info", "time").as_u64())).collect();
+    let hosts = entities
+        .values()
+        .filter(|it| it.container.is_empty() && is_deleted(it));
+    let removed: BTreeMap<_, _> = hosts
+        .map(|it| (it.host.clone(), it.field("info", "time").as_u64()))
+        .collect();
     entities.retain(|_, it| {
-        removed.get(&it.host).is_none_or(|time| Some(it.last_seen) > *time)
+        removed
+            .get(&it.host)
+            .is_none_or(|time| Some(it.last_seen) > *time)
             && (it.container.is_empty() || !is_deleted(it))
     });
 }
@@ -268,12 +305,23 @@ fn add_alerts(
     if !patterns.iter().any(|pattern| store.may_read_any(pattern)) {
         return Ok(());
     }
-    let alerts = read_json(store, &store.blocking_latest(&patterns)?, PAYLOAD_BYTES_MAX, budget)?
-        .into_iter();
-    for alert in alerts.map(|record| record.payload).filter(|alert| alert["state"] == "firing") {
+    let alerts = read_json(
+        store,
+        &store.blocking_latest(&patterns)?,
+        PAYLOAD_BYTES_MAX,
+        budget,
+    )?
+    .into_iter();
+    for alert in alerts
+        .map(|record| record.payload)
+        .filter(|alert| alert["state"] == "firing")
+    {
         // The alert of a PromQL rule names its host and its container in labels. An exporter's instance has a port.
         let label = |name: &str| alert["labels"][name].as_str().unwrap_or_default();
-        let labelled = (label("instance").split(':').next().unwrap_or_default(), label("name"));
+        let labelled = (
+            label("instance").split(':').next().unwrap_or_default(),
+            label("name"),
+        );
         let (host, container) = split_topic(alert["topic"].as_str().unwrap_or_default())
             .map_or(labelled, |it| (it.0, it.1));
         let keys = [container, ""].map(|container| (host.to_owned(), container.to_owned()));
@@ -282,8 +330,9 @@ fn add_alerts(
             .into_iter()
             .take(1 + usize::from(is_labelled))
             .find(|key| entities.contains_key(key));
-        if let Some(entity) =
-            key.and_then(|key| entities.get_mut(&key)).filter(|it| it.alerts.len() < ALERTS_MAX)
+        if let Some(entity) = key
+            .and_then(|key| entities.get_mut(&key))
+            .filter(|it| it.alerts.len() < ALERTS_MAX)
         {
             entity.alerts.push(alert);
         }
@@ -312,11 +361,19 @@ fn select(
 ) -> EntityList {
     let (total, mut levels) = (items.len(), BTreeMap::new());
     items.retain(|entity| search.is_empty() || matches(entity, search));
-    items.iter().for_each(|entity| *levels.entry(entity.level).or_default() += 1);
+    items
+        .iter()
+        .for_each(|entity| *levels.entry(entity.level).or_default() += 1);
     match sort {
         None => items.sort_by_cached_key(|it| {
             let project = it.field("info", PROJECT).as_str().map(str::to_owned);
-            (it.level.min(StatusLevel::Ok), it.problems == 0, project.is_none(), project, it.level)
+            (
+                it.level.min(StatusLevel::Ok),
+                it.problems == 0,
+                project.is_none(),
+                project,
+                it.level,
+            )
         }),
         Some((ContainerOrder::Name, is_reversed)) => {
             items.sort_by_cached_key(|it| it.container.to_lowercase());
@@ -328,7 +385,9 @@ fn select(
             // The last samples of a stopped container are not its present use. Containers without a number come last.
             let ((metric, field), sign) = (order.source(), if is_reversed { 1.0 } else { -1.0 });
             let number = |it: &MonitoredEntity| {
-                it.field(metric, field).as_f64().filter(|_| it.is_running() || metric == "restarts")
+                it.field(metric, field)
+                    .as_f64()
+                    .filter(|_| it.is_running() || metric == "restarts")
             };
             let key =
                 |it: &MonitoredEntity| number(it).map_or(f64::INFINITY, |number| sign * number);
@@ -336,14 +395,25 @@ fn select(
         }
     }
     items.truncate(limit.unwrap_or(LIMIT_DEFAULT));
-    EntityList { items, levels, total }
+    EntityList {
+        items,
+        levels,
+        total,
+    }
 }
 
 fn matches(entity: &MonitoredEntity, search: &str) -> bool {
-    let MonitoredEntity { host, container, state, detail, .. } = entity;
+    let MonitoredEntity {
+        host,
+        container,
+        state,
+        detail,
+        ..
+    } = entity;
     if search.contains(['+', '#']) || search.starts_with("metrics/") {
-        let levels =
-            ["metrics", "docker", host, container].into_iter().filter(|level| !level.is_empty());
+        let levels = ["metrics", "docker", host, container]
+            .into_iter()
+            .filter(|level| !level.is_empty());
         return search.split('/').zip(levels).all(|(pattern, level)| {
             pattern == "+"
                 || pattern
@@ -351,12 +421,24 @@ fn matches(entity: &MonitoredEntity, search: &str) -> bool {
                     .map_or(pattern == level, |prefix| level.starts_with(prefix))
         });
     }
-    let info = entity.metrics.get("info").and_then(Value::as_object).into_iter().flatten();
+    let info = entity
+        .metrics
+        .get("info")
+        .and_then(Value::as_object)
+        .into_iter()
+        .flatten();
     let info =
         info.filter(|(name, _)| name.contains('.') || matches!(name.as_str(), "image" | "id"));
     let info: Vec<_> = info.filter_map(|(_, value)| value.as_str()).collect();
     let names = unescape(&format!("{host} {container}"));
-    let text = format!("{} {state} {detail} {}", String::from_utf8_lossy(&names), info.join(" "))
-        .to_lowercase();
-    search.to_lowercase().split_whitespace().all(|word| text.contains(word))
+    let text = format!(
+        "{} {state} {detail} {}",
+        String::from_utf8_lossy(&names),
+        info.join(" ")
+    )
+    .to_lowercase();
+    search
+        .to_lowercase()
+        .split_whitespace()
+        .all(|word| text.contains(word))
 }

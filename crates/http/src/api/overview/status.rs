@@ -65,7 +65,9 @@ fn alert_level(alert: &Value, now_ms: u64) -> StatusLevel {
 
 impl MonitoredEntity {
     pub(super) fn field(&self, metric: &str, field: &str) -> &Value {
-        self.metrics.get(metric).map_or(&Value::Null, |payload| &payload[field])
+        self.metrics
+            .get(metric)
+            .map_or(&Value::Null, |payload| &payload[field])
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -83,28 +85,50 @@ impl MonitoredEntity {
 
     fn describe(&self, now_ms: u64) -> (StatusLevel, &str, String) {
         use StatusLevel::{Critical, Info, Off, Ok, Warning};
-        let (is_host, idle_ms) = (self.container.is_empty(), now_ms.saturating_sub(self.last_seen));
-        let interval_ms = self.field(if is_host { "cpu" } else { "state" }, "interval_ms").as_u64();
+        let (is_host, idle_ms) = (
+            self.container.is_empty(),
+            now_ms.saturating_sub(self.last_seen),
+        );
+        let interval_ms = self
+            .field(if is_host { "cpu" } else { "state" }, "interval_ms")
+            .as_u64();
         if idle_ms
-            > STALE_AFTER_MS.max(interval_ms.unwrap_or_default().saturating_mul(MISSED_SAMPLES_MAX))
+            > STALE_AFTER_MS.max(
+                interval_ms
+                    .unwrap_or_default()
+                    .saturating_mul(MISSED_SAMPLES_MAX),
+            )
         {
             let detail = format!("no data for {}", format_duration(idle_ms - idle_ms % 1000));
             // The containers of a host that is down are not further problems.
-            return if is_host { (Critical, "down", detail) } else { (Off, "stale", detail) };
+            return if is_host {
+                (Critical, "down", detail)
+            } else {
+                (Off, "stale", detail)
+            };
         }
         if is_host {
             return match self.field("cost", "engine_error").as_str() {
-                Some(error) => (Warning, "up", format!("containers are not monitored: {error}")),
+                Some(error) => (
+                    Warning,
+                    "up",
+                    format!("containers are not monitored: {error}"),
+                ),
                 None => (Ok, "up", String::new()),
             };
         }
         let field = |name| self.field("state", name);
-        let exit =
-            field("exit_code").as_i64().map(|code| format!("exit code {code}")).unwrap_or_default();
-        let throttled =
-            self.field("throttling", "value").as_f64().filter(|it| *it >= THROTTLED_PERCENT_MIN);
-        let throttled =
-            throttled.map(|percent| format!("throttled {percent:.0}%")).unwrap_or_default();
+        let exit = field("exit_code")
+            .as_i64()
+            .map(|code| format!("exit code {code}"))
+            .unwrap_or_default();
+        let throttled = self
+            .field("throttling", "value")
+            .as_f64()
+            .filter(|it| *it >= THROTTLED_PERCENT_MIN);
+        let throttled = throttled
+            .map(|percent| format!("throttled {percent:.0}%"))
+            .unwrap_or_default();
         let is_oom_killed = field("oom_killed") == 1;
         match (field("state").as_str(), field("health").as_str()) {
             (None, _) => (Off, "unknown", String::new()),
@@ -118,7 +142,11 @@ impl MonitoredEntity {
             (Some("restarting"), _) => (Warning, "restarting", exit),
             (Some(state @ ("paused" | "created")), _) => (Off, state, String::new()),
             _ if is_oom_killed => (Critical, "OOM-killed", exit),
-            (Some(state), _) => (if field("failed") == 1 { Critical } else { Off }, state, exit),
+            (Some(state), _) => (
+                if field("failed") == 1 { Critical } else { Off },
+                state,
+                exit,
+            ),
         }
     }
 }
@@ -147,11 +175,31 @@ mod tests {
                 10_000,
                 Warning,
             ),
-            (&running, json!([{"severity": "critical", "muted_until": 9_000}]), 10_000, Critical),
+            (
+                &running,
+                json!([{"severity": "critical", "muted_until": 9_000}]),
+                10_000,
+                Critical,
+            ),
             (&running, json!([]), 1_000, Off),
-            (&json!({"state": "running", "interval_ms": 60_000}), json!([]), 1_000, Ok),
-            (&json!({"state": "exited", "failed": 1}), json!([]), 10_000, Critical),
-            (&json!({"state": "exited", "failed": 0}), json!([]), 10_000, Off),
+            (
+                &json!({"state": "running", "interval_ms": 60_000}),
+                json!([]),
+                1_000,
+                Ok,
+            ),
+            (
+                &json!({"state": "exited", "failed": 1}),
+                json!([]),
+                10_000,
+                Critical,
+            ),
+            (
+                &json!({"state": "exited", "failed": 0}),
+                json!([]),
+                10_000,
+                Off,
+            ),
         ] {
             let mut container = MonitoredEntity {
                 container: "web".to_owned(),

@@ -31,12 +31,23 @@ const DEPTH_MAX: usize = 32;
 const ONEOF_VALUES_MAX: usize = 1 << 16;
 
 /// The fields that the broker does not store. They are skipped, so that their form cannot make a request fail.
-const IGNORED_FIELDS: [&str; 5] =
-    ["droppedAttributesCount", "entityRefs", "exemplars", "max", "min"];
+const IGNORED_FIELDS: [&str; 5] = [
+    "droppedAttributesCount",
+    "entityRefs",
+    "exemplars",
+    "max",
+    "min",
+];
 
 /// The fields that hold doubles. Some other fields with these names hold objects.
-const DOUBLE_FIELDS: [&str; 6] =
-    ["doubleValue", "explicitBounds", "quantile", "sum", "value", "zeroThreshold"];
+const DOUBLE_FIELDS: [&str; 6] = [
+    "doubleValue",
+    "explicitBounds",
+    "quantile",
+    "sum",
+    "value",
+    "zeroThreshold",
+];
 
 /// Reads a `Metric`.
 pub fn parse_metric(json: &[u8]) -> Result<Metric, Error> {
@@ -53,7 +64,11 @@ pub fn parse_metric(json: &[u8]) -> Result<Metric, Error> {
         summary: Option<Summary>,
     }
     let json = str::from_utf8(json).map_err(Error::custom)?;
-    let fields = MetricFields::deserialize(JsonField { name: "metrics", json, depth: 0 })?;
+    let fields = MetricFields::deserialize(JsonField {
+        name: "metrics",
+        json,
+        depth: 0,
+    })?;
     let data = [
         fields.gauge.map(Data::Gauge),
         fields.sum.map(Data::Sum),
@@ -77,8 +92,14 @@ pub fn parse_metric(json: &[u8]) -> Result<Metric, Error> {
 }
 
 pub fn resource<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Resource>, D::Error> {
-    let field = |json: &'de RawValue| JsonField { name: "resource", json: json.get(), depth: 0 };
-    let resource = Option::deserialize(json)?.map(field).map(Resource::deserialize);
+    let field = |json: &'de RawValue| JsonField {
+        name: "resource",
+        json: json.get(),
+        depth: 0,
+    };
+    let resource = Option::deserialize(json)?
+        .map(field)
+        .map(Resource::deserialize);
     resource.transpose().map_err(D::Error::custom)
 }
 
@@ -89,7 +110,10 @@ pub fn text<'de, D: Deserializer<'de>>(json: D) -> Result<String, D::Error> {
 
 /// Returns the unparsed text of each object in an array.
 pub fn objects<'de, D: Deserializer<'de>>(json: D) -> Result<Vec<Bytes>, D::Error> {
-    Ok(Vec::<RawObject>::deserialize(json)?.into_iter().map(|RawObject(text)| text).collect())
+    Ok(Vec::<RawObject>::deserialize(json)?
+        .into_iter()
+        .map(|RawObject(text)| text)
+        .collect())
 }
 
 /// The unparsed text of a JSON object. Other JSON values are rejected at once, because they could bypass `FIELDS_MAX`,
@@ -135,7 +159,9 @@ impl<'de> JsonField<'_, 'de> {
         let missing = required.filter(|(key, _)| members.iter().all(|(name, _)| name != key));
         members.extend(missing.map(|(key, json)| (key.to_owned(), json)));
         let depth = self.depth + 1;
-        let fields = members.iter().map(|(name, json)| (&**name, JsonField { name, json, depth }));
+        let fields = members
+            .iter()
+            .map(|(name, json)| (&**name, JsonField { name, json, depth }));
         MapDeserializer::new(fields).deserialize_any(visitor)
     }
 }
@@ -153,7 +179,11 @@ impl<'de> Deserializer<'de> for JsonField<'_, 'de> {
             (_, Some(b'[')) => {
                 let items: Vec<&RawValue> = serde_json::from_str(self.json)?;
                 let depth = self.depth + 1;
-                let items = items.into_iter().map(|item| Self { json: item.get(), depth, ..self });
+                let items = items.into_iter().map(|item| Self {
+                    json: item.get(),
+                    depth,
+                    ..self
+                });
                 SeqDeserializer::new(items).deserialize_any(visitor)
             }
             ("aggregationTemporality", _) => {

@@ -78,19 +78,28 @@ pub(crate) async fn export(
         "" | "identity" => false,
         _ => return unsupported("compress the body with gzip, or not at all"),
     };
-    Ok(match store_request(state, store, body, is_json, is_gzip).await {
-        Ok(partial_success) => {
-            // The generated type would write `"partialSuccess": null`.
-            let json =
-                partial_success.as_ref().map_or(json!({}), |it| json!({ "partialSuccess": it }));
-            encode_response(&ExportMetricsServiceResponse { partial_success }, json, is_json)
-        }
-        Err(problem) => {
-            let status = RpcStatus { message: problem.text.clone() };
-            let json = json!({ "message": status.message });
-            problem.with_body(encode_response(&status, json, is_json))
-        }
-    })
+    Ok(
+        match store_request(state, store, body, is_json, is_gzip).await {
+            Ok(partial_success) => {
+                // The generated type would write `"partialSuccess": null`.
+                let json = partial_success
+                    .as_ref()
+                    .map_or(json!({}), |it| json!({ "partialSuccess": it }));
+                encode_response(
+                    &ExportMetricsServiceResponse { partial_success },
+                    json,
+                    is_json,
+                )
+            }
+            Err(problem) => {
+                let status = RpcStatus {
+                    message: problem.text.clone(),
+                };
+                let json = json!({ "message": status.message });
+                problem.with_body(encode_response(&status, json, is_json))
+            }
+        },
+    )
 }
 
 /// Stores metrics that OpenTelemetry sends by OTLP/gRPC.
@@ -108,7 +117,9 @@ pub(crate) async fn export_grpc(
 ) -> Result<Response, Problem> {
     let (message, is_gzip) = grpc::parse_request(&headers, &body)?;
     let partial_success = store_request(state, store, message, false, is_gzip).await?;
-    Ok(grpc::response(&ExportMetricsServiceResponse { partial_success }))
+    Ok(grpc::response(&ExportMetricsServiceResponse {
+        partial_success,
+    }))
 }
 
 /// Stores a request. Returns what was rejected, if anything was.
@@ -133,17 +144,22 @@ async fn store_request(
         )
     };
     let rejections = super::store(&state, store, add).await?;
-    Ok((rejections.count() > 0).then(|| ExportMetricsPartialSuccess {
-        rejected_data_points: rejections.count() as i64,
-        error_message: rejections.to_string(),
-    }))
+    Ok(
+        (rejections.count() > 0).then(|| ExportMetricsPartialSuccess {
+            rejected_data_points: rejections.count() as i64,
+            error_message: rejections.to_string(),
+        }),
+    )
 }
 
 fn parse_metric(bytes: &[u8], is_json: bool, budget: &Budget) -> Result<Metric, Problem> {
     // One byte can be a count of 64 bits.
     check_memory(budget, bytes.len() * size_of::<u64>())?;
     if is_json {
-        check_memory(budget, memchr::memchr_iter(b'{', bytes).count() * POINT_BYTES)?;
+        check_memory(
+            budget,
+            memchr::memchr_iter(b'{', bytes).count() * POINT_BYTES,
+        )?;
         return json::parse_metric(bytes).map_err(|error| invalid("a metric", &error));
     }
     // The fields of a short metric are not counted, because they cannot exceed the budget.
@@ -159,8 +175,11 @@ fn parse_metric(bytes: &[u8], is_json: bool, budget: &Budget) -> Result<Metric, 
 
 /// Returns the name of a metric without decoding its points. It is empty if the metric is not valid.
 fn parse_name(bytes: &[u8], is_json: bool) -> String {
-    let name: Option<Named> =
-        if is_json { serde_json::from_slice(bytes).ok() } else { decode(bytes).ok() };
+    let name: Option<Named> = if is_json {
+        serde_json::from_slice(bytes).ok()
+    } else {
+        decode(bytes).ok()
+    };
     name.unwrap_or_default().name
 }
 
@@ -186,7 +205,9 @@ fn parse_request(
     }
     if !is_json {
         check_size(&body)?;
-        budget.charge(count_fields(&body, METRIC_DEPTH) * FIELD_BYTES).map_err(|_| too_large())?;
+        budget
+            .charge(count_fields(&body, METRIC_DEPTH) * FIELD_BYTES)
+            .map_err(|_| too_large())?;
         return decode(body);
     }
     let request: ExportRequest =

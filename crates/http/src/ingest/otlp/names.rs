@@ -17,7 +17,11 @@ const PER_UNITS: &str = "s=second m=minute min=minute h=hour d=day w=week mo=mon
 pub fn prometheus_name(name: &str, unit: &str, kind: MetricType) -> (String, String) {
     let (main, period) = unit.split_once('/').unwrap_or((unit, ""));
     let (main, period) = (unit_word(main, UNITS), unit_word(period, PER_UNITS));
-    let period = if period.is_empty() { period } else { format!("per_{period}") };
+    let period = if period.is_empty() {
+        period
+    } else {
+        format!("per_{period}")
+    };
     let mut name = sanitized(name).trim_end_matches('_').to_owned();
     if name.is_empty() {
         return Default::default();
@@ -25,22 +29,37 @@ pub fn prometheus_name(name: &str, unit: &str, kind: MetricType) -> (String, Str
     if kind == MetricType::Counter {
         name = name.strip_suffix("_total").unwrap_or(&name).to_owned();
     }
-    let ratio = if unit == "1" && kind == MetricType::Gauge { "ratio" } else { "" };
+    let ratio = if unit == "1" && kind == MetricType::Gauge {
+        "ratio"
+    } else {
+        ""
+    };
     for suffix in [&main, &period, ratio] {
         if !suffix.is_empty() && !format!("_{name}_").contains(&format!("_{suffix}_")) {
             name = format!("{name}_{suffix}");
         }
     }
-    name += if kind == MetricType::Counter { "_total" } else { "" };
-    (name, format!("{main}_{period}").trim_matches('_').to_owned())
+    name += if kind == MetricType::Counter {
+        "_total"
+    } else {
+        ""
+    };
+    (
+        name,
+        format!("{main}_{period}").trim_matches('_').to_owned(),
+    )
 }
 
 /// Returns the full word for a unit. An annotation in braces, such as `{request}`, has no word.
 fn unit_word(unit: &str, table: &str) -> String {
     let unit = unit.split('{').next().unwrap_or_default().trim();
-    let full_name =
-        table.split_whitespace().find_map(|pair| pair.strip_prefix(unit)?.strip_prefix('='));
-    full_name.map_or_else(|| sanitized(unit).trim_matches('_').to_owned(), str::to_owned)
+    let full_name = table
+        .split_whitespace()
+        .find_map(|pair| pair.strip_prefix(unit)?.strip_prefix('='));
+    full_name.map_or_else(
+        || sanitized(unit).trim_matches('_').to_owned(),
+        str::to_owned,
+    )
 }
 
 #[cfg(test)]
@@ -52,7 +71,12 @@ mod tests {
     #[test]
     fn a_name_gets_its_unit_once_and_a_counter_ends_in_total() {
         for (name, unit, kind, expected) in [
-            ("http.server.duration", "ms", Histogram, "http_server_duration_milliseconds"),
+            (
+                "http.server.duration",
+                "ms",
+                Histogram,
+                "http_server_duration_milliseconds",
+            ),
             ("orders", "{order}", Counter, "orders_total"),
             ("sent.bytes.total", "By", Counter, "sent_bytes_total"),
             ("cpu.total", "s", Counter, "cpu_seconds_total"),

@@ -102,12 +102,23 @@ pub(super) fn add(
 ) -> Result<(), Problem> {
     let mut ordinal = 0;
     for resource in &request.resource_metrics {
-        let attributes = resource.resource.as_ref().map_or(&[][..], |it| &it.attributes);
+        let attributes = resource
+            .resource
+            .as_ref()
+            .map_or(&[][..], |it| &it.attributes);
         let find = |key| {
-            attributes.iter().find(|it| it.key == key).map(to_text).filter(|it| !it.is_empty())
+            attributes
+                .iter()
+                .find(|it| it.key == key)
+                .map(to_text)
+                .filter(|it| !it.is_empty())
         };
         let [namespace, name, instance] = IDENTITY_KEYS.map(find);
-        let job = [namespace, name].into_iter().flatten().collect::<Vec<_>>().join("/");
+        let job = [namespace, name]
+            .into_iter()
+            .flatten()
+            .collect::<Vec<_>>()
+            .join("/");
         let has_id = instance.is_some();
         let is_promoted = |it: &&KeyValue| {
             let has_prefix =
@@ -123,15 +134,29 @@ pub(super) fn add(
                 && to_text(it).len() <= PROMOTED_BYTES_MAX
         };
         let instance = instance.unwrap_or_else(|| {
-            INSTANCE_ATTRIBUTES.into_iter().filter_map(find).collect::<Vec<_>>().join(":").into()
+            INSTANCE_ATTRIBUTES
+                .into_iter()
+                .filter_map(find)
+                .collect::<Vec<_>>()
+                .join(":")
+                .into()
         });
-        let source = [("job".into(), Cow::from(job)), ("instance".into(), instance)]
-            .into_iter()
-            .filter(|it| !it.1.is_empty())
-            .collect();
+        let source = [
+            ("job".into(), Cow::from(job)),
+            ("instance".into(), instance),
+        ]
+        .into_iter()
+        .filter(|it| !it.1.is_empty())
+        .collect();
         let inherited = to_labels(attributes.iter().filter(is_promoted));
-        let mut converter =
-            ResourceConverter { batch, request: context, source, inherited, ordinal, newest_ns: 0 };
+        let mut converter = ResourceConverter {
+            batch,
+            request: context,
+            source,
+            inherited,
+            ordinal,
+            newest_ns: 0,
+        };
         converter.add_scopes(resource)?;
         converter.add_target_info(attributes)?;
         ordinal = converter.ordinal;
@@ -142,9 +167,15 @@ pub(super) fn add(
 /// Converts attributes to labels. If several keys become one name, as `a.b` and `a_b` do, their values are joined with
 /// `;` in the order of the keys, as OpenTelemetry's specification of Prometheus compatibility requires.
 fn to_labels<'a>(attributes: impl IntoIterator<Item = &'a KeyValue>) -> Labels<'a> {
-    let mut pairs: Vec<_> = attributes.into_iter().map(|it| (sanitized(&it.key), it)).collect();
+    let mut pairs: Vec<_> = attributes
+        .into_iter()
+        .map(|it| (sanitized(&it.key), it))
+        .collect();
     pairs.sort_by(|(one, a), (other, b)| (one, &a.key).cmp(&(other, &b.key)));
-    let mut labels: Labels<'a> = pairs.into_iter().map(|(name, it)| (name, to_text(it))).collect();
+    let mut labels: Labels<'a> = pairs
+        .into_iter()
+        .map(|(name, it)| (name, to_text(it)))
+        .collect();
     labels.dedup_by(|(name, value), (first, values)| {
         if name == first {
             values.to_mut().extend([";", value]);
@@ -156,7 +187,9 @@ fn to_labels<'a>(attributes: impl IntoIterator<Item = &'a KeyValue>) -> Labels<'
 
 fn to_text(attribute: &KeyValue) -> Cow<'_, str> {
     match &attribute.value {
-        Some(AnyValue { value: Some(any_value::Value::StringValue(text)) }) => text.into(),
+        Some(AnyValue {
+            value: Some(any_value::Value::StringValue(text)),
+        }) => text.into(),
         other => match other.as_ref().and_then(to_json) {
             Some(Value::String(text)) => text.into(),
             other => other.map_or("".into(), |it| it.to_string().into()),
@@ -184,9 +217,12 @@ fn to_json(value: &AnyValue) -> Option<Value> {
 /// histograms lack is reduced to their finest one, whose buckets are 0.3 % wide.
 fn to_native(point: &ExponentialHistogramDataPoint) -> Histogram {
     let side = |buckets: &Option<Buckets>| {
-        let buckets =
-            buckets.iter().flat_map(|it| (i64::from(it.offset) + 1..).zip(&it.bucket_counts));
-        let filled = buckets.filter(|(_, count)| **count > 0).take(BUCKETS_MAX << 4);
+        let buckets = buckets
+            .iter()
+            .flat_map(|it| (i64::from(it.offset) + 1..).zip(&it.bucket_counts));
+        let filled = buckets
+            .filter(|(_, count)| **count > 0)
+            .take(BUCKETS_MAX << 4);
         filled
             .map(|(index, count)| (index.try_into().unwrap_or(i32::MAX), *count as f64))
             .collect::<Vec<_>>()
@@ -215,16 +251,22 @@ impl<'a> ResourceConverter<'a> {
         let mut owners = HashMap::default();
         for (index, scope) in scopes.iter().enumerate().filter(|_| scopes.len() > 1) {
             for metric in &scope.metrics {
-                let owner = owners.entry(parse_name(metric, is_json)).or_insert(Some(index));
+                let owner = owners
+                    .entry(parse_name(metric, is_json))
+                    .or_insert(Some(index));
                 owner.take_if(|owner| scopes[*owner].scope != scope.scope);
             }
         }
         for scope in scopes {
             for metric in &scope.metrics {
-                let (metric, resource_labels) =
-                    (parse_metric(metric, is_json, &self.batch.budget)?, self.inherited.len());
-                if let Some(scope) =
-                    scope.scope.as_ref().filter(|_| owners.get(&metric.name) == Some(&None))
+                let (metric, resource_labels) = (
+                    parse_metric(metric, is_json, &self.batch.budget)?,
+                    self.inherited.len(),
+                );
+                if let Some(scope) = scope
+                    .scope
+                    .as_ref()
+                    .filter(|_| owners.get(&metric.name) == Some(&None))
                 {
                     self.inherited.extend([
                         ("otel_scope_name".into(), (&scope.name).into()),
@@ -239,17 +281,24 @@ impl<'a> ResourceConverter<'a> {
     }
 
     fn add_metric(&mut self, metric: &Metric) -> Result<(), Problem> {
-        let Some(data) = &metric.data else { return Ok(()) };
+        let Some(data) = &metric.data else {
+            return Ok(());
+        };
         let kind = match data {
-            Data::Sum(Sum { is_monotonic: true, .. }) => MetricType::Counter,
+            Data::Sum(Sum {
+                is_monotonic: true, ..
+            }) => MetricType::Counter,
             Data::Sum(_) | Data::Gauge(_) => MetricType::Gauge,
             Data::Histogram(_) | Data::ExponentialHistogram(_) => MetricType::Histogram,
             Data::Summary(_) => MetricType::Summary,
         };
         // The unit "1" is dropped from sums. A sum that can decrease becomes a gauge, and a gauge with that unit would
         // wrongly get the suffix `_ratio`.
-        let unit =
-            if matches!(data, Data::Sum(_)) && metric.unit == "1" { "" } else { &metric.unit };
+        let unit = if matches!(data, Data::Sum(_)) && metric.unit == "1" {
+            ""
+        } else {
+            &metric.unit
+        };
         let (name, unit) = names::prometheus_name(&metric.name, unit, kind);
         let temporality = match data {
             Data::Sum(it) => it.aggregation_temporality(),
@@ -332,8 +381,10 @@ impl<'a> ResourceConverter<'a> {
                         .quantile_values
                         .iter()
                         .map(|it| ("", Some(("quantile", it.quantile)), it.value.into()));
-                    let totals =
-                        [("_sum", None, it.sum.into()), ("_count", None, (it.count as f64).into())];
+                    let totals = [
+                        ("_sum", None, it.sum.into()),
+                        ("_count", None, (it.count as f64).into()),
+                    ];
                     self.add_point(
                         &context(&it.attributes, (0, it.time_unix_nano), it.flags),
                         quantiles.chain(totals),
@@ -357,7 +408,13 @@ impl<'a> ResourceConverter<'a> {
         context: &PointContext<'_>,
         samples: impl IntoIterator<Item = (&'static str, Option<(&'static str, f64)>, sample::Value)>,
     ) -> Result<(), Problem> {
-        let PointContext { name, period_ns, temporality, is_stale, .. } = *context;
+        let PointContext {
+            name,
+            period_ns,
+            temporality,
+            is_stale,
+            ..
+        } = *context;
         (self.ordinal, self.newest_ns) = (self.ordinal + 1, self.newest_ns.max(period_ns.1));
         // The sizes are checked first, because the work below is repeated for each point and each sample.
         let has_label =
@@ -367,26 +424,45 @@ impl<'a> ResourceConverter<'a> {
         } else if !(1..LABELS_BYTES_MAX).contains(&name.len())
             || context.labels.len() > LABELS_BYTES_MAX / 2
         {
-            let error = if name.is_empty() { SeriesError::NoName } else { SeriesError::TooLong };
-            self.batch.rejections.add(&error.to_string(), name, [self.ordinal]);
+            let error = if name.is_empty() {
+                SeriesError::NoName
+            } else {
+                SeriesError::TooLong
+            };
+            self.batch
+                .rejections
+                .add(&error.to_string(), name, [self.ordinal]);
             return Ok(());
         }
-        let inherited = self
-            .inherited
-            .iter()
-            .filter(|(name, _)| context.labels.binary_search_by(|own| own.0.cmp(name)).is_err());
-        let own = context.labels.iter().chain(inherited).map(|(name, value)| match &**name {
-            "job" if has_label(&self.source, name) => ("exported_job", &**value),
-            "instance" if has_label(&self.source, name) => ("exported_instance", &**value),
-            name => (name, &**value),
+        let inherited = self.inherited.iter().filter(|(name, _)| {
+            context
+                .labels
+                .binary_search_by(|own| own.0.cmp(name))
+                .is_err()
         });
-        let shared: Vec<_> =
-            own.chain(self.source.iter().map(|(name, value)| (&**name, &**value))).collect();
+        let own = context
+            .labels
+            .iter()
+            .chain(inherited)
+            .map(|(name, value)| match &**name {
+                "job" if has_label(&self.source, name) => ("exported_job", &**value),
+                "instance" if has_label(&self.source, name) => ("exported_instance", &**value),
+                name => (name, &**value),
+            });
+        let shared: Vec<_> = own
+            .chain(self.source.iter().map(|(name, value)| (&**name, &**value)))
+            .collect();
         let is_checked = temporality == AggregationTemporality::Cumulative
-            && shared.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
+            && shared
+                .iter()
+                .map(|(name, value)| name.len() + value.len())
+                .sum::<usize>()
                 <= LABELS_BYTES_MAX;
         if is_checked
-            && !self.request.start_times.admit(&(self.request.account, name, &shared), period_ns)
+            && !self
+                .request
+                .start_times
+                .admit(&(self.request.account, name, &shared), period_ns)
         {
             self.batch.rejections.add(OVERLAP, name, [self.ordinal]);
             return Ok(());
@@ -401,9 +477,15 @@ impl<'a> ResourceConverter<'a> {
                 Cow::from(name) + suffix,
                 extra_label.map(|(name, number)| (name, format_float(number))),
             );
-            let extra_label = extra_label.iter().map(|(name, value)| (*name, value.as_str()));
-            let mut labels =
-                shared.iter().copied().chain([(NAME, &*name)]).chain(extra_label).collect();
+            let extra_label = extra_label
+                .iter()
+                .map(|(name, value)| (*name, value.as_str()));
+            let mut labels = shared
+                .iter()
+                .copied()
+                .chain([(NAME, &*name)])
+                .chain(extra_label)
+                .collect();
             let (ms, value) = (
                 (period_ns.1 / 1_000_000).cast_signed(),
                 if is_stale { STALE.into() } else { value },
@@ -411,7 +493,12 @@ impl<'a> ResourceConverter<'a> {
             crate::ingest::add(
                 self.batch,
                 &mut labels,
-                &[Point { ms, value, ordinal: self.ordinal, delta }],
+                &[Point {
+                    ms,
+                    value,
+                    ordinal: self.ordinal,
+                    delta,
+                }],
             )?;
         }
         Ok(())
@@ -419,8 +506,11 @@ impl<'a> ResourceConverter<'a> {
 
     /// Adds the series that describes the resource. Long attributes, such as a command line, are left out.
     fn add_target_info(&mut self, attributes: &[KeyValue]) -> Result<(), Problem> {
-        let mut labels =
-            to_labels(attributes.iter().filter(|it| !IDENTITY_KEYS.contains(&it.key.as_str())));
+        let mut labels = to_labels(
+            attributes
+                .iter()
+                .filter(|it| !IDENTITY_KEYS.contains(&it.key.as_str())),
+        );
         labels.sort_by_key(|(name, value)| name.len() + value.len());
         let mut bytes = 0;
         labels.retain(|(name, value)| {

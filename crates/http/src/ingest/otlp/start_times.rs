@@ -29,7 +29,14 @@ impl StartTimes {
         let hash = periods.hasher().hash_one(series);
         let known = periods.entry(hash).or_default();
         if start_ns >= known.0 || end_ns.saturating_sub(known.1) > IDLE_NS_MAX {
-            *known = (start_ns, if start_ns == known.0 { end_ns.max(known.1) } else { end_ns });
+            *known = (
+                start_ns,
+                if start_ns == known.0 {
+                    end_ns.max(known.1)
+                } else {
+                    end_ns
+                },
+            );
         }
         start_ns == known.0 || start_ns == 0 || end_ns <= known.0
     }

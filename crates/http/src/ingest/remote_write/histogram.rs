@@ -80,17 +80,33 @@ impl WireHistogram {
         if is_stale(self.sum) {
             return (self.ms, STALE.into());
         }
-        let hints = [ResetHint::Unknown, ResetHint::Reset, ResetHint::NotReset, ResetHint::Gauge];
+        let hints = [
+            ResetHint::Unknown,
+            ResetHint::Reset,
+            ResetHint::NotReset,
+            ResetHint::Gauge,
+        ];
         let mut histogram = Histogram {
             schema: self.schema,
             count: self.count_int as f64 + self.count_float,
             sum: self.sum,
             zero_threshold: self.zero_threshold,
             zero_count: self.zero_count_int as f64 + self.zero_count_float,
-            positive: buckets(&self.positive_spans, &self.positive_deltas, &self.positive_counts),
-            negative: buckets(&self.negative_spans, &self.negative_deltas, &self.negative_counts),
+            positive: buckets(
+                &self.positive_spans,
+                &self.positive_deltas,
+                &self.positive_counts,
+            ),
+            negative: buckets(
+                &self.negative_spans,
+                &self.negative_deltas,
+                &self.negative_counts,
+            ),
             bounds: self.custom_values,
-            reset_hint: hints.get(self.reset_hint as usize).copied().unwrap_or_default(),
+            reset_hint: hints
+                .get(self.reset_hint as usize)
+                .copied()
+                .unwrap_or_default(),
         };
         if histogram.positive.len() + histogram.negative.len() <= BUCKETS_MAX
             && self.schema > *EXPONENTIAL_SCHEMAS.end()

@@ -45,7 +45,10 @@ fn read_metadata(disk: &dyn Disk, dir: &Path, clock: SharedClock) -> io::Result<
     let mut names = disk.list(dir)?;
     // The segments, whose names begin with a digit, are read last, because the other files refer to their entries.
     names.sort_unstable_by(|one, other| other.cmp(one));
-    for name in names.iter().filter(|name| *name != "lock" && !name.ends_with(".new")) {
+    for name in names
+        .iter()
+        .filter(|name| *name != "lock" && !name.ends_with(".new"))
+    {
         replace_file(&copy, dir, name, &[&data_dir::read(disk, &dir.join(name))?])?;
     }
     let (log, _) =
@@ -60,9 +63,16 @@ fn read_metadata(disk: &dyn Disk, dir: &Path, clock: SharedClock) -> io::Result<
     };
     let end = bounds.last.map_or(next, |(_, index)| index.next());
     while next < end {
-        let batches = log.read_indexes(next, end, READ_BYTES).map_err(io::Error::other)?;
-        next = batches.last().map_or(end, |batch| batch.header.index.next());
-        for batch in batches.iter().filter(|batch| batch.header.kind == BatchKind::Command) {
+        let batches = log
+            .read_indexes(next, end, READ_BYTES)
+            .map_err(io::Error::other)?;
+        next = batches
+            .last()
+            .map_or(end, |batch| batch.header.index.next());
+        for batch in batches
+            .iter()
+            .filter(|batch| batch.header.kind == BatchKind::Command)
+        {
             let command = serde_json::from_slice(&batch.body)?;
             metadata.apply_command(command, batch.header.index.0, batch.header.first_time_us);
         }

@@ -9,9 +9,16 @@ pub(super) struct DeadLetterOnce;
 
 impl Invariant for DeadLetterOnce {
     fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
-        let Event::Queue(QueueClientEvent::Received { received, .. }) = event else { return };
-        let Some(message) = history.messages.get(received.message) else { return };
-        let first = message.deliveries.iter().find(|delivery| delivery.received.is_dead_letter);
+        let Event::Queue(QueueClientEvent::Received { received, .. }) = event else {
+            return;
+        };
+        let Some(message) = history.messages.get(received.message) else {
+            return;
+        };
+        let first = message
+            .deliveries
+            .iter()
+            .find(|delivery| delivery.received.is_dead_letter);
         if let Some(first) =
             first.filter(|first| received.is_dead_letter && first.received.id != received.id)
         {
@@ -30,8 +37,14 @@ mod tests {
     #[test]
     fn a_second_dead_letter_is_found() {
         let dead_lettered = || messages(1).received(dead_letter(0, 8), 0, 1);
-        let second_attempt = ReceivedMessage { attempt: 2, ..dead_letter(0, 8) };
+        let second_attempt = ReceivedMessage {
+            attempt: 2,
+            ..dead_letter(0, 8)
+        };
         expect(&[], dead_lettered().received(second_attempt, 200, 201));
-        expect(&[Rule::DeadLetterOnce], dead_lettered().received(dead_letter(0, 9), 200, 201));
+        expect(
+            &[Rule::DeadLetterOnce],
+            dead_lettered().received(dead_letter(0, 9), 200, 201),
+        );
     }
 }

@@ -35,19 +35,35 @@ mod tests {
     fn a_redelivery_before_the_visibility_timeout_is_found() {
         let in_flight = || messages(1).received(attempt(0, 1), 0, 30).alive_at(500);
         expect(&[], in_flight().received(attempt(0, 2), 40, 100));
-        expect(&[Rule::ExclusiveDelivery], in_flight().received(attempt(0, 2), 40, 98));
-        expect(&[Rule::ExclusiveDelivery], in_flight().received(dead_letter(0, 9), 40, 98));
+        expect(
+            &[Rule::ExclusiveDelivery],
+            in_flight().received(attempt(0, 2), 40, 98),
+        );
+        expect(
+            &[Rule::ExclusiveDelivery],
+            in_flight().received(dead_letter(0, 9), 40, 98),
+        );
         let extended = || in_flight().extended(attempt(0, 1), 80);
-        expect(&[Rule::ExclusiveDelivery], extended().received(attempt(0, 2), 40, 170));
+        expect(
+            &[Rule::ExclusiveDelivery],
+            extended().received(attempt(0, 2), 40, 170),
+        );
         expect(&[], extended().received(attempt(0, 2), 40, 180));
     }
 
     #[test]
     fn a_return_and_the_end_of_the_connection_release_a_message() {
-        let twice = || messages(1).received(attempt(0, 1), 0, 1).received(attempt(0, 2), 40, 50);
+        let twice = || {
+            messages(1)
+                .received(attempt(0, 1), 0, 1)
+                .received(attempt(0, 2), 40, 50)
+        };
         expect(&[], twice().alive_at(49));
         expect(&[Rule::ExclusiveDelivery], twice().alive_at(51));
         expect(&[], twice().alive_at(500).nack_sent(attempt(0, 1), 49));
-        expect(&[Rule::ExclusiveDelivery], twice().alive_at(500).nack_sent(attempt(0, 1), 51));
+        expect(
+            &[Rule::ExclusiveDelivery],
+            twice().alive_at(500).nack_sent(attempt(0, 1), 51),
+        );
     }
 }

@@ -9,21 +9,39 @@ pub(super) const ATTEMPTS_MAX: u32 = 3;
 
 /// Returns the `ReceivedMessage` for delivery number `attempt` of `message`. The message comes from its original queue.
 pub(super) const fn attempt(message: u64, attempt: u32) -> ReceivedMessage {
-    ReceivedMessage { message, queue: 0, is_dead_letter: false, group: 1, id: message, attempt }
+    ReceivedMessage {
+        message,
+        queue: 0,
+        is_dead_letter: false,
+        group: 1,
+        id: message,
+        attempt,
+    }
 }
 
 /// Returns the `ReceivedMessage` for the first delivery of `message` from the dead-letter queue, where it has the id
 /// `id`.
 pub(super) const fn dead_letter(message: u64, id: u64) -> ReceivedMessage {
-    ReceivedMessage { is_dead_letter: true, id, ..attempt(message, 1) }
+    ReceivedMessage {
+        is_dead_letter: true,
+        id,
+        ..attempt(message, 1)
+    }
 }
 
 /// Returns an example history in which `count` messages were sent and acknowledged.
 pub(super) fn messages(count: u64) -> HistoryBuilder {
     (0..count).fold(HistoryBuilder::new(), |history, message| {
-        let sent =
-            QueueClientEvent::Sent { message, queue: 0, group: 1, attempts_max: ATTEMPTS_MAX };
-        history.queue(sent).queue(QueueClientEvent::Accepted { message, id: message })
+        let sent = QueueClientEvent::Sent {
+            message,
+            queue: 0,
+            group: 1,
+            attempts_max: ATTEMPTS_MAX,
+        };
+        history.queue(sent).queue(QueueClientEvent::Accepted {
+            message,
+            id: message,
+        })
     })
 }
 
@@ -52,19 +70,31 @@ impl HistoryBuilder {
     }
 
     pub(super) fn extended(self, received: ReceivedMessage, requested_ms: u64) -> Self {
-        self.queue(QueueClientEvent::Extended { received, requested_us: requested_ms * 1000 })
+        self.queue(QueueClientEvent::Extended {
+            received,
+            requested_us: requested_ms * 1000,
+        })
     }
 
     pub(super) fn nack_sent(self, received: ReceivedMessage, at_ms: u64) -> Self {
-        self.queue(QueueClientEvent::NackSent { received, at_us: at_ms * 1000 })
+        self.queue(QueueClientEvent::NackSent {
+            received,
+            at_us: at_ms * 1000,
+        })
     }
 
     pub(super) fn ack_sent(self, received: ReceivedMessage, at_ms: u64) -> Self {
-        self.queue(QueueClientEvent::AckSent { received, at_us: at_ms * 1000 })
+        self.queue(QueueClientEvent::AckSent {
+            received,
+            at_us: at_ms * 1000,
+        })
     }
 
     pub(super) fn finished(self, received: ReceivedMessage, at_ms: u64) -> Self {
         self.ack_sent(received, at_ms)
-            .queue(QueueClientEvent::AckConfirmed { received, at_us: at_ms * 1000 })
+            .queue(QueueClientEvent::AckConfirmed {
+                received,
+                at_us: at_ms * 1000,
+            })
     }
 }

@@ -18,12 +18,16 @@ impl Invariant for GroupOrder {
     fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
         let messages = &history.messages;
         let grouped = messages.iter().filter(|(_, message)| message.group != 0);
-        let mut ordered: Vec<_> = grouped.filter(|(_, message)| message.id.is_some()).collect();
+        let mut ordered: Vec<_> = grouped
+            .filter(|(_, message)| message.id.is_some())
+            .collect();
         ordered.sort_by_key(|(_, message)| message.id);
         let mut previous = BTreeMap::new();
         for (number, message) in ordered {
             let before = previous.insert((message.queue, message.group), (number, message));
-            let first = message.source_deliveries().min_by_key(|delivery| delivery.at_us);
+            let first = message
+                .source_deliveries()
+                .min_by_key(|delivery| delivery.at_us);
             if let Some(((number, before), first)) = before.zip(first)
                 && !has_left(messages, before, first)
             {
@@ -45,8 +49,9 @@ fn has_left(messages: &MessageHistory, message: &SentMessage, next: &Delivery) -
     let is_in_flight = message
         .source_deliveries()
         .any(|delivery| messages.in_flight_until_us(delivery) > next.at_us);
-    let is_redelivered =
-        message.source_deliveries().any(|delivery| delivery.requested_us > next.at_us);
+    let is_redelivered = message
+        .source_deliveries()
+        .any(|delivery| delivery.requested_us > next.at_us);
     !is_redelivered && (is_done || (message.is_dead_letter() && !is_in_flight))
 }
 
@@ -61,7 +66,10 @@ mod tests {
         let (first, second) = (attempt(0, 1), attempt(1, 1));
         let in_flight = || messages(2).received(first, 0, 1).alive_at(500);
         expect(&[], in_flight().ack_sent(first, 10).received(second, 5, 11));
-        expect(&[Rule::GroupOrder], in_flight().received(second, 5, 11).ack_sent(first, 12));
+        expect(
+            &[Rule::GroupOrder],
+            in_flight().received(second, 5, 11).ack_sent(first, 12),
+        );
         expect(&[Rule::GroupOrder], messages(2).received(second, 5, 11));
         let again = in_flight().ack_sent(first, 10).received(second, 5, 11);
         expect(&[Rule::GroupOrder], again.received(attempt(0, 2), 200, 201));
@@ -70,13 +78,15 @@ mod tests {
     #[test]
     fn a_dead_letter_releases_its_group() {
         let dead_lettered = || {
-            messages(2).received(attempt(0, 1), 0, 1).alive_at(500).received(
-                dead_letter(0, 9),
-                0,
-                300,
-            )
+            messages(2)
+                .received(attempt(0, 1), 0, 1)
+                .alive_at(500)
+                .received(dead_letter(0, 9), 0, 300)
         };
         expect(&[], dead_lettered().received(attempt(1, 1), 5, 110));
-        expect(&[Rule::GroupOrder], dead_lettered().received(attempt(1, 1), 5, 90));
+        expect(
+            &[Rule::GroupOrder],
+            dead_lettered().received(attempt(1, 1), 5, 90),
+        );
     }
 }

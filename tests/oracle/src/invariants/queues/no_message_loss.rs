@@ -10,7 +10,9 @@ pub(super) struct NoMessageLoss;
 
 impl Invariant for NoMessageLoss {
     fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
-        let Event::Converged { .. } = event else { return };
+        let Event::Converged { .. } = event else {
+            return;
+        };
         for (number, message) in history.messages.iter() {
             if let Some(id) = message.id.filter(|_| !message.is_finished()) {
                 let text = format!(
@@ -35,10 +37,17 @@ mod tests {
         let converged = || Event::Converged { at_us: 0 };
         let received = || messages(1).received(attempt(0, 1), 0, 1);
         expect(&[Rule::NoMessageLoss], messages(1).event(converged()));
-        expect(&[Rule::NoMessageLoss], received().ack_sent(attempt(0, 1), 2).event(converged()));
-        expect(&[], received().finished(attempt(0, 1), 2).event(converged()));
-        let dead_lettered =
-            received().received(dead_letter(0, 9), 200, 201).finished(dead_letter(0, 9), 202);
+        expect(
+            &[Rule::NoMessageLoss],
+            received().ack_sent(attempt(0, 1), 2).event(converged()),
+        );
+        expect(
+            &[],
+            received().finished(attempt(0, 1), 2).event(converged()),
+        );
+        let dead_lettered = received()
+            .received(dead_letter(0, 9), 200, 201)
+            .finished(dead_letter(0, 9), 202);
         expect(&[], dead_lettered.event(converged()));
     }
 }

@@ -10,9 +10,14 @@ pub(super) struct NoPhantomMessages;
 
 impl Invariant for NoPhantomMessages {
     fn observe(&mut self, event: &Event, history: &EventHistory, violations: &mut Violations) {
-        let Event::Queue(QueueClientEvent::Received { received, .. }) = event else { return };
+        let Event::Queue(QueueClientEvent::Received { received, .. }) = event else {
+            return;
+        };
         match history.messages.get(received.message) {
-            None => violations.add(Rule::NoPhantomMessages, format!("{received} was never sent")),
+            None => violations.add(
+                Rule::NoPhantomMessages,
+                format!("{received} was never sent"),
+            ),
             Some(sent) if (sent.queue, sent.group) != (received.queue, received.group) => {
                 let text = format!(
                     "{received} has group {}; it was sent to queue {} with group {}",
@@ -27,7 +32,9 @@ impl Invariant for NoPhantomMessages {
     // A worker may receive a message before its sender has the acknowledgement, so ids are compared after the run.
     fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
         for (_, message) in history.messages.iter() {
-            let mut candidates = message.source_deliveries().map(|delivery| delivery.received);
+            let mut candidates = message
+                .source_deliveries()
+                .map(|delivery| delivery.received);
             if let Some(id) = message.id
                 && let Some(received) = candidates.find(|received| received.id != id)
             {
@@ -56,7 +63,10 @@ mod tests {
             ReceivedMessage { id: 7, ..sent },
         ];
         for altered in altered.into_iter().chain([attempt(1, 1)]) {
-            expect(&[Rule::NoPhantomMessages], messages(1).received(altered, 0, 1));
+            expect(
+                &[Rule::NoPhantomMessages],
+                messages(1).received(altered, 0, 1),
+            );
         }
     }
 }

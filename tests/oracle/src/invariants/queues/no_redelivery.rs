@@ -15,7 +15,9 @@ impl Invariant for NoRedelivery {
     fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
         let messages = &history.messages;
         for (done, other) in messages.iter().flat_map(|(_, message)| message.pairs()) {
-            let Some(finished_us) = done.acked_us else { continue };
+            let Some(finished_us) = done.acked_us else {
+                continue;
+            };
             let is_requested_later =
                 other.is_same_message(done.received) && other.requested_us > finished_us;
             let was_in_flight = finished_us < messages.in_flight_until_us(done);
@@ -38,14 +40,31 @@ mod tests {
 
     #[test]
     fn a_redelivery_after_done_is_found() {
-        let late =
-            || messages(1).received(attempt(0, 1), 0, 1).finished(attempt(0, 1), 150).alive_at(150);
+        let late = || {
+            messages(1)
+                .received(attempt(0, 1), 0, 1)
+                .finished(attempt(0, 1), 150)
+                .alive_at(150)
+        };
         expect(&[], late().received(attempt(0, 2), 149, 151));
         expect(&[], late().received(dead_letter(0, 9), 200, 201));
-        expect(&[Rule::NoRedelivery], late().received(attempt(0, 2), 151, 152));
-        let prompt =
-            || messages(1).received(attempt(0, 1), 0, 1).finished(attempt(0, 1), 50).alive_at(60);
-        expect(&[Rule::NoRedelivery], prompt().received(attempt(0, 2), 40, 200));
-        expect(&[Rule::NoRedelivery], prompt().received(dead_letter(0, 9), 200, 201));
+        expect(
+            &[Rule::NoRedelivery],
+            late().received(attempt(0, 2), 151, 152),
+        );
+        let prompt = || {
+            messages(1)
+                .received(attempt(0, 1), 0, 1)
+                .finished(attempt(0, 1), 50)
+                .alive_at(60)
+        };
+        expect(
+            &[Rule::NoRedelivery],
+            prompt().received(attempt(0, 2), 40, 200),
+        );
+        expect(
+            &[Rule::NoRedelivery],
+            prompt().received(dead_letter(0, 9), 200, 201),
+        );
     }
 }

@@ -18,10 +18,20 @@ const PARTITIONS_MAX: u32 = 4;
 
 #[derive(Debug, Clone, Copy)]
 enum StreamRequest {
-    Create { claim: &'static str, partitions: u32 },
-    Alter { retention_ms: u64 },
-    AddPartitions { total: u32 },
-    DeleteRecords { partition: PartitionId, before: Offset },
+    Create {
+        claim: &'static str,
+        partitions: u32,
+    },
+    Alter {
+        retention_ms: u64,
+    },
+    AddPartitions {
+        total: u32,
+    },
+    DeleteRecords {
+        partition: PartitionId,
+        before: Offset,
+    },
     Delete,
 }
 
@@ -36,7 +46,9 @@ impl StreamRequest {
                 before: Offset(rng.between(partition.start, partition.end)),
             },
             // The retention is either unlimited, or longer than any run.
-            (4, _) => Self::Alter { retention_ms: rng.below(3) * RETENTION_US / 1000 },
+            (4, _) => Self::Alter {
+                retention_ms: rng.below(3) * RETENTION_US / 1000,
+            },
             _ => Self::Delete,
         }
     }
@@ -45,7 +57,12 @@ impl StreamRequest {
         match self {
             Self::Create { claim, partitions } => {
                 let (topics, partitions) = (vec![claim.to_owned()], Some(partitions));
-                let new = NewStream { name, topics, partitions, ..NewStream::default() };
+                let new = NewStream {
+                    name,
+                    topics,
+                    partitions,
+                    ..NewStream::default()
+                };
                 store.create_stream(new, false).await
             }
             Self::Alter { retention_ms } => {
@@ -57,7 +74,9 @@ impl StreamRequest {
             }
             Self::AddPartitions { total } => store.add_partitions(&name, total, false).await,
             Self::DeleteRecords { partition, before } => {
-                store.delete_records(&name, Some(partition), Some(before)).await
+                store
+                    .delete_records(&name, Some(partition), Some(before))
+                    .await
             }
             Self::Delete => store.delete_stream(&name, false).await,
         }
@@ -76,34 +95,51 @@ pub async fn administer(mut ctx: ClientContext) {
 }
 
 fn partition_ids(view: &StreamView) -> Vec<PartitionId> {
-    view.partitions.iter().map(|partition| PartitionId(partition.id)).collect()
+    view.partitions
+        .iter()
+        .map(|partition| PartitionId(partition.id))
+        .collect()
 }
 
 /// Changes the stream that has a random claim. If there is none, creates it under the name `new_name`.
 async fn change_stream(ctx: &mut ClientContext, new_name: String) {
-    let Some(broker) = random_broker(ctx) else { return };
+    let Some(broker) = random_broker(ctx) else {
+        return;
+    };
     let list = |store: StoreHandle| async move { store.streams().await };
-    let Ok(views) = request(ctx, broker, list).await else { return };
+    let Ok(views) = request(ctx, broker, list).await else {
+        return;
+    };
     for view in &views {
         let (stream, partitions) = (view.name.clone(), partition_ids(view));
-        ctx.recorder.stream(&StreamEvent::Listed { stream, partitions });
+        ctx.recorder
+            .stream(&StreamEvent::Listed { stream, partitions });
     }
     let claim = CLAIMS[ctx.rng.below(CLAIMS.len() as u64) as usize];
     let (name, partitions, change) = match views.iter().find(|view| view.topics == [claim]) {
-        Some(view) => {
-            (view.name.clone(), partition_ids(view), StreamRequest::for_stream(view, &mut ctx.rng))
-        }
+        Some(view) => (
+            view.name.clone(),
+            partition_ids(view),
+            StreamRequest::for_stream(view, &mut ctx.rng),
+        ),
         None => {
             let partitions = ctx.rng.between(1, 2) as u32;
-            (new_name, Vec::new(), StreamRequest::Create { claim, partitions })
+            (
+                new_name,
+                Vec::new(),
+                StreamRequest::Create { claim, partitions },
+            )
         }
     };
     match change {
         StreamRequest::DeleteRecords { partition, before } => {
-            ctx.recorder.stream(&StreamEvent::DeletingRecords { partition, before });
+            ctx.recorder
+                .stream(&StreamEvent::DeletingRecords { partition, before });
         }
         StreamRequest::Delete => {
-            ctx.recorder.stream(&StreamEvent::Deleting { stream: name.clone() });
+            ctx.recorder.stream(&StreamEvent::Deleting {
+                stream: name.clone(),
+            });
         }
         _ => {}
     }
@@ -117,5 +153,6 @@ async fn change_stream(ctx: &mut ClientContext, new_name: String) {
             ctx.recorder.stream(&StreamEvent::Deleted { partitions });
         }
     }
-    ctx.recorder.log_request(started_us, &format!("{text}: {result:?}"));
+    ctx.recorder
+        .log_request(started_us, &format!("{text}: {result:?}"));
 }

@@ -39,11 +39,17 @@ pub async fn audit(
     }
     for broker in &brokers {
         while let Err(reason) = request(&ctx, *broker, probe).await {
-            set_status(&status, format!("broker {broker} to write to every partition: {reason}"));
+            set_status(
+                &status,
+                format!("broker {broker} to write to every partition: {reason}"),
+            );
             ctx.pause_ms(100, 300).await;
         }
         while let Err(reason) = read(&ctx, *broker).await {
-            set_status(&status, format!("broker {broker} to read every partition: {reason}"));
+            set_status(
+                &status,
+                format!("broker {broker} to read every partition: {reason}"),
+            );
             ctx.pause_ms(100, 300).await;
         }
     }
@@ -51,13 +57,18 @@ pub async fn audit(
         set_status(&status, record);
         ctx.pause_ms(100, 100).await;
     }
-    ctx.recorder.observe(&Event::Converged { at_us: ctx.recorder.now_us() });
+    ctx.recorder.observe(&Event::Converged {
+        at_us: ctx.recorder.now_us(),
+    });
     if !expects_compaction {
         return;
     }
     for broker in &brokers {
         while let Ok(Some(reason)) | Err(reason) = read(&ctx, *broker).await {
-            set_status(&status, format!("broker {broker} to compact its replicas: {reason}"));
+            set_status(
+                &status,
+                format!("broker {broker} to compact its replicas: {reason}"),
+            );
             ctx.pause_ms(2000, 2000).await;
         }
     }
@@ -83,7 +94,9 @@ async fn probe(store: StoreHandle) -> Result<(), StoreError> {
     for append in writer.submit().await {
         let partition = append.partition;
         if let Err(error) = append.wait().await {
-            return Err(StoreError::Unavailable(format!("partition {partition}: {error}")));
+            return Err(StoreError::Unavailable(format!(
+                "partition {partition}: {error}"
+            )));
         }
     }
     Ok(())
@@ -102,17 +115,26 @@ pub async fn read_as_of(
 ) -> Result<Option<String>, String> {
     let records = request(ctx, broker, read_partitions).await?;
     let superseded = find_superseded(&records);
-    ctx.recorder.stream(&StreamEvent::Read { broker: BrokerId(broker), started_us, records });
+    ctx.recorder.stream(&StreamEvent::Read {
+        broker: BrokerId(broker),
+        started_us,
+        records,
+    });
     Ok(superseded)
 }
 
 fn find_superseded(records: &[StoredRecord]) -> Option<String> {
     let mut positions = BTreeMap::new();
-    records.iter().filter(|stored| stored.topic == COMPACTED).find_map(|stored| {
-        let (key, newer) = (&stored.key, stored.position.1);
-        let (partition, older) = positions.insert(key, stored.position)?;
-        Some(format!("partition {partition} has the key {key} at the offsets {older} and {newer}"))
-    })
+    records
+        .iter()
+        .filter(|stored| stored.topic == COMPACTED)
+        .find_map(|stored| {
+            let (key, newer) = (&stored.key, stored.position.1);
+            let (partition, older) = positions.insert(key, stored.position)?;
+            Some(format!(
+                "partition {partition} has the key {key} at the offsets {older} and {newer}"
+            ))
+        })
 }
 
 /// Returns the records of the workload. No simulated time passes after the barrier. A slower reader could get a value,

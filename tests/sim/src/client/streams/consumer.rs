@@ -22,7 +22,11 @@ pub async fn consume(
             // However the session ends, the next one continues at the stored positions.
             let _ = run_session(consumer, subscription, &mut ctx, connection).await;
         }
-        let pause_ms_max = if !ctx.is_draining() && ctx.rng.one_in(3) { 8000 } else { 300 };
+        let pause_ms_max = if !ctx.is_draining() && ctx.rng.one_in(3) {
+            8000
+        } else {
+            300
+        };
         ctx.pause_ms(10, pause_ms_max).await;
     }
 }
@@ -33,27 +37,50 @@ async fn run_session(
     ctx: &mut ClientContext,
     mut connection: Connection,
 ) -> Result<(), ConnectionLost> {
-    connection.send(&[Command::RegisterConsumer { id, persistent: true }]).await?;
+    connection
+        .send(&[Command::RegisterConsumer {
+            id,
+            persistent: true,
+        }])
+        .await?;
     let line = connection.read_response().await?;
     if !matches!(Reply::decode(&line), Ok(Reply::OkPositions(_))) {
         return Err(ConnectionLost);
     }
-    connection.request_ok(&Command::Subscribe { pattern }).await?;
+    connection
+        .request_ok(&Command::Subscribe { pattern })
+        .await?;
     let broker = BrokerId(connection.broker);
     for _ in 0..ctx.rng.between(20, 1500) {
         let line = connection.read_response().await?;
-        let Ok(Reply::Message { topic, offset, partition, key, payload, attributes }) =
-            Reply::decode(&line)
+        let Ok(Reply::Message {
+            topic,
+            offset,
+            partition,
+            key,
+            payload,
+            attributes,
+        }) = Reply::decode(&line)
         else {
             return Err(ConnectionLost);
         };
         if *payload != *PROBE_PAYLOAD {
             let (position, topic) = ((partition, offset), topic.as_bytes());
             let stored = StoredRecord::decode(position, topic, &key, &payload, attributes.get());
-            ctx.recorder.stream(&StreamEvent::Delivered { consumer, broker, stored });
+            ctx.recorder.stream(&StreamEvent::Delivered {
+                consumer,
+                broker,
+                stored,
+            });
         }
         if ctx.rng.one_in(12) {
-            connection.send(&[Command::Ack { topic, offset, partition }]).await?;
+            connection
+                .send(&[Command::Ack {
+                    topic,
+                    offset,
+                    partition,
+                }])
+                .await?;
         }
     }
     Ok(())

@@ -72,7 +72,10 @@ pub fn start(clients: &Runtime, context: impl Fn(&str) -> ClientContext) {
     for (consumer, (id, pattern)) in (0..).zip(CONSUMERS) {
         let ctx = context(id);
         let parsed = Pattern::new(pattern).expect("the patterns above are valid");
-        ctx.recorder.stream(&StreamEvent::Subscribed { consumer, pattern: parsed });
+        ctx.recorder.stream(&StreamEvent::Subscribed {
+            consumer,
+            pattern: parsed,
+        });
         clients.spawn(consumer::consume(consumer, (id, pattern), ctx));
     }
     let producing = |name: &str| {
@@ -102,7 +105,10 @@ where
     };
     match timeout(RESPONSE_TIMEOUT, task).await {
         Ok(Ok(response)) => response.map_err(|error| error.to_string()),
-        Ok(Err(error)) => Err(format!("the broker has ended (panic: {})", error.is_panic())),
+        Ok(Err(error)) => Err(format!(
+            "the broker has ended (panic: {})",
+            error.is_panic()
+        )),
         Err(_) => Err("no response in time".to_owned()),
     }
 }

@@ -38,10 +38,23 @@ impl PendingRecord {
         let (sequence, topic) = (self.record.0 + 1, self.topic);
         let (key, payload) = (Cow::Borrowed(self.key.as_bytes()), Cow::Owned(payload));
         if self.kind != RecordKind::Tombstone {
-            return Command::ProduceOnce { sequence, topic, key, payload };
+            return Command::ProduceOnce {
+                sequence,
+                topic,
+                key,
+                payload,
+            };
         }
-        let options = Box::new(ProduceOptions { sequence: Some(sequence), attributes });
-        Command::ProduceWith { options, topic, key, payload }
+        let options = Box::new(ProduceOptions {
+            sequence: Some(sequence),
+            attributes,
+        });
+        Command::ProduceWith {
+            options,
+            topic,
+            key,
+            payload,
+        }
     }
 }
 
@@ -55,8 +68,13 @@ struct ProducerState {
 
 /// Sends records until the simulation stops the clients, and all records are acknowledged.
 pub async fn produce(id: &'static str, is_compacted: bool, ctx: ClientContext) {
-    let mut run =
-        ProducerState { id, is_compacted, ctx, pending: VecDeque::new(), acked: Vec::new() };
+    let mut run = ProducerState {
+        id,
+        is_compacted,
+        ctx,
+        pending: VecDeque::new(),
+        acked: Vec::new(),
+    };
     let mut last_broker = None;
     while !run.is_done() {
         if let Some(connection) = Connection::connect_any(&mut run.ctx, last_broker) {
@@ -76,7 +94,9 @@ impl ProducerState {
 
     async fn run_session(&mut self, mut connection: Connection) -> Result<(), ConnectionLost> {
         let (id, mode) = (self.id, ProducerMode::PerRecord);
-        connection.request_ok(&Command::RegisterProducer { id, mode }).await?;
+        connection
+            .request_ok(&Command::RegisterProducer { id, mode })
+            .await?;
         for _ in 0..self.ctx.rng.between(5, 200) {
             if self.is_done() {
                 break;
@@ -97,14 +117,31 @@ impl ProducerState {
     fn add_burst(&mut self) {
         for _ in 0..self.ctx.rng.between(1, 5) {
             let (topic, key, kind) = self.random_record();
-            if self.pending.iter().any(|it| it.topic == topic && it.key == key) {
+            if self
+                .pending
+                .iter()
+                .any(|it| it.topic == topic && it.key == key)
+            {
                 continue;
             }
-            let record = RecordId(self.ctx.recorder.with_streams(|oracle| oracle.counts().sent));
-            let event =
-                StreamEvent::Sent { record, topic: topic.to_owned(), key: key.clone(), kind };
+            let record = RecordId(
+                self.ctx
+                    .recorder
+                    .with_streams(|oracle| oracle.counts().sent),
+            );
+            let event = StreamEvent::Sent {
+                record,
+                topic: topic.to_owned(),
+                key: key.clone(),
+                kind,
+            };
             self.ctx.recorder.stream(&event);
-            self.pending.push_back(PendingRecord { record, topic, key, kind });
+            self.pending.push_back(PendingRecord {
+                record,
+                topic,
+                key,
+                kind,
+            });
         }
         if self.ctx.rng.one_in(8) {
             self.pending.extend(self.ctx.rng.pick(&self.acked).cloned());
@@ -116,10 +153,22 @@ impl ProducerState {
         let rng = &mut self.ctx.rng;
         if !self.is_compacted {
             let topic = TOPICS[rng.below(TOPICS.len() as u64) as usize];
-            return (topic, format!("{}k{}", self.id, rng.below(KEYS)), RecordKind::Plain);
+            return (
+                topic,
+                format!("{}k{}", self.id, rng.below(KEYS)),
+                RecordKind::Plain,
+            );
         }
-        let oldest = if rng.one_in(10) { 0 } else { newest - RECENT_KEYS };
-        let kind = if rng.one_in(3) { RecordKind::Tombstone } else { RecordKind::Value };
+        let oldest = if rng.one_in(10) {
+            0
+        } else {
+            newest - RECENT_KEYS
+        };
+        let kind = if rng.one_in(3) {
+            RecordKind::Tombstone
+        } else {
+            RecordKind::Value
+        };
         (COMPACTED, format!("k{}", rng.between(oldest, newest)), kind)
     }
 
@@ -130,15 +179,26 @@ impl ProducerState {
         drop(commands);
         for _ in 0..self.pending.len() {
             let line = connection.read_response().await?;
-            let Some(pending) = self.pending.pop_front() else { break };
+            let Some(pending) = self.pending.pop_front() else {
+                break;
+            };
             let record = pending.record;
-            let event = if let Ok(Reply::Ack { partition, offset, .. }) = Reply::decode(&line) {
+            let event = if let Ok(Reply::Ack {
+                partition, offset, ..
+            }) = Reply::decode(&line)
+            {
                 self.acked.push(pending);
-                StreamEvent::Acked { record, position: (partition, offset) }
+                StreamEvent::Acked {
+                    record,
+                    position: (partition, offset),
+                }
             } else {
                 self.pending.push_back(pending);
-                let reason =
-                    format!("broker {}: {}", connection.broker, String::from_utf8_lossy(&line));
+                let reason = format!(
+                    "broker {}: {}",
+                    connection.broker,
+                    String::from_utf8_lossy(&line)
+                );
                 StreamEvent::Failed { record, reason }
             };
             self.ctx.recorder.stream(&event);

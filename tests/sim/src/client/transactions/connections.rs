@@ -38,7 +38,11 @@ pub struct KafkaConnections {
 
 fn encode(key: ApiKey, version: i16, body: impl FnOnce(&mut Encoder) -> &mut Encoder) -> Vec<u8> {
     let mut out = Encoder::new(version);
-    out.i16(key as i16).i16(version).i32(0).string("sim").is_flexible = key.is_flexible(version);
+    out.i16(key as i16)
+        .i16(version)
+        .i32(0)
+        .string("sim")
+        .is_flexible = key.is_flexible(version);
     body(out.tagged_fields()).tagged_fields();
     out.finish().unwrap_or_default()
 }
@@ -46,7 +50,10 @@ fn encode(key: ApiKey, version: i16, body: impl FnOnce(&mut Encoder) -> &mut Enc
 /// Skips the part of a response that precedes the fields of its only partition.
 pub fn skip_to_partition(r: &mut Decoder<'_>) -> Option<()> {
     let count_bytes = if r.is_flexible { 1 } else { 4 };
-    (r.take(count_bytes)?, r.string()?, r.take(count_bytes + 4)?).2.first().map(drop)
+    (r.take(count_bytes)?, r.string()?, r.take(count_bytes + 4)?)
+        .2
+        .first()
+        .map(drop)
 }
 
 async fn exchange(connection: &mut FramedConnection, request: &[u8]) -> Option<Vec<u8>> {
@@ -56,7 +63,13 @@ async fn exchange(connection: &mut FramedConnection, request: &[u8]) -> Option<V
 
 impl KafkaConnections {
     pub const fn new(ctx: ClientContext) -> Self {
-        Self { ctx, open: BTreeMap::new(), coordinator: None, broker: None, delayed: Vec::new() }
+        Self {
+            ctx,
+            open: BTreeMap::new(),
+            coordinator: None,
+            broker: None,
+            delayed: Vec::new(),
+        }
     }
 
     /// Sends a request until it has a final response. `read` returns the error code and the result of a response.
@@ -68,13 +81,23 @@ impl KafkaConnections {
     ) -> Result<T, ErrorCode> {
         let request = encode(key, version, body);
         let is_for_records = matches!(key, ApiKey::Produce | ApiKey::Fetch);
-        let may_be_late = matches!(key, ApiKey::Produce | ApiKey::EndTxn | ApiKey::TxnOffsetCommit);
+        let may_be_late = matches!(
+            key,
+            ApiKey::Produce | ApiKey::EndTxn | ApiKey::TxnOffsetCommit
+        );
         for _ in 0..ATTEMPTS_MAX {
             self.deliver_delayed().await;
-            let broker = if is_for_records { self.broker() } else { self.coordinator().await };
+            let broker = if is_for_records {
+                self.broker()
+            } else {
+                self.coordinator().await
+            };
             if let Some(frame) = self.send(broker, &request, may_be_late).await {
-                let mut r =
-                    Decoder { rest: &frame[8..], version, is_flexible: key.is_flexible(version) };
+                let mut r = Decoder {
+                    rest: &frame[8..],
+                    version,
+                    is_flexible: key.is_flexible(version),
+                };
                 match r
                     .tagged_fields()
                     .and_then(|()| read(&mut r))
@@ -85,7 +108,11 @@ impl KafkaConnections {
                     _ => {}
                 }
             }
-            *if is_for_records { &mut self.broker } else { &mut self.coordinator } = None;
+            *if is_for_records {
+                &mut self.broker
+            } else {
+                &mut self.coordinator
+            } = None;
             self.ctx.pause_ms(5, 200).await;
         }
         Err(TIMED_OUT)

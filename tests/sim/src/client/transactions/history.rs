@@ -34,7 +34,10 @@ impl WorkloadRecord {
     pub fn decode(payload: &[u8]) -> Self {
         let number =
             |bytes: Option<&[u8; 8]>| bytes.map_or(u64::MAX, |bytes| u64::from_be_bytes(*bytes));
-        Self { id: number(payload.first_chunk()), value: number(payload.last_chunk()) }
+        Self {
+            id: number(payload.first_chunk()),
+            value: number(payload.last_chunk()),
+        }
     }
 }
 
@@ -61,7 +64,10 @@ impl TransactionHistory {
     ) -> WorkloadRecord {
         let id = self.records.len() as u64;
         self.records.push((transaction, topic));
-        WorkloadRecord { id, value: value.unwrap_or(id) }
+        WorkloadRecord {
+            id,
+            value: value.unwrap_or(id),
+        }
     }
 
     pub fn set_outcome(&mut self, transaction: usize, outcome: TransactionOutcome) {
@@ -123,7 +129,12 @@ impl TransactionHistory {
                 (Rule::NoDuplicates, found > sent),
             ];
             let text = || format!("transaction {transaction} has {found} of its {sent} records");
-            violations.extend(broken.into_iter().filter(|it| it.1).map(|(rule, _)| (rule, text())));
+            violations.extend(
+                broken
+                    .into_iter()
+                    .filter(|it| it.1)
+                    .map(|(rule, _)| (rule, text())),
+            );
         }
         violations
     }
@@ -136,10 +147,15 @@ impl TransactionHistory {
     ) -> Vec<(Rule, String)> {
         let mut violations = self.check_atomic(&[input, output].concat(), &self.outcomes);
         let mut copies: BTreeMap<_, u32> = input.iter().map(|record| (record.id, 0)).collect();
-        output.iter().for_each(|record| *copies.entry(record.value).or_insert(1) += 1);
+        output
+            .iter()
+            .for_each(|record| *copies.entry(record.value).or_insert(1) += 1);
         let wrong = copies.into_iter().find(|(_, count)| *count != 1);
         violations.extend(wrong.map(|(id, count)| {
-            (Rule::ExactlyOnce, format!("record {id} of the input has {count} copies"))
+            (
+                Rule::ExactlyOnce,
+                format!("record {id} of the input has {count} copies"),
+            )
         }));
         violations
     }

@@ -43,19 +43,30 @@ type TopicContents = BTreeMap<(&'static str, i32), Vec<(Offset, WorkloadRecord)>
 /// When the cluster is not ready yet. The call can be repeated.
 pub async fn set_up(store: StoreHandle) -> Result<(), StoreError> {
     for topic in STREAMS {
-        let mut settings =
-            StreamSettings { retention_ms: Some(RETENTION_US / 1000), ..StreamSettings::default() };
+        let mut settings = StreamSettings {
+            retention_ms: Some(RETENTION_US / 1000),
+            ..StreamSettings::default()
+        };
         if topic == CHANGELOG {
             // These times are shorter than the interval of retention, so that each of its rounds has work.
-            (settings.cleanup, settings.compaction_lag_ms_min, settings.compaction_lag_ms_max) =
-                (CleanupPolicy::Compact, Some(0), Some(1000));
+            (
+                settings.cleanup,
+                settings.compaction_lag_ms_min,
+                settings.compaction_lag_ms_max,
+            ) = (CleanupPolicy::Compact, Some(0), Some(1000));
         }
         let (name, topics, partitions) =
             (topic.to_owned(), vec![topic.to_owned()], Some(PARTITIONS));
         if store.stream(topic).await.is_err() {
             store
                 .create_stream(
-                    NewStream { name, topics, partitions, settings, ..NewStream::default() },
+                    NewStream {
+                        name,
+                        topics,
+                        partitions,
+                        settings,
+                        ..NewStream::default()
+                    },
                     false,
                 )
                 .await?;
@@ -66,7 +77,11 @@ pub async fn set_up(store: StoreHandle) -> Result<(), StoreError> {
 
 /// Starts the clients, after [`set_up`]. `context` returns the context of the client with a given name.
 pub fn start(clients: &Runtime, context: impl Fn(&str) -> ClientContext) {
-    for (name, id) in [("producer", "single"), ("first twin", "twins"), ("second twin", "twins")] {
+    for (name, id) in [
+        ("producer", "single"),
+        ("first twin", "twins"),
+        ("second twin", "twins"),
+    ] {
         let ctx = context(name);
         ctx.progress.producing.fetch_add(1, Ordering::Relaxed);
         clients.spawn(producer::produce(id, ctx));
@@ -92,7 +107,9 @@ fn report_read<'a>(
 async fn read_during_load(mut ctx: ClientContext) {
     while !ctx.is_draining() {
         ctx.pause_ms(200, 3000).await;
-        let Some(broker) = random_broker(&mut ctx) else { continue };
+        let Some(broker) = random_broker(&mut ctx) else {
+            continue;
+        };
         // Both requests may fail during a fault.
         let _ = read(&ctx, broker).await;
         if ctx.rng.one_in(3) {
@@ -117,8 +134,10 @@ async fn read(ctx: &ClientContext, broker: u64) -> Result<TopicContents, String>
         for topic in STREAMS {
             let (pattern, partitions) = partitions_of(&store, topic);
             for (number, id) in (0..).zip(partitions) {
-                let (records, filter) =
-                    (contents.entry((topic, number)).or_default(), store.filter(&pattern)?);
+                let (records, filter) = (
+                    contents.entry((topic, number)).or_default(),
+                    store.filter(&pattern)?,
+                );
                 let reading = store.read_from((id, Offset(0)), &filter, |offset, record| {
                     records.push((offset, WorkloadRecord::decode(record.payload)));
                     true
@@ -140,7 +159,10 @@ async fn read(ctx: &ClientContext, broker: u64) -> Result<TopicContents, String>
 /// Fails if a broker knows of a transaction that is not complete, in its metadata or in one of its replicas.
 async fn check_all_complete(store: StoreHandle) -> Result<(), StoreError> {
     store.strict_read_barrier(ReadScope::All).await?;
-    let unstable = store.local_partitions().into_iter().find(|it| it.end < it.high_watermark);
+    let unstable = store
+        .local_partitions()
+        .into_iter()
+        .find(|it| it.end < it.high_watermark);
     match (store.transactions()?.first(), unstable) {
         (None, None) => Ok(()),
         unfinished => Err(StoreError::Unavailable(format!("{unfinished:?}"))),
@@ -156,11 +178,16 @@ pub async fn audit(ctx: ClientContext, brokers: Vec<u64>, status: AuditStatus) {
     }
     for broker in brokers {
         while let Err(reason) = audit_broker(&mut kafka, broker).await {
-            set_status(&status, format!("broker {broker} to finish all transactions: {reason}"));
+            set_status(
+                &status,
+                format!("broker {broker} to finish all transactions: {reason}"),
+            );
             kafka.ctx.pause_ms(300, 300).await;
         }
     }
-    kafka.ctx.recorder.observe(&Event::Converged { at_us: kafka.ctx.recorder.now_us() });
+    kafka.ctx.recorder.observe(&Event::Converged {
+        at_us: kafka.ctx.recorder.now_us(),
+    });
 }
 
 async fn audit_broker(kafka: &mut KafkaConnections, broker: u64) -> Result<(), String> {
@@ -172,8 +199,9 @@ async fn audit_broker(kafka: &mut KafkaConnections, broker: u64) -> Result<(), S
             .await
             .map_err(|code| format!("error {code}"))?;
         offsets.push(offset.cast_unsigned());
-        if let Some((last, _)) =
-            before[&(INPUT, partition)].last().filter(|(last, _)| last.0 >= offset.cast_unsigned())
+        if let Some((last, _)) = before[&(INPUT, partition)]
+            .last()
+            .filter(|(last, _)| last.0 >= offset.cast_unsigned())
         {
             return Err(format!(
                 "the group is at offset {offset} of partition {partition}, which has a record at {last}"
@@ -182,14 +210,14 @@ async fn audit_broker(kafka: &mut KafkaConnections, broker: u64) -> Result<(), S
     }
     request(&kafka.ctx, broker, check_all_complete).await?;
     let contents = read(&kafka.ctx, broker).await?;
-    let mut violations = kafka
-        .ctx
-        .progress
-        .transactions
-        .lock()
-        .check_complete(&records_of(&contents, INPUT), &records_of(&contents, OUTPUT));
+    let mut violations = kafka.ctx.progress.transactions.lock().check_complete(
+        &records_of(&contents, INPUT),
+        &records_of(&contents, OUTPUT),
+    );
     for (partition, offset) in (0..).zip(offsets) {
-        let state = contents[&(CHANGELOG, partition)].last().map_or(0, |(_, record)| record.value);
+        let state = contents[&(CHANGELOG, partition)]
+            .last()
+            .map_or(0, |(_, record)| record.value);
         if state != offset {
             violations.push((
                 Rule::AtomicTransactions,
@@ -205,7 +233,10 @@ async fn audit_broker(kafka: &mut KafkaConnections, broker: u64) -> Result<(), S
 
 fn records_of(contents: &TopicContents, topic: &str) -> Vec<WorkloadRecord> {
     let partitions = contents.iter().filter(|((name, _), _)| *name == topic);
-    partitions.flat_map(|(_, records)| records).map(|(_, record)| *record).collect()
+    partitions
+        .flat_map(|(_, records)| records)
+        .map(|(_, record)| *record)
+        .collect()
 }
 
 /// Checks a broker that was restored from a backup. `outcomes` are those from before the backup.
@@ -218,7 +249,12 @@ pub(super) async fn check_restored(
     let contents = read(ctx, broker).await?;
 
     let records = [records_of(&contents, INPUT), records_of(&contents, OUTPUT)].concat();
-    for (rule, text) in ctx.progress.transactions.lock().check_atomic(&records, outcomes) {
+    for (rule, text) in ctx
+        .progress
+        .transactions
+        .lock()
+        .check_atomic(&records, outcomes)
+    {
         ctx.report(rule, &format!("the restored broker {broker}: {text}"));
     }
     Ok(())

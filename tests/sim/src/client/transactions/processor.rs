@@ -63,8 +63,14 @@ async fn run_generation(
             };
             let (records, next) = fetch(kafka, (INPUT, partition), position).await?;
             if let Some(mut producer) = idle.take_if(|_| !records.is_empty()) {
-                let commits =
-                    copy(kafka, &mut producer, membership, (partition, next), &records).await?;
+                let commits = copy(
+                    kafka,
+                    &mut producer,
+                    membership,
+                    (partition, next),
+                    &records,
+                )
+                .await?;
                 *idle = Some(producer);
                 positions.insert(partition, if commits { next } else { position });
             } else {
@@ -96,8 +102,12 @@ async fn copy(
     {
         producer.send(kafka, (OUTPUT, target), origins).await?;
     }
-    producer.send(kafka, (CHANGELOG, partition), &[Some(next.cast_unsigned())]).await?;
-    producer.send_offset(kafka, membership, (partition, next)).await?;
+    producer
+        .send(kafka, (CHANGELOG, partition), &[Some(next.cast_unsigned())])
+        .await?;
+    producer
+        .send_offset(kafka, membership, (partition, next))
+        .await?;
     pause_at_times(&mut kafka.ctx).await;
     let commits = !is_faulty(&mut kafka.ctx, 6);
     producer.end(kafka, commits).await.map(|()| commits)
@@ -122,8 +132,10 @@ async fn join(
         |r| {
             let (code, generation, _protocol, _leader) =
                 (r.i16()?, r.i32()?, r.string()?, r.string()?);
-            let (member, members) =
-                (r.string()?.to_owned(), r.list(|r| r.string().zip(r.bytes()))?);
+            let (member, members) = (
+                r.string()?.to_owned(),
+                r.list(|r| r.string().zip(r.bytes()))?,
+            );
             Some((
                 code,
                 (
@@ -149,9 +161,9 @@ async fn join(
                 .i32(membership.generation)
                 .string(&membership.member)
                 .count(assignments.len());
-            assignments
-                .iter()
-                .fold(out, |out, (member, partitions)| out.string(member).bytes(partitions))
+            assignments.iter().fold(out, |out, (member, partitions)| {
+                out.string(member).bytes(partitions)
+            })
         },
         |r| Some((r.i16()?, r.bytes()?.to_vec())),
     );
@@ -166,11 +178,20 @@ pub async fn committed_offset(
     let fetching = kafka.request(
         (ApiKey::OffsetFetch, 7),
         |out| {
-            out.string(GROUP).count(1).string(INPUT).count(1).i32(partition).tagged_fields().i8(1)
+            out.string(GROUP)
+                .count(1)
+                .string(INPUT)
+                .count(1)
+                .i32(partition)
+                .tagged_fields()
+                .i8(1)
         },
         |r| {
-            let (offset, _epoch, _metadata) =
-                (r.i32().and(skip_to_partition(r)).and(r.i64())?, r.i32()?, r.string()?);
+            let (offset, _epoch, _metadata) = (
+                r.i32().and(skip_to_partition(r)).and(r.i64())?,
+                r.i32()?,
+                r.string()?,
+            );
             Some((r.i16()?, offset.max(0)))
         },
     );
@@ -207,7 +228,10 @@ async fn fetch(
         },
     );
     let (payloads, next) = decode_batches(&fetching.await?).expect("a broker sends valid batches");
-    let records: Vec<_> = payloads.iter().map(|payload| WorkloadRecord::decode(payload)).collect();
+    let records: Vec<_> = payloads
+        .iter()
+        .map(|payload| WorkloadRecord::decode(payload))
+        .collect();
     super::report_read(&kafka.ctx, "a Kafka consumer", records.iter());
     Ok((records, next.unwrap_or(offset)))
 }

@@ -40,19 +40,37 @@ fn error_code(r: &mut Decoder<'_>) -> Option<(ErrorCode, ())> {
 }
 
 fn partition_error_code(r: &mut Decoder<'_>) -> Option<(ErrorCode, ())> {
-    r.i32().and(skip_to_partition(r)).and(r.i16()).map(|code| (code, ()))
+    r.i32()
+        .and(skip_to_partition(r))
+        .and(r.i16())
+        .map(|code| (code, ()))
 }
 
 impl TransactionalProducer {
     pub async fn init(kafka: &mut KafkaConnections, id: &'static str) -> Result<Self, ErrorCode> {
         let timeout_ms = kafka.ctx.rng.between(TIMEOUT_MS.0, TIMEOUT_MS.1) as i32;
         let read = |r: &mut Decoder<'_>| {
-            Some((error_code(r)?.0, ProducerEpoch { id: r.i64()?, epoch: r.i16()? }))
+            Some((
+                error_code(r)?.0,
+                ProducerEpoch {
+                    id: r.i64()?,
+                    epoch: r.i16()?,
+                },
+            ))
         };
         let epoch = kafka
-            .request((ApiKey::InitProducerId, 2), |out| out.string(id).i32(timeout_ms), read)
+            .request(
+                (ApiKey::InitProducerId, 2),
+                |out| out.string(id).i32(timeout_ms),
+                read,
+            )
             .await?;
-        Ok(Self { id, epoch, sequences: BTreeMap::new(), transaction: 0 })
+        Ok(Self {
+            id,
+            epoch,
+            sequences: BTreeMap::new(),
+            transaction: 0,
+        })
     }
 
     fn identify<'a>(&self, out: &'a mut Encoder) -> &'a mut Encoder {
@@ -72,7 +90,13 @@ impl TransactionalProducer {
     ) -> Result<(), ErrorCode> {
         let adding = kafka.request(
             (ApiKey::AddPartitionsToTxn, 2),
-            |out| self.identify(out).count(1).string(topic).count(1).i32(partition),
+            |out| {
+                self.identify(out)
+                    .count(1)
+                    .string(topic)
+                    .count(1)
+                    .i32(partition)
+            },
             partition_error_code,
         );
         adding.await?;
@@ -84,10 +108,20 @@ impl TransactionalProducer {
                 .map(WorkloadRecord::encode)
                 .collect()
         };
-        let (ProducerEpoch { id, epoch }, next) =
-            (self.epoch, self.sequences.entry((topic, partition)).or_default());
-        let batch =
-            encode_batch(BatchProducer { id, epoch, sequence: *next }, true, b"k", &payloads);
+        let (ProducerEpoch { id, epoch }, next) = (
+            self.epoch,
+            self.sequences.entry((topic, partition)).or_default(),
+        );
+        let batch = encode_batch(
+            BatchProducer {
+                id,
+                epoch,
+                sequence: *next,
+            },
+            true,
+            b"k",
+            &payloads,
+        );
         *next += payloads.len() as i32;
         let producing = kafka.request(
             (ApiKey::Produce, 3),
@@ -105,12 +139,10 @@ impl TransactionalProducer {
         );
         let produced = producing.await;
         if produced == Err(OUT_OF_ORDER) {
-            kafka
-                .ctx
-                .progress
-                .violations
-                .lock()
-                .push(format!("{} skips no sequence number, but is refused for that", self.id));
+            kafka.ctx.progress.violations.lock().push(format!(
+                "{} skips no sequence number, but is refused for that",
+                self.id
+            ));
         }
         produced
     }
@@ -132,8 +164,15 @@ impl TransactionalProducer {
         let committing = kafka.request(
             (ApiKey::TxnOffsetCommit, 3),
             |out| {
-                out.string(self.id).string(GROUP).i64(self.epoch.id).i16(self.epoch.epoch);
-                out.i32(*generation).string(member).nullable_string(None).count(1).string(INPUT);
+                out.string(self.id)
+                    .string(GROUP)
+                    .i64(self.epoch.id)
+                    .i16(self.epoch.epoch);
+                out.i32(*generation)
+                    .string(member)
+                    .nullable_string(None)
+                    .count(1)
+                    .string(INPUT);
                 out.count(1)
                     .i32(partition)
                     .i64(offset)
@@ -149,15 +188,23 @@ impl TransactionalProducer {
 
     pub async fn end(&self, kafka: &mut KafkaConnections, commits: bool) -> Result<(), ErrorCode> {
         let progress = kafka.ctx.progress.clone();
-        let set_outcome =
-            |outcome| progress.transactions.lock().set_outcome(self.transaction, outcome);
+        let set_outcome = |outcome| {
+            progress
+                .transactions
+                .lock()
+                .set_outcome(self.transaction, outcome)
+        };
         set_outcome(if commits {
             TransactionOutcome::Unknown
         } else {
             TransactionOutcome::Aborted
         });
         kafka
-            .request((ApiKey::EndTxn, 3), |out| self.identify(out).i8(commits.into()), error_code)
+            .request(
+                (ApiKey::EndTxn, 3),
+                |out| self.identify(out).i8(commits.into()),
+                error_code,
+            )
             .await?;
         set_outcome(if commits {
             TransactionOutcome::Committed
@@ -181,7 +228,11 @@ pub async fn produce(id: &'static str, ctx: ClientContext) {
         }
         kafka.ctx.pause_ms(1, 2000).await;
     }
-    kafka.ctx.progress.producing.fetch_sub(1, std::sync::atomic::Ordering::Relaxed);
+    kafka
+        .ctx
+        .progress
+        .producing
+        .fetch_sub(1, std::sync::atomic::Ordering::Relaxed);
 }
 
 /// Returns false if the producer leaves the transaction open, as if it had crashed.
@@ -191,9 +242,17 @@ async fn run_transaction(
 ) -> Result<bool, ErrorCode> {
     producer.begin(&kafka.ctx);
     for _ in 0..kafka.ctx.rng.between(1, 3) {
-        let (partition, count) =
-            (kafka.ctx.rng.below(PARTITIONS.into()), kafka.ctx.rng.between(1, 12));
-        producer.send(kafka, (INPUT, partition as i32), &vec![None; count as usize]).await?;
+        let (partition, count) = (
+            kafka.ctx.rng.below(PARTITIONS.into()),
+            kafka.ctx.rng.between(1, 12),
+        );
+        producer
+            .send(
+                kafka,
+                (INPUT, partition as i32),
+                &vec![None; count as usize],
+            )
+            .await?;
         kafka.ctx.pause_ms(0, 20).await;
     }
     match kafka.ctx.rng.below(40) {

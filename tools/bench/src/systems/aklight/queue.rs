@@ -60,9 +60,17 @@ pub struct QueueSender {
 impl QueueSender {
     /// Creates the encoder and parser. If `is_grouped` is set, each message belongs to a different message group.
     pub fn new(load: &Arc<RecordGenerator>, is_grouped: bool) -> Self {
-        let (produce, ack) =
-            (format!("PRODUCE|$queue/{QUEUE_NAME}|"), format!("ACK|$queue/{QUEUE_NAME}|"));
-        Self { load: Arc::clone(load), is_grouped, produce, ack, sent: 0 }
+        let (produce, ack) = (
+            format!("PRODUCE|$queue/{QUEUE_NAME}|"),
+            format!("ACK|$queue/{QUEUE_NAME}|"),
+        );
+        Self {
+            load: Arc::clone(load),
+            is_grouped,
+            produce,
+            ack,
+            sent: 0,
+        }
     }
 }
 
@@ -119,7 +127,11 @@ impl WorkerCodec for QueueWorker {
 
     fn ack(&mut self, out: &mut Vec<u8>) {
         let receipt = |(first, last)| {
-            if first == last { format!("{first}.1") } else { format!("{first}-{last}.1") }
+            if first == last {
+                format!("{first}.1")
+            } else {
+                format!("{first}-{last}.1")
+            }
         };
         let receipts: Vec<_> = self.unacked.drain(..).map(receipt).collect();
         let _ = writeln!(out, "DONE|{QUEUE_NAME}|{}", receipts.join(","));

@@ -22,8 +22,10 @@ fn parse_record(line: &[u8]) -> Option<ReceivedRecord<'_>> {
     if !line.starts_with(MESSAGE) {
         return None;
     }
-    memrchr(b'|', line)
-        .map(|index| ReceivedRecord { payload: &line[index + 1..], header: &line[..index] })
+    memrchr(b'|', line).map(|index| ReceivedRecord {
+        payload: &line[index + 1..],
+        header: &line[..index],
+    })
 }
 
 /// Parses the part before the payload: `MESSAGE|topic|offset|partition|key`.
@@ -84,7 +86,12 @@ pub struct AklightFetcher {
 impl AklightFetcher {
     /// Creates a reader of all stored records whose topic matches the pattern.
     pub fn new(pattern: Vec<u8>) -> Self {
-        Self { pattern, fetch_offsets: BTreeMap::new(), in_flight: 0, key: None }
+        Self {
+            pattern,
+            fetch_offsets: BTreeMap::new(),
+            in_flight: 0,
+            key: None,
+        }
     }
 
     fn fetch(&mut self, from: u64, partition: &str, out: &mut Vec<u8>) {

@@ -59,15 +59,24 @@ pub fn parse_frame(bytes: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
     else {
         return Ok(None);
     };
-    ensure!((METHOD..=BODY).contains(kind), "not a frame of AMQP: type {kind}");
+    ensure!(
+        (METHOD..=BODY).contains(kind),
+        "not a frame of AMQP: type {kind}"
+    );
     let length = usize::try_from(u32::from_be_bytes(*length))?;
-    let Some(end) = rest.get(length) else { return Ok(None) };
+    let Some(end) = rest.get(length) else {
+        return Ok(None);
+    };
     ensure!(*end == FRAME_END, "a frame without its end");
     let found = match (*kind, &rest[..length]) {
         (METHOD, [0, class, 0, number, arguments @ ..]) => {
             let method = (*class, *number);
             let is_close = method == CLOSE || method == CHANNEL_CLOSE;
-            ensure!(!is_close, "the server reports: {}", arguments.escape_ascii());
+            ensure!(
+                !is_close,
+                "the server reports: {}",
+                arguments.escape_ascii()
+            );
             Frame::Method(method, arguments)
         }
         (HEADER, _) => Frame::Header,
@@ -82,7 +91,9 @@ pub fn parse_frame(bytes: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
 /// # Errors
 /// When the arguments are too short.
 pub fn parse_tag(arguments: &[u8]) -> Result<(u64, &[u8])> {
-    let (tag, rest) = arguments.split_first_chunk().context("a method without a delivery tag")?;
+    let (tag, rest) = arguments
+        .split_first_chunk()
+        .context("a method without a delivery tag")?;
     Ok((u64::from_be_bytes(*tag), rest))
 }
 
@@ -90,7 +101,9 @@ pub fn parse_tag(arguments: &[u8]) -> Result<(u64, &[u8])> {
 pub fn put_method(out: &mut Vec<u8>, (class, number): Method, arguments: &[&[u8]]) {
     put_frame(out, METHOD, u8::from(class != OPEN.0), |out| {
         out.extend_from_slice(&[0, class, 0, number]);
-        arguments.iter().for_each(|argument| out.extend_from_slice(argument));
+        arguments
+            .iter()
+            .for_each(|argument| out.extend_from_slice(argument));
     });
 }
 
