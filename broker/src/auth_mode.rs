@@ -58,7 +58,8 @@ impl AuthMode {
         advertised: &str,
         clock: SharedClock,
     ) -> Result<Self, AuthConfigError> {
-        let (args, dir) = (&config.security, &config.store.data_dir);
+        let args = &config.security;
+        let dir = &config.store.data_dir;
         let is_reachable = listen_addresses(config).any(|address| !is_loopback(address.ip()));
         let auth_disabled = args.insecure || !(is_reachable || args.require_auth);
         // The data directory is checked too, because --peers may still name only the first broker after a cluster has

@@ -127,7 +127,8 @@ impl Broker {
         telemetry: Telemetry,
     ) -> Result<Self, StartError> {
         // The limit is raised first, because the node opens the files of all partitions.
-        let (fd_limit, replicas_max) = (raise_fd_limit(), config.replicas_max.map(u64::from));
+        let fd_limit = raise_fd_limit();
+        let replicas_max = config.replicas_max.map(u64::from);
         let required_fds = replicas_max.map_or(0, |it| it * PARTITION_FDS + RESERVED_FDS);
         if required_fds >= fd_limit {
             return Err(StartError::OpenFiles(required_fds, fd_limit));
@@ -139,7 +140,8 @@ impl Broker {
             .map(|address| listen("--listen-peer", address))
             .transpose()?;
         let protocols = ProtocolListeners::listen(&config)?;
-        let (address, http_address) = (bound_address(&listener), bound_address(&http_listener));
+        let address = bound_address(&listener);
+        let http_address = bound_address(&http_listener);
         let advertised = advertised_address(config.advertise.as_deref(), address);
         let addresses = AdvertisedAddresses {
             http: advertised_http_address(&advertised, http_address),
@@ -148,7 +150,8 @@ impl Broker {
         };
         let events = telemetry.events.clone();
         let auth_mode = AuthMode::from_config(&config, &addresses.client, clock.clone())?;
-        let (sources, authenticator) = (auth_mode.sources.clone(), auth_mode.authenticator.clone());
+        let sources = auth_mode.sources.clone();
+        let authenticator = auth_mode.authenticator.clone();
         let reloader = CertificateReloader::new(sources, authenticator.clone(), clock.clone())?;
         let acceptor = reloader.acceptor(config.http.requires_tls);
         let tls = reloader.peers(config.security.insecure);
@@ -217,7 +220,8 @@ impl Broker {
             self_scrape_interval,
             ..
         } = config;
-        let (id, dir) = (config.broker, config.data_dir.display().to_string());
+        let id = config.broker;
+        let dir = config.data_dir.display().to_string();
         let segments = segments_max(&config);
         let listener = Arc::new(listener);
         // Starting the node may take long, because the node reads the logs. Meanwhile, a separate task refuses clients.

@@ -507,10 +507,8 @@ impl BrokerArgs {
                 .min()
         });
         let memory_bytes = memory_bytes.unwrap_or(u64::MAX);
-        let (share, defaults) = (
-            |divisor| to_usize(ByteSize(memory_bytes / divisor)),
-            SeriesConfig::default(),
-        );
+        let share = |divisor| to_usize(ByteSize(memory_bytes / divisor));
+        let defaults = SeriesConfig::default();
         SeriesConfig {
             retention: Some(self.series_retention).filter(|retention| !retention.is_zero()),
             bytes_max: Some(self.series_retention_size.0).filter(|bytes| *bytes > 0),
@@ -875,7 +873,8 @@ mod tests {
     fn a_small_disk_has_many_segments_and_is_never_filled() {
         let on_disk = |flags: &[&str], mib: u64| {
             let config = resolve(flags).expect("resolves").with_disk_size(mib << 20);
-            let (log, disk_bytes) = (config.store.log, config.store.disk_bytes);
+            let log = config.store.log;
+            let disk_bytes = config.store.disk_bytes;
             (
                 log.segment_bytes >> 20,
                 log.reserve_bytes >> 20,

@@ -111,11 +111,10 @@ impl ObjectStoreClient {
                     .with_automatic_cleanup(true),
             ),
         };
-        let (runtime, stop) = (
-            Builder::new_current_thread().enable_all().build()?,
-            CancellationToken::new(),
-        );
-        let (handle, stopped) = (runtime.handle().clone(), stop.clone().cancelled_owned());
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let stop = CancellationToken::new();
+        let handle = runtime.handle().clone();
+        let stopped = stop.clone().cancelled_owned();
         std::thread::Builder::new()
             .name("object-store".to_owned())
             .spawn(move || runtime.block_on(stopped))?;
@@ -141,7 +140,8 @@ impl ObjectStoreClient {
         {
             return Err(timed_out());
         }
-        let ((sender, receiver), stopping) = (std::sync::mpsc::channel(), self.stopping.clone());
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let stopping = self.stopping.clone();
         self.runtime.spawn(async move {
             if let Some(response) = stopping
                 .run_until_cancelled(tokio::time::timeout(REQUEST_TIMEOUT, request))
@@ -174,7 +174,9 @@ fn read_part(content: &mut dyn Read) -> io::Result<Vec<u8>> {
 
 impl ObjectStorage for ObjectStoreClient {
     fn put(&self, key: &str, content: &mut dyn Read) -> io::Result<()> {
-        let (store, path, mut part) = (self.store.clone(), Path::from(key), read_part(content)?);
+        let store = self.store.clone();
+        let path = Path::from(key);
+        let mut part = read_part(content)?;
         if (part.len() as u64) < PART_BYTES {
             return self.request(async move { store.put(&path, part.into()).await.map(drop) });
         }
@@ -196,12 +198,14 @@ impl ObjectStorage for ObjectStoreClient {
     }
 
     fn get(&self, key: &str, range: Range<u64>) -> io::Result<Bytes> {
-        let (store, path) = (self.store.clone(), Path::from(key));
+        let store = self.store.clone();
+        let path = Path::from(key);
         self.request(async move { store.get_range(&path, range).await })
     }
 
     fn delete(&self, key: &str) -> io::Result<()> {
-        let (store, path) = (self.store.clone(), Path::from(key));
+        let store = self.store.clone();
+        let path = Path::from(key);
         match self.request(async move { store.delete(&path).await }) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
@@ -209,7 +213,8 @@ impl ObjectStorage for ObjectStoreClient {
     }
 
     fn list(&self, directory: &str) -> io::Result<Vec<String>> {
-        let (store, path) = (self.store.clone(), Path::from(directory));
+        let store = self.store.clone();
+        let path = Path::from(directory);
         let listed = self.request(async move { store.list_with_delimiter(Some(&path)).await })?;
         let paths = listed
             .common_prefixes

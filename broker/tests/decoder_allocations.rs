@@ -41,10 +41,12 @@ static ALLOCATOR: MeasuringAllocator = MeasuringAllocator;
 fn no_frame_makes_a_decoder_panic_or_reserve_memory() {
     let default = u64::from(aklight_testkit::repetitions(100_000));
     let count = std::env::var("FRAMES").map_or(default, |count| count.parse().expect("a number"));
-    let (mut valid, mut largest) = ([0; 3], 0);
+    let mut valid = [0; 3];
+    let mut largest = 0;
     for seed in 0..count {
         let rng = &mut SmallRng::seed_from_u64(seed);
-        let (kafka, mqtt) = (kafka_frame(rng), mqtt_frame(rng));
+        let kafka = kafka_frame(rng);
+        let mqtt = mqtt_frame(rng);
         LARGEST.set(0);
         let decoded = request::decode(&kafka);
         assert_eq!(LARGEST.get(), 0, "seed {seed}");
@@ -82,10 +84,8 @@ fn no_frame_makes_a_decoder_panic_or_reserve_memory() {
 #[test]
 fn the_lists_of_an_mqtt_packet_take_no_memory() {
     // These are the shortest items of their lists, so a packet of 1 MB has as many as possible.
-    let (filters, user_properties) = (
-        [0, 1, b'a'].repeat(330_000),
-        [0x26, 0, 0, 0, 0].repeat(200_000),
-    );
+    let filters = [0, 1, b'a'].repeat(330_000);
+    let user_properties = [0x26, 0, 0, 0, 0].repeat(200_000);
     let length = frame(0, &[&user_properties])[1..4].to_vec();
     let unsubscribe = frame(0xa2, &[&[0, 1, 0], &filters]);
     let publish = frame(0x30, &[&[0, 1, b't'], &length, &user_properties]);

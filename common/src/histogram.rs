@@ -407,7 +407,8 @@ impl Histogram {
         use ResetHint::{Gauge, NotReset, Reset, Unknown};
         let mut reader = VarintReader::new(bytes);
         let reset_hint = *[Unknown, Reset, NotReset, Gauge].get(reader.unsigned()? as usize)?;
-        let (schema, zero_threshold) = (reader.signed()?.try_into().ok()?, reader.float()?);
+        let schema = reader.signed()?.try_into().ok()?;
+        let zero_threshold = reader.float()?;
         let bounds = (0..reader.unsigned()?)
             .map(|_| reader.float())
             .collect::<Option<_>>()?;
@@ -420,11 +421,14 @@ impl Histogram {
             };
             (0..count).map(bucket).collect::<Option<Vec<_>>>()
         };
-        let (mut positive, mut negative) = (side()?, side()?);
+        let mut positive = side()?;
+        let mut negative = side()?;
         for bucket in positive.iter_mut().chain(&mut negative) {
             bucket.1 = reader.float()?;
         }
-        let (zero_count, count, sum) = (reader.float()?, reader.float()?, reader.float()?);
+        let zero_count = reader.float()?;
+        let count = reader.float()?;
+        let sum = reader.float()?;
         let histogram = Self {
             schema,
             count,

@@ -200,7 +200,8 @@ impl<'de> Deserialize<'de> for Labels {
 /// Looks the byte up, because branches on its class are mispredicted at every underscore and digit.
 const fn is_name_byte(byte: u8) -> bool {
     const TABLE: [bool; 256] = {
-        let (mut table, mut byte) = ([false; 256], 0_u8);
+        let mut table = [false; 256];
+        let mut byte = 0_u8;
         while byte.is_ascii() {
             table[byte as usize] = byte.is_ascii_alphanumeric() || byte == b'_' || byte == b':';
             byte += 1;
@@ -323,7 +324,8 @@ fn split_quoted(text: &str) -> Option<(Cow<'_, str>, &str)> {
     if text[end..].starts_with('"') {
         return Some((text[..end].into(), &text[end + 1..]));
     }
-    let (mut value, mut chars) = (String::new(), text.chars());
+    let mut value = String::new();
+    let mut chars = text.chars();
     loop {
         match chars.next()? {
             '"' => return Some((value.into(), chars.as_str())),

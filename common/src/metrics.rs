@@ -270,7 +270,9 @@ pub fn charted_fields() -> impl Iterator<Item = &'static str> {
 /// The rest of the payload is not parsed, because this function runs for every sample.
 #[must_use]
 pub fn field<'a>(payload: &'a [u8], name: &str) -> Option<&'a str> {
-    let (mut depth, mut is_in_string, mut escaped_index) = (0_usize, false, None);
+    let mut depth = 0_usize;
+    let mut is_in_string = false;
+    let mut escaped_index = None;
     let value = payload.iter().enumerate().find_map(|(index, byte)| {
         match (byte, is_in_string) {
             _ if escaped_index == Some(index) => {}

@@ -93,7 +93,9 @@ impl Pattern {
         if excludes(self, other) || excludes(other, self) {
             return None;
         }
-        let (mut left, mut right, mut both) = (self.levels(), other.levels(), Vec::new());
+        let mut left = self.levels();
+        let mut right = other.levels();
+        let mut both = Vec::new();
         loop {
             match (left.next(), right.next()) {
                 (Some("#"), level) => break both.extend(level.into_iter().chain(right)),

@@ -211,7 +211,8 @@ impl FromStr for Receipt {
         let parse = || {
             let (ids, attempt) = text.split_once('.').filter(|_| !text.contains('+'))?;
             let (id, last) = ids.split_once('-').unwrap_or((ids, ids));
-            let (id, last) = (id.parse::<u64>().ok()?, last.parse::<u64>().ok()?);
+            let id = id.parse::<u64>().ok()?;
+            let last = last.parse::<u64>().ok()?;
             let count = last.checked_add(1)?.checked_sub(id)?.try_into().ok()?;
             let attempt = attempt.parse().ok()?;
             (count > 0 && attempt > 0).then_some(Self { id, count, attempt })

@@ -393,7 +393,8 @@ impl<T> PatternTree<T> {
             let Some(child) = self.root.child(level) else {
                 return;
             };
-            (node, rest) = (child, below);
+            node = child;
+            rest = below;
         }
         // The result is ignored. It only reports whether `visit` stopped the search, which the caller already
         // knows.

@@ -134,7 +134,8 @@ fn matching_scales_to_thousands_of_topics_and_patterns() {
         );
     }
     for host in 0..2000 {
-        let (mut found, mut visited) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut visited = 0;
         patterns.matches(
             &format!("metrics/docker/host{host}/cpu"),
             &mut visited,

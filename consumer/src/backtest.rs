@@ -161,7 +161,8 @@ impl Backtest {
         samples: Vec<QuerySample>,
         budget: &Budget,
     ) -> Result<Vec<BacktestAlert>, String> {
-        let (mut by_time, mut alerts) = (BTreeMap::<u64, Vec<_>>::new(), Vec::new());
+        let mut by_time = BTreeMap::<u64, Vec<_>>::new();
+        let mut alerts = Vec::new();
         samples
             .into_iter()
             .for_each(|sample| by_time.entry(sample.ms).or_default().push(sample));

@@ -411,7 +411,8 @@ impl Lease {
         partition: PartitionId,
         offset: Offset,
     ) -> Result<Option<LeaseRecord>, LeaseError> {
-        let (pattern, partition) = (self.pattern.clone(), Some(partition));
+        let pattern = self.pattern.clone();
+        let partition = Some(partition);
         // The FETCH waits for the lease record, because the connected broker may be a follower that has not received it
         // yet.
         let wait_ms = 2_000;
@@ -493,7 +494,8 @@ pub(crate) async fn run_lease_task(
 ) {
     let mut failing = false;
     // The last failed login that was logged, and the number of consecutive failures.
-    let (mut last_login_error, mut login_failures) = (None, 0_u32);
+    let mut last_login_error = None;
+    let mut login_failures = 0_u32;
     loop {
         lease.is_ready = progress.ready_ms() >= lease.sent_ms;
         lease.has_evaluated = lease.sent_ms.is_some() && progress.evaluated_ms() >= lease.sent_ms;
@@ -510,11 +512,14 @@ pub(crate) async fn run_lease_task(
             outcome.as_ref().err().map(ToString::to_string),
         );
         if outcome.is_ok() {
-            (failing, last_login_error, login_failures) = (false, None, 0);
+            failing = false;
+            last_login_error = None;
+            login_failures = 0;
         }
         let wait = match outcome {
             Ok(LeaseOutcome::Acquired { .. }) => {
-                let (until_ms, takeovers) = (lease.valid_until_ms(), lease.takeovers);
+                let until_ms = lease.valid_until_ms();
+                let takeovers = lease.takeovers;
                 status_tx.send_replace(LeaseStatus::Active {
                     until_ms,
                     takeovers,

@@ -43,7 +43,8 @@ fn cli_retry_policy() -> RetryPolicy {
 /// # Errors
 /// When the notifications cannot be read, or no channel is configured.
 pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<(usize, usize)> {
-    let (policy, clock) = (cli_retry_policy(), SystemClock::shared());
+    let policy = cli_retry_policy();
+    let clock = SystemClock::shared();
     let notifiers = args
         .channels
         .resolve(&policy, &clock)
@@ -92,7 +93,8 @@ pub fn test_channels(
     by: &str,
     filter: impl Fn(Channel) -> bool,
 ) -> anyhow::Result<Vec<ChannelTestResult>> {
-    let (policy, clock) = (cli_retry_policy(), SystemClock::shared());
+    let policy = cli_retry_policy();
+    let clock = SystemClock::shared();
     let notifiers = channels
         .resolve(&policy, &clock)
         .map_err(|errors| anyhow!(errors.join("\n")))?;
@@ -104,7 +106,8 @@ pub fn test_channels(
             .filter(|notifier| filter(notifier.channel()))
         {
             for destination in notifier.destinations() {
-                let (channel, to) = (notifier.channel(), destination.display_name());
+                let channel = notifier.channel();
+                let to = destination.display_name();
                 let notification = PendingNotification::new(1, destination, alert.clone());
                 let request = SendRequest {
                     notification,

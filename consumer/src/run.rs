@@ -111,8 +111,8 @@ impl ConsumerSettings {
             config: config.clone(),
             clock: Arc::clone(&clock),
         };
-        let ((events_tx, events), (replies_tx, replies)) =
-            (mpsc::channel(NOTIFICATIONS_MAX), mpsc::channel(1));
+        let (events_tx, events) = mpsc::channel(NOTIFICATIONS_MAX);
+        let (replies_tx, replies) = mpsc::channel(1);
         let mut settings =
             EffectiveSettings::new(context, (rules, notifiers), policy, (events_tx, replies_tx));
         let (rules, handles) = settings.apply();

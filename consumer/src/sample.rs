@@ -197,7 +197,8 @@ impl Sample {
 
     /// Sets the interval of a series, which its sender has stated or which was estimated.
     pub(crate) fn set_series_interval(&mut self, interval_ms: u64) {
-        (self.interval_ms, self.irregular) = (interval_ms, interval_ms > REGULAR_INTERVAL_MS_MAX);
+        self.interval_ms = interval_ms;
+        self.irregular = interval_ms > REGULAR_INTERVAL_MS_MAX;
     }
 
     pub(crate) fn set_text(&mut self, field: &str, text: &str) {

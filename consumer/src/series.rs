@@ -222,8 +222,9 @@ impl SeriesExpander {
         };
         for sample in samples.iter_mut().flatten() {
             estimate.inspect(|ms| sample.set_series_interval(*ms));
-            (sample.late, sample.delayed, sample.repeated) =
-                (header.late, header.late, header.repeated);
+            sample.late = header.late;
+            sample.delayed = header.late;
+            sample.repeated = header.repeated;
             if name == "up" && !header.error.is_empty() {
                 sample.set_text("error", &header.error);
             }

@@ -38,7 +38,8 @@ pub(crate) async fn read_predecessor_state(
 ) -> Result<PredecessorState, TakeoverError> {
     let mut client = Client::connect(config.clone()).await?;
     let infos = client.last(&Pattern::new("info/docker/#")?).await?;
-    let (mut last_samples, mut series) = (Vec::new(), Vec::new());
+    let mut last_samples = Vec::new();
+    let mut series = Vec::new();
     absence_patterns.push(Pattern::new(STATE_PATTERN)?);
     for pattern in absence_patterns {
         match client.last(&pattern).await {

@@ -215,7 +215,8 @@ fn parse_id(text: &str) -> Result<String, String> {
 }
 
 fn parse_spool_size(text: &str) -> Result<ByteSize, String> {
-    let (size, min) = (text.parse()?, ByteSize(SPOOL_BYTES_MIN));
+    let size = text.parse()?;
+    let min = ByteSize(SPOOL_BYTES_MIN);
     if size < min {
         Err(format!("the size must be at least {min}"))
     } else {
@@ -333,7 +334,8 @@ impl ProducerArgs {
                 "duplicate --scrape target {source}: give each a distinct job name, as in --scrape JOB=URL"
             );
         }
-        let (producer, statsd) = (id.clone(), self.statsd);
+        let producer = id.clone();
+        let statsd = self.statsd;
         // This comes last, so that a wrong setting does not use up the token.
         let login = match &token {
             Some(token) => crate::join::login(token, &brokers, &spool_dir)?,

@@ -250,10 +250,8 @@ fn run_child(
             let period_us = round_up_to_ticks(SYSTEM_INTERVAL_US, config.interval_us);
             collect(collector, config, pipe, period_us, |wall_ms| {
                 let line = |(name, sample): (&str, Sample)| {
-                    let (mut line, topic) = (
-                        Vec::new(),
-                        format!("metrics/docker/{}/{name}", config.disks.producer),
-                    );
+                    let mut line = Vec::new();
+                    let topic = format!("metrics/docker/{}/{name}", config.disks.producer);
                     write_line(
                         &mut line,
                         &topic,

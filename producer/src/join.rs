@@ -26,10 +26,8 @@ const KEY_FILE: &str = "join.key";
 /// When no broker accepts the token, or the key cannot be saved.
 pub(crate) fn login(token: &JoinToken, brokers: &[String], dir: &Path) -> anyhow::Result<Login> {
     let login = Login::default().or_ca_pem(token.ca_pem.clone());
-    let (path, checksum) = (
-        dir.join(KEY_FILE),
-        format!("{:08x}\n", crc32c::crc32c(token.secret.as_bytes())),
-    );
+    let path = dir.join(KEY_FILE);
+    let checksum = format!("{:08x}\n", crc32c::crc32c(token.secret.as_bytes()));
     let saved = fs::read_to_string(&path).unwrap_or_default();
     let read_key = |text: &str| {
         text.strip_prefix(&checksum)

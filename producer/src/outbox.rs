@@ -89,7 +89,8 @@ impl Outbox {
 
     /// Sends a sample, or adds it to the waiting samples if it cannot be sent now.
     pub fn submit(&mut self, record: Record) {
-        let (producer_id, sequence) = (self.producer_id.clone(), self.next_sequence);
+        let producer_id = self.producer_id.clone();
+        let sequence = self.next_sequence;
         self.next_sequence += 1;
         let key = record.key().to_owned();
         let Record { topic, payload } = record;
@@ -243,7 +244,8 @@ impl Outbox {
     /// Gives this process's id to spooled records that a producer of another name has left, after a broker has rejected
     /// their id. The key may be valid for the present name only, and these records would then block all later ones.
     fn replace_foreign_producer_id(&mut self) {
-        let (foreign, own) = (self.registered.clone(), self.producer_id.clone());
+        let foreign = self.registered.clone();
+        let own = self.producer_id.clone();
         let has_own_name = foreign
             .rsplit_once('.')
             .is_some_and(|(name, _)| name == self.name);

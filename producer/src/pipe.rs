@@ -109,7 +109,8 @@ impl PipeBuffer {
             }
             self.retained.pop_front();
         }
-        let (mut written, mut start) = (0, 0);
+        let mut written = 0;
+        let mut start = 0;
         while written < self.ends.len() && self.unfinished.is_empty() {
             let fits = |end: &&usize| **end - start <= libc::PIPE_BUF;
             let packed = self.ends[written..].iter().take_while(fits).count().max(1);
@@ -262,7 +263,8 @@ mod tests {
     #[test]
     fn a_line_that_is_longer_than_the_pipe_is_finished_before_the_next() {
         let (read_end, write_end) = new_pipe();
-        let (mut lines, mut received) = (PipeBuffer::default(), Vec::new());
+        let mut lines = PipeBuffer::default();
+        let mut received = Vec::new();
         lines.push_record(&Record {
             topic: "long".to_owned(),
             payload: vec![b'x'; 100_000],

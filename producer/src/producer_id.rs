@@ -41,7 +41,8 @@ mod tests {
     #[test]
     fn generated_ids_are_unique_and_valid() {
         for name in ["p".to_owned(), "é".repeat(64)] {
-            let (one, two) = (generate(&name), generate(&name));
+            let one = generate(&name);
+            let two = generate(&name);
             assert_ne!(one, two);
             assert_eq!(check_client_id(one.as_bytes()), Ok(&*one));
         }

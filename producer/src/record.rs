@@ -101,7 +101,8 @@ pub(crate) fn stats_line(stats: &CollectorStats) -> Vec<u8> {
 #[must_use]
 pub fn parse_line(line: &[u8]) -> Option<PipeMessage> {
     let tab = line.iter().position(|byte| *byte == b'\t')?;
-    let (topic, payload) = (std::str::from_utf8(&line[..tab]).ok()?, &line[tab + 1..]);
+    let topic = std::str::from_utf8(&line[..tab]).ok()?;
+    let payload = &line[tab + 1..];
     if topic.is_empty() {
         return serde_json::from_slice(payload).ok().map(PipeMessage::Stats);
     }

@@ -294,7 +294,8 @@ impl Supervisor {
             let children = self.slots.iter().filter_map(|slot| slot.child.as_ref());
             let children = children.map(|child| child.pid.as_raw());
             if let Some(Some(self_usage)) = usage_log.observe(self.self_usage.read(now, children)) {
-                let (stats, outbox) = (&self.pipeline.collector_stats, &self.pipeline.outbox);
+                let stats = &self.pipeline.collector_stats;
+                let outbox = &self.pipeline.outbox;
                 let self_usage = match stats.engine_error.as_str() {
                     "" => self_usage.with("engine_lost", 0_u64),
                     // A host without containers may have no engine at all.

@@ -94,7 +94,8 @@ async fn read_requests(
                 envelope.ok_or_else(|| Status::invalid_argument("a request has no envelope"))?;
             // A slice would keep the whole batch in memory, which the permit does not cover.
             envelope.body = Bytes::copy_from_slice(&envelope.body);
-            let (responses, response_bytes) = (responses.clone(), response_bytes.clone());
+            let responses = responses.clone();
+            let response_bytes = response_bytes.clone();
             let call = Call {
                 id,
                 timeout_ms,

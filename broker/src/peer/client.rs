@@ -48,7 +48,8 @@ impl PeerTransport for GrpcTransport {
         message: Envelope,
         ttl: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
-        let (links, address) = (self.links.clone(), to.address.clone());
+        let links = self.links.clone();
+        let address = to.address.clone();
         async move {
             check_length(&message)?;
             let lane = RpcKind::from_number(message.kind).map_or(RpcLane::Control, RpcKind::lane);
@@ -67,7 +68,8 @@ impl PeerTransport for GrpcTransport {
         messages: BoxStream<'static, Envelope>,
         ttl: Duration,
     ) -> BoxFuture<'static, Result<ResponseStream, PeerError>> {
-        let (links, address) = (self.links.clone(), to.address.clone());
+        let links = self.links.clone();
+        let address = to.address.clone();
         async move {
             let link = links.get(&address, kind.lane())?;
             let oversize_error = Arc::new(OnceLock::new());

@@ -336,7 +336,8 @@ mod tests {
             .to_string();
         let connection = H2Connection::new(&address, None);
         let (one, two) = tokio::join!(connection.connected.clone(), connection.connected.clone());
-        let (one, two) = (one.expect_err("an error"), two.expect_err("an error"));
+        let one = one.expect_err("an error");
+        let two = two.expect_err("an error");
         assert!(Arc::ptr_eq(&one, &two));
         assert_eq!(one.kind(), io::ErrorKind::ConnectionRefused);
         assert!(connection.is_broken());

@@ -115,7 +115,8 @@ pub async fn serve(
         },
         None => AdmissionPolicy::Wait(limiter.clone()),
     };
-    let (abort, failure) = (CancellationToken::new(), Arc::new(Mutex::new(None)));
+    let abort = CancellationToken::new();
+    let failure = Arc::new(Mutex::new(None));
     // Closes all connections when this function ends, even if its future is dropped.
     let _abort_guard = abort.clone().drop_guard();
     let listeners = vec![Arc::new(listener)];
@@ -185,7 +186,8 @@ async fn authenticate(
 ) -> io::Result<()> {
     configure_socket(&socket)?;
     let Some(tls) = tls else {
-        let (stream, revoked) = (MaybeTlsStream::Plain(socket), CancellationToken::new());
+        let stream = MaybeTlsStream::Plain(socket);
+        let revoked = CancellationToken::new();
         return serve_stream(PeerTlsStream { stream, revoked }, server, permit).await;
     };
     let from = socket.peer_addr()?.ip();
@@ -209,7 +211,8 @@ async fn serve_stream(
     server: PeerRpcServer,
     permit: ConnectionPermit,
 ) -> io::Result<()> {
-    let ((reader, writer), permit) = (stream.stream.split(), Arc::new(permit));
+    let (reader, writer) = stream.stream.split();
+    let permit = Arc::new(permit);
     tokio::select! {
         ended = Box::pin(serve_connection(reader, writer, server, permit.clone())) => ended,
         () = permit.evicted().cancelled() => Err(io::Error::other("evicted by another connection")),
@@ -265,7 +268,8 @@ pub async fn serve_connection(
         .keep_alive_timeout(PING_TIMEOUT);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
     let mut first_message_timer = pin!(sleep(first_message_timeout));
-    let (mut is_timer_armed, mut open) = (true, true);
+    let mut is_timer_armed = true;
+    let mut open = true;
     loop {
         tokio::select! {
             ended = connection.as_mut() => return ended.map_err(io::Error::other),
@@ -316,7 +320,8 @@ impl Peer for PeerService {
                 "a connection has only one stream of calls: open another connection",
             ));
         }
-        let (handler, permit) = (self.handler.clone(), self.permit.clone());
+        let handler = self.handler.clone();
+        let permit = self.permit.clone();
         let respond_to = move |message: wire::Envelope| {
             respond(handler.clone(), permit.clone(), message).boxed()
         };

@@ -108,7 +108,8 @@ struct SharedHandler(Arc<TestHandler>);
 
 impl PeerHandler for SharedHandler {
     fn call(&self, message: Envelope) -> BoxFuture<'static, Result<Bytes, PeerError>> {
-        let (handler, active) = (self.0.clone(), ActiveGuard::new(&self.0.active));
+        let handler = self.0.clone();
+        let active = ActiveGuard::new(&self.0.active);
         async move {
             let _active = active;
             handler.respond(message).await
@@ -142,7 +143,8 @@ impl TestServer {
     }
 
     fn spawn(listener: TcpListener, first_message_timeout: Duration) -> Self {
-        let (handler, stopping) = (Arc::new(TestHandler::default()), CancellationToken::new());
+        let handler = Arc::new(TestHandler::default());
+        let stopping = CancellationToken::new();
         let address = listener.local_addr().expect("bound");
         let peer_handler = Arc::new(SharedHandler(handler.clone()));
         let mut server = PeerRpcServer::new(peer_handler, stopping.clone());
@@ -172,7 +174,9 @@ impl TestServer {
 }
 
 fn envelope(kind: RpcKind, body: impl Into<Bytes>) -> Envelope {
-    let (cluster, kind, body) = ("c".to_owned(), kind as u32, body.into());
+    let cluster = "c".to_owned();
+    let kind = kind as u32;
+    let body = body.into();
     Envelope {
         version: 1,
         cluster,
@@ -266,8 +270,10 @@ fn refused(response: Result<Bytes, PeerError>) -> String {
 
 #[tokio::test]
 async fn brokers_call_one_another() {
-    let (one, two) = (TestServer::start().await, TestServer::start().await);
-    let (transport_one, transport_two) = (GrpcTransport::default(), GrpcTransport::default());
+    let one = TestServer::start().await;
+    let two = TestServer::start().await;
+    let transport_one = GrpcTransport::default();
+    let transport_two = GrpcTransport::default();
     let message = command("who");
     let expected = Bytes::from(format!("{message:?}"));
     assert_eq!(
@@ -498,13 +504,11 @@ async fn a_dead_broker_is_reported_at_once_and_a_new_one_is_found() {
 async fn calls_to_a_failing_broker_share_their_connection_attempts() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
-    let (peer, transport) = (
-        Peer {
-            id: BrokerId(1),
-            address,
-        },
-        GrpcTransport::default(),
-    );
+    let peer = Peer {
+        id: BrokerId(1),
+        address,
+    };
+    let transport = GrpcTransport::default();
     let accepted = Arc::new(AtomicUsize::new(0));
     let counting = accepted.clone();
     tokio::spawn(async move {
@@ -559,13 +563,11 @@ async fn a_peer_that_never_responds_is_reconnected() {
     for message in [command("hello"), heartbeat("hello")] {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
-        let (peer, transport) = (
-            Peer {
-                id: BrokerId(1),
-                address,
-            },
-            GrpcTransport::default(),
-        );
+        let peer = Peer {
+            id: BrokerId(1),
+            address,
+        };
+        let transport = GrpcTransport::default();
         let three_connects = async {
             // The listener keeps the accepted `connections` open but never responds. So `transport` can detect the
             // failure only by the missing responses.
@@ -689,7 +691,8 @@ async fn garbage_closes_only_its_own_connection() {
 #[tokio::test]
 async fn idle_unauthenticated_clients_do_not_lock_brokers_out() {
     let broker = TestServer::start().await;
-    let (address, peer) = (broker.address, broker.peer());
+    let address = broker.address;
+    let peer = broker.peer();
     let transport = GrpcTransport::default();
     assert!(call(&transport, &peer, command("first")).await.is_ok());
     let mut no_data = Vec::new();
@@ -735,7 +738,8 @@ async fn idle_unauthenticated_clients_do_not_lock_brokers_out() {
 async fn a_connection_that_never_sends_is_closed_and_an_idle_one_is_not() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let broker = TestServer::spawn(listener, Duration::from_secs(2));
-    let (address, peer) = (broker.address, broker.peer());
+    let address = broker.address;
+    let peer = broker.peer();
     let (sender, messages) = channel();
     let mut idle = open(&GrpcTransport::default(), &peer, messages).await;
 
@@ -752,7 +756,8 @@ async fn a_connection_that_never_sends_is_closed_and_an_idle_one_is_not() {
 #[tokio::test]
 async fn shutdown_does_not_wait_for_streams_hung_calls_or_unused_connections() {
     let broker = TestServer::start().await;
-    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    let transport = GrpcTransport::default();
+    let peer = broker.peer();
     let mut responses = open(&transport, &peer, one_then_pending()).await;
     assert!(next(&mut responses).await.is_ok());
     let _no_data = TcpStream::connect(broker.address).await.expect("connected");
@@ -782,7 +787,8 @@ async fn shutdown_does_not_wait_for_streams_hung_calls_or_unused_connections() {
 #[tokio::test]
 async fn calls_in_progress_at_shutdown_are_completed() {
     let broker = TestServer::start().await;
-    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    let transport = GrpcTransport::default();
+    let peer = broker.peer();
     let call = tokio::spawn(transport.call(&peer, command("a MiB"), TEST_TIMEOUT));
     until("it is received", || {
         broker.handler.received.load(Ordering::SeqCst) == 1
@@ -820,7 +826,8 @@ async fn a_broken_listener_is_reported() {
 #[tokio::test]
 async fn thousands_of_streams_are_opened_and_cancelled_on_one_connection() {
     let broker = TestServer::start().await;
-    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    let transport = GrpcTransport::default();
+    let peer = broker.peer();
     let link = current_link(&transport, &peer, RpcLane::Forward);
     let mut streams =
         join_all((0..2000).map(|_| open(&transport, &peer, one_then_pending()))).await;
@@ -942,7 +949,8 @@ fn request_batch(count: usize, body: &'static str) -> Batch {
 
 /// Reads a stream of batches to its end. Returns the number of batches, and all responses.
 async fn read_batches(mut batches: Streaming<Batch>) -> (usize, Vec<CallResponse>) {
-    let (mut count, mut responses) = (0, Vec::new());
+    let mut count = 0;
+    let mut responses = Vec::new();
     while let Some(batch) = timeout(TEST_TIMEOUT, batches.next())
         .await
         .expect("in time")
@@ -1003,7 +1011,8 @@ async fn unary_calls_of_the_control_lane_are_still_served() {
 #[tokio::test]
 async fn batched_calls_complete_out_of_order_and_fail_separately() {
     let broker = TestServer::start().await;
-    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    let transport = GrpcTransport::default();
+    let peer = broker.peer();
     let first = tokio::spawn(transport.call(&peer, heartbeat("later"), TEST_TIMEOUT));
     until("it is received", || broker.handler.active_count() == 1).await;
     assert_echoed(&transport, &peer, 1000).await;
@@ -1022,7 +1031,8 @@ async fn batched_calls_complete_out_of_order_and_fail_separately() {
 #[tokio::test]
 async fn timeouts_of_batched_calls_end_their_handlers_but_not_the_connection() {
     let broker = TestServer::start().await;
-    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    let transport = GrpcTransport::default();
+    let peer = broker.peer();
     let link = current_link(&transport, &peer, RpcLane::Control);
     let first = tokio::spawn(transport.call(&peer, heartbeat("later"), TEST_TIMEOUT));
     until("it is received", || broker.handler.active_count() == 1).await;
@@ -1046,7 +1056,8 @@ async fn timeouts_of_batched_calls_end_their_handlers_but_not_the_connection() {
 #[tokio::test]
 async fn a_call_that_expires_or_is_dropped_before_it_is_sent_is_not_sent() {
     let broker = TestServer::start().await;
-    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    let transport = GrpcTransport::default();
+    let peer = broker.peer();
     assert!(
         transport
             .call(&peer, heartbeat("dropped"), TEST_TIMEOUT)
@@ -1063,7 +1074,8 @@ async fn a_call_that_expires_or_is_dropped_before_it_is_sent_is_not_sent() {
 #[tokio::test]
 async fn the_longest_body_passes_in_a_batch_with_other_calls() {
     let broker = TestServer::start().await;
-    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    let transport = GrpcTransport::default();
+    let peer = broker.peer();
     let bodies =
         [60_000, MESSAGE_BYTES_MAX, 3 * MIB, 1].map(|length| Bytes::from(vec![5_u8; length]));
     let calls = bodies
@@ -1155,7 +1167,8 @@ async fn an_invalid_batch_ends_its_stream() {
 #[tokio::test]
 async fn shutdown_completes_batched_calls_and_does_not_wait_for_hung_ones() {
     let broker = TestServer::start().await;
-    let (transport, peer) = (GrpcTransport::default(), broker.peer());
+    let transport = GrpcTransport::default();
+    let peer = broker.peer();
     let slow = tokio::spawn(transport.call(&peer, heartbeat("later"), TEST_TIMEOUT));
     let hung = tokio::spawn(transport.call(&peer, heartbeat("wait"), TEST_TIMEOUT * 2));
     until("both are in progress", || {

@@ -244,10 +244,8 @@ fn route_name(route: &Route) -> String {
 /// Returns headers with credentials that must get status 401. All of them claim to be an administrator's.
 fn invalid_credentials(fixture: &TestBroker) -> Vec<(&'static str, String)> {
     let (root, foreign) = (fixture.root(), ClusterSecrets::random().key("root", 0));
-    let (deleted_user, deleted) = (
-        fixture.create_user("gone", &["admin"]),
-        fixture.create_key("deleted", &["admin"]),
-    );
+    let deleted_user = fixture.create_user("gone", &["admin"]);
+    let deleted = fixture.create_key("deleted", &["admin"]);
     fixture
         .request("DELETE /auth/users/gone", &root)
         .expect_status(200);
@@ -303,10 +301,8 @@ fn invalid_credentials_are_rejected_and_audited() {
 fn assert_auth_required(routes: &[Route]) {
     let fixture = TestBroker::with_auth();
     let invalid = invalid_credentials(&fixture);
-    let (no_permissions, viewer) = (
-        fixture.create_key("nothing", &[]),
-        fixture.create_key("viewer", &["viewer"]),
-    );
+    let no_permissions = fixture.create_key("nothing", &[]);
+    let viewer = fixture.create_key("viewer", &["viewer"]);
     let cross_site = format!("{}Sec-Fetch-Site: same-site\r\n", fixture.root());
     let mut rejected: BTreeMap<String, usize> = BTreeMap::new();
     for route in routes {
@@ -454,10 +450,8 @@ fn an_sqs_client_is_rejected_in_its_own_protocol() {
 #[test]
 fn login_routes_reject_other_kinds_of_credentials() {
     let fixture = TestBroker::with_auth();
-    let (tokens, grant) = (
-        invalid_tokens(&fixture.secrets()),
-        "grant_type=client_credentials",
-    );
+    let tokens = invalid_tokens(&fixture.secrets());
+    let grant = "grant_type=client_credentials";
     let valid = token_of(&fixture.secrets(), 800);
     fixture
         .request("GET /auth/me", &bearer(&valid))
@@ -781,11 +775,10 @@ fn user_actions_are_attributed_and_never_partly_applied() {
     fixture.wait_for_audit("ada", "act on alerts: acknowledge cpu for #", true);
 
     // Each of these keys has one of the two permissions that it takes to forget a consumer.
-    let (id, topic) = (["consumer *", "write metrics/a"], ["write consumers/#"]);
-    let (id, topic) = (
-        bearer(&fixture.create_key("id", &id)),
-        bearer(&fixture.create_key("topic", &topic)),
-    );
+    let id = ["consumer *", "write metrics/a"];
+    let topic = ["write consumers/#"];
+    let id = bearer(&fixture.create_key("id", &id));
+    let topic = bearer(&fixture.create_key("topic", &topic));
     let forget = |by: &str| fixture.request_json("POST /api/forget", by, json!({"consumer": "c1"}));
     forget(&id).expect_status(403);
     forget(&topic).expect_status(403);
@@ -927,7 +920,8 @@ fn a_starting_broker_shows_its_events_to_root() {
 
     let [http, own, absent] =
         [(); 3].map(|()| aklight_app::port_reservation::reserve(0).expect("a port"));
-    let (listen, peers) = (http.to_string(), format!("1@{own},2@{absent}"));
+    let listen = http.to_string();
+    let peers = format!("1@{own},2@{absent}");
     let own = own.to_string();
     let flags = [
         "--require-auth",
@@ -975,16 +969,12 @@ fn a_secret_appears_in_no_response_log_line_or_file() {
         "--log-level",
         "debug",
     ]);
-    let (root, ada, key) = (
-        fixture.root(),
-        fixture.create_user("ada", &["admin"]),
-        fixture.create_key("k", &["admin"]),
-    );
-    let (link, cookie, token) = (
-        fixture.link_token("ada"),
-        ada.cookie(),
-        ada.field("access_token"),
-    );
+    let root = fixture.root();
+    let ada = fixture.create_user("ada", &["admin"]);
+    let key = fixture.create_key("k", &["admin"]);
+    let link = fixture.link_token("ada");
+    let cookie = ada.cookie();
+    let token = ada.field("access_token");
     let secret_of = |text: &str| text.trim().rsplit('.').next().expect("a secret").to_owned();
     let mut canaries = [&root, &key, &link, &cookie, &token]
         .map(|text| secret_of(text))
@@ -1043,10 +1033,8 @@ fn a_secret_appears_in_no_response_log_line_or_file() {
     assert!(output.contains("log in with a password") && !output.contains("argon2"));
     fixture.broker.signal(Signal::SIGTERM);
     output += &fixture.broker.wait_for_exit().1;
-    let (dir, cluster) = (
-        fixture.dir.path(),
-        fixture.secrets().text().trim().to_owned(),
-    );
+    let dir = fixture.dir.path();
+    let cluster = fixture.secrets().text().trim().to_owned();
     assert!(
         !files_with(dir, "log in with a password").is_empty(),
         "the files can be searched"
@@ -1102,10 +1090,8 @@ fn anyone_can_register_and_log_in_when_auth_is_off() {
 #[test]
 fn a_cookie_without_the_session_header_is_rejected() {
     let fixture = TestBroker::with_auth();
-    let (ada, bob) = (
-        fixture.create_user("ada", &["admin"]),
-        fixture.create_user("bob", &["viewer"]),
-    );
+    let ada = fixture.create_user("ada", &["admin"]);
+    let bob = fixture.create_user("bob", &["viewer"]);
     let cookie = ada.bare_cookie();
     let key = json!({"id": "x", "permissions": ["admin"]});
     fixture

@@ -518,7 +518,8 @@ fn the_key_of_a_host_writes_only_about_that_host() {
     let mut client = fixture.log_in_with(&broker, "key", &["machine web1"]);
     let plain = |topic| format!("PRODUCE|{topic}||1");
     let series = |instance: &str| {
-        let (job, instance) = ("shop".to_owned(), instance.to_owned());
+        let job = "shop".to_owned();
+        let instance = instance.to_owned();
         let mut writer = RecordWriter::new(RecordHeader {
             ts: Some(1),
             job,

@@ -33,7 +33,8 @@ fn clock_skew_evicts_no_consumer_at_the_consumer_limit() {
     broker.produce("unread", 1);
     // Each registration waits for a disk sync. Many clients register at once, so that one sync covers several
     // registrations.
-    let (address, ids) = (broker.address, Vec::from_iter(1..CONSUMERS_MAX));
+    let address = broker.address;
+    let ids = Vec::from_iter(1..CONSUMERS_MAX);
     std::thread::scope(|scope| {
         for ids in ids.chunks(200) {
             scope.spawn(move || {

@@ -145,10 +145,8 @@ fn a_member_with_an_empty_disk_is_refused() {
     client.acked("PRODUCE|t|k|v");
     cluster.kill(2);
     for log in ["metadata.log", "partition_0.log"] {
-        let (original, moved) = (
-            cluster.data_dir(2).join(log),
-            cluster.data_dir(2).join("aside"),
-        );
+        let original = cluster.data_dir(2).join(log);
+        let moved = cluster.data_dir(2).join("aside");
         std::fs::rename(&original, &moved).expect("a log is set aside");
         cluster.spawn(2);
         cluster

@@ -11,7 +11,10 @@ const FLAGS: [&str; 4] = ["--partitions", "1", "--segment-size", "1048576"];
 
 /// Returns a payload that is about as large as one of the samples that a producer sends each second.
 fn payload(n: u64) -> String {
-    let (ts, whole, tenths, host) = (1_790_000_000_000 + n, n % 97, n % 10, n % 5);
+    let ts = 1_790_000_000_000 + n;
+    let whole = n % 97;
+    let tenths = n % 10;
+    let host = n % 5;
     format!(r#"{{"ts":{ts},"v":{whole}.{tenths},"unit":"percent","host":"web{host}","cores":4}}"#)
 }
 

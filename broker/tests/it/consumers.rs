@@ -118,7 +118,8 @@ fn subscribe(client: &mut LineClient, id: &str, patterns: &[&str]) {
 /// consumer of each kind is before the record `3`. Returns their ids.
 fn start_with_consumers() -> (KafkaMqttBroker, [&'static str; 4]) {
     let server = KafkaMqttBroker::start(FLAGS);
-    let (api, mut writer) = (Api(&server, "-"), server.broker.connect());
+    let api = Api(&server, "-");
+    let mut writer = server.broker.connect();
     produce_among_others(&mut writer, &["1", "2"]);
     subscribe(&mut server.broker.connect(), "reader", &["shop/orders"]);
     commit(&server, "group", "shop.orders", 1002);
@@ -246,11 +247,9 @@ fn each_kind_is_reset_in_both_directions_and_continues_there() {
 #[test]
 fn a_native_consumer_has_the_patterns_of_its_last_connection() {
     let server = KafkaMqttBroker::start(FLAGS);
-    let (api, mut writer, mut reader) = (
-        Api(&server, "-"),
-        server.broker.connect(),
-        server.broker.connect(),
-    );
+    let api = Api(&server, "-");
+    let mut writer = server.broker.connect();
+    let mut reader = server.broker.connect();
     subscribe(&mut reader, "c", &[]);
     let unknown = api.show("c");
     assert!(
@@ -282,7 +281,8 @@ fn a_native_consumer_has_the_patterns_of_its_last_connection() {
 #[test]
 fn a_kafka_group_is_reset_only_after_its_members_have_expired() {
     let server = KafkaMqttBroker::start(FLAGS);
-    let (api, mut kafka) = (Api(&server, "-"), server.kafka_client());
+    let api = Api(&server, "-");
+    let mut kafka = server.kafka_client();
     produce(&mut server.broker.connect(), "t", "x", 2);
     commit(&server, "g", "t", 2);
     let join = request(ApiKey::JoinGroup, 0, |out| {
@@ -295,8 +295,10 @@ fn a_kafka_group_is_reset_only_after_its_members_have_expired() {
             .bytes(&[])
     });
     let (generation, member) = kafka.call(&join, |r| {
-        let (_code, generation, _protocol, _leader) =
-            (r.i16()?, r.i32()?, r.string()?, r.string()?);
+        let _code = r.i16()?;
+        let generation = r.i32()?;
+        let _protocol = r.string()?;
+        let _leader = r.string()?;
         Some((generation, r.string()?.to_owned()))
     });
     let sync = request(ApiKey::SyncGroup, 0, |out| {

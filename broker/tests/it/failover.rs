@@ -309,7 +309,8 @@ fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
     cluster.start_all();
     let retained = cluster.records(1);
     assert!(retained[0].1 > 1, "it starts at {}", retained[0].1);
-    let (on_broker_3, on_broker_1) = (cluster.records(3), cluster.records(1));
+    let on_broker_3 = cluster.records(3);
+    let on_broker_1 = cluster.records(1);
     // Each broker applies retention by itself, so the replicas may begin at different offsets. They
     // must be identical from the higher of the two start offsets.
     let start = on_broker_3[0].1.max(on_broker_1[0].1);

@@ -146,7 +146,8 @@ fn a_client_that_never_reads_is_disconnected_and_blocks_nobody() {
     let (_dir, broker) = start_broker(&["--slow-client-timeout", "1s"]);
     let mut stalled = broker.connect();
     assert_eq!(stalled.request("SUBSCRIBE|#"), "OK");
-    let (mut fast, mut producer) = (broker.connect(), broker.connect());
+    let mut fast = broker.connect();
+    let mut producer = broker.connect();
     assert_eq!(fast.request("SUBSCRIBE|#"), "OK");
     let payload = "x".repeat(100_000);
     // The broker notices that the client `stalled` never reads only when the kernel's buffers for that connection are
@@ -178,7 +179,8 @@ fn a_client_that_never_reads_is_disconnected_and_blocks_nobody() {
 #[test]
 fn a_client_that_reads_slowly_is_not_disconnected() {
     let (_dir, broker) = start_broker(&["--slow-client-timeout", "4s"]);
-    let (mut slow, mut producer) = (broker.connect(), broker.connect());
+    let mut slow = broker.connect();
+    let mut producer = broker.connect();
     assert_eq!(slow.request("SUBSCRIBE|t"), "OK");
     let line = format!("PRODUCE|t|k|{}", "x".repeat(50_000));
     std::thread::scope(|scope| {

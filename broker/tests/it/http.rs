@@ -132,7 +132,8 @@ fn a_short_history_buckets_samples_by_their_timestamps() {
 fn a_short_peak_is_in_the_chart_of_any_range() {
     const DAY_MS: u64 = 86_400_000;
     let (_dir, broker) = start_broker(&[]);
-    let (mut client, now) = (broker.connect(), now_ms());
+    let mut client = broker.connect();
+    let now = now_ms();
     let times = (1..=3 * 8640).map(|nth| now - nth * 10_000);
     for (nth, ts) in times.enumerate() {
         let value = if nth == 20 { 99 } else { 1 };
@@ -736,7 +737,8 @@ fn a_history_of_many_series_has_fewer_steps() {
         ));
     }
     client.expect_acks(300);
-    let (from, to) = (now_ms() - 300_000, now_ms() + 100_000);
+    let from = now_ms() - 300_000;
+    let to = now_ms() + 100_000;
     let path = format!("match=metrics/many/%2B&from={from}&to={to}&points=1000&fields=value,a,b,c");
     let history = json(broker.http, &format!("/api/history?{path}"));
     // A response is limited to 200,000 points, so each of the 600 lines gets at most 333.
@@ -764,7 +766,8 @@ fn a_history_of_all_time_has_no_more_steps_than_requested() {
         for points in [1, 2, 7, 1000] {
             let path = format!("/api/history?match=metrics/t&from={from}&to={to}&points={points}");
             let history = json(broker.http, &path);
-            let (begin, step) = (history["from"].as_u64(), history["step"].as_u64());
+            let begin = history["from"].as_u64();
+            let step = history["step"].as_u64();
             let steps = (to - begin.expect("a time")).div_ceil(step.expect("a length"));
             assert!(steps <= points, "{path}: {steps} steps of {step:?}");
             for line in history["series"].as_array().expect("lines") {
@@ -785,7 +788,8 @@ fn records_are_paged_without_losing_one() {
         client.send(&format!("PRODUCE|events/x|{}|{{\"n\":{n}}}", n % 3));
     }
     client.expect_acks(300);
-    let (mut numbers, mut before) = (Vec::new(), String::new());
+    let mut numbers = Vec::new();
+    let mut before = String::new();
     for _ in 0..100 {
         let page = json(
             broker.http,

@@ -65,10 +65,8 @@ impl KafkaMqttBroker {
 
 /// Writes to a broker with `TWO_SEGMENTS` until retention has deleted all records that it has now.
 fn outlive_retention(client: &mut LineClient) {
-    let (end, filler) = (
-        log_range(client).end,
-        format!("PRODUCE|filler||{}", "x".repeat(100_000)),
-    );
+    let end = log_range(client).end;
+    let filler = format!("PRODUCE|filler||{}", "x".repeat(100_000));
     (0..40).for_each(|_| client.acked(&filler));
     wait_until("retention deletes the records", || {
         log_range(client).start >= end

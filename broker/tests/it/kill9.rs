@@ -16,7 +16,8 @@ const WINDOW: u64 = 64;
 #[test]
 fn no_acknowledged_record_is_lost_duplicated_or_reordered_over_many_kills() {
     let kills = repetitions(50) as usize;
-    let (dir, port) = (tempfile::tempdir().expect("a directory"), free_port());
+    let dir = tempfile::tempdir().expect("a directory");
+    let port = free_port();
     let mut broker = BrokerProcess::start_on(port, dir.path(), &[]);
     let load = LoadGenerator::with_window(&[broker.address], WINDOW);
     for _ in 0..kills {

@@ -20,7 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 #[tokio::test]
 async fn http_is_served_over_a_pipe_until_the_broker_stops() {
-    let (clock, stopping) = (SystemClock::shared(), CancellationToken::new());
+    let clock = SystemClock::shared();
+    let stopping = CancellationToken::new();
     let config = HttpConfig {
         metric_names: MetricNamingScheme::Cadvisor,
         ..HttpConfig::default()

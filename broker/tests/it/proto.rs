@@ -24,7 +24,8 @@ fn the_generated_code_is_up_to_date() {
     if fs::read_to_string(&checked_in).ok().as_ref() != Some(&generated) {
         let new = Path::new(env!("CARGO_TARGET_TMPDIR")).join("peer.rs");
         fs::write(&new, generated).expect("it is written");
-        let (old, new) = (checked_in.display(), new.display());
+        let old = checked_in.display();
+        let new = new.display();
         panic!("{old} is out of date; run cp {new} {old}");
     }
 }

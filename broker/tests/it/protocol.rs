@@ -99,7 +99,9 @@ fn bad_input_gets_its_code_and_the_connection_continues() {
 #[test]
 fn the_broker_reports_its_time() {
     let (_dir, broker) = start_broker(&[]);
-    let (before, time, after) = (now_ms(), broker.connect().request("TIME"), now_ms());
+    let before = now_ms();
+    let time = broker.connect().request("TIME");
+    let after = now_ms();
     let time = time
         .strip_prefix("TIME|")
         .and_then(|ms| ms.parse::<u64>().ok())
@@ -124,7 +126,8 @@ fn since_finds_the_first_record_received_after_a_time() {
 #[test]
 fn a_consumer_that_was_forgotten_begins_at_the_end() {
     let (_dir, broker) = start_broker(&[]);
-    let (mut client, mut consumer) = (broker.connect(), broker.connect());
+    let mut client = broker.connect();
+    let mut consumer = broker.connect();
     let first = consumer.request("REGISTER_CONSUMER|c|1");
     let refused = client.refused("FORGET_CONSUMER|c", "forbidden");
     assert!(
@@ -178,10 +181,8 @@ fn headers_and_null_are_shown_on_request_also_after_a_restart() {
             format!("ACK|t|1|{p}")
         );
     }
-    let (first, second) = (
-        format!("MESSAGE|t|0|{p}|k|v\\pw|a=1&a=x%7Cy&b="),
-        format!("MESSAGE|t|1|{p}|k|\\0"),
-    );
+    let first = format!("MESSAGE|t|0|{p}|k|v\\pw|a=1&a=x%7Cy&b=");
+    let second = format!("MESSAGE|t|1|{p}|k|\\0");
     reader.expect(&first);
     reader.expect(&second);
     assert_eq!(broker.terminate().code(), Some(0));
@@ -295,7 +296,9 @@ fn cumulative_acks_count_stored_records_and_stay_in_order_with_errors() {
         commands += &format!("PRODUCE|{topic}|k|{n}\n");
     }
     client.send_bytes(format!("{commands}PING|end\n").as_bytes());
-    let (mut before, mut after, mut refused) = (0, 0, false);
+    let mut before = 0;
+    let mut after = 0;
+    let mut refused = false;
     loop {
         let line = client.line().expect("a reply");
         if let Some(count) = line.strip_prefix("ACKS|") {
@@ -356,7 +359,8 @@ fn a_sequence_below_the_deduplication_window_is_refused() {
 #[test]
 fn subscribers_get_each_new_matching_record_once() {
     let (_dir, broker) = start_broker(&[]);
-    let (mut consumer, mut producer) = (broker.connect(), broker.connect());
+    let mut consumer = broker.connect();
+    let mut producer = broker.connect();
     producer.request("PRODUCE|metrics/a|k|old");
     assert!(
         consumer
@@ -389,7 +393,8 @@ fn subscribers_get_each_new_matching_record_once() {
 #[test]
 fn a_subscriber_that_lags_may_end_its_last_subscription() {
     let (_dir, broker) = start_broker(&[]);
-    let (mut consumer, mut producer) = (broker.connect(), broker.connect());
+    let mut consumer = broker.connect();
+    let mut producer = broker.connect();
     assert!(consumer.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
     // The backlog needs many reads of the log, so the subscriber still lags when its UNSUBSCRIBE is processed.
     let record = format!("PRODUCE|t|k|{}", "x".repeat(30_000));
@@ -552,7 +557,8 @@ fn http_reports_liveness_readiness_and_metrics() {
 #[test]
 fn a_second_pattern_delivers_its_backlog_without_duplicates() {
     let (_dir, broker) = start_broker(&[]);
-    let (mut consumer, mut producer) = (broker.connect(), broker.connect());
+    let mut consumer = broker.connect();
+    let mut producer = broker.connect();
     consumer.request("REGISTER_CONSUMER|c|1");
     let p = partition_of("k");
     for n in 0..6 {
@@ -614,7 +620,8 @@ fn last_finds_every_topic_of_a_batch() {
 #[test]
 fn last_finds_a_topic_that_is_being_written() {
     let (_dir, broker) = start_broker(&[]);
-    let (mut reader, mut writer) = (broker.connect(), broker.connect());
+    let mut reader = broker.connect();
+    let mut writer = broker.connect();
     writer.request("PRODUCE|busy|k|v");
     let others = (0..2_000).map(|n| format!("PRODUCE_ONCE|{{}}|other/{n}|k|v\n"));
     let batch: Vec<_> = ["PRODUCE_ONCE|{}|busy|k|v\n".to_owned()]
@@ -687,7 +694,8 @@ fn a_partition_of_another_stream_is_named_once_it_has_records() {
 #[test]
 fn a_persistent_consumer_follows_streams_that_are_created_and_deleted() {
     let (_dir, broker) = start_broker(&[]);
-    let (mut producer, mut consumer) = (broker.connect(), broker.connect());
+    let mut producer = broker.connect();
+    let mut consumer = broker.connect();
     consumer.request("REGISTER_CONSUMER|c|1");
     // The older records need several reads.
     let payload = "x".repeat(100_000);
@@ -725,7 +733,8 @@ fn a_persistent_consumer_follows_streams_that_are_created_and_deleted() {
 #[test]
 fn a_subscriber_gets_the_records_of_more_partitions_than_one_push_reads() {
     let (_dir, broker) = start_broker(&[]);
-    let (mut producer, mut consumer) = (broker.connect(), broker.connect());
+    let mut producer = broker.connect();
+    let mut consumer = broker.connect();
     consumer.request("REGISTER_CONSUMER|c|1");
     let stream = r#"{"name": "wide", "topics": ["wide"], "partitions": 40}"#;
     assert_eq!(post(broker.http, "/streams", stream).0, 201);
@@ -849,7 +858,9 @@ fn records_are_pushed_to_a_connection_that_keeps_producing() {
         let lines: String = (0..20_000).map(|n| format!("PRODUCE|t|k|{n}\n")).collect();
         std::io::Write::write_all(&mut &writer, lines.as_bytes()).expect("the broker reads");
     });
-    let (mut pushed, mut acknowledged, mut before_the_end) = (0, 0, 0);
+    let mut pushed = 0;
+    let mut acknowledged = 0;
+    let mut before_the_end = 0;
     while pushed < 20_000 {
         match client.line().expect("a line") {
             line if line.starts_with("MESSAGE|") => {
@@ -921,7 +932,8 @@ fn records_of_an_earlier_connection_may_be_acknowledged_on_the_next() {
 #[test]
 fn an_acknowledgement_does_not_skip_pending_records_of_another_pattern() {
     let (dir, broker) = start_broker(&[]);
-    let (mut consumer, mut producer) = (broker.connect(), broker.connect());
+    let mut consumer = broker.connect();
+    let mut producer = broker.connect();
     let p = partition_of("k");
     consumer.request("REGISTER_CONSUMER|c|1");
     for n in 0..1000 {

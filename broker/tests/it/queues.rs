@@ -382,7 +382,8 @@ fn a_message_that_keeps_failing_is_delivered_singly_and_becomes_a_dead_letter() 
 #[test]
 fn a_delivery_to_a_waiting_worker_shares_the_batch_of_its_message() {
     let (_dir, broker) = start_broker(&ONE_PARTITION);
-    let (mut client, mut worker) = (broker.connect(), broker.connect());
+    let mut client = broker.connect();
+    let mut worker = broker.connect();
     // The test cannot see whether the worker's RECEIVE is already waiting. So it retries until the RECEIVE arrives
     // before the message.
     wait_until("a message and its take share a batch", || {
@@ -398,7 +399,8 @@ fn a_delivery_to_a_waiting_worker_shares_the_batch_of_its_message() {
 #[test]
 fn a_disconnect_returns_messages_and_cancels_a_waiting_receive() {
     let (_dir, broker) = start_broker(&ONE_PARTITION);
-    let (mut client, mut worker) = (broker.connect(), broker.connect());
+    let mut client = broker.connect();
+    let mut worker = broker.connect();
     ["finished", "held", "finished elsewhere"]
         .iter()
         .for_each(|text| _ = send(&mut client, "jobs", text));
@@ -454,7 +456,8 @@ fn workers_that_do_not_read_their_messages_are_evicted() {
     let (_dir, broker) = start_broker(&["--partitions", "1", "--compression", "none"]);
     // A reply holds five of these messages, which is more than the buffers of a socket hold. The broker has memory for
     // thirteen such replies.
-    let (mut client, payload) = (broker.connect(), "x".repeat(1_000_000));
+    let mut client = broker.connect();
+    let payload = "x".repeat(1_000_000);
     (0..70).for_each(|_| _ = send(&mut client, "jobs", &payload));
     let stall = |_| {
         let mut worker = broker.connect();

@@ -128,7 +128,8 @@ pub(crate) struct SseClient {
 impl SseClient {
     /// Returns the name and the data of the next event other than `alive`, or `None` at the end.
     pub(crate) fn next(&mut self) -> Option<(String, Value)> {
-        let (mut name, deadline) = (String::new(), Instant::now() + TIMEOUT);
+        let mut name = String::new();
+        let deadline = Instant::now() + TIMEOUT;
         for line in (&mut self.lines).lines() {
             // The deadline is checked here, because `alive` events keep the socket from timing out.
             assert!(Instant::now() < deadline, "no event came in time");
@@ -339,13 +340,15 @@ fn waiting_workers_are_exempt_from_request_and_pre_auth_limits() {
 #[test]
 fn a_stream_resumes_after_any_event_without_loss_or_duplicates() {
     let (_dir, _broker, client) = start(&["--partitions", "3"]);
-    let (mut first, _other) = (client.subscribe("a/+"), client.subscribe("a/%23"));
+    let mut first = client.subscribe("a/+");
+    let _other = client.subscribe("a/%23");
     // The records are many times as long as one read of a stream.
     let record = |n: u32| json!({"data": format!("{n:01000}"), "key": n.to_string()});
     for (topic, range) in [("a/x", 0..150), ("b", 900..950), ("a/y", 150..300)] {
         client.post(&format!("{TOPIC}/{topic}"), range.map(record).collect());
     }
-    let (mut id, mut got) = (first.id.clone(), Vec::new());
+    let mut id = first.id.clone();
+    let mut got = Vec::new();
     let number = |record: Value| text(&record["data"]).parse::<u32>().expect("a number");
     for events in [0, 1, 7, 100, 192] {
         let mut stream = client
@@ -418,7 +421,8 @@ fn a_stream_that_begins_before_the_log_start_gets_a_gap_event() {
 #[test]
 fn a_client_that_stops_reading_delays_nobody_and_loses_nothing() {
     let (_dir, _broker, client) = start(&[]);
-    let (stalled, reading) = (client.subscribe("t"), client.subscribe("t"));
+    let stalled = client.subscribe("t");
+    let reading = client.subscribe("t");
     // This is more than the buffers of a socket hold.
     let body = format!(r#"{{"data":"{}"}}"#, "x".repeat(1_000_000));
     (0..8).for_each(|_| assert_eq!(client.raw(&format!("POST {TOPIC}/t"), &body).0, 200));
@@ -433,10 +437,8 @@ fn workers_that_do_not_read_their_messages_are_evicted() {
     let (_dir, broker, client) = start(&["--partitions", "1", "--compression", "none"]);
     // A response holds five of these messages, which is more than the buffers of a socket hold. The broker's budget
     // allows thirteen such responses.
-    let (mut line_client, line) = (
-        broker.connect(),
-        format!("PRODUCE|$queue/jobs||{}", "x".repeat(1_000_000)),
-    );
+    let mut line_client = broker.connect();
+    let line = format!("PRODUCE|$queue/jobs||{}", "x".repeat(1_000_000));
     (0..70).for_each(|_| line_client.acked(&line));
     let rest = format!("GET {JOBS}?max=5&hold=1h HTTP/1.0\r\nHost: x\r\n\r\n");
     let body = r#"{"QueueUrl":"jobs","MaxNumberOfMessages":5,"VisibilityTimeout":3600}"#;
@@ -500,7 +502,8 @@ fn a_deleted_topic_stays_hidden_after_a_restart_and_comes_back_without_its_recor
 #[test]
 fn a_consumer_is_rewound_to_a_time_unless_it_is_connected() {
     let (_dir, broker, client) = start(&["--partitions", "1"]);
-    let (mut consumer, mut stream) = (broker.connect(), client.subscribe("t"));
+    let mut consumer = broker.connect();
+    let mut stream = client.subscribe("t");
     assert_eq!(consumer.request("REGISTER_CONSUMER|c|1"), "OK|0:0");
     assert_eq!(consumer.request("SUBSCRIBE|t"), "OK");
     let mut publish = || {
@@ -516,10 +519,8 @@ fn a_consumer_is_rewound_to_a_time_unless_it_is_connected() {
     wait_until("the pattern is stored", || lag() == offset + 1);
     consumer.send(&format!("ACK|t|{offset}|0"));
     wait_until("the acknowledgement is stored", || lag() == 0);
-    let (rewind, to) = (
-        "POST /messages/consumers/c/rewind",
-        json!({"to": later["time"]}),
-    );
+    let rewind = "POST /messages/consumers/c/rewind";
+    let to = json!({"to": later["time"]});
     client.request(rewind, to.clone(), 409);
     drop(consumer);
     wait_until("the consumer is rewound", || {
@@ -561,7 +562,8 @@ fn acls_apply_per_topic_and_queue_and_revocation_ends_pending_requests() {
     }
     assert_eq!(shop.get("/messages/topics")["topics"], json!([]));
     let worker = shop.begin("/messages/messages/queue/mine?wait=5m");
-    let (mut limited, mut all) = (shop.subscribe("%23"), root.subscribe("other"));
+    let mut limited = shop.subscribe("%23");
+    let mut all = root.subscribe("other");
     for topic in ["secret", "shop/a"] {
         root.post(&format!("{TOPIC}/{topic}"), json!({"data": "", "key": "k"}));
     }
@@ -672,11 +674,9 @@ fn every_broker_of_a_cluster_serves_every_request() {
         response
     };
     for (n, first) in clients.iter().enumerate() {
-        let (second, third, name) = (
-            &clients[(n + 1) % 3],
-            &clients[(n + 2) % 3],
-            format!("n{n}"),
-        );
+        let second = &clients[(n + 1) % 3];
+        let third = &clients[(n + 2) % 3];
+        let name = format!("n{n}");
         for kind in ["topics", "queues"] {
             // Status 409 is accepted too, because the first attempt of a retried request may already have succeeded.
             let (status, response) =

@@ -86,7 +86,8 @@ fn post_bytes(http: SocketAddr, path: &str, content_type: &str, body: &[u8]) -> 
 
 #[test]
 fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), hour_start_ms());
+    let dir = tempfile::tempdir().expect("a directory");
+    let ms = hour_start_ms();
     let first = orders_request(
         "shop",
         1,
@@ -184,7 +185,8 @@ fn an_invalid_or_oversized_body_is_rejected() {
             .compress_vec(bytes)
             .expect("in memory")
     };
-    let (empty_messages, protobuf) = ([0x0a, 0].repeat(1_100_000), "application/x-protobuf");
+    let empty_messages = [0x0a, 0].repeat(1_100_000);
+    let protobuf = "application/x-protobuf";
     let with_metrics = |list: &str| {
         format!(r#"{{"resourceMetrics":[{{"scopeMetrics":[{{"metrics":[{list}]}}]}}]}}"#)
             .into_bytes()
@@ -274,7 +276,8 @@ fn a_principal_writes_and_reads_only_the_series_in_its_acl() {
 
 #[test]
 fn containers_have_the_names_of_both_schemes() {
-    let (dir, end_ms) = (tempfile::tempdir().expect("a directory"), hour_start_ms());
+    let dir = tempfile::tempdir().expect("a directory");
+    let end_ms = hour_start_ms();
     let start_ms = end_ms - 3 * HOUR_MS;
     let broker = InProcessBroker::start(dir.path(), -5 * HOUR_MS.cast_signed());
     let mut client = LineClient::connect(broker.address);
@@ -307,7 +310,8 @@ fn containers_have_the_names_of_both_schemes() {
 
 #[test]
 fn late_and_future_samples_are_found() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), hour_start_ms());
+    let dir = tempfile::tempdir().expect("a directory");
+    let ms = hour_start_ms();
     let broker = InProcessBroker::start(dir.path(), -2 * HOUR_MS.cast_signed());
     broker.set_clock(ms);
     let times = (0..600).map(|nth| ms - 5 * HOUR_MS + nth * 1000);
@@ -335,7 +339,8 @@ fn late_and_future_samples_are_found() {
 #[test]
 fn samples_outlive_their_records() {
     let (dir, broker) = start_broker(&TWO_SEGMENTS);
-    let (mut client, ms) = (broker.connect(), now_ms());
+    let mut client = broker.connect();
+    let ms = now_ms();
     produce(
         &mut client,
         "metrics/shop/orders",
@@ -362,7 +367,8 @@ fn samples_outlive_their_records() {
 #[test]
 fn one_account_cannot_use_up_the_series_of_the_others() {
     let (dir, broker) = start_broker(&["--require-auth", "--max-series=30"]);
-    let (root, ms) = (root_key(dir.path()), now_ms());
+    let root = root_key(dir.path());
+    let ms = now_ms();
     let rejected = ["flood", "shop"].map(|id| {
         let key = create_key(
             broker.http,
@@ -393,7 +399,8 @@ fn one_account_cannot_use_up_the_series_of_the_others() {
 #[test]
 fn the_byte_rate_of_an_account_counts_what_is_stored() {
     let (dir, broker) = start_broker(&["--require-auth"]);
-    let (root, ms) = (root_key(dir.path()), now_ms());
+    let root = root_key(dir.path());
+    let ms = now_ms();
     let limits = json!({"bytes_per_second": 10_000});
     let account = json!({"id": "thin", "permissions": ["write metrics/#"], "limits": limits});
     let key = create_key(broker.http, &root, &account.to_string());
@@ -499,7 +506,8 @@ fn alerts_are_rules_and_series() {
 #[test]
 fn an_alert_keeps_firing_when_only_its_newest_record_outlives_retention() {
     let (dir, broker) = start_broker(&TWO_SEGMENTS);
-    let (mut client, ms) = (broker.connect(), now_ms());
+    let mut client = broker.connect();
+    let ms = now_ms();
     let alert =
         json!({"ts": ms, "since": ms, "rule": "hot", "state": "firing", "topic": "metrics/a"});
     produce(&mut client, "alerts/hot/metrics/a", &alert);

@@ -151,7 +151,8 @@ fn a_refused_request_names_the_cause_and_changes_nothing() {
         new[field] = value;
         new
     };
-    let (post, patch) = ("POST /streams", "PATCH /streams/logs");
+    let post = "POST /streams";
+    let patch = "PATCH /streams/logs";
     for (request, body, status, cause) in [
         (post, with("name", json!("a/b")), 400, "name of a stream"),
         (post, with("topics", json!(["a#"])), 400, "a#"),
@@ -284,10 +285,8 @@ fn permissions_and_the_quota_apply_to_streams() {
     let key = |id: &str, permission: &str| root.with_permissions(id, &[permission]);
     let owner = root.with_permissions("owner", &["read shop/#", "write shop/#"]);
     let other = key("other", "write shop/#");
-    let (admin, outsider) = (
-        key("manager", "admin shop/#"),
-        key("outsider", "write bank/#"),
-    );
+    let admin = key("manager", "admin shop/#");
+    let outsider = key("outsider", "write bank/#");
     let refuse = |client: &RestClient, request: &str, body: Value, status: u16| {
         text(&client.with_header(JSON).request(request, body, status)["detail"]).to_owned()
     };

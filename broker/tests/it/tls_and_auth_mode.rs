@@ -322,7 +322,8 @@ fn tls_and_plain_text_share_a_port() {
     // The end of the handshake and a long command arrive together.
     let name = ServerName::try_from(BROKER_NAME).expect("a name");
     let mut eager = ClientConnection::new(client_config(&secrets, None), name).expect("settings");
-    let (mut socket, mut bytes) = (broker.connect().socket, Vec::new());
+    let mut socket = broker.connect().socket;
+    let mut bytes = Vec::new();
     writeln!(eager.writer(), "PRODUCE|t|k|{}", &long[..20_000]).expect("buffered");
     eager
         .write_tls(&mut socket)
@@ -388,11 +389,10 @@ fn topics_and_queues_are_served_over_https() {
     let secrets = read_secrets(dir.path());
     let key = secrets.key(ROOT, 0);
     let connect = || TlsClient::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
-    let (topic, queue) = (
-        "/messages/messages/topic/t",
-        "/messages/messages/queue/jobs",
-    );
-    let (mut stream, mut client) = (connect(), connect());
+    let topic = "/messages/messages/topic/t";
+    let queue = "/messages/messages/queue/jobs";
+    let mut stream = connect();
+    let mut client = connect();
     assert_eq!(
         connect().request(&format!("GET {topic}"), "wrong", "").0,
         401
@@ -421,7 +421,8 @@ fn topics_and_queues_are_served_over_https() {
 #[test]
 fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
     let (dir, file) = secret_dir();
-    let (certificate, key) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
+    let certificate = dir.path().join("cert.pem");
+    let key = dir.path().join("key.pem");
     let pem = |label, der: &[u8]| {
         format!(
             "-----BEGIN {label}-----\n{}\n-----END {label}-----\n",
@@ -429,7 +430,8 @@ fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
         )
     };
     // The certificate authorities of two other clusters stand in for public authorities.
-    let (first, second) = (ClusterSecrets::random(), ClusterSecrets::random());
+    let first = ClusterSecrets::random();
+    let second = ClusterSecrets::random();
     let [first_cert, second_cert] =
         [&first, &second].map(|by| by.issue_certificate(&["localhost".to_owned()], 0));
     let put_certificate =
@@ -499,7 +501,8 @@ impl TlsTunnels {
         let remote = to.address.clone();
         self.0.spawn(async move {
             while let Ok((mut plain, _)) = listener.accept().await {
-                let (remote, connector) = (remote.clone(), TlsConnector::from(config.clone()));
+                let remote = remote.clone();
+                let connector = TlsConnector::from(config.clone());
                 tokio::spawn(async move {
                     let name = ServerName::try_from(BROKER_NAME).expect("a name");
                     let socket = tokio::net::TcpStream::connect(remote).await?;
@@ -548,7 +551,8 @@ fn assert_nothing_is_lost(cluster: &Cluster, load: LoadGenerator) {
 #[test]
 fn the_secret_is_rotated_while_records_are_produced() {
     let (_dir, file) = secret_dir();
-    let (old, new) = (ClusterSecrets::random(), ClusterSecrets::random());
+    let old = ClusterSecrets::random();
+    let new = ClusterSecrets::random();
     // Each broker reads its own copy of the secret file, so the test decides which broker sees a change first.
     let mut cluster = Cluster::planned(3, &[]);
     let copy = |id: u64| file.with_extension(id.to_string());
@@ -562,7 +566,8 @@ fn the_secret_is_rotated_while_records_are_produced() {
         .into_iter()
         .for_each(|id| drop(cluster.process(id).wait_for_log(READY_LOG_TEXT)));
     cluster.wait_until_ready();
-    let (peer_client, tunnels) = (TestPeerClient::new(cluster_id(&cluster)), TlsTunnels::new());
+    let peer_client = TestPeerClient::new(cluster_id(&cluster));
+    let tunnels = TlsTunnels::new();
     let both = ClusterSecrets::parse(&(old.text() + &new.text())).expect("two secrets");
     let signed_by = |by: &ClusterSecrets| {
         tunnels.to(
@@ -570,7 +575,8 @@ fn the_secret_is_rotated_while_records_are_produced() {
             client_config(&both, Some(by.issue_certificate(&[], 0))),
         )
     };
-    let (with_old, with_new) = (signed_by(&old), signed_by(&new));
+    let with_old = signed_by(&old);
+    let with_new = signed_by(&new);
     status(&peer_client, &with_old).expect("a member");
     status(&peer_client, &with_new).expect_err("not a member");
 
@@ -591,11 +597,13 @@ fn the_secret_is_rotated_while_records_are_produced() {
 
 #[test]
 fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
-    let ((_dir, file), secrets) = (secret_dir(), ClusterSecrets::random());
+    let (_dir, file) = secret_dir();
+    let secrets = ClusterSecrets::random();
     write_secrets(&file, &[&secrets]);
     let cluster = Cluster::start(3, &["--cluster-secret-file", text(&file)]);
     // The attacker knows everything but the secret, and claims to be a member.
-    let (peer_client, tunnels) = (TestPeerClient::new(cluster_id(&cluster)), TlsTunnels::new());
+    let peer_client = TestPeerClient::new(cluster_id(&cluster));
+    let tunnels = TlsTunnels::new();
     let load = LoadGenerator::start(&cluster.clients());
     for target in peers(&cluster) {
         let with = |own: Option<&ClusterSecrets>| {
@@ -699,7 +707,8 @@ fn brokers_whose_secrets_differ_report_it() {
 
 #[test]
 fn a_cluster_gets_its_secret_in_two_rolling_restarts() {
-    let ((_dir, file), secrets) = (secret_dir(), ClusterSecrets::random());
+    let (_dir, file) = secret_dir();
+    let secrets = ClusterSecrets::random();
     write_secrets(&file, &[&secrets]);
     let mut cluster = Cluster::start(3, &[]);
     let load = LoadGenerator::start(&cluster.clients());

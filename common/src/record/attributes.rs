@@ -228,7 +228,8 @@ mod tests {
 
     #[test]
     fn the_encoding_of_a_timestamp_is_stable() {
-        let (mut attributes, mut buffer) = (RecordAttributesBuf::default(), Vec::new());
+        let mut attributes = RecordAttributesBuf::default();
+        let mut buffer = Vec::new();
         attributes.push("a", b"b");
         attributes.set_nulls(false, true);
         let encoded = attributes.get().with_timestamp(300, &mut buffer).bytes();
@@ -261,7 +262,8 @@ mod tests {
         header.push("a", b"b");
         for plain in [none, null, header] {
             for time_ms in [0, 1_800_000_000_000, -2, i64::MIN, i64::MAX] {
-                let (mut builder, mut buffer) = (RecordBatchBuilder::new(), Vec::new());
+                let mut builder = RecordBatchBuilder::new();
+                let mut buffer = Vec::new();
                 let attributes = plain.get().with_timestamp(time_ms, &mut buffer);
                 builder.push(&Record {
                     attributes,

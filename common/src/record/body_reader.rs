@@ -44,7 +44,8 @@ impl<'a> BodyReader<'a> {
     /// Reads the rest of a varint. Every record of Kafka has a long one, its timestamp, and most have a sequence number.
     #[inline(never)]
     fn long_varint(&mut self, first: u8) -> Option<u64> {
-        let (mut value, bytes) = (u64::from(first & 0x7f), self.0);
+        let mut value = u64::from(first & 0x7f);
+        let bytes = self.0;
         // The number of rounds is constant, so that the compiler unrolls the loop.
         for index in 0..9 {
             let byte = *bytes.get(index)?;

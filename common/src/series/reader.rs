@@ -43,8 +43,8 @@ impl SeriesRecord {
         record.source_topic = topic
             .strip_prefix(OWN_PREFIX)
             .map_or_else(|| topic.to_owned(), |broker| source_topic(OWN_JOB, broker));
-        let (topic, RecordHeader { job, instance, .. }) =
-            (&record.source_topic, &mut record.header);
+        let topic = &record.source_topic;
+        let RecordHeader { job, instance, .. } = &mut record.header;
         if let Some(group) = topic.strip_prefix(RULES_PREFIX) {
             return (job.is_empty() && instance.is_empty() && !group.contains('/'))
                 .then_some(record);

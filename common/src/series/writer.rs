@@ -58,14 +58,12 @@ pub struct RecordHeader {
 
 /// Appends the name of the field for a series. `labels` must be [normalized](super::normalize).
 pub fn put_field<'a>(out: &mut String, labels: impl Iterator<Item = (&'a str, &'a str)> + Clone) {
-    let (start, name) = (
-        out.len(),
-        labels
-            .clone()
-            .find(|label| label.0 == NAME)
-            .unwrap_or_default()
-            .1,
-    );
+    let start = out.len();
+    let name = labels
+        .clone()
+        .find(|label| label.0 == NAME)
+        .unwrap_or_default()
+        .1;
     put_text(
         out,
         name,
@@ -117,10 +115,8 @@ impl RecordWriter {
             bytes
         };
         // Each part of the metadata begins a payload, to which samples are added if there is space.
-        let (mut metadata, mut payloads) = (
-            std::mem::take(&mut header.metadata).into_iter().peekable(),
-            Vec::new(),
-        );
+        let mut metadata = std::mem::take(&mut header.metadata).into_iter().peekable();
+        let mut payloads = Vec::new();
         while metadata.peek().is_some() {
             let mut bytes = 0;
             while let Some((name, it)) = metadata.next_if(|_| bytes < PAYLOAD_BYTES / 4) {
@@ -205,7 +201,9 @@ pub fn sample_payload(
         r#type: MetricType,
         labels: Labels,
     }
-    let (value, metric, labels) = (JsonValue(value), labels.get(NAME), labels.with(NAME, ""));
+    let value = JsonValue(value);
+    let metric = labels.get(NAME);
+    let labels = labels.with(NAME, "");
     let payload = SamplePayload {
         ts,
         value,

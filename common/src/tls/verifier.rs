@@ -121,7 +121,8 @@ impl ServerCertVerifier for CertificateVerifier {
         if self.trusted.iter().any(|it| it == end_entity) {
             verify_trusted(end_entity, name, now)?;
         } else if !self.skips_verification {
-            let (parsed, roots) = (ParsedCertificate::try_from(end_entity)?, &self.roots);
+            let parsed = ParsedCertificate::try_from(end_entity)?;
+            let roots = &self.roots;
             let algorithms = self.provider.signature_verification_algorithms.all;
             verify_server_cert_signed_by_trust_anchor(
                 &parsed,

@@ -135,8 +135,10 @@ impl Alert {
     pub(crate) fn test(consumer: &str, by: &str, now_ms: u64) -> Self {
         let custom_text =
             format!("Test notification from AKLight (consumer {consumer}, requested by {by})");
-        let (rule, topic) = ("test".to_owned(), actions::TOPIC.to_owned());
-        let (severity, at_ms) = (Severity::Info, now_ms);
+        let rule = "test".to_owned();
+        let topic = actions::TOPIC.to_owned();
+        let severity = Severity::Info;
+        let at_ms = now_ms;
         Self {
             rule,
             topic,
@@ -222,8 +224,8 @@ impl Alert {
             record["sample_ts"] = json!(sample_ms);
         }
         if let Some(details) = &self.details {
-            (record["labels"], record["annotations"]) =
-                (json!(details.labels), json!(details.annotations));
+            record["labels"] = json!(details.labels);
+            record["annotations"] = json!(details.annotations);
             if let Some(text) = &details.non_finite_value {
                 record["non_finite_value"] = json!(text);
             }
@@ -302,7 +304,8 @@ impl ConditionText {
                     "s"
                 }
                 .to_owned();
-                let (value_kind, measure) = (ValueKind::Value, String::new());
+                let value_kind = ValueKind::Value;
+                let measure = String::new();
                 return Self {
                     value_kind,
                     measure,

@@ -188,7 +188,8 @@ impl PendingNotification {
     #[must_use]
     pub(crate) fn with_alerts(&self, alerts: Vec<Alert>, consumer: &str) -> Option<Self> {
         let mut alerts = alerts.into_iter();
-        let (alert, other_alerts) = (alerts.next()?, alerts.collect());
+        let alert = alerts.next()?;
+        let other_alerts = alerts.collect();
         Some(Self {
             alert,
             other_alerts,
@@ -360,7 +361,8 @@ mod tests {
     /// old id, the broker would treat the new records as duplicates and not store them.
     #[test]
     fn a_new_state_has_a_unique_and_valid_producer_id() {
-        let (one, two) = (ConsumerState::new("c", 5), ConsumerState::new("c", 6));
+        let one = ConsumerState::new("c", 5);
+        let two = ConsumerState::new("c", 6);
         assert_ne!(one.producer, two.producer);
         let long = ConsumerState::new(&"é".repeat(64), u64::MAX).producer;
         aklight_protocol::wire::command::check_client_id(long.as_bytes()).expect("an id");

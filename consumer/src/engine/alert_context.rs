@@ -233,8 +233,11 @@ impl AlertContext {
             .as_ref()
             .filter(|_| alert.measure == FAILED)
             .or(event);
-        let (mut exit, mut restarts, mut output) = (None, None, None);
-        let (mut cpu, mut memory) = (Vec::new(), Vec::new());
+        let mut exit = None;
+        let mut restarts = None;
+        let mut output = None;
+        let mut cpu = Vec::new();
+        let mut memory = Vec::new();
         if let Some(event) = event {
             // An `oom` event has no exit code. The `die` event has one, but may not have arrived yet. In that case the
             // exit code is taken from the failure that the container's last `state` sample reported (`failed`).

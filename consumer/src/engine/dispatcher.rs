@@ -615,7 +615,8 @@ impl Dispatcher {
         };
         let due: Vec<_> = self.notifications.iter().filter(is_due).cloned().collect();
         for notification in due {
-            let (id, maybe_sent) = (notification.id, self.in_doubt.contains(&notification.id));
+            let id = notification.id;
+            let maybe_sent = self.in_doubt.contains(&notification.id);
             if notification.destination == Destination::Console {
                 self.print(|console| console.print_alert(&notification.alert));
                 self.remove(id);
@@ -691,7 +692,8 @@ impl Dispatcher {
     /// Moves an undeliverable notification to the dead letter file.
     fn dead_letter(&mut self, evaluator: &AlertEvaluator, id: u64, reason: &str, now_ms: u64) {
         if let Some(notification) = self.notification(id).cloned() {
-            let (at, consumer) = (format_time(now_ms), self.consumer.clone());
+            let at = format_time(now_ms);
+            let consumer = self.consumer.clone();
             let dead_letter = DeadLetter {
                 at,
                 consumer,
@@ -734,7 +736,8 @@ impl Dispatcher {
             .recipient()
             .map(|to| format!(" to {to}"))
             .unwrap_or_default();
-        let (rule, text) = (&alert.rule, describe(alert));
+        let rule = &alert.rule;
+        let text = describe(alert);
         let note = format!("{channel}{to} {outcome} ({reason}): [{rule}] {text}. {next_step}");
         self.print(|console| console.print_note(&note));
         let mut fields = json!({ "reason": reason });
@@ -858,7 +861,8 @@ impl Dispatcher {
     }
 
     fn add_fallback(&mut self, alert: &Alert, channel: Channel) {
-        let (rule, topic) = (alert.rule.clone(), alert.topic.clone());
+        let rule = alert.rule.clone();
+        let topic = alert.topic.clone();
         self.fallbacks.push_back(FallbackDelivery {
             rule,
             topic,

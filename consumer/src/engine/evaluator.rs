@@ -368,7 +368,8 @@ impl AlertEvaluator {
     /// configured.
     pub(super) fn rule_warnings(&self, channels: &[Channel]) -> Vec<RuleWarning> {
         let forbidden = self.rules.rules().iter().filter_map(|rule| {
-            let (name, pattern) = (&rule.name, stored_patterns(rule).take(2).find(|it| self.forbidden.contains(it))?);
+            let name = &rule.name;
+            let pattern = stored_patterns(rule).take(2).find(|it| self.forbidden.contains(it))?;
             Some(format!(
                 "rule {name} cannot fire: the consumer's key may not read {pattern}. Remove the rule, or grant the key that permission and restart the consumer"
             ))

@@ -73,8 +73,9 @@ impl Engine {
             ReplyCommand::Mute(duration) => {
                 let ms = u64::try_from(duration.as_millis()).unwrap_or_default();
                 alerts.retain(|Alert { rule, topic, .. }| {
-                    let (rule, by, reason) =
-                        (rule.clone(), by.to_owned(), "reply on WhatsApp".to_owned());
+                    let rule = rule.clone();
+                    let by = by.to_owned();
+                    let reason = "reply on WhatsApp".to_owned();
                     let mute = Pattern::new(topic).map(|pattern| Mute {
                         rule,
                         pattern,

@@ -127,11 +127,9 @@ impl Console {
                 _ => WARNING_STYLE,
             };
             let severity = alert.severity.as_str();
-            let (rule, description, at) = (
-                one_line(&alert.rule),
-                describe(alert),
-                format_time(alert.at_ms),
-            );
+            let rule = one_line(&alert.rule);
+            let description = describe(alert);
+            let at = format_time(alert.at_ms);
             writeln!(
                 self.out,
                 "{style}{banner_text}{style:#} [{severity}] {rule}: {description} {DIM}at {at}{DIM:#}"

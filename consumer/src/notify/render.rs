@@ -43,10 +43,8 @@ const LINK_BYTES_MAX: usize = 280;
 /// Returns the link to the page of a notification's alert, or to the list of alerts if it has several. The alert is named
 /// in the fragment, which a program that shows a preview of the link does not send.
 pub(crate) fn build_link(notification: &PendingNotification, ui_url: &str) -> String {
-    let (list, alert) = (
-        format!("{}/#/alerts", ui_url.trim_end_matches('/')),
-        &notification.alert,
-    );
+    let list = format!("{}/#/alerts", ui_url.trim_end_matches('/'));
+    let alert = &notification.alert;
     let link = format!(
         "{list}/of/{}",
         utf8_percent_encode(&format!("{}/{}", alert.rule, alert.topic), LINK_ESCAPES)
@@ -464,7 +462,8 @@ pub(crate) mod tests {
             ..fired()
         };
         assert!(!format_title(&notification_of([long])).contains(" more"));
-        let (topic, rule) = ("metrics/docker/db/cpu".to_owned(), "other".to_owned());
+        let topic = "metrics/docker/db/cpu".to_owned();
+        let rule = "other".to_owned();
         notification.other_alerts = vec![
             Alert {
                 topic,

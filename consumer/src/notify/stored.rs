@@ -64,7 +64,8 @@ impl ChannelArgs {
         }
         match kind {
             "webhook" => {
-                let (url, service) = (required("url", &setting.url)?, setting.service.as_deref());
+                let url = required("url", &setting.url)?;
+                let service = setting.service.as_deref();
                 webhook::stored(name, url, service, policy, clock).map(Notifier::Webhook)
             }
             "email" => email(setting, policy),

@@ -361,7 +361,8 @@ mod tests {
 
     #[test]
     fn huge_values_keep_the_state_finite_and_serializable() {
-        let (mut increase, mut mean) = (CounterIncrease::default(), WindowMean::default());
+        let mut increase = CounterIncrease::default();
+        let mut mean = WindowMean::default();
         for (at_ms, value) in [(1, -1e308), (2, 1.7e308), (3, 1.7e308), (4, 1.7e308)] {
             assert!(increase.push(at_ms, value, 60_000).is_finite());
             assert!(mean.push(at_ms, value, 1000).is_none());

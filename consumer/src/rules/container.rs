@@ -51,7 +51,9 @@ impl<'a> TopicSubject<'a> {
         let text = topic.as_str();
         if let Some(rest) = text.strip_prefix(SAMPLES_PREFIX) {
             let mut levels = rest.split('/');
-            let (producer, name, metric) = (levels.next()?, levels.next()?, levels.next()?);
+            let producer = levels.next()?;
+            let name = levels.next()?;
+            let metric = levels.next()?;
             let is_last = levels.next().is_none();
             return is_last.then(|| Self::Sample(Container::new(producer, name), metric));
         }

@@ -125,7 +125,8 @@ mod tests {
 
     #[test]
     fn alternating_instances_are_duplicates_until_one_stops() {
-        let (none, one) = (None, Some(1.0));
+        let none = None;
+        let one = Some(1.0);
         assert_eq!(count_duplicates("abab"), [none, none, one, one]);
         assert_eq!(count_duplicates("abcabc").last(), Some(&Some(2.0)));
         assert_eq!(count_duplicates("ababbbbbbbb").last(), Some(&Some(0.0)));

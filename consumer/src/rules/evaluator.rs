@@ -172,7 +172,8 @@ impl RuleEvaluator {
         let sample = counted.as_ref().unwrap_or(sample);
         let mut transitions = Vec::new();
         for (rule, state) in self.topics.get_mut(topic).into_iter().flatten() {
-            (state.skipped, state.removed_ms) = (state.skipped.saturating_add(1), 0);
+            state.skipped = state.skipped.saturating_add(1);
+            state.removed_ms = 0;
             if sample.repeated && rule.is_absence() && state.last_seen_ms > 0 {
                 continue;
             }
@@ -205,8 +206,8 @@ impl RuleEvaluator {
                 );
             }
             for (rule, state) in states {
-                (state.absent_ms, state.checked_ms) =
-                    (state.absent_ms(now_ms, receiving_since_ms), now_ms);
+                state.absent_ms = state.absent_ms(now_ms, receiving_since_ms);
+                state.checked_ms = now_ms;
                 let (after, change) = on_tick(rule, state, now_ms, receiving_since_ms);
                 *state = after;
                 transitions.extend(change.map(|it| AlertTransition::new(rule, topic, it)));
@@ -376,17 +377,21 @@ impl RuleEvaluator {
     /// Returns the number of hosts and the number of containers whose samples are evaluated.
     pub(crate) fn monitored_counts(&self) -> (usize, usize) {
         // The topics are sorted, so those of one host, and those of one container, are adjacent.
-        let (mut hosts, mut containers) = (0, 0);
-        let (mut host, mut container) = (None, None);
+        let mut hosts = 0;
+        let mut containers = 0;
+        let mut host = None;
+        let mut container = None;
         for (topic, _) in self
             .topics
             .iter()
             .filter(|(_, states)| !removed_containers::is_removed(states))
         {
-            let (this_host, this_container) = (host_of(topic.as_str()), container_of(topic));
+            let this_host = host_of(topic.as_str());
+            let this_container = container_of(topic);
             hosts += usize::from(this_host.is_some() && this_host != host);
             containers += usize::from(this_container.is_some() && this_container != container);
-            (host, container) = (this_host, this_container);
+            host = this_host;
+            container = this_container;
         }
         (hosts, containers)
     }
@@ -679,6 +684,7 @@ fn set_last_seen(
     (last_seen_ms, interval_ms): (u64, u64),
 ) {
     for (_, state) in states {
-        (state.last_seen_ms, state.interval_ms) = (last_seen_ms, interval_ms);
+        state.last_seen_ms = last_seen_ms;
+        state.interval_ms = interval_ms;
     }
 }

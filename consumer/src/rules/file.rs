@@ -189,7 +189,8 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
     if !syntax_errors.is_empty() {
         return errors.finish(file, RuleSet::default());
     }
-    let (mut rules, mut groups) = (Vec::new(), Vec::new());
+    let mut rules = Vec::new();
+    let mut groups = Vec::new();
     let mut disabled = BTreeSet::new();
     let mut quiet = None;
     for (key, value) in table.get_ref() {
@@ -374,8 +375,10 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         let channels = "[\"console\", \"whatsapp\"]";
         let notify = self.parse_names("notify", channels, "channel", &Channel::BY_NAME);
         let fallback = self.parse_names("fallback", "[\"email\"]", "channel", &Channel::BY_NAME);
-        let (name, pattern, condition, fallback) =
-            (name?, pattern?, condition?, fallback.unwrap_or_default());
+        let name = name?;
+        let pattern = pattern?;
+        let condition = condition?;
+        let fallback = fallback.unwrap_or_default();
         Some((
             Rule {
                 name,
@@ -403,7 +406,8 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         let [for_ms, clear_for_ms] =
             ["for", "clear_for"].map(|key| self.optional(key, parse_duration_ms).unwrap_or(0));
         let mut rule = self.optional("expr", |expr| QueryRule::new(name, true, expr))?;
-        (rule.definition.for_ms, rule.definition.keep_firing_for_ms) = (for_ms, clear_for_ms);
+        rule.definition.for_ms = for_ms;
+        rule.definition.keep_firing_for_ms = clear_for_ms;
         rule.set_label("severity", severity.as_str()).ok()?;
         self.optional("summary", |text| rule.set_annotation("summary", text));
         let interval_ms = interval_ms.unwrap_or(INTERVAL_MS_DEFAULT);

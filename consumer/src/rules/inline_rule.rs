@@ -78,7 +78,8 @@ impl InlineRule {
         if let Some(error) = overlap_error(&fire, &clear) {
             return Err(error);
         }
-        let (for_ms, clear_for_ms) = (self.for_ms, 0);
+        let for_ms = self.for_ms;
+        let clear_for_ms = 0;
         let window = self.window_ms.map(WindowFunction::Increase);
         let field = field.to_owned();
         Ok(ValueCondition {

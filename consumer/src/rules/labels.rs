@@ -250,7 +250,8 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
         _ => Severity::Warning,
     };
     let name = format!("label-{}", label.replace('.', "-"));
-    let (notify, fallback) = (None, Vec::new());
+    let notify = None;
+    let fallback = Vec::new();
     Ok(Some(Rule {
         name,
         pattern,

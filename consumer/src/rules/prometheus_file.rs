@@ -77,7 +77,8 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
             "the file has several YAML documents: write one list of groups",
         );
     }
-    let (mut rules, mut names) = (RuleSet::default(), HashSet::new());
+    let mut rules = RuleSet::default();
+    let mut names = HashSet::new();
     for group in documents.into_iter().filter_map(|it| it.groups).flatten() {
         if group.name.value.is_empty() || !names.insert(group.name.value.clone()) {
             parser.add_error(

@@ -121,11 +121,9 @@ impl QueryRule {
         if !query.has_values_over_time() {
             return Err("the expression must return an instant vector or a number".to_owned());
         }
-        let (name, expr, alert_id) = (
-            name.to_owned(),
-            expr.trim().to_owned(),
-            is_alerting.then(String::new),
-        );
+        let name = name.to_owned();
+        let expr = expr.trim().to_owned();
+        let alert_id = is_alerting.then(String::new);
         let definition = RuleDefinition {
             name,
             alert_id,
@@ -296,8 +294,10 @@ impl QueryRule {
             comparison: Comparison::Equal,
             limit: 1.0,
         });
-        let (field, clear, for_ms, clear_for_ms) =
-            (String::new(), fire.negate(), *for_ms, *keep_firing_for_ms);
+        let field = String::new();
+        let clear = fire.negate();
+        let for_ms = *for_ms;
+        let clear_for_ms = *keep_firing_for_ms;
         Some(Rule {
             name: rule_name(name),
             pattern: Pattern::new(&format!("{ALERT_TOPIC_PREFIX}{}/#", alert_id.as_ref()?)).ok()?,
@@ -384,11 +384,9 @@ fn duplicate_error(labels: &Labels) -> String {
 impl RuleGroup {
     /// Returns the description of the group for the HTTP API.
     pub(crate) fn definition(&self, version: u32) -> GroupDefinition {
-        let (name, file, rules) = (
-            self.name.clone(),
-            self.file.clone(),
-            self.rules.iter().map(|it| it.definition.clone()).collect(),
-        );
+        let name = self.name.clone();
+        let file = self.file.clone();
+        let rules = self.rules.iter().map(|it| it.definition.clone()).collect();
         GroupDefinition {
             version,
             name,
@@ -435,7 +433,8 @@ impl RuleSet {
 /// Returns the recording rules whose results `rule` reads, directly or through other recording rules. Each is the index
 /// of its group and its index in the group.
 pub fn recording_dependencies(groups: &[RuleGroup], rule: &QueryRule) -> BTreeSet<(usize, usize)> {
-    let (mut found, mut unvisited) = (BTreeSet::new(), vec![rule]);
+    let mut found = BTreeSet::new();
+    let mut unvisited = vec![rule];
     while let Some(reader) = unvisited.pop() {
         for (group_index, group) in groups.iter().enumerate() {
             for (index, other) in group.rules.iter().enumerate() {

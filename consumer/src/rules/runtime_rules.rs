@@ -54,7 +54,8 @@ impl RuntimeRule {
             severity,
             ..
         } = self;
-        let (r#for, severity) = (r#for.as_deref(), severity.as_deref());
+        let r#for = r#for.as_deref();
+        let severity = severity.as_deref();
         let table = RuleTable {
             name: rule,
             r#match,

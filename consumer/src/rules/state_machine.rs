@@ -430,7 +430,9 @@ pub fn on_sample(
         irregular,
         ..before.clone()
     };
-    (after.missed, after.skipped, after.absent_ms) = (0, 0, 0);
+    after.missed = 0;
+    after.skipped = 0;
+    after.absent_ms = 0;
     // `event_ms` is the time that a notification shows if this sample fires or resolves the alert. For a delayed sample
     // (`delayed`), it is the time of the measurement instead of the current time.
     let event_ms = if delayed { at_ms.min(now_ms) } else { now_ms };
@@ -644,7 +646,8 @@ pub fn on_tick(
         notified_ms,
     };
     after.firing_notified |= kind == ChangeKind::Fired;
-    let (value, since_ms) = (before.reported_value(rule, now_ms), Some(since_ms));
+    let value = before.reported_value(rule, now_ms);
+    let since_ms = Some(since_ms);
     let change = StateChange {
         kind,
         scope,
@@ -784,7 +787,8 @@ impl EvalStep<'_> {
                 state.recurrence_clear_ms = 2 * healthy_ms
             }
             Some(ChangeKind::Resolved) if clear_for_ms > 0 => {
-                (state.ended_ms, state.recurrence_clear_ms) = (state.clear_since_ms, 0);
+                state.ended_ms = state.clear_since_ms;
+                state.recurrence_clear_ms = 0;
             }
             _ => {}
         }
@@ -878,7 +882,8 @@ mod tests {
     fn an_evaluation_that_a_restart_repeats_does_not_move_the_start_of_an_alert() {
         let text = "groups: [{name: g, rules: [{alert: A, expr: x, for: 2m}]}]";
         let rules = prometheus_file::parse(Path::new("r.yml"), text).expect("valid");
-        let (mut state, active) = (AlertInstanceState::default(), (1.0, Arc::default()));
+        let mut state = AlertInstanceState::default();
+        let active = (1.0, Arc::default());
         let is_firing =
             [(60, 62), (60, 100), (120, 122), (120, 170), (180, 182)].map(|(at, now)| {
                 let evaluation = RuleEvaluation {

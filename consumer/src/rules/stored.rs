@@ -138,7 +138,8 @@ mod tests {
     #[test]
     fn a_stored_rule_replaces_or_disables_the_rule_of_its_name() {
         let mut rules = defaults();
-        let (count, groups) = (rules.list.len(), rules.groups.len());
+        let count = rules.list.len();
+        let groups = rules.groups.len();
         rules.replace(
             "cpu-high",
             parse("cpu-high", &json!({"expr": "up == 0"})).expect("valid"),

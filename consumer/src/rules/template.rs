@@ -552,7 +552,8 @@ fn scale_down(mut value: f64, base: f64, prefixes: &[&str]) -> String {
     let mut prefix = "";
     for larger in prefixes {
         if value.abs() >= base {
-            (value, prefix) = (value / base, larger);
+            value = value / base;
+            prefix = larger;
         }
     }
     significant(value) + prefix
@@ -565,14 +566,16 @@ fn humanize(mut value: f64) -> String {
     let mut prefix = "";
     for smaller in ["m", "u", "n", "p", "f", "a", "z", "y"] {
         if value.abs() < 1.0 {
-            (value, prefix) = (value * 1000.0, smaller);
+            value = value * 1000.0;
+            prefix = smaller;
         }
     }
     significant(value) + prefix
 }
 
 fn humanize_duration(seconds: f64) -> String {
-    let (sign, whole) = (if seconds < 0.0 { "-" } else { "" }, seconds.abs() as u64);
+    let sign = if seconds < 0.0 { "-" } else { "" };
+    let whole = seconds.abs() as u64;
     let parts = [
         (whole / 86_400, 'd'),
         (whole / 3600 % 24, 'h'),

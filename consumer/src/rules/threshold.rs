@@ -83,7 +83,8 @@ impl Threshold {
     /// A threshold's result changes only at its limit. So it is enough to try the two limits, the numbers right next to
     /// them, and the smallest and largest number. Values that are easier to read are tried first.
     pub fn overlap(&self, other: &Self) -> Option<f64> {
-        let (a, b) = (self.limit, other.limit);
+        let a = self.limit;
+        let b = other.limit;
         let neighbors = |limit: f64| [limit, limit.next_up(), limit.next_down()];
         [f64::midpoint(a, b), a + 1.0, a - 1.0, b + 1.0, b - 1.0]
             .into_iter()

@@ -13,7 +13,8 @@ pub(super) struct ClockJumpDetector {
 
 impl ClockJumpDetector {
     pub(super) fn new(clock: SharedClock) -> Self {
-        let (wall_ms, monotonic_ms) = (clock.wall_ms(), clock.monotonic_ms());
+        let wall_ms = clock.wall_ms();
+        let monotonic_ms = clock.monotonic_ms();
         Self {
             clock,
             wall_ms,
@@ -24,9 +25,11 @@ impl ClockJumpDetector {
     /// Returns the wall-clock time in Unix milliseconds. If the clock has jumped since the last call, also returns the
     /// size of the jump in milliseconds.
     pub(super) fn now(&mut self) -> (u64, Option<i64>) {
-        let (wall_ms, monotonic_ms) = (self.clock.wall_ms(), self.clock.monotonic_ms());
+        let wall_ms = self.clock.wall_ms();
+        let monotonic_ms = self.clock.monotonic_ms();
         let expected_ms = self.wall_ms + (monotonic_ms - self.monotonic_ms);
-        (self.wall_ms, self.monotonic_ms) = (wall_ms, monotonic_ms);
+        self.wall_ms = wall_ms;
+        self.monotonic_ms = monotonic_ms;
         let has_jumped = wall_ms.abs_diff(expected_ms) >= CLOCK_JUMP_MS_MIN;
         let by_ms = i64::try_from(i128::from(wall_ms) - i128::from(expected_ms)).ok();
         (wall_ms, by_ms.filter(|_| has_jumped))

@@ -51,13 +51,15 @@ pub(super) async fn poll(
     let mut client = None;
     loop {
         tokio::time::sleep(BROKER_POLL_INTERVAL).await;
-        let (mut error, mut is_refused) = (None, false);
+        let mut error = None;
+        let mut is_refused = false;
         for _ in 0..config.brokers.len() {
             match request_cluster(&config, &mut client).await {
                 Ok(cluster) if cluster.partitions.iter().any(|it| it.leader.is_some()) => {
                     // If the main loop has not taken the previous list yet, it gets the next one.
                     let _ = states.try_send(cluster.brokers);
-                    (error, is_refused) = (None, false);
+                    error = None;
+                    is_refused = false;
                     if let Some(connection) = &mut client {
                         let failure = probe.check(connection, &cluster.partitions).await;
                         // After a timeout, the late response would be taken for that of the next request.

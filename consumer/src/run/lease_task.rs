@@ -145,7 +145,8 @@ impl MainLoop {
             .filter(|it| !self.args.patterns.contains(it))
         {
             // A request beyond the end of the log reads nothing.
-            let (pattern, offset) = (pattern.clone(), Offset(u64::MAX));
+            let pattern = pattern.clone();
+            let offset = Offset(u64::MAX);
             let request = FetchRequest {
                 pattern,
                 offset,
@@ -259,7 +260,8 @@ impl MainLoop {
     /// if they cannot be read yet.
     async fn take_over(&mut self) -> bool {
         let absence_patterns = self.engine.absence_patterns();
-        let (id, subscribed) = (&self.args.id, self.subscription_patterns());
+        let id = &self.args.id;
+        let subscribed = self.subscription_patterns();
         let read = read_predecessor_state(&self.config, id, absence_patterns, &subscribed).await;
         match read {
             Ok(predecessor) => {

@@ -181,7 +181,8 @@ impl RunnerState {
             .map(|rule| recording_dependencies(&self.groups, rule))
             .collect();
         let mut recorded = vec![BTreeSet::new(); group.rules.len()];
-        let (mut last_ms, mut published_ms) = (0, 0_u64);
+        let mut last_ms = 0;
+        let mut published_ms = 0_u64;
         let mut is_slow = false;
         loop {
             let slow_permit = if is_slow {

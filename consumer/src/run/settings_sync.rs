@@ -112,7 +112,8 @@ impl EffectiveSettings {
 
     /// Starts and stops the tasks of channels, and returns the rules and the channels that are now in effect.
     pub(super) fn apply(&mut self) -> (RuleSet, Vec<NotifierHandle>) {
-        let (mut errors, mut rules) = (BTreeMap::new(), self.own_rules.clone());
+        let mut errors = BTreeMap::new();
+        let mut rules = self.own_rules.clone();
         for SettingView { name, value, .. } in &self.stored.rules {
             match stored::parse(name, value) {
                 Ok(rule) => rules.replace(name, rule),
@@ -146,7 +147,8 @@ impl EffectiveSettings {
                 }
             }
         }
-        (self.channels, self.errors) = (channels, errors);
+        self.channels = channels;
+        self.errors = errors;
         self.report.send_replace(self.build_report());
         (
             rules,
@@ -167,7 +169,8 @@ impl EffectiveSettings {
         revision: u64,
     ) -> RunningChannel {
         let ConsumerContext { args, clock, .. } = &self.context;
-        let ((requests, queue), mut tasks) = (mpsc::channel(NOTIFICATIONS_MAX), JoinSet::new());
+        let (requests, queue) = mpsc::channel(NOTIFICATIONS_MAX);
+        let mut tasks = JoinSet::new();
         let handle = NotifierHandle {
             name,
             channel: notifier.channel(),
@@ -313,7 +316,8 @@ struct SettingsPoller {
 
 impl SettingsPoller {
     async fn run(mut self, mut current: StoredSettings, updates: mpsc::Sender<StoredSettings>) {
-        let (mut is_first, mut due) = (true, Instant::now());
+        let mut is_first = true;
+        let mut due = Instant::now();
         loop {
             if Instant::now() >= due {
                 let (settings, interval) = match self.fetch().await {
@@ -381,7 +385,8 @@ impl SettingsPoller {
     }
 
     async fn save(&mut self, settings: StoredSettings) -> StoredSettings {
-        let (args, copy) = (Arc::clone(&self.args), settings.clone());
+        let args = Arc::clone(&self.args);
+        let copy = settings.clone();
         let saved = spawn_blocking(move || {
             stored_settings::save(&args, SettingKind::Channels, &copy.channels)?;
             stored_settings::save(&args, SettingKind::Rules, &copy.rules)
@@ -404,10 +409,8 @@ impl SettingsPoller {
             .as_mut()
             .filter(|_| is_due && *self.is_active.borrow())
         {
-            let (id, payload) = (
-                &self.args.id,
-                json!(*self.report.borrow_and_update()).to_string(),
-            );
+            let id = &self.args.id;
+            let payload = json!(*self.report.borrow_and_update()).to_string();
             match client
                 .produce(
                     &format!("consumers/{id}/settings"),
@@ -441,7 +444,8 @@ impl MainLoop {
     pub(super) async fn apply_settings(&mut self) {
         let (mut rules, notifiers) = self.settings.apply();
         if rules.groups != self.groups {
-            (self.groups, self.group_runner) = (std::mem::take(&mut rules.groups), None);
+            self.groups = std::mem::take(&mut rules.groups);
+            self.group_runner = None;
         }
         self.engine.replace_rules(rules);
         self.engine.replace_notifiers(notifiers);

@@ -77,7 +77,8 @@ mod tests {
 
     /// Checks once a second for an hour. Returns the seconds at which alerting goes down or recovers.
     fn transitions(evaluates: impl Fn(u64) -> bool) -> Vec<u64> {
-        let (mut detector, mut evaluated_ms) = (OutageDetector::new(TIMEOUT, 0, false), None);
+        let mut detector = OutageDetector::new(TIMEOUT, 0, false);
+        let mut evaluated_ms = None;
         let changes = |second: &u64| {
             evaluated_ms = evaluates(*second).then_some(second * 1000).or(evaluated_ms);
             detector.check(second * 1000, evaluated_ms).is_some()

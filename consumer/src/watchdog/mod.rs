@@ -198,7 +198,8 @@ impl Watchdog {
     /// Starts all sender tasks anew if the stored channels have changed.
     fn set_stored_channels(&mut self, channels: Vec<SettingView>) {
         if channels != self.stored_channels {
-            (self.stored_channels, self.sender_tasks) = (channels, JoinSet::new());
+            self.stored_channels = channels;
+            self.sender_tasks = JoinSet::new();
             self.senders.clear();
             self.in_flight.clear();
             self.add_senders();
@@ -227,7 +228,8 @@ impl Watchdog {
             notifier, ui_url, ..
         } in own.chain(stored).collect::<Vec<_>>()
         {
-            let (mut destinations, existing) = (notifier.destinations(), self.destinations());
+            let mut destinations = notifier.destinations();
+            let existing = self.destinations();
             destinations.retain(|destination| !existing.contains(destination));
             if destinations.is_empty() {
                 continue;
@@ -235,7 +237,8 @@ impl Watchdog {
             let (requests, queue) = mpsc::channel(NOTIFICATIONS_MAX);
             self.senders
                 .extend(destinations.into_iter().map(|to| (to, requests.clone())));
-            let (policy, clock) = (self.policy.clone(), Arc::clone(&self.clock));
+            let policy = self.policy.clone();
+            let clock = Arc::clone(&self.clock);
             let sender = NotificationSender::new(&self.args.id, notifier, policy, clock);
             self.sender_tasks.spawn(
                 sender
@@ -249,7 +252,8 @@ impl Watchdog {
         if self.has_invalid_channels {
             // The file of a secret may have appeared since the start.
             let (notifiers, errors) = self.args.channels.resolve_each(&self.policy, &self.clock);
-            (self.own_notifiers, self.has_invalid_channels) = (notifiers, !errors.is_empty());
+            self.own_notifiers = notifiers;
+            self.has_invalid_channels = !errors.is_empty();
             self.add_senders();
         }
         let Some(alert) = self.build_alert(transition) else {
@@ -266,7 +270,8 @@ impl Watchdog {
     }
 
     fn build_alert(&self, transition: OutageTransition) -> Option<Alert> {
-        let (id, at_ms) = (&self.args.id, self.clock.wall_ms());
+        let id = &self.args.id;
+        let at_ms = self.clock.wall_ms();
         let OutageTransition::Down { for_ms } = transition else {
             let firing = self.outbox.firing()?.clone();
             let text = format!("{id} is evaluating rules again, and alerts are sent");
@@ -368,7 +373,8 @@ async fn load(path: PathBuf) -> Option<Vec<u8>> {
 /// Saves each new state. Failures are not logged, because the engine reports an unwritable directory already.
 async fn save(path: PathBuf, mut states: watch::Receiver<WatchdogOutbox>) {
     while states.changed().await.is_ok() {
-        let (path, state) = (path.clone(), states.borrow_and_update().clone());
+        let path = path.clone();
+        let state = states.borrow_and_update().clone();
         let content = if state.is_empty() {
             None
         } else {

@@ -93,7 +93,8 @@ impl EvalProgress {
 
     /// Records that the main loop runs.
     pub(crate) fn mark_tick(&self) {
-        let (mut state, now_ms) = (self.state(), self.clock.monotonic_ms());
+        let mut state = self.state();
+        let now_ms = self.clock.monotonic_ms();
         if now_ms.saturating_sub(state.tick_ms) >= BLOCKED_AFTER_MS {
             state.unblocked_ms = Some(now_ms);
         }

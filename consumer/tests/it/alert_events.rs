@@ -18,7 +18,8 @@ async fn publish(broker: &FakeBroker, first: u64, records: &[(&str, &str)]) -> V
     let (alert_events, queue) = mpsc::channel(records.len());
     let (done_tx, mut done) = mpsc::channel(records.len());
     for (sequence, (topic, payload)) in (first..).zip(records) {
-        let (topic, payload) = ((*topic).to_owned(), (*payload).to_owned());
+        let topic = (*topic).to_owned();
+        let payload = (*payload).to_owned();
         alert_events
             .try_send(AlertEvent {
                 sequence,

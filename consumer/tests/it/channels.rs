@@ -169,10 +169,8 @@ async fn each_webhook_gets_the_format_of_its_service() {
 
 #[tokio::test]
 async fn a_dead_letter_is_resent_to_its_own_webhook() {
-    let (server, dir) = (
-        webhook_server(vec![]).await,
-        tempfile::tempdir().expect("a directory"),
-    );
+    let server = webhook_server(vec![]).await;
+    let dir = tempfile::tempdir().expect("a directory");
     let notifiers = webhooks(&format!("{0}/first {0}/second", server.uri()), None);
     // The last webhook is no longer configured, so the first one is used instead.
     let dead_letters = ["127.0.0.1 2", "127.0.0.1", "removed.example"].map(|to| {
@@ -385,7 +383,8 @@ async fn a_delayed_notification_has_the_current_state() {
         ..fast_policy()
     };
     let first = new_notification(7, webhook_destination());
-    let (fired, remaining_rule) = (first.other_alerts[0].clone(), first.alert.rule.clone());
+    let fired = first.other_alerts[0].clone();
+    let remaining_rule = first.alert.rule.clone();
     let resolved = Alert {
         kind: ChangeKind::Resolved,
         ..fired.clone()

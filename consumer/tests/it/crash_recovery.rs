@@ -94,7 +94,8 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
         .respond_with(slow)
         .mount(&webhook)
         .await;
-    let (uri, hook) = (server.uri(), webhook.uri());
+    let uri = server.uri();
+    let hook = webhook.uri();
     let extra_env = [
         ("AKLIGHT_WEBHOOK_URL", hook.as_str()),
         ("AKLIGHT_WHATSAPP_PER_MINUTE", "4800"),
@@ -214,7 +215,9 @@ struct FailoverFixture {
 impl FailoverFixture {
     fn new(rules: &str, args: &[&str], env: &[(&'static str, &str)]) -> Self {
         let new_dir = || tempfile::tempdir().expect("a directory");
-        let (broker, first_dir, second_dir) = (FakeBroker::start_ordered(), new_dir(), new_dir());
+        let broker = FakeBroker::start_ordered();
+        let first_dir = new_dir();
+        let second_dir = new_dir();
         // Both consumers read this file. It is in the second host's directory (`second_dir`), so that it remains if the
         // first host's directory (`first_dir`) is lost.
         let file = write_rules(second_dir.path(), rules);

@@ -467,7 +467,8 @@ fn clock_jumps_do_not_affect_durations() {
                 .engine
                 .on_clock_jump(if is_backward { -by_ms } else { by_ms });
         }
-        let (mut observed, mut reminders) = (Vec::new(), 0);
+        let mut observed = Vec::new();
+        let mut reminders = 0;
         for second in 6..=66 {
             let now_ms = shift(NOW_MS + second * 1000);
             harness.sample_at(CPU, now_ms, 90.0);
@@ -504,7 +505,8 @@ fn the_delivery_status_is_recorded() {
     let mut harness = TestEngine::new(RULES);
     harness.feed(CPU, 90.0);
     let ids = harness.take_ids();
-    let (whatsapp, mail) = (ids[0], ids[1]);
+    let whatsapp = ids[0];
+    let mail = ids[1];
     let accepted = DeliveryEvent::Accepted {
         id: whatsapp,
         sid: "SM1".to_owned(),
@@ -622,7 +624,8 @@ fn a_notification_has_the_state_at_the_time_of_sending() {
         ("90 … 10 90 … 10 … 90 …", vec![Fired, Resolved, Fired]),
     ] {
         let mut harness = TestEngine::grouping(EMAIL_RULE, 5_000);
-        let (mut now_ms, mut observed) = (NOW_MS, Vec::new());
+        let mut now_ms = NOW_MS;
+        let mut observed = Vec::new();
         for step in script.split(' ') {
             match step.parse() {
                 Ok(value) => harness.sample_at(CPU, now_ms, value),

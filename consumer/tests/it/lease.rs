@@ -25,7 +25,8 @@ async fn attempt(lease: &mut Lease) -> LeaseOutcome {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_lease_survives_the_move_to_another_partition() {
     let broker = FakeBroker::start_ordered();
-    let (mut first, mut second) = (lease(&broker, "first"), lease(&broker, "second"));
+    let mut first = lease(&broker, "first");
+    let mut second = lease(&broker, "second");
     for _ in 0..3 {
         assert_eq!(attempt(&mut first).await, Acquired { took_over: false });
     }
@@ -172,7 +173,8 @@ async fn a_consumer_whose_renewals_are_refused_logs_that_alerting_is_paused() {
 async fn a_lease_recovers_from_a_sequence_number_that_is_taken() {
     for taken in [2, 1_000_000_000_000_000] {
         let broker = FakeBroker::start_ordered();
-        let (mut first, mut second) = (lease(&broker, "first"), lease(&broker, "second"));
+        let mut first = lease(&broker, "first");
+        let mut second = lease(&broker, "second");
         first.acquire_or_renew().await.expect("a lease");
         let id = format!("c1.turns.{:08x}", crc32c::crc32c(b"c1"));
         let config = ClientConfig::new(vec![broker.address.to_string()], &id);

@@ -433,12 +433,14 @@ async fn a_webhook_uses_the_proxy_unless_no_proxy_matches() {
     for (no_proxy, uses_proxy) in [("", true), ("127.0.0.1", false)] {
         let dir = tempfile::tempdir().expect("a directory");
         let rules = write_rules(dir.path(), &RULES.replace("for = \"1s\"", ""));
-        let (proxy, hook) = (MockServer::start().await, MockServer::start().await);
+        let proxy = MockServer::start().await;
+        let hook = MockServer::start().await;
         for server in [&proxy, &hook] {
             let accept = Mock::given(method("POST")).respond_with(ResponseTemplate::new(204));
             accept.mount(server).await;
         }
-        let (proxy_url, hook_url) = (proxy.uri(), hook.uri());
+        let proxy_url = proxy.uri();
+        let hook_url = hook.uri();
         let env = [
             ("HTTP_PROXY", proxy_url.as_str()),
             ("NO_PROXY", no_proxy),
@@ -454,10 +456,8 @@ async fn a_webhook_uses_the_proxy_unless_no_proxy_matches() {
                 .any(|record| record.text().contains("delivered"))
         })
         .await;
-        let (by_proxy, direct) = (
-            proxy.received_requests().await,
-            hook.received_requests().await,
-        );
+        let by_proxy = proxy.received_requests().await;
+        let direct = hook.received_requests().await;
         let counts = (
             by_proxy.map(|posts| posts.len()),
             direct.map(|posts| posts.len()),

@@ -37,7 +37,8 @@ async fn start_with_alert(
     channel: &[(&str, &str)],
 ) -> (TempDir, FakeBroker, ConsumerProcess) {
     let (broker, dir) = broker_and_dir();
-    let (rules, roots) = (write_rules(dir.path(), RULES), dir.path().join("roots.pem"));
+    let rules = write_rules(dir.path(), RULES);
+    let roots = dir.path().join("roots.pem");
     std::fs::write(&roots, pem).expect("written");
     let mut env = vec![("SSL_CERT_FILE", roots.to_str().expect("text"))];
     env.extend(channel);
@@ -84,7 +85,8 @@ async fn mail_is_sent_over_tls_and_starttls_with_a_private_ca() {
 
 #[tokio::test]
 async fn an_untrusted_mail_server_gets_no_mail_and_the_error_has_a_hint() {
-    let (trusted, other) = (certificate(), certificate());
+    let trusted = certificate();
+    let other = certificate();
     for (address, tls_mode) in tls_modes(&other) {
         let server = MailServer::start(MailServerConfig {
             tls_mode,
@@ -167,7 +169,8 @@ async fn an_invalid_url_is_reported_without_its_credentials() {
 
 #[tokio::test]
 async fn a_webhook_is_trusted_only_with_the_configured_ca() {
-    let (trusted, other) = (certificate(), certificate());
+    let trusted = certificate();
+    let other = certificate();
     for (pem, is_trusted) in [(&trusted.pem, true), (&other.pem, false)] {
         let (address, posts) = tls_webhook(Arc::clone(&trusted.config));
         let url = format!("https://localhost:{}/s3cret", address.port());

@@ -96,7 +96,8 @@ fn samples(second: u64) -> Vec<(String, Value)> {
         ),
     ];
     for (n, service) in (0..).zip(SERVICES) {
-        let (crashes, killed) = (service == "crashing", service == "leaky");
+        let crashes = service == "crashing";
+        let killed = service == "leaky";
         let crashed = crashes && within(second, second / HOUR * HOUR + 30 * MINUTE, RESTART_S);
         let killed = killed && within(second, 15 * HOUR, RESTART_S);
         let runs = !(crashed || killed || is_down(n, second));

@@ -73,7 +73,8 @@ mod tests {
         let path = dir.path().join("missing").join("state");
         assert!(write(&path, b"x").is_err());
         assert!(!path.exists());
-        let (path, temp_path) = (dir.path().join("state"), dir.path().join("temp"));
+        let path = dir.path().join("state");
+        let temp_path = dir.path().join("temp");
         write(&path, b"old").expect("written");
         let fail = |temp_path: &Path| fs::write(temp_path, "ne").and(Err(io::Error::other("full")));
         assert!(replace(&path, &temp_path, fail).is_err() && !temp_path.exists());

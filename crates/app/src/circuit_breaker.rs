@@ -269,7 +269,8 @@ mod tests {
 
     #[test]
     fn the_pause_doubles_up_to_its_maximum_until_the_breaker_closes() {
-        let (pause, pause_max) = (Duration::from_millis(100), Duration::from_millis(300));
+        let pause = Duration::from_millis(100);
+        let pause_max = Duration::from_millis(300);
         let policy = BreakerPolicy {
             failures_to_open: 3,
             successes_to_close: 1,

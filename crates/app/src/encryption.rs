@@ -12,7 +12,8 @@ use base64::engine::general_purpose::STANDARD;
 const SALT: &[u8] = b"aklight settings 1";
 
 fn derive_key(secret: &[u8], context: &str) -> RandomizedNonceKey {
-    let (mut bytes, info) = ([0; 32], [context.as_bytes()]);
+    let mut bytes = [0; 32];
+    let info = [context.as_bytes()];
     let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(secret);
     let expanded = extracted
         .expand(&info, hkdf::HKDF_SHA256)

@@ -113,11 +113,10 @@ mod tests {
     fn own_files_are_restricted_and_foreign_files_are_not() {
         let home = tempfile::tempdir().expect("a directory");
         let dir = home.path().join("data");
-        let (log, segment) = (
-            dir.join("partition_0.log"),
-            dir.join("partition_0.log/0.log"),
-        );
-        let (lock, other) = (dir.join("lock"), dir.join("foreign"));
+        let log = dir.join("partition_0.log");
+        let segment = dir.join("partition_0.log/0.log");
+        let lock = dir.join("lock");
+        let other = dir.join("foreign");
         create_public_dir(&dir);
         create_public_dir(&log);
         [&segment, &lock, &other]

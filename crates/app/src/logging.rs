@@ -153,7 +153,8 @@ impl Write for LineWriter<'_> {
     /// Writes one event. The caller always passes a whole event.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
-        let (line, now_ms) = (escape_line_breaks(&text), self.output.clock.monotonic_ms());
+        let line = escape_line_breaks(&text);
+        let now_ms = self.output.clock.monotonic_ms();
         let lines = self
             .output
             .repeats

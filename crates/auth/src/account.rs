@@ -54,7 +54,8 @@ pub struct Account {
 impl Account {
     /// Returns a new account without permissions.
     pub(crate) fn new(name: String, kind: AccountKind) -> Self {
-        let (generation, revision) = (random_number(), random_number());
+        let generation = random_number();
+        let revision = random_number();
         Self {
             generation,
             revision,

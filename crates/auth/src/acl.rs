@@ -300,7 +300,8 @@ impl Acl {
                 .map(TopicMatcher::new)
                 .collect()
         };
-        let (reads, writes) = (matchers(Permission::Read), matchers(Permission::Write));
+        let reads = matchers(Permission::Read);
+        let writes = matchers(Permission::Write);
         let is_granted = |entry: &AclEntry| entries.iter().any(|own| own.covers(entry));
         let is_administrator = "admin"
             .parse()

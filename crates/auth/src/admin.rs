@@ -414,10 +414,8 @@ impl Principal {
     pub fn new_session(&self, link: Option<RedeemedLoginLink>) -> Result<NewSession, AuthError> {
         let claims = self.new_claims(TokenPurpose::Session)?;
         let secrets = self.state.snapshot().secrets;
-        let (token, secret) = (
-            claims.sign(&secrets),
-            secrets.current().session_secret(&claims.jti),
-        );
+        let token = claims.sign(&secrets);
+        let secret = secrets.current().session_secret(&claims.jti);
         let Claims {
             jti: id,
             sub: name,
@@ -453,7 +451,8 @@ impl Principal {
     /// When the principal's credential is no longer valid.
     pub fn sessions(&self) -> Result<Vec<Session>, AuthError> {
         let is_admin = self.acl()?.has(Permission::Admin, &Pattern::all());
-        let (snapshot, now) = (self.state.snapshot(), self.state.now());
+        let snapshot = self.state.snapshot();
+        let now = self.state.now();
         let active = snapshot
             .directory()?
             .sessions()

@@ -450,7 +450,8 @@ impl Authenticator {
         let matches = self.state.hasher.verify(password, hash).await?;
         let account = account.filter(|_| matches);
         let account = account.ok_or_else(|| AuthError::unauthorized("wrong name or password"))?;
-        let (name, generation) = (account.name.clone(), account.generation);
+        let name = account.name.clone();
+        let generation = account.generation;
         self.new_principal(
             Identity {
                 name,

@@ -49,7 +49,8 @@ impl Authenticator {
     /// `id.secret`.
     #[must_use]
     pub fn built_in_replacement(&self, id: &str, stored: &str) -> Option<String> {
-        let (snapshot, stored) = (self.state.snapshot(), stored.trim());
+        let snapshot = self.state.snapshot();
+        let stored = stored.trim();
         let key = snapshot
             .directory
             .as_ref()?

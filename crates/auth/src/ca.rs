@@ -139,7 +139,8 @@ mod tests {
     const NOW: u64 = NOW_MIN + YEAR_SECONDS;
 
     fn accepts(secrets: &ClusterSecrets, issued: &IssuedCertificate, name: &str, now: u64) -> bool {
-        let (roots, provider) = (Arc::new(secrets.root_store()), Arc::new(default_provider()));
+        let roots = Arc::new(secrets.root_store());
+        let provider = Arc::new(default_provider());
         let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider).build();
         let name = ServerName::try_from(name).expect("a name");
         let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
@@ -151,7 +152,8 @@ mod tests {
 
     #[test]
     fn a_certificate_is_accepted_by_brokers_with_its_secret() {
-        let (own, other) = (ClusterSecrets::random(), ClusterSecrets::random());
+        let own = ClusterSecrets::random();
+        let other = ClusterSecrets::random();
         let issued = own.issue_certificate(
             &["b1", "10.0.0.1", "no name", "bär"].map(str::to_owned),
             NOW,

@@ -206,7 +206,9 @@ mod tests {
     use crate::account::AccountKind;
 
     fn log_in(id: &str, since: u64, link: Option<&str>) -> DirectoryChange {
-        let (id, name, from) = (id.to_owned(), "ada".to_owned(), Ipv4Addr::LOCALHOST.into());
+        let id = id.to_owned();
+        let name = "ada".to_owned();
+        let from = Ipv4Addr::LOCALHOST.into();
         let link = link.map(|link| (link.to_owned(), 100));
         DirectoryChange::LogIn {
             session: Session {

@@ -48,7 +48,8 @@ impl PasswordHasher {
         }
         let password = password.to_owned();
         self.run(move || {
-            let (salt, (m, t, p)) = (random_bytes::<16>(), COSTS);
+            let salt = random_bytes::<16>();
+            let (m, t, p) = COSTS;
             let hash = argon2id(&password, &salt, Params::new(m, t, p, None).ok()?)?;
             let [salt, hash] = [&salt[..], &hash].map(|bytes| STANDARD_NO_PAD.encode(bytes));
             Some(format!("$argon2id$v=19$m={m},t={t},p={p}${salt}${hash}"))
@@ -62,7 +63,8 @@ impl PasswordHasher {
         password: &str,
         hash: Option<&str>,
     ) -> Result<bool, AuthError> {
-        let (password, stored) = (password.to_owned(), hash.unwrap_or(DUMMY_HASH).to_owned());
+        let password = password.to_owned();
+        let stored = hash.unwrap_or(DUMMY_HASH).to_owned();
         let matches = self.run(move || {
             let stored = PasswordHash::new(&stored).ok()?;
             let params = Params::try_from(&stored).ok()?;
@@ -94,10 +96,8 @@ fn argon2id(password: &str, salt: &[u8], params: Params) -> Option<[u8; 32]> {
         .try_reserve_exact(params.block_count().max(MAPPED_BYTES / Block::SIZE))
         .ok()?;
     memory.resize(params.block_count(), Block::default());
-    let (argon2, mut hash) = (
-        Argon2::new(Algorithm::Argon2id, Version::V0x13, params),
-        [0; 32],
-    );
+    let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
+    let mut hash = [0; 32];
     argon2
         .hash_password_into_with_memory(password.as_bytes(), salt, &mut hash, memory)
         .ok()?;

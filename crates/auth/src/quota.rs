@@ -177,10 +177,8 @@ impl Principal {
             "{} has used its quota of the {limit} {unit}: {remedy}",
             self.name()
         );
-        let (key, now_ms) = (
-            (self.name().to_owned(), resource),
-            self.state.clock.monotonic_ms(),
-        );
+        let key = (self.name().to_owned(), resource);
+        let now_ms = self.state.clock.monotonic_ms();
         let mut refusals = self.state.quota_refusals.0.lock();
         if refusals
             .get(&key)

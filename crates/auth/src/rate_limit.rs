@@ -140,10 +140,8 @@ impl AccountLimiters {
             limiters.clear();
         }
         let rate = |limit| DirectRateLimiter::new(Quota::per_second(limit), &self.clock);
-        let (requests, bytes) = (
-            limits.requests_per_second.map(rate),
-            limits.bytes_per_second.map(rate),
-        );
+        let requests = limits.requests_per_second.map(rate);
+        let bytes = limits.bytes_per_second.map(rate);
         let limiter = Arc::new(AccountLimiter {
             limits,
             requests,

@@ -106,7 +106,8 @@ impl ClusterSecret {
 }
 
 fn derive(secret: &[u8; 32], label: &str) -> [u8; 32] {
-    let (mut bytes, info) = ([0; 32], [label.as_bytes()]);
+    let mut bytes = [0; 32];
+    let info = [label.as_bytes()];
     let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(secret);
     let expanded = extracted
         .expand(&info, hkdf::HKDF_SHA256)

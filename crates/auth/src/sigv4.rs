@@ -112,11 +112,9 @@ impl RequestSignature {
             .split(';')
             .map(|name| format!("{name}:{}\n", request.header(name)))
             .collect();
-        let (method, path, body) = (
-            request.method,
-            request.canonical_path(service),
-            request.body_hash()?,
-        );
+        let method = request.method;
+        let path = request.canonical_path(service);
+        let body = request.body_hash()?;
         // Some clients sign the query as it was written, and some encode its `|` only after they have signed it. All of
         // these forms have the same meaning, so all are accepted.
         let decode_pipes = |text: &str| text.replace("%7C", "|");
@@ -404,7 +402,8 @@ mod tests {
 
     #[test]
     fn a_signature_is_valid_for_fifteen_minutes_before_and_after_its_time() {
-        let (signature, signed) = (parse(&GET, "s3", "").expect("well-formed"), 1_798_252_200);
+        let signature = parse(&GET, "s3", "").expect("well-formed");
+        let signed = 1_798_252_200;
         let is_valid = |now| signature.check_time(now).is_ok();
         assert!(is_valid(signed - 900) && is_valid(signed + 900));
         assert!(!is_valid(signed - 901) && !is_valid(signed + 901));

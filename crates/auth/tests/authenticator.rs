@@ -48,10 +48,8 @@ impl Fixture {
 
     /// Returns a broker that has not loaded its accounts yet.
     fn starting(allows_anonymous: bool) -> Self {
-        let (secrets, clock) = (
-            ClusterSecrets::random(),
-            ManualClock::at(1_800_000_000_000_000),
-        );
+        let secrets = ClusterSecrets::random();
+        let clock = ManualClock::at(1_800_000_000_000_000);
         let config = AuthConfig {
             allows_anonymous,
             secrets: Some(secrets.clone()),
@@ -220,7 +218,8 @@ fn only_root_authenticates_before_accounts_are_loaded() {
 #[test]
 fn a_secret_is_valid_while_it_is_in_the_file() {
     let broker = Fixture::new();
-    let (old, new) = (broker.secrets.clone(), ClusterSecrets::random());
+    let old = broker.secrets.clone();
+    let new = ClusterSecrets::random();
     let principal = broker.root();
     let credentials = [
         old.key(ROOT, 0),

@@ -99,7 +99,8 @@ pub fn groups_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
 /// Returns a line about the partitions that lack a replica, and one for each partition that is being moved.
 pub fn placement_summary(view: &ClusterView) -> Vec<String> {
     let describe = |group: &RaftGroupView| {
-        let (name, percent) = (&group.group, group.reassignment_percent.unwrap_or_default());
+        let name = &group.group;
+        let percent = group.reassignment_percent.unwrap_or_default();
         let brokers: Vec<_> = group.target_replicas.iter().map(u64::to_string).collect();
         format!(
             "{name} is being moved to the brokers {}: {percent} %",
@@ -250,7 +251,8 @@ fn lag_cell(group: &RaftGroupView, broker: u64) -> String {
 
 fn group_changes(group: &RaftGroupView, before: &RaftGroupView) -> Vec<String> {
     let mut changes = Vec::new();
-    let (name, term) = (&group.group, group.term);
+    let name = &group.group;
+    let term = group.term;
     match (group.leader, before.leader) {
         (Some(leader), previous) if previous != Some(leader) => {
             let after = previous

@@ -193,7 +193,8 @@ fn compare(disk: &dyn Disk, replicas: &[Replica], findings: &mut Findings) -> an
             .and_then(|stored| committed_index(stored));
         cursors.push(EntryCursor::open(disk, log_dir, committed)?);
     }
-    let (mut compared, mut differing) = (0, 0);
+    let mut compared = 0;
+    let mut differing = 0;
     let mut first_difference = None;
     while let Some(index) = cursors.iter().filter_map(EntryCursor::index).min() {
         let entries: Vec<_> = cursors
@@ -204,8 +205,10 @@ fn compare(disk: &dyn Disk, replicas: &[Replica], findings: &mut Findings) -> an
         if let Some((one, other)) = find_conflict(&entries) {
             differing += 1;
             first_difference.get_or_insert_with(|| {
-                let (one_dir, other_dir) = (one.log_dir.display(), other.log_dir.display());
-                let (one, other) = (describe(&one.entry), describe(&other.entry));
+                let one_dir = one.log_dir.display();
+                let other_dir = other.log_dir.display();
+                let one = describe(&one.entry);
+                let other = describe(&other.entry);
                 format!("entry {index} is {one} in {one_dir}, and {other} in {other_dir}")
             });
         }

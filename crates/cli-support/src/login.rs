@@ -131,7 +131,8 @@ pub fn find_secrets() -> anyhow::Result<Vec<(PathBuf, ClusterSecrets)>> {
         .map(|it| it.join(SECRET_FILE))
         .collect();
     files.dedup();
-    let (mut found, mut tried) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut tried = Vec::new();
     for file in files {
         match ClusterSecrets::read(&file) {
             Ok(Some(secrets)) => found.push((file, secrets)),

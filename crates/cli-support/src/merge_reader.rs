@@ -159,7 +159,9 @@ impl MergeReader {
                     newest.first().copied().unwrap_or(partition.end)
                 }
             };
-            let (id, end, buffered) = (partition.id, partition.end, VecDeque::new());
+            let id = partition.id;
+            let end = partition.end;
+            let buffered = VecDeque::new();
             pending.push(PartitionCursor {
                 id,
                 next,

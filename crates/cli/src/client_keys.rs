@@ -81,8 +81,10 @@ impl ClientKeyDir {
         // the file is up to date.
         replace(&self.ca_file(id), &secrets.ca_certificates_pem())?;
         let checksum = |key: &str| format!("{:08x}\n", crc32c::crc32c(key.trim().as_bytes()));
-        let (file, checksum_file) = (self.key_file(id), self.0.join(id).join("derived.crc"));
-        let (old, new) = (read_or_empty(&file)?, secrets.key(id, 0));
+        let file = self.key_file(id);
+        let checksum_file = self.0.join(id).join("derived.crc");
+        let old = read_or_empty(&file)?;
+        let new = secrets.key(id, 0);
         // A key file that already holds `new` counts as written by this module, even if the stored checksum differs. A
         // crash between the two writes below leaves that state.
         let is_derived =

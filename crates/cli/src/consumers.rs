@@ -88,7 +88,8 @@ fn parse_position(text: &str) -> Result<(u32, u64), &'static str> {
 
 impl NameArgs {
     fn selector(&self) -> ConsumerSelector {
-        let (id, account) = (self.consumer.clone(), self.account.clone());
+        let id = self.consumer.clone();
+        let account = self.account.clone();
         ConsumerSelector {
             id,
             kind: self.kind,
@@ -109,7 +110,8 @@ pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
     match command {
         ConsumersCommand::List(args) => list(args).await,
         ConsumersCommand::Show(name) => {
-            let (session, selector) = (name.common.http.any_broker(), name.selector());
+            let session = name.common.http.any_broker();
+            let selector = name.selector();
             print_consumer(
                 &name.common.output,
                 &session.call(|admin| admin.consumer(&selector)).await?,
@@ -130,14 +132,16 @@ pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
                 reset.offsets.len() == offsets.len(),
                 "--offsets names a partition twice"
             );
-            let (session, selector) = (name.common.http.any_broker(), name.selector());
+            let session = name.common.http.any_broker();
+            let selector = name.selector();
             let consumer = session
                 .call(|admin| admin.reset_consumer(&selector, &reset))
                 .await?;
             print_consumer(&name.common.output, &consumer)
         }
         ConsumersCommand::Remove { name, confirmation } => {
-            let (session, selector) = (name.common.http.any_broker(), name.selector());
+            let session = name.common.http.any_broker();
+            let selector = name.selector();
             confirmation
                 .ask(async {
                     Ok(format!(

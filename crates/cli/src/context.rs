@@ -74,7 +74,8 @@ pub fn run(args: &ContextArgs) -> anyhow::Result<()> {
             http,
             login,
         } => {
-            let (brokers, http) = (brokers.0.clone(), http.clone().map(|it| it.0));
+            let brokers = brokers.0.clone();
+            let http = http.clone().map(|it| it.0);
             let login = login.clone().with_absolute_paths()?;
             file.contexts.insert(
                 name.clone(),
@@ -116,7 +117,8 @@ pub fn run(args: &ContextArgs) -> anyhow::Result<()> {
 }
 
 fn list(file: &ContextFile, output: &OutputArgs) -> anyhow::Result<()> {
-    let (mut rows, mut json) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut json = Vec::new();
     for (name, SavedContext { brokers, http, .. }) in &file.contexts {
         let is_current = file.current.as_ref() == Some(name);
         let cells = [if is_current { "*" } else { "" }, name, &brokers.join(",")];

@@ -159,7 +159,8 @@ fn count_records(count: usize) -> String {
 /// Fetches the records of all partitions, each from its log start offset on.
 async fn fetch_oldest(client: &mut Client, args: &FetchArgs) -> anyhow::Result<FetchResponse> {
     let deadline = Instant::now() + args.wait;
-    let (mut messages, mut positions) = (Vec::new(), PartitionOffsets::default());
+    let mut messages = Vec::new();
+    let mut positions = PartitionOffsets::default();
     loop {
         for partition in client.partitions_for(&args.pattern).await? {
             let offset = positions.get(partition.id).max(partition.start);

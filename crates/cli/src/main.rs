@@ -176,19 +176,15 @@ const HEADINGS: [(&str, &str); 6] = [
 /// Returns the layout of `--help`, with the commands in groups. clap itself offers only one heading for commands.
 fn help_template() -> String {
     let subcommands = Command::augment_subcommands(clap::Command::new("aklight"));
-    let (header, literal) = (
-        subcommands.get_styles().get_header(),
-        subcommands.get_styles().get_literal(),
-    );
+    let header = subcommands.get_styles().get_header();
+    let literal = subcommands.get_styles().get_literal();
     let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for command in subcommands
         .get_subcommands()
         .filter(|command| !command.is_hide_set())
     {
-        let (name, about) = (
-            command.get_name(),
-            command.get_about().cloned().unwrap_or_default(),
-        );
+        let name = command.get_name();
+        let about = command.get_about().cloned().unwrap_or_default();
         if let Some((_, heading)) = HEADINGS.iter().find(|(first, _)| *first == name) {
             text += &format!("\n{header}{heading}:{header:#}\n");
         }

@@ -156,7 +156,8 @@ impl BatchSender<'_> {
             self.sent += 1;
             match result {
                 Ok(metadata) if self.output.format() == Format::Json => {
-                    let (partition, offset) = (metadata.partition.get(), metadata.offset.get());
+                    let partition = metadata.partition.get();
+                    let offset = metadata.offset.get();
                     let metadata_json =
                         json!({ "topic": topic, "partition": partition, "offset": offset });
                     self.output.line(&metadata_json.to_string())?;

@@ -41,10 +41,8 @@ pub fn encode(pairs: &[(&str, &str)]) -> String {
 
 pub async fn run(args: &QueryArgs) -> anyhow::Result<()> {
     let seconds = |ms: u64| (ms as f64 / 1000.0).to_string();
-    let (query, step) = (
-        ("query", args.expr.as_str()),
-        args.step.as_secs_f64().to_string(),
-    );
+    let query = ("query", args.expr.as_str());
+    let step = args.step.as_secs_f64().to_string();
     let path = match (args.from, args.to) {
         (None, None) => format!("query?{}", encode(&[query])),
         (None, Some(to)) => format!("query?{}", encode(&[query, ("time", &seconds(to))])),

@@ -335,10 +335,8 @@ async fn add(args: &AddArgs) -> anyhow::Result<()> {
 
 async fn set(args: &SetArgs) -> anyhow::Result<()> {
     let NameArgs { name, common } = &args.stream;
-    let (http, patch) = (
-        common.http.any_broker(),
-        Value::Object(args.settings.to_patch()),
-    );
+    let http = common.http.any_broker();
+    let patch = Value::Object(args.settings.to_patch());
     let view = match args.partitions {
         Some(count) => {
             http.call(|admin| admin.set_partition_count(name, count))
@@ -357,7 +355,8 @@ async fn delete_records(args: &DeleteRecordsArgs) -> anyhow::Result<()> {
     args.confirmation
         .ask(async { Ok(format!("Delete {} of {name}?", count.await?)) })
         .await?;
-    let (partition, before) = (args.partition.map(PartitionId), args.before.map(Offset));
+    let partition = args.partition.map(PartitionId);
+    let before = args.before.map(Offset);
     let view = common
         .http
         .any_broker()

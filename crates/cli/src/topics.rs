@@ -145,7 +145,8 @@ pub async fn check_kafka_name(client: &mut Client, pattern: &Pattern) -> anyhow:
 impl NameArgs {
     /// Returns the stream that stores new records of the topic, and the topic's number of records.
     async fn find(&self) -> anyhow::Result<(StreamView, u64)> {
-        let (topic, http) = (&self.topic, &self.common.http);
+        let topic = &self.topic;
+        let http = &self.common.http;
         let streams = http.any_broker().call(|admin| admin.streams()).await?;
         let claims =
             |pattern: &String| Pattern::new(pattern).is_ok_and(|it| it.matches(topic.as_str()));
@@ -155,7 +156,8 @@ impl NameArgs {
         // The stream `default` claims all topics, but stores only those that no other one claims.
         let stream = claiming.min_by_key(|it| it.topics == ["#"]);
         let stream = stream.with_context(|| format!("you may not see the stream of {topic}"))?;
-        let (mut client, pattern) = (http.brokers.connect().await?, Pattern::new(topic.as_str())?);
+        let mut client = http.brokers.connect().await?;
+        let pattern = Pattern::new(topic.as_str())?;
         let records = client.topics(&pattern).await?.first().map(|it| it.records);
         if records.is_none() && stream.topics != [topic.as_str()] {
             check_kafka_name(&mut client, &pattern).await?;

@@ -223,7 +223,8 @@ impl AdminClient {
     /// response.
     #[doc(hidden)]
     pub async fn query_bytes(&self, path: &str, body: &Value) -> Result<Vec<u8>, ClientError> {
-        let (mut failures, mut rejection) = (Vec::new(), None);
+        let mut failures = Vec::new();
+        let mut rejection = None;
         for n in self.attempt_order() {
             let address = &self.addresses[n];
             let reason = match self
@@ -555,10 +556,8 @@ async fn decode_json<T: DeserializeOwned>(url: &str, response: Response) -> Resu
 }
 
 async fn error_from_response(address: &str, path: &str, response: Response) -> RequestError {
-    let (status, url) = (
-        response.status(),
-        format!("{}://{address}{path}", response.url().scheme()),
-    );
+    let status = response.status();
+    let url = format!("{}://{address}{path}", response.url().scheme());
     let response: Value = response.json().await.unwrap_or_default();
     let message = match (response.get("error").and_then(Value::as_str), status) {
         (Some(text), StatusCode::UNAUTHORIZED) => {

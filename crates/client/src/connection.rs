@@ -69,7 +69,8 @@ impl Client {
     /// reason.
     #[boxed]
     pub async fn connect(config: ClientConfig) -> Result<Self, ClientError> {
-        let (mut attempts, mut login_error) = (Vec::new(), None);
+        let mut attempts = Vec::new();
+        let mut login_error = None;
         for broker in &config.brokers {
             match Self::open(&config, broker).await {
                 Ok(client) => return Ok(client),
@@ -91,7 +92,8 @@ impl Client {
     async fn open(config: &ClientConfig, broker: &str) -> Result<Self, DialError> {
         let (stream, handshake) = dial(config, broker).await?;
         let decoder = LineDecoder::new(REPLY_BYTES_MAX);
-        let (config, broker) = (config.clone(), broker.to_owned());
+        let config = config.clone();
+        let broker = broker.to_owned();
         let mut client = Self {
             config,
             broker,
@@ -125,21 +127,17 @@ impl Client {
                     continue;
                 }
             };
-            let (config, broker, decoder) = (
-                config.clone(),
-                broker.clone(),
-                LineDecoder::new(REPLY_BYTES_MAX),
-            );
-            let (mut client, mut key) = (
-                Self {
-                    config,
-                    broker,
-                    stream,
-                    decoder,
-                    out: Vec::new(),
-                },
-                String::new(),
-            );
+            let config = config.clone();
+            let broker = broker.clone();
+            let decoder = LineDecoder::new(REPLY_BYTES_MAX);
+            let mut client = Self {
+                config,
+                broker,
+                stream,
+                decoder,
+                out: Vec::new(),
+            };
+            let mut key = String::new();
             let mut visit = |_: &str, _, payload: &[u8]| {
                 std::str::from_utf8(payload).ok().map(|it| key.push_str(it))
             };
@@ -243,7 +241,8 @@ impl Client {
                 .map_err(|error| ErrorCode::BadTopic.with_message(&error.to_string()))?;
         }
         for (topic, key, payload) in records {
-            let (key, payload) = ((*key).into(), (*payload).into());
+            let key = (*key).into();
+            let payload = (*payload).into();
             let command = if attributes.get().is_none() {
                 Command::Produce {
                     topic,
@@ -298,7 +297,8 @@ impl Client {
     /// # Errors
     /// Returns an error if the broker rejects the request or no reply arrives.
     pub async fn fetch(&mut self, request: &FetchRequest) -> Result<FetchResponse, ClientError> {
-        let (mut messages, mut time_ms) = (Vec::new(), None);
+        let mut messages = Vec::new();
+        let mut time_ms = None;
         let mut on_line = |reply: Reply<'_>| match reply {
             Reply::Time(ms) => time_ms.replace(ms).is_none(),
             reply => {
@@ -335,7 +335,10 @@ impl Client {
             max,
             wait_ms,
         } = request;
-        let (offset, partition, max, wait_ms) = (*offset, *partition, *max, *wait_ms);
+        let offset = *offset;
+        let partition = *partition;
+        let max = *max;
+        let wait_ms = *wait_ms;
         let pattern = pattern.as_str();
         // The broker may wait up to `wait_ms` for records, so the timeout for the reply is extended by `wait_ms`.
         let saved_timeout = self.config.request_timeout;
@@ -457,7 +460,8 @@ impl Client {
         pattern: &Pattern,
     ) -> Result<BTreeSet<PartitionId>, ClientError> {
         // A request beyond the end of the log reads nothing, and its reply names the partitions that it covers.
-        let (pattern, offset) = (pattern.clone(), Offset(u64::MAX));
+        let pattern = pattern.clone();
+        let offset = Offset(u64::MAX);
         let request = FetchRequest {
             pattern,
             offset,
@@ -517,7 +521,8 @@ impl Client {
         self.request_list(&Command::Cluster, &mut |reply| {
             match reply {
                 Reply::Broker { id, address, state } => {
-                    let (address, state) = (address.to_owned(), state.to_owned());
+                    let address = address.to_owned();
+                    let state = state.to_owned();
                     cluster.brokers.push(BrokerInfo { id, address, state });
                 }
                 Reply::Partition {

@@ -125,7 +125,8 @@ mod tests {
         let limits = (0..).zip([100, 200, 400, 800, 1600, 3200, 5000, 5000]);
         for (failures, limit) in limits.chain([(u32::MAX, 5000)]) {
             let delays = || (0..500).map(|_| Backoff::default().delay(failures).as_millis());
-            let (shortest, longest) = (delays().min().unwrap_or(0), delays().max().unwrap_or(0));
+            let shortest = delays().min().unwrap_or(0);
+            let longest = delays().max().unwrap_or(0);
             assert!(
                 (limit / 2..limit * 6 / 10).contains(&shortest),
                 "{shortest} of {limit}"
@@ -155,7 +156,9 @@ mod tests {
             );
             waits.into_iter().max().unwrap_or(0)
         };
-        let (first, sixth, late) = (longest(1), longest(6), longest(30));
+        let first = longest(1);
+        let sixth = longest(6);
+        let late = longest(30);
         assert!(
             first <= 100 && sixth > 200 && sixth <= 3200,
             "{first} {sixth}"

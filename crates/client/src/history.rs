@@ -84,7 +84,8 @@ impl Client {
         times: RangeInclusive<u64>,
         step_ms: u64,
     ) -> Result<Vec<QuerySample>, ClientError> {
-        let (mut samples, mut series) = (Vec::new(), (String::new(), Labels::default()));
+        let mut samples = Vec::new();
+        let mut series = (String::new(), Labels::default());
         let mut visit = |name: &str, ms, payload: &[u8]| {
             if series.0 != name {
                 let mut pairs = Vec::new();
@@ -121,7 +122,8 @@ impl Client {
         &mut self,
         request: &HistoryRequest,
     ) -> Result<Vec<(Topic, u64, Vec<u8>)>, ClientError> {
-        let (mut rows, mut next) = (Vec::<(Topic, _, _)>::new(), Some(request.clone()));
+        let mut rows = Vec::<(Topic, _, _)>::new();
+        let mut next = Some(request.clone());
         while let Some(request) = next {
             let mut visit = |topic: &str, ms, payload: &[u8]| {
                 let previous = rows
@@ -159,7 +161,8 @@ impl Client {
             scope: scope.clone(),
             after,
         };
-        let (mut bytes, mut last) = (0, None);
+        let mut bytes = 0;
+        let mut last = None;
         let mut visit = |topic: &str, ms, payload: &[u8]| {
             bytes += topic.len() + payload.len();
             last = (bytes >= HISTORY_PAGE_BYTES).then(|| (topic.to_owned(), ms));

@@ -223,7 +223,8 @@ impl JobJournal {
     /// Stores `commit` as the result of its run, unless the run already has a commit. Returns the commit that is
     /// stored, which may be one that another process wrote earlier.
     pub async fn commit(&self, job: &Job, commit: &RunCommit) -> Result<RunCommit> {
-        let (producer, topic) = (job.producer_id(), job.commit_topic());
+        let producer = job.producer_id();
+        let topic = job.commit_topic();
         let payload = serde_json::to_vec(commit)?;
         let payloads = [&payload[..]];
         let stored = self
@@ -334,7 +335,8 @@ impl TopicTailReader {
 }
 
 fn fetch_request(topic: &str, position: Position, max: u64, wait_ms: u64) -> Result<FetchRequest> {
-    let (partition, offset) = (Some(PartitionId(position.0)), Offset(position.1));
+    let partition = Some(PartitionId(position.0));
+    let offset = Offset(position.1);
     Ok(FetchRequest {
         pattern: Pattern::new(topic)?,
         offset,

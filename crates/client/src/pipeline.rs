@@ -176,7 +176,8 @@ impl ProducerPipeline {
             return Ok(());
         }
         let mut line = Vec::with_capacity(topic.len() + key.len() + payload.len() + 48);
-        let (key, payload) = (key.into(), payload.into());
+        let key = key.into();
+        let payload = payload.into();
         let (command, pipes_before_topic) = if attributes.is_none() {
             (
                 Command::ProduceOnce {
@@ -591,7 +592,8 @@ mod tests {
     #[test]
     fn backoff_grows_while_a_broker_is_busy() {
         let longest = |errors| (0..100).map(|_| pause_ms(errors)).max().unwrap_or(0);
-        let (first, fifth) = (longest(1), longest(5));
+        let first = longest(1);
+        let fifth = longest(5);
         assert!(first > 0 && first <= 100, "{first}");
         assert!(fifth > 200 && fifth <= 1600, "{fifth}");
     }

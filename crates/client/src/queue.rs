@@ -108,8 +108,8 @@ impl QueueClient {
         wait: Duration,
         visibility_timeout: Option<Duration>,
     ) -> Result<Vec<QueueMessage>, ClientError> {
-        let (wait_ms, visibility_timeout_ms) =
-            (to_ms(wait)?, visibility_timeout.map(to_ms).transpose()?);
+        let wait_ms = to_ms(wait)?;
+        let visibility_timeout_ms = visibility_timeout.map(to_ms).transpose()?;
         let command = Command::Receive {
             queue: self.queue.as_str(),
             max,
@@ -133,7 +133,8 @@ impl QueueClient {
                 else {
                     return false;
                 };
-                let (group, payload) = (group.into_owned().into(), payload.into_owned().into());
+                let group = group.into_owned().into();
+                let payload = payload.into_owned().into();
                 messages.push(QueueMessage {
                     receipt,
                     group,
@@ -182,7 +183,8 @@ impl QueueClient {
         delay: Duration,
         reason: &str,
     ) -> Result<(), ClientError> {
-        let (queue, reason) = (self.queue.as_str(), reason.as_bytes().into());
+        let queue = self.queue.as_str();
+        let reason = reason.as_bytes().into();
         let command = Command::Return {
             queue,
             receipt,
@@ -210,10 +212,8 @@ impl QueueClient {
             visibility_timeout_ms,
         };
         let client = self.connection.begin().await?;
-        let (broker, waited) = (
-            client.broker().to_owned(),
-            (visibility_timeout / 3).max(EXTEND_TIMEOUT_MIN),
-        );
+        let broker = client.broker().to_owned();
+        let waited = (visibility_timeout / 3).max(EXTEND_TIMEOUT_MIN);
         let result = timeout(waited, client.request_ok(&command)).await;
         self.connection
             .end(result.unwrap_or(Err(ClientError::TimedOut { broker, waited })))

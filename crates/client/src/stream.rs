@@ -150,7 +150,8 @@ mod tests {
             server.read_exact(&mut [0; 100]).await?;
             server.write_all(b"OK\n").await
         });
-        let (mut input, mut out) = (BytesMut::new(), &[b'x'; 100][..]);
+        let mut input = BytesMut::new();
+        let mut out = &[b'x'; 100][..];
         while input.is_empty() {
             let step = stream.step(Some(&mut input), &mut out);
             timeout(Duration::from_secs(30), step)

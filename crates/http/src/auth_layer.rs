@@ -146,7 +146,9 @@ impl AuthLayer {
         parts: &Parts,
         body: &mut Body,
     ) -> Result<(Principal, Option<SignedForPublicUrl>), Problem> {
-        let (state, peer_ip, action) = (&self.state, conn.peer_ip(), &*self.action);
+        let state = &self.state;
+        let peer_ip = conn.peer_ip();
+        let action = &*self.action;
         if state.authenticator.allows_anonymous() {
             let credential = match Authorization::from_headers(&parts.headers) {
                 Ok(Some(Authorization::Bearer(text))) => Credential::parse(text),

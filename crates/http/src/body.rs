@@ -45,10 +45,8 @@ pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Byte
         return Err(rejection());
     }
     // Each chunk is copied and dropped at once. Retaining even a one-byte chunk would retain hyper's whole read buffer.
-    let (mut chunks, mut bytes) = (
-        std::mem::take(body).into_data_stream(),
-        Vec::with_capacity(declared_len),
-    );
+    let mut chunks = std::mem::take(body).into_data_stream();
+    let mut bytes = Vec::with_capacity(declared_len);
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk
             .ok()
@@ -62,7 +60,8 @@ pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Byte
 
 /// Reads and discards the body of a rejected request. Must be called with a timeout.
 pub(super) async fn discard(body: Body) {
-    let (mut chunks, mut bytes) = (body.into_data_stream(), 0);
+    let mut chunks = body.into_data_stream();
+    let mut bytes = 0;
     while bytes <= 2 * MESSAGES_BYTES_MAX
         && let Some(Ok(chunk)) = chunks.next().await
     {
@@ -112,7 +111,8 @@ pub(super) fn read_secret_json<T: DeserializeOwned>(
 ) -> Result<T, Problem> {
     check_content_type(headers)?;
     serde_json::from_slice(body).map_err(|error| {
-        let (line, column) = (error.line(), error.column());
+        let line = error.line();
+        let column = error.column();
         Problem::bad_request(format!(
             "the body is not valid at line {line}, column {column}: send a JSON object with {fields}"
         ))

@@ -139,7 +139,8 @@ pub(super) async fn replace(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(ReplaceBrokerRequest { dead, id, peer }): JsonBody<ReplaceBrokerRequest>,
 ) -> Result<Response, Problem> {
-    let (dead, broker) = (BrokerId(dead), BrokerId(id));
+    let dead = BrokerId(dead);
+    let broker = BrokerId(id);
     apply_change(store, ClusterChange::ReplaceBroker { dead, broker, peer }).await
 }
 

@@ -87,7 +87,8 @@ pub(super) fn parse_signature(
         .iter()
         .map(|(name, value)| (name.as_str(), text(value.as_bytes())))
         .collect();
-    let (method, path) = (parts.method.as_str(), parts.uri.path());
+    let method = parts.method.as_str();
+    let path = parts.uri.path();
     let query = parts.uri.query().unwrap_or_default();
     let request = SignedRequest {
         method,

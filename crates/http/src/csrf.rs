@@ -49,7 +49,8 @@ impl OriginPolicy {
     pub(super) fn new(store_cell: StoreCell, config: &HttpConfig, is_auth_disabled: bool) -> Self {
         let url = config.public_url.as_deref();
         let public_host = url.and_then(|url| url.split_once("://")?.1.split('/').next());
-        let (hosts, public_host) = (config.hosts.clone(), public_host.map(str::to_owned));
+        let hosts = config.hosts.clone();
+        let public_host = public_host.map(str::to_owned);
         Self {
             store_cell,
             hosts,
@@ -264,7 +265,8 @@ mod tests {
 
     #[test]
     fn a_cookie_is_not_accepted_from_another_port() {
-        let (host, cookie) = (("host", "mon.example.com:7070"), ("cookie", "aklight_a=b"));
+        let host = ("host", "mon.example.com:7070");
+        let cookie = ("cookie", "aklight_a=b");
         assert!(check(&[host, cookie, ("origin", "http://mon.example.com:3000")]).is_some());
         assert_eq!(
             check(&[host, cookie, ("origin", "http://mon.example.com:7070")]),

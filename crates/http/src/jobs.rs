@@ -279,8 +279,10 @@ pub(crate) async fn query_status(
     Path(id): Path<String>,
 ) -> Result<Response, Problem> {
     let read = context.read(parse_patterns(&["jobs/#", "$jobs/#"])?, move |store, _| {
-        let ((job, (partition, offset)), mut last) = (find_query(store, &id)?, None);
-        let (partition, mut end) = (PartitionId(partition), Offset(offset));
+        let (job, (partition, offset)) = find_query(store, &id)?;
+        let mut last = None;
+        let partition = PartitionId(partition);
+        let mut end = Offset(offset);
         store.partition(partition).inspect(|it| end = it.end);
         let next = store.read_forward(
             &parse_patterns(&[STATUS])?,
@@ -299,8 +301,8 @@ pub(crate) async fn query_status(
         };
         match last {
             Some(status) => {
-                (response.state, response.error) =
-                    (status.state.as_str(), error_of(store, &status));
+                response.state = status.state.as_str();
+                response.error = error_of(store, &status);
                 response.csv = (status.state == JobState::Done)
                     .then(|| read_staged(store, &job, &status.output))
                     .transpose()?;

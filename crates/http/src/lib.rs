@@ -243,7 +243,8 @@ impl ConnectionHandler for HttpHandler {
     async fn serve(&self, AcceptedConnection { socket, permit, .. }: AcceptedConnection) {
         set_socket_options(&socket);
         let result = async {
-            let (shutdown, read_timeout) = (&self.server.shutdown, limits::HEADER_TIMEOUT);
+            let shutdown = &self.server.shutdown;
+            let read_timeout = limits::HEADER_TIMEOUT;
             let accepted = self
                 .acceptor
                 .accept(socket, &permit, shutdown, read_timeout)
@@ -288,7 +289,8 @@ pub async fn serve_connection(
         .filter(|_| !is_tls)
         .unwrap_or(server.router);
     let socket = LimitedConnection::new(tokio::io::join(reader, writer), permit, is_tls);
-    let (conn, routes) = (socket.conn.clone(), TowerToHyperService::new(router));
+    let conn = socket.conn.clone();
+    let routes = TowerToHyperService::new(router);
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(conn.clone()));
         // HTTP/2 has the host in the URI.
@@ -299,7 +301,8 @@ pub async fn serve_connection(
         {
             request.headers_mut().entry(HOST).or_insert(host);
         }
-        let (is_grpc, response) = (grpc::is_grpc(request.headers()), routes.call(request));
+        let is_grpc = grpc::is_grpc(request.headers());
+        let response = routes.call(request);
         async move {
             let response = problem::standardize(response.await?).await;
             Ok::<_, Infallible>(if is_grpc {

@@ -115,10 +115,8 @@ fn settings_routes() -> Vec<Route> {
 /// Returns the routes of jobs and SQL.
 fn job_routes() -> Vec<Route> {
     use RequestClass::{Interactive, Promql};
-    let (reader, submitter) = (
-        RoutePolicy::AnyTopic(Read),
-        RoutePolicy::AllTopics(Write, aklight_protocol::jobs::COMMANDS),
-    );
+    let reader = RoutePolicy::AnyTopic(Read);
+    let submitter = RoutePolicy::AllTopics(Write, aklight_protocol::jobs::COMMANDS);
     vec![
         get!("/jobs/{name}/failures", reader, jobs::failures).with_class(Interactive),
         post!("/jobs/{name}/stop", submitter, jobs::stop).with_class(Interactive),
@@ -133,10 +131,8 @@ fn job_routes() -> Vec<Route> {
 fn stream_routes() -> Vec<Route> {
     use RequestClass::Interactive;
     use RoutePolicy::AnyPermission;
-    let (viewer, owner) = (
-        AnyPermission(&[Read, Write, Admin]),
-        AnyPermission(&[Write, Admin]),
-    );
+    let viewer = AnyPermission(&[Read, Write, Admin]);
+    let owner = AnyPermission(&[Write, Admin]);
     vec![
         get!("/streams", viewer, streams::list).with_class(Interactive),
         post!("/streams", owner, streams::create).with_class(Interactive),
@@ -151,7 +147,8 @@ fn stream_routes() -> Vec<Route> {
 /// Returns the routes of OpenTelemetry and Prometheus.
 fn metrics_routes() -> Vec<Route> {
     use RequestClass::{Messages, Promql};
-    let (reader, writer) = (RoutePolicy::AnyTopic(Read), RoutePolicy::AnyTopic(Write));
+    let reader = RoutePolicy::AnyTopic(Read);
+    let writer = RoutePolicy::AnyTopic(Write);
     vec![
         post!("/v1/metrics", writer, otlp::export).with_class(Messages),
         post!(
@@ -184,11 +181,11 @@ fn metrics_routes() -> Vec<Route> {
 fn messaging_routes() -> Vec<Route> {
     use RequestClass::{Interactive, Messages};
     use RoutePolicy::{AnyPermission, AnyTopic};
-    let (reader, writer, worker) = (AnyTopic(Read), AnyTopic(Write), AnyTopic(Consume));
-    let (queue_user, viewer) = (
-        AnyPermission(&[Write, Consume]),
-        AnyPermission(&[Read, Write, Consume]),
-    );
+    let reader = AnyTopic(Read);
+    let writer = AnyTopic(Write);
+    let worker = AnyTopic(Consume);
+    let queue_user = AnyPermission(&[Write, Consume]);
+    let viewer = AnyPermission(&[Read, Write, Consume]);
     // The permission `work` is enough for the publishing route, because a worker may publish its state below
     // `workers/`.
     let publisher = queue_user;
@@ -278,7 +275,8 @@ fn messaging_routes() -> Vec<Route> {
 fn broker_routes() -> Vec<Route> {
     use RequestClass::{Accounts, ClusterChanges, Interactive, Logins, Scrapes};
     use RoutePolicy::{AllTopics, AnyTopic, Authenticated, Login, Public};
-    let (admin, account_admin) = (AllTopics(Admin, "#"), AnyTopic(Admin));
+    let admin = AllTopics(Admin, "#");
+    let account_admin = AnyTopic(Admin);
     vec![
         get!("/", Public, assets::index),
         get!("/page/{*name}", Public, assets::asset),

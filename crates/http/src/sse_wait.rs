@@ -45,7 +45,8 @@ impl SseWaiter {
         for pattern in patterns {
             store.subscribe(&mut subscriptions, pattern, start.clone())?;
         }
-        let (shutdown, idle_timer) = (store.stopping(), Box::pin(sleep(keepalive_interval)));
+        let shutdown = store.stopping();
+        let idle_timer = Box::pin(sleep(keepalive_interval));
         Ok(Self {
             store,
             subscriptions,

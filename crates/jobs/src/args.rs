@@ -136,10 +136,8 @@ impl ServerArgs {
 
 /// Waits for SIGTERM or SIGINT.
 pub async fn shutdown_signal() -> anyhow::Result<()> {
-    let (mut terminated, mut interrupted) = (
-        signal(SignalKind::terminate())?,
-        signal(SignalKind::interrupt())?,
-    );
+    let mut terminated = signal(SignalKind::terminate())?;
+    let mut interrupted = signal(SignalKind::interrupt())?;
     tokio::select! {
         _ = terminated.recv() => Ok(()),
         _ = interrupted.recv() => Ok(()),

@@ -83,7 +83,8 @@ pub fn run(args: &ExampleDataArgs) -> Result<()> {
 
 fn write(args: &ExampleDataArgs) -> Result<()> {
     fs::create_dir_all(&args.dir)?;
-    let (mut rng, users) = (SplitMix64(args.seed), args.transactions * 20 / 31);
+    let mut rng = SplitMix64(args.seed);
+    let users = args.transactions * 20 / 31;
     let mut file = args.create("stores", "store_id,store_name")?;
     for (id, name) in (1..).zip(STORES) {
         writeln!(file, "{id},{name}")?;
@@ -120,13 +121,12 @@ fn write_sales(args: &ExampleDataArgs, rng: &mut SplitMix64, users: u64) -> Resu
         for number in 0..args.transactions {
             let time =
                 month.at(0, 0, 0, 0) + ((number * seconds / args.transactions) as i64).seconds();
-            let (id, time) = (
-                format!("{:016x}", rng.next()),
-                time.strftime("%F %T").to_string(),
-            );
+            let id = format!("{:016x}", rng.next());
+            let time = time.strftime("%F %T").to_string();
             let mut total = 0;
             for _ in 0..=rng.below(4) {
-                let (product, quantity) = (rng.below(8), 1 + rng.below(3));
+                let product = rng.below(8);
+                let quantity = 1 + rng.below(3);
                 let subtotal = quantity * PRODUCTS[product as usize].1;
                 total += subtotal;
                 writeln!(

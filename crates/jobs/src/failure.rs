@@ -81,7 +81,8 @@ pub fn without_debug_format(error: &str) -> String {
 
 /// Returns the strings in the `Debug` form of an error. If it has none, returns the name of the innermost variant.
 fn extract_message(debug: &str) -> String {
-    let (mut strings, mut chars) = (Vec::<String>::new(), debug.chars());
+    let mut strings = Vec::<String>::new();
+    let mut chars = debug.chars();
     while chars.any(|c| c == '"') {
         let mut string = String::new();
         while let Some(c) = chars.next().filter(|c| *c != '"') {

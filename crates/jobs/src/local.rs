@@ -70,13 +70,11 @@ async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
     } else {
         PartitionOffsets::default()
     };
-    let (window, now_ms) = (
-        OffsetWindow {
-            from: PartitionOffsets::default(),
-            to,
-        },
-        SystemClock::new().wall_us() / 1_000,
-    );
+    let window = OffsetWindow {
+        from: PartitionOffsets::default(),
+        to,
+    };
+    let now_ms = SystemClock::new().wall_us() / 1_000;
     let input = RunContext {
         dir: &job.dir,
         window,

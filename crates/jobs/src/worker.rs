@@ -157,10 +157,8 @@ async fn executor_config(
             port_reservation::reserve(0)?.port(),
         ),
     };
-    let (pool, spills) = (
-        ConnectionPool::new(args.shared.config()),
-        dir.join("spills"),
-    );
+    let pool = ConnectionPool::new(args.shared.config());
+    let spills = dir.join("spills");
     let files = identity
         .files
         .clone()

@@ -114,10 +114,8 @@ fn new_stream(client: &KafkaClient, topic: CreatableTopic<'_>) -> Result<NewStre
         configs: changes,
         ..
     } = topic;
-    let (mut replicas, brokers) = (
-        i32::from(replicas),
-        client.handle.broker_count().cast_signed(),
-    );
+    let mut replicas = i32::from(replicas);
+    let brokers = client.handle.broker_count().cast_signed();
     if assignments.len() > 0 {
         if (partitions, replicas) != (DEFAULT_COUNT, DEFAULT_COUNT) {
             let text =
@@ -169,7 +167,8 @@ pub(super) async fn create_topics(
     }
     out.throttle(2).count(topics.len());
     while topics.len() > 0 {
-        let (mut names, mut creations) = (Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut creations = Vec::new();
         for requested in topics.by_ref().take(CONCURRENT_CHANGES_MAX) {
             let topic = to_topic(requested.name).and_then(|topic| {
                 let is_unique = counts.get(topic.as_str()) == Some(&1);
@@ -206,10 +205,8 @@ async fn create_topic(
     }
     // An existing topic is reported in preference to an invalid definition, as in Kafka. Applications rely on that if
     // their topics were created for them, for example with fewer replicas than they request.
-    let (definition, validate_only) = (
-        stream.clone().unwrap_or_default(),
-        validate_only || stream.is_err(),
-    );
+    let definition = stream.clone().unwrap_or_default();
+    let validate_only = validate_only || stream.is_err();
     if Box::pin(
         client
             .handle
@@ -233,7 +230,8 @@ pub(super) async fn delete_topics(
 ) {
     out.throttle(1).count(names.len());
     while names.len() > 0 {
-        let (chunk, mut deletions) = (names.clone(), Vec::new());
+        let chunk = names.clone();
+        let mut deletions = Vec::new();
         for name in names.by_ref().take(CONCURRENT_CHANGES_MAX) {
             deletions.push(delete_topic(client, to_topic(name)));
         }
@@ -351,7 +349,8 @@ pub(super) async fn alter_configs(
     } = request;
     out.throttle(0).count(resources.len());
     for resource in resources {
-        let (kind, name) = (resource.kind, resource.name);
+        let kind = resource.kind;
+        let name = resource.name;
         let altered = alter_resource(client, resource, is_incremental, validate_only).await;
         let (code, text) = code_and_message(&altered, INVALID_CONFIG);
         out.i16(code).nullable_string(text).i8(kind).string(name);

@@ -255,7 +255,8 @@ fn parse_integer(text: &str, range: RangeInclusive<i64>) -> Result<i64, String> 
 /// Returns the settings of the stream to which `topic` is written.
 fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, (String, bool)> {
     let stream = client.handle.stream_of(topic);
-    let (given, effective) = (stream.settings, stream.effective);
+    let given = stream.settings;
+    let effective = stream.effective;
     let number = |given: Option<u64>, effective: Option<u64>| {
         (
             given.or(effective).unwrap_or_default().to_string(),

@@ -69,7 +69,8 @@ pub async fn serve_connection(
     server: Arc<KafkaServer>,
     listener: usize,
 ) -> io::Result<()> {
-    let (permit, store) = (connection.permit.clone(), server.shared.store.clone());
+    let permit = connection.permit.clone();
+    let store = server.shared.store.clone();
     // This precedes the first response, so the client cannot have given up on the connection yet.
     let position = server.connection_order.next(store.coordinator_epoch());
     let (mut input, mut output) = server.shared.split(connection, frame_length);
@@ -88,7 +89,8 @@ pub async fn serve_connection(
     let ((handle, _connection_guard), first) = authenticated?;
     permit.set_busy(true);
     input.set_authenticated(REQUEST_BYTES_MAX);
-    let (host, first_sequences) = (permit.peer_ip().to_string(), Default::default());
+    let host = permit.peer_ip().to_string();
+    let first_sequences = Default::default();
     let request_epoch = Default::default();
     let client = KafkaClient {
         server,

@@ -161,7 +161,8 @@ impl ConsumerGroup {
             names.find(|(name, _)| self.members.iter().all(|it| it.metadata(name).is_some()));
         self.protocol = shared.map(|(name, _)| name.clone()).unwrap_or_default();
         for member in &mut self.members {
-            (member.has_joined, member.assignment) = (false, OpaqueBytes::default());
+            member.has_joined = false;
+            member.assignment = OpaqueBytes::default();
         }
         let deadline_ms = self.deadline(now_ms);
         self.phase = if self.members.is_empty() {
@@ -513,11 +514,12 @@ mod tests {
             ..identity(id, 2)
         };
         let mut group = two_members();
-        (group.members[1].instance, group.members[1].protocols) =
-            (Some("host".into()), protocols_for(b't'));
+        group.members[1].instance = Some("host".into());
+        group.members[1].protocols = protocols_for(b't');
         let restart = |group: &mut ConsumerGroup, id: &str, topic| {
-            let (id, protocols, assignment) =
-                (id.into(), protocols_for(topic), OpaqueBytes::default());
+            let id = id.into();
+            let protocols = protocols_for(topic);
+            let assignment = OpaqueBytes::default();
             let member = GroupMember {
                 id,
                 protocols,

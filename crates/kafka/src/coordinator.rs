@@ -60,7 +60,8 @@ impl GroupCoordinator {
         load: impl FnOnce() -> Option<ConsumerGroup>,
         action: impl FnOnce(&mut ConsumerGroup, u64) -> Result<T, ErrorCode>,
     ) -> Result<T, ErrorCode> {
-        let (now_ms, mut loaded) = (millis(self.started.elapsed()), self.loaded.lock());
+        let now_ms = millis(self.started.elapsed());
+        let mut loaded = self.loaded.lock();
         let epoch = epoch()?;
         loaded.take_if(|loaded| loaded.epoch != epoch);
         let loaded = loaded.get_or_insert_with(|| LoadedGroups {
@@ -76,7 +77,8 @@ impl GroupCoordinator {
                 .for_each(|member| member.last_heartbeat_ms = loaded.since_ms);
             (id.to_owned(), group)
         });
-        let (before, had_members) = ((group.generation, group.phase), !group.members.is_empty());
+        let before = (group.generation, group.phase);
+        let had_members = !group.members.is_empty();
         group.tick(now_ms);
         let result = action(&mut group, now_ms);
         group.tick(now_ms);
@@ -93,7 +95,9 @@ impl GroupCoordinator {
 
     /// Removes the groups without members. Returns the memory of an account's members, and of all members.
     pub(super) fn usage(&self, account: &str) -> QuotaUsage {
-        let (now_ms, mut used, mut own) = (millis(self.started.elapsed()), 0, 0);
+        let now_ms = millis(self.started.elapsed());
+        let mut used = 0;
+        let mut own = 0;
         if let Some(loaded) = &mut *self.loaded.lock() {
             loaded.groups.retain(|_, group| {
                 group.tick(now_ms);
@@ -124,7 +128,8 @@ mod tests {
     use super::*;
 
     fn saved(assignment_bytes: usize) -> Option<ConsumerGroup> {
-        let (account, assignment) = ("shop".into(), OpaqueBytes(vec![0; assignment_bytes]));
+        let account = "shop".into();
+        let assignment = OpaqueBytes(vec![0; assignment_bytes]);
         let member = GroupMember {
             account,
             session_ms: 10_000,

@@ -119,10 +119,8 @@ impl FetchScanState {
             .since(7)
             .i32(0)
             .count(fetch.topics.len());
-        let (header_len, items) = (
-            out.bytes.len(),
-            fetch.topics.clone().map(|it| 1 + it.1.len()).sum::<usize>(),
-        );
+        let header_len = out.bytes.len();
+        let items = fetch.topics.clone().map(|it| 1 + it.1.len()).sum::<usize>();
         loop {
             let found = readable_partitions(client, fetch.topics.clone(), |it| it.index).await;
             let permit = client
@@ -139,8 +137,9 @@ impl FetchScanState {
                     BYTES_MIN
                 },
             );
-            let (mut found, isolation, ends) =
-                (found.into_iter(), fetch.isolation, BTreeMap::new());
+            let mut found = found.into_iter();
+            let isolation = fetch.isolation;
+            let ends = BTreeMap::new();
             let mut attempt = FetchAttempt {
                 client,
                 isolation,
@@ -255,7 +254,9 @@ impl FetchScanState {
         remaining: usize,
         out: &mut Vec<u8>,
     ) -> Result<ReportedOffsets, KafkaError> {
-        let (handle, pattern, id) = (&attempt.client.handle, &found.pattern, found.id);
+        let handle = &attempt.client.handle;
+        let pattern = &found.pattern;
+        let id = found.id;
         let out_of_range = || KafkaError::new(OFFSET_OUT_OF_RANGE, "the topic has no such offset");
         let offset = Offset(u64::try_from(offset).map_err(|_| out_of_range())?);
         if found.is_deleted {
@@ -314,24 +315,26 @@ impl FetchScanState {
         if from < range.lost_before {
             return Err(out_of_range());
         }
-        let (from, start) = (from.max(range.start), range.start.min(offset));
+        let from = from.max(range.start);
+        let start = range.start.min(offset);
         if remaining == 0 {
             return Ok(report(start, range.end.max(offset)));
         }
-        let (mut end, mut scanned_to, mut is_truncated) = (offset, partition_end.max(from), false);
+        let mut end = offset;
+        let mut scanned_to = partition_end.max(from);
+        let mut is_truncated = false;
         if from < range.end {
             let mut batches = BatchEncoder::new(found.uses_log_append_time);
-            let (limit, filter) = (
-                out.len() + remaining,
-                handle.filter(pattern)?.with_isolation(isolation),
-            );
+            let limit = out.len() + remaining;
+            let filter = handle.filter(pattern)?.with_isolation(isolation);
             let initial_len = out.len();
             let reading = handle.read_from((id, from), &filter, |offset, record| {
                 // The first record is sent whatever its size, so that the client makes progress.
                 is_truncated = out.len() > initial_len && out.len() + record.payload.len() >= limit;
                 if !is_truncated {
                     batches.push(out, offset.0, record, is_pattern);
-                    (end, attempt.records) = (offset.next(), attempt.records + 1);
+                    end = offset.next();
+                    attempt.records = attempt.records + 1;
                 }
                 !is_truncated
             });

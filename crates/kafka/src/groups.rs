@@ -91,7 +91,8 @@ impl KafkaClient {
 
     /// Checks that the coordinator has memory for `bytes` more bytes. If not, the error makes the client retry.
     fn check_capacity(&self, bytes: usize) -> Result<(), ErrorCode> {
-        let (principal, bytes) = (self.handle.principal(), bytes as u64);
+        let principal = self.handle.principal();
+        let bytes = bytes as u64;
         let has_capacity = bytes == 0 || {
             let usage = self.server.coordinator.usage(principal.name());
             principal
@@ -506,10 +507,8 @@ pub(super) async fn delete(client: &KafkaClient, ids: List<'_, &str>, out: &mut 
     out.throttle(0).count(ids.len());
     for id in ids {
         let deleted = async {
-            let (members, offsets) = (
-                client.state_handle(MEMBERS, id)?,
-                client.state_handle(OFFSETS, id)?,
-            );
+            let members = client.state_handle(MEMBERS, id)?;
+            let offsets = client.state_handle(OFFSETS, id)?;
             if client.with_group(id, |group, _| Ok(!group.members.is_empty()))?
                 || client.handle.has_pending_offsets(id)
             {

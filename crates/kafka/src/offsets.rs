@@ -42,10 +42,8 @@ fn parse_offsets<P: Ord>(
         let Ok(pattern) = Pattern::new(&topic) else {
             continue;
         };
-        let (ids, mut valid) = (
-            client.handle.topic_layout(&pattern).partitions,
-            BTreeMap::new(),
-        );
+        let ids = client.handle.topic_layout(&pattern).partitions;
+        let mut valid = BTreeMap::new();
         for (id, (offset, metadata)) in committed {
             let Ok(index) = ids.binary_search(&PartitionId(id)) else {
                 continue;
@@ -199,7 +197,8 @@ pub(super) async fn fetch(
     };
     let state = refreshed.and_then(|()| client.handle.get_consumer_state(OFFSETS, group));
     let state = state.map_err(error::group_error_code);
-    let (failure, state) = (state.as_ref().err().copied(), state.unwrap_or_default());
+    let failure = state.as_ref().err().copied();
+    let state = state.unwrap_or_default();
     let permit = permit_for(client, state.as_deref()).await;
     run_with_permit(permit.as_ref(), || {
         let offsets = parse_offsets(client, state.as_deref(), |index, _| index);

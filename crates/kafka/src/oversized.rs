@@ -22,22 +22,23 @@ pub(super) async fn refuse(
     bytes_max: usize,
 ) -> io::Result<Option<Vec<u8>>> {
     let length = frame.read_u32().await?;
-    let (key, version) = (frame.read_i16().await?, frame.read_i16().await?);
+    let key = frame.read_i16().await?;
+    let version = frame.read_i16().await?;
     if key != ApiKey::Produce as i16 || !(3..=8).contains(&version) {
         return Ok(None);
     }
     let mut out = Encoder::new(version);
     out.i32(frame.read_i32().await?);
-    let (_client_id, _transactional_id) = (
-        read_string(&mut frame).await?,
-        read_string(&mut frame).await?,
-    );
-    let (acks, _timeout_ms) = (frame.read_i16().await?, frame.read_i32().await?);
+    let _client_id = read_string(&mut frame).await?;
+    let _transactional_id = read_string(&mut frame).await?;
+    let acks = frame.read_i16().await?;
+    let _timeout_ms = frame.read_i32().await?;
     let text = format!("the request has {length} bytes, and the limit is {bytes_max}");
     let topics = frame.read_u32().await?;
     out.count(topics as usize);
     for _ in 0..topics {
-        let (name, partitions) = (read_string(&mut frame).await?, frame.read_u32().await?);
+        let name = read_string(&mut frame).await?;
+        let partitions = frame.read_u32().await?;
         out.string(&name).count(partitions as usize);
         for _ in 0..partitions {
             out.i32(frame.read_i32().await?)
@@ -67,10 +68,8 @@ pub(super) async fn refuse(
 
 /// Reads a string. Null becomes the empty string.
 async fn read_string(frame: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
-    let (length, mut text) = (
-        u64::try_from(frame.read_i16().await?).unwrap_or(0),
-        String::new(),
-    );
+    let length = u64::try_from(frame.read_i16().await?).unwrap_or(0);
+    let mut text = String::new();
     frame.take(length).read_to_string(&mut text).await?;
     Ok(text)
 }

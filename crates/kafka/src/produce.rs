@@ -87,7 +87,8 @@ impl<'a> ProduceRequest<'a> {
         else {
             return Ok(None);
         };
-        let (mut pending_bytes, mut is_compressed) = (transactional_id.map_or(0, str::len), false);
+        let mut pending_bytes = transactional_id.map_or(0, str::len);
+        let mut is_compressed = false;
         for (name, mut partitions) in topics.clone() {
             pending_bytes += name.len() + (1 + partitions.len()) * ITEM_BYTES;
             is_compressed |= partitions.any(|it| ProducedBatch::is_compressed(it.batch));
@@ -304,8 +305,8 @@ async fn route<'a>(
     let handle = &client.handle;
     cache.refresh(handle);
     let mut batches = Vec::with_capacity(requests.len());
-    let (mut refreshed, mut refreshed_transactions): (Option<Result<(), KafkaError>>, _) =
-        (None, None);
+    let mut refreshed: Option<Result<(), KafkaError>> = None;
+    let mut refreshed_transactions = None;
     for request in requests {
         let is_small = request.is_small();
         let ProduceRequest {
@@ -324,7 +325,8 @@ async fn route<'a>(
                 "acks must be 0, 1 or -1",
             )),
         };
-        let (request, topic_count) = (pending.requests.len(), topics.len());
+        let request = pending.requests.len();
+        let topic_count = topics.len();
         let expects_response = acks != 0;
         let waiting = PendingRequest {
             version,
@@ -389,10 +391,8 @@ async fn with_transaction(
     transaction: Option<BatchTransaction>,
     refreshed: &mut Option<Result<(), KafkaError>>,
 ) -> Result<Destination, KafkaError> {
-    let (destination, text) = (
-        destination?,
-        "a request must have a transactional id exactly if its batches are transactional",
-    );
+    let destination = destination?;
+    let text = "a request must have a transactional id exactly if its batches are transactional";
     let transaction = transaction.ok_or_else(|| KafkaError::new(INVALID_TXN_STATE, text))?;
     let branch = transaction
         .branch(client, destination.partition, refreshed)
@@ -431,7 +431,8 @@ impl BatchAppender<'_> {
             bytes,
         } = batch;
         if request != self.request {
-            (self.request, self.remaining) = (request, STORED_BYTES_MAX);
+            self.request = request;
+            self.remaining = STORED_BYTES_MAX;
         }
         let remaining = self.remaining;
         let mut added = destination.and_then(|destination| self.add_records(&destination, bytes));
@@ -459,7 +460,9 @@ impl BatchAppender<'_> {
             .ok_or_else(too_large)?;
         // An invalid batch uses up the request's whole size limit, which prevents endless decompression.
         let batch = ProducedBatch::parse(bytes, remaining).inspect_err(|_| self.remaining = 0)?;
-        let (mut cost, mut index, mut without_key) = (batch.size(), 0, Vec::new());
+        let mut cost = batch.size();
+        let mut index = 0;
+        let mut without_key = Vec::new();
         let checked = batch.for_each(|entry| {
             cost += RECORD_COST + entry.attributes.size();
             if requires_key && entry.key.is_none() && cost <= remaining {
@@ -536,7 +539,8 @@ impl BatchAppender<'_> {
             self.remaining = 0;
         }
         added?;
-        let (count, producer) = (batch.count, sequence);
+        let count = batch.count;
+        let producer = sequence;
         Ok(BatchPosition {
             partition,
             first,
@@ -600,14 +604,18 @@ impl PendingProduce {
             batches,
             ..
         } = self;
-        let (mut partitions, mut results) = (Vec::new(), Vec::new());
+        let mut partitions = Vec::new();
+        let mut results = Vec::new();
         for append in appends {
             partitions.push(append.partition);
             results.push(append.wait().await.map_err(KafkaError::from));
         }
-        let (mut topics, mut batches) = (topics.into_iter(), batches.into_iter());
-        let (stats, mut is_caught_up) = (client.server.shared.store.stats(), None);
-        let (mut out, mut refreshed) = (Encoder::new(0), None);
+        let mut topics = topics.into_iter();
+        let mut batches = batches.into_iter();
+        let stats = client.server.shared.store.stats();
+        let mut is_caught_up = None;
+        let mut out = Encoder::new(0);
+        let mut refreshed = None;
         out.bytes.clear();
         for PendingRequest {
             version,
@@ -616,7 +624,8 @@ impl PendingProduce {
             topic_count,
         } in requests
         {
-            let (start, mut first_error) = (out.bytes.len(), None);
+            let start = out.bytes.len();
+            let mut first_error = None;
             out.version = version;
             out.i32(0).i32(correlation_id).count(topic_count);
             for (name, batch_count) in topics.by_ref().take(topic_count) {

@@ -90,7 +90,8 @@ impl TimeIndexes {
     }
 
     fn remove_deleted(&self, handle: &StoreHandle) {
-        let (version, mut state) = (handle.streams_version(), self.0.lock());
+        let version = handle.streams_version();
+        let mut state = self.0.lock();
         if std::mem::replace(&mut state.1, version) != version {
             state.0.retain(|id, _| handle.partition(*id).is_some());
         }
@@ -145,7 +146,8 @@ pub(super) async fn offset_for_timestamp(
     isolation: IsolationLevel,
     time_ms: i64,
 ) -> Result<(i64, i64), KafkaError> {
-    let (handle, indexes) = (&client.handle, &client.server.time_indexes);
+    let handle = &client.handle;
+    let indexes = &client.server.time_indexes;
     indexes.remove_deleted(handle);
     let mut range = handle.offset_range(pattern, partition).await?;
     if isolation == IsolationLevel::ReadUncommitted {
@@ -165,11 +167,9 @@ pub(super) async fn offset_for_timestamp(
         }
         _ => {}
     }
-    let (filter, mut from, mut found) = (
-        handle.filter(pattern)?.with_isolation(isolation),
-        range.start,
-        None,
-    );
+    let filter = handle.filter(pattern)?.with_isolation(isolation);
+    let mut from = range.start;
+    let mut found = None;
     while found.is_none() && from < range.end {
         let candidates = indexes
             .find(handle, partition, from..range.end, time_ms)

@@ -96,7 +96,8 @@ pub(super) async fn readable_partitions<T>(
     let mut found: Vec<Result<TopicPartition, ErrorCode>> = Vec::new();
     let mut refreshed: Option<Result<(), ErrorCode>> = None;
     for (name, requested) in topics {
-        let (pattern, first) = (authorize_read(client, name), found.len());
+        let pattern = authorize_read(client, name);
+        let first = found.len();
         found.extend(look_up(client, &pattern, requested.clone().map(index_of)));
         if found[first..]
             .iter()
@@ -205,7 +206,8 @@ async fn find_topics(
     names: List<'_, &str>,
     auto_create: bool,
 ) -> Vec<(String, Result<Pattern, ErrorCode>)> {
-    let (mut topics, mut missing) = (Vec::new(), BTreeSet::new());
+    let mut topics = Vec::new();
+    let mut missing = BTreeSet::new();
     for name in names {
         let pattern = authorize_use(client, name).map_err(|error| error.code);
         missing.extend(
@@ -240,7 +242,8 @@ async fn resolve_missing(
 ) -> BTreeMap<Pattern, ErrorCode> {
     let is_current = refresh(client).await.is_ok();
     let acl = client.handle.principal().acl().ok().filter(|_| auto_create);
-    let (mut codes, mut creations) = (BTreeMap::new(), Vec::new());
+    let mut codes = BTreeMap::new();
+    let mut creations = Vec::new();
     for pattern in missing
         .into_iter()
         .filter(|pattern| !exists(client, pattern))
@@ -294,7 +297,9 @@ pub(super) async fn metadata(
         Some(names) => find_topics(client, names, auto_create).await,
         None => list_topics(client).await,
     };
-    let (nodes, listed, own_id) = (client.nodes(), client.listed_nodes(), client.own_node_id());
+    let nodes = client.nodes();
+    let listed = client.listed_nodes();
+    let own_id = client.own_node_id();
     out.throttle(3).count(listed.len());
     for node in &listed {
         out.i32(node.id)
@@ -308,9 +313,8 @@ pub(super) async fn metadata(
     out.since(1)
         .i32(client.coordinator().map_or(own_id, |node| node.id));
     out.count(topics.len());
-    let (mut leaders, is_alive) = (BTreeMap::new(), |id: &i32| {
-        nodes.iter().any(|node| node.id == *id)
-    });
+    let mut leaders = BTreeMap::new();
+    let is_alive = |id: &i32| nodes.iter().any(|node| node.id == *id);
     for (name, topic) in topics {
         let ids = match &topic {
             Ok(pattern) if !out.is_full() => client.handle.topic_layout(pattern).partitions,

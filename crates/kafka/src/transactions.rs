@@ -181,10 +181,8 @@ pub(super) async fn init_producer_id(
                 .await
         }
     };
-    let (code, ProducerEpoch { id, epoch }) = (
-        code(result, 4, out),
-        result.unwrap_or(ProducerEpoch { id: -1, epoch: -1 }),
-    );
+    let code = code(result, 4, out);
+    let ProducerEpoch { id, epoch } = result.unwrap_or(ProducerEpoch { id: -1, epoch: -1 });
     out.throttle(0).i16(code).i64(id).i16(epoch).tagged_fields();
 }
 

@@ -352,7 +352,8 @@ pub(crate) async fn cluster(store: &StoreHandle, out: &mut WriteBuffer) {
         } else {
             "dead"
         };
-        let (id, address) = (BrokerId(broker.id), &broker.address[..]);
+        let id = BrokerId(broker.id);
+        let address = &broker.address[..];
         out.push(&Reply::Broker { id, address, state });
     }
     for &PartitionView {

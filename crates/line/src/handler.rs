@@ -481,7 +481,8 @@ impl CommandHandler {
             Command::Settings { scope } => {
                 let settings = self.store.settings_to_apply(scope).await?;
                 for setting in &settings {
-                    let (name, ms) = (setting.name.as_bytes().into(), setting.revision / 1000);
+                    let name = setting.name.as_bytes().into();
+                    let ms = setting.revision / 1000;
                     let payload = serde_json::to_vec(setting).unwrap_or_default().into();
                     self.out.push(&Reply::Row { name, ms, payload });
                 }

@@ -153,7 +153,8 @@ pub(crate) async fn handle(
             step_ms,
             promql,
         } => {
-            let (times, promql) = (signed(times), promql.into_owned());
+            let times = signed(times);
+            let promql = promql.into_owned();
             let steps = EvalSteps::new(
                 *times.start(),
                 *times.end(),
@@ -210,7 +211,8 @@ pub(crate) async fn handle(
             days.await?
         }
     };
-    let (count, mut rest) = (rows.len() as u64, &bytes[..]);
+    let count = rows.len() as u64;
+    let mut rest = &bytes[..];
     for (name_bytes, ms, payload_bytes) in rows {
         let (row, later) = rest.split_at(name_bytes + payload_bytes);
         out.push(&Reply::Row {

@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn the_oldest_receipts_are_evicted_first() {
-        let ([a, b], mut in_flight) = (queues(), InFlightReceipts::default());
+        let [a, b] = queues();
+        let mut in_flight = InFlightReceipts::default();
         (0..2 * RECEIPTS_RETAINED as u64).for_each(|n| in_flight.add(&b, Receipt::new(2 * n, 1)));
         in_flight.add(&a, Receipt::new(7, 1));
         let queues = in_flight.into_queues();

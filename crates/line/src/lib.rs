@@ -77,7 +77,8 @@ impl LineServer {
     pub fn new(store: Arc<Store>, limits: ClientLimits, clock: SharedClock) -> Arc<Self> {
         let permits = (LONG_LINES_BYTES / limits.line_bytes_max).max(2);
         let long_lines = ConnectionLimiter::new(permits, LONG_LINE_GRACE, clock);
-        let (fanout, response_budget) = (Arc::default(), Arc::default());
+        let fanout = Arc::default();
+        let response_budget = Arc::default();
         Arc::new(Self {
             store,
             limits,

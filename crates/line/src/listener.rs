@@ -76,7 +76,8 @@ pub async fn reject_while_starting(listener: Arc<TcpListener>) -> Infallible {
 /// Accepts clients until the broker shuts down, then waits until their replies are written.
 #[boxed]
 pub async fn serve(listener: ClientListener, server: Arc<LineServer>) {
-    let (store, acceptor) = (server.store.clone(), listener.acceptor.clone());
+    let store = server.store.clone();
+    let acceptor = listener.acceptor.clone();
     let lingering = Arc::new(Semaphore::new(LINGERING_MAX));
     let handler = LineConnectionHandler {
         server,
@@ -175,7 +176,8 @@ async fn handshake(
     let (reader, writer) = match stream {
         MaybeTlsStream::Plain(socket) if acceptor.is_required() => {
             let text = "this broker accepts only TLS (--tls required): give the program --ca";
-            let (peer_ip, denial) = (permit.peer_ip(), AuthError::Forbidden(text.to_owned()));
+            let peer_ip = permit.peer_ip();
+            let denial = AuthError::Forbidden(text.to_owned());
             server
                 .store
                 .authenticator()

@@ -172,7 +172,8 @@ impl LoginExchange<'_> {
             .await
         {
             Ok(key) => {
-                let (name, payload) = (b"key"[..].into(), key.as_bytes().into());
+                let name = b"key"[..].into();
+                let payload = key.as_bytes().into();
                 self.send(&Reply::Row {
                     name,
                     ms: 0,

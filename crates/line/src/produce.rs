@@ -48,7 +48,8 @@ impl ReceivedBytes {
         );
         // `start` fits into a `u32`, because one socket read is much shorter than 4 GiB. The topic's length fits into a
         // `u8`, because it was checked earlier.
-        let (start, len) = (u32::try_from(start), u8::try_from(topic.len()));
+        let start = u32::try_from(start);
+        let len = u8::try_from(topic.len());
         TopicSpan {
             start: start.unwrap_or(u32::MAX),
             len: len.unwrap_or(u8::MAX),

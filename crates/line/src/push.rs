@@ -61,7 +61,9 @@ impl PushEncoder {
             pending.should_deliver(offset(line), name())
         };
         let first = pending.from.0.saturating_sub(lines.base().0) as usize;
-        let (mut sent, mut begin, mut end_line) = (0, None, first);
+        let mut sent = 0;
+        let mut begin = None;
+        let mut end_line = first;
         for (line, topic) in lines.topics().enumerate().skip(first) {
             end_line = line + 1;
             if should_send(line, topic) {

@@ -113,7 +113,8 @@ impl QueueWorker {
                 delay_ms,
                 reason,
             } => {
-                let (queue, reason) = (self.queue(queue)?, String::from_utf8_lossy(&reason));
+                let queue = self.queue(queue)?;
+                let reason = String::from_utf8_lossy(&reason);
                 let effects = queue
                     .nack(&[receipt], delay_ms, &reason)
                     .await
@@ -199,7 +200,8 @@ impl QueueWorker {
         out: &mut WriteBuffer,
     ) -> io::Result<()> {
         // All receipts are remembered before the first is written, because writing may fail.
-        let (mut receipts, mut bytes) = (Vec::new(), 0);
+        let mut receipts = Vec::new();
+        let mut bytes = 0;
         for message in messages.iter() {
             message.receipt.add_to(&mut receipts);
             bytes += message_bytes(&message);
@@ -305,7 +307,8 @@ impl QueueWorker {
                 return counts.len() as u64;
             }
         };
-        let (mut results, mut error_count) = (receipts.into_iter().zip(effects), 0);
+        let mut results = receipts.into_iter().zip(effects);
+        let mut error_count = 0;
         for count in counts {
             let mut stale = None;
             for (receipt, had_effect) in results.by_ref().take(count) {

@@ -123,7 +123,8 @@ impl WriteBuffer {
         remaining: &mut u64,
     ) -> Result<WriteProgress, StoreError> {
         self.flush_cumulative_acks();
-        let (bytes_max, out) = (self.start + FLUSH_BYTES, &mut self.bytes);
+        let bytes_max = self.start + FLUSH_BYTES;
+        let out = &mut self.bytes;
         if self.shows_timestamps {
             records.write_lines::<true>(lines, from, remaining, bytes_max, out)
         } else {

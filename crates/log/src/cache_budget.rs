@@ -125,7 +125,8 @@ mod tests {
     const DIR: &str = "/log";
 
     fn open() -> Log {
-        let (disk, clock) = (MemoryDisk::new().shared(), ManualClock::at(1));
+        let disk = MemoryDisk::new().shared();
+        let clock = ManualClock::at(1);
         Log::open(disk, Path::new(DIR), LogOptions::default(), clock)
             .expect("it opens")
             .0
@@ -145,7 +146,8 @@ mod tests {
     #[test]
     fn idle_logs_lose_their_tails_to_busy_ones_but_driven_logs_do_not() {
         const BYTES: usize = 2 << 20;
-        let (disk, clock) = (MemoryDisk::new().shared(), ManualClock::at(1));
+        let disk = MemoryDisk::new().shared();
+        let clock = ManualClock::at(1);
         let opened = Log::open_driven(
             disk,
             Path::new(DIR),

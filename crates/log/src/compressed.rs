@@ -297,8 +297,10 @@ impl DiskFile for CompressedFile {
             .div_ceil(BLOCK_BYTES as u64)
             .min(first + BLOCKS_PER_READ_MAX);
         let positions = self.read_positions(first, end_block - first)?;
-        let (from, end) = (positions.first().copied(), positions.last().copied());
-        let (from, end) = (from.unwrap_or_default(), end.unwrap_or_default());
+        let from = positions.first().copied();
+        let end = positions.last().copied();
+        let from = from.unwrap_or_default();
+        let end = end.unwrap_or_default();
         let is_plausible = positions.is_sorted()
             && end <= self.blocks_end
             && end - from <= (end_block - first) * (BLOCK_HEADER_BYTES + BLOCK_BYTES) as u64;
@@ -310,7 +312,8 @@ impl DiskFile for CompressedFile {
         let mut encoded = ReadBuffer::new(len);
         read_exact_at(&*self.file, encoded.as_mut(), from)?;
 
-        let (mut filled, mut scratch) = (0, Vec::new());
+        let mut filled = 0;
+        let mut scratch = Vec::new();
         for (nth, block) in (first..end_block).enumerate() {
             let position = positions.get(nth).copied().unwrap_or(u64::MAX);
             let len = self.block_len(block);

@@ -40,7 +40,8 @@ impl SharedLog {
         range: &Range<Offset>,
         filter: &dyn Fn(&str) -> bool,
     ) -> Result<u64, ReadError> {
-        let (mut next, mut count) = (range.start, 0);
+        let mut next = range.start;
+        let mut count = 0;
         for segment in self.segments_from(next) {
             let indexed =
                 next.max(segment.base_offset)..range.end.min(segment.summary().end_offset);
@@ -82,7 +83,8 @@ impl SharedLog {
         let Some(end) = ranges.last().map(|range| range.end) else {
             return Ok(0);
         };
-        let (mut next, mut count) = (Offset(0), 0);
+        let mut next = Offset(0);
+        let mut count = 0;
         for range in ranges {
             next = next.max(range.start);
             while next < range.end {

@@ -172,7 +172,8 @@ pub(crate) struct ClosedDoubleWriteFile {
 impl ClosedDoubleWriteFile {
     /// Writes a value durably.
     pub(crate) fn save(&mut self, disk: &dyn Disk, value: &[u8]) -> io::Result<()> {
-        let (file, sequence) = (disk.open(&self.path)?, self.sequence);
+        let file = disk.open(&self.path)?;
+        let sequence = self.sequence;
         let mut file = DoubleWriteFile {
             file,
             sequence,

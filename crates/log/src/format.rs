@@ -307,7 +307,8 @@ mod tests {
     fn any_flipped_bit_of_header_or_body_is_detected() {
         let intact = encode_header(&header(), 0, b"body");
         for bit in 0..(HEADER_BYTES + 4) * 8 {
-            let (mut bytes, mut body) = (intact, *b"body");
+            let mut bytes = intact;
+            let mut body = *b"body";
             match bit / 8 {
                 position if position < HEADER_BYTES => bytes[position] ^= 1 << (bit % 8),
                 position => body[position - HEADER_BYTES] ^= 1 << (bit % 8),

@@ -300,7 +300,8 @@ impl SegmentIndex {
         let mut chunk = (0, 0);
         // Neighbouring records usually have the same topic. So the index is updated only once for each run of such
         // records. `run` is the topic of the current run, and `count` is its length.
-        let (mut run, mut count) = (UNKNOWN_TOPIC.as_bytes(), 0);
+        let mut run = UNKNOWN_TOPIC.as_bytes();
+        let mut count = 0;
         let mut records = batch.stored_records();
         for number in 0_u32.. {
             if may_have_chunks && records.begins_part() && number > chunk.1 {
@@ -319,7 +320,8 @@ impl SegmentIndex {
                     batch,
                     Offset(base + u64::from(number)),
                 );
-                (chunk, block) = ((split, number), block + 1);
+                chunk = (split, number);
+                block = block + 1;
             }
             let Some(record) = records.next(Some) else {
                 break;
@@ -332,7 +334,8 @@ impl SegmentIndex {
                 if count > 0 {
                     self.topics.add(run, block, count);
                 }
-                (run, count) = (record.topic, 0);
+                run = record.topic;
+                count = 0;
             }
             count += 1;
         }

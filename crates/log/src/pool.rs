@@ -176,7 +176,8 @@ mod tests {
 
     /// Submits a task that reports its thread, and then blocks until the returned sender is dropped.
     fn submit_blocking(pool: &'static ThreadPool) -> (Receiver<ThreadId>, Sender<()>) {
-        let ((thread_tx, thread_rx), (release_tx, release_rx)) = (bounded(1), bounded(0));
+        let (thread_tx, thread_rx) = bounded(1);
+        let (release_tx, release_rx) = bounded(0);
         pool.submit(Arc::new(move || {
             let _ = thread_tx.send(std::thread::current().id());
             release_rx.recv().is_ok()
@@ -222,7 +223,8 @@ mod tests {
         POOL.submit(Arc::new(|| -> bool { panic!("injected") }));
         let (sender, receiver) = unbounded();
         for name in ['a', 'b'] {
-            let (sender, runs) = (sender.clone(), AtomicUsize::new(0));
+            let sender = sender.clone();
+            let runs = AtomicUsize::new(0);
             let task = move || sender.send(name).is_ok() && runs.fetch_add(1, Ordering::SeqCst) < 2;
             POOL.submit(Arc::new(task));
         }

@@ -76,7 +76,8 @@ impl ReadBatches {
     /// batch is read, so that no time is spent on reading a batch that is not returned. If the length of the
     /// batch's body is unknown, the function returns true when the result is more than half full.
     fn is_full_for(&self, body_len: Option<usize>) -> bool {
-        let (bytes, bytes_max) = (self.bytes, self.limit.bytes_max);
+        let bytes = self.bytes;
+        let bytes_max = self.limit.bytes_max;
         !self.batches.is_empty()
             && body_len.map_or(bytes > bytes_max / 2, |len| bytes + len > bytes_max)
     }
@@ -190,7 +191,9 @@ impl SharedLog {
             bytes: 0,
             limit,
         };
-        let (mut result, mut seek, mut from_disk) = (new(), start, false);
+        let mut result = new();
+        let mut seek = start;
+        let mut from_disk = false;
         loop {
             let outcome = match self.locate(seek, &mut result) {
                 BatchLocation::End | BatchLocation::Tail => SegmentReadOutcome::Done,
@@ -351,7 +354,8 @@ fn segment_start(state: &LogState, position: usize) -> BatchStart {
 
 /// If entries are missing between the start of the log and its first segment, returns their range.
 pub(crate) fn missing_start(dir: &Path, state: &LogState) -> Option<Corruption> {
-    let (mut start, first) = (state.log_start(), segment_start(state, 0));
+    let mut start = state.log_start();
+    let first = segment_start(state, 0);
     if state.purged.is_none() {
         start.offset = Offset(0);
     }

@@ -249,7 +249,8 @@ struct LogRepair<'a> {
 impl LogRepair<'_> {
     /// Writes the replacement entries in `matches` into the corrupt or missing ranges of the log.
     fn apply(&self, matches: &[GapReplacement<'_>]) -> Result<(), RepairError> {
-        let (mut patches, mut obsolete): (_, &[_]) = (Vec::new(), &[]);
+        let mut patches = Vec::new();
+        let mut obsolete: &[_] = &[];
         for matched in matches {
             let (patch, next_segment) = self.locate(matched)?;
             patches.push(patch);

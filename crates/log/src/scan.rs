@@ -308,7 +308,8 @@ pub(crate) fn is_known_synced(rest: &[u8], mut next: BatchStart) -> bool {
         if found.position as u64 > u64::from(found.unsynced) {
             return true;
         }
-        (from, next) = (found.end, found.next_start);
+        from = found.end;
+        next = found.next_start;
     }
     false
 }

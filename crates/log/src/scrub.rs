@@ -58,7 +58,8 @@ impl Log {
                 .find(|segment| Some(segment.first_index()) > after)?
                 .clone()
         };
-        let (summary, first) = (segment.summary(), segment.first_index());
+        let summary = segment.summary();
+        let first = segment.first_index();
         let mut report = ScrubReport {
             first,
             bytes: summary.size,

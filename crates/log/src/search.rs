@@ -108,7 +108,8 @@ impl<'a> TopicSearch<'a> {
                     Some(topic) => index.blocks_with_topic(topic),
                     None => index.blocks_with(*filter),
                 };
-                let (corruptions, upto) = (index.corruptions().len(), index.summary().end_offset);
+                let corruptions = index.corruptions().len();
+                let upto = index.summary().end_offset;
                 CachedBlocks {
                     segment,
                     corruptions,
@@ -180,7 +181,8 @@ impl SharedLog {
                 continue;
             }
             if ranges.is_empty() || summary.first_time_us < before_us {
-                let (from, begin_us) = (segment.base_offset, summary.first_time_us);
+                let from = segment.base_offset;
+                let begin_us = summary.first_time_us;
                 ranges.push(TimestampRange {
                     from: from.max(state.start_offset()),
                     begin_us,
@@ -368,7 +370,8 @@ fn ages_us(summaries: &[SegmentSummary]) -> Vec<u64> {
     let mut ages = vec![0; summaries.len()];
     // The loop goes from the newest segment to the oldest. `age_us` is the total time span of the segments already
     // visited. `next_us` is the time of their oldest record, if they have any.
-    let (mut age_us, mut next_us) = (0, None);
+    let mut age_us = 0;
+    let mut next_us = None;
     for (age, summary) in ages.iter_mut().zip(summaries).rev() {
         if summary.first_time_us > 0 {
             age_us += next_us.map_or(0, |next_us| time_gap_us(summary.time_us_max, next_us));

@@ -71,7 +71,8 @@ impl TailCache {
     }
 
     pub(crate) fn clear(&mut self) {
-        (self.batches, self.bytes) = (VecDeque::new(), 0);
+        self.batches = VecDeque::new();
+        self.bytes = 0;
         self.set_share(0);
     }
 

@@ -214,7 +214,8 @@ fn verify_once(disk: &dyn Disk, dir: &Path) -> Result<(VerifyReport, Watermarks)
     }
     report.problems.extend(check_metadata_files(disk, dir));
     report.committed = scanner.watermarks.hint.committed.clone();
-    let (purged, end) = (scanner.watermarks.purged, scanner.end());
+    let purged = scanner.watermarks.purged;
+    let end = scanner.end();
     let start = purged.map_or(Offset(0), |pos| pos.end_offset);
     report.bounds = LogBounds {
         purged: purged.map(|pos| (pos.term, pos.index)),
@@ -471,8 +472,8 @@ impl<'a> EntryScanner<'a> {
         let current = Watermarks::read(self.disk, &self.dir);
         let upto = resume.map_or(from.index, |resume| RaftIndex(resume.index.0.max(1) - 1));
         let is_purged = current.purged.is_some_and(|pos| upto <= pos.index);
-        let (acked_before, acked_now) =
-            (self.watermarks.hint.acknowledged, current.hint.acknowledged);
+        let acked_before = self.watermarks.hint.acknowledged;
+        let acked_now = current.hint.acknowledged;
         let is_truncated =
             acked_now < acked_before && acked_now.is_none_or(|pos| pos.index < from.index);
         if is_purged || is_truncated {
@@ -498,7 +499,8 @@ impl<'a> EntryScanner<'a> {
             return;
         }
         let (path, position) = self.end_position.clone();
-        let (from, resume) = (self.end(), Some(pos.next()));
+        let from = self.end();
+        let resume = Some(pos.next());
         self.report(
             LogProblemKind::MissingTail,
             &path,

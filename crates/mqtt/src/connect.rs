@@ -205,10 +205,8 @@ async fn accept(
 }
 
 fn build_will(handle: &StoreHandle, will: &Message<'_>) -> Result<Will, Reason> {
-    let (topic, attributes) = (
-        topic_names::to_topic(will.topic)?,
-        headers::from_message(will, None)?,
-    );
+    let topic = topic_names::to_topic(will.topic)?;
+    let attributes = headers::from_message(will, None)?;
     let record = Record {
         attributes: attributes.get(),
         ..Record::new(&topic, b"", will.payload)

@@ -156,7 +156,8 @@ impl MqttConnection {
         } = accepted;
         permit.set_busy(true);
         let state = owner.state().map_err(io::Error::other)?;
-        let (token, window) = (state.owner.map(|holder| holder.token), encoder.window);
+        let token = state.owner.map(|holder| holder.token);
+        let window = encoder.window;
         let member = SharedMember {
             client_id,
             session: state.id,
@@ -196,7 +197,8 @@ impl MqttConnection {
     }
 
     async fn run(&mut self) -> DisconnectReason {
-        let (handle, replaced) = (self.handle.clone(), self.owner.lock.replaced());
+        let handle = self.handle.clone();
+        let replaced = self.owner.lock.replaced();
         let mut interrupted = pin!(async {
             let stopping = handle.stopping();
             tokio::select! {
@@ -205,7 +207,8 @@ impl MqttConnection {
                 auth_error = handle.principal().revoked() => StoreError::from(auth_error).into(),
             }
         });
-        let (mut last_packet_at, mut last_tick) = (Instant::now(), Instant::now());
+        let mut last_packet_at = Instant::now();
+        let mut last_tick = Instant::now();
         loop {
             let keep_alive_deadline = self
                 .keep_alive_timeout
@@ -323,7 +326,9 @@ impl MqttConnection {
 
     /// Processes a packet and the packets that arrived with it, and stores their messages.
     async fn process_packets(&mut self, first: Frame) -> Result<(), DisconnectReason> {
-        let (mut next, mut result, mut caught_up) = (Some(first), Ok(()), BTreeSet::new());
+        let mut next = Some(first);
+        let mut result = Ok(());
+        let mut caught_up = BTreeSet::new();
         let deadline = self
             .handle
             .principal()
@@ -471,10 +476,8 @@ impl MqttConnection {
         }
         let ends = self.handle.ends(patterns);
         let start = existing.map_or_else(|| ends.clone(), |existing| existing.start.clone());
-        let (is_new, pending_retained) = (
-            existing.is_none(),
-            existing.and_then(|existing| existing.pending_retained.clone()),
-        );
+        let is_new = existing.is_none();
+        let pending_retained = existing.and_then(|existing| existing.pending_retained.clone());
         let mut subscription = Subscription {
             options,
             id,
@@ -611,7 +614,8 @@ impl MqttConnection {
             owner,
             ..
         } = self;
-        let (subscriptions, is_v5) = (&sender.subscriptions, encoder.is_v5);
+        let subscriptions = &sender.subscriptions;
+        let is_v5 = encoder.is_v5;
         let is_persistent = owner.ttl_ms > 0 || owner.is_resumed;
         let publisher = Publisher {
             handle,
@@ -692,7 +696,8 @@ impl MqttConnection {
             let _ = self.update_group(index, status).await;
         }
         self.update_positions();
-        let (safe_bytes, is_unsaved) = (self.safe_bytes, self.is_unsaved);
+        let safe_bytes = self.safe_bytes;
+        let is_unsaved = self.is_unsaved;
         let Self {
             handle,
             mut input,

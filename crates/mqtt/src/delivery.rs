@@ -188,7 +188,8 @@ impl MessageSender {
             Box::pin(self.load(handle, session, &mut listed)).await?;
             let mut assigned = std::mem::take(&mut self.assigned);
             Box::pin(self.load(handle, session, &mut assigned)).await?;
-            (self.listed, self.assigned) = (listed, assigned);
+            self.listed = listed;
+            self.assigned = assigned;
         }
         let is_catching_up = self.is_catching_up()
             || self
@@ -198,7 +199,9 @@ impl MessageSender {
         if !is_catching_up {
             self.subscriptions.read(handle, session)?;
         }
-        let (mut in_flight_count, mut count, now_us) = (in_flight(session), 0, handle.now_us());
+        let mut in_flight_count = in_flight(session);
+        let mut count = 0;
+        let now_us = handle.now_us();
         while out.len() < OUTPUT_BYTES && in_flight_count < encoder.window {
             self.prefers_new = !self.prefers_new;
             let takes_new = !is_catching_up && (self.prefers_new || self.loaded.is_empty());
@@ -209,7 +212,8 @@ impl MessageSender {
             let Some((reason, loaded)) = next else { break };
             in_flight_count +=
                 usize::from(self.send(session, (encoder, out), reason, loaded, now_us));
-            (count, session.has_changed) = (count + 1, true);
+            count = count + 1;
+            session.has_changed = true;
         }
         if self.loaded.is_empty() {
             self.loaded = VecDeque::new();
@@ -317,7 +321,8 @@ impl MessageSender {
             return Ok(());
         };
         // `found` maps each position to its record, or to `None` if the record exists but exceeds the memory budget.
-        let (mut found, mut bytes) = (HashMap::new(), 0);
+        let mut found = HashMap::new();
+        let mut bytes = 0;
         let reading = handle.read_at(&positions, |partition, offset, record| {
             let fits = bytes < READ_AHEAD_BYTES || (partition, offset) == *first;
             let read = fits
@@ -358,7 +363,8 @@ impl MessageSender {
             payload,
             attributes,
         } = loaded;
-        let (attributes, age_us) = (attributes.get(), now_us.saturating_sub(time_us));
+        let attributes = attributes.get();
+        let age_us = now_us.saturating_sub(time_us);
         let qos = delivery.qos.min(headers::qos(attributes));
         let resent = match reason {
             SendReason::Resend(id) => {

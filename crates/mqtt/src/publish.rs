@@ -99,7 +99,8 @@ impl PendingPublishes {
             }
             (Ok(_), Some(sequence)) if existing.is_none() => {
                 publisher.session.received.insert(id, sequence);
-                (publisher.session.sequence, publisher.session.must_save) = (sequence, true);
+                publisher.session.sequence = sequence;
+                publisher.session.must_save = true;
             }
             _ => {}
         }
@@ -140,10 +141,8 @@ impl PendingPublishes {
         message: &Message<'_>,
         sequence: Option<u64>,
     ) -> Result<PartitionId, Reason> {
-        let (topic, name) = (
-            topic_names::to_topic(message.topic)?,
-            publisher.session.name,
-        );
+        let topic = topic_names::to_topic(message.topic)?;
+        let name = publisher.session.name;
         let sender = publisher
             .subscriptions
             .is_no_local(&topic)
@@ -204,7 +203,8 @@ impl PendingPublishes {
         encoder: &PacketEncoder,
         out: &mut Vec<u8>,
     ) -> Result<u64, Reason> {
-        let (acks, mut failed) = (std::mem::take(&mut self.acks), Vec::new());
+        let acks = std::mem::take(&mut self.acks);
+        let mut failed = Vec::new();
         if let Some(mut writer) = self.writer.take() {
             failed = writer.flush_by_topic().await;
         }

@@ -53,11 +53,9 @@ impl OwnedSession {
         will: Option<Will>,
     ) -> Result<(Self, Option<Session>), Reason> {
         let stored = handle.account_state(SESSION, client_id);
-        let (lock, mut watch, owner_guard) = (
-            server.lock_session(stored.key()).await,
-            stored.watch(),
-            handle.state_owner(),
-        );
+        let lock = server.lock_session(stored.key()).await;
+        let mut watch = stored.watch();
+        let owner_guard = handle.state_owner();
         let is_owned_elsewhere = || {
             let owner = stored.get().and_then(|state| state.owner);
             owner.is_some_and(|owner| owner.broker != owner_guard.owner.broker)
@@ -74,7 +72,8 @@ impl OwnedSession {
         let mut has_stored_will = false;
         for _ in 0..ATTEMPTS_MAX {
             handle.refresh_states().await?;
-            let (old, now_ms) = (stored.get(), handle.now_us() / 1000);
+            let old = stored.get();
+            let now_ms = handle.now_us() / 1000;
 
             // The store may be publishing this will. It must not arrive after the messages of the new connection.
             let is_will_due = old
@@ -156,7 +155,8 @@ impl OwnedSession {
             self.replace(&old, Some(with_session(session, &old)))
                 .await?;
         }
-        (session.must_save, session.has_changed) = (false, false);
+        session.must_save = false;
+        session.has_changed = false;
         Ok(())
     }
 

@@ -276,11 +276,10 @@ impl GroupMembership {
             }
             group.returned.pop_front();
         }
-        let (filter, patterns) = (
-            handle.filter(&self.pattern)?,
-            std::slice::from_ref(&self.pattern),
-        );
-        let (covering, ends) = (handle.covering_partitions(patterns), handle.ends(patterns));
+        let filter = handle.filter(&self.pattern)?;
+        let patterns = std::slice::from_ref(&self.pattern);
+        let covering = handle.covering_partitions(patterns);
+        let ends = handle.ends(patterns);
         let is_covered = |id: PartitionId| covering.binary_search(&id).is_ok();
         // This drops the positions in deleted streams. A higher id may belong to a stream that is not known here yet.
         self.scanned.retain(|id, _| is_covered(id));
@@ -300,9 +299,11 @@ impl GroupMembership {
             if from >= end || !handle.has_passed_fences(id, position) {
                 continue;
             }
-            let (mut is_found, mut has_capacity) = (false, true);
+            let mut is_found = false;
+            let mut has_capacity = true;
             let reading = handle.read_from((id, from), &filter, |offset, _| {
-                (is_found, has_capacity) = (true, group.assign((id.0, offset.0)));
+                is_found = true;
+                has_capacity = group.assign((id.0, offset.0));
                 has_capacity
             });
             let scanned_to = match reading.await {

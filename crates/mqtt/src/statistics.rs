@@ -54,7 +54,8 @@ pub(super) fn publish(
                 .acl()
                 .is_ok_and(|acl| acl.can_read(topic.as_bytes()))
         {
-            let (properties, payload) = (Vec::new(), payload.as_bytes());
+            let properties = Vec::new();
+            let payload = payload.as_bytes();
             encoder.publish(
                 out,
                 OutgoingPublish {

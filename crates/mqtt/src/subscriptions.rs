@@ -38,7 +38,8 @@ pub(super) struct LoadedRecord {
 
 impl LoadedRecord {
     pub(super) fn new(delivery: Delivery, record: &Record<'_>) -> Self {
-        let (topic, payload) = (record.topic.to_owned(), record.payload.to_vec());
+        let topic = record.topic.to_owned();
+        let payload = record.payload.to_vec();
         let attributes = record.attributes.to_buf();
         Self {
             delivery,
@@ -97,8 +98,9 @@ impl Subscriptions {
             self.watches.push(handle.watch(pattern.clone()));
         }
         if self.watched.len() > WATCHED_MAX {
-            (self.watched, self.watches, self.commits) =
-                (Vec::new(), Vec::new(), Some(handle.commits()));
+            self.watched = Vec::new();
+            self.watches = Vec::new();
+            self.commits = Some(handle.commits());
         }
         self.has_more = true;
         Ok(())

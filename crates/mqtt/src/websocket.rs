@@ -53,7 +53,8 @@ async fn upgrade(
     server: &MqttServer,
 ) -> io::Result<ClientConnection> {
     let has_responded = Arc::new(AtomicBool::new(false));
-    let (is_unlimited, mut received) = (has_responded.clone(), 0_usize);
+    let is_unlimited = has_responded.clone();
+    let mut received = 0_usize;
     let limited = ReaderStream::with_capacity(connection.reader, BUFFER_BYTES).map(move |chunk| {
         received = received.saturating_add(chunk.as_ref().map_or(0, Bytes::len));
         if received > LOGIN_BYTES_MAX && !is_unlimited.load(Ordering::Relaxed) {
@@ -125,10 +126,8 @@ async fn upgrade(
         has_responded.store(true, Ordering::Relaxed);
         ready(Ok::<_, io::Error>(Message::Binary(bytes)))
     });
-    let (reader, writer) = (
-        StreamReader::new(stream),
-        SinkWriter::new(CopyToBytes::new(sink)),
-    );
+    let reader = StreamReader::new(stream);
+    let writer = SinkWriter::new(CopyToBytes::new(sink));
     Ok(ClientConnection {
         reader: Box::new(reader),
         writer: Box::new(writer),

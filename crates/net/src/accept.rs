@@ -123,7 +123,8 @@ impl AcceptLoop {
             stopping,
             drain_timeout,
         } = self;
-        let (handler, connections) = (Arc::new(handler), TaskTracker::new());
+        let handler = Arc::new(handler);
+        let connections = TaskTracker::new();
         let accept_one = || async {
             let (socket, peer, listener) =
                 accept(&listeners, |error| handler.report_accept_error(error)).await;

@@ -86,7 +86,8 @@ impl ConnectionLimiter {
     #[must_use]
     pub fn new(max: usize, idle_timeout: Duration, clock: SharedClock) -> Arc<Self> {
         let idle_timeout_us = u64::try_from(idle_timeout.as_micros()).unwrap_or(u64::MAX);
-        let (max, state) = (AtomicUsize::new(max), Mutex::default());
+        let max = AtomicUsize::new(max);
+        let state = Mutex::default();
         Arc::new(Self {
             max,
             idle_timeout_us,
@@ -101,7 +102,8 @@ impl ConnectionLimiter {
     /// of a client that is about to send its credential.
     #[must_use]
     pub fn per_address(max: usize, clock: SharedClock) -> Arc<Self> {
-        let (max, state) = (AtomicUsize::new(max), Mutex::default());
+        let max = AtomicUsize::new(max);
+        let state = Mutex::default();
         Arc::new(Self {
             max,
             idle_timeout_us: 0,

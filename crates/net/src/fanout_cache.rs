@@ -256,7 +256,8 @@ impl CacheState {
     }
 
     fn clear(&mut self) {
-        (self.batches, self.cached_bytes) = (VecDeque::new(), 0);
+        self.batches = VecDeque::new();
+        self.cached_bytes = 0;
         self.topic_ids.clear();
     }
 }
@@ -474,10 +475,8 @@ mod tests {
             )
         };
         let read_long = |index, end, bytes| {
-            let (batch, own_ids) = (
-                single_record_batch(index, 1, &"x".repeat(bytes)),
-                &mut TopicIds::default(),
-            );
+            let batch = single_record_batch(index, 1, &"x".repeat(bytes));
+            let own_ids = &mut TopicIds::default();
             cache
                 .message_lines((PartitionId(0), false), &batch, end, own_ids)
                 .expect("decodes")

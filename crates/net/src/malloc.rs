@@ -55,7 +55,8 @@ pub(crate) fn record_connection_closed() {
 /// Returns unused memory to the system after connections have closed. Runs forever.
 #[aklight_common::boxed]
 pub async fn trim_periodically() {
-    let (mut previous, mut trimmed) = (0, 0);
+    let mut previous = 0;
+    let mut trimmed = 0;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let closed = CLOSED_CONNECTIONS.load(Ordering::Relaxed);

@@ -209,7 +209,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_waits_for_a_client_that_reads_and_evicts_one_that_does_not() {
-        let (clock, budget) = (ManualClock::at(0), Arc::<ResponseBudget>::default());
+        let clock = ManualClock::at(0);
+        let budget = Arc::<ResponseBudget>::default();
         let [slow, other] = connections(&clock);
         let _permit = budget
             .reserve(SOFT_LIMIT_BYTES, &slow)
@@ -225,7 +226,8 @@ mod tests {
 
     #[test]
     fn unreserved_responses_evict_the_longest_stalled_client_at_the_limit() {
-        let (clock, budget) = (ManualClock::at(0), Arc::<ResponseBudget>::default());
+        let clock = ManualClock::at(0);
+        let budget = Arc::<ResponseBudget>::default();
         let clients: [_; 4] = connections(&clock);
         let permits = clients
             .each_ref()

@@ -185,7 +185,8 @@ impl BinaryExpr {
         mut charge: impl SeriesAccountingFn,
         annotations: &mut Annotations,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let (one_side, mut joined) = (self.match_groups(one_side), Vec::new());
+        let one_side = self.match_groups(one_side);
+        let mut joined = Vec::new();
         for (matching, group) in self
             .group_modifier
             .is_none()

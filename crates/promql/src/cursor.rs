@@ -184,7 +184,8 @@ impl<'a> SeriesCursor<'a> {
     /// Returns the summary of a window, for which only the chunks at its ends are decoded. Returns `None` if the window
     /// has no samples, or if their summary is not reliable.
     pub fn summary(&mut self, start_ms: i64, end_ms: i64) -> Result<Option<Summary>, Error> {
-        let (chunks, mut total) = (self.chunks(start_ms, end_ms), None::<Summary>);
+        let chunks = self.chunks(start_ms, end_ms);
+        let mut total = None::<Summary>;
         for index in chunks.clone() {
             let summary = match self.infos[index].summary {
                 Some(summary) if summary.first_ms > start_ms && summary.last_ms <= end_ms => {

@@ -52,10 +52,8 @@ fn unlabelled(values: Vec<f64>) -> ResultSeries {
 /// Removes the series that have no value, and merges series with the same labels. Fails if two such series have a value
 /// at the same time step.
 fn merge_duplicates(results: Vec<ResultSeries>) -> Result<Vec<ResultSeries>, Error> {
-    let (mut merged, mut indexes) = (
-        Vec::<ResultSeries>::with_capacity(results.len()),
-        HashMap::default(),
-    );
+    let mut merged = Vec::<ResultSeries>::with_capacity(results.len());
+    let mut indexes = HashMap::default();
     for result in results
         .into_iter()
         .filter(|it| it.values.iter().any(Option::is_some))
@@ -115,7 +113,8 @@ fn histogram_bytes(series: &ResultSeries) -> usize {
 impl Evaluator<'_> {
     /// Evaluates a query that has one step.
     pub fn instant(&mut self, expr: &Expr) -> Result<QueryResult, Error> {
-        let (querier, steps) = (self.querier, self.query_steps);
+        let querier = self.querier;
+        let steps = self.query_steps;
         Ok(match expr.kind() {
             ValueType::Text => QueryResult::Text(expr.text().to_owned()),
             ValueType::Scalar => QueryResult::Scalar(self.scalar(expr, steps)?[0]),
@@ -128,7 +127,8 @@ impl Evaluator<'_> {
                 )
             }
             ValueType::Range => {
-                let ((ends, range_ms), mut series) = (self.windows(expr, steps)?, Vec::new());
+                let (ends, range_ms) = self.windows(expr, steps)?;
+                let mut series = Vec::new();
                 self.visit_range(expr, ends, range_ms, &mut |labels, chunks| {
                     // New buffers make each series count against the memory limit.
                     let mut buffers = CursorBuffers::default();
@@ -267,12 +267,12 @@ impl Evaluator<'_> {
         steps: EvalSteps,
         value: fn(Sample) -> Value,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let (querier, steps) = (self.querier, self.modified_steps(modifiers, steps)?);
-        let (range, is_last_only) = (
-            steps.first_ms() - LOOKBACK_MS + 1..=steps.last_ms(),
-            steps.first_ms() == steps.last_ms(),
-        );
-        let (mut results, mut buffers) = (Vec::new(), CursorBuffers::default());
+        let querier = self.querier;
+        let steps = self.modified_steps(modifiers, steps)?;
+        let range = steps.first_ms() - LOOKBACK_MS + 1..=steps.last_ms();
+        let is_last_only = steps.first_ms() == steps.last_ms();
+        let mut results = Vec::new();
+        let mut buffers = CursorBuffers::default();
         querier.select(
             &SelectRequest {
                 matchers,
@@ -281,10 +281,8 @@ impl Evaluator<'_> {
             },
             &mut |labels, chunks| {
                 charge(querier, &labels, steps)?;
-                let (mut cursor, mut values) = (
-                    SeriesCursor::new(chunks, querier, &mut buffers),
-                    Vec::with_capacity(steps.count()),
-                );
+                let mut cursor = SeriesCursor::new(chunks, querier, &mut buffers);
+                let mut values = Vec::with_capacity(steps.count());
                 for ms in steps.times() {
                     values.push(cursor.latest(ms)?.map(value));
                 }
@@ -362,13 +360,17 @@ impl Evaluator<'_> {
         if matches!(function, RangeFunction::Statistic(Statistic::Quantile)) {
             self.check_quantiles(&parameters);
         }
-        let (querier, (ends, range_ms)) = (self.querier, self.windows(&args[range_arg], steps)?);
-        let (mut results, mut buffers, mut floats) =
-            (Vec::new(), CursorBuffers::default(), Vec::new());
-        let (mut annotations, mut reads) = (Annotations::default(), 0);
+        let querier = self.querier;
+        let (ends, range_ms) = self.windows(&args[range_arg], steps)?;
+        let mut results = Vec::new();
+        let mut buffers = CursorBuffers::default();
+        let mut floats = Vec::new();
+        let mut annotations = Annotations::default();
+        let mut reads = 0;
         self.visit_range(&args[range_arg], ends, range_ms, &mut |labels, chunks| {
             charge(querier, &labels, steps)?;
-            let (mut cursor, mut values) = (SeriesCursor::new(chunks, querier, &mut buffers), Vec::with_capacity(steps.count()));
+            let mut cursor = SeriesCursor::new(chunks, querier, &mut buffers);
+            let mut values = Vec::with_capacity(steps.count());
             let uses_summaries = function.accepts_summary() && cursor.has_summaries(range_ms);
             for ((now_ms, end_ms), parameter) in steps.times().zip(ends.times()).zip(&parameters) {
                 let window = RangeWindow { start_ms: end_ms - range_ms, end_ms, now_ms };
@@ -423,9 +425,8 @@ impl Evaluator<'_> {
         args: &[Expr],
         steps: EvalSteps,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let (querier, times) = (self.querier, || {
-            steps.times().map(seconds).collect::<Vec<_>>()
-        });
+        let querier = self.querier;
+        let times = || steps.times().map(seconds).collect::<Vec<_>>();
         let mut results = match (function, args) {
             (Function::OverTime(function), _) => return self.call_over_time(function, args, steps),
             (Function::Vector, [scalar]) => {
@@ -516,7 +517,8 @@ impl Evaluator<'_> {
         args: &[Expr],
         steps: EvalSteps,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let (querier, results) = (self.querier, self.vector(&args[args.len() - 1], steps)?);
+        let querier = self.querier;
+        let results = self.vector(&args[args.len() - 1], steps)?;
         let parameter = args.first().filter(|arg| arg.kind() == ValueType::Scalar);
         let parameters = self.scalar(parameter.unwrap_or(&Expr::Number(0.0)), steps)?;
         match aggregation {
@@ -546,9 +548,11 @@ impl Evaluator<'_> {
         binary: &BinaryExpr,
         steps: EvalSteps,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let (BinaryExpr { left, right, .. }, querier) = (binary, self.querier);
+        let BinaryExpr { left, right, .. } = binary;
+        let querier = self.querier;
         if left.kind() == ValueType::Scalar {
-            let (results, scalar) = (self.vector(right, steps)?, self.scalar(left, steps)?);
+            let results = self.vector(right, steps)?;
+            let scalar = self.scalar(left, steps)?;
             return Ok(binary.with_scalar(results, &scalar, true, self.annotations));
         }
         let results = self.vector(left, steps)?;

@@ -113,7 +113,8 @@ fn classic_quantile(phi: f64, mut buckets: Vec<(f64, f64)>, annotations: &mut An
     // A bucket includes all lower buckets, so its count should not be smaller than theirs. It can be smaller if the
     // counts were read at different times, and is then raised.
     for index in 1..buckets.len() {
-        let (previous, count) = (buckets[index - 1].1, &mut buckets[index].1);
+        let previous = buckets[index - 1].1;
+        let count = &mut buckets[index].1;
         if (*count - previous).abs() < ROUNDING_TOLERANCE * (count.abs() + previous.abs()) {
             *count = previous;
         } else if *count < previous {
@@ -127,7 +128,8 @@ fn classic_quantile(phi: f64, mut buckets: Vec<(f64, f64)>, annotations: &mut An
     if total == 0.0 {
         return f64::NAN;
     }
-    let (rank, finite) = (phi * total, &buckets[..buckets.len() - 1]);
+    let rank = phi * total;
+    let finite = &buckets[..buckets.len() - 1];
     let Some(index) = finite.iter().position(|(_, count)| *count >= rank) else {
         return highest;
     };
@@ -262,10 +264,8 @@ fn native_quantile(phi: f64, histogram: &Histogram, annotations: &mut Annotation
     if has_nan {
         annotations.info("a histogram has observations of NaN, which raise its quantiles");
     }
-    let (rank, mut count) = (
-        if is_from_top { 1.0 - phi } else { phi } * histogram.count,
-        0.0,
-    );
+    let rank = if is_from_top { 1.0 - phi } else { phi } * histogram.count;
+    let mut count = 0.0;
     for bucket in &buckets {
         count += bucket.count;
         if count >= rank {
@@ -381,7 +381,8 @@ pub fn trim(histogram: &Histogram, limit: f64, keeps_lower: bool) -> Histogram {
             ..bucket
         }
     };
-    let (mut trimmed, buckets) = (histogram.clone(), estimated_buckets(histogram));
+    let mut trimmed = histogram.clone();
+    let buckets = estimated_buckets(histogram);
     let kept: Vec<_> = buckets.iter().copied().map(trim_bucket).collect();
     if kept
         .iter()

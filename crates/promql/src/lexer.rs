@@ -33,7 +33,9 @@ pub enum Token<'a> {
 /// Splits a query into tokens, and returns each with its byte position. The last token is [`Token::End`]. An error
 /// consists of a byte position and a message.
 pub fn tokenize(text: &str) -> Result<Vec<(usize, Token<'_>)>, (usize, String)> {
-    let (mut tokens, mut rest, mut in_brackets) = (Vec::new(), text, false);
+    let mut tokens = Vec::new();
+    let mut rest = text;
+    let mut in_brackets = false;
     loop {
         rest = rest.trim_start();
         let position = text.len() - rest.len();
@@ -72,7 +74,8 @@ fn is_identifier_char(c: char) -> bool {
 
 /// Reads the number or the duration at the beginning of `rest`. Returns it with its length.
 fn lex_number(rest: &str) -> Result<(Token<'static>, usize), String> {
-    let (mut previous, is_hex) = (' ', rest.starts_with("0x") || rest.starts_with("0X"));
+    let mut previous = ' ';
+    let is_hex = rest.starts_with("0x") || rest.starts_with("0X");
     let ends = |c: char| {
         let is_exponent = matches!((previous, c), ('e' | 'E', '+' | '-')) && !is_hex;
         previous = c;
@@ -109,7 +112,8 @@ pub fn duration_ms(mut text: &str) -> Option<i64> {
 
 /// Reads the string at the beginning of `rest`. Returns it with its length. The escapes are those of Go.
 fn lex_string(rest: &str, quote: char) -> Result<(Token<'static>, usize), String> {
-    let (mut bytes, mut chars) = (Vec::new(), rest[1..].chars());
+    let mut bytes = Vec::new();
+    let mut chars = rest[1..].chars();
     loop {
         match chars.next().ok_or("this string has no closing quote")? {
             c if c == quote => break,

@@ -86,7 +86,8 @@ impl Query {
     /// Returns the names of the metrics that the query selects by their exact name.
     #[must_use]
     pub fn metric_names(&self) -> BTreeSet<String> {
-        let (mut names, mut unvisited) = (BTreeSet::new(), vec![&self.0]);
+        let mut names = BTreeSet::new();
+        let mut unvisited = vec![&self.0];
         while let Some(expr) = unvisited.pop() {
             match expr {
                 Expr::Number(_) | Expr::Text(_) => {}

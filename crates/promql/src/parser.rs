@@ -523,12 +523,10 @@ impl<'a> Parser<'a> {
                 Box::new([DurationExpr::Seconds(sign), operand?]),
             ));
         }
-        let (pos, name) = (
-            self.next,
-            ["step", "range", "min_of", "max_of"]
-                .into_iter()
-                .find(|it| self.eat(it)),
-        );
+        let pos = self.next;
+        let name = ["step", "range", "min_of", "max_of"]
+            .into_iter()
+            .find(|it| self.eat(it));
         if !self.is_next("(") {
             return self.expected("a duration such as 5m");
         }

@@ -125,7 +125,8 @@ impl RangeFunction {
         floats: &mut Vec<f64>,
         annotations: &mut Annotations,
     ) -> Option<Value> {
-        let (first, last) = (samples.first()?, samples.last()?);
+        let first = samples.first()?;
+        let last = samples.last()?;
         let ignores_histograms = match self {
             Self::Statistic(statistic) => !statistic.accepts_histograms(),
             _ => matches!(self, Self::Derivative | Self::PredictLinear),
@@ -210,7 +211,8 @@ fn delta(
         return None;
     }
     if let (Value::Float(first), Value::Float(last)) = (&first.value, &last.value) {
-        let (mut delta, mut previous) = (last - first, *first);
+        let mut delta = last - first;
+        let mut previous = *first;
         for value in samples
             .iter()
             .filter(|_| is_counter)
@@ -235,7 +237,8 @@ fn histogram_delta(
     is_counter: bool,
     annotations: &mut Annotations,
 ) -> Option<Histogram> {
-    let (first, last) = (histograms[0], histograms[histograms.len() - 1]);
+    let first = histograms[0];
+    let last = histograms[histograms.len() - 1];
     let is_gauge = |histogram: &&Histogram| histogram.reset_hint == ResetHint::Gauge;
     if is_counter && histograms.iter().any(is_gauge) {
         annotations.warn("a function for counters was applied to a gauge histogram");
@@ -309,12 +312,11 @@ fn linear_regression(samples: &[Sample], ms: i64) -> Option<(f64, f64)> {
     let floats = samples
         .iter()
         .filter_map(|it| Some((seconds(it.ms - ms), it.value.float()?)));
-    let (count, (_, first)) = (floats.clone().count() as f64, floats.clone().next()?);
+    let count = floats.clone().count() as f64;
+    let (_, first) = floats.clone().next()?;
     let points = floats.map(|(x, y)| (x, y - first));
-    let (x, y) = (
-        sum(points.clone().map(|it| it.0)) / count,
-        sum(points.clone().map(|it| it.1)) / count,
-    );
+    let x = sum(points.clone().map(|it| it.0)) / count;
+    let y = sum(points.clone().map(|it| it.1)) / count;
     let slope = sum(points.clone().map(|it| (it.0 - x) * (it.1 - y)))
         / sum(points.map(|it| (it.0 - x).powi(2)));
     (count > 1.0).then_some((slope, first + y - slope * x))

@@ -105,7 +105,8 @@ pub fn sum(values: impl Iterator<Item = f64>) -> f64 {
 }
 
 fn mean(values: &[f64]) -> f64 {
-    let (total, count) = (sum(values.iter().copied()), values.len() as f64);
+    let total = sum(values.iter().copied());
+    let count = values.len() as f64;
     // The sum of large values may overflow although their mean does not.
     if total.is_finite() {
         total / count
@@ -184,7 +185,8 @@ fn quantile(phi: f64, values: &mut [f64]) -> f64 {
     out_of_range(phi).unwrap_or_else(|| {
         values.sort_unstable_by(|a, b| ascending(*a, *b));
         let rank = phi * (values.len() - 1) as f64;
-        let (below, weight) = (rank as usize, rank.fract());
+        let below = rank as usize;
+        let weight = rank.fract();
         values[below] * (1.0 - weight) + values[(below + 1).min(values.len() - 1)] * weight
     })
 }

@@ -152,15 +152,17 @@ fn receipt(id: u64, count: u32, attempt: u32) -> Receipt {
 }
 
 fn command(values: &ProtocolValues) -> Command<'_> {
-    let (queue, any_u32) = ("jobs.1", values.partition);
+    let queue = "jobs.1";
+    let any_u32 = values.partition;
     let main_receipt = receipt(values.a, values.b as u32, any_u32);
-    let (topic, pattern, id) = (&*values.topic, &*values.pattern, &*values.id);
-    let (offset, partition) = (Offset(values.a), PartitionId(values.partition));
-    let (key, payload, token) = (
-        (&*values.key).into(),
-        (&*values.payload).into(),
-        &*values.token,
-    );
+    let topic = &*values.topic;
+    let pattern = &*values.pattern;
+    let id = &*values.id;
+    let offset = Offset(values.a);
+    let partition = PartitionId(values.partition);
+    let key = (&*values.key).into();
+    let payload = (&*values.payload).into();
+    let token = &*values.token;
     match values.variant {
         0 => Command::Auth {
             token,
@@ -230,7 +232,8 @@ fn command(values: &ProtocolValues) -> Command<'_> {
         }
         17 => {
             let visibility_timeout_ms = values.flag.then_some(any_u32 % VISIBILITY_TIMEOUT_MS_MAX);
-            let (max, wait_ms) = (1 + any_u32 % RECEIVE_MAX, any_u32 % WAIT_MS_MAX);
+            let max = 1 + any_u32 % RECEIVE_MAX;
+            let wait_ms = any_u32 % WAIT_MS_MAX;
             Command::Receive {
                 queue,
                 max,
@@ -293,7 +296,8 @@ fn command(values: &ProtocolValues) -> Command<'_> {
 
 fn reply(values: &ProtocolValues) -> Reply<'_> {
     let topic = &*values.topic;
-    let (offset, partition) = (Offset(values.a), PartitionId(values.partition));
+    let offset = Offset(values.a);
+    let partition = PartitionId(values.partition);
     let positions: Vec<_> = values
         .positions
         .iter()
@@ -310,7 +314,8 @@ fn reply(values: &ProtocolValues) -> Reply<'_> {
         3 => Reply::Acks(values.a),
         4 => {
             let (key, payload) = content(values);
-            let (key, payload) = (key.into(), payload.into());
+            let key = key.into();
+            let payload = payload.into();
             Reply::Message {
                 topic,
                 offset,
@@ -347,7 +352,8 @@ fn reply(values: &ProtocolValues) -> Reply<'_> {
         11 => Reply::Time(values.a),
         12 => {
             let (group, payload) = content(values);
-            let (group, payload) = (group.into(), payload.into());
+            let group = group.into();
+            let payload = payload.into();
             let receipt = receipt(values.a, 1, values.partition);
             Reply::Task {
                 queue: "jobs.1",

@@ -34,7 +34,8 @@ impl EarlyAssigner {
         let delay_ms = queue.map_or(0, |queue| queue.settings().delay_ms);
         let has_messages =
             |group| queue.is_some_and(|q| q.ranges.group_ranges(group).next().is_some());
-        let (mut candidates, mut groups) = (VecDeque::new(), BTreeSet::new());
+        let mut candidates = VecDeque::new();
+        let mut groups = BTreeSet::new();
         let records = (0..).zip(batch.records().map_while(Result::ok));
         let queue_topic = Some((name.as_str(), QueueTopic::Messages));
         for (position, record) in
@@ -56,7 +57,8 @@ impl EarlyAssigner {
 
     /// Returns the positions of up to `max` messages for one worker.
     pub fn pick(&mut self, max: u32) -> Vec<IdRange> {
-        let (mut picked, mut bytes) = (Vec::new(), 0);
+        let mut picked = Vec::new();
+        let mut bytes = 0;
         for _ in 0..max {
             let Some((position, size)) = self.0.pop_front() else {
                 break;

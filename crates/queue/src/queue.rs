@@ -70,7 +70,10 @@ pub struct MessageSlice {
 
 impl Queue {
     pub(crate) fn new(name: QueueName, offset: u64, time_ms: u64) -> Self {
-        let (created, changed, created_ms, changed_ms) = (offset, offset, time_ms, time_ms);
+        let created = offset;
+        let changed = offset;
+        let created_ms = time_ms;
+        let changed_ms = time_ms;
         let meta = QueueMeta {
             created,
             created_ms,
@@ -102,7 +105,8 @@ impl Queue {
             .iter()
             .map(|(id, range)| (*id, range))
             .collect();
-        let (name, meta) = (self.name.clone(), self.meta.clone());
+        let name = self.name.clone();
+        let meta = self.meta.clone();
         QueueCheckpoint(name, settings, meta, self.failures.clone(), ranges)
     }
 
@@ -224,7 +228,8 @@ impl Queue {
         options: SendOptions<'_>,
         now: ClockReading,
     ) {
-        let (time_ms, bytes) = (record.time_us / 1000, size(record));
+        let time_ms = record.time_us / 1000;
+        let bytes = size(record);
         let mut meta = MessageMeta {
             size_class: size_class(bytes),
             sent_s: time_ms / 1000,
@@ -249,7 +254,8 @@ impl Queue {
 
     pub(crate) fn configure(&mut self, settings: QueueSettings, offset: u64, time_ms: u64) {
         self.settings = Arc::new(settings);
-        (self.meta.changed, self.meta.changed_ms) = (offset, time_ms);
+        self.meta.changed = offset;
+        self.meta.changed_ms = time_ms;
         if self.limits() != self.ranges.limits {
             self.ranges = RangeIndex::new(self.limits(), std::mem::take(&mut self.ranges.by_id));
         }
@@ -349,8 +355,8 @@ impl Queue {
                     .values()
                     .map(|range| u64::from(range.count))
                     .sum();
-                (self.ranges, self.failures) =
-                    (RangeIndex::new(self.limits(), []), FailureLog::default());
+                self.ranges = RangeIndex::new(self.limits(), []);
+                self.failures = FailureLog::default();
             }
             // `QueueTable::apply` handles these two events, because they create and delete queues.
             QueueEvent::Settings { .. } | QueueEvent::Delete {} => {}
@@ -378,12 +384,10 @@ impl Queue {
             if meta.attempts == 0 {
                 meta.first_delivered_ms = time_ms;
             }
-            (meta.state, meta.attempts) = (
-                MessageState::InFlight {
-                    visibility_timeout_ms,
-                },
-                receipt.attempt,
-            );
+            meta.state = MessageState::InFlight {
+                visibility_timeout_ms,
+            };
+            meta.attempts = receipt.attempt;
             meta.set_delay(time_ms, 0);
         });
     }
@@ -398,7 +402,8 @@ impl Queue {
     ) {
         let predicate = |meta: &MessageMeta| !meta.is_moving();
         self.update(ids.range(), predicate, now, |this, ids, meta| {
-            let (first_id, first_sequence) = (ids.start, this.meta.moves + 1);
+            let first_id = ids.start;
+            let first_sequence = this.meta.moves + 1;
             this.meta.moves += ids.end - ids.start;
             if meta.is_in_flight() {
                 this.failures.add(ids, meta.attempts, ms, TIMEOUT_REASON);
@@ -491,10 +496,8 @@ impl Queue {
             .overlapping(ids.clone())
             .filter(move |(_, range)| predicate(&range.meta));
         found.map(move |(first, range)| {
-            let (id, end) = (
-                first.max(ids.start),
-                (first + u64::from(range.count)).min(ids.end),
-            );
+            let id = first.max(ids.start);
+            let end = (first + u64::from(range.count)).min(ids.end);
             MessageSlice {
                 receipt: Receipt {
                     id,
@@ -557,7 +560,8 @@ impl Queue {
     /// Returns messages that are moving to another queue, ordered by sequence number, up to about `bytes_max` bytes.
     #[must_use]
     pub fn moving(&self, bytes_max: u64) -> Vec<MessageSlice> {
-        let (mut slices, mut bytes_left) = (Vec::new(), bytes_max);
+        let mut slices = Vec::new();
+        let mut bytes_left = bytes_max;
         for &(_, id) in &self.ranges.moving {
             let range = &self.ranges.by_id[&id];
             let fitting = bytes_left.div_ceil(range.bytes_of(1).max(1).into());

@@ -119,7 +119,8 @@ impl MessageRange {
             bytes: self.bytes - bytes,
             meta: self.meta.clone(),
         };
-        (self.count, self.bytes) = (count, bytes);
+        self.count = count;
+        self.bytes = bytes;
         rest
     }
 

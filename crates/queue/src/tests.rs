@@ -394,11 +394,9 @@ fn settings_change_only_at_the_expected_offset() {
 #[test]
 fn new_messages_are_assigned_in_their_batch_unless_older_ones_are_ready() {
     let mut partition = with_messages(&["busy"]);
-    let (mut batch, topic, delayed) = (
-        RecordBatchBuilder::new(),
-        jobs().topic(),
-        headers(&[("$delay", "9")]),
-    );
+    let mut batch = RecordBatchBuilder::new();
+    let topic = jobs().topic();
+    let delayed = headers(&[("$delay", "9")]);
     for (topic, key) in [
         ("other", ""),
         (&topic, "busy"),
@@ -424,10 +422,12 @@ fn new_messages_are_assigned_in_their_batch_unless_older_ones_are_ready() {
 /// Runs a random sequence of steps. The first number of a step selects the action. The second selects its arguments,
 /// such as one of the receipts that were issued so far.
 fn run_steps(steps: &[(u8, u8)], apply_twice: bool) -> TestPartition {
-    let (mut partition, mut receipts_issued) = (TestPartition::default(), vec![Receipt::new(0, 1)]);
+    let mut partition = TestPartition::default();
+    let mut receipts_issued = vec![Receipt::new(0, 1)];
     for &(action, n) in steps {
         let receipt = receipts_issued[usize::from(n) % receipts_issued.len()];
-        let (messages, ids) = (vec![receipt], vec![IdRange(receipt.id, receipt.count)]);
+        let messages = vec![receipt];
+        let ids = vec![IdRange(receipt.id, receipt.count)];
         let before = partition.log.len();
         match action {
             0..=2 => {

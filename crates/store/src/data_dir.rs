@@ -306,7 +306,8 @@ impl DataDir {
                         }
                     })?;
                 if stored.broker != broker.0 {
-                    let (dir, stored) = (dir.to_owned(), stored.broker);
+                    let dir = dir.to_owned();
+                    let stored = stored.broker;
                     return Err(DataDirError::BrokerIdMismatch {
                         dir,
                         stored,

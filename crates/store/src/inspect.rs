@@ -132,7 +132,8 @@ pub fn verify_files(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<FileReport> 
     };
     // A file is reported only if the checkpoint still names it, because compaction may have replaced it in the meantime.
     for file in &PartitionBase::open(&BaseDir::local(disk.clone(), dir.to_owned()), base).files {
-        let (stored, named) = (file.stored, file.stored.to_snapshot_file());
+        let stored = file.stored;
+        let named = file.stored.to_snapshot_file();
         match check(&named) {
             Ok(bytes) => {
                 (report.records, report.bytes) =

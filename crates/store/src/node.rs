@@ -479,7 +479,8 @@ impl NodeContext {
                     .as_ref()
                     .is_some_and(|it| it.held_since(id, config.broker) == since)
         };
-        let (mut starting, ids) = (Vec::new(), streams.partitions());
+        let mut starting = Vec::new();
+        let ids = streams.partitions();
         for id in ids.filter(|id| id.0 < count || is_saved(*id)) {
             if self.is_only_replica(streams.assignment(id)) {
                 self.check_only_replica(id)?;
@@ -648,7 +649,8 @@ impl NodeContext {
     /// Replaces the base of a partition by that of another broker if one of its files is corrupt or missing. Returns
     /// whether it has done so. The log is closed in that case, and may lack entries when it is opened again.
     async fn repair_base(&self, id: GroupId, dir: &BaseDir, log: &Log) -> Result<bool, NodeError> {
-        let (checked, checked_dir) = (log.clone(), dir.clone());
+        let checked = log.clone();
+        let checked_dir = dir.clone();
         let permit = self.open_permits.acquire().await;
         let is_intact = spawn_blocking_io(move || {
             let Some((_, checkpoint)) = checked.read_checkpoint().map_err(std::io::Error::other)?
@@ -690,7 +692,8 @@ impl NodeContext {
                 sleep(REMOVAL_CHECK_INTERVAL).await;
                 if cluster::is_removal_confirmed(&self.peers, &incarnation).await {
                     self.data_dir.mark_removed();
-                    let (broker, cluster) = (self.config.broker, self.peers.cluster());
+                    let broker = self.config.broker;
+                    let cluster = self.peers.cluster();
                     return JoinError::Removed { broker, cluster };
                 }
             }
@@ -983,7 +986,8 @@ impl NodeContext {
                 partition.group().allow_campaign_later();
             }
         }
-        let (peers, partitions) = (self.peers.clone(), store.partitions.clone());
+        let peers = self.peers.clone();
+        let partitions = store.partitions.clone();
         let monitor = QuiescenceMonitor::new(peers, partitions, store.stats.clone());
         self.rpc_handler.set_quiescence_monitor(monitor.clone());
         store.spawn_until_stopped(monitor.run());
@@ -1000,7 +1004,8 @@ impl NodeContext {
             stopping,
             ..
         } = store;
-        let (clock, events) = (self.environment.clock.clone(), self.events.clone());
+        let clock = self.environment.clock.clone();
+        let events = self.events.clone();
         let mut tasks = vec![tokio::spawn(
             self.clone()
                 .follow_streams(partitions.clone(), stopping.clone()),

@@ -55,7 +55,8 @@ pub(crate) fn get_record_batch(message: &mut Bytes) -> io::Result<RecordBatch> {
 
 /// Decodes a record batch that [`put_record_batch_tail`] has written.
 pub(crate) fn get_record_batch_tail(message: &mut Bytes, records: u32) -> io::Result<RecordBatch> {
-    let (first_time_us, last_time_us) = (get_u64(message)?, get_u64(message)?);
+    let first_time_us = get_u64(message)?;
+    let last_time_us = get_u64(message)?;
     Ok(RecordBatch {
         records,
         first_time_us,

@@ -55,7 +55,8 @@ impl RetainedUsage {
             }
             *bytes > 0
         });
-        (self.bytes, self.recounted_ms) = (self.topics.values().map(|it| it.0).sum(), now_ms);
+        self.bytes = self.topics.values().map(|it| it.0).sum();
+        self.recounted_ms = now_ms;
     }
 }
 
@@ -160,8 +161,8 @@ impl WriteQuotas {
 
     /// Counts a batch for a partition of the stream `default`.
     pub fn add_batch(&self, account: &str, partition: &Partition, bytes: usize, dedup_ids: u64) {
-        let (mut partitions, now_ms) =
-            (self.partitions.lock(), partition.queues.now().monotonic_ms);
+        let mut partitions = self.partitions.lock();
+        let now_ms = partition.queues.now().monotonic_ms;
         let usage = partitions.entry(partition.id).or_default();
         usage.bytes.of(account, now_ms)[1] += bytes as u64;
         if dedup_ids > 0 {
@@ -176,8 +177,8 @@ impl WriteQuotas {
         principal: &Principal,
         partition: &Partition,
     ) -> Result<(), StoreError> {
-        let (mut partitions, now_ms) =
-            (self.partitions.lock(), partition.queues.now().monotonic_ms);
+        let mut partitions = self.partitions.lock();
+        let now_ms = partition.queues.now().monotonic_ms;
         let bytes = &mut partitions.entry(partition.id).or_default().bytes;
         let own = bytes.of(principal.name(), now_ms).iter().sum();
         if bytes.amounts.len() == 1 {
@@ -208,7 +209,8 @@ impl WriteQuotas {
         let Some(account) = principal.quota_account() else {
             return Ok(u64::MAX);
         };
-        let (table, now) = (partition.queues.table(), partition.queues.now());
+        let table = partition.queues.table();
+        let now = partition.queues.now();
         let mut partitions = self.partitions.lock();
         let PartitionUsage {
             queue_senders,

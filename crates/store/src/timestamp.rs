@@ -91,7 +91,8 @@ impl TimestampGenerator {
         if last_us > now_us.saturating_add(CLOCK_SKEW_US_MAX) {
             // The exchange fails if another thread has changed `last_us` in the meantime. That thread's value is newer,
             // so it is kept.
-            let (success, failure) = (Ordering::Relaxed, Ordering::Relaxed);
+            let success = Ordering::Relaxed;
+            let failure = Ordering::Relaxed;
             let _ = self
                 .last_us
                 .compare_exchange(last_us, now_us, success, failure);

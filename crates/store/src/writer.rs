@@ -546,11 +546,10 @@ impl BatchWriter {
     }
 
     fn begin_batch(&mut self, index: usize) -> Result<(), StoreError> {
-        let (batch, partitions) = (&mut self.batches[index], &self.store.partitions);
-        let (is_default, partition) = (
-            partitions.is_default(batch.partition),
-            partitions.local(batch.partition),
-        );
+        let batch = &mut self.batches[index];
+        let partitions = &self.store.partitions;
+        let is_default = partitions.is_default(batch.partition);
+        let partition = partitions.local(batch.partition);
         let principal = self
             .principal
             .as_ref()
@@ -670,10 +669,8 @@ impl BatchWriter {
             .retained_bytes_left
             .get_or_insert_with(|| partitions.retained_quota().1);
         if let Some(principal) = self.principal.as_ref().filter(|_| self.has_account) {
-            let (limit, now_ms) = (
-                partitions.retained_quota().0,
-                self.store.timestamps.monotonic_ms(),
-            );
+            let limit = partitions.retained_quota().0;
+            let now_ms = self.store.timestamps.monotonic_ms();
             let usage = (limit.saturating_sub(*left), limit);
             self.store
                 .write_quotas
@@ -731,7 +728,8 @@ impl BatchWriter {
         if let Some(last_us) = self.last_us.take() {
             store.timestamps.observe(last_us);
         }
-        (self.queue, self.retained_bytes_left) = (None, None);
+        self.queue = None;
+        self.retained_bytes_left = None;
         self.batches
             .retain(|batch| !batch.body.is_empty() || store.partitions.is_default(batch.partition));
         let deadline = Instant::now() + self.timeout;
@@ -907,10 +905,8 @@ fn may_write(acl: &Acl, topic: &str) -> bool {
 /// Checks that a principal may send records with sequence numbers under the producer id `id`.
 #[cold]
 pub fn authorize_producer(principal: &Principal, id: &str) -> Result<(), StoreError> {
-    let (action, required) = (
-        format!("use the producer id {id}"),
-        format!("producer {id}"),
-    );
+    let action = format!("use the producer id {id}");
+    let required = format!("producer {id}");
     if id.starts_with(MOVE_PRODUCER_PREFIX) {
         let text = format!("ids that begin with {MOVE_PRODUCER_PREFIX} are reserved for brokers");
         return Err(principal.deny(&action, AuthError::Forbidden(text)).into());
@@ -963,7 +959,8 @@ mod tests {
     #[test]
     fn a_name_too_long_for_a_batch_is_rejected() {
         let fits = |topic_bytes: usize, producer_bytes: usize| {
-            let (topic, producer) = ("t".repeat(topic_bytes), "p".repeat(producer_bytes));
+            let topic = "t".repeat(topic_bytes);
+            let producer = "p".repeat(producer_bytes);
             let sequence = Some(ProducerSequence {
                 producer: &producer,
                 sequence: 1,

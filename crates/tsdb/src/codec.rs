@@ -67,7 +67,8 @@ pub fn get_integers(bytes: &[u8], out: &mut [i64]) -> Option<()> {
     if out.len() > SHORT_COLUMN {
         return decompress(bytes, out);
     }
-    let (mut reader, mut previous) = (VarintReader::new(bytes), 0_i64);
+    let mut reader = VarintReader::new(bytes);
+    let mut previous = 0_i64;
     out.iter_mut().try_for_each(|value| {
         previous = previous.wrapping_add(reader.signed()?);
         *value = previous;
@@ -112,10 +113,8 @@ pub fn get_numbers(bytes: &[u8], out: &mut [f64]) -> Option<()> {
             Some(())
         }
         (exponent, bytes) => {
-            let (scale, mut integers) = (
-                POWERS_OF_TEN.get(usize::from(*exponent))?,
-                vec![0; out.len()],
-            );
+            let scale = POWERS_OF_TEN.get(usize::from(*exponent))?;
+            let mut integers = vec![0; out.len()];
             get_integers(bytes, &mut integers)?;
             out.iter_mut()
                 .zip(integers)

@@ -114,15 +114,13 @@ impl Compaction {
             .map(|block| block.meta.flushed_ms)
             .max()
             .unwrap_or_default();
-        let (mut writer, start_ms) = (
-            BlockWriter::create(
-                &self.dir,
-                TEMPORARY_NAME,
-                self.inputs[0].meta.day(),
-                flushed_ms,
-            )?,
-            self.inputs[0].meta.day() * DAY_MS,
-        );
+        let mut writer = BlockWriter::create(
+            &self.dir,
+            TEMPORARY_NAME,
+            self.inputs[0].meta.day(),
+            flushed_ms,
+        )?;
+        let start_ms = self.inputs[0].meta.day() * DAY_MS;
         let day = start_ms..=start_ms + DAY_MS - 1;
         let mut cursors = self
             .inputs

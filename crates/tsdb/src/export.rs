@@ -67,7 +67,8 @@ impl SeriesExporter {
     /// # Errors
     /// When a block cannot be read.
     pub fn add(&mut self, series: &SelectedSeries, range: &SelectRange) -> Result<(), TsdbError> {
-        let (mut chunks, mut samples) = (Vec::new(), Samples::default());
+        let mut chunks = Vec::new();
+        let mut samples = Samples::default();
         for part in series.parts.iter().filter(|_| !range.is_last_only) {
             match part {
                 SeriesPart::Head(chunk) => chunk.decode(&mut samples),
@@ -80,8 +81,8 @@ impl SeriesExporter {
                         for frame in chunk.frames_mut() {
                             let key = (block.meta.day(), block.meta.crc, frame.position);
                             if !self.copied.contains_key(&key) {
-                                let (content, position) =
-                                    (block.frame_content(*frame)?, self.frames.len() as u64);
+                                let content = block.frame_content(*frame)?;
+                                let position = self.frames.len() as u64;
                                 self.copied.insert(
                                     key,
                                     FrameRef {
@@ -138,8 +139,10 @@ impl SeriesExporter {
 }
 
 fn read_series<'a>(reader: &mut VarintReader<'a>) -> Option<(&'a str, Vec<ChunkMeta>, HeadChunk)> {
-    let (labels, mut chunks, mut head, mut ms) =
-        (reader.text()?, Vec::new(), HeadChunk::default(), 0_i64);
+    let labels = reader.text()?;
+    let mut chunks = Vec::new();
+    let mut head = HeadChunk::default();
+    let mut ms = 0_i64;
     for _ in 0..reader.unsigned()? {
         let day = reader.signed()?;
         chunks.push(ChunkMeta::decode(reader, day)?);

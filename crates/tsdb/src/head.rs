@@ -239,7 +239,8 @@ impl Head {
             postings,
             ..
         } = self;
-        let (id, labels) = (series.len() as u32, Labels::from_encoded(encoded));
+        let id = series.len() as u32;
+        let labels = Labels::from_encoded(encoded);
         let (open, closed) = Default::default();
         series.push(HeadSeries {
             labels,
@@ -375,7 +376,8 @@ impl Head {
     /// Ends a flush. Removes its samples, and the series that are no longer needed.
     pub fn remove_frozen(&mut self) {
         self.frozen = UnflushedSize::default();
-        let (mut new_ids, mut count) = (Vec::with_capacity(self.series.len()), 0);
+        let mut new_ids = Vec::with_capacity(self.series.len());
+        let mut count = 0;
         self.series.retain_mut(|series| {
             series.closed = series
                 .closed

@@ -51,10 +51,8 @@ impl HeadChunk {
             self.bytes
                 .reserve_exact(2 * SAMPLE_BYTES_MAX + self.bytes.len() / 4);
         }
-        let (interval_ms, xor) = (
-            ms.wrapping_sub(self.previous_ms),
-            value.to_bits() ^ self.previous_bits,
-        );
+        let interval_ms = ms.wrapping_sub(self.previous_ms);
+        let xor = value.to_bits() ^ self.previous_bits;
         let trailing = (xor.trailing_zeros() / 8 % 8) as u8;
         let length = 8 - (xor.leading_zeros() / 8) as u8 - trailing;
         let has_changed = interval_ms != self.interval_ms;
@@ -67,7 +65,8 @@ impl HeadChunk {
         self.bytes.extend((xor >> (8 * trailing)).to_le_bytes());
         self.bytes.truncate(end);
         if self.count == 0 || ms > self.max_ms {
-            (self.max_ms, self.newest) = (ms, value);
+            self.max_ms = ms;
+            self.newest = value;
         }
         self.min_ms = if self.count == 0 {
             ms
@@ -135,8 +134,11 @@ impl HeadChunk {
 
     /// Appends the samples to `out`, in the order of their arrival.
     pub fn decode(&self, out: &mut Samples) {
-        let (start, mut reader) = (out.times.len(), VarintReader::new(&self.bytes));
-        let (mut ms, mut interval_ms, mut bits) = (0_i64, 0_i64, 0_u64);
+        let start = out.times.len();
+        let mut reader = VarintReader::new(&self.bytes);
+        let mut ms = 0_i64;
+        let mut interval_ms = 0_i64;
+        let mut bits = 0_u64;
         out.times.reserve(self.count as usize);
         out.values.reserve(self.count as usize);
         while let Some(&[header]) = reader.take(1) {

@@ -158,11 +158,9 @@ impl SelectedSeries {
     /// # Errors
     /// When a block cannot be read.
     pub fn chunks(&self, range: &RangeInclusive<i64>) -> Result<SeriesChunks<'_>, TsdbError> {
-        let (range, mut sources, mut head) = (
-            SelectRange::from(range.clone()),
-            Vec::new(),
-            Samples::default(),
-        );
+        let range = SelectRange::from(range.clone());
+        let mut sources = Vec::new();
+        let mut head = Samples::default();
         for part in &self.parts {
             match part {
                 SeriesPart::Head(chunk) if range.overlaps(chunk.min_ms, chunk.max_ms) => {
@@ -210,7 +208,8 @@ impl SelectedSeries {
             sources.push((sources.len(), info, ChunkSource::Head(indexes)));
         }
         sources.sort_by_key(|(_, info, _)| info.first_ms);
-        let (mut infos, mut ends) = (Vec::<ChunkInfo>::new(), Vec::new());
+        let mut infos = Vec::<ChunkInfo>::new();
+        let mut ends = Vec::new();
         for (index, (_, info, _)) in sources.iter().enumerate() {
             match infos
                 .last_mut()
@@ -341,7 +340,8 @@ impl SelectedSeries {
 pub fn days(times: &[i64]) -> impl Iterator<Item = Range<usize>> {
     let mut end = 0;
     std::iter::from_fn(move || {
-        let (start, day) = (end, times.get(end)?.div_euclid(DAY_MS));
+        let start = end;
+        let day = times.get(end)?.div_euclid(DAY_MS);
         end += times[start..].partition_point(|ms| ms.div_euclid(DAY_MS) == day);
         Some(start..end)
     })

@@ -320,11 +320,9 @@ impl Tsdb {
         self,
         open: impl Fn(&BlockMeta) -> Arc<dyn DiskFile> + Send + Sync + 'static,
     ) -> Self {
-        let (disk, path, cache) = (
-            self.dir.disk.clone(),
-            self.dir.path.clone(),
-            self.dir.cache.clone(),
-        );
+        let disk = self.dir.disk.clone();
+        let path = self.dir.path.clone();
+        let cache = self.dir.cache.clone();
         Self {
             dir: Arc::new(BlockDir {
                 disk,
@@ -389,7 +387,8 @@ impl Tsdb {
         let sum = |field: fn(&BlockMeta) -> u64| {
             state.blocks.iter().map(|block| field(&block.meta)).sum()
         };
-        let (block_bytes, block_samples) = (sum(|meta| meta.bytes), sum(|meta| meta.samples));
+        let block_bytes = sum(|meta| meta.bytes);
+        let block_samples = sum(|meta| meta.samples);
         TsdbStats {
             local_block_bytes: state
                 .blocks
@@ -796,7 +795,8 @@ impl Tsdb {
             if state.first_unflushed.is_none() {
                 return Ok(());
             }
-            (state.first_unfrozen, state.may_have_unused_files) = (None, true);
+            state.first_unfrozen = None;
+            state.may_have_unused_files = true;
             state.head.freeze()
         };
         series.sort_unstable_by(|one, other| one.0.encoded().cmp(other.0.encoded()));
@@ -805,7 +805,8 @@ impl Tsdb {
             .flat_map(|it| &it.1)
             .map(|chunk| chunk.min_ms)
             .min();
-        let (mut next_day, mut blocks) = (first_ms.map(|ms| ms.div_euclid(DAY_MS)), Vec::new());
+        let mut next_day = first_ms.map(|ms| ms.div_euclid(DAY_MS));
+        let mut blocks = Vec::new();
         while let Some(first_day) = next_day {
             next_day = self.write_days(&series, first_day, now_ms, &mut blocks, is_cancelled)?;
         }
@@ -827,9 +828,11 @@ impl Tsdb {
         blocks: &mut Vec<Arc<Block>>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<Option<i64>> {
-        let (start_ms, end_ms) = (first_day * DAY_MS, (first_day + DAYS_AT_ONCE) * DAY_MS);
-        let (mut writers, mut samples, mut next_ms) =
-            (BTreeMap::new(), Samples::default(), None::<i64>);
+        let start_ms = first_day * DAY_MS;
+        let end_ms = (first_day + DAYS_AT_ONCE) * DAY_MS;
+        let mut writers = BTreeMap::new();
+        let mut samples = Samples::default();
+        let mut next_ms = None::<i64>;
         for (labels, chunks) in series {
             check_cancelled(is_cancelled)?;
             samples.clear();
@@ -967,10 +970,8 @@ impl Tsdb {
     pub fn remove_unused(&self) -> io::Result<()> {
         let mut state = self.state.write();
         state.removed.retain(|(_, block)| block.strong_count() > 0);
-        let (pinned, blocks) = (
-            state.removed.iter().map(|(name, _)| name.clone()),
-            state.blocks.iter(),
-        );
+        let pinned = state.removed.iter().map(|(name, _)| name.clone());
+        let blocks = state.blocks.iter();
         let used: foldhash::HashSet<_> = pinned
             .chain(
                 blocks

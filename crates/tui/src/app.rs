@@ -363,8 +363,10 @@ impl App {
             MetricsEffect::Load => return self.page_request().map(KeyEffect::Request),
             MetricsEffect::ShowError(reason) => self.show_message(reason.to_owned(), true),
             MetricsEffect::AddRule(label, mut record) => {
-                (record["ts"], record["by"]) = (self.now_ms.into(), self.user.as_str().into());
-                let (action, record) = (AlertAction::AddRule, record.to_string());
+                record["ts"] = self.now_ms.into();
+                record["by"] = self.user.as_str().into();
+                let action = AlertAction::AddRule;
+                let record = record.to_string();
                 return Some(KeyEffect::Request(BrokerRequest::AlertAction(
                     action, label, record,
                 )));

@@ -149,7 +149,8 @@ impl ResourceUsage {
         match metric {
             "cpu" => {
                 let percent = payload.amount("value");
-                let (cpus, limit_cpus) = (payload.amount("cpus"), payload.amount("limit_cpus"));
+                let cpus = payload.amount("cpus");
+                let limit_cpus = payload.amount("limit_cpus");
                 self.cpu.set(
                     ts,
                     CpuSample {
@@ -162,7 +163,8 @@ impl ResourceUsage {
             }
             "memory" => {
                 let percent = payload.amount("value");
-                let (bytes, limit_bytes) = (payload.amount("bytes"), payload.amount("limit_bytes"));
+                let bytes = payload.amount("bytes");
+                let limit_bytes = payload.amount("limit_bytes");
                 self.memory.set(
                     ts,
                     MemorySample {
@@ -220,7 +222,8 @@ impl ResourceUsage {
         let is_slower = interval_ms >= self.interval_ms && ts <= reference_expiry;
         if self.reference_metric == metric || !(is_old || is_slower) {
             metric.clone_into(&mut self.reference_metric);
-            (self.reference_ts, self.interval_ms) = (ts, interval_ms);
+            self.reference_ts = ts;
+            self.interval_ms = interval_ms;
         }
     }
 }

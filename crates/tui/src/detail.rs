@@ -76,10 +76,8 @@ impl TimeRange {
     pub fn history_path(self, key: &ContainerKey, now_ms: u64) -> String {
         let topic = |metric| format!("metrics/docker/{}/{}/{metric}", key.producer, key.container);
         let topics = ["cpu", "memory", "network", "disk"].map(topic).join("|");
-        let (topics, fields) = (
-            utf8_percent_encode(&topics, NON_ALPHANUMERIC),
-            charted_fields().collect::<Vec<_>>().join(","),
-        );
+        let topics = utf8_percent_encode(&topics, NON_ALPHANUMERIC);
+        let fields = charted_fields().collect::<Vec<_>>().join(",");
         let from_ms = now_ms.saturating_sub(self.ms);
         format!(
             "/api/history?match={topics}&fields={fields}&from={from_ms}&to={now_ms}&points={SAMPLES_MAX}"
@@ -174,7 +172,8 @@ impl ContainerDetail {
             KeyCode::Char('T' | '-') => index + TIME_RANGES.len() - 1,
             _ => return false,
         };
-        (self.range, self.charts) = (TIME_RANGES[next % TIME_RANGES.len()], None);
+        self.range = TIME_RANGES[next % TIME_RANGES.len()];
+        self.charts = None;
         true
     }
 }

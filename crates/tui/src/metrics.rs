@@ -95,10 +95,8 @@ impl MetricsQuery {
 impl MetricRow {
     /// Returns the URL path that requests this metric's recent values for the chart.
     pub fn chart_path(&self, now_ms: u64) -> String {
-        let (topic, from_ms) = (
-            utf8_percent_encode(&self.topic, NON_ALPHANUMERIC),
-            now_ms.saturating_sub(CHART_RANGE_MS),
-        );
+        let topic = utf8_percent_encode(&self.topic, NON_ALPHANUMERIC);
+        let from_ms = now_ms.saturating_sub(CHART_RANGE_MS);
         format!("/api/history?match={topic}&from={from_ms}&to={now_ms}&points={SAMPLES_MAX}")
     }
 
@@ -116,7 +114,8 @@ impl MetricList {
     /// Creates the list from the broker's response to the request that [`MetricsQuery::path`] describes.
     pub fn new(response: &Value) -> Self {
         let row = |record: &Value| {
-            let (topic, payload) = (record["topic"].as_str()?, &record["payload"]);
+            let topic = record["topic"].as_str()?;
+            let payload = &record["payload"];
             let [metric, unit] =
                 ["metric", "unit"].map(|name| payload[name].as_str().unwrap_or_default());
             let label = |(name, value): (&String, &Value)| {
@@ -197,7 +196,8 @@ impl MetricsPage {
                 return self.start_input(InputMode::Limit("> ".to_owned()));
             }
             (None | Some(InputMode::Search), KeyCode::Esc) => {
-                (self.typing, self.query.search) = (None, String::new());
+                self.typing = None;
+                self.query.search = String::new();
                 return Some(MetricsEffect::Load);
             }
             (Some(InputMode::Limit(_)), KeyCode::Enter) => return Some(self.add_rule()),
@@ -243,10 +243,8 @@ impl MetricsPage {
         let Some((sign, direction, number)) = limit else {
             return MetricsEffect::ShowError("write a limit as in > 90 or < 0.5");
         };
-        let (rule, fire) = (
-            format!("{}-{direction}", row.rule_prefix()),
-            format!("{sign} {number}"),
-        );
+        let rule = format!("{}-{direction}", row.rule_prefix());
+        let fire = format!("{sign} {number}");
         let record =
             json!({ "action": "add_rule", "rule": rule, "match": row.topic, "fire": fire });
         MetricsEffect::AddRule(format!("{rule}: {fire}"), record)

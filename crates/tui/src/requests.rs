@@ -156,10 +156,8 @@ impl RequestSender {
     async fn fetch_queues(&self, now_ms: u64) -> anyhow::Result<QueuesSnapshot> {
         let mut http = self.http.polling();
         let queues = http.get("/messages/queues").await?;
-        let (pattern, from) = (
-            REPORTS_PATTERN.replace('+', "%2B"),
-            now_ms.saturating_sub(REPORT_TTL_MS),
-        );
+        let pattern = REPORTS_PATTERN.replace('+', "%2B");
+        let from = now_ms.saturating_sub(REPORT_TTL_MS);
         // A failure of this request is tolerated, because an account may see queues without permission to read the
         // reports.
         let reports = http

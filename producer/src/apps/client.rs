@@ -82,8 +82,10 @@ pub struct ScrapeClient {
 impl ScrapeClient {
     /// Reads the certificates of a target. It starts no thread, so it may be called before the producer forks.
     pub fn new(target: &ScrapeTarget) -> anyhow::Result<Self> {
-        let (settings, mut url) = (&target.settings, target.url.clone());
-        let (follows, is_container) = (settings.follow_redirects, target.is_container);
+        let settings = &target.settings;
+        let mut url = target.url.clone();
+        let follows = settings.follow_redirects;
+        let is_container = target.is_container;
         let redirects = Policy::custom(move |attempt| {
             // A container must not make the producer fetch any other address.
             let is_same_origin = attempt

@@ -289,7 +289,8 @@ impl ScrapeConfig {
                 "the label {name} is not supported: use another job"
             );
         }
-        let (scheme, address) = (get("__scheme__"), get("__address__"));
+        let scheme = get("__scheme__");
+        let address = get("__address__");
         ensure!(
             matches!(scheme, "http" | "https"),
             "scheme must be http or https"

@@ -72,7 +72,8 @@ pub fn parse(response: &[u8]) -> impl Iterator<Item = Result<SampleLine<'_>, usi
             }
             let (keyword, rest) = text?[1..].trim_start().split_once([' ', '\t'])?;
             let (name, text) = rest.trim_start().split_once([' ', '\t'])?;
-            let (name, text) = (name.trim_matches('"'), text.trim_start());
+            let name = name.trim_matches('"');
+            let text = text.trim_start();
             match keyword {
                 "TYPE" => families.entry(name).or_default().r#type = text,
                 "UNIT" => families.entry(name).or_default().unit = text,

@@ -149,7 +149,8 @@ pub(crate) fn run(
     pipe: &OwnedFd,
 ) -> io::Result<Infallible> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let (mut apps, mut lines) = (AppCollector::new(clock), PipeBuffer::default());
+        let mut apps = AppCollector::new(clock);
+        let mut lines = PipeBuffer::default();
         apps.set_targets(config.targets.clone());
         if let Some(address) = config.statsd {
             tokio::spawn(statsd::run(address, config.producer.clone(), apps.sink.clone()));

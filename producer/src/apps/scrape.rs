@@ -60,17 +60,14 @@ struct SeriesState {
 /// Scrapes the target until `cancel` is cancelled.
 pub async fn run(target: ScrapeTarget, sink: SampleSink, cancel: CancellationToken) {
     let scrape_interval = target.settings.interval;
-    let (mut scraper, mut client) = (Scraper::new(target), None);
-    let (mut ticks, mut aligner) = (
-        interval(scrape_interval),
-        TimestampAligner::new(scrape_interval),
-    );
+    let mut scraper = Scraper::new(target);
+    let mut client = None;
+    let mut ticks = interval(scrape_interval);
+    let mut aligner = TimestampAligner::new(scrape_interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     while cancel.run_until_cancelled(ticks.tick()).await.is_some() {
-        let (ts_ms, start_us) = (
-            aligner.align(sink.clock.wall_ms()),
-            sink.clock.monotonic_us(),
-        );
+        let ts_ms = aligner.align(sink.clock.wall_ms());
+        let start_us = sink.clock.monotonic_us();
         let fetching = fetch(&mut client, &scraper.target);
         let Some(response) = cancel.run_until_cancelled(fetching).await else {
             break;
@@ -124,9 +121,12 @@ impl Scraper {
         now_ms: u64,
     ) -> Option<String> {
         if Duration::from_millis(now_ms - self.described_since_ms) >= METADATA_INTERVAL {
-            (self.described, self.described_since_ms) = (HashSet::new(), now_ms);
+            self.described = HashSet::new();
+            self.described_since_ms = now_ms;
         }
-        let (mut scraped, mut rejected, mut last_error) = (0, 0, response.as_ref().err().cloned());
+        let mut scraped = 0;
+        let mut rejected = 0;
+        let mut last_error = response.as_ref().err().cloned();
         for (count, line) in parse(response.as_deref().unwrap_or_default()).enumerate() {
             let result = match line {
                 _ if count == LINES_MAX => {
@@ -159,7 +159,8 @@ impl Scraper {
                 kept.len()
             );
             kept.into_iter().for_each(|state| state.value = None);
-            (is_up, last_error) = (false, Some(error));
+            is_up = false;
+            last_error = Some(error);
         }
         let ScrapeTarget {
             job,
@@ -294,7 +295,8 @@ impl Scraper {
             series.retain(|field, state| {
                 let value = state.value.take();
                 if std::mem::replace(&mut state.was_present, value.is_some()) || value.is_some() {
-                    (state.last_sample_ms, has_samples) = (now_ms, true);
+                    state.last_sample_ms = now_ms;
+                    has_samples = true;
                     writer.push(field, &value.unwrap_or(STALE).into());
                 }
                 now_ms - state.last_sample_ms < SERIES_TTL_MS

@@ -32,7 +32,8 @@ pub struct SeriesTable<T> {
 
 impl<T: Default> SeriesTable<T> {
     pub fn new(job: &str, instance: &str) -> Self {
-        let (job, instance) = (job.to_owned(), instance.to_owned());
+        let job = job.to_owned();
+        let instance = instance.to_owned();
         Self {
             job,
             instance,

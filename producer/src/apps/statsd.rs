@@ -107,13 +107,12 @@ pub async fn run(address: SocketAddr, producer: String, sink: SampleSink) {
             }
         }
     });
-    let (mut aggregator, mut packet, mut ticks) = (
-        StatsdAggregator::new(producer),
-        vec![0; 1 << 16],
-        interval(FLUSH_INTERVAL),
-    );
+    let mut aggregator = StatsdAggregator::new(producer);
+    let mut packet = vec![0; 1 << 16];
+    let mut ticks = interval(FLUSH_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let (mut flushed_ms, mut aligner) = (clock.wall_ms(), TimestampAligner::new(FLUSH_INTERVAL));
+    let mut flushed_ms = clock.wall_ms();
+    let mut aligner = TimestampAligner::new(FLUSH_INTERVAL);
     loop {
         tokio::select! {
             received = socket.recv(&mut packet) => aggregator.ingest(&packet[..received.unwrap_or_default()]),
@@ -151,7 +150,8 @@ impl StatsdAggregator {
             }
             self.rejected += 1;
             if self.rejected.is_power_of_two() {
-                let (count, line) = (self.rejected, line.chars().take(100).collect::<String>());
+                let count = self.rejected;
+                let line = line.chars().take(100).collect::<String>();
                 warn!(
                     "StatsD line is invalid or exceeds the limit of {PER_SOURCE_MAX} series ({count} so far): {line:?}"
                 );
@@ -167,8 +167,12 @@ impl StatsdAggregator {
     fn ingest_line(&mut self, line: &str) -> Option<()> {
         let (name, rest) = line.split_once(':')?;
         let mut parts = rest.split('|');
-        let (name, text, kind) = (sanitized(name), parts.next()?, parts.next()?);
-        let (mut weight, mut tags, mut has_tags) = (1.0, Vec::new(), false);
+        let name = sanitized(name);
+        let text = parts.next()?;
+        let kind = parts.next()?;
+        let mut weight = 1.0;
+        let mut tags = Vec::new();
+        let mut has_tags = false;
         for part in parts {
             if let Some(rate) = part.strip_prefix('@') {
                 let rate = rate
@@ -247,10 +251,8 @@ impl StatsdAggregator {
             .split(':')
             .map(|it| it.parse().ok())
             .collect::<Option<_>>()?;
-        let (count, sum) = (
-            values.len() as f64 * weight,
-            values.iter().sum::<f64>() * weight,
-        );
+        let count = values.len() as f64 * weight;
+        let sum = values.iter().sum::<f64>() * weight;
         if !sum.is_finite() {
             return None;
         }
@@ -300,7 +302,8 @@ impl StatsdAggregator {
             .chain([(NAME, name)])
             .map(|(name, value)| (name.into(), value.into()));
         let state = self.series.get_or_insert(labels).ok()?;
-        (state.r#type, state.idle_flushes) = (kind, 0);
+        state.r#type = kind;
+        state.idle_flushes = 0;
         Some(state)
     }
 

@@ -24,8 +24,11 @@ const REFUSED_INTERVAL: Duration = Duration::from_secs(300);
 /// Sends the producer's own targets and the stored ones to `targets` whenever they change. While no broker responds,
 /// the previous ones stay.
 pub(super) async fn poll(config: AppsConfig, targets: watch::Sender<Vec<ScrapeTarget>>) {
-    let (mut brokers, mut client, mut current) = (config.brokers.clone(), None, Vec::new());
-    let (scope, mut interval) = (format!("targets/{}", config.producer), POLL_INTERVAL);
+    let mut brokers = config.brokers.clone();
+    let mut client = None;
+    let mut current = Vec::new();
+    let scope = format!("targets/{}", config.producer);
+    let mut interval = POLL_INTERVAL;
     loop {
         sleep(interval).await;
         interval = match fetch(&brokers, &mut client, &scope).await {

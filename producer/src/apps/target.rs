@@ -115,10 +115,8 @@ impl ScrapeArg {
     #[must_use]
     pub fn into_target(self, producer: &str, interval: Duration) -> ScrapeTarget {
         let Self { job, url } = self;
-        let (instance, settings) = (
-            instance_label(&url, producer),
-            Arc::new(ScrapeSettings::new(interval)),
-        );
+        let instance = instance_label(&url, producer);
+        let settings = Arc::new(ScrapeSettings::new(interval));
         ScrapeTarget {
             url,
             job,

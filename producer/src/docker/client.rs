@@ -345,7 +345,8 @@ impl DockerClient {
                 EVENT_ACTIONS.map(str::to_owned).to_vec(),
             ),
         ]);
-        let (since, until) = (since.map(timestamp), until.map(timestamp));
+        let since = since.map(timestamp);
+        let until = until.map(timestamp);
         let options = EventsOptions {
             since,
             until,

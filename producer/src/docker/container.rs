@@ -176,7 +176,8 @@ impl Container {
             if !details.is_running() {
                 // Keep the CPU and memory limits that were last read from the kernel, not those in the container's
                 // configuration.
-                (details.limit_cpus, details.limit_bytes) = (before.limit_cpus, before.limit_bytes);
+                details.limit_cpus = before.limit_cpus;
+                details.limit_bytes = before.limit_bytes;
             }
         }
         self.details.oom_killed |= self.exited_by_oom;
@@ -328,7 +329,8 @@ impl Container {
         if let Some(started_ms) = details.started_ms.filter(|_| details.is_running()) {
             self.write_event(ReportedEvent::Restart, started_ms, details, out);
             self.restarts_reported = details.restarts;
-            (self.stop_requests, self.oom_detected) = (StopRequests::default(), false);
+            self.stop_requests = StopRequests::default();
+            self.oom_detected = false;
         }
         self.reconciled_at = Some(now);
     }

@@ -233,7 +233,8 @@ impl ContainerDetails {
         oom_killed: bool,
         stop_requested: Option<bool>,
     ) -> Self {
-        let (state, health) = ("exited".to_owned(), "none".to_owned());
+        let state = "exited".to_owned();
+        let health = "none".to_owned();
         Self {
             state,
             health,

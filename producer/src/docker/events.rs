@@ -206,7 +206,8 @@ impl RecentUsage {
             self.samples.pop_front();
         }
         let memory_bytes = memory.field("bytes").unwrap_or(0.0);
-        let (cpu_percent, memory_percent) = (cpu.value(), memory.value());
+        let cpu_percent = cpu.value();
+        let memory_percent = memory.value();
         self.samples.push_back(UsageSample {
             ts_ms,
             cpu_percent,

@@ -32,7 +32,8 @@ pub fn last_lines(output: &[u8]) -> String {
 /// A header has one byte for the stream, three zero bytes, and four bytes with the length of the frame. Source:
 /// <https://docs.docker.com/reference/api/engine/version/v1.52/#tag/Container/operation/ContainerAttach>.
 pub fn join_frames(body: &[u8]) -> Vec<u8> {
-    let (mut output, mut rest) = (Vec::new(), body);
+    let mut output = Vec::new();
+    let mut rest = body;
     while let Some((header, after)) = rest.split_first_chunk::<8>() {
         let [0..=2, 0, 0, 0, length @ ..] = *header else {
             return body.to_vec();

@@ -156,7 +156,8 @@ async fn collect(
             };
             for address in addresses {
                 if watchers.len() < ENGINES_MAX && containers.add_engine(&address.to_string()) {
-                    let (updates, targets) = (sender.clone(), stats_targets.clone());
+                    let updates = sender.clone();
+                    let targets = stats_targets.clone();
                     watchers.push(
                         EngineWatcher::new(address, config, clock, interval, updates, targets)
                             .run(),

@@ -286,7 +286,8 @@ mod tests {
         stats: [ContainerStatsResponse; 2],
         cpus: Option<f64>,
     ) -> HashMap<Metric, Sample> {
-        let ([first, second], mut sampler) = (stats, ContainerSampler::default());
+        let [first, second] = stats;
+        let mut sampler = ContainerSampler::default();
         sampler.samples(ContainerReading::from_stats(first, at(1), cpus));
         sampler
             .samples(ContainerReading::from_stats(second, at(2), cpus))

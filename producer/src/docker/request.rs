@@ -123,7 +123,8 @@ async fn inspect(
                 let until_ms = details.started_ms.map(|ms| ms.saturating_add(1));
                 let past = past_events(client, id, since_ms, until_ms).await?;
                 if let Some((die_ms, exit)) = last_exit(&past) {
-                    (output_until_ms, details.previous_exit) = (die_ms, Some(exit));
+                    output_until_ms = die_ms;
+                    details.previous_exit = Some(exit);
                 }
             }
             let has_failed =

@@ -290,7 +290,8 @@ impl<'a> EngineWatcher<'a> {
             true => Duration::ZERO,
             false => INLINE_TIMEOUT,
         };
-        let (count, with_logs) = (self.response_count, self.config.send_logs);
+        let count = self.response_count;
+        let with_logs = self.config.send_logs;
         let mut pending = Box::pin(request.send(client.clone(), id.to_owned(), count, with_logs));
         match timeout(wait, &mut pending).await {
             Ok(response) => self.on_response(response).await,

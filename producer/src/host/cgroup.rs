@@ -141,7 +141,8 @@ impl<'a> CgroupMount<'a> {
     fn parse(line: &'a str) -> Option<Self> {
         let (left, right) = line.split_once(" - ")?;
         let mut left = left.split(' ').skip(3);
-        let (root, mount_point) = (left.next()?, left.next()?);
+        let root = left.next()?;
+        let mount_point = left.next()?;
         let mut right = right.splitn(3, ' ');
         let v1 = match right.next()? {
             "cgroup" => true,

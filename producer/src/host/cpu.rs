@@ -248,7 +248,8 @@ impl HostCpuTimes {
         // The sums are allowed to wrap around. On a host with 256 CPUs, the total time in nanoseconds overflows
         // after two years. Only differences between readings are used, so an overflow loses only one sample.
         let sum = |ticks: &[u64]| ticks.iter().fold(0, |sum: u64, one| sum.wrapping_add(*one));
-        let (total, idle) = (sum(&ticks), sum(&[ticks[IDLE], ticks[IO_WAIT]]));
+        let total = sum(&ticks);
+        let idle = sum(&[ticks[IDLE], ticks[IO_WAIT]]);
         let is_per_cpu_line = |line: &str| {
             line.strip_prefix("cpu")
                 .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))

@@ -357,11 +357,14 @@ impl Mount {
     fn parse(line: &str) -> Option<Self> {
         let (mount, system) = line.split_once(" - ")?;
         let mut mount = mount.split(' ').skip(2);
-        let (device, root, point) = (mount.next()?, mount.next()?, mount.next()?);
+        let device = mount.next()?;
+        let root = mount.next()?;
+        let point = mount.next()?;
         let can_write = |options: &str| options.split(',').any(|option| option == "rw");
         let is_writable = can_write(mount.next()?);
         let mut system = system.split(' ');
-        let (kind, source) = (system.next()?, system.next()?);
+        let kind = system.next()?;
+        let source = system.next()?;
         let options = system.next()?;
         let has_writers = can_write(options);
         // After an error, ext4 adds one of these options since Linux 6.15. Otherwise the kernel makes the file system

@@ -45,7 +45,8 @@ impl MemoryUsage {
             Cgroup::V1(_) => ("total_inactive_file", "total_rss"),
             Cgroup::V2(_) => ("inactive_file", "anon"),
         };
-        let (inactive, rss) = (parse_value(stat, inactive), parse_value(stat, rss));
+        let inactive = parse_value(stat, inactive);
+        let rss = parse_value(stat, rss);
         Self {
             bytes: working_set(usage, inactive),
             limit_bytes,

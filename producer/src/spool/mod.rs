@@ -364,7 +364,8 @@ impl Spool {
         index: usize,
         record: &OutgoingRecord,
     ) -> io::Result<SegmentWriter> {
-        let (first, producer_id) = (record.sequence, record.producer_id.clone());
+        let first = record.sequence;
+        let producer_id = record.producer_id.clone();
         let path = self.dir.join(file_name(first, &producer_id));
         let writer = SegmentWriter::create(&path)?;
         let bytes = writer.bytes();
@@ -431,7 +432,8 @@ fn recover_segment(path: PathBuf) -> io::Result<Option<Segment>> {
     };
     let bytes = fs::metadata(&path)?.len();
     let unacked = content.records.len() as u64;
-    let (first, last) = (first.sequence, last.sequence);
+    let first = first.sequence;
+    let last = last.sequence;
     Ok(Some(Segment {
         path,
         producer_id,

@@ -123,7 +123,8 @@ fn decode_record<'b>(
     let (topic, rest) = decode_text(rest)?;
     let (key, payload) = decode_text(rest)?;
     let sequence = u64::from_be_bytes(*sequence);
-    let (producer_id, payload) = (producer_id.clone(), payload.to_vec());
+    let producer_id = producer_id.clone();
+    let payload = payload.to_vec();
     Some((
         OutgoingRecord {
             producer_id,

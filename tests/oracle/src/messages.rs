@@ -50,7 +50,8 @@ impl Delivery {
     /// comes after a lower one, and a dead letter comes after all attempts in the original queue. The result is `false`
     /// for two copies of the message that have different ids in one queue.
     pub fn follows(&self, other: &Self) -> bool {
-        let (this, other) = (self.received, other.received);
+        let this = self.received;
+        let other = other.received;
         (this.is_dead_letter && !other.is_dead_letter)
             || (self.is_same_message(other) && this.attempt > other.attempt)
     }

@@ -68,10 +68,8 @@ pub(crate) struct OffsetSet {
 impl OffsetSet {
     /// Adds an offset. Returns `false` if the set already contained it.
     pub fn insert(&mut self, offset: Offset) -> bool {
-        let (word, bit) = (
-            self.words.entry(offset.0 / 64).or_default(),
-            1 << (offset.0 % 64),
-        );
+        let word = self.words.entry(offset.0 / 64).or_default();
+        let bit = 1 << (offset.0 % 64);
         let is_new = *word & bit == 0;
         *word |= bit;
         is_new

@@ -152,7 +152,8 @@ impl SimDisk {
     }
 
     fn file(&self, path: &Path, inner: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        let (disk, path) = (self.clone(), path.to_owned());
+        let disk = self.clone();
+        let path = path.to_owned();
         let (is_sync_deferred, has_assign) = Default::default();
         Arc::new(SimFile {
             disk,

@@ -44,7 +44,8 @@ use crate::trace::Trace;
 /// Returns an anonymous handle to a broker's store. The simulation uses it for its own requests, which do not come from
 /// a simulated client.
 fn anonymous_handle(node: &Node) -> StoreHandle {
-    let (store, from) = (node.store(), IpAddr::V4(Ipv4Addr::LOCALHOST));
+    let store = node.store();
+    let from = IpAddr::V4(Ipv4Addr::LOCALHOST);
     let request = AuthRequest {
         credential: Credential::None,
         from,
@@ -240,7 +241,9 @@ impl SimHost {
         let started = runtime.block_on(async { Instant::now() });
         let clock: SharedClock = self.clock.clone();
         let disk = SimDisk::new(self.disk.clone(), self.id, sim.trace.clone(), sim.bug);
-        let (logs, latency, log_clock) = (disk.clone(), self.latency.clone(), clock.clone());
+        let logs = disk.clone();
+        let latency = self.latency.clone();
+        let log_clock = clock.clone();
         let environment = NodeEnvironment {
             clock: clock.clone(),
             disk: Arc::new(disk),

@@ -60,7 +60,8 @@ pub fn with_skipped_compaction(checkpoint: &[u8]) -> Option<Vec<u8>> {
             .count();
         Some(start..start + digits)
     };
-    let (old, new) = (number("compacted_end")?, number("next_offset")?);
+    let old = number("compacted_end")?;
+    let new = number("next_offset")?;
     Some(
         [
             &checkpoint[..old.start],

@@ -179,14 +179,12 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
     watchdog::start();
     entropy::seed(seed);
     frozen_clock::freeze();
-    let (spec, verbose) = (
-        RunSpec {
-            seed,
-            mode: args.mode,
-            bug: bugs.first().copied(),
-        },
-        args.trace,
-    );
+    let spec = RunSpec {
+        seed,
+        mode: args.mode,
+        bug: bugs.first().copied(),
+    };
+    let verbose = args.trace;
     // The simulation runs in a new thread, because a thread draws the random keys of its hash maps only once. The
     // current thread may have drawn them while it parsed the command line, before the seed was set.
     let thread = std::thread::Builder::new()

@@ -168,7 +168,8 @@ impl Nemesis {
         let interval_us_max = rng.between(1_000_000, 6_000_000);
         let corruptible = rng.between(1, brokers);
         let faults = FaultCounts::default();
-        let (recoveries, admin) = (Vec::new(), ClusterAdmin::new(seed, brokers));
+        let recoveries = Vec::new();
+        let admin = ClusterAdmin::new(seed, brokers);
         Self {
             rng,
             enabled,
@@ -217,7 +218,8 @@ impl Nemesis {
     /// # Errors
     /// When a host cannot be started.
     pub fn step(&mut self, hosts: &mut Vec<SimHost>, sim: &SimContext) -> std::io::Result<()> {
-        let (now_us, net) = (sim.trace.now_us(), &sim.net);
+        let now_us = sim.trace.now_us();
+        let net = &sim.net;
         self.admin.step(sim, hosts)?;
         self.end_expired_faults(now_us, hosts, sim)?;
         if self
@@ -535,10 +537,8 @@ impl Nemesis {
     }
 
     fn degrade_disk(&mut self, kind: FaultKind, hosts: &mut [SimHost], until_us: u64) {
-        let (slowest_us, free_bytes) = (
-            self.rng.between(10_000, 500_000),
-            self.rng.between(0, 200 << 10),
-        );
+        let slowest_us = self.rng.between(10_000, 500_000);
+        let free_bytes = self.rng.between(0, 200 << 10);
         let syncs = usize::try_from(self.rng.below(20)).unwrap_or(0);
         let Some(host) = self.random_running_host(hosts) else {
             return;

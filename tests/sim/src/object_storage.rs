@@ -80,7 +80,8 @@ impl ObjectState {
 
 impl ObjectStorage for SimObjectStorage {
     fn put(&self, key: &str, content: &mut dyn Read) -> io::Result<()> {
-        let (mut state, mut bytes) = (self.state.lock(), Vec::new());
+        let mut state = self.state.lock();
+        let mut bytes = Vec::new();
         content.read_to_end(&mut bytes)?;
         state.check()?;
         if !state.objects.contains_key(key) && state.check().is_err() {
@@ -117,7 +118,8 @@ impl ObjectStorage for SimObjectStorage {
     }
 
     fn list(&self, directory: &str) -> io::Result<Vec<String>> {
-        let (mut state, prefix) = (self.state.lock(), format!("{directory}/"));
+        let mut state = self.state.lock();
+        let prefix = format!("{directory}/");
         state.check()?;
         let names = state
             .objects

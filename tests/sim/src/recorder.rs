@@ -143,7 +143,8 @@ impl HistoryRecorder {
 
     /// Adds a request to change a stream, which has just ended, to the [`Self::request_log`].
     pub fn log_request(&self, started_us: u64, text: &str) {
-        let (from, to) = (started_us as f64 / 1e6, self.now_us() as f64 / 1e6);
+        let from = started_us as f64 / 1e6;
+        let to = self.now_us() as f64 / 1e6;
         let line = format!("request from {from:.3} s to {to:.3} s: {text}");
         self.trace.log(format_args!("{line}"));
         self.inner.lock().request_log.push(line);
@@ -189,7 +190,8 @@ impl HistoryRecorder {
     /// Ends the recording of events. Returns the violations that the oracle found, and the number of further violations
     /// that were left out of the list.
     pub fn finish(&self) -> (Vec<Violation>, u64) {
-        let (mut inner, unused) = (self.inner.lock(), Oracle::new(self.limits));
+        let mut inner = self.inner.lock();
+        let unused = Oracle::new(self.limits);
         let (mut violations, omitted) = std::mem::take(&mut inner.streams).finish();
         let (more, more_omitted) = std::mem::replace(&mut inner.oracle, unused).finish();
         violations.extend(more);

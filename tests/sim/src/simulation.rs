@@ -493,7 +493,8 @@ impl Simulation {
                         host.clock.jump(CLOCK_JUMP_US);
                     }
                 }
-                let (term, broker) = (Term(group.term), BrokerId(host.id));
+                let term = Term(group.term);
+                let broker = BrokerId(host.id);
                 self.recorder.observe(&Event::LeaderObserved {
                     group: group.group,
                     term,
@@ -589,7 +590,8 @@ impl Simulation {
     }
 
     fn report(&self, extra: Vec<String>) -> RunReport {
-        let (counts, messages) = (self.recorder.counts(), self.recorder.queue_counts());
+        let counts = self.recorder.counts();
+        let messages = self.recorder.queue_counts();
         let in_streams = self.recorder.with_streams(StreamOracle::counts);
         let (violations, omitted) = self.recorder.finish();
         let mut texts: Vec<_> = violations.iter().map(ToString::to_string).collect();
@@ -612,10 +614,8 @@ impl Simulation {
             .flat_map(|host| &host.write_paths)
             .copied()
             .sum();
-        let (samples, transactions) = (
-            self.progress.samples.lock(),
-            self.progress.transactions.lock(),
-        );
+        let samples = self.progress.samples.lock();
+        let transactions = self.progress.transactions.lock();
         let counters = vec![
             ("simulated_us", self.now_us()),
             ("sent", counts.sent),
@@ -735,7 +735,8 @@ impl Simulation {
     /// counts.
     fn drain_queues(&mut self) -> std::io::Result<Option<String>> {
         let until_us = self.now_us() + DRAIN_US_MAX;
-        let (mut before, mut views) = (None, None);
+        let mut before = None;
+        let mut views = None;
         while self.now_us() < until_us {
             views = self.request(|store| async move { store.queues().await })?;
             // Two consecutive responses must agree. A single response can miss a message that moves between partitions,

@@ -14,7 +14,8 @@ fn frozen_clocks_do_not_advance() {
     assert!(before.1.elapsed().expect("advances") >= Duration::from_millis(2));
 
     frozen_clock::freeze();
-    let (instant, time) = (Instant::now(), SystemTime::now());
+    let instant = Instant::now();
+    let time = SystemTime::now();
     std::thread::sleep(Duration::from_millis(2));
     assert_eq!(instant.elapsed(), Duration::ZERO);
     assert_eq!(SystemTime::now(), time);

@@ -367,7 +367,9 @@ pub fn read_records(client: &mut LineClient, from: u64) -> Vec<(u32, u64, String
         .filter_map(|line| line.strip_prefix("PARTITION|"))
     {
         let fields: Vec<u64> = line.split('|').map(|f| f.parse().unwrap_or(0)).collect();
-        let (partition, mut next, end) = (fields[0] as u32, fields[2].max(from), fields[3]);
+        let partition = fields[0] as u32;
+        let mut next = fields[2].max(from);
+        let end = fields[3];
         for FetchedRecord {
             topic,
             offset,

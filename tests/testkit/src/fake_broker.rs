@@ -277,9 +277,11 @@ impl FakeBroker {
     /// Opens the port again. The records are kept, and new ones are acknowledged.
     pub fn restart(&self) {
         let mut state = self.lock();
-        (state.is_stopped, state.stop_acking_after) = (false, None);
+        state.is_stopped = false;
+        state.stop_acking_after = None;
         let listener = TcpListener::bind(self.address).expect("the reserved port");
-        let (shared, accepting) = (self.shared.clone(), listener.try_clone().expect("a copy"));
+        let shared = self.shared.clone();
+        let accepting = listener.try_clone().expect("a copy");
         let thread = thread::spawn(move || {
             for socket in accepting.incoming() {
                 let mut state = shared.lock();
@@ -287,7 +289,8 @@ impl FakeBroker {
                     return;
                 }
                 if let (Ok(socket), false) = (socket, state.closed) {
-                    let (number, shared) = (state.open_session(&socket), shared.clone());
+                    let number = state.open_session(&socket);
+                    let shared = shared.clone();
                     thread::spawn(move || session::serve(&socket, number, &shared));
                 }
             }
@@ -386,7 +389,8 @@ impl FakeBroker {
 
     /// Returns the states that were recorded under `alerts/{rule}/…`, in order.
     pub fn alert_states(&self, rule: &str) -> Vec<String> {
-        let (state, prefix) = (self.lock(), format!("alerts/{rule}/"));
+        let state = self.lock();
+        let prefix = format!("alerts/{rule}/");
         let alerts = state.partitions[0]
             .iter()
             .filter(|record| record.topic.starts_with(&prefix));

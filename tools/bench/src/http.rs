@@ -121,7 +121,8 @@ mod tests {
                 .iter()
                 .map(|chunk| format!("{:x}\r\n{chunk}\r\n", chunk.len())),
         );
-        let (mut events, mut found) = (SseParser::default(), Vec::new());
+        let mut events = SseParser::default();
+        let mut found = Vec::new();
         for chunk in input.as_bytes().chunks(step) {
             events.parse(chunk, &mut |number| found.push(number))?;
         }

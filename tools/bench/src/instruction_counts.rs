@@ -123,10 +123,8 @@ pub fn measure(
     };
     let mut costs = Vec::new();
     for workload in &WORKLOADS {
-        let (server, client) = (
-            runner.cost_per_record(workload, MeasuredSide::Server)?,
-            runner.cost_per_record(workload, MeasuredSide::Client)?,
-        );
+        let server = runner.cost_per_record(workload, MeasuredSide::Server)?;
+        let client = runner.cost_per_record(workload, MeasuredSide::Client)?;
         let cost = WorkloadCost {
             title: workload.title,
             server,
@@ -157,10 +155,8 @@ impl CountRunner<'_> {
             // record, noise can make `once` the higher one, so the subtraction saturates.
             Ok(to_f64(twice.saturating_sub(once)) / to_f64(self.records))
         };
-        let (instructions, allocations) = (
-            per_record(ValgrindTool::Instructions)?,
-            per_record(ValgrindTool::Allocations)?,
-        );
+        let instructions = per_record(ValgrindTool::Instructions)?;
+        let allocations = per_record(ValgrindTool::Allocations)?;
         Ok(ResourceCost {
             instructions,
             allocations,

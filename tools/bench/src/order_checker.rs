@@ -72,10 +72,8 @@ mod tests {
     use crate::systems::aklight::Aklight;
 
     fn check(records: &[(u64, &str)]) -> Result<()> {
-        let (driver, load) = (
-            Aklight::new(Path::new("aklight")),
-            RecordGenerator::new(4, 16)?,
-        );
+        let driver = Aklight::new(Path::new("aklight"));
+        let load = RecordGenerator::new(4, 16)?;
         let mut checker = OrderChecker::default();
         records.iter().try_for_each(|(number, header)| {
             let record = ReceivedRecord {

@@ -131,7 +131,8 @@ fn measured_systems<'a>(
                 drivers.filter(|driver| is_in_row(driver.name()) && driver.program().is_some());
             let to_system = |driver: &'a dyn SystemDriver| {
                 let load = Arc::clone(&load);
-                let (durability, low_latency) = (row.durability, row.low_latency);
+                let durability = row.durability;
+                let low_latency = row.low_latency;
                 let mut ctx = WorkloadContext {
                     driver,
                     durability,

@@ -200,7 +200,9 @@ pub fn send_pipelined(
     for (index, sender) in (0..).zip(senders.iter_mut()) {
         sender.set_remaining(records / count + u64::from(index < records % count));
     }
-    let (begin_ns, cpu_before, mut timed_out) = (now_ns(), own_cpu_seconds(), false);
+    let begin_ns = now_ns();
+    let cpu_before = own_cpu_seconds();
+    let mut timed_out = false;
     loop {
         if !timed_out && seconds_since(begin_ns) > seconds_max {
             timed_out = true;
@@ -208,7 +210,8 @@ pub fn send_pipelined(
                 .iter_mut()
                 .for_each(|sender| sender.set_remaining(0));
         }
-        let (mut progress, mut done) = (false, true);
+        let mut progress = false;
+        let mut done = true;
         for sender in senders.iter_mut() {
             progress |= sender.pump(window)?;
             done &= sender.acknowledged == sender.target;
@@ -249,7 +252,8 @@ pub fn send_sequentially(
     seconds: f64,
 ) -> Result<(SendStats, Histogram<u64>)> {
     let mut latencies = new_histogram();
-    let (begin_ns, cpu_before) = (now_ns(), own_cpu_seconds());
+    let begin_ns = now_ns();
+    let cpu_before = own_cpu_seconds();
     while seconds_since(begin_ns) < seconds {
         let sent_ns = now_ns();
         sender.send_one()?;

@@ -15,7 +15,8 @@ pub struct RoundSummary {
 pub fn summarize(values: &[f64]) -> Option<RoundSummary> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    let (min, max) = (*sorted.first()?, *sorted.last()?);
+    let min = *sorted.first()?;
+    let max = *sorted.last()?;
     let middle = sorted.len() / 2;
     let median = if sorted.len() % 2 == 1 {
         sorted[middle]

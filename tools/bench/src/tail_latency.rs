@@ -205,7 +205,8 @@ impl<'a> TailRun<'a> {
                 .context("it pushes no records")?;
             RecordReceiver::connect(servers.address(0), codec)
         };
-        let (steady, pausing) = (receiver()?, receiver()?);
+        let steady = receiver()?;
+        let pausing = receiver()?;
         let sender =
             RecordSender::connect(servers.address(0), driver.publisher(load, LoadShard::ALL))?;
         let first_ns = now_ns() + START_DELAY_NS;
@@ -312,7 +313,8 @@ impl<'a> TailRun<'a> {
             rate,
             ..
         } = self;
-        let (mut received_ns, mut error) = (None, None);
+        let mut received_ns = None;
+        let mut error = None;
         let received = steady.receive(&mut |number, record| {
             let now = *received_ns.get_or_insert_with(now_ns);
             let latency = now.saturating_sub(scheduled_ns(*first_ns, *rate, number));

@@ -78,10 +78,8 @@ fn run_once(key: &str) -> Vec<RoundResult> {
     let row = rows::all()
         .find(|row| row.key == key)
         .expect("a row of that name");
-    let (per_record, cumulative) = (
-        aklight(AklightMode::PerRecord),
-        aklight(AklightMode::Cumulative),
-    );
+    let per_record = aklight(AklightMode::PerRecord);
+    let cumulative = aklight(AklightMode::Cumulative);
     let agent = MonitoringAgent::Producer(aklight(AklightMode::PerRecord));
     let [mqtt, kafka] = [ListenerProtocol::Mqtt, ListenerProtocol::Kafka]
         .map(|it| AklightListener::new(program(), it));
@@ -114,10 +112,8 @@ fn value(outcome: &RoundResult, name: &str) -> f64 {
 #[test]
 fn sent_records_are_acknowledged_and_read_back() {
     for kind in [AklightMode::PerRecord, AklightMode::Cumulative] {
-        let (driver, load) = (
-            aklight(kind),
-            Arc::new(RecordGenerator::new(8, 100).expect("a load")),
-        );
+        let driver = aklight(kind);
+        let load = Arc::new(RecordGenerator::new(8, 100).expect("a load"));
         let servers = ServerGroup::start(&driver, Durability::Synced, false, 1).expect("a broker");
         let publisher = driver.publisher(&load, LoadShard::ALL);
         let sender = RecordSender::connect(servers.address(0), publisher).expect("connected");

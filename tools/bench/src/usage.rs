@@ -114,7 +114,8 @@ pub fn process_tree(root: u32) -> Vec<u32> {
         .filter_map(Result::ok);
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let parents: Vec<(u32, u32)> = pids.filter_map(|pid| Some((pid, parent(pid)?))).collect();
-    let (mut found, mut index) = (vec![root], 0);
+    let mut found = vec![root];
+    let mut index = 0;
     while let Some(current) = found.get(index).copied() {
         found.extend(
             parents

@@ -53,7 +53,8 @@ pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<TestBroker>> {
         let port = port_reservation::reserve_with_offsets(&[HTTP_PORT_OFFSET])
             .context("no port is free")?;
         let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let (line, http) = (local(port), local(port + HTTP_PORT_OFFSET));
+        let line = local(port);
+        let http = local(port + HTTP_PORT_OFFSET);
         let mut args = vec![
             "broker".to_owned(),
             format!("--node-id={id}"),

@@ -88,7 +88,8 @@ async fn send(
     number: u32,
     rng: &mut SmallRng,
 ) -> (RecordId, DeliveryHandle) {
-    let (key, topic) = (random_key(rng, number), random_topic(rng));
+    let key = random_key(rng, number);
+    let topic = random_topic(rng);
     let sequence = Some(ProducerSequence {
         producer: number,
         sequence: producer.next_sequence(),

@@ -180,7 +180,8 @@ impl ChaosHttpClient {
             .send()
             .await
             .map_err(|error| format!("{method} {url}: {error}"))?;
-        let (status, text) = (response.status(), response.text().await.unwrap_or_default());
+        let status = response.status();
+        let text = response.text().await.unwrap_or_default();
         if !status.is_success() {
             return Err(format!("{method} {url} returned {status}: {text}"));
         }

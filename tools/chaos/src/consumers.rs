@@ -164,7 +164,8 @@ impl ConsumerTask {
                 _ => None,
             })
             .await?;
-        let (consumer, topics) = (self.number, Some(self.topics.numbers()));
+        let consumer = self.number;
+        let topics = Some(self.topics.numbers());
         self.context.recorder.observe(&Event::Registered {
             consumer,
             topics,
@@ -174,7 +175,8 @@ impl ConsumerTask {
     }
 
     fn handle_reply(&self, reply: &Reply<'_>, session: &mut ConsumerSession) -> Result<(), String> {
-        let (recorder, consumer) = (&self.context.recorder, self.number);
+        let recorder = &self.context.recorder;
+        let consumer = self.number;
         if let (Some(observed), Reply::Message { topic, .. }) =
             (recorder.parse_record(reply), reply)
         {

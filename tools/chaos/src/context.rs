@@ -47,7 +47,8 @@ impl ChaosContext {
         seed: u64,
     ) -> (Self, watch::Sender<RunStage>) {
         let (sender, stage) = watch::channel(RunStage::Loading);
-        let (addresses, run_id) = (addresses.into(), run_id.into());
+        let addresses = addresses.into();
+        let run_id = run_id.into();
         (
             Self {
                 addresses,

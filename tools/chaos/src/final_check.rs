@@ -126,8 +126,10 @@ async fn write_probes_at(
                 sequence: numbered,
             };
             let record = context.recorder.record_send(attempt);
-            let ((key, payload), name) = (encode_fields(0, record), context.recorder.topic(topic));
-            let (key, payload) = (key.into(), payload.into());
+            let (key, payload) = encode_fields(0, record);
+            let name = context.recorder.topic(topic);
+            let key = key.into();
+            let payload = payload.into();
             let command = Command::ProduceOnce {
                 sequence,
                 topic: &name,
@@ -254,9 +256,11 @@ async fn fetch(
     id: PartitionId,
     offsets: Range<Offset>,
 ) -> Result<(Vec<ObservedRecord>, Offset), String> {
-    let (mut fetched, mut offset) = (Vec::new(), offsets.start);
+    let mut fetched = Vec::new();
+    let mut offset = offsets.start;
     while offset < offsets.end {
-        let (partition, max) = (Some(id), FETCH_BATCH_RECORDS);
+        let partition = Some(id);
+        let max = FETCH_BATCH_RECORDS;
         let mut next = None;
         let command = Command::Fetch {
             pattern,

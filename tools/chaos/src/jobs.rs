@@ -93,7 +93,8 @@ pub async fn run(
         EXIT_SUCCESS
     });
     problems.extend(processes.iter().flat_map(ChildProcess::panics));
-    let (timeline, longest_s) = (&chaos.timeline, run.longest_ms.get() as f64 / 1000.0);
+    let timeline = &chaos.timeline;
+    let longest_s = run.longest_ms.get() as f64 / 1000.0;
     timeline.line(&format!("\nkills        {}", run.kills.get()));
     timeline.line(&format!(
         "results      {}, the slowest in {longest_s:.1} s",
@@ -198,12 +199,14 @@ impl JobsTest<'_> {
 
     /// Runs queries and jobs until the test ends. Returns the rows that the client's topic must hold.
     async fn client(&self, name: &str, mut rng: SmallRng) -> anyhow::Result<Vec<String>> {
-        let (mut published, file) = (Vec::new(), self.dir.join(format!("{name}.toml")));
+        let mut published = Vec::new();
+        let file = self.dir.join(format!("{name}.toml"));
         for number in (1_u64..).take_while(|_| !self.is_stopping.get()) {
             let query = self
                 .sales
                 .random_query(&format!("{name}-{number}"), &mut rng);
-            let (sql, start_ms) = (&query.sql, self.chaos.clock.monotonic_ms());
+            let sql = &query.sql;
+            let start_ms = self.chaos.clock.monotonic_ms();
             if number % 2 == 1 {
                 let output = self
                     .run_with_retry(name, &["sql", sql], &["sql", sql])
@@ -293,7 +296,8 @@ fn compare(mut actual: Vec<String>, mut expected: Vec<String>) -> anyhow::Result
             .cloned()
             .unwrap_or_else(|| "no row".to_owned())
     };
-    let (actual_len, expected_len) = (actual.len(), expected.len());
+    let actual_len = actual.len();
+    let expected_len = expected.len();
     ensure!(
         actual == expected,
         "{actual_len} rows for {expected_len}, and {} instead of {}",

@@ -206,7 +206,8 @@ fn run_local_cluster(chaos: &ChaosRun, args: &ChaosArgs) -> anyhow::Result<ExitC
     file_mode::set_private_umask();
     fs::create_dir_all(&dir).with_context(|| format!("{} cannot be created", dir.display()))?;
     let dir = dir.canonicalize()?;
-    let (count, seed) = (usize::from(args.brokers), chaos.seed);
+    let count = usize::from(args.brokers);
+    let seed = chaos.seed;
     chaos.timeline.line(&format!(
         "{count} brokers, seed {seed}, data in {}",
         dir.display()
@@ -236,11 +237,9 @@ fn run_record_workload(
     keep: bool,
 ) -> anyhow::Result<(ExitCode, bool)> {
     let small_disk = mount_small_disk(chaos, &brokers);
-    let (http, clock, timeline) = (
-        ChaosHttpClient::new()?,
-        chaos.clock.clone(),
-        chaos.timeline.clone(),
-    );
+    let http = ChaosHttpClient::new()?;
+    let clock = chaos.clock.clone();
+    let timeline = chaos.timeline.clone();
     let mut nemesis = Nemesis::new(brokers, small_disk, http, clock, timeline, rng);
     let (exit, is_clean) = block_on(chaos.run_with_nemesis(&mut nemesis))?;
     if let Some(victim) = nemesis.small_disk_broker().filter(|_| keep || !is_clean) {
@@ -261,7 +260,8 @@ fn mount_small_disk(chaos: &ChaosRun, brokers: &[TestBroker]) -> Option<(usize, 
     let bytes = SMALL_DISK_BYTES + records as u64 * RECORD_BYTES;
     match SmallDisk::mount(&brokers[victim].dir, bytes) {
         Ok(disk) => {
-            let (name, mib) = (brokers[victim].id, bytes >> 20);
+            let name = brokers[victim].id;
+            let mib = bytes >> 20;
             chaos.timeline.line(&format!(
                 "broker{name} has a {mib} MiB disk that is filled at times"
             ));
@@ -319,7 +319,8 @@ impl ChaosRun {
         let mut workload = self.start_workload(addresses, http.clone());
         queue::start(&workload.context, &mut workload.producers);
         let recorder = Arc::clone(&workload.context.recorder);
-        let (context, timeline) = (workload.context.clone(), self.timeline.clone());
+        let context = workload.context.clone();
+        let timeline = self.timeline.clone();
         let streams = StreamWorkload {
             context,
             http,
@@ -453,7 +454,8 @@ impl ChaosRun {
             &self.run_id,
             self.seed,
         );
-        let (mut producers, mut background) = (JoinSet::new(), JoinSet::new());
+        let mut producers = JoinSet::new();
+        let mut background = JoinSet::new();
         let rate = self.records_per_second / f64::from(PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS + 1);
         for number in 0..PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS {
             let idempotent = number >= PLAIN_PRODUCERS;

@@ -167,7 +167,8 @@ impl ProducerTask {
         }
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut send_budget, mut disconnecting) = (0.0, false);
+        let mut send_budget = 0.0;
+        let mut disconnecting = false;
         loop {
             while let Some(line) = conn.next_line()? {
                 let reply = Reply::decode(&line).map_err(|error| error.to_string())?;
@@ -242,7 +243,8 @@ impl ProducerTask {
         };
         let topic = &recorder.topic(record.topic);
         let (key, payload) = encode_fields(record.key, record.id);
-        let (key, payload) = (key.into(), payload.into());
+        let key = key.into();
+        let payload = payload.into();
         conn.enqueue(&match sequence {
             Some(sequence) => Command::ProduceOnce {
                 sequence,

@@ -131,13 +131,16 @@ impl QueueSender {
     }
 
     async fn run_connection(&mut self, conn: &mut LineConnection) -> Result<(), String> {
-        let (id, mode) = (&self.client.queue, ProducerMode::PerRecord);
+        let id = &self.client.queue;
+        let mode = ProducerMode::PerRecord;
         let topic = format!("{TOPIC_PREFIX}{id}");
         request_ok(conn, &Command::RegisterProducer { id, mode }).await?;
         while let Some((message, group)) = self.pending.or_else(|| self.next_message()) {
             self.pending = Some((message, group));
             let (key, payload) = encode_fields(group, RecordId(message));
-            let (sequence, key, payload) = (message + 1, key.into(), payload.into());
+            let sequence = message + 1;
+            let key = key.into();
+            let payload = payload.into();
             let command = Command::ProduceOnce {
                 sequence,
                 topic: &topic,
@@ -242,9 +245,10 @@ impl QueueWorker {
             is_dead_letter,
             tasks,
         } = self;
-        let (queue, visibility_timeout_ms) = (&client.queue, Some(VISIBILITY_TIMEOUT_MS));
-        let (requested_us, visibility_timeout_us) =
-            (client.now_us(), u64::from(VISIBILITY_TIMEOUT_MS) * 1000);
+        let queue = &client.queue;
+        let visibility_timeout_ms = Some(VISIBILITY_TIMEOUT_MS);
+        let requested_us = client.now_us();
+        let visibility_timeout_us = u64::from(VISIBILITY_TIMEOUT_MS) * 1000;
         let command = Command::Receive {
             queue,
             max: RECEIVE_MAX,
@@ -294,7 +298,8 @@ impl QueueWorker {
         received: ReceivedMessage,
     ) -> Result<(), String> {
         let client = &self.client;
-        let (queue, receipt) = (&client.queue, Receipt::new(received.id, received.attempt));
+        let queue = &client.queue;
+        let receipt = Receipt::new(received.id, received.attempt);
         if !received.is_dead_letter && received.message.is_multiple_of(POISON_EVERY) {
             client.record(QueueClientEvent::NackSent {
                 received,

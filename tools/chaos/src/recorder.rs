@@ -304,7 +304,8 @@ impl HistoryRecorder {
         else {
             return None;
         };
-        let (partition, offset) = (*partition, *offset);
+        let partition = *partition;
+        let offset = *offset;
         let numbers = self
             .topic_number(topic)
             .zip(parse_number(key))
@@ -393,8 +394,11 @@ mod tests {
     use super::*;
 
     fn message<'a>(topic: &'a str, key: &'a [u8], payload: &'a [u8]) -> Reply<'a> {
-        let (key, payload) = (key.into(), payload.into());
-        let (offset, partition, attributes) = (Offset(4), PartitionId(1), Default::default());
+        let key = key.into();
+        let payload = payload.into();
+        let offset = Offset(4);
+        let partition = PartitionId(1);
+        let attributes = Default::default();
         Reply::Message {
             topic,
             offset,

@@ -63,7 +63,8 @@ impl Sales {
     /// Generates a random query with its result: a filter, sums, or a ranking.
     pub fn random_query(&self, tag: &str, rng: &mut impl Rng) -> TestQuery {
         let first = rng.random_range(0..SALES / 2);
-        let (sales, selected) = (format!("sales WHERE id >= {first}"), &self.0[first..]);
+        let sales = format!("sales WHERE id >= {first}");
+        let selected = &self.0[first..];
         let (sql, rows) = match rng.random_range(0..3) {
             0 => (
                 format!("SELECT id, cents FROM {sales} AND cents >= {CENTS_LARGE}"),
@@ -105,7 +106,8 @@ fn sums_by_store(sales: &[Sale]) -> Vec<String> {
     let mut sums = BTreeMap::<_, (u64, u64)>::new();
     for sale in sales {
         let (count, cents) = sums.entry(sale.store).or_default();
-        (*count, *cents) = (*count + 1, *cents + u64::from(sale.cents));
+        *count = *count + 1;
+        *cents = *cents + u64::from(sale.cents);
     }
     sums.iter()
         .map(|(store, (count, cents))| format!("{store},{count},{cents}"))

@@ -114,7 +114,8 @@ impl StreamWorkload {
 
     /// Runs the clients until the load has ended and the consumer has all records. Then reads every broker.
     pub async fn run(self) {
-        let (recorder, mut context) = (&self.context.recorder, self.context.clone());
+        let recorder = &self.context.recorder;
+        let mut context = self.context.clone();
         let steps = async {
             tokio::join!(
                 self.produce(1, false),
@@ -192,7 +193,8 @@ impl StreamWorkload {
         let views: Vec<StreamView> =
             serde_json::from_value(response["streams"].clone()).map_err(|it| it.to_string())?;
         for view in &views {
-            let (stream, partitions) = (view.name.clone(), partition_ids(view));
+            let stream = view.name.clone();
+            let partitions = partition_ids(view);
             self.record(&StreamEvent::Listed { stream, partitions });
         }
         Ok(views)
@@ -200,8 +202,10 @@ impl StreamWorkload {
 
     /// Sends one record after another until the load has ended. Each is repeated until it is acknowledged.
     async fn produce(&self, number: u64, is_compacted: bool) {
-        let (id, mut rng) = (format!("streams-{number}"), self.rng(number));
-        let (mut acked, mut open) = (VecDeque::<PendingRecord>::new(), None);
+        let id = format!("streams-{number}");
+        let mut rng = self.rng(number);
+        let mut acked = VecDeque::<PendingRecord>::new();
+        let mut open = None;
         while !self.context.has_reached(RunStage::Draining) {
             let pending = if !acked.is_empty() && rng.random_ratio(1, 10) {
                 acked[rng.random_range(0..acked.len())].clone()
@@ -324,7 +328,8 @@ impl StreamWorkload {
 
     /// Changes streams until the load has ended. No request is repeated, so a fault may interrupt any of them.
     async fn administer(&self) {
-        let (mut rng, mut number) = (self.rng(4), 0_u64);
+        let mut rng = self.rng(4);
+        let mut number = 0_u64;
         while !self.context.has_reached(RunStage::Draining) {
             number += 1;
             let broker = rng.random_range(0..self.context.addresses.len());
@@ -344,10 +349,8 @@ impl StreamWorkload {
         number: u64,
         rng: &mut SmallRng,
     ) {
-        let (claim, choice) = (
-            CLAIMS[rng.random_range(0..CLAIMS.len())],
-            rng.random_range(0..7_u8),
-        );
+        let claim = CLAIMS[rng.random_range(0..CLAIMS.len())];
+        let choice = rng.random_range(0..7_u8);
         let mut deleted = None;
         let (method, path, body) = match views.iter().find(|view| view.topics == [claim]) {
             None => {
@@ -367,7 +370,8 @@ impl StreamWorkload {
             Some(view) if choice < 4 => {
                 let StreamPartitionView { id, start, end, .. } =
                     view.partitions[rng.random_range(0..view.partitions.len())];
-                let (partition, before) = (PartitionId(id), Offset(start.midpoint(end)));
+                let partition = PartitionId(id);
+                let before = Offset(start.midpoint(end));
                 self.record(&StreamEvent::DeletingRecords { partition, before });
                 let path = format!(
                     "/{}/records?partition={partition}&before={before}",
@@ -399,7 +403,8 @@ impl StreamWorkload {
 
     /// Reports all records of the workload that a broker has.
     async fn read_broker(&self, broker: usize) -> Result<(), String> {
-        let (started_us, mut records) = (self.context.clock.monotonic_us(), Vec::new());
+        let started_us = self.context.clock.monotonic_us();
+        let mut records = Vec::new();
         let views = self.list(broker).await?;
         self.check_fresh(started_us)?;
         let mut conn = self.open(broker).await?;
@@ -426,10 +431,12 @@ impl StreamWorkload {
         conn: &mut LineConnection,
         view: &StreamPartitionView,
     ) -> Result<Vec<StoredRecord>, String> {
-        let (partition, max) = (Some(PartitionId(view.id)), FETCH_RECORDS_DEFAULT);
+        let partition = Some(PartitionId(view.id));
+        let max = FETCH_RECORDS_DEFAULT;
         let mut records: Vec<StoredRecord> = Vec::new();
         loop {
-            let (count, started_us) = (records.len(), self.context.clock.monotonic_us());
+            let count = records.len();
+            let started_us = self.context.clock.monotonic_us();
             let offset = records
                 .last()
                 .map_or(Offset(view.start), |last| last.position.1.next());
@@ -516,8 +523,10 @@ async fn send(
             .await?;
     }
     let (payload, attributes) = pending.kind.encode(pending.record);
-    let (sequence, topic) = (pending.record.0 + 1, pending.topic);
-    let (key, payload) = (pending.key.as_bytes().into(), payload.into());
+    let sequence = pending.record.0 + 1;
+    let topic = pending.topic;
+    let key = pending.key.as_bytes().into();
+    let payload = payload.into();
     let command = if pending.kind == RecordKind::Tombstone {
         let options = Box::new(ProduceOptions {
             sequence: Some(sequence),

@@ -58,7 +58,8 @@ fn libraries_are_confined_to_their_modules() {
 /// does the child process that exchanges a join token.
 #[test]
 fn the_producer_has_a_runtime_only_in_two_collectors() {
-    let [docker, apps] = ["producer/src/docker/", "producer/src/apps/"];
+    let docker = "producer/src/docker/";
+    let apps = "producer/src/apps/";
     assert_confined(
         "tokio::",
         "producer/",

@@ -278,7 +278,8 @@ fn no_port_executes_the_body_of_an_http_request() {
             let body = format!("\nAUTH|{key}\nPRODUCE|attack||from a web page\nQUIT\n");
             let request = format!("POST /{path} HTTP/1.1\r\nHost: localhost\r\n\r\n{body}");
             for port in [server.broker.address, server.kafka, server.mqtt] {
-                let (mut socket, mut response) = (send_raw(port, &request), Vec::new());
+                let mut socket = send_raw(port, &request);
+                let mut response = Vec::new();
                 // A port that closes the connection with unread input resets it.
                 let end = socket
                     .read_to_end(&mut response)

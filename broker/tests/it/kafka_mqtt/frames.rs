@@ -30,7 +30,8 @@ pub fn request(
 }
 
 pub fn batch(sequence: Option<i32>, count: u64) -> Vec<u8> {
-    let (mut batches, mut bytes) = (BatchEncoder::default(), Vec::new());
+    let mut batches = BatchEncoder::default();
+    let mut bytes = Vec::new();
     batches.producer = sequence.map(|sequence| BatchProducer {
         id: 1,
         epoch: 0,
@@ -136,7 +137,8 @@ pub fn text(text: &str) -> Vec<u8> {
 }
 
 pub fn frame(first: u8, parts: &[&[u8]]) -> Vec<u8> {
-    let (mut frame, body) = (vec![first], parts.concat());
+    let mut frame = vec![first];
+    let body = parts.concat();
     put_varint(&mut frame, body.len() as u64);
     [frame, body].concat()
 }
@@ -159,10 +161,8 @@ pub fn connect(options: ConnectOptions<'_>) -> Vec<u8> {
         ]
         .concat()
     });
-    let (head, key) = (
-        [5, flags, 0, 0, properties.len() as u8],
-        key.map(text).unwrap_or_default(),
-    );
+    let head = [5, flags, 0, 0, properties.len() as u8];
+    let key = key.map(text).unwrap_or_default();
     frame(
         CONNECT,
         &[&text("MQTT"), &head, properties, &text(id), &will, &key],
@@ -256,10 +256,8 @@ fn admin_frame(rng: &mut SmallRng) -> Vec<u8> {
         "1",
         "9223372036854775807",
     ];
-    let (name, value) = (
-        *names.choose(rng).expect("some"),
-        *values.choose(rng).expect("some"),
-    );
+    let name = *names.choose(rng).expect("some");
+    let value = *values.choose(rng).expect("some");
     let topic = *["t", "g", "_all_", "a..b"].choose(rng).expect("some");
     let number: i32 = rng.random_range(-2..4);
     match rng.random_range(0..8) {

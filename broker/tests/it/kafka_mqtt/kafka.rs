@@ -26,7 +26,8 @@ fn compressed_batch(codec: u8, records: &[u8]) -> Vec<u8> {
     // A batch has its length at byte 8, its checksum at 17, its attributes at 21, and its records at 61.
     let mut bytes = [&batch(None, 1)[..61], records].concat();
     bytes[22] |= codec;
-    let (length, checksum) = (bytes.len() as u32 - 12, crc32c::crc32c(&bytes[21..]));
+    let length = bytes.len() as u32 - 12;
+    let checksum = crc32c::crc32c(&bytes[21..]);
     bytes[8..12].copy_from_slice(&length.to_be_bytes());
     bytes[17..21].copy_from_slice(&checksum.to_be_bytes());
     bytes
@@ -61,7 +62,8 @@ impl KafkaTestClient {
     /// Reads the error code and the offset of each batch of a Produce request.
     fn produced(&mut self) -> Vec<(i16, i64)> {
         let topic = |r: &mut Decoder<'_>| {
-            let (_name, _partition) = (r.string()?, r.take(8)?);
+            let _name = r.string()?;
+            let _partition = r.take(8)?;
             let response = (r.i16()?, r.i64()?);
             r.i64().map(|_| response)
         };
@@ -118,7 +120,9 @@ impl KafkaTestClient {
             let _throttle = r.since(3, Decoder::i32)?;
             let _brokers = r.list(|r| Some((r.i32()?, r.string()?, r.i32()?, r.string()?)))?;
             let _cluster = (r.since(2, Decoder::string)?, r.take(8)?);
-            let (code, _name, _is_internal) = (r.i16()?, r.string()?, r.i8()?);
+            let code = r.i16()?;
+            let _name = r.string()?;
+            let _is_internal = r.i8()?;
             Some((code, r.i32()?))
         })
     }
@@ -130,7 +134,9 @@ impl KafkaTestClient {
         });
         self.call(&describe, |r| {
             let _resource = (r.take(10)?, r.string()?, r.i8()?, r.string()?, r.i32()?);
-            let (_name, value, _is_read_only) = (r.string()?, r.string()?, r.i8()?);
+            let _name = r.string()?;
+            let value = r.string()?;
+            let _is_read_only = r.i8()?;
             Some((value.to_owned(), r.i8()? == 1))
         })
     }
@@ -204,12 +210,10 @@ fn evicted_producers_continue_in_order() {
     let server = KafkaMqttBroker::start(&[]);
     let mut kafka = server.kafka_client();
     assert_eq!(kafka.produce("metrics.idle", Some(0), 1).0, 0);
-    let (names, first) = (
-        (0..16_384)
-            .map(|n| format!("metrics.t{n}"))
-            .collect::<Vec<_>>(),
-        batch(Some(0), 1),
-    );
+    let names = (0..16_384)
+        .map(|n| format!("metrics.t{n}"))
+        .collect::<Vec<_>>();
+    let first = batch(Some(0), 1);
     let batches: Vec<_> = names
         .iter()
         .map(|name| (name.as_str(), &first[..]))
@@ -313,7 +317,8 @@ fn decompression_does_not_delay_other_clients() {
     let server = KafkaMqttBroker::start(&[]);
     let mut flooding = [(); 8].map(|()| server.kafka_client());
     for kafka in &flooding {
-        let (mut socket, requests) = (kafka.0.try_clone().expect("a socket"), requests.clone());
+        let mut socket = kafka.0.try_clone().expect("a socket");
+        let requests = requests.clone();
         // The write fails when the test stops the broker.
         std::thread::spawn(move || socket.write_all(&requests));
     }
@@ -384,7 +389,9 @@ fn members_cannot_grow_beyond_the_memory_of_the_coordinator() {
             out.count(1).string("range").bytes(&vec![0; bytes])
         });
         kafka.call(&join, |r| {
-            let (code, _generation, _protocol) = (r.i16()?, r.i32()?, r.string()?);
+            let code = r.i16()?;
+            let _generation = r.i32()?;
+            let _protocol = r.string()?;
             Some((code, r.string()?.to_owned()))
         })
     };
@@ -403,7 +410,8 @@ fn members_cannot_grow_beyond_the_memory_of_the_coordinator() {
 #[test]
 fn a_corrupt_batch_is_not_stored_and_its_neighbour_may_be_sent_again() {
     let server = KafkaMqttBroker::start(&[]);
-    let (mut kafka, good) = (server.kafka_client(), batch(None, 2));
+    let mut kafka = server.kafka_client();
+    let good = batch(None, 2);
     let mut bad = good.clone();
     *bad.last_mut().expect("bytes") ^= 1;
     kafka.send(&produce(&[
@@ -419,7 +427,8 @@ fn a_corrupt_batch_is_not_stored_and_its_neighbour_may_be_sent_again() {
 #[test]
 fn an_old_offset_is_out_of_range_only_if_its_topic_has_lost_a_record() {
     let server = KafkaMqttBroker::start(&TWO_SEGMENTS);
-    let (mut kafka, mut client) = (server.kafka_client(), server.broker.connect());
+    let mut kafka = server.kafka_client();
+    let mut client = server.broker.connect();
     assert_eq!(kafka.produce("metrics.quiet", None, 1), (0, 0));
     outlive_retention(&mut client);
     let (_, later) = kafka.produce("metrics.quiet", None, 1);
@@ -753,7 +762,8 @@ fn a_waiting_fetch_ends_with_a_record_or_with_the_deletion_of_its_topic() {
     // The wait is longer than the timeout of the socket.
     const WAIT_MS: i32 = 300_000;
     let server = KafkaMqttBroker::start(&[]);
-    let (mut reader, mut writer) = (server.kafka_client(), server.kafka_client());
+    let mut reader = server.kafka_client();
+    let mut writer = server.kafka_client();
     assert_eq!(writer.create("a", 1, &[]), 0);
     reader.send_fetch(("a", 0), 0, WAIT_MS);
     writer.produce("metrics.a", None, 1);

@@ -21,9 +21,12 @@ const TOPIC: &str = "metrics.a";
 
 /// Returns a batch with these keys and payloads. An empty key is sent as null.
 fn batch_of(records: &[(&str, &str)]) -> Vec<u8> {
-    let (mut batches, mut bytes) = (BatchEncoder::default(), Vec::new());
+    let mut batches = BatchEncoder::default();
+    let mut bytes = Vec::new();
     for (offset, (key, payload)) in (0..).zip(records) {
-        let (topic, key, payload) = (&b""[..], key.as_bytes(), payload.as_bytes());
+        let topic = &b""[..];
+        let key = key.as_bytes();
+        let payload = payload.as_bytes();
         let attributes = RecordAttributes::NONE;
         let record = RawRecord {
             time_us: 0,
@@ -84,11 +87,13 @@ fn produce_all(socket: &mut TcpStream, topic: &str, batches: &[Vec<u8>]) -> Vec<
 fn requests_that_arrive_together_get_their_own_results() {
     let server = KafkaMqttBroker::start(&[]);
     let mut socket = open_socket(server.kafka);
-    let (mut batches, mut expected) = (Vec::new(), Vec::new());
+    let mut batches = Vec::new();
+    let mut expected = Vec::new();
     let mut corrupt = batch(None, 1);
     *corrupt.last_mut().expect("bytes") ^= 1;
     for first in (0..300).step_by(3) {
-        let (stored, offset) = (batch(Some(first), 2), i64::from(first));
+        let stored = batch(Some(first), 2);
+        let offset = i64::from(first);
         batches.extend([
             stored.clone(),
             corrupt.clone(),
@@ -105,11 +110,10 @@ fn requests_that_arrive_together_get_their_own_results() {
 #[test]
 fn responses_keep_their_order_until_a_request_without_acks_fails() {
     let server = KafkaMqttBroker::start(&[]);
-    let (mut socket, one) = (open_socket(server.kafka), batch(None, 1));
-    let (acked, silent) = (
-        produce(&[(TOPIC, &one[..])]),
-        produce_without_acks(TOPIC, &one),
-    );
+    let mut socket = open_socket(server.kafka);
+    let one = batch(None, 1);
+    let acked = produce(&[(TOPIC, &one[..])]);
+    let silent = produce_without_acks(TOPIC, &one);
     let other = request(ApiKey::InitProducerId, 0, |out| {
         out.nullable_string(None).i32(0)
     });
@@ -133,7 +137,8 @@ fn responses_keep_their_order_until_a_request_without_acks_fails() {
 #[test]
 fn a_connection_follows_its_topic_to_another_stream() {
     let server = KafkaMqttBroker::start(&[]);
-    let (mut socket, batches) = (open_socket(server.kafka), [batch(None, 5)]);
+    let mut socket = open_socket(server.kafka);
+    let batches = [batch(None, 5)];
     assert_eq!(produce_all(&mut socket, TOPIC, &batches), [(0, 0)]);
     create_stream(&server.broker, "a", "metrics/a");
     assert_eq!(produce_all(&mut socket, TOPIC, &batches), [(0, 0)]);
@@ -172,10 +177,8 @@ fn a_compacted_topic_refuses_a_batch_with_a_null_key() {
 #[test]
 fn a_batch_is_not_stored_if_the_store_refuses_its_last_record() {
     let server = KafkaMqttBroker::start(&["--require-auth"]);
-    let (mut socket, token) = (
-        open_socket(server.kafka),
-        format!("\0user\0{}", server.root()),
-    );
+    let mut socket = open_socket(server.kafka);
+    let token = format!("\0user\0{}", server.root());
     for login in [
         request(ApiKey::SaslHandshake, 1, |out| out.string("PLAIN")),
         request(ApiKey::SaslAuthenticate, 0, |out| {
@@ -186,10 +189,8 @@ fn a_batch_is_not_stored_if_the_store_refuses_its_last_record() {
         assert_eq!(read_response(&mut socket)[4..6], [0, 0]);
     }
     // The store accepts only JSON objects as actions.
-    let (valid, invalid) = (
-        batch_of(&[("", "{}")]),
-        batch_of(&[("", "{}"), ("", "text")]),
-    );
+    let valid = batch_of(&[("", "{}")]);
+    let invalid = batch_of(&[("", "{}"), ("", "text")]);
     let results = produce_all(
         &mut socket,
         "actions.alerts",

@@ -51,7 +51,8 @@ fn line_view(server: &KafkaMqttBroker) -> [String; 3] {
 #[test]
 fn only_uncommitted_readers_see_open_and_aborted_transactions() {
     let (server, mut client) = start(&[]);
-    let (mut first, mut second) = (client.init("first"), client.init("second"));
+    let mut first = client.init("first");
+    let mut second = client.init("second");
     server.broker.connect().acked("PRODUCE|t||plain");
     client.send(&mut first, "t", &["aborted"]);
     client.send(&mut second, "t", &["kept"]);
@@ -133,7 +134,8 @@ fn an_entry_with_committed_and_aborted_records_is_split() {
 #[test]
 fn a_batch_outside_its_transaction_is_refused_and_not_stored() {
     let (_server, mut client) = start(&[]);
-    let (mut old, record) = (client.init("p"), [("k", "refused")]);
+    let mut old = client.init("p");
+    let record = [("k", "refused")];
     assert_eq!(
         client.produce(&mut old, "t", &record),
         InvalidTxnState.code(),
@@ -251,7 +253,8 @@ fn a_transaction_that_times_out_is_aborted_and_only_its_own_producer_may_continu
 #[test]
 fn offsets_are_stored_only_by_a_commit_and_only_for_a_current_member() {
     let (server, mut client) = start(&[]);
-    let (producer, former) = (client.init("p"), client.join("g", text("")));
+    let producer = client.init("p");
+    let former = client.join("g", text(""));
     let member = client.join("g", former.id.clone());
     let mut send = |member: &TestMember, offset| {
         client
@@ -300,11 +303,10 @@ fn offsets_are_stored_only_by_a_commit_and_only_for_a_current_member() {
 #[test]
 fn a_request_that_was_repeated_on_a_newer_connection_does_not_reach_the_next_transaction() {
     let (server, mut abandoned) = start(&[]);
-    let (mut also_abandoned, mut client) = (
-        ReferenceClient::connect(server.kafka),
-        ReferenceClient::connect(server.kafka),
-    );
-    let (mut producer, member) = (client.init("p"), client.join("g", text("")));
+    let mut also_abandoned = ReferenceClient::connect(server.kafka);
+    let mut client = ReferenceClient::connect(server.kafka);
+    let mut producer = client.init("p");
+    let member = client.join("g", text(""));
     for (value, offset) in [("first", 1), ("second", 2)] {
         client.send(&mut producer, "t", &[value]);
         assert_eq!(client.add_group(&producer, "g"), 0);
@@ -335,7 +337,8 @@ fn compaction_stops_at_an_open_transaction_and_drops_aborted_records() {
         ("min.compaction.lag.ms", "0"),
         ("max.compaction.lag.ms", "1"),
     ]);
-    let (mut producer, mut open) = (client.init("p"), client.init("open"));
+    let mut producer = client.init("p");
+    let mut open = client.init("open");
     for (values, commits) in [(&["old", "kept"][..], true), (&["aborted"], false)] {
         client.send(&mut producer, "t", values);
         assert_eq!(client.end(&producer, commits), 0);

@@ -37,7 +37,8 @@ const TOPIC_RESOURCE: i8 = 2;
 
 #[test]
 fn every_version_of_every_request_agrees_with_the_reference_codec() {
-    let (server, mut sent) = (KafkaMqttBroker::start(&[]), BTreeSet::new());
+    let server = KafkaMqttBroker::start(&[]);
+    let mut sent = BTreeSet::new();
     for version in 0..=SUPPORTED_APIS
         .iter()
         .map(|api| *api.versions.end())
@@ -173,7 +174,8 @@ fn create_topic(client: &mut ReferenceClient, name: &str, port: u16) {
 }
 
 fn run_transaction(client: &mut ReferenceClient, name: &str) -> TestMember {
-    let (mut producer, member) = (client.init(name), client.join(name, text("")));
+    let mut producer = client.init(name);
+    let member = client.join(name, text(""));
     client.send(&mut producer, name, &["a", "b"]);
     assert_eq!(client.add_group(&producer, name), 0);
     assert_eq!(

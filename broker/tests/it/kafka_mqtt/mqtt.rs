@@ -195,10 +195,8 @@ fn a_retained_message_beyond_the_quota_is_refused() {
     let _mounted = Tmpfs::mount(dir.path(), "64m");
     let data = tempfile::tempdir_in(dir.path()).expect("a directory");
     let server = KafkaMqttBroker::start_in(data, &[]);
-    let (mut writer, large) = (
-        server.mqtt_client(ConnectOptions::default()),
-        "x".repeat(500_000),
-    );
+    let mut writer = server.mqtt_client(ConnectOptions::default());
+    let large = "x".repeat(500_000);
     let mut responses =
         (0..20).map(|n| writer.call(&publish(QOS_1 | RETAIN, &format!("r/{n}"), &large)));
     let refusal = responses
@@ -307,7 +305,8 @@ fn a_publisher_loses_nothing_while_streams_claim_its_topics() {
     let server = KafkaMqttBroker::start(&[]);
     let [mut reader, mut writer] = [(); 2].map(|()| server.mqtt_client(ConnectOptions::default()));
     reader.subscribe("s/#", 0);
-    let (http, mut sent) = (server.broker.http, 0_u32);
+    let http = server.broker.http;
+    let mut sent = 0_u32;
     std::thread::scope(|scope| {
         let creating = scope.spawn(move || {
             for (name, pattern) in [("a", "s/#"), ("b", "s/t/#"), ("c", "s/t/u")] {

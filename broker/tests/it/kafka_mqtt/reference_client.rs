@@ -105,7 +105,8 @@ impl ReferenceClient {
 
     /// Fails if the broker closes the connection. Panics unless the response is valid up to its last byte.
     pub fn try_call<R: Request>(&mut self, request: &R) -> io::Result<R::Response> {
-        let (version, mut frame) = (self.version::<R>(), BytesMut::new());
+        let version = self.version::<R>();
+        let mut frame = BytesMut::new();
         self.sent.insert((R::KEY, version));
         let header = RequestHeader::default()
             .with_request_api_key(R::KEY)
@@ -216,8 +217,8 @@ impl ReferenceClient {
             value: Some(Bytes::from(value.to_string())),
             headers: Default::default(),
         };
-        let (records, mut batch): (Vec<_>, _) =
-            ((0..).zip(records).map(record).collect(), BytesMut::new());
+        let records: Vec<_> = (0..).zip(records).map(record).collect();
+        let mut batch = BytesMut::new();
         RecordBatchEncoder::encode(
             &mut batch,
             &records,

@@ -30,7 +30,8 @@ fn delta(ms: u64, value: i64) -> String {
 
 #[test]
 fn the_block_of_another_day_is_an_error_only_for_queries_of_that_day() {
-    let ((dir, broker), ms) = (start_broker(&[]), now_ms());
+    let (dir, broker) = start_broker(&[]);
+    let ms = now_ms();
     let points = [(3, 100), (2, 101), (1, 102), (0, 103)]
         .map(|(days, it)| point(ms - days * DAY_MS, it, "a"));
     export(broker.http, &orders_request("shop", 2, &points));
@@ -51,7 +52,8 @@ fn the_block_of_another_day_is_an_error_only_for_queries_of_that_day() {
 
 #[test]
 fn deltas_are_counted_once_if_their_total_is_lost_or_in_another_partition() {
-    let ((dir, broker), ms) = (start_broker(&[]), now_ms() - 10_000);
+    let (dir, broker) = start_broker(&[]);
+    let ms = now_ms() - 10_000;
     export(broker.http, &delta(ms, 1000));
     export(broker.http, &delta(ms + 1000, 1));
     flush(broker.http);

@@ -12,7 +12,9 @@ use crate::support::{BrokerProcess, now_ms, start_broker};
 
 /// Sends samples of the series `m` by remote write. Returns the status.
 fn remote_write(broker: &BrokerProcess, samples: &[(u64, f64)]) -> u16 {
-    let (mut label, mut series, mut request) = (Vec::new(), Vec::new(), Vec::new());
+    let mut label = Vec::new();
+    let mut series = Vec::new();
+    let mut request = Vec::new();
     bytes::encode(1, &b"__name__".to_vec(), &mut label);
     bytes::encode(2, &b"m".to_vec(), &mut label);
     bytes::encode(1, &label, &mut series);
@@ -77,7 +79,8 @@ fn samples_before_the_newest_one_are_stored_and_their_retries_are_not() {
 
 #[test]
 fn a_conflict_with_a_block_is_found_after_a_restart() {
-    let ((dir, broker), ms) = (start_broker(&[]), now_ms());
+    let (dir, broker) = start_broker(&[]);
+    let ms = now_ms();
     assert_eq!(remote_write(&broker, &[(ms, 1.0)]), 204);
     flush(broker.http);
     broker.kill();
@@ -88,7 +91,8 @@ fn a_conflict_with_a_block_is_found_after_a_restart() {
 
 #[test]
 fn a_number_and_a_histogram_cannot_have_the_same_time() {
-    let ((_dir, broker), ms) = (start_broker(&[]), now_ms());
+    let (_dir, broker) = start_broker(&[]);
+    let ms = now_ms();
     let number = r#""gauge":{"dataPoints":[{NOW,"asDouble":7}]}"#;
     let histogram = r#""exponentialHistogram":{"dataPoints":[{NOW,"count":1,"zeroCount":1}]}"#;
     for (ms, first, second) in [(ms, number, histogram), (ms + 1, histogram, number)] {
@@ -132,7 +136,8 @@ fn a_delta_that_is_not_finite_is_refused() {
 
 #[test]
 fn a_query_of_the_past_finds_samples_that_were_stored_long_after_newer_ones() {
-    let (dir, ms) = (tempfile::tempdir().expect("a directory"), hour_start_ms());
+    let dir = tempfile::tempdir().expect("a directory");
+    let ms = hour_start_ms();
     let broker = InProcessBroker::start(dir.path(), -2 * HOUR_MS.cast_signed());
     let send = |received_ms, measured_ms, value| {
         broker.set_clock(received_ms);

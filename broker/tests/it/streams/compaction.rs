@@ -37,7 +37,8 @@ fn a_broker_that_lacks_the_compacted_records_gets_the_files_of_another() {
     let settings =
         json!({"cleanup": "compact", "compaction_lag_ms_max": 0, "tombstone_retention_ms": 0});
     let partition = create(cluster.http_address(1), "prices", 1, settings)[0];
-    let (mut client, mut sequence) = (cluster.connect(1), 0);
+    let mut client = cluster.connect(1);
+    let mut sequence = 0;
     assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
     let mut store = |topic: &str, key: u32, payload: &str| {
         sequence += 1;

@@ -120,7 +120,8 @@ fn a_stream_without_limits_refuses_records_until_another_is_deleted() {
     // Quotas are set when the broker starts and then once a second, in which a test can fill a disk of this size.
     broker.kill();
     let broker = BrokerProcess::start_with(&data, &SMALL_SEGMENTS);
-    let (http, mut client) = (broker.http, broker.connect());
+    let http = broker.http;
+    let mut client = broker.connect();
     let entry = large_record("ledger/a", "");
     let (stored, refusal) = fill(&mut client, &entry);
     assert!(

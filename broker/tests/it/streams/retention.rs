@@ -34,10 +34,8 @@ fn a_flood_deletes_only_its_own_records() {
     ]
     .concat();
     let server = KafkaMqttBroker::start(&flags);
-    let (root, flood_key) = (
-        server.root(),
-        server.key(r#"{"id": "flood", "permissions": ["write logs/debug"]}"#),
-    );
+    let root = server.root();
+    let flood_key = server.key(r#"{"id": "flood", "permissions": ["write logs/debug"]}"#);
     let ledger = json!({"name": "ledger", "topics": ["ledger/#"], "settings": {"retention_ms": 0}});
     for stream in [ledger, json!({"name": "devices", "topics": ["devices/#"]})] {
         server.http("POST", "/streams", &stream.to_string());
@@ -122,7 +120,8 @@ fn a_flood_deletes_only_its_own_records() {
 #[test]
 fn expired_and_deleted_records_free_their_disk_space() {
     let (dir, broker) = start_broker(&["--compression=none"]);
-    let (http, mut client) = (broker.http, broker.connect());
+    let http = broker.http;
+    let mut client = broker.connect();
     // All records of `quiet` are in one segment, which no later record will seal.
     let quiet = create(http, "quiet", 1, json!({"retention_ms": 1000}))[0];
     let trimmed = create(http, "trimmed", 1, json!({"segment_bytes": 65_536}))[0];

@@ -65,7 +65,8 @@ pub fn token_of(secrets: &ClusterSecrets, age_seconds: u64) -> String {
 
 /// Returns tokens that a broker with these secrets must refuse, each after its description.
 pub fn invalid_tokens(secrets: &ClusterSecrets) -> [(&'static str, String); 4] {
-    let (valid, public) = (token_of(secrets, 0), &secrets.jwks()["keys"][0]);
+    let valid = token_of(secrets, 0);
+    let public = &secrets.jwks()["keys"][0];
     let unsigned = |algorithm: &str| {
         let header = json!({"typ": "JWT", "alg": algorithm, "kid": public["kid"]}).to_string();
         format!(

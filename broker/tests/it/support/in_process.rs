@@ -47,7 +47,8 @@ impl InProcessBroker {
     /// Starts a broker whose clock is `skew_ms` ahead.
     pub fn start(dir: &Path, skew_ms: i64) -> Self {
         let [address, http] = [(); 2].map(|()| port_reservation::reserve(0).expect("a port"));
-        let (listen, listen_http) = (address.to_string(), http.to_string());
+        let listen = address.to_string();
+        let listen_http = http.to_string();
         let dir = dir.to_str().expect("UTF-8");
         let flags = [
             "--data-dir",

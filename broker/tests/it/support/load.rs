@@ -67,7 +67,9 @@ impl LoadGenerator {
                 acks: Mutex::default(),
                 full_speed_until: FULL_SPEED_RECORDS.into(),
             });
-            let (brokers, ended, own_log) = (brokers.to_vec(), ended.clone(), ack_log.clone());
+            let brokers = brokers.to_vec();
+            let ended = ended.clone();
+            let own_log = ack_log.clone();
             let client = std::thread::spawn(move || produce(&brokers, &own_log, &ended));
             (ack_log, client)
         });
@@ -120,7 +122,8 @@ impl AckLog {
 
     /// Returns the line that produces a record.
     pub fn line(&self, number: u64) -> String {
-        let (name, key) = (self.name, number % KEYS);
+        let name = self.name;
+        let key = number % KEYS;
         if self.once {
             format!("PRODUCE_ONCE|{number}|load/{name}|{name}{key}|{number}")
         } else {
@@ -233,7 +236,8 @@ fn produce_on_connection(
         .try_line()?
         .filter(|line| !line.starts_with("ERR|unavailable|"));
     assert_eq!(registered.ok_or(io::ErrorKind::ConnectionAborted)?, "OK");
-    let (mut first_unacked, mut sent) = (*next, *next);
+    let mut first_unacked = *next;
+    let mut sent = *next;
     while !ended.load(Ordering::SeqCst) {
         let unsent = sent..first_unacked + ack_log.window;
         sent = unsent.end;

@@ -32,7 +32,8 @@ impl TestPeerClient {
     }
 
     pub fn envelope(&self, from: u64, to: u64, group: u32, kind: RpcKind, body: &[u8]) -> Envelope {
-        let (cluster, kind) = (self.cluster.clone(), kind as u32);
+        let cluster = self.cluster.clone();
+        let kind = kind as u32;
         let body = Bytes::copy_from_slice(body);
         Envelope {
             version: WIRE_VERSION,

@@ -40,7 +40,8 @@ impl AlertEventQueue {
     }
 
     pub(super) fn push(&mut self, topic: &Topic, payload: String) {
-        let (sequence, topic) = (self.next_sequence, topic.to_string());
+        let sequence = self.next_sequence;
+        let topic = topic.to_string();
         self.events.push_back(AlertEvent {
             sequence,
             topic,

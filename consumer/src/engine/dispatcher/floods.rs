@@ -120,7 +120,8 @@ impl FloodSummary {
             due_ms,
             ..
         } = self;
-        let (rule, severity) = (newest.rule.clone(), newest.severity);
+        let rule = newest.rule.clone();
+        let severity = newest.severity;
         Alert {
             kind: if *fired > 0 {
                 ChangeKind::Fired

@@ -85,7 +85,9 @@ impl Suppressions {
 
     pub fn acknowledge(&mut self, rule: &str, topic: &Topic, by: &str) {
         self.remove_acknowledgement(rule, topic);
-        let (rule, topic, by) = (rule.to_owned(), topic.clone(), by.to_owned());
+        let rule = rule.to_owned();
+        let topic = topic.clone();
+        let by = by.to_owned();
         self.acknowledged
             .push(AlertAcknowledgement { rule, topic, by });
     }

@@ -481,7 +481,8 @@ impl NotificationSender {
             .ui_url
             .as_deref()
             .map(|ui_url| build_link(&notification, ui_url));
-        let (consumer, link) = (self.consumer.as_str(), link.as_deref());
+        let consumer = self.consumer.as_str();
+        let link = link.as_deref();
         let outgoing = OutgoingMessage {
             notification: &notification,
             consumer,
@@ -490,7 +491,8 @@ impl NotificationSender {
         };
         let has_template = self.notifier.has_template();
         job.uses_whatsapp_template |= has_template && self.outside_window.contains(&to);
-        let (policy, now_ms) = (&self.policy, || self.clock.monotonic_ms());
+        let policy = &self.policy;
+        let now_ms = || self.clock.monotonic_ms();
         let (job_outcome, failure) = match job.stage.clone() {
             DeliveryStage::Send => {
                 let result = self

@@ -105,7 +105,8 @@ impl WebhookArgs {
                 format!("{host} {}", same_host + 1)
             };
             let http = build_client(url.as_str(), policy)?;
-            let (is_matrix, clock) = (service == "matrix", clock.clone());
+            let is_matrix = service == "matrix";
+            let clock = clock.clone();
             webhooks.push(WebhookClient {
                 http,
                 name,
@@ -148,10 +149,8 @@ pub(super) fn stored(
     }
     let url = parse_url(url)
         .ok_or_else(|| FieldError::new("url", "write a URL with http:// or https://"))?;
-    let (service, known) = (
-        service.or(prefix).unwrap_or_else(|| detect_service(&url)),
-        SERVICES.map(|it| it.name),
-    );
+    let service = service.or(prefix).unwrap_or_else(|| detect_service(&url));
+    let known = SERVICES.map(|it| it.name);
     if !known.contains(&service) {
         return Err(FieldError::new(
             "service",
@@ -162,7 +161,9 @@ pub(super) fn stored(
         WebhookTemplate::load(service, &url).map_err(|error| FieldError::new("url", error))?;
     let http = build_client(url.as_str(), policy)
         .map_err(|error| FieldError::new("url", with_causes(&error)))?;
-    let (name, is_matrix, clock) = (name.to_owned(), service == "matrix", clock.clone());
+    let name = name.to_owned();
+    let is_matrix = service == "matrix";
+    let clock = clock.clone();
     Ok(WebhookClient {
         http,
         name,

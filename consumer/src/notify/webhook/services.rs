@@ -88,7 +88,8 @@ pub const SERVICES: [WebhookService; 9] = [
 
 /// Returns the name of the service at a URL, or `json` if the URL is not known.
 pub fn detect_service(url: &Url) -> &'static str {
-    let (host, path) = (url.host_str().unwrap_or_default(), url.path());
+    let host = url.host_str().unwrap_or_default();
+    let path = url.path();
     let is_in_domain = |domain: &str| host == domain || host.ends_with(&format!(".{domain}"));
     let teams_domains = ["office.com", "logic.azure.com", "powerplatform.com"];
     let services = [

@@ -85,7 +85,8 @@ impl WebhookTemplate {
                     .iter()
                     .find(|it| !parameters.contains_key(**it))
                 {
-                    let (missing, example) = (*missing, service.example);
+                    let missing = *missing;
+                    let example = service.example;
                     return Err(TemplateError::Parameter {
                         name: service.name,
                         missing,
@@ -107,7 +108,9 @@ impl WebhookTemplate {
             parameters,
         };
         let notification = PendingNotification::new(1, Destination::Console, Alert::example());
-        let (notification, consumer, reference) = (&notification, "consumer1", "[consumer1-1]");
+        let notification = &notification;
+        let consumer = "consumer1";
+        let reference = "[consumer1-1]";
         template.render(OutgoingMessage {
             notification,
             consumer,

@@ -362,7 +362,8 @@ mod tests {
     #[test]
     fn an_accepted_message_may_still_fail() {
         let check = |status: &str, error_code: Option<u32>| {
-            let (sid, status) = (Some("SM1".to_owned()), Some(status.to_owned()));
+            let sid = Some("SM1".to_owned());
+            let status = Some(status.to_owned());
             delivery_status(&MessageJson {
                 sid,
                 status,

@@ -37,7 +37,8 @@ impl RuleEvaluator {
             self.topics.insert(topic.clone(), self.new_states(topic));
         }
         let prefix = format!("{ALERT_TOPIC_PREFIX}{}/", evaluation.rule_id);
-        let (mut transitions, mut ended) = (Vec::new(), Vec::<Topic>::new());
+        let mut transitions = Vec::new();
+        let mut ended = Vec::<Topic>::new();
         let topics = self
             .topics
             .range_mut::<str, _>((Bound::Included(&*prefix), Bound::Unbounded));

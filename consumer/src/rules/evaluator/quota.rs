@@ -157,7 +157,8 @@ impl SourceQuota {
 
         if self.refusals.len() < REPORTED_MAX || self.refusals.contains_key(refused) {
             let (count, at_ms) = self.refusals.entry(refused.to_owned()).or_default();
-            (*count, *at_ms) = (*count + 1, now_ms);
+            *count = *count + 1;
+            *at_ms = now_ms;
         }
         false
     }

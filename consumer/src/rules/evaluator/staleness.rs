@@ -125,8 +125,9 @@ impl RuleEvaluator {
                 if is_stale(state) {
                     let change = end_alert(state, STALE_REASON, now_ms);
                     // The last value no longer holds either, so time alone cannot fire the rule again.
-                    (state.phase, state.firing_notified, state.irregular) =
-                        (AlertPhase::Ok, false, false);
+                    state.phase = AlertPhase::Ok;
+                    state.firing_notified = false;
+                    state.irregular = false;
                     transitions.extend(change.map(|it| AlertTransition::new(rule, topic, it)));
                 }
             }

@@ -410,7 +410,8 @@ fn a_sample_that_arrives_after_the_removal_of_its_container_leaves_no_alert() {
         (1, NOW_MS + 1, &["firing"][..]),
     ] {
         let mut sample = message(WEB, &format!(r#"{{"ts":{at_ms},"value":99}}"#));
-        (sample.partition, sample.offset) = (PartitionId(4), Offset(offset));
+        sample.partition = PartitionId(4);
+        sample.offset = Offset(offset);
         harness.engine.on_message(&sample, NOW_MS);
         harness.engine.commit(NOW_MS);
         assert_eq!(harness.take_statuses("alerts/"), expected);

@@ -105,7 +105,8 @@ fn a_successor_resends_unconfirmed_notifications() {
     first.sample("metrics/docker/db/cpu", 90.0);
     first.engine.commit(NOW_MS + 5_000);
     let lost = first.take_requests();
-    let (whatsapp, mail) = (&lost[0].notification, &lost[1].notification);
+    let whatsapp = &lost[0].notification;
+    let mail = &lost[1].notification;
     // The two alerts have caused an e-mail and a WhatsApp message. Mark only the e-mail as sent, and then end the first
     // alert. The consumer that takes over must repeat the WhatsApp message but not the e-mail.
     first.accept(mail.id, NOW_MS);
@@ -132,7 +133,8 @@ fn a_successor_resends_unconfirmed_notifications() {
             },
         )
         .collect();
-    let (resolved, firing) = ((CPU, "ok"), ("metrics/docker/db/cpu", "firing"));
+    let resolved = (CPU, "ok");
+    let firing = ("metrics/docker/db/cpu", "firing");
     let expect = [
         (Channel::WhatsApp, true, vec![firing]),
         (Channel::WhatsApp, true, vec![resolved]),

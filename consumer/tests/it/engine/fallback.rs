@@ -217,7 +217,8 @@ fn a_fallback_notifies_no_channel_twice() {
     let mut harness = TestEngine::new(&by_all);
     harness.feed(CPU, 90.0);
     let ids = harness.take_ids();
-    let (whatsapp, mail) = (ids[0], ids[1]);
+    let whatsapp = ids[0];
+    let mail = ids[1];
     harness.confirm(whatsapp, NOW_MS);
     harness.fail(mail, "refused");
     harness.flush_fallbacks();

@@ -47,7 +47,8 @@ pub struct EngineSetup {
 impl EngineSetup {
     pub fn new(rules: &str) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let (rules, recipients) = (rules.to_owned(), vec![anna()]);
+        let rules = rules.to_owned();
+        let recipients = vec![anna()];
         Self {
             dir,
             is_persistent: true,

@@ -110,7 +110,8 @@ fn an_unmute_releases_a_deferred_resolution_and_reminder() {
         harness.tick(NOW_MS + second * 1000);
     }
     let requests = harness.take_alerts(|alert| (alert.topic, alert.at_ms));
-    let (resolution, reminder) = ((WEB.to_owned(), NOW_MS), (CPU.to_owned(), now_ms));
+    let resolution = (WEB.to_owned(), NOW_MS);
+    let reminder = (CPU.to_owned(), now_ms);
     assert_eq!(
         requests,
         [resolution.clone(), resolution, reminder.clone(), reminder],

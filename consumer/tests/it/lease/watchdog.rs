@@ -43,10 +43,8 @@ struct WatchdogFixture {
 
 impl WatchdogFixture {
     async fn new() -> Self {
-        let (server, received) = (
-            MockServer::start().await,
-            Arc::<Mutex<ReceivedRequests>>::default(),
-        );
+        let server = MockServer::start().await;
+        let received = Arc::<Mutex<ReceivedRequests>>::default();
         let shared = Arc::clone(&received);
         let respond = move |request: &Request| {
             let mut received = shared.lock().unwrap();
@@ -80,7 +78,8 @@ impl WatchdogFixture {
     }
 
     fn start_with(&self, offsets: &str, env: &[(&str, &str)]) -> ConsumerProcess {
-        let (webhook, heartbeat) = (self.server.uri(), format!("{}/s3cret", self.server.uri()));
+        let webhook = self.server.uri();
+        let heartbeat = format!("{}/s3cret", self.server.uri());
         let rules = self.path("rules.toml");
         let common_env = [
             ("AKLIGHT_WATCHDOG_TIMEOUT", "10s"),
@@ -342,7 +341,8 @@ async fn lost_majority() {
     let set = |is_lost: bool| {
         let mut log = fixture.broker.lock();
         log.peers = vec![if is_lost { "dead" } else { "alive" }; 2];
-        (log.leaderless, log.refuses_leases) = (is_lost, is_lost);
+        log.leaderless = is_lost;
+        log.refuses_leases = is_lost;
     };
     set(true);
     fixture.until_firing("majority-lost").await;

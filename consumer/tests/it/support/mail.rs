@@ -47,7 +47,8 @@ impl MailServer {
         };
         behavior.responses.reverse();
         let responses = Arc::new(Mutex::new(std::mem::take(&mut behavior.responses)));
-        let (behavior, mails) = (Arc::new(behavior), Arc::clone(&server.mails));
+        let behavior = Arc::new(behavior);
+        let mails = Arc::clone(&server.mails);
         std::thread::spawn(move || {
             let mut ignored = Vec::new();
             for stream in listener.incoming().flatten() {
@@ -55,7 +56,8 @@ impl MailServer {
                     ignored.push(stream);
                     continue;
                 }
-                let (behavior, responses) = (Arc::clone(&behavior), Arc::clone(&responses));
+                let behavior = Arc::clone(&behavior);
+                let responses = Arc::clone(&responses);
                 let mails = Arc::clone(&mails);
                 std::thread::spawn(move || serve_connection(stream, &behavior, &responses, &mails));
             }

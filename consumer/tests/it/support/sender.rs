@@ -87,7 +87,8 @@ pub fn failure_reason(events: &[DeliveryEvent], id: u64) -> &str {
 }
 
 pub fn dead_letter(notification: PendingNotification) -> DeadLetter {
-    let (at, consumer) = ("2026-11-21T02:52:07Z".to_owned(), "c1".to_owned());
+    let at = "2026-11-21T02:52:07Z".to_owned();
+    let consumer = "c1".to_owned();
     DeadLetter {
         at,
         consumer,

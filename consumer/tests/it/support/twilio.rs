@@ -48,8 +48,10 @@ pub fn form(request: &Request) -> BTreeMap<String, String> {
 }
 
 pub async fn twilio(first_delay: Duration, other_delay: Duration) -> (MockServer, MessageBodies) {
-    let (server, bodies) = (MockServer::start().await, MessageBodies::default());
-    let (created, listed) = (bodies.clone(), bodies.clone());
+    let server = MockServer::start().await;
+    let bodies = MessageBodies::default();
+    let created = bodies.clone();
+    let listed = bodies.clone();
     let create = move |request: &Request| {
         let mut bodies = created.0.lock().expect("a lock");
         bodies.push(form(request).remove("Body").expect("a body"));

@@ -39,7 +39,9 @@ pub fn bytes(value: f64) -> String {
 /// Formats a duration in its largest unit, or in its two largest units: `45s`, `12m`, `3h05m`, `12d00h`, `104d`.
 pub fn duration(ms: u64) -> String {
     let seconds = ms / 1000;
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = seconds / 86_400;
     match () {
         () if minutes == 0 => format!("{seconds}s"),
         () if hours == 0 => format!("{minutes}m"),

@@ -43,7 +43,8 @@ impl RepeatLimiter {
         };
         let ended: Vec<_> = self.0.extract_if(.., |_, entry| has_ended(entry)).collect();
         let key = line.replace(|c: char| c.is_ascii_digit(), "");
-        let (mut out, mut is_counted) = (String::new(), false);
+        let mut out = String::new();
+        let mut is_counted = false;
         for (ended_key, mut entry) in ended.into_iter().filter(|(_, entry)| entry.suppressed > 0) {
             let continues = is_problem && ended_key == key;
             let (last, count) = if continues {
@@ -60,7 +61,9 @@ impl RepeatLimiter {
                 None => format!("{} repeated={count}\n", last.trim_end()),
             };
             if continues {
-                (entry.since_ms, entry.suppressed, is_counted) = (now_ms, 0, true);
+                entry.since_ms = now_ms;
+                entry.suppressed = 0;
+                is_counted = true;
                 self.0.insert(ended_key, entry);
             }
         }
@@ -77,7 +80,8 @@ impl RepeatLimiter {
             });
             let text = line.split_once('Z').map_or(line, |(_timestamp, text)| text);
             if entry.written.len() == VARIANTS_MAX || entry.written.iter().any(|it| it == text) {
-                (entry.suppressed, entry.last) = (entry.suppressed + 1, line.to_owned());
+                entry.suppressed = entry.suppressed + 1;
+                entry.last = line.to_owned();
                 return out;
             }
             entry.written.push(text.to_owned());

@@ -107,7 +107,8 @@ fn print(args: &KeyArgs, account: &Value) -> anyhow::Result<()> {
         .get(..SHORT_SECRET_CHARS)
         .filter(|_| args.short)
         .unwrap_or(secret);
-    let (key, mut account) = (format!("{id}.{secret}"), account.clone());
+    let key = format!("{id}.{secret}");
+    let mut account = account.clone();
     account["key"] = key.clone().into();
     args.key
         .common

@@ -199,7 +199,8 @@ async fn set(
         .iter()
         .find(|old| old["name"] == account.name)
         .with_context(|| {
-            let (kind, name) = (kind.name(), &account.name);
+            let kind = kind.name();
+            let name = &account.name;
             format!("there is no {kind} {name} that you may change: see `aklight {kind}s`")
         })?;
     let fields = grants.to_request(old["limits"].as_object().cloned().unwrap_or_default());

@@ -181,7 +181,8 @@ async fn logout(
             anyhow::ensure!(!ids.is_empty(), "root has no session that you may see");
         }
         Some(name) => {
-            let (path, fields) = (format!("/auth/users/{name}"), json!({ "renew": true }));
+            let path = format!("/auth/users/{name}");
+            let fields = json!({ "renew": true });
             http.mutate(Method::PATCH, &path, Some(&fields)).await?;
         }
         None => {}

@@ -244,7 +244,8 @@ fn check_mute(consumers: &[ConsumerStatus], rule: &str, pattern: &Pattern) -> an
         return Ok(());
     }
     let commands = |mute: &&Value| {
-        let (rule, pattern) = (printable_str(&mute["rule"]), printable_str(&mute["match"]));
+        let rule = printable_str(&mute["rule"]);
+        let pattern = printable_str(&mute["match"]);
         format!("\n  aklight alerts unmute {rule} '{pattern}'")
     };
     let commands: BTreeSet<_> = mutes.iter().map(commands).collect();

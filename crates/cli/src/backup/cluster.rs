@@ -58,7 +58,8 @@ impl TargetArgs {
 
 /// Writes a backup of the cluster to the writer, and returns the writer.
 pub fn pack<W: Write>(http: &HttpArgs, writer: W) -> anyhow::Result<(BackupSummary, W)> {
-    let (mut archive, mut bytes) = (Builder::new(GzEncoder::new(writer, Compression::fast())), 0);
+    let mut archive = Builder::new(GzEncoder::new(writer, Compression::fast()));
+    let mut bytes = 0;
     let write = |name: &str, part: &[u8]| {
         let mut header = Header::new_gnu();
         header.set_mode(0o600);
@@ -108,7 +109,8 @@ pub fn unpack<'a, R: Read + 'a>(
         peers,
     );
     for entry in entries {
-        let (mut entry, mut bytes) = (entry?, Vec::new());
+        let mut entry = entry?;
+        let mut bytes = Vec::new();
         entry.read_to_end(&mut bytes)?;
         restore.add(&entry.path()?.to_string_lossy(), &bytes)?;
     }

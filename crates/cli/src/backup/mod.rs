@@ -294,7 +294,8 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
             "The stream {name} had more replicas than there are brokers now, and gets the default number."
         );
     }
-    let (records, logs) = (report.records, report.logs);
+    let records = report.records;
+    let logs = report.logs;
     let mut out: Box<dyn Write> = Box::new(anstream::stdout());
     if args.output.output == Format::Json {
         let json = json!({ "records": records, "logs": logs, "restored_access": restored_access, "corruption": report.corruption.json() });

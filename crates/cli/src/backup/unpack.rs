@@ -53,7 +53,8 @@ pub fn unpack(file: impl Read, args: &RestoreArgs) -> anyhow::Result<RestoreSumm
     let dir = &args.data.dir;
     let write_error = || format!("{} cannot be written", dir.display());
     fs::create_dir_all(dir).with_context(write_error)?;
-    let (staging, replaced) = (dir.join(STAGING_DIR), dir.join(REPLACED_DIR));
+    let staging = dir.join(STAGING_DIR);
+    let replaced = dir.join(REPLACED_DIR);
     if replaced.exists() {
         bail!(
             "an earlier restore was interrupted: {} holds the old data. Move it back, or delete it",
@@ -304,7 +305,8 @@ fn move_all(
         .map(PathBuf::as_path)
         .chain([Path::new(OFFSETS_DIR)]);
     for broker_dir in dirs.filter(|broker_dir| staging.join(broker_dir).is_dir()) {
-        let (target, old_dir) = (dir.join(broker_dir), replaced.join(broker_dir));
+        let target = dir.join(broker_dir);
+        let old_dir = replaced.join(broker_dir);
         create_dir_like(dir, &target)?;
         fs::create_dir_all(&old_dir)?;
         let is_broker = broker_dir != Path::new(OFFSETS_DIR);

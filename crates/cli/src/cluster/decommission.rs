@@ -89,7 +89,8 @@ async fn wait_until_removed(
     cluster: &str,
     broker: u64,
 ) -> anyhow::Result<()> {
-    let (mut shown, mut polls) = (String::new(), 0);
+    let mut shown = String::new();
+    let mut polls = 0;
     loop {
         let progress = match fetch_status(http).await {
             Err(error) if login::is_login_error(&error) => return Err(error),

@@ -97,7 +97,8 @@ async fn collect(http: &mut HttpSession) -> anyhow::Result<Vec<Finding>> {
 }
 
 async fn fetch_diagnostics(http: &mut HttpSession) -> anyhow::Result<DiagnosticsView> {
-    let (now_ms, version) = (SystemClock::new().wall_ms(), env!("CARGO_PKG_VERSION"));
+    let now_ms = SystemClock::new().wall_ms();
+    let version = env!("CARGO_PKG_VERSION");
     let path = format!("/api/diagnostics?client_ms={now_ms}&client_version={version}");
     let started = tokio::time::Instant::now();
     let mut view: DiagnosticsView = serde_json::from_value(http.get(&path).await?)?;

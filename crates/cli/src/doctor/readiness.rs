@@ -18,7 +18,8 @@ pub async fn check_other_brokers(cluster: &ClusterView) -> Vec<Finding> {
         .iter()
         .filter(|broker| broker.id != cluster.reported_by);
     for broker in others.filter(|broker| broker.state == BrokerState::Alive) {
-        let (id, address) = (broker.id, &broker.http);
+        let id = broker.id;
+        let address = &broker.http;
         match fetch_reasons(address).await {
             Ok(reasons) => findings.extend(reasons.iter().map(|reason| {
                 Finding::problem("writes", format!("broker {id}: {reason}; see the broker's log"))

@@ -51,7 +51,8 @@ impl<'a> JobsClient<'a> {
         command: Option<(u64, JobAction)>,
         output: Stdio,
     ) -> anyhow::Result<LocalJobProcess> {
-        let (brokers, login) = (self.config.brokers.clone(), self.config.login.clone());
+        let brokers = self.config.brokers.clone();
+        let login = self.config.login.clone();
         let input = LocalJobInput {
             brokers,
             login,

@@ -88,7 +88,9 @@ fn parse(text: &str, path: &Path) -> anyhow::Result<Job> {
 
 impl JobFile {
     fn computation(&self, dir: &Path) -> anyhow::Result<Computation> {
-        let (from, last, reduce) = (self.from.clone(), self.last.clone(), self.reduce.clone());
+        let from = self.from.clone();
+        let last = self.last.clone();
+        let reduce = self.reduce.clone();
         match (&self.sql, &self.map) {
             (Some(sql), None) => {
                 ensure!(

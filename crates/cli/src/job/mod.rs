@@ -133,13 +133,11 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
 /// If an earlier job has the same definition, it is resumed in two cases: it is continuous, or it was interrupted
 /// while it published its output. Starting it from the beginning would write rows to the target twice.
 async fn prepare(jobs: &JobsClient<'_>, job: Job) -> anyhow::Result<Job> {
-    let (journal, mut job) = (
-        &jobs.journal,
-        Job {
-            owner: jobs.account.clone(),
-            ..job
-        },
-    );
+    let journal = &jobs.journal;
+    let mut job = Job {
+        owner: jobs.account.clone(),
+        ..job
+    };
     let old = journal
         .jobs()
         .await?
@@ -277,10 +275,8 @@ async fn print_status(
     name: Option<&str>,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let (statuses, server) = (
-        select_jobs(jobs, name).await?,
-        jobs.journal.active_lease().await?,
-    );
+    let statuses = select_jobs(jobs, name).await?;
+    let server = jobs.journal.active_lease().await?;
     let mut queries = if name.is_none() {
         jobs.journal.queries().await?
     } else {
@@ -334,13 +330,12 @@ async fn print_status(
     let Some(server) = server else {
         return Ok(output.line("\nNo jobs server is running. `aklight-jobs server` starts one.")?);
     };
-    let (name, workers) = (printable(server.server.as_bytes()), server.workers);
+    let name = printable(server.server.as_bytes());
+    let workers = server.workers;
     output.line(&format!("\nServer: {name}. Workers: {}.", workers.len()))?;
     let rows = workers.iter().map(|it| {
-        let (name, busy) = (
-            printable(it.name.as_bytes()),
-            format!("{}/{}", it.busy, it.slots),
-        );
+        let name = printable(it.name.as_bytes());
+        let busy = format!("{}/{}", it.busy, it.slots);
         vec![
             name,
             it.score.to_string(),
@@ -361,7 +356,8 @@ async fn list_dead_letters(
     name: Option<&str>,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let (mut rows, mut dead_letters) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut dead_letters = Vec::new();
     for JobStatus { job, .. } in select_jobs(jobs, name)
         .await?
         .into_iter()

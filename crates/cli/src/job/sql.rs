@@ -159,7 +159,8 @@ impl SqlArgs {
         if let Some(file) = &self.file {
             return std::fs::read_to_string(file).with_context(|| file.display().to_string());
         }
-        let (mut input, mut sql) = (std::io::stdin(), String::new());
+        let mut input = std::io::stdin();
+        let mut sql = String::new();
         ensure!(
             !input.is_terminal(),
             "give a query, as in: aklight sql \"show tables\""

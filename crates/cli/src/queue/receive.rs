@@ -45,11 +45,9 @@ pub(super) struct ReceiveArgs {
 
 /// Receives and prints the messages. It prints nothing if no message arrives, and fails if there is no such queue.
 pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
-    let (queue, max, wait_ms) = (
-        args.queue.as_str(),
-        args.max,
-        u32::try_from(args.wait.as_millis())?,
-    );
+    let queue = args.queue.as_str();
+    let max = args.max;
+    let wait_ms = u32::try_from(args.wait.as_millis())?;
     let mut output = Output::new(&args.output);
     if args.no_ack {
         let timeout_param = args

@@ -84,14 +84,16 @@ pub(super) async fn run(args: &SendArgs) -> anyhow::Result<()> {
     if let Some(message) = message {
         sender.send(&[message.into()]).await?;
     } else {
-        let (mut lines, mut batch) = (produce::stdin_lines()?, Vec::new());
+        let mut lines = produce::stdin_lines()?;
+        let mut batch = Vec::new();
         while lines.recv_many(&mut batch, BATCH_LINES_MAX).await > 0 {
             sender
                 .send(&batch.drain(..).collect::<Result<Vec<_>, _>>()?)
                 .await?;
         }
     }
-    let (refused, sent) = (sender.refused, sender.producer.next_sequence() - 1);
+    let refused = sender.refused;
+    let sent = sender.producer.next_sequence() - 1;
     ensure!(refused == 0, "{refused} of {sent} messages were refused");
     Ok(())
 }
@@ -106,7 +108,8 @@ struct MessageSender<'a> {
 impl MessageSender<'_> {
     async fn send(&mut self, messages: &[Vec<u8>]) -> anyhow::Result<()> {
         let queue = &self.args.queue;
-        let (topic, attributes) = (queue.topic(), self.args.attributes());
+        let topic = queue.topic();
+        let attributes = self.args.attributes();
         let group = self.args.group.as_deref().unwrap_or_default().as_bytes();
         let first = self.producer.next_sequence();
         let timeout_error = |number| {

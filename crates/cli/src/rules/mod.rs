@@ -158,10 +158,8 @@ fn run_backtest(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
         Pattern::all()
     });
     let report = block_on(async {
-        let (client, pool) = (
-            args.brokers.connect().await?,
-            ConnectionPool::new(args.brokers.config().await?),
-        );
+        let client = args.brokers.connect().await?;
+        let pool = ConnectionPool::new(args.brokers.config().await?);
         replay::replay(client, &pool, rules, args.from, &pattern).await
     })?;
     let mut output = Output::new(&args.output);
@@ -178,7 +176,8 @@ fn run_backtest(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
             .iter()
             .filter(|it| it.alert.state() == "ok")
             .count();
-        let (records, fired) = (report.records, report.alerts.len() - resolved);
+        let records = report.records;
+        let fired = report.alerts.len() - resolved;
         anstream::eprintln!("{records} records: {fired} alerts fired and {resolved} ended");
     }
     Ok(if report.rule_errors.is_empty() {

@@ -60,7 +60,8 @@ pub async fn replay(
         .map(|day| from_ms.max(*day.start())..=now_ms.min(*day.end()));
     let days: Vec<_> = days.filter(|day| !day.is_empty()).collect();
 
-    let (mut report, mut backtest) = (ReplayReport::default(), Backtest::new(rules.clone()));
+    let mut report = ReplayReport::default();
+    let mut backtest = Backtest::new(rules.clone());
     let patterns = row_patterns(&rules, scope)?;
     // Users' topics may have texts and nested fields that only the log keeps, so rows are used only before its records.
     let mut first_in_log = HashMap::<Topic, u64>::new();
@@ -137,7 +138,8 @@ pub async fn replay(
 
 /// Returns the patterns of the rows that the threshold rules and the labels of containers may need.
 fn row_patterns(rules: &RuleSet, scope: &Pattern) -> anyhow::Result<Vec<Pattern>> {
-    let (metrics, mut patterns) = (Pattern::new("metrics/#")?, Vec::<Pattern>::new());
+    let metrics = Pattern::new("metrics/#")?;
+    let mut patterns = Vec::<Pattern>::new();
     for pattern in [&Pattern::new("metrics/docker/#")?]
         .into_iter()
         .chain(rules.list.iter().map(|rule| &rule.pattern))
@@ -172,10 +174,8 @@ async fn replay_query(
         return Ok(Vec::new());
     };
     for (other, index) in recording_dependencies(&rules.groups, rule) {
-        let (other, length_ms) = (
-            &rules.groups[other].rules[index].definition,
-            times.end() - times.start() + 1,
-        );
+        let other = &rules.groups[other].rules[index].definition;
+        let length_ms = times.end() - times.start() + 1;
         let stored = format!(
             "count_over_time({{__name__={:?}}}[{length_ms}ms])",
             other.name
@@ -196,7 +196,8 @@ async fn replay_query(
         quiet_hours: rules.quiet_hours.clone(),
         ..RuleSet::default()
     });
-    let (step_ms, mut alerts) = (group.interval_ms, Vec::new());
+    let step_ms = group.interval_ms;
+    let mut alerts = Vec::new();
     for part in split(
         &(times.start().next_multiple_of(step_ms)..=*times.end()),
         step_ms.saturating_mul(STEPS_PER_QUERY),

@@ -108,7 +108,8 @@ pub async fn run(args: ChannelsArgs) -> anyhow::Result<()> {
             args.name.add(Channels, &json!(setting)).await
         }
         ChannelsCommand::Test(NameArgs { name, common }) => {
-            let (http, request) = (common.http.any_broker(), json!({ "channel": name }));
+            let http = common.http.any_broker();
+            let request = json!({ "channel": name });
             let test = http.call(|admin| {
                 admin.mutate_with_wait(Method::POST, "/api/alerts/test", Some(&request), TEST_WAIT)
             });

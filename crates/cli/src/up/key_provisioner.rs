@@ -53,7 +53,8 @@ impl KeyProvisioner {
 
     /// Returns the flags with which a client logs in with a built-in key.
     pub fn client_flags(&self, id: &str) -> [String; 2] {
-        let (key, ca) = (self.keys.key_file(id), self.keys.ca_file(id));
+        let key = self.keys.key_file(id);
+        let ca = self.keys.ca_file(id);
         [
             format!("--key-file={}", path_arg(&key)),
             format!("--ca={}", path_arg(&ca)),

@@ -215,11 +215,9 @@ impl BrokerSpec {
                 port.saturating_add(index).saturating_add(offset),
             ))
         };
-        let (line, http, peer) = (
-            address_at(0),
-            address_at(HTTP_PORT_OFFSET),
-            address_at(PEER_PORT_OFFSET),
-        );
+        let line = address_at(0);
+        let http = address_at(HTTP_PORT_OFFSET);
+        let peer = address_at(PEER_PORT_OFFSET);
         Self {
             id,
             line,

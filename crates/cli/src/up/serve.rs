@@ -173,7 +173,8 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
         format!("--listen={}", args.listen),
         format!("--listen-http={}", args.listen_http),
     ];
-    let (spool, offsets) = (in_dir("spool"), in_dir("offsets"));
+    let spool = in_dir("spool");
+    let offsets = in_dir("offsets");
     let producer = vec![
         "producer".to_owned(),
         format!("--spool-dir={spool}"),

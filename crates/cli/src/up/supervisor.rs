@@ -412,7 +412,8 @@ impl Supervisor {
         let responding = brokers.filter(|broker| broker_responds(broker.line, auth_disabled));
         if responding.count() >= self.majority() {
             self.phase = SupervisorPhase::Running;
-            let (web_url, dir) = (self.layout.web_url(), std::mem::take(&mut self.dir));
+            let web_url = self.layout.web_url();
+            let dir = std::mem::take(&mut self.dir);
             self.log(&format!("ready. Web UI: {web_url}   Data: {dir}"));
             let brokers = self.layout.client_addresses();
             let secret = self

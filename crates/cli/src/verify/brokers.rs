@@ -85,7 +85,8 @@ async fn compare(config: &ClientConfig, findings: &mut Findings) -> anyhow::Resu
         let cluster = client.cluster().await.with_context(|| broker.clone())?;
         clients.push((client, cluster));
     }
-    let (mut stats, mut missing) = (CompareStats::default(), MissingRecords::new());
+    let mut stats = CompareStats::default();
+    let mut missing = MissingRecords::new();
     let mut partitions: Vec<PartitionId> = clients
         .iter()
         .flat_map(|(_, cluster)| &cluster.partitions)
@@ -116,7 +117,9 @@ async fn compare(config: &ClientConfig, findings: &mut Findings) -> anyhow::Resu
 
 /// Compares the series stores day by day. Returns the number of samples.
 async fn compare_samples(clients: &mut [Client], findings: &mut Findings) -> anyhow::Result<u64> {
-    let (mut days, mut until_ms, mut samples) = (BTreeSet::new(), u64::MAX, 0);
+    let mut days = BTreeSet::new();
+    let mut until_ms = u64::MAX;
+    let mut samples = 0;
     for client in &mut *clients {
         days.extend(
             client
@@ -269,7 +272,8 @@ fn compare_at(
     stats.bytes += (first.key.len() + first.payload.len()) as u64;
     for (other, message) in &records {
         let position = format!("offset {offset} of partition {}", first.partition);
-        let (one_name, other_name) = (one.name(), other.name());
+        let one_name = one.name();
+        let other_name = other.name();
         match message {
             None if other.is_corrupt_at(offset) => {}
             None => {
@@ -291,7 +295,8 @@ fn compare_at(
 
 /// Describes a record in one line: its topic, size and checksum.
 fn describe(message: &Message) -> String {
-    let (topic, bytes) = (message.topic.as_str(), message.payload.len());
+    let topic = message.topic.as_str();
+    let bytes = message.payload.len();
     let digest = crc32c::crc32c(&message.payload);
     format!("'{topic}' with {bytes} bytes (crc32c {digest:08x})")
 }

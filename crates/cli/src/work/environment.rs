@@ -118,7 +118,8 @@ pub fn withheld_variables() -> Vec<OsString> {
 /// Checks that a program exists and may be run. A name without `/` is searched in `PATH`.
 pub fn check_program(program: &OsStr) -> anyhow::Result<()> {
     let is_executable = |path: &Path| path.is_file() && access(path, AccessFlags::X_OK).is_ok();
-    let (path, name) = (PathBuf::from(program), program.display());
+    let path = PathBuf::from(program);
+    let name = program.display();
     if program.as_bytes().contains(&b'/') {
         ensure!(
             path.is_file(),

@@ -86,7 +86,8 @@ async fn work(
         state: &state,
         guard,
     };
-    let (code, failure) = (Cell::new(EXIT_SUCCESS), RefCell::new(None));
+    let code = Cell::new(EXIT_SUCCESS);
+    let failure = RefCell::new(None);
     let signals = handle_signals(&state, &code)?;
     tracing::info!(queue = %args.queue, jobs = args.jobs, reports = %reports.topic, "waiting for messages");
     let loops = (0..args.jobs).map(|_| async {

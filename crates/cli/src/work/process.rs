@@ -82,8 +82,10 @@ impl<'a> CommandProcess<'a> {
         // An error means that the command does not read all its input, which is allowed.
         let writing = async move { input.write_all(payload).await.is_ok() };
         tokio::pin!(writing);
-        let (mut is_written, mut is_eof) = (false, false);
-        let (mut chunk, mut last_line) = (vec![0; CHUNK_BYTES], LastLine::default());
+        let mut is_written = false;
+        let mut is_eof = false;
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut last_line = LastLine::default();
         let exit = loop {
             tokio::select! {
                 exit = self.wait_for_exit() => break exit?,

@@ -116,7 +116,8 @@ impl WorkerLoop<'_> {
         message: &QueueMessage,
         conn: &mut QueueClient,
     ) -> CommandResult {
-        let (ended, stale) = (Notify::new(), Notify::new());
+        let ended = Notify::new();
+        let stale = Notify::new();
         let running = async {
             let outcome = tokio::select! {
                 biased;
@@ -158,7 +159,8 @@ impl WorkerLoop<'_> {
             message.attributes.get(),
         );
         if !variables.omitted.is_empty() {
-            let (id, names) = (message.receipt.id, variables.omitted.join(" "));
+            let id = message.receipt.id;
+            let names = variables.omitted.join(" ");
             tracing::warn!(
                 id,
                 names,

@@ -33,10 +33,8 @@ impl TestServer {
 
     fn start_in(dir: TempDir, host: &str, flags: &[&str], variables: &[(&str, &Path)]) -> Self {
         let port = free_port();
-        let (line, http) = (
-            format!("--listen={host}:{port}"),
-            format!("--listen-http={host}:{}", port + 70),
-        );
+        let line = format!("--listen={host}:{port}");
+        let http = format!("--listen-http={host}:{}", port + 70);
         let mut command = aklight(&[&["serve", &line, &http], flags].concat());
         command
             .env("AKLIGHT_DIR", dir.path())
@@ -173,7 +171,8 @@ fn a_reachable_service_requires_authentication_and_prints_a_login_link() {
     );
 
     let secret_file = server.file("data/cluster.secret");
-    let (secret, backup) = (read(&secret_file), server.file("backup.tar.gz"));
+    let secret = read(&secret_file);
+    let backup = server.file("backup.tar.gz");
     let backup = backup.to_str().expect("text");
     server.stdout(&["backup", backup]);
     let mut content = Vec::new();
@@ -327,10 +326,8 @@ fn users_log_in_with_a_link_or_a_password_and_are_logged_out() {
 #[test]
 fn the_secret_of_a_service_is_replaced_while_it_runs() {
     let mut server = TestServer::start("127.0.0.1", &["--require-auth", "--tls=required"]);
-    let (key_file, ca_file) = (
-        server.file("keys/producer/producer.key"),
-        server.file("keys/producer/ca.pem"),
-    );
+    let key_file = server.file("keys/producer/producer.key");
+    let ca_file = server.file("keys/producer/ca.pem");
     let old_key = read(&key_file);
     let added = server.stdout(&["secret", "add"]);
     wait_until("both certificates are written", || {
@@ -365,13 +362,12 @@ fn the_secret_of_a_service_is_replaced_while_it_runs() {
 fn a_repeated_or_skipped_rotation_step_loses_no_secret() {
     let dir = temp_dir();
     let file = dir.path().join("cluster.secret");
-    let (name, flag) = (
-        file.to_str().expect("text"),
-        format!("--cluster-secret-file={}", file.display()),
-    );
+    let name = file.to_str().expect("text");
+    let flag = format!("--cluster-secret-file={}", file.display());
     let fails = |line: &[&str]| run(line).status.code() == Some(1);
     stdout_of(&["secret", "new", name]);
-    let (old, root) = (read(&file), stdout_of(&["secret", "root-key", &flag]));
+    let old = read(&file);
+    let root = stdout_of(&["secret", "root-key", &flag]);
     assert!(fails(&["secret", "new", name]) && root.starts_with("root."));
 
     let added = stdout_of(&["secret", "add", &flag]);
@@ -442,7 +438,8 @@ fn an_insecure_service_has_no_secret_and_doctor_reports_it() {
 
 #[test]
 fn up_can_require_authentication() {
-    let (dir, port) = (temp_dir(), free_ports(3));
+    let dir = temp_dir();
+    let port = free_ports(3);
     let mut command = aklight(&[
         "up",
         "--require-auth",

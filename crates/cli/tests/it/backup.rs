@@ -63,7 +63,8 @@ fn stderr_of(args: &[&str]) -> String {
 /// offsets and times. More records are stored during the backup.
 #[test]
 fn an_online_backup_restores_all_earlier_records() {
-    let (from, to) = (temp_dir(), temp_dir());
+    let from = temp_dir();
+    let to = temp_dir();
     fs::create_dir(from.path().join("offsets")).expect("made");
     fs::write(from.path().join("offsets/consumer1.offsets"), "as it was").expect("written");
     let broker = ServeBroker::start(from.path());
@@ -73,7 +74,8 @@ fn an_online_backup_restores_all_earlier_records() {
     assert_eq!(before.len(), 2_000);
 
     let file = to.path().join("backup.tar.gz");
-    let (brokers, is_done) = (broker.brokers.clone(), AtomicBool::new(false));
+    let brokers = broker.brokers.clone();
+    let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {
@@ -114,9 +116,11 @@ fn an_online_backup_restores_all_earlier_records() {
 #[test]
 fn a_refused_restore_changes_nothing() {
     let root = temp_dir();
-    let (one, other) = (root.path().join("one"), root.path().join("other"));
+    let one = root.path().join("one");
+    let other = root.path().join("other");
     let file = root.path().join("backup.tar.gz");
-    let (name, flag) = (file.display().to_string(), dir_flag(&other));
+    let name = file.display().to_string();
+    let flag = dir_flag(&other);
     assert!(
         stderr_of(&["backup", &name, &dir_flag(&one)]).contains("name with --dir the directory")
     );
@@ -178,8 +182,10 @@ fn logs_count_as_data_even_if_other_files_are_lost() {
 #[test]
 fn a_corrupt_record_is_reported_and_all_others_are_restored() {
     let root = temp_dir();
-    let (dir, file) = (root.path().join("one"), root.path().join("backup.tar.gz"));
-    let (name, flag) = (file.display().to_string(), dir_flag(&dir));
+    let dir = root.path().join("one");
+    let file = root.path().join("backup.tar.gz");
+    let name = file.display().to_string();
+    let flag = dir_flag(&dir);
     let broker = ServeBroker::start(&dir);
     ["first", "second", "third"]
         .iter()

@@ -199,7 +199,8 @@ fn an_unreachable_broker_is_reported_with_a_hint() {
             (&["cluster"], &http),
             (&["debug", "fault", "2", "dead"], &http),
         ] {
-            let (args, address) = ([command, &[flag]].concat(), &address);
+            let args = [command, &[flag]].concat();
+            let address = &address;
             scope.spawn(move || check(&args, 1, &["no broker responds", address, hint]));
         }
     });

@@ -13,7 +13,8 @@ fn root() -> PathBuf {
 
 /// Returns the path and the text of each Markdown file in the repository's root and in `docs/`.
 fn pages() -> Vec<(PathBuf, String)> {
-    let (mut dirs, mut pages) = (vec![root()], Vec::new());
+    let mut dirs = vec![root()];
+    let mut pages = Vec::new();
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).expect("a directory") {
             let path = entry.expect("listed").path();

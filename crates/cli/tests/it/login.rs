@@ -39,7 +39,8 @@ struct SecuredBroker {
 
 impl SecuredBroker {
     fn start_broker() -> Self {
-        let (dir, port) = (temp_dir(), free_port());
+        let dir = temp_dir();
+        let port = free_port();
         let data = dir.path().join("data");
         let secrets = ClusterSecrets::read_or_create(&data.join(SECRET_FILE)).expect("a secret");
         let broker = BrokerProcess::start_on(port, &data, &["--require-auth"]);
@@ -113,10 +114,8 @@ impl SecuredBroker {
     }
 
     fn consumer(&self, id: &str) -> RunningProcess {
-        let (rules, offsets) = (
-            self.flag("rules", "rules.toml"),
-            self.flag("offsets-dir", "offsets"),
-        );
+        let rules = self.flag("rules", "rules.toml");
+        let offsets = self.flag("offsets-dir", "offsets");
         self.start(id, &["consumer", "--group-wait=0s", &rules, &offsets])
     }
 
@@ -547,10 +546,8 @@ fn a_host_key_serves_its_producer_and_a_wrong_id_is_reported() {
         &fixture.secret_flag(),
     ];
     fixture.write("machine2.key", &stdout_of(&add));
-    let (spool, statsd) = (
-        fixture.flag("spool-dir", "spool"),
-        format!("127.0.0.1:{}", free_port()),
-    );
+    let spool = fixture.flag("spool-dir", "spool");
+    let statsd = format!("127.0.0.1:{}", free_port());
     let scrape = format!("--scrape=http://127.0.0.1:{}/livez", fixture.port + 70);
     let flags = ["producer", "--interval=100ms", "--docker=off", &spool];
 

@@ -40,10 +40,8 @@ fn verify(args: &[&str]) -> (Option<i32>, String) {
 #[test]
 fn a_missing_replica_is_reported_whether_or_not_its_broker_is_named() {
     let mut cluster = Cluster::start(3, &[]);
-    let (all, live) = (
-        addresses(&cluster),
-        format!("{},{}", cluster.client(1), cluster.client(2)),
-    );
+    let all = addresses(&cluster);
+    let live = format!("{},{}", cluster.client(1), cluster.client(2));
     cluster.kill(3);
     wait_until("a finding", || {
         verify(&["--brokers", &live]).1.contains("under-replicated")

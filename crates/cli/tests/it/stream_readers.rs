@@ -82,7 +82,8 @@ async fn records_arrive_once_and_in_order_while_their_topic_moves_to_a_new_strea
     let sender = tokio::spawn(async move {
         let first = producer.send("logs/a", b"k", b"0").await.expect("stored");
         first_stored.send(()).expect("the test waits");
-        let (mut count, mut moved) = (1, 0);
+        let mut count = 1;
+        let mut moved = 0;
         while moved < 10 {
             let stored = producer
                 .send("logs/a", b"k", count.to_string().as_bytes())

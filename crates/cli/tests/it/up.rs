@@ -255,10 +255,8 @@ fn serve_monitors_a_host_and_resumes_after_a_kill() {
     let port = free_port();
     let serve = || {
         let dir = format!("--dir={}", dir.path().display());
-        let (line, http) = (
-            format!("--listen=127.0.0.1:{port}"),
-            format!("--listen-http=127.0.0.1:{}", port + 70),
-        );
+        let line = format!("--listen=127.0.0.1:{port}");
+        let http = format!("--listen-http=127.0.0.1:{}", port + 70);
         RunningProcess::start(aklight(&["serve", &dir, &line, &http]))
     };
     let brokers = format!("--brokers=127.0.0.1:{port}");
@@ -350,7 +348,8 @@ fn a_service_reports_a_process_that_is_suspended_or_killed_repeatedly() {
 
 #[test]
 fn a_service_reports_a_producer_that_cannot_start() {
-    let (dir, port) = (temp_dir(), free_port());
+    let dir = temp_dir();
+    let port = free_port();
     let mut command = serve_command(dir.path(), port, &[]);
     command
         .env("AKLIGHT_WEBHOOK_URL", "http://127.0.0.1:9/")

@@ -27,7 +27,8 @@ fn verify(brokers: &[&TestBroker]) -> (Option<i32>, String) {
 
 #[test]
 fn equal_brokers_pass_and_the_first_difference_is_reported() {
-    let (one, other) = (TestBroker::start(), TestBroker::start());
+    let one = TestBroker::start();
+    let other = TestBroker::start();
     let [one_address, other_address] = [&one, &other].map(|it| it.process.address.to_string());
     for n in 0..20 {
         for broker in [&one, &other] {
@@ -148,7 +149,8 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_with_file_and_position() {
         "payload four",
     ]);
     let parent = temp_dir();
-    let (flipped, truncated) = (parent.path().join("flipped"), parent.path().join("cut"));
+    let flipped = parent.path().join("flipped");
+    let truncated = parent.path().join("cut");
     copy(intact.path(), &flipped);
     copy(intact.path(), &truncated);
     let (code, text) = verify_dirs(&[intact.path(), &flipped, &truncated]);
@@ -199,7 +201,8 @@ fn a_lost_log_is_reported_but_not_one_that_is_being_created_or_deleted() {
         !broker.path("data/partition_5.log").exists()
     });
     assert_eq!(broker.process.terminate().code(), Some(0));
-    let (intact, other) = (broker.dir, temp_dir());
+    let intact = broker.dir;
+    let other = temp_dir();
     copy(intact.path(), other.path());
     for (log, file) in [(5, "00000000000000000000.log"), (6, "lock")] {
         let log = other.path().join(format!("data/partition_{log}.log"));
@@ -219,7 +222,8 @@ fn a_lost_log_is_reported_but_not_one_that_is_being_created_or_deleted() {
 
 #[test]
 fn only_a_compacted_stream_may_lack_a_record_on_one_broker() {
-    let (compacted, complete) = (TestBroker::start(), TestBroker::start());
+    let compacted = TestBroker::start();
+    let complete = TestBroker::start();
     compacted.cli(&[
         "stream",
         "add",

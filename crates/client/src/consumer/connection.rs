@@ -119,7 +119,9 @@ impl ConsumerConnection {
     /// Sends a batch of ACKs, followed by a PING.
     pub(super) fn acknowledge(&mut self, batch: &AckBatch) {
         for (partition, (topic, offset)) in batch {
-            let (topic, offset, partition) = (topic.as_str(), *offset, *partition);
+            let topic = topic.as_str();
+            let offset = *offset;
+            let partition = *partition;
             self.send(
                 &Command::Ack {
                     topic,

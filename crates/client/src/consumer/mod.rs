@@ -138,7 +138,8 @@ impl Consumer {
         }
         // The background task would retry a wrong address or key forever.
         Client::connect(config.clone()).await?.quit().await?;
-        let (brokers, mut failures) = (config.brokers.len(), Vec::new());
+        let brokers = config.brokers.len();
+        let mut failures = Vec::new();
         let mut consumer = Self::open(config, persistent, patterns);
         while failures.len() < brokers {
             match consumer.next().await {

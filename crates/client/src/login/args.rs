@@ -104,7 +104,8 @@ mod tests {
 
     #[test]
     fn an_empty_setting_is_absent() {
-        let (key_file, ca) = (Some(PathBuf::new()), Some(PathBuf::new()));
+        let key_file = Some(PathBuf::new());
+        let ca = Some(PathBuf::new());
         let args = LoginArgs {
             key: Some(KeyOrToken(String::new())),
             key_file,

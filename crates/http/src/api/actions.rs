@@ -153,11 +153,9 @@ impl Action {
 
 /// Stores an action that applies to all topics. `fields` is a JSON object.
 pub(crate) async fn write(store: &StoreHandle, mut fields: Value) -> Result<(), Problem> {
-    (fields["ts"], fields["match"], fields["by"]) = (
-        (store.now_us() / 1000).into(),
-        "#".into(),
-        default_user().into(),
-    );
+    fields["ts"] = (store.now_us() / 1000).into();
+    fields["match"] = "#".into();
+    fields["by"] = default_user().into();
     store
         .write(TOPIC, KEY, fields.to_string().as_bytes())
         .await?;

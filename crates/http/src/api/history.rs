@@ -103,11 +103,9 @@ pub(crate) async fn handler(
         )));
     }
     context.authorize_series(&patterns)?;
-    let (range, points, clock_offset_ms) = (
-        from.cast_signed()..to.cast_signed(),
-        points as usize,
-        query.behind.unwrap_or_default(),
-    );
+    let range = from.cast_signed()..to.cast_signed();
+    let points = points as usize;
+    let clock_offset_ms = query.behind.unwrap_or_default();
     let request = ChartRequest {
         patterns,
         fields,

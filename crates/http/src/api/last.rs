@@ -122,7 +122,8 @@ pub(crate) async fn handler(
         }
         let is_filtered = r#where.is_some() || !words.is_empty();
         // The key of a record is the index of its topic in `latest`.
-        let (mut page, mut matching) = (RecordPage::new(limit.unwrap_or(usize::MAX)), 0);
+        let mut page = RecordPage::new(limit.unwrap_or(usize::MAX));
+        let mut matching = 0;
         for (start, chunk) in (0..)
             .step_by(TOPICS_PER_READ)
             .zip(latest.chunks(TOPICS_PER_READ))
@@ -148,10 +149,8 @@ pub(crate) async fn handler(
             };
             store.blocking_read_latest(chunk, &mut add)?;
         }
-        let (mut list, mut records) = (
-            RecordList::default(),
-            page.into_json(matching, PayloadFormat::Json),
-        );
+        let mut list = RecordList::default();
+        let mut records = page.into_json(matching, PayloadFormat::Json);
         list.omitted += matching - records.len();
         records.sort_unstable_by_key(|(index, _)| &latest[*index].topic);
         records

@@ -122,7 +122,8 @@ impl ReadContext {
     where
         F: FnOnce(&StoreHandle, &CancellationToken) -> Result<Vec<u8>, Problem> + Send + 'static,
     {
-        let (state, store) = (&self.state, self.store.clone());
+        let state = &self.state;
+        let store = self.store.clone();
         store.read_barrier(ReadScope::Patterns(&topics)).await?;
         let permit = state.api.acquire_read(&store).await;
         // This future is dropped when the connection ends.

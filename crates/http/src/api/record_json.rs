@@ -156,7 +156,8 @@ impl<K: Ord> RecordPage<K> {
     /// response. The first record is returned even if it is too large, because otherwise a client could not page past
     /// it.
     pub(super) fn into_json(self, count: usize, format: PayloadFormat) -> Vec<(K, Vec<u8>)> {
-        let (mut encoded, mut bytes) = (Vec::new(), 0);
+        let mut encoded = Vec::new();
+        let mut bytes = 0;
         for (
             key,
             OwnedRecord {

@@ -146,11 +146,9 @@ fn read_from(
     query: &RecordsQuery,
     start: (PartitionId, Offset),
 ) -> Result<Vec<u8>, Problem> {
-    let (mut list, mut left, mut bytes) = (
-        RecordList::default(),
-        query.limit.unwrap_or(LIMIT_DEFAULT),
-        0,
-    );
+    let mut list = RecordList::default();
+    let mut left = query.limit.unwrap_or(LIMIT_DEFAULT);
+    let mut bytes = 0;
     let next = store.read_forward(
         &query.r#match.0,
         start,
@@ -158,10 +156,9 @@ fn read_from(
         &mut |offset, record| {
             list.push(Some((start.0, offset)), record, query.payload);
             // JSON takes at most eight bytes for one of a payload, so that no record is omitted.
-            (left, bytes) = (
-                left - 1,
-                bytes + 8 * (record.payload.len() + record.key.len() + record.attributes.size()),
-            );
+            left = left - 1;
+            bytes =
+                bytes + 8 * (record.payload.len() + record.key.len() + record.attributes.size());
             left > 0 && bytes < RESPONSE_BYTES_MAX / 2
         },
     )?;
@@ -191,8 +188,10 @@ fn read(
     let from = from.unwrap_or_else(|| now_us.min(to).saturating_sub(DEFAULT_LOOKBACK_US));
     let limit = query.limit.unwrap_or(LIMIT_DEFAULT);
     let mut reader = store.time_range_reader(&query.r#match.0, from, READ_BYTES_MAX)?;
-    let (mut end, mut window_us) = (to, FIRST_WINDOW_US);
-    let (mut page, mut record_count) = (RecordPage::new(limit), 0);
+    let mut end = to;
+    let mut window_us = FIRST_WINDOW_US;
+    let mut page = RecordPage::new(limit);
+    let mut record_count = 0;
     let mut is_complete = true;
     while end > from && record_count < limit && is_complete {
         let start = end.min(now_us).saturating_sub(window_us).max(from);
@@ -217,13 +216,12 @@ fn read(
             break;
         }
         record_count = limit.min(record_count + in_window);
-        (end, window_us) = (start, window_us.saturating_mul(WINDOW_GROWTH));
+        end = start;
+        window_us = window_us.saturating_mul(WINDOW_GROWTH);
     }
     // The records of an incomplete window are the oldest ones, and `record_count` does not count them.
-    let (mut list, records) = (
-        RecordList::default(),
-        page.into_json(record_count, query.payload),
-    );
+    let mut list = RecordList::default();
+    let records = page.into_json(record_count, query.payload);
     records.iter().for_each(|(_, json)| list.push_json(json));
     list.omitted += record_count - records.len();
     let has_more = !is_complete || record_count == limit || list.omitted > 0;

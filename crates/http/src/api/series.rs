@@ -79,7 +79,8 @@ pub(crate) async fn list(
     let read = context.query(move |reader| {
         let mut rows =
             reader.last_rows(&pattern, from_ms.cast_signed()..=i64::MAX / 2, &is_listed)?;
-        let (mut list, mut left) = (RecordList::default(), limit.unwrap_or(usize::MAX));
+        let mut list = RecordList::default();
+        let mut left = limit.unwrap_or(usize::MAX);
         if left > 0 {
             rows.read(&mut |topic, ms, payload| {
                 list.push(

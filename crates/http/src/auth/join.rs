@@ -53,7 +53,8 @@ pub(crate) async fn create(
                 .parse()
                 .is_ok_and(|it: Authority| it.port_u16() > Some(0) && !it.host().is_empty())
     };
-    let (host, brokers) = (host.trim().to_owned(), brokers.replace(' ', ""));
+    let host = host.trim().to_owned();
+    let brokers = brokers.replace(' ', "");
     if !brokers.split(',').all(is_address) {
         return Err(FieldError::new("brokers", "write host:port, as in 192.168.1.10:7000").into());
     }

@@ -38,7 +38,8 @@ struct Token {
 }
 
 fn token_for(principal: &Principal) -> Result<Json<Token>, AuthError> {
-    let (access_token, expires_in) = (principal.access_token()?, ACCESS_SECONDS);
+    let access_token = principal.access_token()?;
+    let expires_in = ACCESS_SECONDS;
     Ok(Json(Token {
         access_token,
         token_type: "Bearer",

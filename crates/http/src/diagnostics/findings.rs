@@ -66,7 +66,8 @@ pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
         .iter()
         .filter(|broker| broker.state != BrokerState::Alive)
     {
-        let (id, address) = (broker.id, &broker.address);
+        let id = broker.id;
+        let address = &broker.address;
         let text = format!("broker {id} ({address}) does not respond: restart it");
         findings.push(Finding::problem("broker", text));
     }
@@ -177,7 +178,8 @@ fn check_hosts(usage: &Value, host_infos: &Value) -> Vec<Finding> {
     let mut findings = Vec::new();
     for record in &records {
         let name = topic_level(record, 2);
-        let (time, sample) = (stored_ms(record), &record["payload"]);
+        let time = stored_ms(record);
+        let sample = &record["payload"];
         let is_stale = now.saturating_sub(time) > STALE_AFTER_MS;
         let skew_ms = sample["ts"].as_u64().map_or(0, |ts| time.abs_diff(ts));
         if is_stale {

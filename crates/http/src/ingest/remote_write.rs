@@ -295,14 +295,13 @@ impl<'a> RequestDecoder<'a, '_> {
 
     /// Adds the current series to the batch. Returns its name if any of its points is accepted.
     fn finish_series(&mut self) -> Result<Option<&'a str>, Problem> {
-        let (name, rejected) = (
-            self.labels
-                .iter()
-                .find(|label| label.0 == NAME)
-                .unwrap_or(&("", ""))
-                .1,
-            self.batch.rejections.count(),
-        );
+        let name = self
+            .labels
+            .iter()
+            .find(|label| label.0 == NAME)
+            .unwrap_or(&("", ""))
+            .1;
+        let rejected = self.batch.rejections.count();
         match self.error.take() {
             _ if self.points.is_empty() => {}
             Some(reason) => self.batch.rejections.add(

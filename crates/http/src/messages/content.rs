@@ -91,8 +91,8 @@ impl MessageContent {
             _ => return Err(Problem::bad_request("data in Base64 must be a string")),
         };
         let key = encoding.decode(key.unwrap_or_default())?;
-        let (mut attributes, mut bytes) =
-            (RecordAttributesBuf::default(), key.len() + payload.len());
+        let mut attributes = RecordAttributesBuf::default();
+        let mut bytes = key.len() + payload.len();
         for (name, value) in headers {
             if !(1..=HEADER_NAME_BYTES_MAX).contains(&name.len()) {
                 return Err(Problem::bad_request(format!(

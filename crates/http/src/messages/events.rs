@@ -166,7 +166,8 @@ impl SseBuffer {
 
     /// Adds a line that is encoded already. Returns its length.
     fn put_shared(&mut self, lines: &BatchLines, line: usize) -> usize {
-        let (start, end) = (lines.start(line), lines.start(line + 1));
+        let start = lines.start(line);
+        let end = lines.start(line + 1);
         if end - start < LONG_LINE_BYTES {
             self.tail.extend_from_slice(&lines.text()[start..end]);
         } else {
@@ -210,7 +211,8 @@ impl SseBuffer {
         store: &StoreHandle,
         fanout: &FanoutCache,
     ) -> Result<(u64, Offset), StoreError> {
-        let (partition, base) = (pending.partition, batch.header.base_offset);
+        let partition = pending.partition;
+        let base = batch.header.base_offset;
         let filter = |topic| {
             let subscribed = std::str::from_utf8(topic)
                 .ok()
@@ -220,12 +222,15 @@ impl SseBuffer {
         };
         // `lines` is filled only when the first subscribed record is found. So a batch that no stream subscribes to is
         // never encoded.
-        let (mut records, mut lines) = (batch.stored_records(), None);
-        let (mut sent, mut next) = (0, base);
+        let mut records = batch.stored_records();
+        let mut lines = None;
+        let mut sent = 0;
+        let mut next = base;
         while self.budget.admit(partition)
             && let Some(record) = records.next(filter)
         {
-            let (record, offset) = (record?, next);
+            let record = record?;
+            let offset = next;
             next = offset.next();
             let Some((topic, _)) = record.topic.filter(|(_, from)| offset >= *from) else {
                 continue;

@@ -375,7 +375,8 @@ pub(crate) async fn extend(
     _: Query<NoQuery>,
     body: Bytes,
 ) -> Result<Json<DoneResponse>, Problem> {
-    let (ExtendRequest { hold: timeout }, queue) = (parse_object(&body)?, store.queue(name));
+    let ExtendRequest { hold: timeout } = parse_object(&body)?;
+    let queue = store.queue(name);
     let timeout_ms = match timeout {
         Some(duration) => duration.saturating_ms(),
         None => {

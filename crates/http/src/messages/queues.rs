@@ -183,7 +183,8 @@ pub(crate) async fn create(
     let change: QueueChange = parse_object(&body)?;
     let unnamed = || Problem::bad_request("name the queue, as in {\"name\": \"jobs\"}");
     let name = change.name.as_ref().ok_or_else(unnamed)?;
-    let (queue, mut settings) = (store.queue(name.clone()), QueueSettings::default());
+    let queue = store.queue(name.clone());
+    let mut settings = QueueSettings::default();
     change.apply(name, &mut settings)?;
     if !queue.create(settings).await? {
         let text = format!(
@@ -264,7 +265,9 @@ pub(crate) async fn peek(
     let limit = limit.ok_or_else(|| {
         Problem::bad_request(format!("limit must be a number from 1 to {PEEK_MAX}"))
     })?;
-    let (mut page, mut bytes, queue) = (PeekedMessages::default(), 0, store.queue(name));
+    let mut page = PeekedMessages::default();
+    let mut bytes = 0;
+    let queue = store.queue(name);
     // One more message is read, to learn whether there is a next page.
     let peek = queue.peek(
         (from.unwrap_or_default(), limit + 1),

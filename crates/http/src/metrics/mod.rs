@@ -80,11 +80,13 @@ impl MetricsState {
         + Send
         + 'static,
     ) -> Result<String, Problem> {
-        let (names, queues) = (self.names, store.queues().await?);
+        let names = self.names;
+        let queues = store.queues().await?;
         let permit = self.read_permits.clone().acquire_owned().await;
         let task = aklight_store::spawn_blocking(move || {
             // The permit is held until the read is done, even if the client no longer waits for the response.
-            let (_permit, mut snapshot) = (permit, ScrapeSnapshot::default());
+            let _permit = permit;
+            let mut snapshot = ScrapeSnapshot::default();
             collect_more(&store, names, &mut snapshot)?;
             queues::collect(&store, &queues, &mut snapshot)?;
             jobs::collect(&store, &mut snapshot)?;
@@ -187,7 +189,8 @@ mod tests {
     #[test]
     fn families_are_grouped_and_labels_are_escaped() {
         let mut snapshot = ScrapeSnapshot::default();
-        let (a, b) = (("a", "A."), ("b_total", "B."));
+        let a = ("a", "A.");
+        let b = ("b_total", "B.");
         let special = Labels::new([("name", "we\\b\n\"1\""), ("none", "")]);
         snapshot.add(a, &special, Some(1.5));
         snapshot.add(b, &Labels::new([("x", "y")]).with(("z", "w")), Some(2.0));

@@ -53,10 +53,8 @@ const QUOTA: Family = (
 
 /// Adds the metrics of all partitions. The caller checks the permissions.
 pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
-    let (me, mut lags) = (
-        store.broker_and_leader().0.get(),
-        std::collections::BTreeMap::<_, u64>::new(),
-    );
+    let me = store.broker_and_leader().0.get();
+    let mut lags = std::collections::BTreeMap::<_, u64>::new();
     let cluster = store.cluster();
     snapshot.add(
         UNDER_REPLICATED,

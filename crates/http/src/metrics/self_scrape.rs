@@ -53,9 +53,12 @@ impl ScrapeState {
         } else {
             BTreeSet::new()
         };
-        let (mut metadata, mut samples, mut help) = (BTreeMap::new(), BTreeMap::new(), "");
+        let mut metadata = BTreeMap::new();
+        let mut samples = BTreeMap::new();
+        let mut help = "";
         for line in text.lines() {
-            let (mut labels, mut field) = (Vec::new(), String::new());
+            let mut labels = Vec::new();
+            let mut field = String::new();
             match line.splitn(4, ' ').collect::<Vec<_>>()[..] {
                 ["#", "HELP", _, text] => help = text,
                 ["#", "TYPE", name, kind] if described.insert(name.to_owned()) => {
@@ -121,15 +124,11 @@ impl HttpServer {
     /// dropped.
     #[boxed]
     pub async fn store_own_metrics(self, store: Arc<Store>, interval: Duration) {
-        let (metrics, handle) = (
-            &self.state.metrics,
-            store.handle(store.authenticator().broker_principal()),
-        );
-        let (interval_ms, mut broker, mut cluster) = (
-            interval.as_millis() as u64,
-            ScrapeState::default(),
-            ScrapeState::default(),
-        );
+        let metrics = &self.state.metrics;
+        let handle = store.handle(store.authenticator().broker_principal());
+        let interval_ms = interval.as_millis() as u64;
+        let mut broker = ScrapeState::default();
+        let mut cluster = ScrapeState::default();
         loop {
             let now_ms = handle.now_us() / 1000;
             let ms = (now_ms + 1).next_multiple_of(interval_ms);

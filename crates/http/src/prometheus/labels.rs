@@ -46,11 +46,9 @@ fn put_union<T: Ord + serde::Serialize, I: IntoIterator<Item = T>>(
             .time(name)
             .map(|ms| ms.unwrap_or(default).clamp(0, i64::MAX / 2))
     });
-    let (range, mut selectors, mut found) = (
-        start?..=end?,
-        params.selectors(reader.budget())?,
-        BTreeSet::new(),
-    );
+    let range = start?..=end?;
+    let mut selectors = params.selectors(reader.budget())?;
+    let mut found = BTreeSet::new();
     selectors.resize_with(selectors.len().max(1), Vec::new);
     for matchers in &selectors {
         found.extend(find(matchers, range.clone())?);
@@ -96,7 +94,8 @@ fn put_values(
 /// Decodes a name such as `U__a_2e_b`, which stands for `a.b` in a path. Returns `None` if it does not have that form.
 /// See "values" in <https://prometheus.io/docs/instrumenting/escaping_schemes/>.
 fn unescape_name(escaped: &str) -> Option<String> {
-    let (mut name, mut rest) = (String::new(), escaped.strip_prefix("U__")?);
+    let mut name = String::new();
+    let mut rest = escaped.strip_prefix("U__")?;
     while let Some((plain, after)) = rest.split_once('_') {
         let code;
         (code, rest) = after.split_once('_')?;

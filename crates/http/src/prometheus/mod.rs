@@ -176,7 +176,8 @@ fn to_response(result: Result<Response, Problem>) -> Response {
             StatusCode::UNPROCESSABLE_ENTITY => "execution",
             _ => return problem.into_response(),
         };
-        let (status, error) = ("error".to_owned(), problem.text.clone());
+        let status = "error".to_owned();
+        let error = problem.text.clone();
         problem.with_body(Json(ErrorResponse {
             status,
             error_type: kind.to_owned(),

@@ -41,10 +41,8 @@ fn instant_query(
     params: &QueryParams,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
-    let (ms, limit) = (
-        params.time("time")?.unwrap_or(reader.now_ms()),
-        params.limit()?,
-    );
+    let ms = params.time("time")?.unwrap_or(reader.now_ms());
+    let limit = params.limit()?;
     let mut annotations = Annotations::default();
     match params
         .query(reader.budget())?
@@ -93,11 +91,10 @@ fn range_query(
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
     let [start_ms, end_ms] = ["start", "end"].map(|name| required(name, params.time(name)?));
-    let (start_ms, step_ms) = (start_ms?, required("step", params.step()?)?);
-    let (steps, mut annotations) = (
-        EvalSteps::new(start_ms, end_ms?, step_ms)?,
-        Annotations::default(),
-    );
+    let start_ms = start_ms?;
+    let step_ms = required("step", params.step()?)?;
+    let steps = EvalSteps::new(start_ms, end_ms?, step_ms)?;
+    let mut annotations = Annotations::default();
     let series = params
         .query(reader.budget())?
         .range_query(steps, reader, &mut annotations)?;
@@ -226,7 +223,8 @@ fn put_histogram(out: &mut Vec<u8>, histogram: &Histogram) {
                 format_float(bucket.count),
             )
         });
-    let (count, sum) = (format_float(histogram.count), format_float(histogram.sum));
+    let count = format_float(histogram.count);
+    let sum = format_float(histogram.sum);
     put(
         out,
         &json!({ "count": count, "sum": sum, "buckets": buckets.collect::<Vec<_>>() }),

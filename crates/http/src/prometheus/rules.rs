@@ -73,7 +73,8 @@ fn latest<T: DeserializeOwned>(
     from_us: u64,
     filter: fn(&T) -> bool,
 ) -> Result<BTreeMap<String, T>, Error> {
-    let (mut payloads, mut bytes) = (BTreeMap::new(), 0);
+    let mut payloads = BTreeMap::new();
+    let mut bytes = 0;
     if let Some(pattern) =
         readable_pattern(&store.principal().acl().map_err(StoreError::from)?, pattern)
     {
@@ -121,12 +122,11 @@ impl AlertRecord {
                 json!({ "summary": self.text }),
             ),
         };
-        let (since, value) = (
-            format_time(self.since.unwrap_or_default()),
-            self.non_finite_value
-                .clone()
-                .unwrap_or_else(|| format_float(self.value.unwrap_or(f64::NAN))),
-        );
+        let since = format_time(self.since.unwrap_or_default());
+        let value = self
+            .non_finite_value
+            .clone()
+            .unwrap_or_else(|| format_float(self.value.unwrap_or(f64::NAN)));
         json!({ "labels": labels, "annotations": annotations, "state": self.state, "activeAt": since, "value": value })
     }
 }
@@ -155,10 +155,8 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
         store.now_us().saturating_sub(STATUS_TTL_US),
         |it: &ConsumerRecord| it.state == "working",
     )?;
-    let (alerts, statuses) = (
-        active_alerts(store)?,
-        latest::<GroupStatus>(store, "consumers/+/rules/+/status", 0, |_| true)?,
-    );
+    let alerts = active_alerts(store)?;
+    let statuses = latest::<GroupStatus>(store, "consumers/+/rules/+/status", 0, |_| true)?;
     // The alerts by the id of a PromQL rule and its consumer, or else by the name of their rule.
     let mut by_rule = BTreeMap::<_, Vec<_>>::new();
     for alert in &alerts {
@@ -171,7 +169,8 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
             .or_default()
             .push(alert);
     }
-    let (mut groups, unknown) = (Vec::new(), GroupStatus::default());
+    let mut groups = Vec::new();
+    let unknown = GroupStatus::default();
     for (topic, group) in latest::<GroupDefinition>(store, "consumers/+/rules/+", 0, |_| true)? {
         let consumer = topic.split('/').nth(1).unwrap_or_default().to_owned();
         if consumers
@@ -209,7 +208,8 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
         expr: format!("ALERTS{{alertname={}}}", json!(name)),
         ..RuleDefinition::default()
     });
-    let (name, file) = ("AKLight".to_owned(), "AKLight".to_owned());
+    let name = "AKLight".to_owned();
+    let file = "AKLight".to_owned();
     let thresholds = GroupDefinition {
         name,
         file,
@@ -266,15 +266,11 @@ fn rule_json(
         let state = ["firing", "pending"]
             .into_iter()
             .find(|state| alerts.iter().any(|it| it.state == *state));
-        (json["type"], json["state"], json["annotations"]) = (
-            json!("alerting"),
-            json!(state.unwrap_or("inactive")),
-            json!(rule.annotations),
-        );
-        (json["duration"], json["keepFiringFor"]) = (
-            json!(rule.for_ms as f64 / 1000.0),
-            json!(rule.keep_firing_for_ms as f64 / 1000.0),
-        );
+        json["type"] = json!("alerting");
+        json["state"] = json!(state.unwrap_or("inactive"));
+        json["annotations"] = json!(rule.annotations);
+        json["duration"] = json!(rule.for_ms as f64 / 1000.0);
+        json["keepFiringFor"] = json!(rule.keep_firing_for_ms as f64 / 1000.0);
         json["alerts"] = alerts.iter().map(|alert| alert.to_json()).collect();
     }
     json

@@ -67,9 +67,11 @@ fn the_openapi_document_is_up_to_date() {
 }
 
 fn build_document() -> Value {
-    let (mut paths, mut schemas) = (json!({}), json!({ "Problem": ProblemDetails::schema() }));
+    let mut paths = json!({});
+    let mut schemas = json!({ "Problem": ProblemDetails::schema() });
     for route in routes() {
-        let (method, path) = (route.method.to_lowercase(), route.path.replace("{*", "{"));
+        let method = route.method.to_lowercase();
+        let path = route.path.replace("{*", "{");
         let mut route_doc = json!((route.describe)());
         let mut operation = route_doc["paths"][&path][&method].take();
         assert!(
@@ -168,7 +170,8 @@ fn common_errors(operation: &Value, route: &Route) -> Vec<(&'static str, String)
             Some(requires(format!("`{permission} {topics}`")))
         }
     };
-    let (is_protected, has_path_param) = (forbidden.is_some(), route.path.contains('{'));
+    let is_protected = forbidden.is_some();
+    let has_path_param = route.path.contains('{');
     // The routes for topics and queues read JSON whatever the body's type is.
     let takes_json = operation["requestBody"]["content"]["application/json"].is_object()
         && !route.path.starts_with("/messages/");

@@ -96,10 +96,8 @@ pub(crate) async fn handler(
     JsonBody(ChannelTest { channel }): JsonBody<ChannelTest>,
 ) -> Result<Json<ChannelTestResponse>, Problem> {
     let consumers = wait_until_applied(&store, &channel).await?;
-    let (patterns, mut subscriptions) = (
-        parse_patterns(&["deliveries/#"])?,
-        SubscriptionSet::default(),
-    );
+    let patterns = parse_patterns(&["deliveries/#"])?;
+    let mut subscriptions = SubscriptionSet::default();
     store.read_barrier(ReadScope::Patterns(&patterns)).await?;
     store.subscribe(&mut subscriptions, &patterns[0], store.ends(&patterns))?;
     actions::write(
@@ -107,10 +105,8 @@ pub(crate) async fn handler(
         json!({ "action": "test", "rule": "+", "channel": channel }),
     )
     .await?;
-    let (deadline, mut deliveries) = (
-        Instant::now() + DELIVERY_TIMEOUT,
-        BTreeMap::<String, TestDelivery>::new(),
-    );
+    let deadline = Instant::now() + DELIVERY_TIMEOUT;
+    let mut deliveries = BTreeMap::<String, TestDelivery>::new();
     let is_accepted = |it: &TestDelivery| matches!(it.status.as_str(), "sent" | "delivered");
     while Instant::now() < deadline
         && (deliveries.len() < consumers

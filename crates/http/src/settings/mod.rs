@@ -92,7 +92,8 @@ async fn reported(
     let now_ms = store.now_us() / 1000;
     let mut views = Vec::new();
     for status in records.iter().filter(|it| it.is_active_consumer(now_ms)) {
-        let (id, topic) = (status.level(1), format!("{}/settings", status.topic));
+        let id = status.level(1);
+        let topic = format!("{}/settings", status.topic);
         let report = records
             .iter()
             .find(|it| it.topic == topic)
@@ -181,7 +182,8 @@ fn check_revision(
     old: Option<&SettingView>,
     expected: Option<u64>,
 ) -> Result<u64, Problem> {
-    let (noun, revision) = (kind.noun(), old.map_or(0, |it| it.revision));
+    let noun = kind.noun();
+    let revision = old.map_or(0, |it| it.revision);
     match expected.filter(|it| *it != revision) {
         None => Ok(revision),
         Some(0) => Err(Problem::new(

@@ -153,7 +153,8 @@ impl PreviewRun {
         expr: &str,
         step_ms: u64,
     ) -> Result<(), Problem> {
-        let (query, to) = (Query::parse(expr, reader.budget())?, self.response.to);
+        let query = Query::parse(expr, reader.budget())?;
+        let to = self.response.to;
         let first_day_ms = reader
             .days()?
             .first()
@@ -206,11 +207,10 @@ impl PreviewRun {
     }
 
     fn replay_samples(&mut self, reader: &HistoryReader, pattern: &Pattern) -> Result<(), Problem> {
-        let (from, to) = (
-            self.response.from.cast_signed(),
-            self.response.to.cast_signed(),
-        );
-        let (field, mut topics) = (self.preview.field().map(str::to_owned), Vec::new());
+        let from = self.response.from.cast_signed();
+        let to = self.response.to.cast_signed();
+        let field = self.preview.field().map(str::to_owned);
+        let mut topics = Vec::new();
         reader
             .last_rows(pattern, from..=to, &|_, _| true)?
             .read(&mut |topic, _, payload| {
@@ -279,7 +279,8 @@ impl PreviewRun {
         budget: &Budget,
     ) -> Result<(), Problem> {
         let period = self.response.from * 1000..u64::MAX;
-        let (mut by_topic, mut bytes) = (BTreeMap::<String, Vec<_>>::new(), 0);
+        let mut by_topic = BTreeMap::<String, Vec<_>>::new();
+        let mut bytes = 0;
         let mut reader =
             store.time_range_reader(std::slice::from_ref(pattern), period.start, READ_BYTES_MAX)?;
         let is_complete = reader.read(&period, &mut |_, _, record: &Record<'_>| {

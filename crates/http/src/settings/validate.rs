@@ -162,10 +162,8 @@ pub(super) fn check_target_is_unique(
     stored: &[SettingView],
 ) -> Result<(), FieldError> {
     let labels = |name: &str, fields: &Value| {
-        let (host, url) = (
-            fields["host"].as_str()?,
-            fields["url"].as_str()?.parse::<Uri>().ok()?,
-        );
+        let host = fields["host"].as_str()?;
+        let url = fields["url"].as_str()?.parse::<Uri>().ok()?;
         let address = url.host()?.to_ascii_lowercase();
         let ip = address.trim_matches(['[', ']']).parse::<IpAddr>();
         let is_local = matches!(&*address, "localhost" | "host.docker.internal")

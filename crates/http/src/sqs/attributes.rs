@@ -322,10 +322,8 @@ mod tests {
 
     #[test]
     fn attributes_are_received_as_they_were_sent_and_are_plain_headers() {
-        let (input, mut record_attributes) = (
-            parse_attributes(&all_types()),
-            RecordAttributesBuf::default(),
-        );
+        let input = parse_attributes(&all_types());
+        let mut record_attributes = RecordAttributesBuf::default();
         Attributes::check(&input)
             .expect("valid")
             .write(&mut record_attributes);

@@ -116,7 +116,8 @@ impl<'a, T: Serialize> BatchResults<'a, T> {
     /// Reports that the client's entry is invalid. This is not used for errors of the broker. Those fail the whole
     /// request, so that SDKs retry it.
     pub(super) fn fail(&mut self, id: &'a str, error: SqsError) {
-        let (code, message) = (error.code.query_name(), error.text);
+        let code = error.code.query_name();
+        let message = error.text;
         self.failed.push(BatchErrorEntry {
             id,
             sender_fault: true,

@@ -114,7 +114,8 @@ impl SqsError {
     }
 
     pub(super) fn into_xml_response(self) -> Response {
-        let (status, code) = (self.code.status(), self.code.query_name());
+        let status = self.code.status();
+        let code = self.code.query_name();
         let side = if status.is_server_error() {
             "Receiver"
         } else {

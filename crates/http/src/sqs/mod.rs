@@ -80,10 +80,8 @@ pub(super) async fn handler(
     http_request: Request,
 ) -> Response {
     let (parts, body) = http_request.into_parts();
-    let (is_query, request_id) = (
-        !is_json_protocol(&parts),
-        state.sqs.requests.fetch_add(1, Ordering::Relaxed),
-    );
+    let is_query = !is_json_protocol(&parts);
+    let request_id = state.sqs.requests.fetch_add(1, Ordering::Relaxed);
     let response = async {
         let AuthenticatedStore(store) = authenticated?;
         // `auth_layer` has read the body, so this neither waits nor copies.

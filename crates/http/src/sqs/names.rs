@@ -61,7 +61,8 @@ pub(super) struct MessageId<'a>(pub(super) &'a QueueName, pub(super) u64);
 
 impl fmt::Display for MessageId<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (queue, id) = (crc32c::crc32c(self.0.as_str().as_bytes()), self.1);
+        let queue = crc32c::crc32c(self.0.as_str().as_bytes());
+        let id = self.1;
         write!(
             f,
             "{queue:08x}-{:04x}-8000-8000-{:012x}",
@@ -110,7 +111,8 @@ mod tests {
 
     #[test]
     fn a_handle_is_valid_for_one_message_of_its_own_queue() {
-        let (jobs, receipt) = (name("jobs"), Receipt::new(17, 2));
+        let jobs = name("jobs");
+        let receipt = Receipt::new(17, 2);
         let handle = serde_json::to_value(ReceiptHandle(&jobs, receipt)).expect("JSON");
         assert_eq!(
             parse_receipt_handle(&jobs, handle.as_str().expect("a text")),

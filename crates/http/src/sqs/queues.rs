@@ -191,7 +191,8 @@ pub(super) async fn purge(request: &SqsRequest<'_>, purges: &RecentPurges) -> Sq
     let (queue, _) = request
         .existing_queue(&request.read::<QueueParams>()?.queue_url)
         .await?;
-    let (name, now_us) = (queue.name(), request.store.now_us());
+    let name = queue.name();
+    let now_us = request.store.now_us();
     if purges.is_recent(name, now_us) {
         let text = format!(
             "Only one PurgeQueue operation on {name} is allowed every {PURGE_SECONDS} seconds."

@@ -93,7 +93,8 @@ pub(super) async fn send_batch(request: &SqsRequest<'_>) -> SqsResult {
     let batch: BatchRequest<SendEntry<'_>> = request.read()?;
     batch.check("SendMessageBatch", |entry| &entry.id)?;
     let (queue, settings) = request.writable_queue(&batch.queue_url).await?;
-    let (mut results, mut bytes) = (BatchResults::new(), 0);
+    let mut results = BatchResults::new();
+    let mut bytes = 0;
     let mut valid = Vec::with_capacity(batch.entries.len());
     for entry in &batch.entries {
         entry.check_fifo_params(queue.name(), &settings)?;
@@ -121,7 +122,8 @@ async fn enqueue<'a>(
     batch: &'a [ValidatedMessage<'a>],
 ) -> Result<impl Iterator<Item = SendResult<'a>>, SqsError> {
     let messages: Vec<_> = batch.iter().map(ValidatedMessage::message).collect();
-    let (ids, name) = (queue.send(&messages).await?, queue.name());
+    let ids = queue.send(&messages).await?;
+    let name = queue.name();
     Ok(batch
         .iter()
         .zip(ids)
@@ -137,7 +139,8 @@ async fn enqueue<'a>(
 
 impl ValidatedMessage<'_> {
     fn message(&self) -> OutgoingMessage<'_> {
-        let (group, payload) = (self.group.as_bytes(), self.entry.message_body.as_bytes());
+        let group = self.group.as_bytes();
+        let payload = self.entry.message_body.as_bytes();
         OutgoingMessage {
             group,
             payload,
@@ -311,7 +314,8 @@ mod tests {
 
     /// Returns the key and the headers of the record for a message.
     fn encode(queue: &str, attribute: Option<(&str, &str)>, json: &str) -> (String, Vec<String>) {
-        let (queue, mut settings) = (queue.parse().expect("a name"), settings::initial());
+        let queue = queue.parse().expect("a name");
+        let mut settings = settings::initial();
         let explicit = attribute
             .into_iter()
             .map(|(name, value)| (name.into(), value.into()))

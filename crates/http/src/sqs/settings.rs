@@ -273,7 +273,8 @@ mod tests {
     use super::*;
 
     fn applied(queue: &str, name: &str, value: &str) -> Result<QueueSettings, SqsErrorCode> {
-        let (queue, mut settings) = (queue.parse().expect("a name"), initial());
+        let queue = queue.parse().expect("a name");
+        let mut settings = initial();
         apply_one(&queue, name, value, &mut settings)
             .map(|()| settings)
             .map_err(|error| error.code)

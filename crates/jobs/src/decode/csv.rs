@@ -82,8 +82,10 @@ impl FileOpener for CsvOpener {
         let is_first_part = file.range.as_ref().is_none_or(|range| range.start == 0);
         let header = self.header.as_ref().filter(|_| is_first_part);
         let header = header.map(|opener| opener.open(file.clone())).transpose()?;
-        let (path, rows) = (file.path().to_string(), self.rows.open(file)?);
-        let (all_columns, schema) = (self.all_columns.clone(), self.schema.clone());
+        let path = file.path().to_string();
+        let rows = self.rows.open(file)?;
+        let all_columns = self.all_columns.clone();
+        let schema = self.schema.clone();
         Ok(Box::pin(async move {
             if let Some(header) = header
                 && let Some(header) = header.await?.try_next().await?
@@ -149,7 +151,8 @@ impl CsvRecordDecoder {
         &self,
         payloads: impl ExactSizeIterator<Item = &'a [u8]>,
     ) -> Result<Vec<RecordBatch>> {
-        let (rows, mut lines) = (payloads.len().clamp(1, self.batch_rows), Vec::new());
+        let rows = payloads.len().clamp(1, self.batch_rows);
+        let mut lines = Vec::new();
         for payload in payloads {
             // Later records would become a part of the quoted field.
             if self
@@ -254,7 +257,8 @@ fn convert_column(texts: &ArrayRef, column: &Field) -> Result<ArrayRef> {
         ref kind if kind.is_integer() && lacks(b'.') && lacks_exponents() => cast(texts),
         // The parser of Arrow's CSV reader does not allocate for each value, as its cast to decimals does.
         DataType::Decimal128(precision, scale) => {
-            let (is_plain, digits) = (lacks_exponents(), usize::try_from(scale).unwrap_or(0));
+            let is_plain = lacks_exponents();
+            let digits = usize::try_from(scale).unwrap_or(0);
             let parse = |text: &str| {
                 let fits = is_plain
                     && text.len() > digits

@@ -47,7 +47,8 @@ impl JsonColumns {
         &self,
         payloads: impl ExactSizeIterator<Item = &'a [u8]>,
     ) -> Result<Vec<RecordBatch>> {
-        let (count, mut rows) = (payloads.len(), Vec::new());
+        let count = payloads.len();
+        let mut rows = Vec::new();
         for payload in payloads {
             let payload = payload.strip_prefix(BYTE_ORDER_MARK).unwrap_or(payload);
             for object in serde_json::Deserializer::from_slice(payload).into_iter() {
@@ -122,10 +123,12 @@ impl FileOpener for JsonOpener {
     fn open(&self, file: PartitionedFile) -> Result<FileOpenFuture> {
         let opener = self.clone();
         Ok(Box::pin(async move {
-            let (store, path) = (opener.store.clone(), file.path().clone());
+            let store = opener.store.clone();
+            let path = file.path().clone();
             let chunks = match &file.range {
                 Some(range) => {
-                    let (start, end) = (range.start.unsigned_abs(), range.end.unsigned_abs());
+                    let start = range.start.unsigned_abs();
+                    let end = range.end.unsigned_abs();
                     let size = file.object_meta.size;
                     AlignedBoundaryStream::new(store, path, start, end, size, b'\n')
                         .await?
@@ -173,7 +176,8 @@ impl JsonReader {
 
     /// Consumes the next chunk, or `None` at the end of the file. Returns the batches that are complete.
     fn read(&mut self, chunk: Option<Bytes>) -> Result<Vec<RecordBatch>> {
-        let (mut batches, mut rows) = (Vec::new(), Vec::new());
+        let mut batches = Vec::new();
+        let mut rows = Vec::new();
         self.input
             .extend_from_slice(chunk.as_deref().unwrap_or_default());
         // A large value is parsed again only when it has doubled, so that the time stays linear.

@@ -116,14 +116,16 @@ impl FileSource for CustomDecoderSource {
             Some(projection) => SplitProjection::new(schema, projection),
             None => SplitProjection::unprojected(self.table_schema()),
         };
-        let (columns, rows) = (&projection.file_indices, self.batch_rows);
+        let columns = &projection.file_indices;
+        let rows = self.batch_rows;
         let selected = Arc::new(schema.project(columns)?);
         let json = json::JsonColumns {
             all_columns: schema.fields().clone(),
             schema: selected,
             batch_rows: rows,
         };
-        let (is_log, invalid) = (is_log(config), self.invalid.clone());
+        let is_log = is_log(config);
+        let invalid = self.invalid.clone();
         let opener: Arc<dyn FileOpener> = match self.inner.downcast_ref::<CsvSource>() {
             Some(source) if is_log => {
                 let decoder =

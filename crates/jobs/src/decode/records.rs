@@ -99,13 +99,15 @@ pub struct RecordOpener {
 
 impl FileOpener for RecordOpener {
     fn open(&self, file: PartitionedFile) -> Result<FileOpenFuture> {
-        let (opener, path) = (self.clone(), file.path().clone());
+        let opener = self.clone();
+        let path = file.path().clone();
         let split = LogSplit::from_path(path.as_ref());
         let split = split.ok_or_else(|| exec_datafusion_err!("{path} is not a part of the log"))?;
         Ok(Box::pin(async move {
             let chunks = opener.store.get(&path).await?.into_stream();
             let batches = chunks.map(move |chunk| {
-                let (chunk, mut batches) = (chunk?, Vec::new());
+                let chunk = chunk?;
+                let mut batches = Vec::new();
                 opener.decode(&split, &FramedRecord::parse_all(&chunk), &mut batches)?;
                 Ok::<_, DataFusionError>(stream::iter(batches).map(Ok::<_, DataFusionError>))
             });

@@ -141,7 +141,8 @@ fn fits_float<F: FromStr + Display + Into<f64> + Copy>(text: &str) -> bool {
     let digits = text.trim_start_matches(['-', '+', '0']);
     if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         let mantissa = text.split(['e', 'E']).next().unwrap_or_default();
-        let (number, is_nonzero) = (number.into(), |it: char| ('1'..='9').contains(&it));
+        let number = number.into();
+        let is_nonzero = |it: char| ('1'..='9').contains(&it);
         // Overflow gives an infinity, and underflow gives zero.
         return (number.is_finite() && number != 0.0) || !mantissa.contains(is_nonzero);
     }

@@ -146,7 +146,8 @@ impl Session {
         columns: &mut [(String, String)],
         pattern: Pattern,
     ) -> Result<()> {
-        let (integer, float) = (DataType::Int64.to_string(), DataType::Float64.to_string());
+        let integer = DataType::Int64.to_string();
+        let float = DataType::Float64.to_string();
         if columns.iter().all(|(_, kind)| *kind != integer) {
             return Ok(());
         }
@@ -178,10 +179,8 @@ impl Session {
         let schema = definition.schema()?;
         let Some(pattern) = definition.pattern() else {
             let location = self.locate(&definition.location)?;
-            let (name, schema) = (
-                TableReference::bare("files"),
-                Arc::new(DFSchema::try_from(schema)?),
-            );
+            let name = TableReference::bare("files");
+            let schema = Arc::new(DFSchema::try_from(schema)?);
             let mut command =
                 CreateExternalTable::builder(name, location.clone(), &definition.format, schema)
                     .build();
@@ -189,7 +188,8 @@ impl Session {
                 .table_partition_cols
                 .clone_from(&definition.partitioned_by);
             command.options.extend(definition.options.clone());
-            let (context, format) = (&self.context, definition.format.as_str());
+            let context = &self.context;
+            let format = definition.format.as_str();
             dialect::complete_options(context, &location, format, &mut command.options).await?;
             let sample_rows = (format == "CSV" && definition.columns.is_empty())
                 .then(|| inference::take_sample_rows(&mut command.options))
@@ -234,7 +234,9 @@ impl Session {
                 "a table over topics is STORED AS CSV, or STORED AS JSON with no option but format.skip_invalid"
             ),
         };
-        let (patterns, schema, snapshot) = (vec![pattern?], schema.into(), self.snapshot.clone());
+        let patterns = vec![pattern?];
+        let schema = schema.into();
+        let snapshot = self.snapshot.clone();
         Ok(Arc::new(TopicTable {
             patterns,
             encoding,
@@ -316,8 +318,10 @@ impl Session {
     async fn sample_objects(&self, pattern: Pattern) -> Result<Vec<serde_json::Value>> {
         let mut objects = Vec::new();
         for (id, offsets) in self.snapshot.offsets(&pattern, false).await? {
-            let (offset, partition) = (Offset(offsets.start), Some(id));
-            let (pattern, max) = (pattern.clone(), SAMPLE_RECORDS);
+            let offset = Offset(offsets.start);
+            let partition = Some(id);
+            let pattern = pattern.clone();
+            let max = SAMPLE_RECORDS;
             let request = FetchRequest {
                 pattern,
                 offset,

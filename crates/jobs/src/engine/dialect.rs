@@ -37,7 +37,8 @@ pub async fn complete_options(
         "JSON" => "format.newline_delimited",
         _ => return Ok(()),
     };
-    let (url, state) = (ListingTableUrl::parse(location)?, context.state());
+    let url = ListingTableUrl::parse(location)?;
+    let state = context.state();
     let store = state.runtime_env().object_store(&url)?;
     let files = url.list_all_files(&state, &*store, "").await?;
     let files = files.try_filter(|file| std::future::ready(file.size > 0));
@@ -65,7 +66,8 @@ pub async fn complete_options(
         .into_stream()
         .err_into()
         .boxed();
-    let (mut chunks, mut sample) = (compression.convert_stream(bytes)?, Vec::new());
+    let mut chunks = compression.convert_stream(bytes)?;
+    let mut sample = Vec::new();
     while sample.len() < SAMPLE_BYTES
         && let Some(chunk) = chunks.try_next().await?
     {

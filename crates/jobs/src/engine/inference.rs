@@ -87,7 +87,9 @@ fn with_columns<'a>(
 /// Returns a distinct name for each field of the first file's header. As in DuckDB, spaces around a name are dropped, an
 /// empty name becomes `column0` at the first position, and a second `a` becomes `a_1`.
 async fn column_names(context: &SessionContext, table: &ListingTable) -> Result<Vec<String>> {
-    let (state, url, options) = (context.state(), &table.table_paths()[0], table.options());
+    let state = context.state();
+    let url = &table.table_paths()[0];
+    let options = table.options();
     let format = options
         .format
         .downcast_ref::<CsvFormat>()
@@ -115,7 +117,8 @@ async fn column_names(context: &SessionContext, table: &ListingTable) -> Result<
             "" => format!("column{index}"),
             name => name.to_owned(),
         };
-        let (mut name, mut suffix) = (stem.clone(), 0);
+        let mut name = stem.clone();
+        let mut suffix = 0;
         while names.contains(&name) || (name != *field.name() && header.index_of(&name).is_ok()) {
             suffix += 1;
             name = format!("{stem}_{suffix}");

@@ -164,7 +164,8 @@ impl Engine {
             catalog.register_schema(builtin::METRICS, Arc::new(MemorySchemaProvider::new()))?;
         }
         let snapshot = LogSnapshot::new(pool.clone(), input.window.clone(), input.progress.clone());
-        let (snapshot, dir) = (Arc::new(snapshot), input.dir.to_owned());
+        let snapshot = Arc::new(snapshot);
+        let dir = input.dir.to_owned();
         Ok(Session {
             context,
             snapshot,
@@ -219,7 +220,8 @@ impl Engine {
         if !query.verify {
             return Ok(rows);
         }
-        let (schema, first) = (rows.schema(), collect(rows).await?);
+        let schema = rows.schema();
+        let first = collect(rows).await?;
         let second = collect(
             self.run(input, query, statement, ExecutionTarget::Serial)
                 .await?,

@@ -53,7 +53,8 @@ impl Session {
     /// Returns the plan of a statement. A statement that creates or drops a table is executed here, and gets a plan
     /// that returns no rows.
     pub async fn plan(&self, mut statement: Statement) -> Result<LogicalPlan> {
-        let (mut names, is_definition) = (Vec::new(), self.prepare(&mut statement)?);
+        let mut names = Vec::new();
+        let is_definition = self.prepare(&mut statement)?;
         if matches!(&statement, Statement::Statement(it) if matches!(**it, ast::Statement::ShowTables { .. }))
         {
             return Ok(self

@@ -19,8 +19,10 @@ type Row = (Vec<String>, Vec<f64>);
 pub fn compare(first: &[RecordBatch], second: &[RecordBatch]) -> Result<()> {
     const HINT: &str =
         "this is expected only of a nondeterministic query, such as LIMIT without a full ORDER BY";
-    let (first, second) = (sorted_rows(first)?, sorted_rows(second)?);
-    let (first_count, second_count) = (first.len(), second.len());
+    let first = sorted_rows(first)?;
+    let second = sorted_rows(second)?;
+    let first_count = first.len();
+    let second_count = second.len();
     ensure!(
         first_count == second_count,
         "not verified: {first_count} rows at first, {second_count} in one process; {HINT}"
@@ -39,7 +41,8 @@ pub fn compare(first: &[RecordBatch], second: &[RecordBatch]) -> Result<()> {
 }
 
 fn sorted_rows(batches: &[RecordBatch]) -> Result<Vec<Row>> {
-    let (mut sorted, options) = (Vec::new(), FormatOptions::new().with_null("NULL"));
+    let mut sorted = Vec::new();
+    let options = FormatOptions::new().with_null("NULL");
     for batch in batches {
         let mut rows = vec![Row::default(); batch.num_rows()];
         for column in batch.columns() {

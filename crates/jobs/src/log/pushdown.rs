@@ -166,10 +166,8 @@ pub async fn prune_offsets(
         return Ok(offsets);
     }
     let (earliest, latest) = time_range(filters).into_inner();
-    let (earliest, latest) = (
-        Some(earliest).filter(|ms| *ms > 0),
-        Some(latest).filter(|ms| *ms < u64::MAX),
-    );
+    let earliest = Some(earliest).filter(|ms| *ms > 0);
+    let latest = Some(latest).filter(|ms| *ms < u64::MAX);
     if let Some(ms) = earliest {
         let starts = pool
             .offsets_for_time(ms.saturating_sub(CLOCK_SKEW_MS_MAX))
@@ -203,7 +201,8 @@ async fn has_late_samples(
     ms: u64,
 ) -> Result<bool> {
     for TopicCount { topic, .. } in topics {
-        let (pattern, partition) = (Pattern::new(topic.as_str())?, Some(partition));
+        let pattern = Pattern::new(topic.as_str())?;
+        let partition = Some(partition);
         let next = pool
             .fetch(&FetchRequest {
                 pattern,

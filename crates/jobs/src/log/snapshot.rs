@@ -175,7 +175,8 @@ fn ranges(
 ) -> Result<Vec<(PartitionId, Range<u64>)>> {
     let mut ranges = Vec::new();
     for &PartitionInfo { id, start, end, .. } in partitions {
-        let (from, to) = (from.map_or(start, |from| from.get(id)), to.get(id).min(end));
+        let from = from.map_or(start, |from| from.get(id));
+        let to = to.get(id).min(end);
         if from < to {
             ensure!(
                 from >= start,
@@ -221,10 +222,8 @@ mod tests {
             end: Offset(9),
         };
         // Partition 4 was deleted, 6 is newer than the previous run, and 8 is newer than this one.
-        let (from, to) = (
-            positions(r#"{"0":5,"4":7}"#),
-            positions(r#"{"0":8,"4":9,"6":3}"#),
-        );
+        let from = positions(r#"{"0":5,"4":7}"#);
+        let to = positions(r#"{"0":8,"4":9,"6":3}"#);
         let read = ranges(
             &[partition(0, 2), partition(6, 0), partition(8, 1)],
             Some(&from),

@@ -100,7 +100,8 @@ impl LogSplit {
                 .into_owned()
         };
         let (start, end) = range.split_once('-')?;
-        let (start, end) = (start.parse().ok()?, end.parse().ok()?);
+        let start = start.parse().ok()?;
+        let end = end.parse().ok()?;
         let position = |text: &str| {
             let (partition, offset) = text.split_once('_')?;
             Some((
@@ -145,8 +146,8 @@ impl<'a> FramedRecord<'a> {
     /// Returns the records that [`LineFormat::write`] has appended to a chunk.
     pub fn parse_all(mut chunk: &'a [u8]) -> Vec<Self> {
         let parse = || {
-            let (offset, topic_bytes) =
-                (chunk.try_get_u64_le().ok()?, chunk.try_get_u64_le().ok()?);
+            let offset = chunk.try_get_u64_le().ok()?;
+            let topic_bytes = chunk.try_get_u64_le().ok()?;
             let lines_bytes = chunk.try_get_u64_le().ok()?;
             let topic = std::str::from_utf8(chunk.split_off(..topic_bytes as usize)?).ok()?;
             Some(Self {

@@ -88,9 +88,11 @@ impl LogStore {
         format: LineFormat,
         first: HistoryRequest,
     ) -> impl Stream<Item = Result<Bytes>> + use<> {
-        let (pool, progress) = (self.pool.clone(), self.progress.clone());
+        let pool = self.pool.clone();
+        let progress = self.progress.clone();
         stream::try_unfold(Some(first), move |request| {
-            let (pool, progress) = (pool.clone(), progress.clone());
+            let pool = pool.clone();
+            let progress = progress.clone();
             async move {
                 let Some(request) = request else {
                     progress.finish_split();
@@ -115,7 +117,8 @@ impl LogStore {
         partition: PartitionId,
         offsets: Range<u64>,
     ) -> impl Stream<Item = Result<Bytes>> + use<> {
-        let (offset, partition) = (Offset(offsets.start), Some(partition));
+        let offset = Offset(offsets.start);
+        let partition = Some(partition);
         let first = FetchRequest {
             pattern,
             offset,
@@ -123,13 +126,12 @@ impl LogStore {
             max: *FETCH_RECORDS.start(),
             wait_ms: 0,
         };
-        let (pool, progress, end) = (
-            self.pool.clone(),
-            self.progress.clone(),
-            Offset(offsets.end),
-        );
+        let pool = self.pool.clone();
+        let progress = self.progress.clone();
+        let end = Offset(offsets.end);
         stream::try_unfold(first, move |mut request| {
-            let (pool, progress) = (pool.clone(), progress.clone());
+            let pool = pool.clone();
+            let progress = progress.clone();
             async move {
                 if request.offset >= end {
                     progress.finish_split();

@@ -69,7 +69,8 @@ impl TopicTable {
             return self.plan_series_tasks(state, filters).await;
         }
         let pool = &self.snapshot.pool;
-        let (mut ranges, mut records) = (Vec::new(), 0);
+        let mut ranges = Vec::new();
+        let mut records = 0;
         for pattern in &self.patterns {
             let offsets = self.snapshot.offsets(pattern, self.only_new).await?;
             let mut topics = pool.topics(pattern).await?;
@@ -120,11 +121,10 @@ impl TopicTable {
         state: &dyn Session,
         filters: &[Expr],
     ) -> anyhow::Result<(Vec<Vec<LogSplit>>, u64)> {
-        let (times, tasks) = (
-            pushdown::time_range(filters),
-            state.config().target_partitions(),
-        );
-        let (ranges, mut splits) = (self.snapshot.time_ranges(&times, tasks).await?, Vec::new());
+        let times = pushdown::time_range(filters);
+        let tasks = state.config().target_partitions();
+        let ranges = self.snapshot.time_ranges(&times, tasks).await?;
+        let mut splits = Vec::new();
         let has_other_filters = filters
             .iter()
             .flat_map(Expr::column_refs)

@@ -44,14 +44,13 @@ pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Resu
         bail!("{command} fails even without input: {error}");
     }
     let bounds = split_points(role, input);
-    let (mut outcome, mut has_succeeded) = (
-        ProgramOutput {
-            was_retried: true,
-            ..ProgramOutput::default()
-        },
-        false,
-    );
-    let (units, mut pending) = (bounds.len() - 1, Vec::new());
+    let mut outcome = ProgramOutput {
+        was_retried: true,
+        ..ProgramOutput::default()
+    };
+    let mut has_succeeded = false;
+    let units = bounds.len() - 1;
+    let mut pending = Vec::new();
     pending.extend(
         [units / 2..units, 0..units / 2]
             .into_iter()
@@ -91,8 +90,8 @@ pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Resu
                 } else {
                     key_of(line)
                 };
-                let (record, error) =
-                    (truncate(&String::from_utf8_lossy(record)), truncate(&error));
+                let record = truncate(&String::from_utf8_lossy(record));
+                let error = truncate(&error);
                 let command = truncate(command);
                 outcome.dead_letters.push(JobDeadLetter {
                     command,
@@ -114,13 +113,16 @@ fn truncate(text: &str) -> String {
 /// Returns the positions at which the input may be split, including its start and its end. For `map`, every line begins
 /// a new part. For `reduce`, every new key does.
 fn split_points(role: ProgramRole, input: &[u8]) -> Vec<usize> {
-    let (mut bounds, mut position, mut last_key) = (Vec::new(), 0, None);
+    let mut bounds = Vec::new();
+    let mut position = 0;
+    let mut last_key = None;
     for line in input.split_inclusive(|byte| *byte == b'\n') {
         let key = Some(key_of(line.strip_suffix(b"\n").unwrap_or(line)));
         if role == ProgramRole::Map || key != last_key {
             bounds.push(position);
         }
-        (position, last_key) = (position + line.len(), key);
+        position = position + line.len();
+        last_key = key;
     }
     bounds.push(position);
     bounds

@@ -103,7 +103,8 @@ impl MapReduce<'_> {
         let mut rows = engine
             .execute(&session, SubmitPlan::Physical(plan), target)
             .await?;
-        let (mut output, mut bytes) = (MapReduceOutput::default(), 0);
+        let mut output = MapReduceOutput::default();
+        let mut bytes = 0;
         while let Some(batch) = rows.try_next().await? {
             for line in batch.column(1).as_binary::<i32>().iter().flatten() {
                 bytes += line.len() + 1;
@@ -159,10 +160,8 @@ impl MapReduce<'_> {
         let Some(reduce) = self.reduce else {
             return Ok(mapped);
         };
-        let (key, line) = (
-            col("key", &mapped.schema())?,
-            col("line", &mapped.schema())?,
-        );
+        let key = col("key", &mapped.schema())?;
+        let line = col("line", &mapped.schema())?;
         let by_key =
             RepartitionExec::try_new(mapped, Partitioning::Hash(vec![key.clone()], tasks))?;
         let order = [key, line].map(PhysicalSortExpr::new_default).into();
@@ -193,7 +192,8 @@ impl MapReduce<'_> {
                     .collect())
             }
             _ => {
-                let (state, location) = (session.context.state(), session.locate(self.from)?);
+                let state = session.context.state();
+                let location = session.locate(self.from)?;
                 let dir = ListingTableUrl::parse(&location)?;
                 let store = state.runtime_env().object_store(&dir)?;
                 let files: Vec<_> = dir

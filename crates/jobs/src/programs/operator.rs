@@ -168,7 +168,9 @@ impl ProgramTask {
         }
         let outcome = bisect::process(&self.program, self.role, &self.lines[..bytes]).await?;
         self.lines.drain(..bytes);
-        let (mut batch, mut start, mut batch_start) = (Vec::new(), 0, 0);
+        let mut batch = Vec::new();
+        let mut start = 0;
+        let mut batch_start = 0;
         for end in memchr::memchr_iter(b'\n', &outcome.output) {
             batch.push(Some(&outcome.output[start..end]));
             start = end + 1;

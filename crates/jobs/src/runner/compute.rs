@@ -108,8 +108,10 @@ pub async fn compute(
             } else {
                 Vec::new()
             };
-            let (dead_letters, retries) = (result.dead_letters, result.retries);
-            let (bytes, rows) = (join_lines(&lines), lines.len() as u64);
+            let dead_letters = result.dead_letters;
+            let retries = result.retries;
+            let bytes = join_lines(&lines);
+            let rows = lines.len() as u64;
             Ok(RunOutput {
                 bytes,
                 rows,
@@ -138,7 +140,8 @@ async fn run_query(
     query: &Query<'_>,
 ) -> Result<RunOutput> {
     let rows = engine.query(input, query).await?;
-    let (schema, mut bytes) = (rows.schema(), LimitedBuffer::default());
+    let schema = rows.schema();
+    let mut bytes = LimitedBuffer::default();
     let mut last = match &query.last {
         Some((schema, _)) => Some((
             StreamWriter::try_new(LimitedBuffer::default(), schema)?,
@@ -176,7 +179,8 @@ async fn run_query(
 
 /// Casts result rows to the column types of the table `last`, through which the next run reads this result.
 fn cast_to_last(batch: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
-    let (actual, expected) = (batch.num_columns(), schema.fields().len());
+    let actual = batch.num_columns();
+    let expected = schema.fields().len();
     ensure!(
         actual == expected,
         "the query has {actual} columns, but last has {expected}"

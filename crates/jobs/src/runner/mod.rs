@@ -94,7 +94,8 @@ pub struct JobRunner {
 impl JobRunner {
     /// Creates the runner of a job that has reached `status`. `server` is `None` if a command runs the job itself.
     pub fn new(mut engine: Engine, status: JobStatus, server: Option<ServerInstance>) -> Self {
-        let (job, journal) = (status.job.clone(), engine.journal.clone());
+        let job = status.job.clone();
+        let journal = engine.journal.clone();
         if let Some(owner) = &job.owner {
             engine.journal.pool = journal.pool.restricted_to(owner);
         }
@@ -212,7 +213,8 @@ impl JobRunner {
     /// Continues the job from its last commit. If the job runs only once, returns when its output is published. For a
     /// continuous job, returns only after an error.
     async fn run_from_last_commit(&self) -> Result<()> {
-        let (journal, status) = (&self.journal, self.status());
+        let journal = &self.journal;
+        let status = self.status();
         // Only a named job looks up its last commit, because all queries share one commit topic. A query learns of an
         // earlier commit when it proposes a new one.
         let mut last = if self.job.name.is_some() {
@@ -306,7 +308,8 @@ impl JobRunner {
     /// Computes, commits and publishes one run. Returns the run's commit. If another process committed the same run
     /// first, that process's commit is returned.
     async fn run_once(&self, prior: PriorCommits<'_>) -> Result<RunCommit> {
-        let (journal, progress) = (&self.journal, Arc::<RunProgress>::default());
+        let journal = &self.journal;
+        let progress = Arc::<RunProgress>::default();
         match &self.job.into {
             OutputTarget::File(location) => {
                 drop(self.engine.files.locate(&self.job.dir, location)?)
@@ -319,10 +322,8 @@ impl JobRunner {
             }
             OutputTarget::Client => {}
         }
-        let (ts, window) = (
-            journal.pool.time_ms().await?,
-            self.freeze_window(prior).await?,
-        );
+        let ts = journal.pool.time_ms().await?;
+        let window = self.freeze_window(prior).await?;
         // The commit names only the partitions of the input, so that other streams cannot prevent a repeat.
         let from: PartitionOffsets = match self.input_starts().await? {
             Some(starts) if window.from.is_empty() => starts,
@@ -458,10 +459,8 @@ impl JobRunner {
                     .name
                     .as_deref()
                     .filter(|_| !topic.starts_with("$queue/"));
-                let (producer, first) = (
-                    format!("{}.rows", self.job.producer_id()),
-                    commit.rows_before + 1,
-                );
+                let producer = format!("{}.rows", self.job.producer_id());
+                let first = commit.rows_before + 1;
                 let destination = (topic.as_str(), key.unwrap_or_default().as_bytes());
                 let records = self.split_records(&bytes);
                 self.engine
@@ -493,9 +492,11 @@ impl JobRunner {
             }
         }
         self.update_status(|status| {
-            (status.runs, status.rows) = (commit.run, commit.rows_before + commit.rows);
-            (status.result_ts, status.dead, status.error) =
-                (Some(commit.ts), commit.dead_total, None);
+            status.runs = commit.run;
+            status.rows = commit.rows_before + commit.rows;
+            status.result_ts = Some(commit.ts);
+            status.dead = commit.dead_total;
+            status.error = None;
         });
         Ok(())
     }

@@ -96,10 +96,8 @@ pub async fn serve(
     let mut stored: HashMap<_, _> = statuses.map(|it| (job_key(&it.job), (it, false))).collect();
     let mut commands = journal.tail(COMMANDS, start);
     for (offset, JobCommand { action, job, .. }) in commands.read_until(lease.1).await? {
-        let (key, old) = (
-            job_key(&job),
-            stored.get(&job_key(&job)).map(|(it, _)| it.clone()),
-        );
+        let key = job_key(&job);
+        let old = stored.get(&job_key(&job)).map(|(it, _)| it.clone());
         stored.extend(apply(old, offset, action, job).map(|status| (key, (status, true))));
     }
     let had_workers = previous
@@ -166,16 +164,19 @@ impl RunningJobs<'_> {
     }
 
     fn start(&mut self, status: JobStatus, worker_timeout: Duration) {
-        let (key, busy) = (job_key(&status.job), self.activity.begin(&status.job));
+        let key = job_key(&status.job);
+        let busy = self.activity.begin(&status.job);
         let runner = Arc::new(JobRunner::new(
             self.engine.clone(),
             status,
             Some(self.server.clone()),
         ));
         self.jobs.remove(&key);
-        let (task_runner, activity) = (runner.clone(), self.activity.clone());
+        let task_runner = runner.clone();
+        let activity = self.activity.clone();
         let task = SpawnedTask::spawn(async move {
-            let (_busy, status) = (busy, task_runner.status());
+            let _busy = busy;
+            let status = task_runner.status();
             // Only a job that runs once waits for a permit. The results of a continuous job must stay fresh.
             let is_once = status.job.every_ms.is_none() && status.state == JobState::Running;
             let _permit = if is_once {
@@ -205,12 +206,10 @@ mod tests {
             last: None,
             verify: false,
         };
-        let (id, name, ends, dir) = (
-            id.into(),
-            Some("top".into()),
-            PartitionOffsets::default(),
-            "/".into(),
-        );
+        let id = id.into();
+        let name = Some("top".into());
+        let ends = PartitionOffsets::default();
+        let dir = "/".into();
         Job {
             id,
             name,

@@ -42,7 +42,8 @@ impl LeaseManager {
     /// lease. `is_new` means that this process has never held the lease. If the holder has the same name,
     /// such a process takes the lease at once, because it is probably that server after a restart.
     pub async fn acquire(&self, is_new: bool) -> Result<(Position, Option<JobsServerLease>)> {
-        let (mut last_offset, mut unchanged_since) = (None, Instant::now());
+        let mut last_offset = None;
+        let mut unchanged_since = Instant::now();
         let previous = loop {
             let requested_at = Instant::now();
             let Some((offset, lease)) = self.journal.latest::<JobsServerLease>(SERVER).await?.pop()
@@ -52,7 +53,8 @@ impl LeaseManager {
             // The wait restarts after a renewal. It also restarts after a slow response, because slow brokers delay the
             // active server's renewals too.
             if last_offset != Some(offset) || requested_at.elapsed() > LEASE_MARGIN / 2 {
-                (last_offset, unchanged_since) = (Some(offset), Instant::now());
+                last_offset = Some(offset);
+                unchanged_since = Instant::now();
             }
             let is_own = lease.instance == self.instance || (is_new && lease.server == self.name);
             let is_expired = unchanged_since.elapsed() >= Duration::from_millis(lease.valid_ms);

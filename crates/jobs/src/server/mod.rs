@@ -114,7 +114,8 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
         .await?;
         engine.scheduler = Some(Arc::new(scheduler));
     }
-    let (run_permits, running) = (Arc::new(Semaphore::new(RUNS_MAX)), Arc::default());
+    let run_permits = Arc::new(Semaphore::new(RUNS_MAX));
+    let running = Arc::default();
     let lease_manager = LeaseManager {
         journal: JobJournal {
             pool: ConnectionPool::new(args.shared.config()),
@@ -133,7 +134,8 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
     );
     let terms = async {
         check_permissions(&engine.journal.pool).await?;
-        let (mut is_new, mut last_error) = (true, String::new());
+        let mut is_new = true;
+        let mut last_error = String::new();
         loop {
             match serve_term(&lease_manager, &engine, compute, &mut is_new).await {
                 Ok(successor) => {
@@ -180,11 +182,9 @@ async fn serve_term(
     let (lease, previous) = lease_manager.acquire(*is_new).await?;
     *is_new = false;
     tracing::info!("lease acquired; this jobs server is now active");
-    let (engine, activity, mut task) = (
-        engine.clone(),
-        lease_manager.activity.clone(),
-        JoinSet::new(),
-    );
+    let engine = engine.clone();
+    let activity = lease_manager.activity.clone();
+    let mut task = JoinSet::new();
     let server = ServerInstance {
         instance: lease_manager.instance.clone(),
         isolation: Arc::default(),

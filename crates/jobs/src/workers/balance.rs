@@ -160,10 +160,8 @@ impl Balancer {
                 heartbeat_s,
                 f64::from(busy) / f64::from(slots.max(1)),
             );
-            let (name, score) = (
-                name_of(&metadata.id).to_owned(),
-                (100.0 * score).round() as u8,
-            );
+            let name = name_of(&metadata.id).to_owned();
+            let score = (100.0 * score).round() as u8;
             let status = WorkerStatus {
                 name,
                 slots,
@@ -288,7 +286,8 @@ impl DistributionPolicy for Balancer {
         // Ballista's count of free slots is not used. When Ballista rolls a stage back, it does not free that stage's
         // slots.
         slots.iter_mut().for_each(|it| it.vcores = 1);
-        let (mut bound, mut busy) = (Vec::new(), running_tasks(&jobs).await);
+        let mut bound = Vec::new();
+        let mut busy = running_tasks(&jobs).await;
         loop {
             let free = self
                 .workers()

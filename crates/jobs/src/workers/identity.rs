@@ -46,7 +46,8 @@ pub struct WorkerIdentity {
 impl WorkerIdentity {
     pub fn generate(instance: String, scheduler: String) -> Result<Self> {
         let pair = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()])?;
-        let (certificate, key) = (pair.cert.pem(), pair.signing_key.serialize_pem());
+        let certificate = pair.cert.pem();
+        let key = pair.signing_key.serialize_pem();
         Ok(Self {
             instance,
             scheduler,
@@ -88,10 +89,8 @@ impl WorkerIdentity {
     /// Accepts clients that have the certificate, and connects them to the plain port `target` on loopback. Ballista 55.0
     /// opens the port for tasks itself, without TLS. Other users of the host can reach that port, but lack `task_token`.
     pub async fn forward(&self, listener: TcpListener, target: std::net::SocketAddr) -> Result<()> {
-        let (certificate, mut roots) = (
-            CertificateDer::from_pem_slice(self.certificate.as_bytes())?,
-            rustls::RootCertStore::empty(),
-        );
+        let certificate = CertificateDer::from_pem_slice(self.certificate.as_bytes())?;
+        let mut roots = rustls::RootCertStore::empty();
         roots.add(certificate.clone())?;
         let mut config = rustls::ServerConfig::builder()
             .with_client_cert_verifier(WebPkiClientVerifier::builder(roots.into()).build()?)

@@ -177,7 +177,8 @@ impl Scheduler {
             id,
             has_ended: false,
         };
-        let (mut workers, mut idle) = (HashSet::new(), Duration::ZERO);
+        let mut workers = HashSet::new();
+        let mut idle = Duration::ZERO;
         let locations = loop {
             let status = self
                 .server
@@ -185,10 +186,8 @@ impl Scheduler {
                 .task_manager
                 .get_job_status(&running.id)
                 .await?;
-            let (is_first_attempt, connected) = (
-                self.poll_progress(&running.id, progress).await?,
-                self.balancer.ids().await,
-            );
+            let is_first_attempt = self.poll_progress(&running.id, progress).await?;
+            let connected = self.balancer.ids().await;
             workers.extend(connected.iter().cloned());
             let has_lost_worker = connected.is_empty() || connected.len() < workers.len();
             ensure!(
@@ -354,7 +353,8 @@ async fn fetch_partition(
         return datafusion::common::internal_err!("a part of the result has no location");
     };
     let read = async {
-        let (port, bytes_max) = (worker.port as u16, MESSAGE_BYTES_MAX as usize);
+        let port = worker.port as u16;
+        let bytes_max = MESSAGE_BYTES_MAX as usize;
         let mut client =
             BallistaClient::try_new(&worker.host, port, bytes_max, true, Some(tls), 1, 100, 0, 0)
                 .await?;
@@ -374,7 +374,9 @@ struct RunningPlan {
 
 impl Drop for RunningPlan {
     fn drop(&mut self) {
-        let (scheduler, id, has_ended) = (self.scheduler.clone(), self.id.clone(), self.has_ended);
+        let scheduler = self.scheduler.clone();
+        let id = self.id.clone();
+        let has_ended = self.has_ended;
         tokio::spawn(async move {
             if !has_ended && let Err(error) = scheduler.cancel(&id).await {
                 tracing::warn!(%error, "cannot cancel a plan on the workers");

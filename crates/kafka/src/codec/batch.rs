@@ -120,10 +120,15 @@ impl<'a> ProducedBatch<'a> {
         }
         let mut r = Decoder::new(bytes);
         let mut parse_header = || {
-            let (_offset, length, _epoch, _magic, crc) =
-                (r.i64()?, r.i32()?, r.i32()?, r.i8()?, r.i32()?);
-            let (attributes, _last_offset, base_time_ms, _time_ms_max) =
-                (r.i16()?, r.i32()?, r.i64()?, r.i64()?);
+            let _offset = r.i64()?;
+            let length = r.i32()?;
+            let _epoch = r.i32()?;
+            let _magic = r.i8()?;
+            let crc = r.i32()?;
+            let attributes = r.i16()?;
+            let _last_offset = r.i32()?;
+            let base_time_ms = r.i64()?;
+            let _time_ms_max = r.i64()?;
             let producer = BatchProducer {
                 id: r.i64()?,
                 epoch: r.i16()?,
@@ -206,8 +211,12 @@ fn parse_record<'a>(
     base_time_ms: i64,
     attributes: &'a mut RecordAttributesBuf,
 ) -> Option<Result<KafkaRecord<'a>, KafkaError>> {
-    let (_attributes, delta_ms, _offset) = (r.i8()?, r.varint()?, r.varint()?);
-    let (key, payload, headers) = (r.var_bytes()?, r.var_bytes()?, r.varint()?);
+    let _attributes = r.i8()?;
+    let delta_ms = r.varint()?;
+    let _offset = r.varint()?;
+    let key = r.var_bytes()?;
+    let payload = r.var_bytes()?;
+    let headers = r.varint()?;
     attributes.clear();
     let has_empty_key = key.is_some_and(<[u8]>::is_empty);
     if has_empty_key {
@@ -219,7 +228,8 @@ fn parse_record<'a>(
         ))));
     }
     for _ in 0..headers {
-        let (name, value) = (r.var_bytes()??, r.var_bytes()?);
+        let name = r.var_bytes()??;
+        let value = r.var_bytes()?;
         let name = std::str::from_utf8(name).ok();
         match (
             name.filter(|name| (1..=HEADER_NAME_BYTES_MAX).contains(&name.len())),
@@ -237,7 +247,8 @@ fn parse_record<'a>(
     attributes.set_nulls(false, payload.is_none());
     // A client's subtraction of the base timestamp wraps around in the same way.
     let timestamp_ms = Some(base_time_ms.wrapping_add(delta_ms)).filter(|it| *it != NO_TIMESTAMP);
-    let (payload, attributes) = (payload.unwrap_or_default(), attributes.get());
+    let payload = payload.unwrap_or_default();
+    let attributes = attributes.get();
     Some(Ok(KafkaRecord {
         key,
         payload,
@@ -289,7 +300,8 @@ pub(crate) fn put_gap_batch(out: &mut Vec<u8>, offset: u64, is_control: bool) {
     // Version 0 of a COMMIT marker, for which clients do not consult their list of aborted transactions.
     const KEY: [u8; 4] = [0, 0, 0, 1];
     const VALUE: [u8; 6] = [0; 6];
-    let (mut header, mut body) = (Encoder::new(0), Encoder::new(0));
+    let mut header = Encoder::new(0);
+    let mut body = Encoder::new(0);
     // The attributes and the last offset delta, no timestamps, no producer, and the number of records.
     body.i16(if is_control {
         TRANSACTIONAL | CONTROL
@@ -356,7 +368,8 @@ impl BatchEncoder {
         let open = self.open.get_or_insert_with(|| {
             let position = out.len();
             out.resize(position + HEADER_BYTES, 0);
-            let (base_time_ms, time_ms_max) = (time_ms, time_ms);
+            let base_time_ms = time_ms;
+            let time_ms_max = time_ms;
             OpenBatch {
                 position,
                 first: offset,
@@ -369,7 +382,8 @@ impl BatchEncoder {
         });
         (open.last, open.count) = (offset, open.count + 1);
         open.time_ms_max = open.time_ms_max.max(time_ms);
-        let (bytes, attributes) = (&mut self.record, record.attributes);
+        let bytes = &mut self.record;
+        let attributes = record.attributes;
         bytes.clear();
         bytes.push(0);
         let delta_ms = time_ms - open.base_time_ms;
@@ -462,13 +476,15 @@ mod tests {
     /// Encodes records that the broker has received a millisecond apart, and decodes them again.
     fn round_trip(uses_log_append_time: bool, times: &[Option<i64>]) -> Vec<BatchTimes> {
         let mut encoder = BatchEncoder::new(uses_log_append_time);
-        let (mut bytes, mut buffer) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut buffer = Vec::new();
         for (offset, time_ms) in (0_u64..).zip(times) {
             let attributes = match time_ms {
                 Some(time_ms) => RecordAttributes::NONE.with_timestamp(*time_ms, &mut buffer),
                 None => RecordAttributes::NONE,
             };
-            let (time_us, topic) = (1000 * offset, &b"t"[..]);
+            let time_us = 1000 * offset;
+            let topic = &b"t"[..];
             let record = RawRecord {
                 time_us,
                 topic,
@@ -480,7 +496,8 @@ mod tests {
             encoder.push(&mut bytes, offset, &record, false);
         }
         encoder.close(&mut bytes);
-        let (mut rest, mut batches) = (&bytes[..], Vec::new());
+        let mut rest = &bytes[..];
+        let mut batches = Vec::new();
         while !rest.is_empty() {
             let field = |position: usize| Decoder::new(&rest[position..]);
             let (batch, later) = rest.split_at(12 + field(8).i32().expect("a length") as usize);

@@ -84,7 +84,8 @@ fn decompress_snappy(
             blocks.take(compressed.len())
         };
         let block = block.ok_or(io::ErrorKind::UnexpectedEof)?;
-        let (start, length) = (decompressed.len(), snap::raw::decompress_len(block)?);
+        let start = decompressed.len();
+        let length = snap::raw::decompress_len(block)?;
         // An impossible length is refused before memory is allocated for it. Three bytes of snappy expand to at most
         // 64, which is a factor of less than 22.
         if length / 22 > block.len() {

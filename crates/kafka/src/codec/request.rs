@@ -293,7 +293,8 @@ pub fn decode(frame: &[u8]) -> Result<(RequestHeader<'_>, Request<'_>), RequestE
         .iter()
         .find(|api| api.key as i16 == key && api.versions.contains(&version));
     header.is_flexible = api.is_some_and(|api| api.key.is_flexible(version));
-    (r.version, r.is_flexible) = (version, header.is_flexible);
+    r.version = version;
+    r.is_flexible = header.is_flexible;
     let request = match api {
         Some(api) => r
             .tagged_fields()
@@ -310,7 +311,10 @@ pub fn decode(frame: &[u8]) -> Result<(RequestHeader<'_>, Request<'_>), RequestE
 }
 
 fn decode_header<'a>(r: &mut Decoder<'a>) -> Option<RequestHeader<'a>> {
-    let (_length, key, version, correlation_id) = (r.i32()?, r.i16()?, r.i16()?, r.i32()?);
+    let _length = r.i32()?;
+    let key = r.i16()?;
+    let version = r.i16()?;
+    let correlation_id = r.i32()?;
     Some(RequestHeader {
         key,
         version,
@@ -324,7 +328,8 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
     Some(match key {
         ApiKey::Produce => {
             let transactional_id = r.since(3, Decoder::nullable_string)?;
-            let (acks, timeout_ms) = (r.i16()?, r.i32()?);
+            let acks = r.i16()?;
+            let timeout_ms = r.i32()?;
             let topics = r.list(|r| topic(r, produce_partition))?;
             Request::Produce {
                 transactional_id,
@@ -335,7 +340,8 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
         }
         ApiKey::Fetch => Request::Fetch(decode_fetch(r)?),
         ApiKey::ListOffsets => {
-            let (_replica, isolation) = (r.i32()?, isolation_level(r.since(2, Decoder::i8)?)?);
+            let _replica = r.i32()?;
+            let isolation = isolation_level(r.since(2, Decoder::i8)?)?;
             Request::ListOffsets(isolation, r.list(|r| topic(r, partition_timestamp))?)
         }
         ApiKey::Metadata => {
@@ -349,7 +355,8 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
         }
         ApiKey::OffsetCommit => decode_commit(r)?,
         ApiKey::OffsetFetch => {
-            let (group, topics) = (r.string()?, r.nullable_list(|r| topic(r, Decoder::i32))?);
+            let group = r.string()?;
+            let topics = r.nullable_list(|r| topic(r, Decoder::i32))?;
             Request::OffsetFetch {
                 group,
                 topics,
@@ -357,7 +364,8 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
             }
         }
         ApiKey::FindCoordinator => {
-            let (key, is_transactional) = (r.string()?, r.since(1, Decoder::i8)? != 0);
+            let key = r.string()?;
+            let is_transactional = r.since(1, Decoder::i8)? != 0;
             Request::FindCoordinator {
                 transactional_id: is_transactional.then_some(key),
             }
@@ -374,14 +382,16 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
         ApiKey::SaslHandshake => Request::SaslHandshake(r.string()?),
         ApiKey::ApiVersions => Request::ApiVersions { is_supported: true },
         ApiKey::CreateTopics => {
-            let (topics, _timeout) = (r.list(creatable_topic)?, r.i32()?);
+            let topics = r.list(creatable_topic)?;
+            let _timeout = r.i32()?;
             Request::CreateTopics {
                 topics,
                 validate_only: r.since(1, Decoder::i8)? != 0,
             }
         }
         ApiKey::CreatePartitions => {
-            let (topics, _timeout) = (r.list(create_partitions_topic)?, r.i32()?);
+            let topics = r.list(create_partitions_topic)?;
+            let _timeout = r.i32()?;
             Request::CreatePartitions {
                 topics,
                 validate_only: r.i8()? != 0,
@@ -390,7 +400,8 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
         ApiKey::DeleteTopics => Request::DeleteTopics(r.list(Decoder::string)?),
         ApiKey::DeleteRecords => Request::DeleteRecords(r.list(|r| topic(r, partition_offset))?),
         ApiKey::InitProducerId => {
-            let (transactional_id, timeout_ms) = (r.nullable_string()?, r.i32()?);
+            let transactional_id = r.nullable_string()?;
+            let timeout_ms = r.i32()?;
             let current = r
                 .since(3, |r| producer_epoch(r).map(Some))?
                 .filter(|it| it.id >= 0);
@@ -456,7 +467,9 @@ fn transaction_identity<'a>(r: &mut Decoder<'a>) -> Option<TransactionIdentity<'
 
 fn decode_transactional_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
     fn partition<'a>(r: &mut Decoder<'a>) -> Option<OffsetCommitPartition<'a>> {
-        let (index, offset, _epoch) = (r.i32()?, r.i64()?, r.since(2, Decoder::i32)?);
+        let index = r.i32()?;
+        let offset = r.i64()?;
+        let _epoch = r.since(2, Decoder::i32)?;
         let partition = OffsetCommitPartition {
             index,
             offset,
@@ -464,7 +477,8 @@ fn decode_transactional_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
         };
         r.tagged_fields().map(|()| partition)
     }
-    let (id, group) = (r.string()?, r.string()?);
+    let id = r.string()?;
+    let group = r.string()?;
     let transaction = TransactionIdentity {
         id,
         producer: producer_epoch(r)?,
@@ -488,7 +502,9 @@ fn decode_transactional_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
 
 fn decode_fetch<'a>(r: &mut Decoder<'a>) -> Option<FetchRequest<'a>> {
     fn partition(r: &mut Decoder<'_>) -> Option<FetchPartition> {
-        let (index, _epoch, offset) = (r.i32()?, r.since(9, Decoder::i32)?, r.i64()?);
+        let index = r.i32()?;
+        let _epoch = r.since(9, Decoder::i32)?;
+        let offset = r.i64()?;
         r.since(5, Decoder::i64)?;
         Some(FetchPartition {
             index,
@@ -496,8 +512,12 @@ fn decode_fetch<'a>(r: &mut Decoder<'a>) -> Option<FetchRequest<'a>> {
             bytes_max: r.i32()?,
         })
     }
-    let (_replica, wait_ms, bytes_min, bytes_max) = (r.i32()?, r.i32()?, r.i32()?, r.i32()?);
-    let (isolation, _session) = (isolation_level(r.i8()?)?, r.since(7, Decoder::i64)?);
+    let _replica = r.i32()?;
+    let wait_ms = r.i32()?;
+    let bytes_min = r.i32()?;
+    let bytes_max = r.i32()?;
+    let isolation = isolation_level(r.i8()?)?;
+    let _session = r.since(7, Decoder::i64)?;
     let topics = r.list(|r| topic(r, partition))?;
     Some(FetchRequest {
         wait_ms,
@@ -523,7 +543,8 @@ fn leaving_member<'a>(r: &mut Decoder<'a>) -> Option<LeavingMember<'a>> {
 }
 
 fn config_resource<'a>(r: &mut Decoder<'a>) -> Option<ConfigResource<'a>> {
-    let (kind, name) = (r.i8()?, r.string()?);
+    let kind = r.i8()?;
+    let name = r.string()?;
     Some(ConfigResource {
         kind,
         name,
@@ -532,7 +553,8 @@ fn config_resource<'a>(r: &mut Decoder<'a>) -> Option<ConfigResource<'a>> {
 }
 
 fn partition_timestamp(r: &mut Decoder<'_>) -> Option<ListOffsetsPartition> {
-    let (index, _epoch) = (r.i32()?, r.since(4, Decoder::i32)?);
+    let index = r.i32()?;
+    let _epoch = r.since(4, Decoder::i32)?;
     Some(ListOffsetsPartition {
         index,
         time_ms: r.i64()?,
@@ -547,12 +569,16 @@ fn partition_offset(r: &mut Decoder<'_>) -> Option<DeleteRecordsPartition> {
 }
 
 fn partition_epoch(r: &mut Decoder<'_>) -> Option<i32> {
-    let (index, _current, _requested) = (r.i32()?, r.since(2, Decoder::i32)?, r.i32()?);
+    let index = r.i32()?;
+    let _current = r.since(2, Decoder::i32)?;
+    let _requested = r.i32()?;
     Some(index)
 }
 
 fn member_identity<'a>(r: &mut Decoder<'a>, instance_since: i16) -> Option<MemberIdentity<'a>> {
-    let (group, generation, member) = (r.string()?, r.i32()?, r.string()?);
+    let group = r.string()?;
+    let generation = r.i32()?;
+    let member = r.string()?;
     let instance = r.since(instance_since, Decoder::nullable_string)?;
     Some(MemberIdentity {
         group,
@@ -564,7 +590,9 @@ fn member_identity<'a>(r: &mut Decoder<'a>, instance_since: i16) -> Option<Membe
 
 fn decode_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
     fn partition<'a>(r: &mut Decoder<'a>) -> Option<OffsetCommitPartition<'a>> {
-        let (index, offset, _epoch) = (r.i32()?, r.i64()?, r.since(6, Decoder::i32)?);
+        let index = r.i32()?;
+        let offset = r.i64()?;
+        let _epoch = r.since(6, Decoder::i32)?;
         let _time = r.take(if r.version == 1 { 8 } else { 0 })?;
         Some(OffsetCommitPartition {
             index,
@@ -589,16 +617,19 @@ fn decode_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
 }
 
 fn decode_join<'a>(r: &mut Decoder<'a>) -> Option<JoinGroupRequest<'a>> {
-    let (group, session_ms) = (r.string()?, r.i32()?);
+    let group = r.string()?;
+    let session_ms = r.i32()?;
     let rebalance_ms = if r.version >= 1 { r.i32()? } else { session_ms };
-    let (member, instance) = (r.string()?, r.since(5, Decoder::nullable_string)?);
+    let member = r.string()?;
+    let instance = r.since(5, Decoder::nullable_string)?;
     let identity = MemberIdentity {
         group,
         generation: -1,
         member,
         instance,
     };
-    let (protocol_type, protocols) = (r.string()?, r.list(named_bytes)?);
+    let protocol_type = r.string()?;
+    let protocols = r.list(named_bytes)?;
     Some(JoinGroupRequest {
         identity,
         session_ms,
@@ -613,7 +644,9 @@ fn named_bytes<'a>(r: &mut Decoder<'a>) -> Option<(&'a str, &'a [u8])> {
 }
 
 fn creatable_topic<'a>(r: &mut Decoder<'a>) -> Option<CreatableTopic<'a>> {
-    let (name, partitions, replicas) = (r.string()?, r.i32()?, r.i16()?);
+    let name = r.string()?;
+    let partitions = r.i32()?;
+    let replicas = r.i16()?;
     let assignments = r.list(|r| Some((r.i32()?, r.list(Decoder::i32)?)))?;
     Some(CreatableTopic {
         name,
@@ -625,7 +658,8 @@ fn creatable_topic<'a>(r: &mut Decoder<'a>) -> Option<CreatableTopic<'a>> {
 }
 
 fn create_partitions_topic<'a>(r: &mut Decoder<'a>) -> Option<CreatePartitionsTopic<'a>> {
-    let (name, count) = (r.string()?, r.i32()?);
+    let name = r.string()?;
+    let count = r.i32()?;
     Some(CreatePartitionsTopic {
         name,
         count,
@@ -634,7 +668,8 @@ fn create_partitions_topic<'a>(r: &mut Decoder<'a>) -> Option<CreatePartitionsTo
 }
 
 fn config_value<'a>(r: &mut Decoder<'a>) -> Option<ConfigChange<'a>> {
-    let (name, operation) = (r.string()?, ConfigOperation::Set);
+    let name = r.string()?;
+    let operation = ConfigOperation::Set;
     Some(ConfigChange {
         name,
         operation,

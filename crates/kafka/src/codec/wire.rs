@@ -114,7 +114,8 @@ impl<'a> Decoder<'a> {
         } else {
             0
         } {
-            let (_tag, size) = (self.unsigned_varint()?, self.unsigned_varint()?);
+            let _tag = self.unsigned_varint()?;
+            let size = self.unsigned_varint()?;
             self.take(usize::try_from(size).ok()?)?;
         }
         Some(())

@@ -131,14 +131,13 @@ pub(crate) fn estimate_size(source: &dyn DiskFile, bytes: u64) -> io::Result<Opt
     };
     let step = (u64::from(header.blocks) / SAMPLE_BLOCKS).max(1);
     let mut block = BlockEncoder::default();
-    let (mut raw_bytes, mut stored_bytes) = (0_u64, 0_u64);
+    let mut raw_bytes = 0_u64;
+    let mut stored_bytes = 0_u64;
     for number in (0..u64::from(header.blocks)).step_by(usize::try_from(step).unwrap_or(usize::MAX))
     {
         let stored = block.encode(source, header, number)?.len() - BLOCK_HEADER_BYTES;
-        (raw_bytes, stored_bytes) = (
-            raw_bytes + block.raw.len() as u64,
-            stored_bytes + stored as u64,
-        );
+        raw_bytes = raw_bytes + block.raw.len() as u64;
+        stored_bytes = stored_bytes + stored as u64;
     }
     let saves_enough = saves_enough(stored_bytes, raw_bytes);
     Ok(saves_enough.then(|| bytes.saturating_mul(stored_bytes) / raw_bytes.max(1)))
@@ -151,7 +150,8 @@ fn write(
     header: CompressedHeader,
 ) -> io::Result<SegmentFile> {
     let file = disk.create(temp_path)?;
-    let (mut out, mut pos) = (header.encode().to_vec(), 0);
+    let mut out = header.encode().to_vec();
+    let mut pos = 0;
     let mut table = Vec::new();
     let mut block = BlockEncoder::default();
     let mut flush = |out: &mut Vec<u8>| {

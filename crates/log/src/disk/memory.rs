@@ -512,7 +512,8 @@ impl MemoryFile {
     fn change(&self, op: impl FnOnce(String) -> DiskOp, change: FileChange) -> io::Result<()> {
         let mut inner = self.shared.inner.lock();
         let file = inner.file(self.id)?;
-        let (path, size) = (file.path.clone(), file.visible.len());
+        let path = file.path.clone();
+        let size = file.visible.len();
         inner.check_and_trace(op(name_of(&path)), &path)?;
         let size_after = match &change {
             FileChange::Write(position, bytes) => position + bytes.len(),
@@ -817,7 +818,8 @@ mod tests {
                 .map(|(path, _)| (disk.contents(&path), path))
                 .collect()
         };
-        let (one, two) = (history(), history());
+        let one = history();
+        let two = history();
         for seed in 0..50 {
             assert_eq!(
                 snapshot(&one.crash(seed)),

@@ -144,7 +144,8 @@ impl LogRecovery<'_> {
     ) -> io::Result<LoadedSegment> {
         let size = file.size()?;
         let mut index = SegmentIndex::new(start.index, start.offset);
-        let (mut leftover, mut leftover_holds_batches) = (0, false);
+        let mut leftover = 0;
+        let mut leftover_holds_batches = false;
         let mut cursor = BatchCursor::new(&*file, 0, size, None, READ_CHUNK_BYTES);
         loop {
             match cursor.step()? {

@@ -50,8 +50,10 @@ impl LogRecovery<'_> {
         }
         for position in 1..loaded_segments.len() {
             let (before, after) = loaded_segments.split_at_mut(position);
-            let (before, after) = (&mut before[position - 1], &after[0]);
-            let (previous_end, next_start) = (before.summary.end(), after.summary.start());
+            let before = &mut before[position - 1];
+            let after = &after[0];
+            let previous_end = before.summary.end();
+            let next_start = after.summary.start();
             if next_start.offset > previous_end.offset || next_start.index > previous_end.index {
                 let corruption = self.report_gap(before, before.leftover, previous_end, next_start);
                 before.corruptions.push(corruption.clone());
@@ -147,7 +149,8 @@ impl LogRecovery<'_> {
                 let file = tail.leftover_holds_batches.then(|| {
                     quarantine(self.disk, &tail.path, &*tail.file, position, tail.leftover)
                 });
-                let (segment, bytes) = (tail.path.clone(), tail.leftover);
+                let segment = tail.path.clone();
+                let bytes = tail.leftover;
                 tracing::warn!(segment = %segment.display(), position, bytes,
                     "removed an unfinished write from the end of the log");
                 self.report.torn = Some(TornTail {

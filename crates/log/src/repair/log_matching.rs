@@ -212,7 +212,8 @@ fn check_run(run: &[Batch]) -> Result<(), RepairError> {
             if header.index != before.index.next() {
                 return mismatch(header, format!("it comes after entry {}", before.index));
             }
-            let (offset, expected) = (header.base_offset, before.end_offset());
+            let offset = header.base_offset;
+            let expected = before.end_offset();
             if offset != expected {
                 return mismatch(
                     header,
@@ -287,10 +288,8 @@ struct LocalEntry<'a> {
 impl LocalEntry<'_> {
     /// Returns a `Corruption` that marks the position of this entry. The repair removes the entry and all later ones.
     fn as_corruption(&self) -> Corruption {
-        let (from, resume) = (
-            BatchStart::of(&self.header),
-            BatchStart::after(&self.header),
-        );
+        let from = BatchStart::of(&self.header);
+        let resume = BatchStart::after(&self.header);
         Corruption {
             position: self.position,
             ..Corruption::missing(&self.segment.path, from, resume)

@@ -26,7 +26,8 @@ pub(crate) struct OpReceiver {
 
 /// Creates a queue that is full when it holds `ops_max` operations.
 pub(crate) fn op_queue(ops_max: usize) -> (OpSender, OpReceiver) {
-    let ((ops_tx, ops_rx), (taken_tx, taken_rx)) = (unbounded(), bounded(1));
+    let (ops_tx, ops_rx) = unbounded();
+    let (taken_tx, taken_rx) = bounded(1);
     let sender = OpSender {
         ops: ops_tx,
         taken: taken_rx,

@@ -116,7 +116,8 @@ impl LogWriter {
             file,
             compressed_bytes: None,
         };
-        let (dir, open) = (&self.shared.dir, IndexState::Open(index));
+        let dir = &self.shared.dir;
+        let open = IndexState::Open(index);
         let segment = Arc::new(Segment::existing(dir, name, open, file, corruptions));
         let mut state = self.shared.state.write();
         while state.segments.back().is_some_and(|last| last.name >= name) {

@@ -22,7 +22,8 @@ fn large_batch(index: u64, records: u32) -> Batch {
         };
         builder.push(&record);
     }
-    let (index, term) = (RaftIndex(index), Term(1));
+    let index = RaftIndex(index);
+    let term = Term(1);
     Batch::new(index, term, BatchKind::Records, builder.finish())
 }
 
@@ -83,10 +84,12 @@ fn check(log: &Log) -> (usize, usize) {
     let batches = log
         .read_offsets(bounds.start_offset, bounds.end_offset, usize::MAX)
         .expect("read");
-    let (mut chunks, mut longest) = (0, 0);
+    let mut chunks = 0;
+    let mut longest = 0;
     for batch in &batches {
         let decoded = batch_records(batch);
-        let (mut pos, end) = (batch.header.base_offset, batch.header.end_offset());
+        let mut pos = batch.header.base_offset;
+        let end = batch.header.end_offset();
         while pos < end {
             let Some(chunk) = log.read_chunk(pos, end, Absolute) else {
                 assert!(
@@ -111,7 +114,8 @@ fn check(log: &Log) -> (usize, usize) {
                 log.read_chunk(pos, last, Absolute).is_none(),
                 "the chunk ends after the limit"
             );
-            (chunks, longest) = (chunks + 1, longest.max(chunk.bytes.len()));
+            chunks = chunks + 1;
+            longest = longest.max(chunk.bytes.len());
             pos = chunk.end_offset;
         }
     }
@@ -178,7 +182,9 @@ fn a_topic_search_skips_chunks() {
     let end = log.bounds().end_offset;
     let filter = |topic: &str| topic == "t/123";
     let mut search = log.topic_search(&filter).with_topic("t/123");
-    let (mut found, mut read, mut next) = (Vec::new(), 0, search.next(Offset(0), end));
+    let mut found = Vec::new();
+    let mut read = 0;
+    let mut next = search.next(Offset(0), end);
     while next < end {
         let chunk = log
             .read_chunk(next, end, Absolute)
@@ -223,7 +229,9 @@ fn a_corrupt_chunk_is_not_returned_and_its_batch_read_fails() {
     disk.flip_bit(&path, (first + HEADER_BYTES + 40_000) * 8);
     let (log, _) = open(&disk, options());
     let end = log.bounds().end_offset;
-    let (mut good, mut bad, mut pos) = (0, 0, 3);
+    let mut good = 0;
+    let mut bad = 0;
+    let mut pos = 3;
     while pos < 1203 {
         match log.read_chunk(Offset(pos), end, Absolute) {
             Some(chunk) => (good, pos) = (good + 1, chunk.end_offset.0),

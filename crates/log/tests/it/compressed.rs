@@ -66,7 +66,8 @@ fn compressed_data_reads_the_same_by_index_offset_and_topic() {
         assert_eq!(read_intact(&log), stored);
         let end = log.bounds().end_offset;
         for batch in &stored {
-            let (index, offset) = (batch.header.index, batch.header.base_offset);
+            let index = batch.header.index;
+            let offset = batch.header.base_offset;
             let one = log.read_indexes(index, index.next(), 0).expect("read");
             assert_eq!(one, std::slice::from_ref(batch));
             let one = log.read_offsets(offset, end, 0).expect("read");
@@ -125,10 +126,8 @@ fn an_incompressible_segment_is_skipped_and_not_retried() {
         (0..len).map(|_| next()).collect()
     };
     for index in 0..100 {
-        let (kind, body) = (
-            aklight_log::BatchKind::Command,
-            RecordBatch::opaque(noise(2000)),
-        );
+        let kind = aklight_log::BatchKind::Command;
+        let body = RecordBatch::opaque(noise(2000));
         let batch = Batch::new(RaftIndex(index), aklight_common::Term(1), kind, body);
         append(&log, vec![batch]).expect("appended");
     }
@@ -219,7 +218,8 @@ fn corruption_loses_at_most_its_block_and_is_reported() {
     let path = segment_paths(&healthy).remove(0);
     let bits = file_size(&healthy, &path) as usize * 8;
     let mut lost_max = 0;
-    let (begin, end) = (0..32, bits - 60 * 8..bits);
+    let begin = 0..32;
+    let end = bits - 60 * 8..bits;
     for bit in begin.chain((32..bits).step_by(2003)).chain(end.step_by(7)) {
         let disk = healthy.kill();
         disk.flip_bit(&path, bit);
@@ -376,7 +376,8 @@ fn two_logs_of_one_directory_use_different_temporary_files() {
         });
         created.collect::<Vec<_>>()
     };
-    let (one, other) = (names(1), names(2));
+    let one = names(1);
+    let other = names(2);
     assert!(
         !one.is_empty() && one.iter().all(|name| !other.contains(name)),
         "{one:?} {other:?}"

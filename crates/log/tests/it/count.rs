@@ -46,7 +46,9 @@ fn entries() -> Vec<Batch> {
 
 #[test]
 fn counts_are_exact_for_purged_compressed_open_and_unwritten_ranges() {
-    let (disk, clock, wake) = (MemoryDisk::new(), ManualClock::at(1), Arc::new(|| {}));
+    let disk = MemoryDisk::new();
+    let clock = ManualClock::at(1);
+    let wake = Arc::new(|| {});
     let (log, _, mut driver) =
         Log::open_driven(disk.shared(), dir(), options(), clock, wake).expect("opens");
     let entries = entries();
@@ -59,7 +61,8 @@ fn counts_are_exact_for_purged_compressed_open_and_unwritten_ranges() {
         .expect("a sealed segment");
     log.append(entries[42..].to_vec(), Box::new(drop))
         .expect("accepted");
-    let (start, end) = (log.bounds().start_offset.0, log.bounds().end_offset.0);
+    let start = log.bounds().start_offset.0;
+    let end = log.bounds().end_offset.0;
     assert!(start > 0 && log.bounds().written == Some(RaftIndex(41)));
     let filters: [fn(&str) -> bool; 4] = [|t| t == "rare", |t| t != "usual", |_| true, |_| false];
     for (nth, filter) in filters.iter().enumerate() {
@@ -113,7 +116,8 @@ fn lost_records_are_reported_and_not_left_out() {
     let (disk, _) = build_log(&options(), &entries());
     remove_file(&disk, &segment_paths(&disk)[1]);
     let (log, report) = open(&disk, options());
-    let (lost, end) = (&report.corruptions[0], log.bounds().end_offset);
+    let lost = &report.corruptions[0];
+    let end = log.bounds().end_offset;
     let count = |from, to| log.count_records(from, to, &|_| true);
     let error = count(Offset(0), end).expect_err("records are lost");
     assert!(

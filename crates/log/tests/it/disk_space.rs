@@ -47,7 +47,8 @@ fn preallocation_doubles_and_begins_at_the_full_step_only_after_a_full_segment()
 
 #[test]
 fn a_removed_directory_is_no_longer_listed() {
-    let (temp, memory) = (tempfile::tempdir().expect("a directory"), MemoryDisk::new());
+    let temp = tempfile::tempdir().expect("a directory");
+    let memory = MemoryDisk::new();
     let dir = temp.path().join("partition_7.log");
     for disk in [RealDisk::shared(), memory.shared()] {
         drop(Log::open(disk.clone(), &dir, small_opts(), ManualClock::at(1)).expect("opens"));

@@ -49,7 +49,8 @@ struct DrivenLog {
 impl DrivenLog {
     fn open(disk: &MemoryDisk, options: LogOptions) -> (Self, OpenReport) {
         let woken = Arc::new(AtomicUsize::new(0));
-        let (counter, clock) = (woken.clone(), ManualClock::at(1));
+        let counter = woken.clone();
+        let clock = ManualClock::at(1);
         let wake = Arc::new(move || {
             counter.fetch_add(1, Ordering::SeqCst);
         });
@@ -210,7 +211,8 @@ fn work_beyond_one_group_wakes_the_driver_again() {
 #[test]
 fn a_callback_may_append_and_read_and_order_is_preserved() {
     let mut driven = DrivenLog::new();
-    let (log, completions) = (driven.log.clone(), driven.completions.clone());
+    let log = driven.log.clone();
+    let completions = driven.completions.clone();
     let done = Box::new(move |result: io::Result<()>| {
         result.expect("appended");
         log.append(vec![records(2, 1, 1, 10)], completions.done(2))

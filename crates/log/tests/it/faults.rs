@@ -183,7 +183,8 @@ fn batch_at_byte(
             if number == segment && (start..end).contains(&byte) {
                 return Some(position);
             }
-            (position, start) = (position + 1, end);
+            position = position + 1;
+            start = end;
         }
     }
     None
@@ -512,7 +513,8 @@ fn a_misplaced_batch_is_corruption_despite_a_valid_checksum() {
     // length, so the copy fits exactly.
     let content = disk.contents(path).expect("exists");
     let len = aklight_log::HEADER_BYTES + batches[1].body.len();
-    let (from, to) = (64 + batches[0].body.len(), 64 + batches[0].body.len() + len);
+    let from = 64 + batches[0].body.len();
+    let to = 64 + batches[0].body.len() + len;
     let file = disk.shared().open(path).expect("exists");
     let copied = [io::IoSlice::new(&content[from..to])];
     assert_eq!(file.write_at(&copied, to as u64).expect("written"), len);
@@ -642,7 +644,8 @@ fn a_truncated_torn_tail_stays_truncated_with_deferred_syncs() {
         segment_bytes: 1 << 20,
         ..small_opts()
     };
-    let (mut truncated, mut deferred) = (0, 0);
+    let mut truncated = 0;
+    let mut deferred = 0;
     for seed in 0..300 {
         let (disk, _log) = log_of_twelve(&options, 1);
         let disk = disk.crash(seed);

@@ -160,7 +160,8 @@ fn appends_queue_in_order_while_the_writer_is_busy() {
 #[test]
 fn inline_and_queued_appends_write_the_same_segments() {
     for fsync in [Fsync::Always, Fsync::Never] {
-        let (clock, completions) = (ManualClock::at(1_000_000), Completions::new());
+        let clock = ManualClock::at(1_000_000);
+        let completions = Completions::new();
         let disks = [MemoryDisk::new(), MemoryDisk::new()];
         let [queued, inline] = disks.each_ref().map(|disk| {
             let options = LogOptions {
@@ -171,7 +172,8 @@ fn inline_and_queued_appends_write_the_same_segments() {
                 .expect("opens")
                 .0
         });
-        let (mut next, mut inline_count) = (0, 0);
+        let mut next = 0;
+        let mut inline_count = 0;
         wait_until("a hundred appends have run inline", || {
             clock.advance_us(PAUSE_US);
             queued

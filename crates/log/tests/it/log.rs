@@ -438,7 +438,8 @@ fn a_reused_search_finds_newly_appended_records() {
     // A search caches what it knows about one segment. The test reuses two searches while the log grows: `from_start`
     // always begins at the start of the log, and `from_end` begins close to the end. Both must give the same results as
     // a search without a cache.
-    let (mut from_start, mut from_end) = (log.topic_search(&rare), log.topic_search(&rare));
+    let mut from_start = log.topic_search(&rare);
+    let mut from_end = log.topic_search(&rare);
     for index in 0..300 {
         let topic = if index % 70 == 40 {
             "rare/a"
@@ -536,7 +537,8 @@ fn a_scan_by_time_works_when_segments_outnumber_cached_indexes() {
         }
         // The first pass loads the indexes. In the second pass, the cache holds only the sparse index of most segments.
         for index in [0; 2].into_iter().flat_map(|_| (0..380).step_by(20)) {
-            let (first, end) = (Offset(2 * index), Offset(800));
+            let first = Offset(2 * index);
+            let end = Offset(800);
             assert_eq!(log.offset_at_time(Offset(0), index * 1000), first);
             let read = log.read_offsets(first, end, 1).expect("read");
             assert_eq!(
@@ -794,7 +796,8 @@ fn a_callback_may_drop_the_last_handle() {
     let (disk, log) = new_log(small_opts());
     let handle = Arc::new(std::sync::Mutex::new(Some(log.clone())));
     let dropped = Arc::new(AtomicBool::new(false));
-    let (holder, flag) = (handle.clone(), dropped.clone());
+    let holder = handle.clone();
+    let flag = dropped.clone();
     disk.block_syncs();
     let done = Box::new(move |_| {
         drop(holder.lock().expect("unpoisoned").take());
@@ -840,7 +843,8 @@ fn readers_see_contiguous_offsets_during_appends() {
     let stop = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3)
         .map(|_| {
-            let (log, stop) = (log.clone(), stop.clone());
+            let log = log.clone();
+            let stop = stop.clone();
             std::thread::spawn(move || {
                 let mut next = Offset(0);
                 loop {
@@ -888,7 +892,8 @@ fn readers_see_either_version_and_no_corruption_during_a_truncation() {
     let stop = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3)
         .map(|_| {
-            let (log, stop) = (log.clone(), stop.clone());
+            let log = log.clone();
+            let stop = stop.clone();
             std::thread::spawn(move || {
                 let mut read = 0;
                 while !stop.load(Ordering::SeqCst) {
@@ -899,7 +904,8 @@ fn readers_see_either_version_and_no_corruption_during_a_truncation() {
                             Err(error) => panic!("{error}"),
                         };
                         for batch in &batches {
-                            let (index, term) = (batch.header.index.0, batch.header.term.0);
+                            let index = batch.header.index.0;
+                            let term = batch.header.term.0;
                             assert!(is_same(batch, &records(index, term, 2, 100)));
                         }
                         read += batches.len();
@@ -944,7 +950,8 @@ fn a_topic_search_does_not_skip_unwritten_batches() {
     }
     let next =
         |topic_name: &str| log.next_with_topics(Offset(0), Offset(8), &|topic| topic == topic_name);
-    let (rare, other) = (next("rare/a"), next("other"));
+    let rare = next("rare/a");
+    let other = next("other");
     disk.unblock_syncs();
     assert!(rare <= Offset(2), "{rare}");
     assert!(

@@ -264,7 +264,8 @@ impl TestedLog {
                     .extend((after.entries.len()..=upto).map(placeholder));
                 after.purged = upto + 1;
                 let end_offset = Some(after.offset_before(upto + 1));
-                let (term, upto) = (Term(model.term), RaftIndex(upto as u64));
+                let term = Term(model.term);
+                let upto = RaftIndex(upto as u64);
                 wait(|done| self.log.purge_to(term, upto, end_offset, done))
             }
             Step::Vote(vote) => {

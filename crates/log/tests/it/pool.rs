@@ -31,13 +31,11 @@ fn a_thousand_logs_are_written_and_synced_by_few_threads() {
     let clock = ManualClock::at(1);
     let open_nth = |nth: usize| {
         let modes = [Fsync::Always, Fsync::Interval(Duration::from_millis(200))];
-        let (disk, options) = (
-            MemoryDisk::new(),
-            LogOptions {
-                fsync: modes[nth % 2],
-                ..small_opts()
-            },
-        );
+        let disk = MemoryDisk::new();
+        let options = LogOptions {
+            fsync: modes[nth % 2],
+            ..small_opts()
+        };
         let (log, _) = Log::open(disk.shared(), dir(), options, clock.clone()).expect("opens");
         disk.take_trace();
         (disk, log)
@@ -124,7 +122,8 @@ fn an_append_waits_while_the_queue_is_full() {
 
 #[test]
 fn callbacks_in_all_threads_may_close_other_logs() {
-    let (disk, clock): (_, SharedClock) = (MemoryDisk::new(), ManualClock::at(1));
+    let disk = MemoryDisk::new();
+    let clock: SharedClock = ManualClock::at(1);
     let open_in = move |disk: &MemoryDisk, name: String| {
         Log::open(
             disk.shared(),
@@ -142,7 +141,9 @@ fn callbacks_in_all_threads_may_close_other_logs() {
     disk.block_syncs();
     let mut logs = Vec::new();
     for (nth, [first, second]) in pairs.into_iter().enumerate() {
-        let (sender, disk, open_in) = (sender.clone(), disk.clone(), open_in.clone());
+        let sender = sender.clone();
+        let disk = disk.clone();
+        let open_in = open_in.clone();
         let done = move |_| {
             drop(second);
             let is_unlocked = open_in(&disk, format!("/second{nth}")).is_ok();

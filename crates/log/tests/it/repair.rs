@@ -324,7 +324,8 @@ fn the_evidence_of_a_lost_tail_survives_a_power_loss() {
     let [.., before, last] = &paths[..] else {
         panic!("too few: {paths:?}")
     };
-    let (mut old_states, mut total) = (0, 0);
+    let mut old_states = 0;
+    let mut total = 0;
     for (path, kept_bytes) in [(last, 0), (last, 90), (before, 280), (before, 0)] {
         // Kill the process and truncate the end of the log. The only proof of this loss is the commit hint, which is
         // not synced yet. `Log::open` must sync it, so that the proof survives a power loss.
@@ -505,7 +506,8 @@ fn a_crash_while_the_end_is_replaced_leaves_it_lost_or_replaced() {
     let from = lost.from_index.0;
     let replaced = replaced_from(&healthy, from, 1, 5);
     let start = disk.crash(0);
-    let (mut old_states, mut new_states) = (0, 0);
+    let mut old_states = 0;
+    let mut new_states = 0;
     for step in 0.. {
         let trial = start.kill();
         trial.stop_after(step);
@@ -542,7 +544,8 @@ fn mismatched_entries_are_refused_and_nothing_changes() {
     remove_file(&disk, &paths[1]);
     disk.flip_bit(&paths[2], 8 * 200);
     let before = scan_gaps(&disk);
-    let (first_gap, good) = (&before.remaining[0], runs_for(&before, &healthy));
+    let first_gap = &before.remaining[0];
+    let good = runs_for(&before, &healthy);
     let snapshot = || {
         disk.files()
             .iter()
@@ -629,7 +632,8 @@ fn mismatched_entries_are_refused_and_nothing_changes() {
 #[test]
 fn conflicting_entries_around_a_gap_are_removed() {
     let (disk, healthy) = filled_log();
-    let (mut before, mut after_gap) = (0, 0);
+    let mut before = 0;
+    let mut after_gap = 0;
     for from in 10..20 {
         let committed = replaced_from(&healthy, from, 30 - from, 5);
         for path in segment_paths(&disk) {
@@ -689,7 +693,8 @@ fn conflicting_entries_before_a_lost_tail_are_replaced() {
     let (disk, healthy) = filled_log();
     disk.truncate(segment_paths(&disk).last().expect("some"), 100);
     let lost = scan_gaps(&disk).missing_tail.expect("lost");
-    let (from, start) = (lost.from_index.0 as usize, lost.from_index.0 as usize - 8);
+    let from = lost.from_index.0 as usize;
+    let start = lost.from_index.0 as usize - 8;
     let committed = replaced_from(&healthy, from as u64 - 3, 4, 5);
     let supplied = |start: usize| repair_with(&disk, &[committed[start..].to_vec()]);
     assert!(matches!(supplied(from - 1), Err(RepairError::Diverged(_))));
@@ -723,7 +728,8 @@ fn a_crash_while_a_range_is_replaced_leaves_a_repairable_log() {
         vec![committed[start..=upto.min(committed.len() - 1)].to_vec()]
     };
     let disk = disk.crash(0);
-    let (mut retries, mut completed) = (0, 0);
+    let mut retries = 0;
+    let mut completed = 0;
     for step in 0.. {
         let trial = disk.kill();
         trial.stop_after(step);
@@ -769,7 +775,8 @@ fn a_crash_at_any_step_leaves_each_gap_unchanged_or_repaired() {
     assert_eq!(before.remaining.len(), 3, "{before:?}");
     let supplied = runs_for(&before, &healthy);
     let start = disk.crash(0);
-    let (mut steps, mut repaired_before_crash) = (0, 0);
+    let mut steps = 0;
+    let mut repaired_before_crash = 0;
     for step in 0.. {
         let trial = start.kill();
         trial.stop_after(step);
@@ -842,7 +849,8 @@ fn a_second_corruption_at_one_position_gets_its_own_quarantine_file() {
         let gaps_report = scan_gaps(&disk);
         let corrupted = disk.contents(path).expect("exists");
         let gap = &gaps_report.remaining[0];
-        let (pos, len) = (gap.position as usize, gap.bytes as usize);
+        let pos = gap.position as usize;
+        let len = gap.bytes as usize;
         let copy = disk.contents(&gap.file).expect("quarantined");
         assert_eq!(copy, corrupted[pos..pos + len], "round {round}");
         assert_eq!(quarantined(&disk).len(), round + 1);
@@ -888,10 +896,8 @@ fn a_truncation_is_not_a_loss_after_a_power_loss_at_any_step() {
 
 #[test]
 fn a_log_on_a_real_disk_is_repaired() {
-    let (healthy_dir, dir) = (
-        tempfile::tempdir().expect("one"),
-        tempfile::tempdir().expect("two"),
-    );
+    let healthy_dir = tempfile::tempdir().expect("one");
+    let dir = tempfile::tempdir().expect("two");
     for dir in [&healthy_dir, &dir] {
         let (log, _) = open_real(dir.path(), small_segments());
         append(&log, batches(20)).expect("appended");
@@ -936,7 +942,8 @@ fn a_log_adopts_the_purge_mark_of_a_replica_despite_a_crash_at_any_step() {
     let corrupted = scan_gaps(&disk).remaining[0].from_index.0 as usize;
     // On the other replica, a later leader has replaced this log's last entries and appended further ones.
     let other = replaced_from(&healthy, 17, 9, 5);
-    let (start, mut steps) = (disk.crash(0), 0);
+    let start = disk.crash(0);
+    let mut steps = 0;
     for upto in corrupted..other.len() - 1 {
         let last = other[upto].header;
         let purged = LogPosition {
@@ -945,7 +952,8 @@ fn a_log_adopts_the_purge_mark_of_a_replica_despite_a_crash_at_any_step() {
             end_offset: last.end_offset(),
         };
         for step in 0.. {
-            let (trial, context) = (start.kill(), format!("up to {upto}, step {step}"));
+            let trial = start.kill();
+            let context = format!("up to {upto}, step {step}");
             trial.stop_after(step);
             let result = advance_start(&trial, dir(), purged, b"state");
             let after = trial.crash(steps);

@@ -33,7 +33,8 @@ impl SeededRng {
         if self.one_in(4) {
             return blank(index, term);
         }
-        let (count, bytes) = (1 + self.below(3) as u32, 5 + self.below(60) as usize);
+        let count = 1 + self.below(3) as u32;
+        let bytes = 5 + self.below(60) as usize;
         records(index, term, count, bytes)
     }
 }
@@ -112,7 +113,8 @@ fn fetch_from_peer(
     let lost = gaps_report
         .missing_tail
         .filter(|lost| lost.from_index == gap.from_index);
-    let (mut overlap, from) = (overlap, gap.from_index.0);
+    let mut overlap = overlap;
+    let from = gap.from_index.0;
     if from <= committed {
         overlap = 0;
     }

@@ -69,7 +69,8 @@ fn a_roll_and_a_purge_in_any_order_empty_the_log() {
 #[test]
 fn a_driven_log_rolls_after_its_queued_appends() {
     let disk = MemoryDisk::new();
-    let (clock, wake) = (ManualClock::at(1), Arc::new(|| {}));
+    let clock = ManualClock::at(1);
+    let wake = Arc::new(|| {});
     let (log, _, _driver) =
         Log::open_driven(disk.shared(), dir(), small_opts(), clock, wake).expect("opens");
     let batches = (0..10).map(|index| records(index, 1, 2, 20)).collect();
@@ -97,7 +98,8 @@ fn a_power_loss_at_any_step_of_a_roll_and_a_purge_loses_nothing() {
             let is_rolled = log.roll().is_ok();
             let is_purged = is_rolled && purge(&log, 9).is_ok();
             for seed in 0..20 {
-                let (after, context) = (disk.crash(seed), format!("step {step}, seed {seed}"));
+                let after = disk.crash(seed);
+                let context = format!("step {step}, seed {seed}");
                 let paths = segment_paths(&after);
                 assert!(
                     !is_rolled || paths.contains(&dir().join(ROLLED_SEGMENT)),

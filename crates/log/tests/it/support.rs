@@ -36,7 +36,8 @@ pub fn records_on(topic: &str, index: u64, term: u64, records: u32, payload: usi
             ..Record::new(topic, b"k", &payload)
         });
     }
-    let (index, term) = (RaftIndex(index), Term(term));
+    let index = RaftIndex(index);
+    let term = Term(term);
     Batch::new(index, term, BatchKind::Records, builder.finish())
 }
 
@@ -45,7 +46,8 @@ pub fn records(index: u64, term: u64, records: u32, payload: usize) -> Batch {
 }
 
 pub fn blank(index: u64, term: u64) -> Batch {
-    let (index, term) = (RaftIndex(index), Term(term));
+    let index = RaftIndex(index);
+    let term = Term(term);
     Batch::new(index, term, BatchKind::Blank, RecordBatch::default())
 }
 
@@ -171,7 +173,8 @@ pub fn read_all(log: &Log) -> (Vec<Batch>, Vec<(Offset, Offset)>) {
     let bounds = log.bounds();
     let mut next = first_index(&bounds);
     let end = bounds.last.map_or(RaftIndex(0), |last| last.1.next());
-    let (mut batches, mut corruptions) = (Vec::new(), Vec::new());
+    let mut batches = Vec::new();
+    let mut corruptions = Vec::new();
     while next < end {
         match log.read_indexes(next, end, 1000) {
             Ok(read) => {

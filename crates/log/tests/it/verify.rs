@@ -153,7 +153,8 @@ fn a_torn_write_after_the_acknowledged_end_is_not_a_problem() {
 
 #[test]
 fn foreign_and_misplaced_segments_are_reported() {
-    let (old, new) = (filled_log(1), filled_log(5));
+    let old = filled_log(1);
+    let new = filled_log(5);
     let paths = segment_paths(&new);
     let put = |path: &Path, from: &MemoryDisk, source: &Path| {
         let disk = new.kill();
@@ -218,7 +219,8 @@ fn entry_digests_depend_only_on_the_content() {
     *body.last_mut().expect("some") ^= 1;
     other.body = body.into();
     append(&log, vec![other]).expect("appended");
-    let (one, two) = (entries(&one), entries(&two));
+    let one = entries(&one);
+    let two = entries(&two);
     assert_eq!(one[..12], two[..12]);
     assert_eq!((one[12].term, two[12].index), (Term(1), RaftIndex(12)));
     assert_ne!(one[12].body_crc, two[12].body_crc);
@@ -349,7 +351,9 @@ fn concurrent_appends_truncations_and_purges_cause_no_false_problems() {
     append(&log, (0..20).map(|n| records(n, 1, 2, 50)).collect()).expect("appended");
     let stop = Arc::new(AtomicBool::new(false));
     let checks = Arc::new(AtomicU64::new(0));
-    let (writing, stopped, checks_done) = (log.clone(), stop.clone(), checks.clone());
+    let writing = log.clone();
+    let stopped = stop.clone();
+    let checks_done = checks.clone();
     let writer = std::thread::spawn(move || {
         let mut term = 1;
         for round in 0_u64.. {

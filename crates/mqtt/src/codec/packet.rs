@@ -218,9 +218,11 @@ pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<ConnectPacket<'_>, R
     let (CONNECT, mut body) = PacketBody::from_frame(frame, false).ok()? else {
         return None;
     };
-    let (name, level) = (body.r.string()?, body.r.byte()?);
+    let name = body.r.string()?;
+    let level = body.r.byte()?;
     // Mosquitto sets the highest bit for a bridge (`try_private` in mosquitto.conf(5)).
-    let (is_bridge, level) = (level & 0x80 != 0, level & 0x7f);
+    let is_bridge = level & 0x80 != 0;
+    let level = level & 0x7f;
     body.is_v5 = level >= 5;
     let connect = match (name, level) {
         ("MQTT", 4 | 5) | ("MQIsdp", 3) => decode_connect_body(&mut body, is_bridge),
@@ -237,21 +239,22 @@ fn decode_connect_body<'a>(
     body: &mut PacketBody<'a>,
     is_bridge: bool,
 ) -> Result<ConnectPacket<'a>, Reason> {
-    let (flags, keep_alive) = (body.read(Decoder::byte)?, body.read(Decoder::u16)?);
+    let flags = body.read(Decoder::byte)?;
+    let keep_alive = body.read(Decoder::u16)?;
     let has = |bit: u8| flags & 1 << bit != 0;
-    let (qos, retain) = (flags >> 3 & 3, has(5));
+    let qos = flags >> 3 & 3;
+    let retain = has(5);
     if has(0) || qos == 3 || !has(2) && (qos > 0 || retain) || !body.is_v5 && has(6) && !has(7) {
         return Err(Reason::malformed("the flags of CONNECT are not valid"));
     }
-    let (properties, client_id) = (
-        body.properties(&CONNECT_PROPERTIES)?,
-        body.read(Decoder::string)?,
-    );
+    let properties = body.properties(&CONNECT_PROPERTIES)?;
+    let client_id = body.read(Decoder::string)?;
     let mut will = None;
     if has(2) {
         let [a, b, c, d, e] = MESSAGE_PROPERTIES;
         let properties = body.properties(&[a, b, c, d, e, WILL_DELAY])?;
-        let (topic, payload) = (body.read(Decoder::string)?, body.read(Decoder::binary)?);
+        let topic = body.read(Decoder::string)?;
+        let payload = body.read(Decoder::binary)?;
         will = Some(Message {
             topic,
             qos,
@@ -282,7 +285,9 @@ pub fn decode(frame: &[u8], is_v5: bool) -> Result<Packet<'_>, Reason> {
     let (first, mut body) = PacketBody::from_frame(frame, is_v5)?;
     let packet = match first {
         _ if first & 0xf0 == PUBLISH => {
-            let (is_duplicate, qos, retain) = (first & 8 != 0, first >> 1 & 3, first & 1 != 0);
+            let is_duplicate = first & 8 != 0;
+            let qos = first >> 1 & 3;
+            let retain = first & 1 != 0;
             if qos == 3 || qos == 0 && is_duplicate {
                 return Err(malformed());
             }
@@ -317,7 +322,8 @@ pub fn decode(frame: &[u8], is_v5: bool) -> Result<Packet<'_>, Reason> {
             }
         }
         UNSUBSCRIBE => {
-            let (id, _properties) = (body.id()?, body.properties(&[])?);
+            let id = body.id()?;
+            let _properties = body.properties(&[])?;
             Packet::Unsubscribe {
                 id,
                 filters: body.filters(false)?,

@@ -107,7 +107,8 @@ impl<'a> Decoder<'a> {
         let malformed = || Reason::malformed("the properties of a packet are not valid");
         let length = self.varint().ok_or_else(malformed)? as usize;
         let properties_bytes = Decoder(self.0.split_off(..length).ok_or_else(malformed)?);
-        let (mut rest, mut id_mask) = (properties_bytes, 0_u64);
+        let mut rest = properties_bytes;
+        let mut id_mask = 0_u64;
         while !rest.0.is_empty() {
             let (id, value) = rest.property().ok_or_else(malformed)?;
             if id == USER_PROPERTY {

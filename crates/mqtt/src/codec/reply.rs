@@ -69,7 +69,8 @@ impl PacketEncoder {
         properties: &[u8],
         payload: &[u8],
     ) -> bool {
-        let (start, length_bytes) = (out.len(), properties.len().max(1).ilog2() as usize / 7 + 1);
+        let start = out.len();
+        let length_bytes = properties.len().max(1).ilog2() as usize / 7 + 1;
         let properties_len = if self.is_v5 {
             length_bytes + properties.len()
         } else {

@@ -187,7 +187,8 @@ pub struct FrameReader {
 impl FrameReader {
     /// Called when the client has logged in. Releases its pre-auth permit, and allows frames up to `bytes_max`.
     pub fn set_authenticated(&mut self, bytes_max: usize) {
-        (self.bytes_max, self.pre_auth_permit) = (bytes_max, None);
+        self.bytes_max = bytes_max;
+        self.pre_auth_permit = None;
     }
 
     fn frame_length(&self) -> io::Result<Option<usize>> {
@@ -312,7 +313,9 @@ impl FrameWriter {
             if rest.is_empty() {
                 // The TLS layer buffers the bytes that the socket has not accepted yet, so it must be flushed.
                 timeout_at(deadline, self.writer.flush()).await??;
-                (self.bytes, self.written, self.deadline) = (Vec::new(), 0, None);
+                self.bytes = Vec::new();
+                self.written = 0;
+                self.deadline = None;
                 return Ok(());
             }
             match timeout_at(deadline, self.writer.write(rest)).await?? {

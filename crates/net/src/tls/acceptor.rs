@@ -245,7 +245,8 @@ pub(super) async fn refuse(socket: TcpStream, response: &[u8]) {
 
 /// Discards a little more input, until the client has closed its side.
 async fn linger(reader: impl AsyncRead + Unpin) {
-    let (mut rest, mut buffer) = (reader.take(HANDSHAKE_BYTES_MAX), [0; 512]);
+    let mut rest = reader.take(HANDSHAKE_BYTES_MAX);
+    let mut buffer = [0; 512];
     let discard = async { while rest.read(&mut buffer).await.is_ok_and(|read| read > 0) {} };
     let _ = timeout(LINGER_TIMEOUT, discard).await;
 }

@@ -57,7 +57,8 @@ impl TlsConfigs {
         revoked: CancellationToken,
     ) -> Result<Self, Error> {
         let provider = Arc::new(default_provider());
-        let (mut cluster_cert, mut peers) = (None, None);
+        let mut cluster_cert = None;
+        let mut peers = None;
         if let Some(secrets) = secrets {
             let issued = secrets.issue_certificate(hosts, now);
             let key = CertifiedKey::from_der(vec![issued.certificate], issued.key, &provider)?;
@@ -85,10 +86,8 @@ impl PeerConfigs {
         provider: &Arc<CryptoProvider>,
         revoked: CancellationToken,
     ) -> Result<Self, Error> {
-        let (roots, key) = (
-            Arc::new(secrets.root_store()),
-            Arc::new(SingleCertAndKey::from(key)),
-        );
+        let roots = Arc::new(secrets.root_store());
+        let key = Arc::new(SingleCertAndKey::from(key));
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
         let verifier = verifier
             .build()

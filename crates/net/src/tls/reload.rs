@@ -133,7 +133,8 @@ impl CertificateReloader {
     /// Returns the handle that opens and accepts TLS connections between brokers, or `None` if the broker has no
     /// secret.
     pub fn peers(&self, allows_plain: bool) -> Option<PeerTls> {
-        let (configs, authenticator) = (self.configs.clone(), self.authenticator.clone());
+        let configs = self.configs.clone();
+        let authenticator = self.authenticator.clone();
         self.sources.secret_file.is_some().then(|| PeerTls {
             configs,
             authenticator,
@@ -216,8 +217,10 @@ impl CertificateReloader {
             .secret_file
             .as_ref()
             .map(|_| self.authenticator.secrets());
-        let (user_cert, hosts) = (self.user_cert.clone(), &self.sources.hosts);
-        let (now, revoked) = (self.issued_at, self.revoked.clone());
+        let user_cert = self.user_cert.clone();
+        let hosts = &self.sources.hosts;
+        let now = self.issued_at;
+        let revoked = self.revoked.clone();
         let configs = TlsConfigs::new(secrets.as_deref(), user_cert, hosts, now, revoked);
         *self.configs.write() =
             configs.map_err(|error| format!("TLS cannot be set up: {error}"))?;
@@ -294,10 +297,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn renewing_the_certificate_does_not_revoke_peer_connections() {
-        let (dir, clock) = (
-            tempfile::tempdir().expect("a directory"),
-            ManualClock::at(0),
-        );
+        let dir = tempfile::tempdir().expect("a directory");
+        let clock = ManualClock::at(0);
         let file = dir.path().join("secret");
         let secrets = Some(ClusterSecrets::read_or_create(&file).expect("created"));
         let authenticator = Authenticator::new(

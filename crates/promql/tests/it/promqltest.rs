@@ -192,7 +192,8 @@ fn to_native(classic: &[Series]) -> Vec<Series> {
         .filter_map(|((labels, ms), (mut buckets, sum))| {
             buckets.sort_by(|one, other| one.0.total_cmp(&other.0));
             buckets.dedup_by_key(|bucket| bucket.0);
-            let (mut below, count) = (0.0, buckets.last()?.1);
+            let mut below = 0.0;
+            let count = buckets.last()?.1;
             let positive = (0..)
                 .zip(
                     buckets
@@ -249,7 +250,8 @@ fn is_expected(actual: &Value, expected: &Value) -> bool {
                 numbers.extend(it.amounts_mut().map(|amount| *amount));
                 numbers
             };
-            let (one, other) = (flatten(a), flatten(b));
+            let one = flatten(a);
+            let other = flatten(b);
             one.len() == other.len()
                 && one.into_iter().zip(other).all(|(a, b)| is_near(a, b))
                 && [ResetHint::Unknown, a.reset_hint].contains(&b.reset_hint)
@@ -273,11 +275,10 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
     let text = words.iter().fold(command, |rest, word| {
         rest.trim_start().strip_prefix(word).expect(word)
     });
-    let (mut first_ms, mut step_ms) = (
-        parse_ms(words[3]),
-        if is_range { parse_ms(words[7]) } else { 0 },
-    );
-    let (annotations, mut expected_text) = (&mut Annotations::default(), None);
+    let mut first_ms = parse_ms(words[3]);
+    let mut step_ms = if is_range { parse_ms(words[7]) } else { 0 };
+    let annotations = &mut Annotations::default();
+    let mut expected_text = None;
     let series = |labels, value| Series {
         labels,
         samples: vec![Sample {
@@ -340,7 +341,8 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
     }
     if let Some(range) = expects("range vector ") {
         let words: Vec<_> = range.split_whitespace().collect();
-        (first_ms, step_ms) = (parse_ms(words[1]), parse_ms(words[5]));
+        first_ms = parse_ms(words[1]);
+        step_ms = parse_ms(words[5]);
     }
     let results = lines.iter().filter(|line| !line.starts_with("expect"));
     let mut expected: Vec<_> = results
@@ -369,7 +371,8 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
 fn the_scripts_of_prometheus_pass() {
     let dir =
         std::env::var("PROMQL_TESTS").expect("PROMQL_TESTS names the directory of the scripts");
-    let (mut counts, mut failures) = (BTreeMap::<_, usize>::new(), Vec::new());
+    let mut counts = BTreeMap::<_, usize>::new();
+    let mut failures = Vec::new();
     for path in std::fs::read_dir(&dir)
         .expect(&dir)
         .map(|entry| entry.expect("an entry").path())
@@ -380,10 +383,8 @@ fn the_scripts_of_prometheus_pass() {
         else {
             continue;
         };
-        let (script, mut loaded) = (
-            std::fs::read_to_string(&path).expect("a script"),
-            Vec::<Series>::new(),
-        );
+        let script = std::fs::read_to_string(&path).expect("a script");
+        let mut loaded = Vec::<Series>::new();
         let lines: Vec<_> = script
             .lines()
             .map(str::trim)
@@ -394,7 +395,8 @@ fn the_scripts_of_prometheus_pass() {
                 .contains(&line.split(' ').next().unwrap_or(""))
         };
         for section in lines.chunk_by(|_, next| !is_command(next)) {
-            let (command, lines) = (section[0], &section[1..]);
+            let command = section[0];
+            let lines = &section[1..];
             if FLAGGED_SCRIPTS.split(' ').any(|it| it == name) {
                 *counts.entry("behind a flag, not run").or_default() +=
                     usize::from(command.starts_with("eval"));

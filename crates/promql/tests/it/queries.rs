@@ -76,10 +76,8 @@ fn results_match_prometheus() {
         );
         for (series, expected) in results.iter().zip(expected.lines()) {
             let (label_text, number) = expected.rsplit_once(' ').expect("labels and a value");
-            let (actual, number) = (
-                series.1.float().expect("a number"),
-                number.parse::<f64>().expect("a number"),
-            );
+            let actual = series.1.float().expect("a number");
+            let number = number.parse::<f64>().expect("a number");
             let is_near = (actual - number).abs() <= 1e-12 * number.abs() && number.is_finite();
             assert!(
                 is_near || actual.to_string() == number.to_string(),

@@ -48,7 +48,9 @@ impl FromStr for JoinToken {
             return Err("this is not a complete join token: copy it again from Add host");
         };
         let pem = |body| format!("{PEM_BEGIN}\n{body}\n{PEM_END}\n");
-        let (host, brokers, secret) = (host.to_owned(), brokers.to_owned(), secret.to_owned());
+        let host = host.to_owned();
+        let brokers = brokers.to_owned();
+        let secret = secret.to_owned();
         Ok(Self {
             host,
             brokers,

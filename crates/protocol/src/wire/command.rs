@@ -343,10 +343,8 @@ impl<'a> Command<'a> {
             b"QUERY" => {
                 let [from, to, step, promql] =
                     split_with_rest(rest, "QUERY|from_ms|to_ms|step_ms|promql")?;
-                let (step_ms, promql) = (
-                    parse_number(step, "a step in milliseconds")?,
-                    unescape(promql).map_err(|_| bad_escape("query"))?,
-                );
+                let step_ms = parse_number(step, "a step in milliseconds")?;
+                let promql = unescape(promql).map_err(|_| bad_escape("query"))?;
                 Ok(Self::Query {
                     times: times_field(from, to)?,
                     step_ms,
@@ -397,12 +395,11 @@ fn decode_produce_with<'a>(
     [headers, topic, key, payload]: [&'a [u8]; 4],
 ) -> Result<Command<'a>, WireError> {
     let mut attributes = headers::read(headers)?;
-    let (null_key, null_payload) = (key == NULL, payload == NULL);
+    let null_key = key == NULL;
+    let null_payload = payload == NULL;
     attributes.set_nulls(null_key, null_payload);
-    let (key, payload) = (
-        if null_key { b"" } else { key },
-        if null_payload { b"" } else { payload },
-    );
+    let key = if null_key { b"" } else { key };
+    let payload = if null_payload { b"" } else { payload };
     let (topic, key, payload) = record_fields(topic, key, payload)?;
     let options = Box::new(ProduceOptions {
         sequence,
@@ -686,7 +683,9 @@ fn number_in_range(
         .ok()
         .and_then(|value| u32::try_from(value).ok());
     value.filter(|value| range.contains(value)).ok_or_else(|| {
-        let (field, min, max) = (printable(field), range.start(), range.end());
+        let field = printable(field);
+        let min = range.start();
+        let max = range.end();
         let text = format!("'{field}' is not {expected}: write a whole number from {min} to {max}");
         ErrorCode::BadNumber.with_message(&text)
     })

@@ -48,10 +48,8 @@ pub(super) fn read(field: &[u8]) -> Result<RecordAttributesBuf, WireError> {
         }
         let equals = memchr::memchr(b'=', header);
         let (name, value) = header.split_at(equals.unwrap_or(header.len()));
-        let (name, value) = (
-            percent_decode_strict(name)?,
-            percent_decode_strict(value.get(1..).unwrap_or_default())?,
-        );
+        let name = percent_decode_strict(name)?;
+        let value = percent_decode_strict(value.get(1..).unwrap_or_default())?;
         let name = std::str::from_utf8(&name).ok();
         let name = name.filter(|name| !name.is_empty() && name.len() <= HEADER_NAME_BYTES_MAX);
         let name = name.ok_or_else(|| {

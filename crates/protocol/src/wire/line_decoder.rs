@@ -39,12 +39,13 @@ impl Lines {
 
     /// Returns each line, except for empty ones.
     pub fn iter(&self) -> impl Iterator<Item = Line<&[u8]>> {
-        let (mut rest, mut starts_in_overlong_line) =
-            (&self.bytes[..], self.starts_in_overlong_line);
+        let mut rest = &self.bytes[..];
+        let mut starts_in_overlong_line = self.starts_in_overlong_line;
         std::iter::from_fn(move || {
             loop {
                 let end = memchr(b'\n', rest)?;
-                let (line, tail) = (&rest[..end], &rest[end + 1..]);
+                let line = &rest[..end];
+                let tail = &rest[end + 1..];
                 rest = tail;
                 if std::mem::take(&mut starts_in_overlong_line) {
                     return Some(Line::TooLong);
@@ -149,9 +150,10 @@ mod tests {
 
     fn assert_lines(input: &[u8], max: usize, expected: &[Option<&str>]) {
         for step in 1..=input.len() {
-            let (mut line_decoder, mut batch_decoder) =
-                (LineDecoder::new(max), LineDecoder::new(max));
-            let (mut by_line, mut by_batch) = (Vec::new(), Vec::new());
+            let mut line_decoder = LineDecoder::new(max);
+            let mut batch_decoder = LineDecoder::new(max);
+            let mut by_line = Vec::new();
+            let mut by_batch = Vec::new();
             for part in input.chunks(step) {
                 line_decoder.buffer().extend_from_slice(part);
                 while let Some(line) = line_decoder.next_line() {

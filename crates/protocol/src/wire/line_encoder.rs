@@ -191,10 +191,8 @@ mod tests {
             u64::MAX - 1,
         ];
         for partition in [0, 7, 10, u32::MAX].map(PartitionId) {
-            let (mut lines, mut acks) = (
-                MessageLineEncoder::new(partition, false),
-                AckLineEncoder::new(partition),
-            );
+            let mut lines = MessageLineEncoder::new(partition, false);
+            let mut acks = AckLineEncoder::new(partition);
             for first in BOUNDARY_OFFSETS {
                 let steps = [0, 1, 1, 9, 9, 2, 10, 0, 100].into_iter();
                 let offsets = steps.scan(first, |index, step| {
@@ -202,7 +200,9 @@ mod tests {
                     Some(Offset(*index))
                 });
                 for offset in offsets.chain([Offset(first.saturating_sub(3))]) {
-                    let (topic, key, payload) = ("a/b", &b"k|"[..], &b"pay\nload"[..]);
+                    let topic = "a/b";
+                    let key = &b"k|"[..];
+                    let payload = &b"pay\nload"[..];
                     let mut line = Vec::new();
                     lines.put(
                         &mut line,
@@ -211,7 +211,8 @@ mod tests {
                         (key, payload),
                         RecordAttributes::NONE,
                     );
-                    let (key, payload) = (key.into(), payload.into());
+                    let key = key.into();
+                    let payload = payload.into();
                     let mut expected = Vec::new();
                     Reply::Message {
                         topic,
@@ -223,7 +224,8 @@ mod tests {
                     }
                     .encode(&mut expected);
                     assert_eq!(line, expected, "{}", line.escape_ascii());
-                    let (mut line, mut expected) = (Vec::new(), Vec::new());
+                    let mut line = Vec::new();
+                    let mut expected = Vec::new();
                     acks.put(&mut line, topic.as_bytes(), offset);
                     Reply::Ack {
                         topic,

@@ -230,11 +230,10 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
         b"ACKS" => Reply::Acks(parse_u64(parts.next()?)?),
         b"MESSAGE" => {
             let topic = check_topic(parts.next()?).ok()?;
-            let (offset, partition) = (
-                Offset(parse_u64(parts.next()?)?),
-                parse_partition(parts.next()?)?,
-            );
-            let (key, payload) = (parts.next()?, parts.next()?);
+            let offset = Offset(parse_u64(parts.next()?)?);
+            let partition = parse_partition(parts.next()?)?;
+            let key = parts.next()?;
+            let payload = parts.next()?;
             let mut attributes = parts
                 .next()
                 .map_or(Some(RecordAttributesBuf::default()), |headers| {
@@ -248,7 +247,8 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
                     unescape(field).ok()
                 }
             };
-            let (key, payload) = (value(key)?, value(payload)?);
+            let key = value(key)?;
+            let payload = value(payload)?;
             Reply::Message {
                 topic,
                 offset,
@@ -318,7 +318,8 @@ fn decode_task<'a>(parts: &mut impl Iterator<Item = &'a [u8]>) -> Option<Reply<'
     if receipt.count != 1 || parse_u64(parts.next()?)? != u64::from(receipt.attempt) {
         return None;
     }
-    let (group, payload) = (parts.next()?, parts.next()?);
+    let group = parts.next()?;
+    let payload = parts.next()?;
     let mut attributes = headers::read(parts.next().unwrap_or_default()).ok()?;
     attributes.set_nulls(group == NULL, payload == NULL);
     let value = |field| {

@@ -200,10 +200,8 @@ impl ClusterRestore {
             (["file", name, position], Some(_))
                 if name.ends_with(".base") || name.ends_with(".block") =>
             {
-                let (path, position) = (
-                    self.partition_dir(id).join(name),
-                    position.parse().map_err(|_| invalid(part))?,
-                );
+                let path = self.partition_dir(id).join(name);
+                let position = position.parse().map_err(|_| invalid(part))?;
                 let file = if position == 0 {
                     self.disk.create(&path)
                 } else {

@@ -339,7 +339,8 @@ impl BaseFile {
             .file
             .as_ref()
             .map_err(|cause| error(self.stored.end, copy(cause)))?;
-        let (mut batches, mut bytes) = (Vec::new(), 0);
+        let mut batches = Vec::new();
+        let mut bytes = 0;
         for block in self
             .blocks_from(from)
             .take_while(|block| block.first < to.0)
@@ -413,10 +414,8 @@ fn read_frame(file: &dyn DiskFile, position: u64, bytes: u64) -> io::Result<Vec<
 
 fn read_footer(file: &dyn DiskFile, file_bytes: u64) -> io::Result<FileFooter> {
     let invalid = || invalid_data("the footer is corrupt");
-    let (mut trailer, end) = (
-        [0; 8],
-        file_bytes.checked_sub(TRAILER_BYTES).ok_or_else(invalid)?,
-    );
+    let mut trailer = [0; 8];
+    let end = file_bytes.checked_sub(TRAILER_BYTES).ok_or_else(invalid)?;
     read_exact_at(file, &mut trailer, end)?;
     let [a, b, c, d, magic @ ..] = trailer;
     let bytes = u64::from(u32::from_le_bytes([a, b, c, d]));
@@ -437,9 +436,11 @@ fn read_block(
     let bytes = read_frame(file, block.position, block.bytes)?;
     let (header, body) = postcard::take_from_bytes::<BlockHeader>(&bytes).map_err(invalid_data)?;
     let mut records = Records::new(body, header.first_time_us);
-    let (mut batches, mut end) = (Vec::new(), block.first);
+    let mut batches = Vec::new();
+    let mut end = block.first;
     for (missing, length) in header.runs {
-        let (first, mut run) = (end + missing, RecordBatchBuilder::new());
+        let first = end + missing;
+        let mut run = RecordBatchBuilder::new();
         end = first + u64::from(length);
         for offset in first..end.min(to.0) {
             let record = records
@@ -572,15 +573,17 @@ impl<W: Write> BaseFileWriter<W> {
             self.finish_block()?;
         }
         if self.block.is_empty() {
-            (self.first, self.end, self.header.first_time_us) =
-                (offset.0, offset.0, record.time_us);
+            self.first = offset.0;
+            self.end = offset.0;
+            self.header.first_time_us = record.time_us;
         }
         match self.header.runs.last_mut() {
             Some((_, length)) if offset.0 == self.end => *length += 1,
             _ => self.header.runs.push((offset.0 - self.end, 1)),
         }
         self.block.push(record);
-        (self.end, self.last_time_us) = (offset.0 + 1, record.time_us);
+        self.end = offset.0 + 1;
+        self.last_time_us = record.time_us;
         if record.attributes.has_null_payload() {
             self.footer.first_tombstone.get_or_insert(offset.0);
         }
@@ -610,7 +613,9 @@ impl<W: Write> BaseFileWriter<W> {
     /// Records that the records at these offsets are lost.
     pub fn push_loss(&mut self, offsets: Range<Offset>) -> io::Result<()> {
         self.finish_block()?;
-        let (first, end, last_time_us) = (offsets.start.0, offsets.end.0, self.last_time_us);
+        let first = offsets.start.0;
+        let end = offsets.end.0;
+        let last_time_us = self.last_time_us;
         let position = self.bytes;
         self.footer.blocks.push(BlockIndexEntry {
             position,
@@ -630,7 +635,8 @@ impl<W: Write> BaseFileWriter<W> {
         let header = std::mem::take(&mut self.header);
         let mut content = postcard::to_allocvec(&header).map_err(io::Error::other)?;
         content.extend_from_slice(&std::mem::take(&mut self.block).finish().bytes);
-        let (position, bytes) = (self.bytes, self.write_frame(&content)?);
+        let position = self.bytes;
+        let bytes = self.write_frame(&content)?;
         let Self {
             first,
             end,
@@ -665,10 +671,8 @@ impl<W: Write> BaseFileWriter<W> {
         &mut self,
         Range { start: first, end }: Range<u64>,
     ) -> io::Result<(StoredFile, u64)> {
-        let (footer, position) = (
-            postcard::to_allocvec(&self.footer).map_err(io::Error::other)?,
-            self.bytes,
-        );
+        let footer = postcard::to_allocvec(&self.footer).map_err(io::Error::other)?;
+        let position = self.bytes;
         let length = u32::try_from(self.write_frame(&footer)?).map_err(io::Error::other)?;
         self.write(&[length.to_le_bytes(), MAGIC].concat())?;
         let Self { bytes, crc, .. } = *self;
@@ -732,7 +736,8 @@ impl BaseFileWriter<Vec<u8>> {
             object.crc,
         )?;
         let footer = &self.output[position as usize..];
-        let (bytes, crc) = (footer.len() as u64, crc32c::crc32c(footer));
+        let bytes = footer.len() as u64;
+        let crc = crc32c::crc32c(footer);
         Ok(StoredFile {
             bytes,
             crc,
@@ -777,7 +782,8 @@ mod tests {
     }
 
     fn read(file: &BaseFile, mut from: Offset, to: Offset) -> (Vec<(u64, u64)>, u32) {
-        let (mut found, mut errors) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut errors = 0;
         loop {
             match file.read(from, to, 1) {
                 Ok(batches) if batches.is_empty() => return (found, errors),

@@ -73,7 +73,8 @@ pub struct RemoteStorage {
 
 impl RemoteStorage {
     pub fn new(objects: Arc<dyn ObjectStorage>, cache_bytes: u64) -> Arc<Self> {
-        let (chunks, hasher) = ((cache_bytes / CHUNK_BYTES) as usize, FixedState::default());
+        let chunks = (cache_bytes / CHUNK_BYTES) as usize;
+        let hasher = FixedState::default();
         let cache = Cache::with(
             chunks,
             cache_bytes,
@@ -124,7 +125,8 @@ impl RemoteDir {
     /// Reads a range of an object, bypassing the cache. No error has a kind that stands for a corrupt local file, because
     /// another replica could not repair an object.
     pub fn get(&self, name: &str, range: Range<u64>) -> io::Result<Bytes> {
-        let (key, length) = (self.key(name), range.end - range.start);
+        let key = self.key(name);
+        let length = range.end - range.start;
         match self.storage()?.objects.get(&key, range) {
             Ok(bytes) if bytes.len() as u64 == length => Ok(bytes),
             Ok(_) => Err(io::Error::other(format!("the object {key} is truncated"))),

@@ -37,8 +37,9 @@ impl<T> Drop for Coroutine<T> {
 pub(super) async fn run<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
-    let ((polls, wakers), (suspend, suspensions), runtime) =
-        (channel(), channel(), Handle::current());
+    let (polls, wakers) = channel();
+    let (suspend, suspensions) = channel();
+    let runtime = Handle::current();
     let thread = Builder::new().stack_size(STACK_BYTES).spawn(move || {
         let _runtime = runtime.enter();
         CHANNELS.with(|channels| drop(channels.set((suspend, wakers))));
@@ -48,7 +49,8 @@ pub(super) async fn run<T: Send + 'static>(
         polls: Some(polls),
         thread: Some(thread),
     };
-    let (polls, mut is_suspended) = (coroutine.polls.clone(), suspensions.recv().is_ok());
+    let polls = coroutine.polls.clone();
+    let mut is_suspended = suspensions.recv().is_ok();
     poll_fn(move |context| {
         // The channel closes when the thread ends.
         is_suspended = is_suspended

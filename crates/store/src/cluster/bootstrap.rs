@@ -256,7 +256,8 @@ impl Bootstrapper<'_> {
             .any(|(_, response)| response.confirms_removal(cluster))
         {
             self.dir.mark_removed();
-            let (broker, cluster) = (self.peers.me(), cluster.to_owned());
+            let broker = self.peers.me();
+            let cluster = cluster.to_owned();
             return Err(JoinError::Removed { broker, cluster });
         }
         self.check_not_duplicate(cluster).await
@@ -271,7 +272,8 @@ impl Bootstrapper<'_> {
         };
         match self.handshake(broker, false).await {
             Ok(response) if response.has_member(cluster) && response.process != self.process => {
-                let (cluster, address) = (short_name(cluster), own_entry.address);
+                let cluster = short_name(cluster);
+                let address = own_entry.address;
                 Err(JoinError::DuplicateBroker {
                     broker,
                     cluster,
@@ -293,7 +295,8 @@ impl Bootstrapper<'_> {
         from: BrokerId,
         response: HandshakeResponse,
     ) -> Result<Option<BootstrapMode>, JoinError> {
-        let (broker, cluster) = (self.peers.me(), response.cluster.clone());
+        let broker = self.peers.me();
+        let cluster = response.cluster.clone();
         match response.status {
             MemberStatus::IncarnationMismatch => {
                 Err(JoinError::DataDirMismatch { broker, cluster })
@@ -411,7 +414,8 @@ impl Bootstrapper<'_> {
                 sleep(RETRY_INTERVAL).await;
             }
         }
-        let (name, brokers) = (short_name(&cluster), request.initial_members.len());
+        let name = short_name(&cluster);
+        let brokers = request.initial_members.len();
         self.events.info(
             "form",
             format!("created cluster {name} with {brokers} brokers"),

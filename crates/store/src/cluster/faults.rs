@@ -113,7 +113,9 @@ impl PeerTransport for FaultyTransport {
         message: Envelope,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
-        let (inner, faults, to) = (self.inner.clone(), self.faults.clone(), to.clone());
+        let inner = self.inner.clone();
+        let faults = self.faults.clone();
+        let to = to.clone();
         async move {
             if message.kind != RpcKind::Fault as u32 {
                 apply_fault(&faults).await?;
@@ -130,7 +132,9 @@ impl PeerTransport for FaultyTransport {
         messages: BoxStream<'static, Envelope>,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<ResponseStream, PeerError>> {
-        let (inner, faults, to) = (self.inner.clone(), self.faults.clone(), to.clone());
+        let inner = self.inner.clone();
+        let faults = self.faults.clone();
+        let to = to.clone();
         async move {
             apply_fault(&faults).await?;
             let stream_faults = faults.clone();

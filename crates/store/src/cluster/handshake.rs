@@ -97,7 +97,8 @@ impl HandshakeHandler {
         kind: RpcKind,
         message: &Envelope,
     ) -> Result<Bytes, PeerError> {
-        let (from, body) = (BrokerId(message.from), &message.body);
+        let from = BrokerId(message.from);
+        let body = &message.body;
         if kind == RpcKind::Bootstrap {
             if self
                 .initial_members

@@ -167,10 +167,8 @@ impl FailureDetector {
 
     /// Returns this broker's status, with the partitions that `predicate` selects.
     pub(super) fn status_of(&self, predicate: impl Fn(&RaftGroup) -> bool) -> BrokerStatus {
-        let (metadata, partitions) = (
-            group_status(self.metadata.group(), self.peers.me()),
-            self.partitions.all(),
-        );
+        let metadata = group_status(self.metadata.group(), self.peers.me());
+        let partitions = self.partitions.all();
         let partitions = partitions
             .iter()
             .filter(|it| predicate(it.group()))
@@ -559,7 +557,8 @@ mod tests {
         let leader_of = |local, reported: &[GroupStatus]| {
             latest_leader_status(local, reported.iter().cloned()).leader
         };
-        let (isolated, leads) = (status(1, true, 3), status(2, true, 4));
+        let isolated = status(1, true, 3);
+        let leads = status(2, true, 4);
         assert_eq!(
             leader_of(status(1, false, 3), &[isolated.clone(), leads.clone()]),
             Some(2)

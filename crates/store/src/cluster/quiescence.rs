@@ -71,12 +71,14 @@ impl QuiescenceMonitor {
 
     /// Handles a poll, whose body is the generation that the other broker knows. The response is null if that is current.
     pub(super) fn handle_poll(&self, body: &[u8]) -> Result<Bytes, PeerError> {
-        let (known, own): (Option<u64>, _) = (from_json(body)?, self.own.lock().clone());
+        let known: Option<u64> = from_json(body)?;
+        let own = self.own.lock().clone();
         to_json(&Some(own).filter(|own| known != Some(own.generation)))
     }
 
     pub async fn run(self: Arc<Self>) {
-        let (mut pollers, mut campaigns) = (BTreeMap::new(), CampaignLimiter::default());
+        let mut pollers = BTreeMap::new();
+        let mut campaigns = CampaignLimiter::default();
         loop {
             let others: BTreeSet<_> = self.peers.others().iter().map(|peer| peer.id).collect();
             for broker in &others {
@@ -98,10 +100,13 @@ impl QuiescenceMonitor {
 
     /// Returns whether all replicas that can be quiescent are.
     fn update_replicas(&self, campaigns: &mut CampaignLimiter) -> bool {
-        let (now, others) = (Instant::now(), self.others.lock().clone());
+        let now = Instant::now();
+        let others = self.others.lock().clone();
         let reachable = others.keys().copied().collect();
         let partitions = self.partitions.all();
-        let (mut groups, mut quiescent, mut has_active) = (BTreeMap::new(), 0, false);
+        let mut groups = BTreeMap::new();
+        let mut quiescent = 0;
+        let mut has_active = false;
         // The first replicas get the permits. With a fixed order, groups that cannot elect a leader could keep them all.
         let (head, tail) = partitions.split_at(rand::random_range(0..=partitions.len()));
         for partition in tail
@@ -143,7 +148,8 @@ impl QuiescenceMonitor {
                 .get(&broker)
                 .map(|announced| announced.generation);
             let response = async {
-                let (group, kind) = (GroupId::Metadata, RpcKind::IdleGroups);
+                let group = GroupId::Metadata;
+                let kind = RpcKind::IdleGroups;
                 from_json(
                     &self
                         .peers

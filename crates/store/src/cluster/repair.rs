@@ -70,7 +70,8 @@ impl ReplicaRepair<'_> {
     /// # Errors
     /// When this broker's own disk fails.
     pub async fn repair(&self, id: GroupId, dir: &Path) -> Result<(), RepairError> {
-        let (started, mut last_logged_at) = (Instant::now(), None::<Instant>);
+        let started = Instant::now();
+        let mut last_logged_at = None::<Instant>;
         // The repair fetches the corrupt entries from another broker, plus `overlap` entries before the first corrupt
         // range. Comparing these extra entries shows where this log and the other broker's log diverge.
         let mut overlap = 1;
@@ -88,7 +89,8 @@ impl ReplicaRepair<'_> {
                         Some((previous, reason)) if *previous == attempt => String::clone(reason),
                         _ => match self.try_repair(id, dir, &fetched).await? {
                             RepairOutcome::Repaired => {
-                                (overlap, failed_attempt) = (1, None);
+                                overlap = 1;
+                                failed_attempt = None;
                                 report = self.write(dir, Vec::new()).await?;
                                 continue;
                             }
@@ -113,7 +115,8 @@ impl ReplicaRepair<'_> {
                 .skip_purged(id, &range, started.elapsed() < UNREACHABLE_GRACE)
                 .await?
             {
-                (overlap, failed_attempt) = (1, None);
+                overlap = 1;
+                failed_attempt = None;
                 report = self.write(dir, Vec::new()).await?;
                 continue;
             }
@@ -151,7 +154,8 @@ impl ReplicaRepair<'_> {
             Err(RepairError::Diverged(_)) => Ok(RepairOutcome::Diverged),
             Err(error @ (RepairError::Open(_) | RepairError::Io { .. })) => Err(error),
             Err(_) if !fetched[0].is_complete => {
-                let (from, upto) = (fetched[0].from, fetched[0].last_index());
+                let from = fetched[0].from;
+                let upto = fetched[0].last_index();
                 let reason =
                     format!("broker {from} has no committed entries after entry {upto} yet");
                 Ok(RepairOutcome::Failed(reason))
@@ -229,14 +233,12 @@ impl ReplicaRepair<'_> {
     /// When this broker's own disk fails.
     pub async fn replace_base(&self, id: GroupId) -> Result<(), RepairError> {
         let from = self.log.bounds().purged.map_or(0, |(_, index)| index.0);
-        let (request, mut logged_at) = (
-            FetchEntriesRequest {
-                from,
-                to: from,
-                purge: true,
-            },
-            None::<Instant>,
-        );
+        let request = FetchEntriesRequest {
+            from,
+            to: from,
+            purge: true,
+        };
+        let mut logged_at = None::<Instant>;
         loop {
             for peer in self.peers.others() {
                 if let Ok(Some((last, state))) = self.fetch_snapshot(peer.id, id, &request).await
@@ -297,7 +299,8 @@ impl ReplicaRepair<'_> {
         dir: &Path,
         work: impl FnOnce(&dyn Disk, &Path) -> Result<T, RepairError> + Send + 'static,
     ) -> Result<T, RepairError> {
-        let (disk, dir) = (self.log.disk().clone(), dir.to_owned());
+        let disk = self.log.disk().clone();
+        let dir = dir.to_owned();
         // `spawn_blocking_io` expects an `io::Result`, so the result of the work is wrapped in another `Ok`.
         let report = spawn_blocking_io(move || Ok(work(&*disk, &dir))).await;
         report.unwrap_or_else(|source| {
@@ -319,7 +322,8 @@ impl ReplicaRepair<'_> {
         report: &RepairReport,
         overlap: u64,
     ) -> Result<Vec<FetchedEntries>, String> {
-        let (mut fetched, mut bytes) = (Vec::new(), 0);
+        let mut fetched = Vec::new();
+        let mut bytes = 0;
         let mut reason = "no other broker is known".to_owned();
         // The brokers that did not reply. They are skipped for the next gap, because each request would wait for its
         // timeout.

@@ -405,13 +405,11 @@ impl PeerRpcHandler {
         messages: BoxStream<'static, Envelope>,
     ) -> Result<ResponseStream, PeerError> {
         let (id, kind) = self.validate(first)?;
-        let (from, first_header) = (
-            BrokerId(first.from),
-            Envelope {
-                body: Bytes::new(),
-                ..first.clone()
-            },
-        );
+        let from = BrokerId(first.from);
+        let first_header = Envelope {
+            body: Bytes::new(),
+            ..first.clone()
+        };
         let handler = self.clone();
         // The stream ends if a message differs from the first one in any field but the body. It also ends once the
         // sender has been removed from the cluster and its vote is no longer needed.

@@ -56,7 +56,8 @@ async fn refresh_key(
         ..
     } = store;
     let file_error = |error| StoreError::Internal(format!("{}: {error}", file.display()));
-    let (read_disk, path) = (disk.clone(), file.clone());
+    let read_disk = disk.clone();
+    let path = file.clone();
     let stored = match spawn_blocking_io(move || data_dir::read(&*read_disk, &path)).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         read => String::from_utf8_lossy(&read.map_err(file_error)?).into_owned(),
@@ -67,7 +68,8 @@ async fn refresh_key(
     // Several brokers may share the file. One whose accounts are out of date must not write a revoked key into it.
     metadata.barrier(READ_TIMEOUT).await?;
     if let Some(key) = authenticator.built_in_replacement(id, &stored) {
-        let (disk, path) = (disk.clone(), file.clone());
+        let disk = disk.clone();
+        let path = file.clone();
         spawn_blocking_io(move || overwrite(&*disk, &path, &key))
             .await
             .map_err(file_error)?;
@@ -82,7 +84,8 @@ async fn refresh_key(
 /// Overwrites a key file in place, so that it keeps its owner and its mode. A key that is only partly written is
 /// refused, and is written again at the next check.
 fn overwrite(disk: &dyn Disk, path: &Path, key: &str) -> io::Result<()> {
-    let (file, line) = (disk.open(path)?, format!("{key}\n"));
+    let file = disk.open(path)?;
+    let line = format!("{key}\n");
     file.write_at(&[IoSlice::new(line.as_bytes())], 0)?;
     file.set_size(line.len() as u64)?;
     file.sync()

@@ -216,8 +216,10 @@ impl ClientStateReaper<'_> {
     fn pending_steps(&mut self) -> Vec<(String, Arc<ClientState>, CleanupStep)> {
         let metadata = &self.store.metadata;
         let is_leader = matches!(metadata.group().role(), Role::Leader(_));
-        let (now_ms, now) = (self.now_ms(), Instant::now());
-        let (previously_expired, mut steps) = (std::mem::take(&mut self.expired), Vec::new());
+        let now_ms = self.now_ms();
+        let now = Instant::now();
+        let previously_expired = std::mem::take(&mut self.expired);
+        let mut steps = Vec::new();
         metadata.state().states(|table| {
             self.store
                 .stats

@@ -21,10 +21,8 @@ use crate::streams::{Assignment, REPLICAS_DEFAULT, Stream, StreamTable};
 /// The cluster as this broker sees it.
 pub fn status(store: &Store) -> ClusterView {
     let own = Arc::new(store.failure_detector.local_status());
-    let (mut groups, streams) = (
-        store.failure_detector.groups_with(own.clone()),
-        store.partitions.streams(),
-    );
+    let mut groups = store.failure_detector.groups_with(own.clone());
+    let streams = store.partitions.streams();
     for group in &mut groups {
         // A dead leader is left out. Otherwise it would be shown as the leader for as long as the group has no majority
         // to elect a new one.

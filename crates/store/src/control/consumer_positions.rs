@@ -34,7 +34,8 @@ pub async fn rewind_consumer(
     positions: &PartitionOffsets,
 ) -> Result<(), StoreError> {
     check_disconnected(store, id).await?;
-    let (consumer, positions) = (id.to_owned(), positions.clone());
+    let consumer = id.to_owned();
+    let positions = positions.clone();
     Ok(store
         .metadata
         .reset(&MetadataCommand::Rewind {
@@ -92,7 +93,8 @@ async fn delete(store: &Store, id: &str) -> Result<String, StoreError> {
 /// group deletes positions. But every broker times the consumers' grace periods, so that a new leader need not start
 /// them again.
 pub async fn expire_consumers(store: Arc<Store>) {
-    let (metadata, mut overdue) = (&store.metadata, OverdueConsumers::default());
+    let metadata = &store.metadata;
+    let mut overdue = OverdueConsumers::default();
     let expiry = metadata.expiry();
     let mut last_error = None;
     loop {

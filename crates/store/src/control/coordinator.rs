@@ -56,10 +56,8 @@ fn stored_claim(store: &Store) -> Option<Arc<ClientState>> {
 }
 
 fn coordinator_state(store: &Store) -> CoordinatorState {
-    let (role, brokers) = (
-        store.metadata.group().role(),
-        store.metadata.state().brokers(),
-    );
+    let role = store.metadata.group().role();
+    let brokers = store.metadata.state().brokers();
     let (Some(leader), term) = (role.leader(store.broker), store.metadata_term()) else {
         return CoordinatorState::Unknown;
     };

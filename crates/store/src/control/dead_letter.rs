@@ -92,7 +92,8 @@ async fn move_batch(
 
     let producer = format!("{MOVE_PRODUCER_PREFIX}{}.{created}", partition.id);
     let mut writer = BatchWriter::new(store.clone(), None);
-    let (mut messages, mut added) = (Vec::new(), Ok(()));
+    let mut messages = Vec::new();
+    let mut added = Ok(());
     let reading = queues::read(partition, queue, slices, |slice, id, record| {
         // Sequence numbers must be written in order, so no message is added after one was refused.
         let (Some(moving), Ok(())) = (&slice.moving, &added) else {

@@ -183,7 +183,8 @@ async fn remove(store: &Store, broker: BrokerId) -> ChangeResult {
 
 /// Refuses to give up a broker if the others are too few for the replication factor of a stream.
 fn check_replication_factors(store: &Store, without: BrokerId) -> Result<(), StoreError> {
-    let (state, streams) = (store.metadata.state(), store.partitions.streams());
+    let state = store.metadata.state();
+    let streams = store.partitions.streams();
     let members = state.members().into_iter().map(BrokerId);
     let remaining = members
         .filter(|id| *id != without && !state.is_decommissioning(*id))
@@ -194,7 +195,8 @@ fn check_replication_factors(store: &Store, without: BrokerId) -> Result<(), Sto
         )));
     }
     streams.iter().find(|it| it.replication_factor(remaining) > remaining).map_or(Ok(()), |stream| {
-        let (name, replicas) = (&stream.name, stream.replication_factor(remaining));
+        let name = &stream.name;
+        let replicas = stream.replication_factor(remaining);
         Err(StoreError::Refused(format!(
             "the stream {name} has {replicas} replicas, and only {remaining} brokers would be left: add a broker first, or run `aklight stream set {name} --replicas {remaining}`"
         )))
@@ -222,7 +224,8 @@ async fn set_decommissioning(
     }
     if is_decommissioning {
         check_replication_factors(store, broker)?;
-        let (brokers, streams) = (placement_brokers(store), store.partitions.streams());
+        let brokers = placement_brokers(store);
+        let streams = store.partitions.streams();
         let is_alive = |id: &u64| {
             brokers
                 .get(id)

@@ -23,7 +23,8 @@ const PLAN_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
 /// Returns the members of the cluster, as this broker sees them.
 pub(super) fn placement_brokers(store: &Store) -> PlacementBrokers {
-    let (state, heartbeats) = (store.metadata.state(), store.failure_detector.heartbeats());
+    let state = store.metadata.state();
+    let heartbeats = store.failure_detector.heartbeats();
     let members = state
         .brokers()
         .into_iter()
@@ -72,11 +73,9 @@ pub fn place_partitions(
     stream: &Stream,
     count: u32,
 ) -> (Vec<(u64, String)>, Vec<Vec<u64>>) {
-    let (state, streams, brokers) = (
-        store.metadata.state(),
-        store.partitions.streams(),
-        placement_brokers(store),
-    );
+    let state = store.metadata.state();
+    let streams = store.partitions.streams();
+    let brokers = placement_brokers(store);
     let mut voters: Vec<_> = store
         .metadata
         .group()
@@ -135,7 +134,8 @@ pub async fn run_placement(store: Arc<Store>) {
 }
 
 async fn update_assignments(store: &Store) -> Result<(), StoreError> {
-    let (brokers, streams) = (placement_brokers(store), store.partitions.streams());
+    let brokers = placement_brokers(store);
+    let streams = store.partitions.streams();
     let groups = store
         .failure_detector
         .groups()

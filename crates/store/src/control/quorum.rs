@@ -44,7 +44,8 @@ pub(super) async fn check_quorum_without(store: &Store, without: BrokerId) -> Re
         let statuses = fetch_statuses(store, &joined).await;
         let remaining: BTreeSet<_> = joined.iter().copied().filter(|id| *id != without).collect();
         let reachable: BTreeSet<_> = statuses.keys().copied().collect();
-        let (streams, own) = (store.partitions.streams(), statuses.get(&store.broker));
+        let streams = store.partitions.streams();
+        let own = statuses.get(&store.broker);
         let mut ids =
             std::iter::once(GroupId::Metadata).chain(streams.partitions().map(GroupId::Partition));
         let result = ids.try_for_each(|id| {

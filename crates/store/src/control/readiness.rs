@@ -51,7 +51,8 @@ impl Store {
     ) -> Vec<ReadinessFailure> {
         let mut failures = write_failures(self);
         if alerting != AlertingCheck::Skip {
-            let (permit, store) = (self.readiness.clone().lock_owned().await, self.clone());
+            let permit = self.readiness.clone().lock_owned().await;
+            let store = self.clone();
             let checked = spawn_blocking_io(move || {
                 let _permit = permit;
                 alerting_problem(&store, alerting).map_err(std::io::Error::other)
@@ -164,7 +165,8 @@ fn alerting_problem(store: &Store, check: AlertingCheck) -> Result<Option<String
             return Ok(None);
         }
         if problem.is_none() && state != "forgotten" {
-            let (topic, seconds) = (&record.topic, age_us / 1_000_000);
+            let topic = &record.topic;
+            let seconds = age_us / 1_000_000;
             problem = Some(format!(
                 "{topic} has shown no progress for at least {seconds} s"
             ));

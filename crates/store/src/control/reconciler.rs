@@ -84,10 +84,8 @@ pub async fn run_reconciler(store: Arc<Store>, data_dir: Arc<DataDir>, own_info:
         transfers_left: 0,
     };
     loop {
-        let (next, mut changes) = (
-            Instant::now() + RECONCILE_INTERVAL,
-            reconciler.store.partitions.watch_streams(),
-        );
+        let next = Instant::now() + RECONCILE_INTERVAL;
+        let mut changes = reconciler.store.partitions.watch_streams();
         changes.mark_unchanged();
         let is_changing = reconciler.reconcile().await;
         sleep(CATCH_UP_INTERVAL).await;
@@ -105,7 +103,8 @@ async fn report_leader_changes(store: Arc<Store>, group: RaftGroup) {
     loop {
         let current = roles.borrow_and_update().leader(store.broker);
         if current != last_leader {
-            let (id, term) = (group.id(), group.view().term.0);
+            let id = group.id();
+            let term = group.view().term.0;
             let text = match current {
                 Some(leader) => format!("{id}: broker {leader} leads (term {term})"),
                 None => format!("{id}: no leader (term {term}), an election is pending"),
@@ -161,11 +160,9 @@ impl Reconciler {
             .filter(|at| at.elapsed() < RECONCILE_INTERVAL)
             .count();
         self.transfers_left = TRANSFERS_PER_ROUND.saturating_sub(recent as u32);
-        let (members, streams, mut changing) = (
-            placement_brokers(&store),
-            store.partitions.streams(),
-            Vec::new(),
-        );
+        let members = placement_brokers(&store);
+        let streams = store.partitions.streams();
+        let mut changing = Vec::new();
         // `Store::groups` would clone thousands of groups each second.
         let partitions = store.partitions.all();
         let groups: Vec<_> = partitions.iter().map(|it| it.group()).collect();
@@ -174,7 +171,8 @@ impl Reconciler {
             if !group.is_leader() || !is_removed && !members.contains_key(&store.broker.0) {
                 continue;
             }
-            let (view, assignment) = (group.view(), assignment_of(&streams, group));
+            let view = group.view();
+            let assignment = assignment_of(&streams, group);
             let desired = desired_members(&store, &members, assignment, view.last);
             if is_removed {
                 self.leave(group, &view, &desired).await;
@@ -424,15 +422,16 @@ async fn change_members(
     group: RaftGroup,
     deadline: Instant,
 ) -> (RaftGroup, ChangeOutcome) {
-    let (id, role, mut outcome) = (group.id(), group.role(), ChangeOutcome::default());
-    let (mut recent, mut is_current) = (group.view().last, false);
+    let id = group.id();
+    let role = group.role();
+    let mut outcome = ChangeOutcome::default();
+    let mut recent = group.view().last;
+    let mut is_current = false;
     while group.is_leader() && group.role() == role {
         // The brokers are read first. Otherwise a new one could be added to a partition that has just got an assignment.
-        let (brokers, streams, view) = (
-            placement_brokers(&store),
-            store.partitions.streams(),
-            group.view(),
-        );
+        let brokers = placement_brokers(&store);
+        let streams = store.partitions.streams();
+        let view = group.view();
         let assignment = assignment_of(&streams, &group);
         let step = desired_members(&store, &brokers, assignment, recent).next_step(&view);
         if !brokers.contains_key(&store.broker.0)
@@ -491,7 +490,8 @@ async fn change_members(
         if assignment.is_none() {
             store.events.info("members", format!("{id}: {step}"));
         }
-        (outcome.has_changed, recent) = (true, group.view().last);
+        outcome.has_changed = true;
+        recent = group.view().last;
     }
     (group, outcome)
 }

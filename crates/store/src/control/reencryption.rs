@@ -36,7 +36,8 @@ pub(super) async fn reencrypt_settings(store: &Store) -> Result<(), StoreError> 
         else {
             continue;
         };
-        let (ciphertext, replaces) = (Some(authenticator.encrypt(&key, &secrets)?), old.revision);
+        let ciphertext = Some(authenticator.encrypt(&key, &secrets)?);
+        let replaces = old.revision;
         let text = format!("the setting {key} is now encrypted with the current secret");
         let setting = Some(StoredSetting { ciphertext, ..old });
         metadata

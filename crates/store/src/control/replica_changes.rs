@@ -76,7 +76,8 @@ impl DesiredMembers<'_> {
                 || self.is_alive(*id) && view.replicas.get(id).copied().flatten() >= self.recent
         };
         let is_member = |id: &BrokerId| self.brokers.contains_key(&id.0);
-        let (voters, learners) = (&view.members.voters, &view.members.learners);
+        let voters = &view.members.voters;
+        let learners = &view.members.learners;
         let target = target_voters(voters, &self.replicas, self.brokers);
         let can_shrink = !target.is_empty()
             && target.is_subset(voters)
@@ -292,7 +293,8 @@ pub(super) mod tests {
 
     #[test]
     fn five_brokers_vote_in_different_racks_and_a_lost_one_is_replaced() {
-        let (all, full) = ([1, 2, 3, 4, 5, 6], view(&[1, 2, 3, 4, 5], &[6], &[]));
+        let all = [1, 2, 3, 4, 5, 6];
+        let full = view(&[1, 2, 3, 4, 5], &[6], &[]);
         let mut brokers = cluster(&all);
         assert_eq!(step(&full, &brokers, &all, &[]), ReconcileStep::Complete);
         assert_eq!(

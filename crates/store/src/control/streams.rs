@@ -102,10 +102,8 @@ pub async fn wait_until_closed(
     before: &StreamTable,
     stream: &Stream,
 ) -> Result<(), StoreError> {
-    let (deadline, version) = (
-        Instant::now() + CHANGE_TIMEOUT,
-        store.partitions.streams().version(),
-    );
+    let deadline = Instant::now() + CHANGE_TIMEOUT;
+    let version = store.partitions.streams().version();
     let is_own = |number| matches!(GroupId::from_number(number), GroupId::Partition(id) if stream.range_of(id).is_some());
     while Instant::now() < deadline {
         if store.partitions.select(stream.partitions()).is_empty()
@@ -269,12 +267,14 @@ pub async fn create_built_in_streams(store: Arc<Store>) {
 
 /// Writes the fences of the partitions that this broker leads, and reports their offsets to the metadata.
 pub async fn write_fences(store: Arc<Store>) {
-    let (mut changes, mut fences, mut version) =
-        (store.partitions.watch_streams(), BTreeMap::new(), 0);
+    let mut changes = store.partitions.watch_streams();
+    let mut fences = BTreeMap::new();
+    let mut version = 0;
     loop {
         let streams = changes.borrow_and_update().clone();
         if streams.version() > version {
-            (fences, version) = (streams.last_fences(), streams.version());
+            fences = streams.last_fences();
+            version = streams.version();
         }
         let mut due = store.partitions.replicas(fences.keys().copied());
         due.retain(|it| {
@@ -331,7 +331,8 @@ async fn write_fence(
 ) -> Result<(), StoreError> {
     // Records that are on their way would be refused after the fence, and their client's later records could overtake
     // them. The wait only makes that rare: nothing is lost or duplicated without it.
-    let (deadline, mut end) = (Instant::now() + DRAIN_TIMEOUT, Offset(0));
+    let deadline = Instant::now() + DRAIN_TIMEOUT;
+    let mut end = Offset(0);
     while std::mem::replace(&mut end, partition.high_watermark()) != end
         && Instant::now() < deadline
     {

@@ -64,10 +64,8 @@ pub async fn replace_producer(
     new: TransactionalProducer,
     offsets: Vec<ClientStateChange>,
 ) -> Result<Option<Arc<TransactionalProducer>>, StoreError> {
-    let (revision, updated_ms) = (
-        rand::random::<u64>().max(1),
-        store.timestamps.now_us() / 1000,
-    );
+    let revision = rand::random::<u64>().max(1);
+    let updated_ms = store.timestamps.now_us() / 1000;
     let producer = Box::new(TransactionalProducer {
         revision,
         updated_ms,
@@ -214,8 +212,9 @@ async fn check_unfinished(
             .map(|(key, it)| (key.clone(), it.clone()))
             .collect()
     });
-    let (previously_seen, now, mut overdue) =
-        (std::mem::take(first_seen), Instant::now(), Vec::new());
+    let previously_seen = std::mem::take(first_seen);
+    let now = Instant::now();
+    let mut overdue = Vec::new();
     for (key, producer) in &unfinished {
         let seen = (
             producer.transaction.number,
@@ -275,7 +274,8 @@ async fn finish_overdue(
         return Ok(());
     };
     // Not an event, because any producer could then flood the buffer of recent events.
-    let ((account, id), timeout_ms) = (split_key(key), producer.timeout_ms);
+    let (account, id) = split_key(key);
+    let timeout_ms = producer.timeout_ms;
     tracing::info!(
         account,
         id,

@@ -133,7 +133,8 @@ impl StoreHandle {
     /// # Errors
     /// When the principal's credential was revoked.
     pub fn consumers_with_state(&self, kind: &str) -> Result<Vec<String>, StoreError> {
-        let (acl, prefix) = (self.principal.acl()?, format!("{kind}//"));
+        let acl = self.principal.acl()?;
+        let prefix = format!("{kind}//");
         Ok(self.store.metadata.state().states(|table| {
             let ids = table
                 .with_prefix(&prefix)
@@ -318,10 +319,8 @@ impl ClientStateHandle {
         old: Option<&ClientState>,
         new: Option<ClientState>,
     ) -> Result<ClientStateChange, StoreError> {
-        let (state, metadata) = (
-            new.map(|new| self.finalize(new)).transpose()?,
-            self.handle.store.metadata.state(),
-        );
+        let state = new.map(|new| self.finalize(new)).transpose()?;
+        let metadata = self.handle.store.metadata.state();
         // A state that exists may grow, and one that ends with its connection is limited by the quota of connections.
         if let Some(new) = state
             .as_ref()

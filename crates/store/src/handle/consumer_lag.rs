@@ -161,7 +161,8 @@ impl StoreHandle {
     }
 
     fn stored_consumers(&self, acl: &Acl) -> Vec<StoredConsumer> {
-        let (metadata, now_ms) = (self.store.metadata.state(), self.now_us() / 1000);
+        let metadata = self.store.metadata.state();
+        let now_ms = self.now_us() / 1000;
         let mut all = Vec::new();
         for id in metadata.consumer_ids() {
             let account = metadata.patterns(&id).unwrap_or_default().account;
@@ -266,7 +267,8 @@ impl StoreHandle {
             (_, None) => return Err(unknown("the group has not committed an offset yet")),
             (ConsumerKind::Kafka, Some((_, state))) => {
                 for (pattern, offsets) in parse::<KafkaOffsets>(state)? {
-                    let (start, index) = (kafka_positions(&offsets), loaded.subscriptions.len());
+                    let start = kafka_positions(&offsets);
+                    let index = loaded.subscriptions.len();
                     // The offsets of a deleted topic are not those of a new topic with the same name.
                     let ids = self.topic_layout(&pattern).partitions;
                     if ids.iter().any(|id| start.contains(*id)) {
@@ -276,7 +278,8 @@ impl StoreHandle {
             }
             (ConsumerKind::Mqtt, Some((_, state))) => {
                 let session: MqttSession = parse(state)?;
-                (loaded.in_flight, loaded.next) = (session.in_flight(), session.next);
+                loaded.in_flight = session.in_flight();
+                loaded.next = session.next;
                 for (filter, subscription) in session.subscriptions {
                     let (kind, pattern) = parse_filter(&filter).map_err(StoreError::Internal)?;
                     let mut start = subscription.start;
@@ -341,7 +344,8 @@ impl StoreHandle {
             subscriptions: Vec::new(),
         };
         if let Err(error) = self.count_lag(&consumer, acl, counter, has_partitions, &mut view) {
-            (view.lag_unknown_reason, view.subscriptions) = (Some(error.to_string()), Vec::new());
+            view.lag_unknown_reason = Some(error.to_string());
+            view.subscriptions = Vec::new();
         }
         view
     }
@@ -364,8 +368,10 @@ impl StoreHandle {
             .acl_of(&consumer.account)
             .ok()
             .flatten();
-        let (own_acl, partitions) = (own_acl.unwrap_or_default(), &self.store.partitions);
-        let (streams, is_kafka) = (partitions.streams(), consumer.kind == ConsumerKind::Kafka);
+        let own_acl = own_acl.unwrap_or_default();
+        let partitions = &self.store.partitions;
+        let streams = partitions.streams();
+        let is_kafka = consumer.kind == ConsumerKind::Kafka;
         let mut lags: BTreeMap<(PartitionId, usize), Vec<PartitionLag>> = BTreeMap::new();
         let mut is_narrowed = false;
         for SubscriptionPositions {

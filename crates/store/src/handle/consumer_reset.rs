@@ -178,7 +178,8 @@ impl StoreHandle {
     ) -> Result<PartitionOffsets, StoreError> {
         let mut new = PartitionOffsets::default();
         for partition in partitions {
-            let (start, end) = (partition.start_offset(), partition.end());
+            let start = partition.start_offset();
+            let end = partition.end();
             let range = OffsetRange {
                 start,
                 end,
@@ -203,10 +204,8 @@ impl StoreHandle {
         }
         let mut offsets: KafkaOffsets = parse(old)?;
         for pattern in patterns {
-            let (committed, mut new) = (
-                offsets.entry(pattern.clone()).or_default(),
-                PartitionOffsets::default(),
-            );
+            let committed = offsets.entry(pattern.clone()).or_default();
+            let mut new = PartitionOffsets::default();
             for partition in self
                 .store
                 .partitions

@@ -102,7 +102,8 @@ impl StoreHandle {
     }
 
     fn check_consumer_quota(&self, id: &str) -> Result<(), StoreError> {
-        let (acl, state) = (self.principal.acl()?, self.store.metadata.state());
+        let acl = self.principal.acl()?;
+        let state = self.store.metadata.state();
         match acl.own_consumer_prefix(id) {
             Some(prefix)
                 if !state.has_consumer(id)

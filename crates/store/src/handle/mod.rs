@@ -181,10 +181,8 @@ impl StoreHandle {
     }
 
     fn authorize_consumer(&self, id: &str) -> Result<(), StoreError> {
-        let (action, required) = (
-            format_args!("use the consumer id {id}"),
-            format_args!("consumer {id}"),
-        );
+        let action = format_args!("use the consumer id {id}");
+        let required = format_args!("consumer {id}");
         self.principal
             .authorize(action, required, |acl| acl.can_consume_as(id))?;
         Ok(())
@@ -307,10 +305,8 @@ impl StoreHandle {
     /// Returns the cluster, as this broker sees it.
     #[must_use]
     pub fn cluster(&self) -> ClusterView {
-        let (mut cluster, streams) = (
-            control::status(&self.store),
-            self.store.partitions.streams(),
-        );
+        let mut cluster = control::status(&self.store);
+        let streams = self.store.partitions.streams();
         // The name of a stream is often that of a topic, which the principal may not be allowed to know.
         let acl = self.principal.acl().ok();
         let visible = streams

@@ -196,7 +196,8 @@ impl StoreHandle {
                 }
                 Err(error) => return Err(error),
             };
-            let (mut records, mut offset) = (chunk.records(), chunk.base_offset());
+            let mut records = chunk.records();
+            let mut offset = chunk.base_offset();
             while let Some(record) = records.next(|name| Some(filter.matches(name).then_some(name)))
             {
                 let RawRecord {
@@ -260,7 +261,8 @@ impl StoreHandle {
         pattern: &Pattern,
         ends: &PartitionOffsets,
     ) -> Result<Vec<(PartitionId, Offset)>, StoreError> {
-        let (query, mut newest) = (RetainedQuery(vec![pattern.clone()]), BTreeMap::new());
+        let query = RetainedQuery(vec![pattern.clone()]);
+        let mut newest = BTreeMap::new();
         for (partition, entries) in
             query_all(self.store.partitions.covering(&query.0), &query).await?
         {

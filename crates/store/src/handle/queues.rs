@@ -117,10 +117,8 @@ impl QueueHandle {
         allows: fn(&Acl, &QueueName) -> bool,
     ) -> Result<(), StoreError> {
         let name = &self.name;
-        let (action, required) = (
-            format_args!("{verb} queue {name}"),
-            format_args!("work {name}"),
-        );
+        let action = format_args!("{verb} queue {name}");
+        let required = format_args!("work {name}");
         self.handle
             .principal
             .authorize(action, required, |acl| allows(acl, name))?;
@@ -222,12 +220,10 @@ impl QueueHandle {
         if self.exists().await? {
             return Ok(false);
         }
-        let (
-            StoreHandle {
-                store, principal, ..
-            },
-            name,
-        ) = (&self.handle, self.name.as_str());
+        let StoreHandle {
+            store, principal, ..
+        } = &self.handle;
+        let name = self.name.as_str();
         store
             .write_quotas
             .queue_bytes_left(principal, self.partition(), name, 0)?;
@@ -361,7 +357,8 @@ impl QueueHandle {
     /// messages are stored.
     #[boxed]
     pub async fn send(&self, messages: &[OutgoingMessage<'_>]) -> Result<Vec<u64>, StoreError> {
-        let (topic, mut writer) = (self.name.topic(), self.handle.writer());
+        let topic = self.name.topic();
+        let mut writer = self.handle.writer();
         for OutgoingMessage {
             group,
             payload,
@@ -456,7 +453,8 @@ impl QueueHandle {
     pub async fn receive(&self, params: ReceiveRequest) -> Result<DeliveredMessages, StoreError> {
         self.validate_receive(&params)?;
         let store = &self.handle.store;
-        let (queue, worker) = (self.name.clone(), self.handle.principal.to_string());
+        let queue = self.name.clone();
+        let worker = self.handle.principal.to_string();
         let request = QueueRequest::Receive {
             queue,
             params,
@@ -577,7 +575,8 @@ impl QueueHandle {
         if receipts.is_empty() || !self.exists().await? {
             return Ok(vec![false; receipts.len()]);
         }
-        let (mut rest, mut confirmed) = (receipts, Vec::new());
+        let mut rest = receipts;
+        let mut confirmed = Vec::new();
         while !rest.is_empty() {
             let (chunk, remaining) = rest.split_at(receipts_per_event(rest));
             confirmed.extend(self.write(event(chunk.to_vec())).await?.confirmed);
@@ -621,7 +620,8 @@ impl QueueHandle {
         }
         // Only messages before the current end of the log are moved. So a message that fails again and returns to this
         // queue is not moved a second time.
-        let (partition, mut moved) = (self.partition(), 0);
+        let partition = self.partition();
+        let mut moved = 0;
         let request = QueueRequest::Redrive {
             queue: self.name.clone(),
             to,

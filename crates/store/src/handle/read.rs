@@ -255,7 +255,8 @@ impl StoreHandle {
         mut sink: impl FnMut(PartitionId, Offset, &Record<'_>),
     ) -> Result<u64, StoreError> {
         // The permissions are checked again, because they may be revoked during a long listing.
-        let (acl, mut count) = (self.principal.acl()?, 0);
+        let acl = self.principal.acl()?;
+        let mut count = 0;
         let positions = latest
             .iter()
             .map(|latest| (latest.partition, latest.offset))
@@ -306,10 +307,8 @@ impl StoreHandle {
         mut visit: impl FnMut(&PartitionProxy, TopicEntry),
     ) -> Result<(), StoreError> {
         let patterns = std::slice::from_ref(pattern);
-        let (acl, covering) = (
-            self.authorize_read(patterns)?,
-            self.store.partitions.covering(patterns),
-        );
+        let acl = self.authorize_read(patterns)?;
+        let covering = self.store.partitions.covering(patterns);
         for (partition, topics) in query_all(covering, &TopicsQuery::new(patterns.to_vec())).await?
         {
             for entry in topics
@@ -345,7 +344,8 @@ impl StoreHandle {
         };
         let mut deleted = Vec::new();
         for partition in &selected {
-            let (id, start) = (partition.id, partition.start_offset());
+            let id = partition.id;
+            let start = partition.start_offset();
             if offset < start
                 && partition
                     .query(&LossQuery(pattern.clone(), offset.0))
@@ -394,14 +394,13 @@ impl StoreHandle {
         mut budget: usize,
         sink: &mut dyn FnMut(Offset, &Record<'_>) -> bool,
     ) -> Result<Offset, StoreError> {
-        let (patterns, partition) = (
-            self.readable(patterns)?,
-            self.store.partitions.find(partition)?,
-        );
+        let patterns = self.readable(patterns)?;
+        let partition = self.store.partitions.find(partition)?;
         if !partition.is_local() {
             block_on(partition.query(&BarrierQuery))?;
         }
-        let (start, end) = (partition.start_offset(), partition.end());
+        let start = partition.start_offset();
+        let end = partition.end();
         if !(start..=end).contains(&from) {
             let text = format!(
                 "partition {} has the offsets {start} to {end}",

@@ -131,17 +131,16 @@ impl StoreHandle {
         &self,
         decode: impl Fn(&mut SampleBatch) -> Result<(), E> + Send + 'static,
     ) -> Result<RejectedPoints, E> {
-        let (store, topics) = (
-            &self.store,
-            Vec::from_iter(Pattern::new(&format!("{}#", series::PREFIX))),
-        );
+        let store = &self.store;
+        let topics = Vec::from_iter(Pattern::new(&format!("{}#", series::PREFIX)));
         catch_up_in_time(store, &topics).await?;
         let has_remote = store
             .partitions
             .covering(&topics)
             .iter()
             .any(|it| !it.is_local());
-        let (shared, principal) = (store.clone(), self.principal.clone());
+        let shared = store.clone();
+        let principal = self.principal.clone();
         let budget = self.request_budget();
         let _cancel = budget.cancel_on_drop();
         let decoded = run_cancellable(move |_| {
@@ -196,7 +195,8 @@ impl StoreHandle {
         let patterns = Vec::from_iter(Pattern::new(topic));
         self.strict_read_barrier(ReadScope::Patterns(&patterns))
             .await?;
-        let (partitions, mut key) = (&self.store.partitions, String::new());
+        let partitions = &self.store.partitions;
+        let mut key = String::new();
         put_field_key(&mut key, topic, VALUE, kind::NUMBER);
         let related = partitions.select(partitions.streams().for_topic(topic).related_partitions());
         let mut stored = query_all(related, &SampleAtQuery(key, ms))
@@ -230,7 +230,8 @@ impl StoreHandle {
             )));
         }
         self.principal.throttle(0, bytes).await;
-        let (mut writer, mut chunk_bytes) = (self.writer().with_series_checked(), 0);
+        let mut writer = self.writer().with_series_checked();
+        let mut chunk_bytes = 0;
         for (topic, payload) in records {
             writer.add(&Record::new(
                 topic,
@@ -299,10 +300,8 @@ impl Store {
         instance: &'a str,
         payloads: &[Vec<u8>],
     ) -> Result<(), StoreError> {
-        let (topic, mut writer) = (
-            format!("{}{instance}", series::OWN_PREFIX),
-            BatchWriter::new(self.clone(), None),
-        );
+        let topic = format!("{}{instance}", series::OWN_PREFIX);
+        let mut writer = BatchWriter::new(self.clone(), None);
         if !self.partitions.streams().for_topic(&topic).is_series() {
             return Err(StoreError::Unavailable(
                 "the stream for series is not created yet".to_owned(),

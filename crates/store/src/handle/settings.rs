@@ -153,10 +153,8 @@ impl StoreHandle {
     /// then keep those that it has.
     #[boxed]
     pub async fn settings_to_apply(&self, scope: &str) -> Result<Vec<SettingView>, StoreError> {
-        let (action, host) = (
-            format!("read the settings {scope}"),
-            scope.strip_prefix("targets/"),
-        );
+        let action = format!("read the settings {scope}");
+        let host = scope.strip_prefix("targets/");
         let (kind, permission, topics) = match (scope, host) {
             ("channels", _) => (
                 SettingKind::Channels,
@@ -225,7 +223,8 @@ impl StoreHandle {
         fields: Option<Map<String, Value>>,
     ) -> Result<(), StoreError> {
         self.authorize_settings_change(kind)?;
-        let (metadata, key) = (&self.store.metadata, setting_key(kind, name));
+        let metadata = &self.store.metadata;
+        let key = setting_key(kind, name);
         if replaces == 0 && metadata.state().settings(|it| it.of_kind(kind).len()) >= SETTINGS_MAX {
             let text = format!(
                 "there are {SETTINGS_MAX} {} already: delete one",
@@ -316,8 +315,10 @@ impl StoreHandle {
     /// When the principal lacks `read #`.
     pub fn storage(&self) -> Result<StorageView, StoreError> {
         self.authorize_all("see the disk use", Permission::Read, "#")?;
-        let (partitions, stats) = (&self.store.partitions, &self.store.stats);
-        let (all, log) = (partitions.all(), partitions.stream_defaults().retention);
+        let partitions = &self.store.partitions;
+        let stats = &self.store.stats;
+        let all = partitions.all();
+        let log = partitions.stream_defaults().retention;
         let series = self
             .store
             .series_limiter

@@ -72,7 +72,8 @@ impl StoreHandle {
                 .barrier(self.store.partitions.read_timeout())
                 .await,
         );
-        let (streams, replicas) = (self.store.partitions.streams(), self.broker_count());
+        let streams = self.store.partitions.streams();
+        let replicas = self.broker_count();
         Ok(streams
             .iter()
             .filter(|it| can_view(&acl, it))
@@ -158,10 +159,8 @@ impl StoreHandle {
     }
 
     pub(super) fn stream_view(&self, stream: &Stream, brokers: u32) -> StreamView {
-        let (streams, members) = (
-            self.store.partitions.streams(),
-            self.store.metadata.state().members(),
-        );
+        let streams = self.store.partitions.streams();
+        let members = self.store.metadata.state().members();
         let replicas = stream.replication_factor(brokers as usize) as u32;
         let is_placed = stream
             .partitions()
@@ -301,10 +300,8 @@ impl StoreHandle {
                 .map_err(|error| StoreError::Invalid(format!("'{}': {error}", text.escape_debug())))
         };
         let topics: Vec<_> = new.topics.iter().map(parse).collect::<Result<_, _>>()?;
-        let (action, mut acl) = (
-            format!("create the stream {}", new.name.escape_debug()),
-            self.principal.acl()?,
-        );
+        let action = format!("create the stream {}", new.name.escape_debug());
+        let mut acl = self.principal.acl()?;
         for claim in &topics {
             let allows =
                 |acl: &Acl| acl.has(Permission::Write, claim) || acl.has(Permission::Admin, claim);
@@ -337,7 +334,8 @@ impl StoreHandle {
             ranges: Vec::new(),
         };
         self.authorize_settings(&stream, &stream.settings)?;
-        let (id, claims) = (stream.id, stream.topics.clone());
+        let id = stream.id;
+        let claims = stream.topics.clone();
         let change = control::creation(&self.store, stream, new.partitions.unwrap_or(1));
         let changed = self.check_change(&change)?;
         for claim in claims
@@ -384,10 +382,8 @@ impl StoreHandle {
         validate_only: bool,
     ) -> Result<(), E> {
         let stream = self.find_own_stream(name, "change").await?;
-        let (old, mut new) = (
-            Box::new(stream.settings.clone()),
-            Box::new(stream.settings.clone()),
-        );
+        let old = Box::new(stream.settings.clone());
+        let mut new = Box::new(stream.settings.clone());
         update(&mut new)?;
         let is_remote = |id| self.partition(id).is_some_and(|it| it.remote_bytes > 0);
         if new.cleanup.compacts() && !old.cleanup.compacts() && stream.partitions().any(is_remote) {
@@ -538,10 +534,8 @@ impl StoreHandle {
     #[boxed]
     pub async fn delete_stream(&self, name: &str, deletes_history: bool) -> Result<(), StoreError> {
         let stream = self.find_own_stream(name, "delete").await?;
-        let (change, partitions) = (
-            StreamChange::Delete { stream: stream.id },
-            &self.store.partitions,
-        );
+        let change = StreamChange::Delete { stream: stream.id };
+        let partitions = &self.store.partitions;
         partitions.streams().apply(&change)?;
         if has_sample_topics(&stream) && !deletes_history {
             self.check_no_history(&stream).await?;
@@ -600,10 +594,8 @@ impl StoreHandle {
 
     /// Returns the table of streams as it would be after a change.
     fn check_change(&self, change: &StreamChange) -> Result<StreamTable, StoreError> {
-        let (old, partitions_max) = (
-            self.store.partitions.streams(),
-            self.store.partitions_max.load(Ordering::Relaxed),
-        );
+        let old = self.store.partitions.streams();
+        let partitions_max = self.store.partitions_max.load(Ordering::Relaxed);
         let account = self.principal.name();
         // The table enforces the limit of one owner, but cannot audit the refusal or raise its alert.
         let new = old.apply(change).map_err(|error| match error {
@@ -626,7 +618,8 @@ impl StoreHandle {
         }
         let capacity = partitions_max.saturating_mul(brokers) / brokers.min(REPLICAS_DEFAULT);
         let owned = |table: &StreamTable| u64::from(table.partitions_of(account));
-        let (own, used) = (owned(&old), old.partitions().count() as u64);
+        let own = owned(&old);
+        let used = old.partitions().count() as u64;
         let usage = QuotaUsage {
             own,
             used,

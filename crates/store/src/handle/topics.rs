@@ -300,13 +300,12 @@ impl StoreHandle {
         if is_claimed() || self.shared_records(&pattern).await?.is_some() {
             return Ok(false);
         }
-        let (name, topics) = (
-            self.store
-                .partitions
-                .streams()
-                .name_for_topic(topic.as_str()),
-            vec![topic.to_string()],
-        );
+        let name = self
+            .store
+            .partitions
+            .streams()
+            .name_for_topic(topic.as_str());
+        let topics = vec![topic.to_string()];
         match self
             .create_stream(
                 NewStream {
@@ -332,7 +331,8 @@ impl StoreHandle {
     /// be stored.
     #[boxed]
     pub async fn delete_topic(&self, topic: &Topic) -> Result<bool, StoreError> {
-        let (pattern, store) = (literal_pattern(topic)?, &self.store);
+        let pattern = literal_pattern(topic)?;
+        let store = &self.store;
         self.authorize_write(topic.as_str())?;
         self.catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern)))
             .await?;

@@ -323,12 +323,14 @@ impl StoreHandle {
     /// # Errors
     /// When the principal's credential was revoked.
     pub fn transactions(&self) -> Result<Vec<TransactionView>, StoreError> {
-        let (acl, streams) = (self.principal.acl()?, self.store.partitions.streams());
+        let acl = self.principal.acl()?;
+        let streams = self.store.partitions.streams();
         let sees_all = [Permission::Read, Permission::Admin]
             .iter()
             .any(|it| acl.has(*it, &Pattern::all()));
         let view = |(key, producer): (&String, &Arc<TransactionalProducer>)| {
-            let ((account, id), transaction) = (split_key(key), &producer.transaction);
+            let (account, id) = split_key(key);
+            let transaction = &producer.transaction;
             if !sees_all && self.principal.account_name() != Some(account)
                 || control::is_marked(&self.store, transaction)
             {
@@ -647,7 +649,8 @@ impl TransactionHandle<'_> {
                 ..stored.clone()
             };
             if new.transaction.state != TransactionState::Ongoing {
-                let (state, started_ms) = (TransactionState::Ongoing, self.handle.now_us() / 1000);
+                let state = TransactionState::Ongoing;
+                let started_ms = self.handle.now_us() / 1000;
                 new.transaction = TransactionMetadata {
                     state,
                     number: UNASSIGNED,
@@ -666,7 +669,8 @@ impl TransactionHandle<'_> {
         &self,
         next: impl Fn(Option<&TransactionalProducer>) -> Result<ProducerUpdate, TransactionError>,
     ) -> Result<Arc<TransactionalProducer>, TransactionError> {
-        let (store, mut is_current) = (&self.handle.store, false);
+        let store = &self.handle.store;
+        let mut is_current = false;
         for _ in 0..ATTEMPTS_MAX {
             let stored = self.handle.transactional_producer(&self.key);
             if !(self.guard)() {
@@ -703,7 +707,8 @@ impl TransactionHandle<'_> {
         old: Option<&TransactionalProducer>,
         new: &TransactionalProducer,
     ) -> Result<(), StoreError> {
-        let (StoreHandle { store, principal }, account) = (self.handle, split_key(&self.key).0);
+        let StoreHandle { store, principal } = self.handle;
+        let account = split_key(&self.key).0;
         let bytes = new.bytes(&self.key);
         if bytes > PRODUCER_BYTES_MAX {
             let mib = PRODUCER_BYTES_MAX >> 20;
@@ -725,10 +730,8 @@ impl TransactionHandle<'_> {
         if has_space() {
             return Ok(());
         }
-        let (prefix, before_ms) = (
-            producer_key(account, ""),
-            (self.handle.now_us() / 1000).saturating_sub(EVICTION_IDLE_MS),
-        );
+        let prefix = producer_key(account, "");
+        let before_ms = (self.handle.now_us() / 1000).saturating_sub(EVICTION_IDLE_MS);
         if store
             .metadata
             .state()

@@ -136,7 +136,8 @@ impl LineSteps<'_> {
         reader: &HistoryReader,
         series: &SelectedSeries,
     ) -> Result<(), StoreError> {
-        let (times, mut samples) = (self.times(), Samples::default());
+        let times = self.times();
+        let mut samples = Samples::default();
         let chunks = series.chunks(&times)?;
         for (index, info) in chunks.infos.iter().enumerate() {
             let is_in_one_step = self.step_of(info.first_ms) == self.step_of(info.last_ms)
@@ -234,7 +235,8 @@ impl HistoryReader {
             )));
         }
         let chart = Chart::new(range, (*points).min(POINTS_MAX / count.max(1)));
-        let (mut metadata, mut series) = (self.metadata_of(&topics, *times.start())?, Vec::new());
+        let mut metadata = self.metadata_of(&topics, *times.start())?;
+        let mut series = Vec::new();
         for (topic, stored) in &topics {
             for field in fields {
                 let mut line = LineSteps {

@@ -55,11 +55,9 @@ fn versions(
     series: &SelectedSeries,
     times: &RangeInclusive<i64>,
 ) -> Result<ContainerVersions, StoreError> {
-    let (chunks, mut samples, mut versions) = (
-        series.chunks(times)?,
-        Samples::default(),
-        Vec::<(i64, ContainerInfo)>::new(),
-    );
+    let chunks = series.chunks(times)?;
+    let mut samples = Samples::default();
+    let mut versions = Vec::<(i64, ContainerInfo)>::new();
     for index in 0..chunks.infos.len() {
         chunks.decode(index, &mut samples)?;
         let mut previous = None;
@@ -240,10 +238,8 @@ impl HistoryReader {
             .collect();
         containers.sort_unstable();
         containers.dedup();
-        let (all_versions, unknown) = (
-            self.container_versions(&containers, &request.range)?,
-            Rc::from([(i64::MIN, ContainerInfo::default())]),
-        );
+        let all_versions = self.container_versions(&containers, &request.range)?;
+        let unknown = Rc::from([(i64::MIN, ContainerInfo::default())]);
 
         for series in &selected {
             let topic = series.labels.get(TOPIC);

@@ -196,10 +196,8 @@ impl SampleBatch {
         remote: RemoteSeries,
         budget: &Budget,
     ) -> Self {
-        let (now_ms, limiter) = (
-            (store.timestamps.now_us() / 1000).cast_signed(),
-            store.series_limiter.clone(),
-        );
+        let now_ms = (store.timestamps.now_us() / 1000).cast_signed();
+        let limiter = store.series_limiter.clone();
         let retention_ms = limiter.retention_ms(&store.partitions);
         // A day is left before the limit of all records, because the samples arrive in the log later.
         let times = now_ms - retention_ms.min(-TIME_WINDOW_MS.start() - DAY_MS)
@@ -266,8 +264,9 @@ impl SampleBatch {
                 let mut active_partitions = partitions.clone();
                 active_partitions.retain(|it| it.series().tsdb.head_has_label(TOPIC, &topic));
                 self.bytes += size_of::<SourceRecords>() + job.len() + instance.len();
-                let (job, instance, (writers, metadata)) =
-                    (job.to_owned(), instance.to_owned(), Default::default());
+                let job = job.to_owned();
+                let instance = instance.to_owned();
+                let (writers, metadata) = Default::default();
                 self.sources.push(SourceRecords {
                     job,
                     instance,
@@ -456,7 +455,8 @@ impl SampleBatch {
             let writer = source.writers.entry((*ms, *delta)).or_insert_with(|| {
                 self.bytes +=
                     size_of::<RecordWriter>() + 2 * (source.job.len() + source.instance.len());
-                let (job, instance) = (source.job.clone(), source.instance.clone());
+                let job = source.job.clone();
+                let instance = source.instance.clone();
                 RecordWriter::new(RecordHeader {
                     ts: Some(*ms),
                     job,

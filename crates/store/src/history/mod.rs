@@ -264,7 +264,9 @@ impl HistoryReader {
     /// # Errors
     /// Those of every query.
     pub fn digest(&self, times: RangeInclusive<i64>) -> Result<(u64, u64), StoreError> {
-        let (mut count, mut digest, mut bytes) = (0, 0_u64, Vec::new());
+        let mut count = 0;
+        let mut digest = 0_u64;
+        let mut bytes = Vec::new();
         for series in self.select(
             &[LabelMatcher::satisfies(TOPIC, "", &|topic| {
                 !topic.is_empty()

@@ -131,16 +131,12 @@ impl<'a> ViewChunks<'a> {
         buffer: &'a RefCell<Samples>,
     ) -> Result<Self, Error> {
         let stored = series.chunks(range).map_err(read_error)?;
-        let (mut infos, mut indexes) = (
-            Vec::with_capacity(stored.infos.len()),
-            Vec::with_capacity(stored.infos.len()),
-        );
+        let mut infos = Vec::with_capacity(stored.infos.len());
+        let mut indexes = Vec::with_capacity(stored.infos.len());
         for period in container.map_or(&[i64::MIN..=i64::MAX][..], |container| &container.periods) {
             for (index, info) in stored.infos.iter().enumerate() {
-                let (first_ms, last_ms) = (
-                    info.first_ms.max(*period.start()),
-                    info.last_ms.min(*period.end()),
-                );
+                let first_ms = info.first_ms.max(*period.start());
+                let last_ms = info.last_ms.min(*period.end());
                 let summary = info
                     .summary
                     .filter(|it| (it.first_ms, it.last_ms) == (first_ms, last_ms));
@@ -185,12 +181,10 @@ impl SeriesChunks for ViewChunks<'_> {
     }
 
     fn decode(&self, index: usize, out: &mut Vec<Sample>) -> Result<(), Error> {
-        let (
-            ChunkInfo {
-                first_ms, last_ms, ..
-            },
-            samples,
-        ) = (self.infos[index], &mut *self.buffer.borrow_mut());
+        let ChunkInfo {
+            first_ms, last_ms, ..
+        } = self.infos[index];
+        let samples = &mut *self.buffer.borrow_mut();
         let Some(index) = self.indexes[index] else {
             out.push(Sample {
                 ms: first_ms,
@@ -285,7 +279,8 @@ impl SeriesView {
 
 impl Querier for HistoryReader {
     fn select(&self, request: &SelectRequest<'_>, visit: SeriesVisitor<'_>) -> Result<(), Error> {
-        let (mut views, buffer) = (self.sender_views(request)?, RefCell::default());
+        let mut views = self.sender_views(request)?;
+        let buffer = RefCell::default();
         views.append(&mut self.derived_views(request)?);
         views.sort_by(|one, other| one.labels.encoded().cmp(other.labels.encoded()));
         for equal in views.chunk_by(|one, next| one.labels == next.labels) {
@@ -483,10 +478,8 @@ impl HistoryReader {
         request: &SelectRequest<'_>,
         views: &mut Vec<SeriesView>,
     ) -> Result<(), StoreError> {
-        let (from_ms, to_ms) = (
-            *request.range.start(),
-            (*request.range.end()).min(self.now_ms() + LOOKBACK_MS),
-        );
+        let from_ms = *request.range.start();
+        let to_ms = (*request.range.end()).min(self.now_ms() + LOOKBACK_MS);
         let matchers = [
             LabelMatcher::equals(FIELD, ALERT_FIELD),
             LabelMatcher::satisfies(TOPIC, "alerts/", &|_| true),
@@ -581,14 +574,12 @@ impl HistoryReader {
         matchers: &[Matcher],
         range: RangeInclusive<i64>,
     ) -> Result<BTreeSet<String>, StoreError> {
-        let (request, mut texts) = (
-            SelectRequest {
-                matchers,
-                range,
-                is_last_only: true,
-            },
-            BTreeSet::new(),
-        );
+        let request = SelectRequest {
+            matchers,
+            range,
+            is_last_only: true,
+        };
+        let mut texts = BTreeSet::new();
         let mut add = |text: &str| {
             if !text.is_empty()
                 && !name.unwrap_or(text).starts_with(RESERVED_PREFIX)
@@ -644,7 +635,8 @@ impl HistoryReader {
     /// Those of every query.
     pub fn metadata(&self) -> Result<BTreeMap<String, MetricMetadata>, StoreError> {
         let from_ms = self.now_ms() - METADATA_MS;
-        let (mut reader, mut known) = (self.metadata_reader(&|_| true, from_ms)?, BTreeMap::new());
+        let mut reader = self.metadata_reader(&|_| true, from_ms)?;
+        let mut known = BTreeMap::new();
         for source in reader.sources() {
             let new = reader
                 .of_source(&source)?

@@ -54,7 +54,8 @@ struct TopicRows {
 impl TopicRows {
     /// Decodes the next window that may have samples. Returns false if there is none.
     fn load(&mut self, is_last_only: bool) -> Result<bool, StoreError> {
-        let (series, times) = (&self.stored.series, self.remaining.clone());
+        let series = &self.stored.series;
+        let times = self.remaining.clone();
         let mut first_ms = None;
         if is_last_only {
             for series in series {
@@ -275,7 +276,9 @@ impl HistoryReader {
             .filter(|partition| ends.contains(partition.proxy.id))
         {
             let ConfirmedPartition { proxy, local } = partition;
-            let (from, pattern, times) = (ends.get(proxy.id).0, pattern.clone(), times.clone());
+            let from = ends.get(proxy.id).0;
+            let pattern = pattern.clone();
+            let times = times.clone();
             let query = RecentSamplesQuery {
                 from,
                 pattern,

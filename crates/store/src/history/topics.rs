@@ -191,7 +191,8 @@ impl MetadataReader {
     ) -> Result<&BTreeMap<String, MetricMetadata>, StoreError> {
         const ALL: RangeInclusive<i64> = i64::MIN..=i64::MAX;
         if self.current.0 != topic {
-            let (mut metadata, mut samples) = (BTreeMap::new(), Samples::default());
+            let mut metadata = BTreeMap::new();
+            let mut samples = Samples::default();
             for series in self.by_topic.get(topic).into_iter().flatten() {
                 // Each sample may describe only some metrics, and the last chunk may have just begun.
                 let chunks = series.chunks(&ALL)?;
@@ -212,13 +213,11 @@ impl MetadataReader {
 
     /// Returns the metadata of a sender's series.
     pub fn of_series(&mut self, labels: &Labels) -> Result<MetricMetadata, StoreError> {
-        let (metadata, name) = (
-            self.of_source(&series::source_topic(
-                labels.get("job"),
-                labels.get("instance"),
-            ))?,
-            labels.get(NAME),
-        );
+        let metadata = self.of_source(&series::source_topic(
+            labels.get("job"),
+            labels.get("instance"),
+        ))?;
+        let name = labels.get(NAME);
         let mut found = series::family_names(name)
             .find_map(|family| metadata.get(family))
             .cloned()

@@ -222,10 +222,8 @@ impl ClientStateTable {
 
     /// Returns the bytes of an account's states and of all states.
     pub fn usage(&self, account: &str) -> aklight_common::quota::QuotaUsage {
-        let (own, used) = (
-            self.bytes.get(account).copied().unwrap_or(0),
-            self.bytes.values().sum(),
-        );
+        let own = self.bytes.get(account).copied().unwrap_or(0);
+        let used = self.bytes.values().sum();
         aklight_common::quota::QuotaUsage {
             own,
             used,

@@ -83,7 +83,8 @@ mod tests {
     /// time is `None` if the consumer was connected too recently to expire.
     fn expires_at(checks: &[(u64, Option<u64>)]) -> Option<u64> {
         let grace = ConsumerExpiry(Some(Duration::from_hours(30 * 24))).grace();
-        let (mut overdue, mut previous) = (OverdueConsumers::default(), 0);
+        let mut overdue = OverdueConsumers::default();
+        let mut previous = 0;
         let expired = checks.iter().find(|(hour, last_seen_us)| {
             let consumers = last_seen_us
                 .iter()

@@ -316,7 +316,8 @@ impl TransactionTable {
             (it.transaction.state == TransactionState::Ongoing).then(|| it.fenced(None))
         });
         for producer in self.producers.values_mut().map(Arc::make_mut) {
-            (producer.current.epoch, producer.previous) = (i16::MAX, None);
+            producer.current.epoch = i16::MAX;
+            producer.previous = None;
         }
     }
 
@@ -333,7 +334,8 @@ impl TransactionTable {
     }
 
     fn set(&mut self, key: String, new: Option<TransactionalProducer>) {
-        let (old, account) = (self.producers.remove(&key), split_key(&key).0);
+        let old = self.producers.remove(&key);
+        let account = split_key(&key).0;
         let bytes =
             self.bytes.remove(account).unwrap_or(0) + new.as_ref().map_or(0, |it| it.bytes(&key));
         let bytes = bytes.saturating_sub(old.map_or(0, |it| it.bytes(&key)));

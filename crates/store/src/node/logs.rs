@@ -105,7 +105,8 @@ impl NodeContext {
         dir: &Path,
     ) -> Result<(Log, OpenReport), NodeError> {
         let open_log = self.environment.open_log.clone();
-        let (path, options) = (dir.to_owned(), self.config.log.clone());
+        let path = dir.to_owned();
+        let options = self.config.log.clone();
         let permit = self.open_permits.acquire().await;
         let opened = spawn_blocking_io(move || Ok(open_log(&path, options))).await;
         drop(permit);

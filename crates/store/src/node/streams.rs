@@ -43,7 +43,8 @@ impl NodeContext {
         partitions: Arc<Partitions>,
         stop: CancellationToken,
     ) {
-        let (mut changes, mut last_error) = (partitions.watch_streams(), None);
+        let mut changes = partitions.watch_streams();
+        let mut last_error = None;
         while !stop.is_cancelled() {
             let streams = changes.borrow_and_update().clone();
             partitions.update_proxies(&streams);
@@ -128,7 +129,8 @@ impl NodeContext {
             .into_iter()
             .take_while(|_| !stop.is_cancelled())
             .map(|id| async move {
-                let (disk, dir) = (self.environment.disk.clone(), self.data_dir.partition(id));
+                let disk = self.environment.disk.clone();
+                let dir = self.data_dir.partition(id);
                 let finishing =
                     spawn_blocking_io(move || match disk.open_read(&dir.join(DELETION_MARKER)) {
                         Ok(_) => delete_dir(&*disk, &dir),
@@ -166,7 +168,8 @@ impl NodeContext {
         if stop.is_cancelled() || streams.version() == 0 {
             return Ok(());
         }
-        let (data_dir, streams) = (self.data_dir.clone(), streams.clone());
+        let data_dir = self.data_dir.clone();
+        let streams = streams.clone();
         spawn_blocking_io(move || data_dir.save_streams(&streams))
             .await
             .map_err(NodeError::Streams)
@@ -195,7 +198,8 @@ impl NodeContext {
             .count()
             .await;
         // The directories are listed, because a crash may have interrupted an earlier deletion.
-        let (data_dir, disk) = (self.data_dir.clone(), self.environment.disk.clone());
+        let data_dir = self.data_dir.clone();
+        let disk = self.environment.disk.clone();
         let dir = data_dir.clone();
         let mut deleted = spawn_blocking_io(move || dir.partition_dirs()).await?;
         deleted.retain(|id| is_revoked(*id));

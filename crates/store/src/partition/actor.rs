@@ -207,7 +207,8 @@ impl PartitionActor {
     /// Handles a change of leader: stops sending batches to the old leader, and starts sending them to the
     /// new leader.
     fn update_route(&mut self) {
-        let (role, now) = (self.leader.role(), Instant::now());
+        let role = self.leader.role();
+        let now = Instant::now();
         let ended = match &mut self.state.route {
             AppendRoute::Unavailable => false,
             AppendRoute::Leader(leader) => {
@@ -326,7 +327,8 @@ impl PartitionActor {
 
     /// Takes waiting batches from the queue, and merges them into one as long as they are small.
     fn next_merged_batch(&mut self) -> Option<PendingBatch> {
-        let (mut batches, mut bytes) = (Vec::new(), 0);
+        let mut batches = Vec::new();
+        let mut bytes = 0;
         while let Some(next) = self.next_batch() {
             let is_separate = next.len() >= LARGE_BATCH_BYTES || next.is_command;
             if !batches.is_empty() && (is_separate || bytes + next.len() > MERGED_BYTES_MAX) {

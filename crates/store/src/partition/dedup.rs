@@ -271,7 +271,8 @@ mod tests {
                 producer: "p",
                 sequence,
             });
-            let (payload, time_us) = (format!("{n}"), 100 + n as u64);
+            let payload = format!("{n}");
+            let time_us = 100 + n as u64;
             builder.push(&Record {
                 time_us,
                 sequence,
@@ -314,7 +315,8 @@ mod tests {
 
     #[test]
     fn a_gapless_producer_continues_after_its_highest_sequence() {
-        let (producer, table) = (format!("p{GAPLESS_SUFFIX}"), ProducerSequences::default());
+        let producer = format!("p{GAPLESS_SUFFIX}");
+        let table = ProducerSequences::default();
         let deduplicate = |sequences: &[u64]| {
             let mut body = RecordBatchBuilder::new();
             for sequence in sequences {

@@ -97,7 +97,8 @@ impl ForwardRequest {
         match get_u8(&mut message)? {
             0 => Ok(Self::Handshake),
             1 => {
-                let (records, sequenced) = (get_u32(&mut message)?, get_u32(&mut message)?);
+                let records = get_u32(&mut message)?;
+                let sequenced = get_u32(&mut message)?;
                 let body = get_record_batch_tail(&mut message, records)?;
                 validate_batch(&body, sequenced)?;
                 let streams_version = get_u64(&mut message)?;
@@ -118,7 +119,9 @@ fn validate_batch(body: &RecordBatch, sequenced: u32) -> io::Result<()> {
     if body.bytes.len() > BODY_BYTES_MAX {
         return Err(decode_error("it is too long"));
     }
-    let (mut found, mut found_sequenced, mut last_us) = (0_u32, 0_u32, body.first_time_us);
+    let mut found = 0_u32;
+    let mut found_sequenced = 0_u32;
+    let mut last_us = body.first_time_us;
     for record in body.records() {
         let record = record.map_err(|_| decode_error("a record cannot be decoded"))?;
         check_topic(record.topic.as_bytes())
@@ -238,7 +241,8 @@ mod tests {
         );
         proptest::collection::vec(record, 1..20).prop_map(|records| {
             let mut builder = RecordBatchBuilder::new();
-            let (mut time_us, mut found) = (1_000, 0);
+            let mut time_us = 1_000;
+            let mut found = 0;
             for (pause, key, payload, sequence) in &records {
                 time_us += pause;
                 let sequence = sequence.map(|sequence| ProducerSequence {
@@ -287,7 +291,9 @@ mod tests {
     #[test]
     fn a_batch_with_an_invalid_topic_is_rejected() {
         let mut builder = RecordBatchBuilder::new();
-        let (topic, key, payload) = ("a/b", &b""[..], &b"x"[..]);
+        let topic = "a/b";
+        let key = &b""[..];
+        let payload = &b"x"[..];
         builder.push(&Record {
             time_us: 1_000,
             ..Record::new(topic, key, payload)

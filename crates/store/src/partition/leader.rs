@@ -236,7 +236,8 @@ impl LeaderState {
                 .as_ref()
                 .and_then(|body| self.applied_state.queues.assign_inline(body))
         {
-            (body, assignments) = (Some(assigned.0), assigned.1);
+            body = Some(assigned.0);
+            assignments = assigned.1;
         }
         let result = match body {
             // This batch only repeats records of earlier batches that are still being stored. It must complete after

@@ -134,7 +134,8 @@ impl Partition {
         group: RaftGroup,
         state_machine: Arc<PartitionStateMachine>,
     ) -> Self {
-        let (mailbox, forward_sessions) = (proxy.mailbox.clone(), proxy.forward_sessions.clone());
+        let mailbox = proxy.mailbox.clone();
+        let forward_sessions = proxy.forward_sessions.clone();
         Self {
             forward_receiver: ForwardReceiver::new(
                 mailbox.clone(),
@@ -192,7 +193,8 @@ impl Partition {
     /// Returns the log start offset.
     pub fn start(&self) -> Offset {
         // The log is read first, because the base is extended before the log is purged.
-        let (log_start, base) = (self.log.bounds().start_offset, self.base().bounds);
+        let log_start = self.log.bounds().start_offset;
+        let base = self.base().bounds;
         let start = if log_start.0 > base.end {
             log_start
         } else {
@@ -238,11 +240,9 @@ impl Partition {
 
     /// Whether the leader has deleted objects that this replica still uses. Its next round of retention drops them.
     pub fn names_deleted_objects(&self) -> bool {
-        let (remote, base, blocks) = (
-            self.remote_log(),
-            self.base(),
-            self.series().tsdb.manifest().blocks,
-        );
+        let remote = self.remote_log();
+        let base = self.base();
+        let blocks = self.series().tsdb.manifest().blocks;
         let mut objects = base
             .files
             .iter()

@@ -134,7 +134,8 @@ impl PendingBatch {
             order: None,
             permit,
         };
-        let (has_messages, streams_version) = (false, u64::MAX);
+        let has_messages = false;
+        let streams_version = u64::MAX;
         (
             Self {
                 body,
@@ -231,7 +232,8 @@ impl PendingBatch {
         let has_messages = batches.iter().any(|batch| batch.has_messages);
         let streams_version = batches.iter().map(|batch| batch.streams_version).min()?;
         let mut builder = MergeBuilder::default();
-        let (mut sequenced, mut waiters) = (0, Vec::with_capacity(batches.len()));
+        let mut sequenced = 0;
+        let mut waiters = Vec::with_capacity(batches.len());
         let mut next_us = batches.first().map_or(0, |first| first.body.first_time_us);
         for batch in batches {
             let first = builder.body.records();
@@ -301,7 +303,8 @@ impl PendingBatch {
             records.for_each(|record| builder.push(record));
             waiters.push(BatchWaiter { first, ..entry });
         }
-        let (body, sequenced) = (builder.body.finish(), builder.sequenced);
+        let body = builder.body.finish();
+        let sequenced = builder.sequenced;
         (!waiters.is_empty()).then_some(Self {
             body,
             sequenced,

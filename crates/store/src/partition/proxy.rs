@@ -76,17 +76,15 @@ pub struct PartitionProxy {
 impl PartitionProxy {
     /// Creates the proxy, and starts its actor.
     pub(super) fn start(id: PartitionId, context: Arc<ProxyContext>) -> Arc<Self> {
-        let ((mailbox, receiver), (actor_replica, replicas)) =
-            (Mailbox::new(), watch::channel(None));
+        let (mailbox, receiver) = Mailbox::new();
+        let (actor_replica, replicas) = watch::channel(None);
         let leader_hint = Arc::new(LeaderHint::new(
             id,
             context.peers.me(),
             context.streams.clone(),
         ));
-        let (forward_sessions, stop) = (
-            Arc::<ForwardSessions>::default(),
-            context.stop.child_token(),
-        );
+        let forward_sessions = Arc::<ForwardSessions>::default();
+        let stop = context.stop.child_token();
         let actor = PartitionActor {
             group: GroupId::Partition(id),
             forward_sessions: forward_sessions.clone(),
@@ -188,7 +186,8 @@ impl PartitionProxy {
             if term < *newest_term {
                 return false;
             }
-            (old.leader, *newest_term) = (state.leader, term);
+            old.leader = state.leader;
+            *newest_term = term;
         }
         self.leader_hint.set(state.leader.map(BrokerId));
         self.observe(state) && !self.is_local()

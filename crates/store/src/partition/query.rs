@@ -349,7 +349,8 @@ async fn query_remote_erased(
     // The index of each partition that has no result yet, and the number of its failed attempts.
     let mut pending: Vec<_> = (0..proxies.len()).map(|index| (index, 0)).collect();
     while !pending.is_empty() {
-        let (mut requests, mut has_tried_all) = (BTreeMap::<_, Vec<_>>::new(), false);
+        let mut requests = BTreeMap::<_, Vec<_>>::new();
+        let mut has_tried_all = false;
         for (index, failures) in std::mem::take(&mut pending) {
             let proxy = &proxies[index];
             let candidates = proxy.leader_hint.candidates();

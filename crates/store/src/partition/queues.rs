@@ -141,7 +141,8 @@ impl PartitionQueues {
 
     /// Locks the table of queues, and releases the messages whose delay or timeout has passed. Also returns the time.
     pub fn advanced_table(&self) -> (MutexGuard<'_, QueueTable>, ClockReading) {
-        let (mut table, now) = (self.table.lock(), self.now());
+        let mut table = self.table.lock();
+        let now = self.now();
         table.advance(now);
         (table, now)
     }
@@ -169,7 +170,8 @@ impl PartitionQueues {
     /// Applies the records of a committed batch. The table stays locked for the whole batch. Otherwise a new message
     /// could be offered to a worker although a later record of the batch assigns it to another.
     pub(super) fn apply(&self, base: Offset, body: &RecordBatch) {
-        let (mut table, now) = (self.table(), self.now());
+        let mut table = self.table();
+        let now = self.now();
         for (offset, record) in (base.0..).zip(body.records().map_while(Result::ok)) {
             table.apply(offset, &record, now);
         }
@@ -227,7 +229,8 @@ impl PartitionQueues {
             .collect();
         names.sort_unstable();
         names.dedup();
-        let ((table, _), mut assignments) = (self.advanced_table(), Vec::new());
+        let (table, _) = self.advanced_table();
+        let mut assignments = Vec::new();
         let mut requests = self.requests.lock();
         for name in names {
             let Some(waiters) = requests.waiters.get_mut(name) else {

@@ -116,7 +116,8 @@ impl RemoteCache {
         let Some(range) = range.take_if(|range| !range.offsets.is_empty()) else {
             return;
         };
-        let (key, bytes) = ((id, range.offsets.end), range.bytes());
+        let key = (id, range.offsets.end);
+        let bytes = range.bytes();
         ranges
             .by_end
             .extract_if((id, from.next())..=key, |_, _| true)

@@ -240,7 +240,8 @@ mod tests {
 
     #[test]
     fn a_restored_table_ignores_the_records_that_it_covers() {
-        let (table, restored) = (RetainedRecords::default(), RetainedRecords::default());
+        let table = RetainedRecords::default();
+        let restored = RetainedRecords::default();
         apply(&table, 1, "a", "old");
         apply(&table, 3, "a", "new");
         restored.restore(table.save());

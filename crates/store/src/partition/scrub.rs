@@ -192,7 +192,8 @@ mod tests {
     /// Starts to scrub a partition with several sealed segments. Returns its log, and the events and the statistics
     /// that report what was found.
     async fn start_scrub(disk: &MemoryDisk) -> (Log, Arc<EventLog>, Stats) {
-        let (id, clock) = (PartitionId(0), ManualClock::at(5_000_000));
+        let id = PartitionId(0);
+        let clock = ManualClock::at(5_000_000);
         let commits = Arc::new(watch::channel(0).0);
         let timestamps = Arc::new(TimestampGenerator::new(clock.clone()));
         let state = Arc::new(PartitionStateMachine::in_memory(
@@ -227,7 +228,8 @@ mod tests {
             (defaults, watch::Sender::default().subscribe()),
             Arc::default(),
         ));
-        let (events, stats) = (Arc::new(EventLog::new(clock.clone())), Stats::default());
+        let events = Arc::new(EventLog::new(clock.clone()));
+        let stats = Stats::default();
         let scrub = Scrubber {
             partitions,
             clock,

@@ -117,7 +117,8 @@ impl ProducerSequences {
 
     /// Adds committed records, in the order of the log. Each one is given as producer, sequence number and offset.
     pub fn store<'a>(&self, records: impl Iterator<Item = (&'a str, u64, Offset)>) {
-        let (mut table, mut records) = (self.table.lock(), records.peekable());
+        let mut table = self.table.lock();
+        let mut records = records.peekable();
         while let Some((producer, first, offset)) = records.next() {
             let mut run = SequenceRun {
                 first,
@@ -169,7 +170,8 @@ impl ProducerSequences {
             runs,
         } in saved
         {
-            let (id, newest) = (Arc::<str>::from(id), Offset(newest));
+            let id = Arc::<str>::from(id);
+            let newest = Offset(newest);
             let stored = runs.iter().map(|run| run.len).sum();
             table.runs += runs.len();
             *table

@@ -111,7 +111,8 @@ impl Partitions {
 
     /// Returns the defaults of streams that are in force.
     pub fn stream_defaults(&self) -> StreamDefaults {
-        let (mut defaults, stored) = (self.configured_defaults, self.stored_retention());
+        let mut defaults = self.configured_defaults;
+        let stored = self.stored_retention();
         let retention = &mut defaults.retention;
         retention.age_us = stored
             .log_ms
@@ -276,14 +277,13 @@ impl Partitions {
 
     /// Makes the proxies follow a table. That of a partition with a complete replica here is added with the replica.
     pub fn update_proxies(&self, streams: &StreamTable) {
-        let (me, deleted): (_, Vec<_>) = (
-            self.context.peers.me(),
-            self.proxies()
-                .iter()
-                .filter(|it| streams.is_deleted(it.id))
-                .cloned()
-                .collect(),
-        );
+        let me = self.context.peers.me();
+        let deleted: Vec<_> = self
+            .proxies()
+            .iter()
+            .filter(|it| streams.is_deleted(it.id))
+            .cloned()
+            .collect();
         if !deleted.is_empty() {
             Arc::make_mut(&mut self.proxies.write()).retain(|proxy| !streams.is_deleted(proxy.id));
             for proxy in deleted {
@@ -293,7 +293,8 @@ impl Partitions {
             }
         }
         for (id, _, assignment) in streams.assignments() {
-            let (replica, is_complete) = (self.replica(id), assignment.replicas.contains(&me.0));
+            let replica = self.replica(id);
+            let is_complete = assignment.replicas.contains(&me.0);
             if replica.is_some() || !is_complete {
                 self.ensure_proxy(id, |proxy| {
                     if proxy.is_local() != is_complete {

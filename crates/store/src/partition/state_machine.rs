@@ -206,7 +206,8 @@ pub fn localized_state(state: &[u8]) -> io::Result<Vec<u8>> {
         .iter_mut()
         .flat_map(|it| &mut it.blocks)
         .for_each(|block| block.is_remote = false);
-    (saved.remote, saved.transactions) = (None, None);
+    saved.remote = None;
+    saved.transactions = None;
     encode_state(&saved, queue_state)
 }
 
@@ -365,9 +366,11 @@ impl PartitionStateMachine {
     fn apply_records(&self, entry: &CommittedEntry<'_>) -> io::Result<()> {
         let mut corruption = None;
         let mut latest_us = entry.body.first_time_us;
-        let (mut sequenced, mut branches) = (Vec::new(), Vec::<(u64, Range<u64>)>::new());
-        let (mut kinds, mut has_headers, mut has_sample_payload) =
-            (TopicKinds::default(), false, false);
+        let mut sequenced = Vec::new();
+        let mut branches = Vec::<(u64, Range<u64>)>::new();
+        let mut kinds = TopicKinds::default();
+        let mut has_headers = false;
+        let mut has_sample_payload = false;
         let records = decode_records(entry, &mut corruption, &mut kinds);
         let records = records.map(|(offset, record)| {
             latest_us = latest_us.max(record.time_us);

@@ -189,7 +189,9 @@ impl FakeRaft {
             .zip(&self.roles)
             .filter(|(broker, _)| *broker != leader);
         for (_, roles) in others {
-            let (this, roles, term) = (self.clone(), roles.clone(), self.state.lock().term);
+            let this = self.clone();
+            let roles = roles.clone();
+            let term = self.state.lock().term;
             tokio::spawn(async move {
                 pause(&this.rng, 300).await;
                 this.set_role(&roles, term, Role::NoLeader);
@@ -201,7 +203,8 @@ impl FakeRaft {
             pause(&self.rng, 100).await;
             let _ = sender.send(Err(ProposeError::Unknown("discarded".to_owned())));
         }
-        let (roles, term) = (&self.roles[leader as usize], self.state.lock().term);
+        let roles = &self.roles[leader as usize];
+        let term = self.state.lock().term;
         self.set_role(roles, term, Role::NoLeader);
         pause(&self.rng, 300).await;
         self.commit(usize::MAX);
@@ -441,12 +444,14 @@ impl Simulation {
             faults_per_mille: faults_per_mille.clone(),
         });
         let stop = CancellationToken::new();
-        let (mut brokers, mut actors) = (Vec::new(), Vec::new());
+        let mut brokers = Vec::new();
+        let mut actors = Vec::new();
         for (me, timestamps) in (0..BROKERS).zip(generators) {
             let peers = Peers::new(BrokerId(me), Arc::new(FakeTransport(network.clone())));
             (0..BROKERS).for_each(|id| peers.set_address(BrokerId(id), "somewhere"));
             let (mailbox, mailbox_receiver) = Mailbox::new();
-            let (sessions, role) = (Arc::new(ForwardSessions::default()), &roles[me as usize]);
+            let sessions = Arc::new(ForwardSessions::default());
+            let role = &roles[me as usize];
             let receiver =
                 ForwardReceiver::new(mailbox.clone(), role.subscribe(), sessions.clone());
             forward_receivers.lock().push(receiver);
@@ -492,12 +497,11 @@ impl Simulation {
 
     /// Starts a connection that sends batches one after another, without waiting for the responses.
     fn connection(&self, client: usize) -> tokio::task::JoinHandle<Vec<ProduceResult>> {
-        let (rng, broker) = (
-            self.rng.clone(),
-            self.brokers[client % self.brokers.len()].clone(),
-        );
+        let rng = self.rng.clone();
+        let broker = self.brokers[client % self.brokers.len()].clone();
         tokio::spawn(async move {
-            let (mut tasks, mut next) = (Vec::new(), 1);
+            let mut tasks = Vec::new();
+            let mut next = 1;
             for _ in 0..BATCHES {
                 let count = rng.lock().random_range(1..5);
                 let numbers = (next..next + count).collect();
@@ -516,9 +520,11 @@ impl Simulation {
     /// Starts a producer that uses PRODUCE_ONCE. It repeats some records, and sends each batch to
     /// any of the brokers.
     fn producer(&self, client: usize) -> tokio::task::JoinHandle<Vec<ProduceResult>> {
-        let (rng, brokers) = (self.rng.clone(), self.brokers.clone());
+        let rng = self.rng.clone();
+        let brokers = self.brokers.clone();
         tokio::spawn(async move {
-            let (mut tasks, mut next) = (Vec::new(), 1);
+            let mut tasks = Vec::new();
+            let mut next = 1;
             for _ in 0..BATCHES {
                 let (broker, from, count) = {
                     let mut rng = rng.lock();
@@ -543,7 +549,8 @@ impl Simulation {
 
     /// Starts a task that keeps causing elections and making the leader lose its lease, until the task is aborted.
     fn leader_churn(&self) -> tokio::task::JoinHandle<()> {
-        let (rng, raft) = (self.rng.clone(), self.raft.clone());
+        let rng = self.rng.clone();
+        let raft = self.raft.clone();
         tokio::spawn(async move {
             loop {
                 raft.elect().await;
@@ -562,7 +569,8 @@ impl Simulation {
     }
 
     fn commits(&self) -> tokio::task::JoinHandle<()> {
-        let (rng, raft) = (self.rng.clone(), self.raft.clone());
+        let rng = self.rng.clone();
+        let raft = self.raft.clone();
         tokio::spawn(async move {
             loop {
                 let ms_max = if rng.lock().random_bool(0.8) { 10 } else { 100 };
@@ -685,7 +693,8 @@ fn check(
 
 async fn run(seed: u64, counts: &mut OutcomeCounts) -> Vec<String> {
     let simulation = Simulation::new(seed);
-    let (leader_churn, commits) = (simulation.leader_churn(), simulation.commits());
+    let leader_churn = simulation.leader_churn();
+    let commits = simulation.commits();
     let mut clients: Vec<_> = (0..4).map(|client| simulation.connection(client)).collect();
     clients.extend((4..6).map(|client| simulation.producer(client)));
     let mut results = Vec::new();

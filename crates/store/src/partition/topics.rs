@@ -97,7 +97,8 @@ impl TopicIndex {
             };
             match state.stats.get_mut(topic) {
                 Some(stats) => {
-                    (stats.last, stats.last_time_us) = (offset.0, time_us);
+                    stats.last = offset.0;
+                    stats.last_time_us = time_us;
                     stats.records += 1;
                 }
                 // A topic that is not valid UTF-8 is ignored. That should not happen, because topics are checked when
@@ -237,7 +238,8 @@ impl TopicIndex {
             } else if stats.last < base.bounds.end
                 && let Some(latest) = base.latest(topic)
             {
-                (stats.last, stats.last_time_us) = (latest.last, latest.last_time_us);
+                stats.last = latest.last;
+                stats.last_time_us = latest.last_time_us;
             }
         }
         if state.emptied.len() > EMPTIED_TOPICS_MAX {
@@ -287,7 +289,8 @@ impl TopicIndex {
                 .stats
                 .get(topic.as_bytes())
                 .map_or(0, |stats| stats.records);
-            let (last, last_time_us) = (summary.last, summary.last_time_us);
+            let last = summary.last;
+            let last_time_us = summary.last_time_us;
             state.insert(
                 topic,
                 TopicStats {

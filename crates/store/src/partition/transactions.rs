@@ -318,7 +318,8 @@ mod tests {
 
     #[test]
     fn the_receiver_of_a_snapshot_applies_markers_that_are_older_than_the_snapshot() {
-        let (leader, follower) = (three_branches(), PartitionTransactions::default());
+        let leader = three_branches();
+        let follower = PartitionTransactions::default();
         let markers = [marker(4, &[3], &[2]), marker(9, &[], &[3])];
         markers.iter().for_each(|marker| leader.apply(marker));
         follower.restore(leader.snapshot());

@@ -37,7 +37,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Serves the requests for a partition's queues whenever this broker leads the partition. Runs until the partition
 /// stops.
 pub async fn dispatch(partition: &Partition) {
-    let (queues, mut roles) = (&partition.queues, partition.group().roles());
+    let queues = &partition.queues;
+    let mut roles = partition.group().roles();
     loop {
         let role = *roles.borrow_and_update();
         // Visibility timeouts restart at each change of role. Only those of the leader have an effect. Followers
@@ -222,7 +223,8 @@ impl DispatchRound {
         requests: &mut PendingRequests,
         now: ClockReading,
     ) -> Option<Duration> {
-        let (instant, mut earliest) = (Instant::now(), None::<Instant>);
+        let instant = Instant::now();
+        let mut earliest = None::<Instant>;
         requests.waiters.retain(|name, waiters| {
             let mut selector = table
                 .get(name.as_str())
@@ -231,7 +233,8 @@ impl DispatchRound {
                 let Some(waiter) = waiters.pop_front().filter(|w| !w.reply.is_closed()) else {
                     continue;
                 };
-                let (params, has_capacity) = (&waiter.request, self.has_capacity());
+                let params = &waiter.request;
+                let has_capacity = self.has_capacity();
                 let selector = selector.as_mut().filter(|_| has_capacity);
                 let messages =
                     selector.map(|selector| selector.pick(params.max, params.whole_groups));

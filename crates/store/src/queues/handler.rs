@@ -105,7 +105,8 @@ async fn receive(
     worker: String,
 ) -> Result<DeliveredMessages, StoreError> {
     let wait = std::time::Duration::from_millis(params.wait_ms.into());
-    let (queues, deadline) = (&partition.queues, Instant::now() + wait);
+    let queues = &partition.queues;
+    let deadline = Instant::now() + wait;
     loop {
         let (reply, receiver) = oneshot::channel();
         let waiter = ReceiveWaiter {
@@ -145,7 +146,8 @@ async fn read_messages(
     queue: &QueueName,
     assignment: &MessageAssignment,
 ) -> Result<DeliveredMessages, StoreError> {
-    let (mut receipts, mut body) = (Vec::<(Receipt, u64)>::new(), RecordBatchBuilder::new());
+    let mut receipts = Vec::<(Receipt, u64)>::new();
+    let mut body = RecordBatchBuilder::new();
     let reading = read(partition, queue, &assignment.slices, |slice, id, record| {
         match receipts.last_mut() {
             Some((last, _)) if last.ids().end == id && id > slice.receipt.id => last.count += 1,

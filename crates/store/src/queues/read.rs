@@ -111,7 +111,8 @@ impl<'a> MessageCursor<'a> {
         if let Some((slice, rest)) = self.slices.split_first()
             && self.consumed == slice.receipt.count
         {
-            (self.slices, self.consumed) = (rest, 0);
+            self.slices = rest;
+            self.consumed = 0;
         }
     }
 }

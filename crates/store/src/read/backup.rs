@@ -173,7 +173,8 @@ impl PartitionQuery for BackupQuery {
             }
             _ => None,
         };
-        let (query, partition) = (self.clone(), replica.clone());
+        let query = self.clone();
+        let partition = replica.clone();
         let bytes = spawn_blocking_io(move || query.read(&partition)).await;
         Ok(ByteString(bytes.map_err(|error| failed(&error))?.into()))
     }
@@ -210,7 +211,8 @@ impl BackupQuery {
 }
 
 fn read_file(partition: &Partition, name: &str, position: u64) -> io::Result<Vec<u8>> {
-    let (base, blocks) = (partition.base(), partition.series().tsdb.manifest().blocks);
+    let base = partition.base();
+    let blocks = partition.series().tsdb.manifest().blocks;
     let stored = base
         .files
         .iter()
@@ -221,10 +223,8 @@ fn read_file(partition: &Partition, name: &str, position: u64) -> io::Result<Vec
         .map(|it| (it.localized().bytes, it.object_name()))
         .or_else(|| block().map(|it| (it.bytes, it.is_remote.then(|| name.to_owned()))))
         .ok_or_else(|| io::Error::other(format!("the file {name} has been replaced")))?;
-    let (dir, range) = (
-        partition.base_dir(),
-        position.min(bytes)..bytes.min(position.saturating_add(CHUNK_BYTES as u64)),
-    );
+    let dir = partition.base_dir();
+    let range = position.min(bytes)..bytes.min(position.saturating_add(CHUNK_BYTES as u64));
     if let Some(object) = object {
         return dir.remote.get(&object, range).map(Vec::from);
     }

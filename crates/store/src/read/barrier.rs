@@ -110,7 +110,8 @@ pub async fn catch_up<'a>(
         catch_up_with(partitions, &known, deadline),
     ))
     .await?;
-    let (mut new, newest) = (scope.resolve(&partitions.streams()), known.iter().max());
+    let mut new = scope.resolve(&partitions.streams());
+    let newest = known.iter().max();
     // Ids are never reused, so a new partition has a higher id than all known ones.
     new.retain(|id| Some(id) > newest);
     catch_up_with(partitions, &new, deadline).await
@@ -152,7 +153,9 @@ pub async fn confirm(
         true => (local.await, Vec::new()),
         false => Box::pin(join(local, query_remote(&remote, &BarrierQuery, wait()))).await,
     };
-    let (mut local, mut remote, mut results) = (local.into_iter(), remote.into_iter(), Vec::new());
+    let mut local = local.into_iter();
+    let mut remote = remote.into_iter();
+    let mut results = Vec::new();
     for (proxy, replica) in proxies.iter().zip(&replicas) {
         results.push(
             match if replica.is_some() {
@@ -196,7 +199,8 @@ pub async fn confirm_replicas(
                 .map(|it| it.0.id()),
         );
     }
-    let (wait, current) = (deadline.saturating_duration_since(Instant::now()), &current);
+    let wait = deadline.saturating_duration_since(Instant::now());
+    let current = &current;
     let mut barriers = Vec::new();
     for group in replicas.into_iter().map(|replica| replica.group()) {
         barriers.push(async move {

@@ -53,7 +53,8 @@ impl<'a> IngestTimes<'a> {
         self.ranges.get_or_init(|| {
             // `ingest_max_us` is the latest time at which a part's records can have been received: the earliest start
             // time of all later parts. To compute it, the loop goes through the parts backwards.
-            let (mut end, mut ingest_max_us) = (Offset(u64::MAX), self.now_us);
+            let mut end = Offset(u64::MAX);
+            let mut ingest_max_us = self.now_us;
             let mut ranges: Vec<_> = (self.partition.log.timestamp_ranges().into_iter().rev())
                 .map(|TimestampRange { from, begin_us }| {
                     let range = MonotonicRange {
@@ -61,7 +62,8 @@ impl<'a> IngestTimes<'a> {
                         end,
                         ingest_max_us,
                     };
-                    (end, ingest_max_us) = (from, ingest_max_us.min(begin_us));
+                    end = from;
+                    ingest_max_us = ingest_max_us.min(begin_us);
                     range
                 })
                 .collect();

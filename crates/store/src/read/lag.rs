@@ -105,7 +105,8 @@ impl<'a> LagCounter<'a> {
     ) -> Result<u64, StoreError> {
         let from = from.max(partition.start());
         let end = partition.end();
-        let (aborted, base) = (partition.transactions().aborted(), partition.base());
+        let aborted = partition.transactions().aborted();
+        let base = partition.base();
         if from >= end || has_all && from >= base.end() {
             let aborted = aborted.map_or(0, |it| it.count(from.0..end.0));
             return Ok(end.0.saturating_sub(from.0) - aborted);
@@ -130,7 +131,8 @@ impl<'a> LagCounter<'a> {
         }
         let has_space = self.cache.0.len() < CACHED_MAX || self.cache.0.contains_key(&key);
         if has_space && !reader::is_short_range(from, end) {
-            let (base, used_at) = (Arc::downgrade(&base), Instant::now());
+            let base = Arc::downgrade(&base);
+            let used_at = Instant::now();
             self.cache.0.insert(
                 key,
                 CachedCount {
@@ -182,11 +184,9 @@ impl<'a> LagCounter<'a> {
         let filter = |topic: &str| selection.matches(topic);
         loop {
             self.check_deadline()?;
-            let (aborted, base, id) = (
-                partition.transactions().aborted(),
-                partition.base(),
-                partition.id,
-            );
+            let aborted = partition.transactions().aborted();
+            let base = partition.base();
+            let id = partition.id;
             let in_base = count_in_base(&base, &range, &filter)
                 .map_err(|error| reader::base_error(partition, &error))?;
             let from = range.start.max(base.end()).min(range.end);
@@ -245,8 +245,10 @@ fn count_in_base(
 ) -> Result<u64, BaseReadError> {
     let mut count = 0;
     for file in &base.files {
-        let (first, end) = (Offset(file.stored.first), Offset(file.stored.end));
-        let (mut next, to) = (first.max(range.start), end.min(range.end));
+        let first = Offset(file.stored.first);
+        let end = Offset(file.stored.end);
+        let mut next = first.max(range.start);
+        let to = end.min(range.end);
         // A file without topics could not be opened. Reading it reports the cause.
         if next < to && !file.topics().is_empty() {
             let matching = file.topics().iter().filter(|(topic, _)| filter(topic));

@@ -107,7 +107,8 @@ impl WatchRegistry {
     pub fn watch(self: &Arc<Self>, pattern: Pattern) -> PatternWatch {
         let mut patterns = self.patterns.lock();
         if patterns.scanner.is_none() {
-            let (open, streams) = (self.partitions.proxies(), self.partitions.streams());
+            let open = self.partitions.proxies();
+            let streams = self.partitions.streams();
             for partition in open
                 .iter()
                 .filter(|it| has_scanned_fences(&open, &streams, it.id))
@@ -152,14 +153,13 @@ impl WatchRegistry {
 
     #[boxed]
     async fn scan(self: Arc<Self>) {
-        let (mut commits, mut watched) = (
-            self.partitions.commits.subscribe(),
-            WatchedStreams::default(),
-        );
+        let mut commits = self.partitions.commits.subscribe();
+        let mut watched = WatchedStreams::default();
         loop {
             commits.mark_unchanged();
             let mut has_more = false;
-            let (open, streams) = (self.partitions.proxies(), self.partitions.streams());
+            let open = self.partitions.proxies();
+            let streams = self.partitions.streams();
             for partition in open.iter() {
                 if !partition.is_local() && !self.is_watched(&streams, partition, &mut watched) {
                     continue;
@@ -217,7 +217,8 @@ impl WatchRegistry {
 
     /// Scans the next batches of a partition. Returns whether there are more.
     fn scan_next(&self, partition: &Arc<PartitionProxy>) -> bool {
-        let (id, end) = (partition.id, partition.end());
+        let id = partition.id;
+        let end = partition.end();
         let Some(read) = try_read(partition, scanned(partition), end) else {
             return false;
         };
@@ -332,7 +333,8 @@ fn skip_to_match(
 ) -> Range<Offset> {
     // `scanned` must be read before the match ranges. The scanner adds a range before it advances `scanned`, so in this
     // order no match is missed.
-    let (scanned, partition) = (scanned(partition), partition.id);
+    let scanned = scanned(partition);
+    let partition = partition.id;
     let position = subscriptions.next(partition);
     let after = |watch: &PatternWatch| {
         Some(

@@ -190,8 +190,10 @@ impl PartitionQuery for BatchesQuery {
                     .records()
                     .any(|record| record.map_or(true, |it| matches(it.topic)))
         };
-        let (mut search, mut found) = (replica.log.topic_search(&matches), Vec::new());
-        let (mut found_bytes, mut scanned_bytes) = (0, 0);
+        let mut search = replica.log.topic_search(&matches);
+        let mut found = Vec::new();
+        let mut found_bytes = 0;
+        let mut scanned_bytes = 0;
         while next < end && found_bytes < BATCH_BYTES && scanned_bytes < SCANNED_BYTES_MAX {
             let mut from = next;
             if self.pattern.is_some() && !reader::is_short_range(next, end) {
@@ -349,10 +351,8 @@ fn committed_stats(
     stats: TopicStats,
 ) -> Result<TopicStats, StoreError> {
     let end = replica.end().min(Offset(stats.last + 1));
-    let (aborted, base) = (
-        replica.transactions().aborted().unwrap_or_default(),
-        replica.base(),
-    );
+    let aborted = replica.transactions().aborted().unwrap_or_default();
+    let base = replica.base();
     let hidden = stats.last + 1 - end.0 + aborted.count(base.bounds.end..end.0);
     let mut committed = TopicStats {
         records: stats.records.saturating_sub(hidden),
@@ -364,7 +364,8 @@ fn committed_stats(
     ) {
         (Some(last), _) if last.0 == stats.last => {}
         (Some(last), _) => reader::read_at_offsets(replica, &[last], &mut |_, offset, record| {
-            (committed.last, committed.last_time_us) = (offset.0, record.time_us);
+            committed.last = offset.0;
+            committed.last_time_us = record.time_us;
         })?,
         (None, Some(latest)) => {
             (committed.last, committed.last_time_us) = (latest.last, latest.last_time_us)
@@ -425,7 +426,8 @@ impl PartitionQuery for TimeRangeQuery {
         run_blocking(|| {
             let topics =
                 TopicSet::from_patterns(replica, &self.patterns, self.times_us.start, &|_| true);
-            let (mut page, mut budget) = (RecordPage::default(), self.budget);
+            let mut page = RecordPage::default();
+            let mut budget = self.budget;
             let sink = &mut |_, offset, record: &Record<'_>| page.push(offset, record);
             let is_complete =
                 time_range::read_range(replica, &topics, self.times_us.clone(), &mut budget, sink)?;

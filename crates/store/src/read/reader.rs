@@ -146,7 +146,8 @@ fn read_committed(
         return read_base_or_log(partition, offsets, bytes_max, start);
     };
     // The first record of the read is not aborted, so the result is not empty without need.
-    let (from, mut committed) = (aborted.next_absent(offsets.start), Vec::new());
+    let from = aborted.next_absent(offsets.start);
+    let mut committed = Vec::new();
     let in_doubt = partition.transactions().in_doubt();
     let next_in_doubt = in_doubt
         .next(offsets.start)
@@ -208,7 +209,8 @@ fn read_base_or_log(
     if from >= to {
         return Ok(Vec::new());
     }
-    let (id, base) = (partition.id, partition.base());
+    let id = partition.id;
+    let base = partition.base();
     let deleted = |first: Offset| {
         let resume = first.max(partition.start());
         StoreError::Gap(LogGap {
@@ -268,7 +270,8 @@ fn read_base_or_log(
 
 /// Reports records of the base that cannot be read. A corrupt file is repaired if there are other replicas.
 pub fn base_error(partition: &Partition, error: &BaseReadError) -> StoreError {
-    let (id, resume) = (partition.id, error.resume);
+    let id = partition.id;
+    let resume = error.resume;
     if error.is_recorded_loss {
         let text = format!(
             "records of partition {id} were corrupt or missing on disk, and had no other replica: the next offset that can be read is {resume}"

@@ -54,7 +54,8 @@ pub fn try_read(
 /// Readers are notified when the request has ended.
 #[cold]
 pub fn prefetch(proxy: &Arc<PartitionProxy>, from: Offset) {
-    let (cache, is_poll) = (&proxy.context.cache, from >= proxy.end());
+    let cache = &proxy.context.cache;
+    let is_poll = from >= proxy.end();
     let permit = is_poll
         .then(|| cache.polls.clone().try_acquire_owned().ok())
         .flatten();

@@ -64,7 +64,8 @@ impl TopicFilter {
         let literal = pattern
             .as_literal()
             .map(|topic| Finder::new(topic).into_owned());
-        let (index_matcher, allowed) = (TopicMatcher::new(pattern), acl.clone());
+        let index_matcher = TopicMatcher::new(pattern);
+        let allowed = acl.clone();
         let predicate = Box::new(move |topic: &str| {
             index_matcher.matches(topic.as_bytes()) && allowed.can_read(topic.as_bytes())
         });
@@ -328,7 +329,9 @@ impl<'a> TopicScan<'a> {
                 )
             }
         };
-        (self.from, self.scanned, self.batches) = (self.next, scanned, batches.into_iter());
+        self.from = self.next;
+        self.scanned = scanned;
+        self.batches = batches.into_iter();
         Ok(())
     }
 }

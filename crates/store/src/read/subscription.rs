@@ -174,8 +174,8 @@ impl SubscriptionSet {
         }
         if self.is_empty() {
             (self.cursor, self.max_position) = Default::default();
-            (self.streams_version, self.next_partition) =
-                (streams.version(), streams.next_partition());
+            self.streams_version = streams.version();
+            self.next_partition = streams.next_partition();
         }
         self.follow_streams(streams);
         self.generation += 1;
@@ -183,10 +183,8 @@ impl SubscriptionSet {
         // A position may come from a broker that already knows a newer partition.
         start.retain(|id, _| id >= streams.next_partition() || covered.binary_search(&id).is_ok());
         for id in covered {
-            let (first, cursor) = (
-                start.get(id),
-                self.cursor.contains(id).then(|| self.cursor.get(id)),
-            );
+            let first = start.get(id);
+            let cursor = self.cursor.contains(id).then(|| self.cursor.get(id));
             if let Some(cursor) = cursor.filter(|cursor| first < *cursor) {
                 self.patterns
                     .for_each_mut(&mut |position| position.next.raise(id, cursor));
@@ -229,7 +227,8 @@ impl SubscriptionSet {
         ] {
             positions.retain(|id, _| !streams.is_deleted(id));
         }
-        let (cursor, first_new) = (&mut self.cursor, self.next_partition);
+        let cursor = &mut self.cursor;
+        let first_new = self.next_partition;
         for stream in streams
             .iter()
             .filter(|it| it.ranges.iter().any(|range| range.first >= first_new.0))
@@ -251,7 +250,8 @@ impl SubscriptionSet {
                 }
             });
         }
-        (self.streams_version, self.next_partition) = (streams.version(), streams.next_partition());
+        self.streams_version = streams.version();
+        self.next_partition = streams.next_partition();
         self.next_index = 0;
     }
 
@@ -343,7 +343,8 @@ impl SubscriptionSet {
         deliver: DeliverFn<'_>,
         next_range: impl Fn(&mut Self, &PartitionProxy) -> Range<Offset>,
     ) -> Result<PushResult, StoreError> {
-        let (open, streams) = (partitions.proxies(), partitions.streams());
+        let open = partitions.proxies();
+        let streams = partitions.streams();
         self.follow_streams(&streams);
         self.read_errors.retain(|id, _| !streams.is_deleted(*id));
         // If this push continues an earlier one, the partitions that it leaves out may have new records.
@@ -424,7 +425,8 @@ impl SubscriptionSet {
         partition: &PartitionProxy,
         from: Offset,
     ) -> bool {
-        let (mut has_lost, local) = (false, partition.local());
+        let mut has_lost = false;
+        let local = partition.local();
         self.patterns
             .for_each_mut(&mut |SubscriptionPosition { pattern, .. }| {
                 let in_topics = || {
@@ -581,7 +583,8 @@ impl PendingRecords<'_> {
     /// The record is sent if one of them still needs it and none of them has delivered it already.
     #[must_use]
     pub fn should_deliver(&self, offset: Offset, topic: &str) -> bool {
-        let (mut pending, mut sent) = (false, false);
+        let mut pending = false;
+        let mut sent = false;
         self.matches(topic, &mut |position| {
             let next = position.next.get(self.partition);
             pending |= next <= offset;

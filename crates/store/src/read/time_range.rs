@@ -85,7 +85,8 @@ fn common_prefix(names: &HashSet<Box<[u8]>, RandomState>) -> Vec<u8> {
 /// # Errors
 /// When the records at that time cannot be read now.
 pub fn offset_for_time(partition: &Partition, time_us: u64) -> Result<Offset, StoreError> {
-    let (times, end) = (IngestTimes::new(partition), partition.end());
+    let times = IngestTimes::new(partition);
+    let end = partition.end();
     for range in times
         .ranges()
         .iter()
@@ -109,10 +110,8 @@ pub fn offset_at_time(
     time_us: u64,
 ) -> Result<Offset, StoreError> {
     // The log is searched first, because the base is extended before the log is purged.
-    let (in_log, base) = (
-        partition.log.offset_at_time(from, time_us),
-        partition.base(),
-    );
+    let in_log = partition.log.offset_at_time(from, time_us);
+    let base = partition.base();
     let in_base = match base
         .offset_at_time(from, time_us)
         .map_err(|error| reader::base_error(partition, &error))

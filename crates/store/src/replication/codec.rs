@@ -127,10 +127,8 @@ pub(super) fn entry_to_batch(entry: Entry) -> io::Result<Batch> {
         ),
         EntryPayload::Normal(Proposal { kind, body, .. }) => (kind, body),
     };
-    let (index, term) = (
-        RaftIndex(entry.log_id.index),
-        Term(entry.log_id.leader_id.term),
-    );
+    let index = RaftIndex(entry.log_id.index);
+    let term = Term(entry.log_id.leader_id.term);
     Ok(Batch::new(index, term, kind, body))
 }
 

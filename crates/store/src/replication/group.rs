@@ -205,7 +205,8 @@ impl RaftGroup {
             }
         };
         let roles = Arc::new(watch::channel(Role::NoLeader).0);
-        let (consensus, switch_lock) = (Arc::new(RwLock::new(consensus)), Arc::default());
+        let consensus = Arc::new(RwLock::new(consensus));
+        let switch_lock = Arc::default();
         let read_index_requests = Arc::default();
         let group = Self {
             id,

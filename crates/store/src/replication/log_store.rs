@@ -277,7 +277,8 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         let is_past_end = bounds.last.is_none_or(|(_, last)| last.0 < upto.index);
         let snapshot_end = self.state.end_of(upto);
         let end_offset = snapshot_end.or_else(|| is_past_end.then_some(bounds.end_offset));
-        let (term, upto) = (Term(upto.leader_id.term), RaftIndex(upto.index));
+        let term = Term(upto.leader_id.term);
+        let upto = RaftIndex(upto.index);
         self.log.purge_to(term, upto, end_offset, done);
         finished.await
     }

@@ -87,7 +87,8 @@ impl RaftGroup {
 
     fn single_replica_view(&self) -> RaftGroupState {
         let me = self.peers.me();
-        let (role, last) = (self.role(), self.log.bounds().last);
+        let role = self.role();
+        let last = self.log.bounds().last;
         RaftGroupState {
             role,
             term: match role {

@@ -58,7 +58,9 @@ pub(super) struct RaftClient {
 
 impl RaftClientFactory {
     fn client(&self, target: u64, append_kind: RpcKind) -> RaftClient {
-        let (peers, group, terms) = (self.peers.clone(), self.group, self.terms.clone());
+        let peers = self.peers.clone();
+        let group = self.group;
+        let terms = self.terms.clone();
         RaftClient {
             peers,
             group,
@@ -288,7 +290,8 @@ fn decode_responses(
     terms: Arc<TermValidator>,
 ) -> impl Stream<Item = Result<AppendResult<RaftTypes>, RPCError<RaftTypes>>> {
     stream::unfold(Some(responses), move |state| {
-        let (pending, terms) = (pending.clone(), terms.clone());
+        let pending = pending.clone();
+        let terms = terms.clone();
         async move {
             let mut responses = state?;
             let response = loop {

@@ -83,10 +83,8 @@ pub async fn confirm_current(groups: &[&RaftGroup], wait: Duration) -> Vec<bool>
     };
     let own: Vec<_> = groups.iter().map(|group| group.last_index()).collect();
     let others: FuturesUnordered<_> = peers.others().into_iter().map(request).collect();
-    let (mut responses, mut votes) = (
-        stream::iter([(peers.me(), own)]).chain(others),
-        vec![0; groups.len()],
-    );
+    let mut responses = stream::iter([(peers.me(), own)]).chain(others);
+    let mut votes = vec![0; groups.len()];
     let mut confirmed = vec![false; groups.len()];
     while confirmed.contains(&false)
         && let Some((broker, last_indexes)) = responses.next().await

@@ -43,7 +43,8 @@ type Metrics = openraft::RaftMetrics<RaftTypes>;
 /// change with the role, and on a follower once for each message of the leader. So the task watches only the server
 /// metrics whenever it can (see `is_stable`).
 pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>) {
-    let (mut metrics, mut server) = (raft.metrics(), raft.server_metrics());
+    let mut metrics = raft.metrics();
+    let mut server = raft.server_metrics();
     roles.send_replace(role_of(&metrics.borrow_watched(), me));
     tokio::spawn(async move {
         loop {
@@ -51,7 +52,8 @@ pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>)
                 // `metrics` and `server` are borrowed together, so that openraft cannot update either while they are
                 // compared. An update between the two reads could count as already seen, and `changed()` below would
                 // not report it.
-                let (metrics, server) = (metrics.borrow_watched(), server.borrow_watched());
+                let metrics = metrics.borrow_watched();
+                let server = server.borrow_watched();
                 (role_of(&metrics, me), is_stable(&metrics, &server))
             };
             roles.send_if_modified(|role| std::mem::replace(role, current) != current);
@@ -122,7 +124,8 @@ mod tests {
     ) -> Metrics {
         let mut metrics = Metrics::new_initial(ME.0);
         metrics.vote = Vote::new_committed(voted, 1);
-        (metrics.state, metrics.current_leader) = (state, leader);
+        metrics.state = state;
+        metrics.current_leader = leader;
         metrics.current_term = term;
         metrics.last_applied = Some(log_id(applied, 7));
         metrics

@@ -178,7 +178,8 @@ impl SingleReplica {
         if position.is_closed {
             return Err(ProposeError::NoLeader);
         }
-        let (index, records) = (position.index, proposal.body.records);
+        let index = position.index;
+        let records = proposal.body.records;
         // The proposal carries the offset of its first record (`base_offset`), so that the offset need not be looked up
         // in the log when the entry is applied.
         let proposal = Proposal {
@@ -286,10 +287,8 @@ impl SingleReplica {
             position.is_closed = true;
             position.index
         };
-        let (mut applied, mut failure_reason) = (
-            self.state.subscribe_applied(),
-            self.failure_reason.subscribe(),
-        );
+        let mut applied = self.state.subscribe_applied();
+        let mut failure_reason = self.failure_reason.subscribe();
         tokio::select! {
             biased;
             _ = applied.wait_for(|id| id.map_or(0, |id| id.index + 1) >= end) => {}

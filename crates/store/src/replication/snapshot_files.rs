@@ -66,7 +66,8 @@ impl SnapshotFile {
         if file.size()? != self.bytes {
             return Ok(false);
         }
-        let (mut crc, mut chunk) = (0, Vec::new());
+        let mut crc = 0;
+        let mut chunk = Vec::new();
         for position in (0..self.bytes).step_by(CHUNK_BYTES as usize) {
             chunk.resize(CHUNK_BYTES.min(self.bytes - position) as usize, 0);
             read_exact_at(&*file, &mut chunk, position)?;
@@ -185,7 +186,8 @@ impl RaftGroup {
         self.mark_sending_files();
         let group = self.clone();
         let read = spawn_blocking_io(move || {
-            let (disk, dir) = (group.log.disk(), group.log.dir());
+            let disk = group.log.disk();
+            let dir = group.log.dir();
             if position == 0 && !group.verify_file(&file)? {
                 return Err(io::Error::other(format!(
                     "its file {} is corrupt",
@@ -237,7 +239,8 @@ pub async fn fetch_snapshot_files(
                     CHUNK_TIMEOUT,
                 )
                 .await;
-            let (chunk, path) = (chunk.map_err(io::Error::other)?, path.clone());
+            let chunk = chunk.map_err(io::Error::other)?;
+            let path = path.clone();
             run_on_disk(log, move |disk, _| {
                 write_all_at(&*disk.open(&path)?, &mut [IoSlice::new(&chunk)], position)
             })

@@ -335,7 +335,8 @@ impl StateMachineAdapter {
     /// Returns the snapshot that precedes the log, if any entry is purged, and the last applied entry. The state in the
     /// snapshot may reach as far as that entry.
     pub(super) fn backup_snapshot(&self) -> io::Result<(Option<Bytes>, Option<RaftIndex>)> {
-        let (progress, bounds) = (self.progress.lock(), self.log.bounds());
+        let progress = self.progress.lock();
+        let bounds = self.log.bounds();
         let purged = bounds.purged.map(|(term, index)| AppliedPosition {
             log_id: log_id(term.0, index.0),
             end: bounds.start_offset,

@@ -46,7 +46,8 @@ impl TermValidator {
     /// When the vote's term is too far ahead of the current term. A replica that has not seen an election yet accepts
     /// any term.
     pub(super) fn check(&self, vote: &Vote) -> Result<(), ImpossibleTermError> {
-        let (received, current) = (vote.leader_id.term, self.0.load(Ordering::Acquire));
+        let received = vote.leader_id.term;
+        let current = self.0.load(Ordering::Acquire);
         if current > 0 && received.saturating_sub(current) > TERM_JUMP_MAX {
             return Err(ImpossibleTermError { received, current });
         }

@@ -308,7 +308,8 @@ async fn a_replica_with_the_maximum_term_can_elect_again() {
 }
 
 fn open_log(disk: &MemoryDisk) -> Log {
-    let (dir, clock) = (Path::new("/partition_0.log"), SystemClock::shared());
+    let dir = Path::new("/partition_0.log");
+    let clock = SystemClock::shared();
     let opened = Log::open(Arc::new(disk.clone()), dir, LogOptions::default(), clock);
     opened.expect("it opens").0
 }
@@ -327,7 +328,8 @@ async fn a_single_replica_rejects_writes_after_a_failed_sync_until_restart() {
         .write(command(), Duration::from_secs(9))
         .await
         .expect("it is written");
-    let (term, applied) = (group.view().term, group.applied());
+    let term = group.view().term;
+    let applied = group.applied();
     disk.fail("sync", ".log", 0, io::ErrorKind::Other);
     let proposed = group
         .propose(command(), term)
@@ -474,7 +476,8 @@ async fn a_single_replica_behaves_the_same_with_and_without_openraft() {
     let mut results = Vec::new();
     for with_raft in [false, true] {
         let (group, state_machine) = recording_group(with_raft).await;
-        let (mut proposed, mut responses) = (Vec::new(), Vec::new());
+        let mut proposed = Vec::new();
+        let mut responses = Vec::new();
         for number in 1..=100 {
             let mut body = RecordBatchBuilder::default();
             // The batch size varies so that both ways of writing are tested: only small batches are written in the

@@ -74,13 +74,15 @@ fn are_in_order<'a>(
     first: Option<u64>,
     leader_term: u64,
 ) -> bool {
-    let (mut next, mut term) = (first, 0);
+    let mut next = first;
+    let mut term = 0;
     for id in ids {
         let follows = next.is_none_or(|next| next == id.index);
         if !follows || !(term..=leader_term).contains(&id.leader_id.term) {
             return false;
         }
-        (next, term) = (Some(id.index + 1), id.leader_id.term);
+        next = Some(id.index + 1);
+        term = id.leader_id.term;
     }
     true
 }

@@ -116,7 +116,8 @@ pub(super) async fn clean(
         plan.purge = plan.purge.max(Some(interrupted.next()));
     }
     let purge = {
-        let (partition, plan) = (partition.clone(), plan.clone());
+        let partition = partition.clone();
+        let plan = plan.clone();
         spawn_blocking_io(move || last_purged_entry(&partition, &plan)).await?
     };
     let end = purge.map_or(partition.base().end(), |(_, end)| end);
@@ -132,7 +133,9 @@ pub(super) async fn clean(
         ..plan
     };
     let cleaner = {
-        let (partitions, partition, plan) = (partitions.clone(), partition.clone(), plan.clone());
+        let partitions = partitions.clone();
+        let partition = partition.clone();
+        let plan = plan.clone();
         Arc::new(spawn_blocking_io(move || Cleaner::new(&partitions, partition, plan, end)).await?)
     };
 
@@ -140,7 +143,8 @@ pub(super) async fn clean(
     crate::series::flush_before(partition, end).await?;
     let mut remote_result = Ok(());
     for file in partition.base().files.clone() {
-        let (stale, is_remote) = (file.clone(), file.stored.object.is_some());
+        let stale = file.clone();
+        let is_remote = file.stored.object.is_some();
         let rewritten = match cleaner
             .run(move |cleaner| cleaner.needs_rewrite(&stale))
             .await
@@ -176,7 +180,8 @@ pub(super) async fn clean(
         let files = partition.base().files.clone();
         let is_mergeable = |[first, second]: &&[Arc<BaseFile>; 2]| {
             let is_local = first.stored.object.is_none() && second.stored.object.is_none();
-            let (first, second) = (first.stored.bytes, second.stored.bytes);
+            let first = first.stored.bytes;
+            let second = second.stored.bytes;
             is_local && first + second <= cleaner.file_bytes_max && first <= MERGE_RATIO * second
         };
         let Some(pair) = files.array_windows().find(is_mergeable) else {
@@ -218,10 +223,8 @@ fn last_purged_entry(
     partition: &Partition,
     plan: &CleanupPlan,
 ) -> io::Result<Option<(RaftIndex, Offset)>> {
-    let (log, offset) = (
-        &partition.log,
-        plan.start.max(plan.compaction_end.unwrap_or_default()),
-    );
+    let log = &partition.log;
+    let offset = plan.start.max(plan.compaction_end.unwrap_or_default());
     let Some(stable) = last_stable_entry(partition) else {
         return Ok(None);
     };
@@ -285,7 +288,8 @@ impl Cleaner {
     /// Fills `newest` with the records up to `end`, as far as memory allows. Returns the offset that it has reached.
     fn read_keys(&mut self, end: Offset) -> Result<Offset, StoreError> {
         let mut next = Offset(self.partition.base().bounds.compacted_end).max(self.plan.start);
-        let (mut bytes, mut buffer) = (0, Vec::new());
+        let mut bytes = 0;
+        let mut buffer = Vec::new();
         while next < end && bytes < KEYS_BYTES_MAX {
             let batches = match reader::read(&self.partition, next, self.partition.end()) {
                 Err(StoreError::Gap(gap)) => {
@@ -383,7 +387,8 @@ impl Cleaner {
                 }
                 Err(error) => match reader::base_error(&self.partition, &error) {
                     StoreError::Gap(gap) => {
-                        let (offsets, is_recorded) = (next..gap.resume, error.is_recorded_loss);
+                        let offsets = next..gap.resume;
+                        let is_recorded = error.is_recorded_loss;
                         if !visit(ScanItem::Loss {
                             offsets,
                             is_recorded,
@@ -400,10 +405,11 @@ impl Cleaner {
     }
 
     fn needs_rewrite(&self, file: &BaseFile) -> io::Result<bool> {
-        let (Range { start: first, end }, start) =
-            (file.stored.first..file.stored.end, self.plan.start.0);
+        let Range { start: first, end } = file.stored.first..file.stored.end;
+        let start = self.plan.start.0;
         if end <= start {
-            let (records, required) = (file.records(), self.required.count(first..end));
+            let records = file.records();
+            let required = self.required.count(first..end);
             let is_backlog = file.stored.object.map_or(file.stored.bytes, |it| it.bytes)
                 > SMALL_FILE_BYTES
                 && file
@@ -509,7 +515,8 @@ impl Cleaner {
             let Some(last) = batches.last() else { break };
             next = self.next_candidate(last.header.end_offset());
             if next < end && writer.bytes() >= self.file_bytes_max {
-                (upto, end) = (last.header.index, last.header.end_offset());
+                upto = last.header.index;
+                end = last.header.end_offset();
             }
         }
         if upto >= log.open_segment_start() {

@@ -99,10 +99,8 @@ fn unflushed_bytes(partitions: &Partitions) -> u64 {
 impl RetentionTask {
     /// Checks the disk every second until `stop` is cancelled.
     pub(super) async fn run_disk_checks(&self, stop: &CancellationToken) {
-        let (defaults, default_partitions) = (
-            self.partitions.configured_defaults,
-            &self.partitions.default,
-        );
+        let defaults = self.partitions.configured_defaults;
+        let default_partitions = &self.partitions.default;
         let limit_queues = |bytes_max: u64| {
             let share = bytes_max / default_partitions.len() as u64;
             let bytes = defaults.retention.bytes.unwrap_or(u64::MAX).min(share);
@@ -122,9 +120,11 @@ impl RetentionTask {
             .iter()
             .all(|it| it.log.bounds().end_offset.0 == 0);
         let mut capacity = DiskCapacity::new(if is_empty { 0 } else { disk_bytes });
-        let (mut low_space, mut warned) = (LowSpaceCounter(0), false);
+        let mut low_space = LowSpaceCounter(0);
+        let mut warned = false;
         loop {
-            let (free, used) = (self.free_bytes(), used_bytes(&self.partitions));
+            let free = self.free_bytes();
+            let used = used_bytes(&self.partitions);
             if let Some(free) = free {
                 capacity.observe((free + used).saturating_sub(unflushed_bytes(&self.partitions)));
             }
@@ -155,7 +155,8 @@ impl RetentionTask {
     }
 
     fn shares(&self) -> Vec<DiskShare> {
-        let (streams, mut shares) = (self.partitions.streams(), BTreeMap::<_, DiskShare>::new());
+        let streams = self.partitions.streams();
+        let mut shares = BTreeMap::<_, DiskShare>::new();
         for partition in self.partitions.all().iter() {
             let stream = streams.for_partition(partition.id);
             let Some(stream) =
@@ -191,7 +192,8 @@ impl RetentionTask {
     /// Sets how many more bytes each partition accepts. A stream without limits may use the space that is free, and its
     /// guaranteed share even if other streams must then delete records.
     fn renew_quotas(&self, bytes_max: u64, used: u64) {
-        let (shares, warn_bytes) = (self.shares(), bytes_max / 100 * WARN_PERCENT);
+        let shares = self.shares();
+        let warn_bytes = bytes_max / 100 * WARN_PERCENT;
         let count = shares
             .iter()
             .filter(|share| !share.unlimited.is_empty())
@@ -229,10 +231,8 @@ impl RetentionTask {
                 && unstable(partition) >= unstable_bytes / unstable_count
         };
         for share in &shares {
-            let (quota, partitions) = (
-                guaranteed(share).min(obtainable / count),
-                share.unlimited.len() as u64,
-            );
+            let quota = guaranteed(share).min(obtainable / count);
+            let partitions = share.unlimited.len() as u64;
             for partition in &share.unlimited {
                 partition.set_quota(quota / partitions);
                 partition.set_tombstone_quota(tombstone_bytes / count / partitions);
@@ -271,11 +271,10 @@ impl RetentionTask {
             share
                 .deletable
                 .sort_by_cached_key(|partition| Reverse(deletable_bytes(partition)));
-            let (partition, rolls) = (
-                &share.deletable[0],
-                !self.partitions.is_default(share.deletable[0].id),
-            );
-            let (largest, start) = (partition.clone(), partition.start());
+            let partition = &share.deletable[0];
+            let rolls = !self.partitions.is_default(share.deletable[0].id);
+            let largest = partition.clone();
+            let start = partition.start();
             let plan = spawn_blocking_io(move || {
                 // Segments are sized for the partitions of `default`. The open ones of many more could fill the disk.
                 if rolls && largest.log.open_segment_start() <= largest.log.bounds().first {
@@ -325,7 +324,8 @@ impl RetentionTask {
                 return warned;
             }
             if !warned {
-                let (used, bytes_max) = (used >> 20, bytes_max >> 20);
+                let used = used >> 20;
+                let bytes_max = bytes_max >> 20;
                 let text = format!(
                     "records take {used} MiB of the {bytes_max} MiB that they may use on this disk, and the oldest records are deleted when they need more: give the broker a larger disk, or lower --retention or --retention-size"
                 );

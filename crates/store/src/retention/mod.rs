@@ -133,7 +133,8 @@ impl RetentionTask {
         let mut schedules = BTreeMap::new();
         // The first round starts at once, to finish any purge that a crash has interrupted.
         loop {
-            let (partitions, now) = (self.partitions.clone(), Instant::now());
+            let partitions = self.partitions.clone();
+            let now = Instant::now();
             let planned = spawn_blocking_io(move || {
                 Ok((plan_round(&partitions, &mut schedules, now), schedules))
             });
@@ -183,7 +184,8 @@ impl RetentionTask {
     }
 
     async fn clean(&self, partition: &Arc<Partition>, plan: CleanupPlan) {
-        let (id, before) = (partition.id, partition.start());
+        let id = partition.id;
+        let before = partition.start();
         match cleaner::clean(&self.partitions, partition, plan).await {
             Err(error) if !partition.stop.is_cancelled() => {
                 self.events.warn(
@@ -208,7 +210,8 @@ fn plan_round(
     schedules: &mut BTreeMap<PartitionId, PartitionSchedule>,
     now: Instant,
 ) -> Vec<PlannedCleanup> {
-    let (streams, mut plans) = (partitions.streams(), Vec::new());
+    let streams = partitions.streams();
+    let mut plans = Vec::new();
     schedules.retain(|id, _| partitions.replica(*id).is_some());
     for partition in partitions.all().iter() {
         let Some(stream) = streams
@@ -271,7 +274,8 @@ impl PartitionSchedule {
         keeps_tombstones: impl FnOnce() -> bool,
         now: Instant,
     ) -> Option<CleanupPlan> {
-        let (base, bounds) = (partition.base(), partition.log.bounds());
+        let base = partition.base();
+        let bounds = partition.log.bounds();
         // Without its index, neither the age nor the size of an object is known.
         if base.files.iter().any(|file| file.lacks_index()) {
             return None;
@@ -450,7 +454,8 @@ fn plan_for_limits(partition: &Partition, retention: &Retention) -> CleanupPlan 
         if excess == 0 {
             break;
         }
-        (plan.start, excess) = (end, excess.saturating_sub(bytes));
+        plan.start = end;
+        excess = excess.saturating_sub(bytes);
     }
     plan
 }

@@ -64,7 +64,8 @@ fn state_records(
     if related.iter().all(|other| other.id != partition.id) {
         return Ok(Vec::new());
     }
-    let (mut required, mut unless_final) = (Vec::new(), Vec::new());
+    let mut required = Vec::new();
+    let mut unless_final = Vec::new();
     let patterns = STATE_TOPICS
         .iter()
         .filter_map(|text| Pattern::new(text).ok());
@@ -105,10 +106,8 @@ pub async fn release_older(
     partitions: Vec<Arc<PartitionProxy>>,
     patterns: Vec<Pattern>,
 ) -> Result<BTreeMap<String, (u64, PartitionId)>, StoreError> {
-    let (found, mut newest) = (
-        query_all(partitions, &RetainedQuery(patterns)).await?,
-        BTreeMap::new(),
-    );
+    let found = query_all(partitions, &RetainedQuery(patterns)).await?;
+    let mut newest = BTreeMap::new();
     for (proxy, entry) in found
         .iter()
         .flat_map(|(proxy, entries)| entries.iter().map(move |it| (proxy, it)))
@@ -142,11 +141,9 @@ pub(super) async fn release_superseded(
     partition: &Partition,
     below: Offset,
 ) -> Result<(), StoreError> {
-    let (streams, now_us, mut by_stream) = (
-        partitions.streams(),
-        partition.now_us(),
-        BTreeMap::<_, Vec<_>>::new(),
-    );
+    let streams = partitions.streams();
+    let now_us = partition.now_us();
+    let mut by_stream = BTreeMap::<_, Vec<_>>::new();
     let is_clock_steady = partition.has_steady_clock();
     for (topic, entry) in partition.retained().before(below) {
         let stream = streams.for_topic(&topic);

@@ -90,9 +90,10 @@ impl TieringTask {
             let text = "this directory was restored from a backup, so the broker deletes nothing in the object store. If the original is gone for good, stop the broker, and set \"is_restored\" to false in broker.json";
             self.events.warn("tiering", text.to_owned());
         }
-        let (mut states, mut next_probe) =
-            (BTreeMap::<PartitionId, TieringState>::new(), Instant::now());
-        let (mut pause, mut deleted_partitions) = (Duration::ZERO, 0);
+        let mut states = BTreeMap::<PartitionId, TieringState>::new();
+        let mut next_probe = Instant::now();
+        let mut pause = Duration::ZERO;
+        let mut deleted_partitions = 0;
         while stop.run_until_cancelled(sleep(pause)).await.is_some() {
             let mut result = Ok(false);
             let streams = self.partitions.streams();
@@ -159,7 +160,8 @@ impl TieringTask {
         states: &mut BTreeMap<PartitionId, TieringState>,
         stop: &CancellationToken,
     ) -> io::Result<bool> {
-        let (streams, defaults) = (self.partitions.streams(), self.partitions.stream_defaults());
+        let streams = self.partitions.streams();
+        let defaults = self.partitions.stream_defaults();
         let disk_bytes = self.stats.disk_bytes_max.get().cast_unsigned();
         let is_pressed = disk_bytes > 0
             && super::disk::used_bytes(&self.partitions) > disk_bytes / 100 * DISK_PRESSURE_PERCENT;
@@ -209,7 +211,8 @@ impl TieringTask {
 
     /// Replaces the first entries of the log by a committed object. Returns whether the log has become shorter.
     async fn purge_uploaded(&self, partition: &Arc<Partition>) -> io::Result<bool> {
-        let (remote, first) = (partition.remote_log(), partition.log.bounds().first);
+        let remote = partition.remote_log();
+        let first = partition.log.bounds().first;
         let next = remote
             .segments
             .partition_point(|it| it.last_index < first.0);
@@ -419,10 +422,8 @@ impl TieringTask {
             .cast_signed()
             .saturating_sub(kept_ms)
             .div_euclid(DAY_MS);
-        let (tsdb, deleted_day) = (
-            &partition.series().tsdb,
-            partition.remote_log().last_deleted_day,
-        );
+        let tsdb = &partition.series().tsdb;
+        let deleted_day = partition.remote_log().last_deleted_day;
         let blocks = tsdb.manifest().blocks;
         let is_due = |it: &BlockMeta| {
             !it.is_remote
@@ -435,7 +436,8 @@ impl TieringTask {
         let Some(&[block]) = days.find(|day| matches!(day, [block] if is_due(block))) else {
             return Ok(false);
         };
-        let (dir, name) = (partition.base_dir().clone(), block.file_name());
+        let dir = partition.base_dir().clone();
+        let name = block.file_name();
         let is_uploaded = spawn_blocking_io(move || {
             // Another replica has usually written the same block.
             if dir.remote.verify(&name, block.bytes, block.crc).is_ok() {
@@ -576,7 +578,8 @@ fn read_records(
     let Some((mut next, end)) = range.filter(|(start, end)| start < end) else {
         return Ok(None);
     };
-    let (mut writer, start) = (BaseFileWriter::for_object(), next.0);
+    let mut writer = BaseFileWriter::for_object();
+    let start = next.0;
     let aborted = partition.transactions().aborted().unwrap_or_default();
     let in_doubt = partition.transactions().in_doubt();
     while next < end {

@@ -30,10 +30,8 @@ pub fn read_records(
     mut visit: impl FnMut(Range<Offset>, &[Batch]) -> Result<bool, StoreError>,
 ) -> Result<(), StoreError> {
     let predicate = |topic: &str| is_sample_topic(topic.as_bytes());
-    let (mut search, mut read_ahead) = (
-        partition.log.topic_search(&predicate),
-        ReadAheadSize::default(),
-    );
+    let mut search = partition.log.topic_search(&predicate);
+    let mut read_ahead = ReadAheadSize::default();
     while next < end {
         let found = match partition.series().has_samples_from(next.0) {
             false => end,
@@ -63,13 +61,15 @@ pub fn catch_up(
     partition: &Partition,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<bool, StoreError> {
-    let (series, end) = (partition.series(), partition.end());
+    let series = partition.series();
+    let end = partition.end();
     while series.tsdb.next_offset() < end.0 {
         if is_cancelled() {
             return Ok(false);
         }
         // The lock is released now and then, so that a waiting caller can notice that it is done or cancelled.
-        let (_guard, mut reads) = (series.append_lock.lock(), 0);
+        let _guard = series.append_lock.lock();
+        let mut reads = 0;
         let start = Offset(series.tsdb.next_offset());
         let result = read_records(partition, start..end, |offsets, batches| {
             reads += 1;
@@ -140,7 +140,8 @@ fn append(
 /// Continues after records that no replica has.
 fn skip_gap(partition: &Partition, resume: Offset) {
     let mut appender = partition.series().tsdb.appender();
-    let (id, next) = (partition.id, appender.next_offset());
+    let id = partition.id;
+    let next = appender.next_offset();
     if (1..resume.0).contains(&next) {
         tracing::warn!(
             "partition {id}: the samples from offset {next} up to {resume} are missing in the series store"
@@ -165,7 +166,8 @@ pub(super) fn log_time_ms(partition: &Partition) -> i64 {
 pub async fn flush(partition: &Arc<Partition>) -> io::Result<()> {
     let flushed = partition.clone();
     spawn_blocking_io(move || {
-        let (tsdb, now_ms) = (&flushed.series().tsdb, log_time_ms(&flushed));
+        let tsdb = &flushed.series().tsdb;
+        let now_ms = log_time_ms(&flushed);
         tsdb.expire_series(now_ms);
         tsdb.flush(now_ms, &|| flushed.stop.is_cancelled())
     })

@@ -208,12 +208,10 @@ impl SeriesTasks {
         {
             let partitions = self.partitions();
             for partition in &partitions {
-                let (series, end, behind, stop) = (
-                    partition.series(),
-                    partition.end(),
-                    partition.clone(),
-                    stop.clone(),
-                );
+                let series = partition.series();
+                let end = partition.end();
+                let behind = partition.clone();
+                let stop = stop.clone();
                 // Most rounds of an idle broker need no thread.
                 let is_idle = series
                     .append_lock
@@ -292,7 +290,8 @@ impl SeriesTasks {
     }
 
     async fn maintain(&self, stop: &CancellationToken) {
-        let (mut last_error, mut overdue) = (None, None);
+        let mut last_error = None;
+        let mut overdue = None;
         let mut expired_at = Instant::now();
         while stop
             .run_until_cancelled(timeout(ROUND_INTERVAL, self.shared.flush_needed.notified()))
@@ -378,9 +377,8 @@ impl SeriesTasks {
             *days.entry(block.day()).or_default() += block.bytes;
         }
         let config = self.effective_config();
-        let (stats, stores) = (&self.stats.series, || {
-            partitions.iter().map(|partition| &partition.series().tsdb)
-        });
+        let stats = &self.stats.series;
+        let stores = || partitions.iter().map(|partition| &partition.series().tsdb);
         stats.active.set(
             stores()
                 .map(|tsdb| tsdb.stats().active_series.count as i64)

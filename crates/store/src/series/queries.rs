@@ -48,7 +48,8 @@ impl<Q: SeriesQuery> PartitionQuery for Q {
     }
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<Q::Output, StoreError> {
-        let (query, replica) = (self.clone(), replica.clone());
+        let query = self.clone();
+        let replica = replica.clone();
         let permit = replica
             .series()
             .shared
@@ -218,7 +219,8 @@ impl SeriesQuery for SelectQuery {
             &matchers.collect::<Vec<_>>(),
             &mut set,
         )?;
-        let (mut selected, mut exporter) = (set.into_series(), SeriesExporter::default());
+        let mut selected = set.into_series();
+        let mut exporter = SeriesExporter::default();
         selected.retain(|series| *series.labels.encoded() > *self.after);
         selected.sort_unstable_by(|one, other| one.labels.encoded().cmp(other.labels.encoded()));
         for series in &selected {
@@ -248,7 +250,8 @@ impl SeriesQuery for RecentSamplesQuery {
     type Output = foldhash::HashMap<String, Vec<i64>>;
 
     fn read(&self, replica: &Partition, budget: &Budget) -> Result<Self::Output, StoreError> {
-        let (mut found, bytes) = (Self::Output::default(), std::cell::Cell::new(0));
+        let mut found = Self::Output::default();
+        let bytes = std::cell::Cell::new(0);
         let mut sink = SampleVisitor(|key: &str, ms, _: SampleValue<'_>| {
             if self.times.contains(&ms) {
                 if !found.contains_key(key) {

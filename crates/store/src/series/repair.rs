@@ -66,9 +66,12 @@ pub async fn serve_blocks(partition: &Arc<Partition>, body: &[u8]) -> Result<Byt
 
 /// Repairs the blocks of a partition that are known to be corrupt. The caller holds the lock on its files.
 pub(super) async fn repair(partition: &Arc<Partition>, events: &EventLog) -> io::Result<()> {
-    let (tsdb, id, mut result) = (&partition.series().tsdb, partition.id, Ok(()));
+    let tsdb = &partition.series().tsdb;
+    let id = partition.id;
+    let mut result = Ok(());
     'blocks: for block in tsdb.corrupt_blocks() {
-        let (name, mut reason) = (block.file_name(), "there is no other replica".to_owned());
+        let name = block.file_name();
+        let mut reason = "there is no other replica".to_owned();
         let marker = partition.log.dir().join(format!("{name}{LOST_SUFFIX}"));
         for peer in partition.peers.others() {
             match fetch_day(partition, peer.id, &block).await {
@@ -87,7 +90,8 @@ pub(super) async fn repair(partition: &Arc<Partition>, events: &EventLog) -> io:
                 Err(error) => reason = format!("broker {}: {error}", peer.id),
             }
         }
-        let (disk, path) = (partition.log.disk().clone(), marker.clone());
+        let disk = partition.log.disk().clone();
+        let path = marker.clone();
         if spawn_blocking_io(move || disk.open_read(&path))
             .await
             .is_ok()
@@ -116,10 +120,8 @@ async fn fetch_day(
     peer: BrokerId,
     corrupt: &BlockMeta,
 ) -> io::Result<Vec<BlockMeta>> {
-    let (group, next_offset) = (
-        partition.group().id(),
-        partition.series().tsdb.manifest().next_offset,
-    );
+    let group = partition.group().id();
+    let next_offset = partition.series().tsdb.manifest().next_offset;
     let request = serde_json::to_vec(&FetchBlocksRequest {
         day: corrupt.day(),
         next_offset,

@@ -64,7 +64,8 @@ impl Assignment {
         for broker in target {
             self.holders.entry(*broker).or_insert(version);
         }
-        (self.target, self.version) = (target.to_vec(), version);
+        self.target = target.to_vec();
+        self.version = version;
         // A new preferred leader needs no change of the members.
         if [self.replicas.len(), target.len()] == [self.holders.len(); 2] {
             self.replicas = target.to_vec();
@@ -74,6 +75,8 @@ impl Assignment {
     pub(super) fn complete(&mut self, floor: (u64, u64), version: u64) {
         self.holders
             .retain(|broker, _| self.target.contains(broker));
-        (self.replicas, self.version, self.floor) = (self.target.clone(), version, Some(floor));
+        self.replicas = self.target.clone();
+        self.version = version;
+        self.floor = Some(floor);
     }
 }

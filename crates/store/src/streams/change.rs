@@ -406,7 +406,8 @@ impl StreamTable {
             let text = format!("1 to {NEW_PARTITIONS_MAX} partitions can be created at a time");
             return Err(StoreError::Invalid(text));
         }
-        let (owned, total) = (self.partitions_of(&stream.owner), self.owners.len());
+        let owned = self.partitions_of(&stream.owner);
+        let total = self.owners.len();
         if !stream.owner.is_empty() && owned + count > ACCOUNT_PARTITIONS_MAX {
             return Err(StoreError::Refused(format!(
                 "the streams of {} have {owned} partitions, and the quota of an account is {ACCOUNT_PARTITIONS_MAX}: delete a stream, or ask an administrator to create this one",

@@ -219,7 +219,8 @@ pub struct StreamTable {
 
 impl From<StoredStreams> for StreamTable {
     fn from(stored: StoredStreams) -> Self {
-        let (mut claims, mut claim_prefixes) = (PatternTree::new(), Vec::new());
+        let mut claims = PatternTree::new();
+        let mut claim_prefixes = Vec::new();
         let mut owners = BTreeMap::new();
         for (index, stream) in stored.streams.iter().enumerate() {
             owners.extend(stream.partitions().map(|id| (id, index)));

@@ -158,10 +158,8 @@ impl<'a> PlacementPlanner<'a> {
     /// Returns the rank of a broker as a further replica beside `others`. Lower is better.
     fn rank(&self, stream: u64, broker: u64, others: &[u64]) -> impl Ord + use<> {
         let state = &self.brokers[&broker];
-        let (rack, counts) = (
-            rack_peers(self.brokers, broker, others),
-            self.replicas.get(stream, broker),
-        );
+        let rack = rack_peers(self.brokers, broker, others);
+        let counts = self.replicas.get(stream, broker);
         (
             state.is_leaving(),
             state.liveness,
@@ -385,7 +383,8 @@ mod tests {
             if planned.is_empty() {
                 return copied;
             }
-            let (mut stored, mut incoming) = (table.stored.clone(), BTreeMap::<u64, usize>::new());
+            let mut stored = table.stored.clone();
+            let mut incoming = BTreeMap::<u64, usize>::new();
             for (id, target) in planned {
                 let old = &table.assignment(id).expect("assigned").replicas;
                 target
@@ -397,7 +396,8 @@ mod tests {
                     .insert(id.0, Assignment::new(target, 1, 1).into());
             }
             assert!(incoming.values().all(|count| *count <= 2), "{incoming:?}");
-            (copied, *table) = (copied + incoming.values().sum::<usize>(), stored.into());
+            copied = copied + incoming.values().sum::<usize>();
+            *table = stored.into();
         }
         panic!("the rebalancing does not end");
     }
@@ -415,7 +415,8 @@ mod tests {
 
     #[test]
     fn new_brokers_get_an_equal_share_and_nothing_else_is_copied() {
-        let (mut table, grown) = (table(&brokers(3, 3), 12), brokers(6, 3));
+        let mut table = table(&brokers(3, 3), 12);
+        let grown = brokers(6, 3);
         assert_eq!(counts(&table, &brokers(3, 3), 1), [4; 3]);
         assert_eq!(rebalance(&mut table, &grown), 18);
         assert_eq!(counts(&table, &grown, 3), [6; 6]);

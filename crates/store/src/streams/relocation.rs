@@ -20,13 +20,11 @@ impl StreamTable {
                 .iter_mut()
                 .for_each(|range| range.members.clear());
         }
-        let (unplaced, brokers) = (
-            Self::from(stored.clone()),
-            brokers
-                .iter()
-                .map(|id| (*id, PlacementBroker::default()))
-                .collect(),
-        );
+        let unplaced = Self::from(stored.clone());
+        let brokers = brokers
+            .iter()
+            .map(|id| (*id, PlacementBroker::default()))
+            .collect();
         let mut planner = PlacementPlanner::new(&unplaced, &brokers);
         for stream in unplaced.iter().filter(|stream| !stream.is_on_all_brokers()) {
             for id in stream.partitions() {

@@ -22,7 +22,8 @@ impl BatchWriter {
     /// that method has named them, whose messages may not all be stored, each with the reason.
     #[boxed]
     pub async fn flush_by_topic(&mut self) -> Vec<(PartitionId, StoreError)> {
-        let (mut bodies, mut failed) = (Vec::new(), Vec::new());
+        let mut bodies = Vec::new();
+        let mut failed = Vec::new();
         let appends = self.submit_with(|body| bodies.push(body.clone())).await;
         for (append, body) in appends.into_iter().zip(bodies) {
             let partition = append.partition;

@@ -131,13 +131,12 @@ impl ChunkMeta {
                 .and_then(|it| i64::try_from(it).ok())
                 .filter(|it| *it < limit)
         };
-        let (count, start_ms) = (
-            below(SAMPLES_MAX as i64 + 1).filter(|count| *count > 0)?,
-            below(DAY_MS)?,
-        );
+        let count = below(SAMPLES_MAX as i64 + 1).filter(|count| *count > 0)?;
+        let start_ms = below(DAY_MS)?;
         let first_ms = day.checked_mul(DAY_MS)?.checked_add(start_ms)?;
         let last_ms = first_ms.checked_add(below(DAY_MS - start_ms)?)?;
-        let (times, kind) = (FrameRef::decode(reader)?, reader.unsigned()?);
+        let times = FrameRef::decode(reader)?;
+        let kind = reader.unsigned()?;
         let values = match kind {
             0 => ChunkValues::Constant(reader.float()?),
             1 | 2 => ChunkValues::Numbers(FrameRef::decode(reader)??),

@@ -136,7 +136,8 @@ impl BlockCache {
     /// Creates a cache for this many bytes of pages.
     #[must_use]
     pub fn new(bytes: usize) -> Self {
-        let (hasher, pages) = (FixedState::default(), bytes / writer::PAGE_BYTES);
+        let hasher = FixedState::default();
+        let pages = bytes / writer::PAGE_BYTES;
         Self {
             pages: Cache::with(
                 pages,

@@ -66,17 +66,17 @@ impl SeriesCursor<'_> {
             self.end_id = pages
                 .get(after)
                 .map_or(block.meta.series, |entry| split_page_entry(entry).0);
-            (self.page, self.position, self.next_id) = (block.page(frame)?, 0, first_id);
+            self.page = block.page(frame)?;
+            self.position = 0;
+            self.next_id = first_id;
         }
         let mut reader = VarintReader::new(&self.page[self.position..]);
         for _ in self.next_id..id {
             block.check(reader.bytes().and(reader.bytes()))?;
         }
         let entry = block.check(reader.text().zip(reader.bytes()))?;
-        (self.position, self.next_id) = (
-            self.page.len() - reader.remaining().len(),
-            id.saturating_add(1),
-        );
+        self.position = self.page.len() - reader.remaining().len();
+        self.next_id = id.saturating_add(1);
         Ok(entry)
     }
 }
@@ -170,7 +170,8 @@ impl Block {
         from: &[u8],
         mut visit: impl FnMut(u32, &[u8], &[u8]) -> Option<ControlFlow<()>>,
     ) -> Result<(), TsdbError> {
-        let (mut low, mut high) = (0, pages.len());
+        let mut low = 0;
+        let mut high = pages.len();
         while high - low > 1 {
             let middle = low.midpoint(high);
             let page = self.page(split_page_entry(&pages[middle]).1)?;
@@ -201,10 +202,8 @@ impl Block {
         from: &str,
         mut visit: impl FnMut(&str, &[u8]) -> Option<bool>,
     ) -> Result<(), TsdbError> {
-        let (footer, from) = (
-            self.footer()?,
-            [name.as_bytes(), &[SEPARATOR], from.as_bytes()].concat(),
-        );
+        let footer = self.footer()?;
+        let from = [name.as_bytes(), &[SEPARATOR], from.as_bytes()].concat();
         self.scan(self.check(tables(&footer))?[1], &from, |_, key, ids| {
             let continues = match key.strip_prefix(&from[..=name.len()]) {
                 Some(value) => visit(std::str::from_utf8(value).ok()?, ids)?,
@@ -304,7 +303,8 @@ impl Block {
 
     /// Returns the id of the series with these encoded labels.
     pub fn find(&self, encoded: &str) -> Result<Option<u32>, TsdbError> {
-        let (footer, mut found) = (self.footer()?, None);
+        let footer = self.footer()?;
+        let mut found = None;
         self.scan(
             self.check(tables(&footer))?[0],
             encoded.as_bytes(),
@@ -328,7 +328,8 @@ impl Block {
                 Some(true)
             });
         }
-        let (footer, mut from) = (self.footer()?, Some(Vec::new()));
+        let footer = self.footer()?;
+        let mut from = Some(Vec::new());
         while let Some(key) = from.take() {
             self.scan(self.check(tables(&footer))?[1], &key, |_, found, _| {
                 let name = found.split(|byte| *byte == SEPARATOR).next()?;
@@ -369,7 +370,9 @@ pub fn decode_chunk(
     out: &mut Samples,
     with_frame: impl Fn(FrameRef, &mut dyn FnMut(&[u8]) -> Option<()>) -> Result<Option<()>, TsdbError>,
 ) -> Result<Option<()>, TsdbError> {
-    let (start, first_ms, last_ms) = (out.times.len(), chunk.info.first_ms, chunk.info.last_ms);
+    let start = out.times.len();
+    let first_ms = chunk.info.first_ms;
+    let last_ms = chunk.info.last_ms;
     let interval_ms = (last_ms - first_ms)
         .checked_div(chunk.count as i64 - 1)
         .unwrap_or_default();
@@ -383,7 +386,8 @@ pub fn decode_chunk(
             0.0
         },
     );
-    let (times, values) = (&mut out.times[start..], &mut out.values[start..]);
+    let times = &mut out.times[start..];
+    let values = &mut out.values[start..];
     if let Some(frame) = chunk.times
         && with_frame(frame, &mut |bytes| get_integers(bytes, times))?.is_none()
     {

@@ -240,7 +240,9 @@ impl BlockWriter {
     }
 
     fn add_chunk(&mut self, samples: &Samples, times: &[i64], values: &[f64]) -> io::Result<()> {
-        let (first_ms, last_ms, mut summary) = (times[0], times[times.len() - 1], None);
+        let first_ms = times[0];
+        let last_ms = times[times.len() - 1];
+        let mut summary = None;
         let is_even = times
             .array_windows()
             .all(|[a, b]| b - a == times[1] - first_ms);
@@ -301,7 +303,8 @@ impl BlockWriter {
 
     /// Ends the current series, which has these encoded labels. They follow those of the previous series.
     pub fn finish_series(&mut self, encoded: &str) -> io::Result<()> {
-        let (id, mut key) = (self.series.entries, Vec::new());
+        let id = self.series.entries;
+        let mut key = Vec::new();
         for (name, value) in labels::decode(encoded) {
             key.clear();
             key.extend(name.bytes().chain([SEPARATOR]).chain(value.bytes()));
@@ -379,7 +382,8 @@ fn chunk_length(samples: &Samples, values: &[f64]) -> usize {
 
 /// Appends a byte that sets the column apart from one of numbers, the distinct objects, and the index of each sample.
 fn put_objects<'a>(objects: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
-    let (mut known, mut distinct) = (HashMap::default(), Vec::new());
+    let mut known = HashMap::default();
+    let mut distinct = Vec::new();
     let index = |object| {
         let count = known.len() as i64;
         *known.entry(object).or_insert_with(|| {

@@ -20,7 +20,8 @@ fn a_flush_or_compaction_that_fails_at_any_step_loses_nothing() {
         append(&tsdb, &labels("m", 1), wave(0));
         flush(&tsdb);
         append(&tsdb, &labels("m", 1), wave(100));
-        let (expected, saved) = (content(&tsdb).expect("readable"), tsdb.manifest());
+        let expected = content(&tsdb).expect("readable");
+        let saved = tsdb.manifest();
         disk.stop_after(operations);
         let is_flushed = tsdb.flush(START_MS, &|| false).is_ok();
         let is_complete = is_flushed && compact(&tsdb).is_ok();

@@ -67,9 +67,11 @@ fn select(tsdb: &Tsdb, matchers: &[LabelMatcher<'_>]) -> Result<Vec<SelectedSeri
 
 /// Reads everything, chunk by chunk. An object stands for the number that it spells.
 fn content(tsdb: &Tsdb) -> Result<Content, TsdbError> {
-    let (mut content, mut samples) = (Content::new(), aklight_tsdb::Samples::default());
+    let mut content = Content::new();
+    let mut samples = aklight_tsdb::Samples::default();
     for series in select(tsdb, &[])? {
-        let (chunks, mut previous_ms) = (series.chunks(&ALL)?, i64::MIN);
+        let chunks = series.chunks(&ALL)?;
+        let mut previous_ms = i64::MIN;
         for (index, info) in chunks.infos.iter().enumerate() {
             chunks.decode(index, &mut samples)?;
             assert_eq!(

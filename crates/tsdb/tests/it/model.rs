@@ -47,7 +47,8 @@ impl Record {
     }
 
     fn append(&self, tsdb: &Tsdb, offset: u64) {
-        let (mut appender, labels) = (tsdb.appender(), labels("m", self.series));
+        let mut appender = tsdb.appender();
+        let labels = labels("m", self.series);
         appender.begin_record(offset, START_MS);
         for (ms, value) in self.samples() {
             match self.series {

@@ -28,9 +28,8 @@ fn the_head_and_a_block_find_the_same_series_and_labels() {
     for _ in ["head", "block"] {
         let count =
             |matchers: &[LabelMatcher<'_>]| select(&tsdb, matchers).expect("readable").len();
-        let (name, ends_in_zero) = (LabelMatcher::equals(NAME, "a"), |value: &str| {
-            value.ends_with('0')
-        });
+        let name = LabelMatcher::equals(NAME, "a");
+        let ends_in_zero = |value: &str| value.ends_with('0');
         assert_eq!(
             [
                 count(&[]),
@@ -85,7 +84,8 @@ fn the_head_and_a_block_find_the_same_series_and_labels() {
 
 #[test]
 fn chunks_are_aligned_and_a_late_sample_costs_only_its_chunk_the_summary() {
-    let (tsdb, series) = (open(&MemoryDisk::new()), labels("m", 1));
+    let tsdb = open(&MemoryDisk::new());
+    let series = labels("m", 1);
     append(
         &tsdb,
         &series,
@@ -120,7 +120,8 @@ fn chunks_are_aligned_and_a_late_sample_costs_only_its_chunk_the_summary() {
 
 #[test]
 fn the_last_sample_is_found_wherever_it_is() {
-    let (tsdb, series) = (open(&MemoryDisk::new()), labels("m", 1));
+    let tsdb = open(&MemoryDisk::new());
+    let series = labels("m", 1);
     append(
         &tsdb,
         &series,

@@ -28,7 +28,8 @@ pub fn bar(theme: Theme, ratio: f64, width: u16) -> Vec<Span<'static>> {
         .round()
         .max(f64::from(u8::from(ratio > 0.0)));
     let halves = halves as usize;
-    let (full, half) = (halves / 2, halves % 2);
+    let full = halves / 2;
+    let half = halves % 2;
     let used = "━".repeat(full) + if half == 1 { "╸" } else { "" };
     let free = "─".repeat(width - full - half);
     vec![

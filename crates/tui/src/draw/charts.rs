@@ -83,7 +83,8 @@ pub fn draw(theme: Theme, spec: ChartSpec<'_>, now_ms: u64, frame: &mut Frame<'_
             .flat_map(|(points, _)| points)
             .map(|(_, y)| *y)
     };
-    let (lowest, highest) = (values().fold(0.0, f64::min), values().fold(0.0, f64::max));
+    let lowest = values().fold(0.0, f64::min);
+    let highest = values().fold(0.0, f64::max);
     let top = spec.scale.top(highest);
     // The top of the axis is limited to `max`, the value for full use of the resource, unless a sample is higher.
     let top = spec

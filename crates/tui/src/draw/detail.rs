@@ -165,7 +165,9 @@ fn chart_specs<'a>(
     container: &'a Container,
 ) -> [ChartSpec<'a>; 4] {
     let usage = &container.usage;
-    let (primary, second, dim) = (theme.primary_line(), theme.secondary_line(), theme.dim());
+    let primary = theme.primary_line();
+    let second = theme.secondary_line();
+    let dim = theme.dim();
     let charts = detail
         .charts
         .as_ref()

@@ -164,7 +164,8 @@ fn row<'a>(
     ];
     match usage.cpu.get() {
         Some(cpu) => {
-            let (used, cpus) = (percent(100.0 * cpu.utilization()), cpu.available());
+            let used = percent(100.0 * cpu.utilization());
+            let cpus = cpu.available();
             let peaks = usage.cpu_series.peaks(
                 app.now_ms,
                 SPARKLINE_STEP_MS,

@@ -78,7 +78,9 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             " No server running. Start one with: aklight-jobs server",
         )),
         ServerState::Present(lease) => {
-            let (name, queries, workers) = (shorten(&lease.server), lease.queries, &lease.workers);
+            let name = shorten(&lease.server);
+            let queries = lease.queries;
+            let workers = &lease.workers;
             let text = format!(
                 "{name}  running queries: {queries}  workers: {}",
                 workers.len()

@@ -109,7 +109,8 @@ fn tabs(app: &App, theme: Theme, width: u16, named_tabs: usize) -> Line<'static>
 
 /// Returns how many containers have a problem and, if there is space, how many run.
 fn counts(app: &App, theme: Theme, width: u16) -> Vec<Span<'static>> {
-    let (mut running, mut unhealthy) = (0, 0);
+    let mut running = 0;
+    let mut unhealthy = 0;
     for (_, container) in app.model.visible_containers(app.now_ms) {
         let stale = container.usage.stale_ms(app.now_ms).is_some();
         running += usize::from(container.is_running() && !stale);

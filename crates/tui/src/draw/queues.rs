@@ -163,7 +163,8 @@ pub fn table(
     let line = |row: Vec<Span<'static>>| {
         let cells = row.into_iter().zip(&widths).zip(columns);
         let spans = cells.flat_map(|((cell, width), (_, is_number))| {
-            let (fill, gap) = (Span::raw(" ".repeat(width - cell.width())), Span::raw("  "));
+            let fill = Span::raw(" ".repeat(width - cell.width()));
+            let gap = Span::raw("  ");
             if *is_number {
                 [fill, cell, gap]
             } else {

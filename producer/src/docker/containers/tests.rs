@@ -72,7 +72,8 @@ impl Fixture {
     }
 
     fn with_filter(filter: ContainerFilter) -> Self {
-        let (tree, dir) = (host_files(), tempfile::tempdir().expect("a directory"));
+        let tree = host_files();
+        let dir = tempfile::tempdir().expect("a directory");
         let containers = Self::containers(&tree, &filter, &dir);
         Self {
             tree,

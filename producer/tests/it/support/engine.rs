@@ -184,7 +184,8 @@ impl FakeEngine {
                 if shared.stopping.load(Ordering::SeqCst) {
                     return;
                 }
-                let (stream, shared) = (stream.expect("a connection"), shared.clone());
+                let stream = stream.expect("a connection");
+                let shared = shared.clone();
                 std::thread::spawn(move || serve(stream, &shared));
             }
         }));

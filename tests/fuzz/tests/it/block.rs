@@ -39,10 +39,8 @@ fn valid_block() -> (Manifest, Vec<u8>) {
     appender.begin_record(0, DAY_MS);
     let series = |name| Labels::new([(NAME, name), (TOPIC, "t")]);
     for nth in 0..300_i32 {
-        let (ms, number) = (
-            i64::from(DAY) * DAY_MS + i64::from(nth * 15_000 + nth % 7),
-            f64::from(nth),
-        );
+        let ms = i64::from(DAY) * DAY_MS + i64::from(nth * 15_000 + nth % 7);
+        let number = f64::from(nth);
         for (name, value) in [
             ("constant", 1.0),
             ("decimal", number / 10.0),
@@ -55,10 +53,8 @@ fn valid_block() -> (Manifest, Vec<u8>) {
     drop(appender);
     tsdb.flush(DAY_MS, &|| false).expect("in memory");
     let manifest = tsdb.manifest();
-    let (path, mut bytes) = (
-        Path::new(DIR).join(manifest.blocks[0].file_name()),
-        vec![0; manifest.blocks[0].bytes as usize],
-    );
+    let path = Path::new(DIR).join(manifest.blocks[0].file_name());
+    let mut bytes = vec![0; manifest.blocks[0].bytes as usize];
     disk.open(&path)
         .and_then(|file| read_exact_at(&*file, &mut bytes, 0))
         .expect("it exists");
@@ -67,7 +63,8 @@ fn valid_block() -> (Manifest, Vec<u8>) {
 
 /// Returns the contents of the frames. Each follows its checksum.
 fn find_frames(block: &[u8]) -> Vec<Range<usize>> {
-    let (mut frames, mut start) = (Vec::new(), 4);
+    let mut frames = Vec::new();
+    let mut start = 4;
     for end in 5..=block.len() {
         if start < end
             && block[start - 4..start]

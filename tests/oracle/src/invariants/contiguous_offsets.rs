@@ -74,7 +74,8 @@ mod tests {
     use crate::{Event, Rule};
 
     fn replica(offsets: &[u64], end: u64) -> HistoryBuilder {
-        let (broker, partition) = (BrokerId(1), PartitionId(0));
+        let broker = BrokerId(1);
+        let partition = PartitionId(0);
         let mut history = HistoryBuilder::new()
             .sent(1)
             .unknown(0)

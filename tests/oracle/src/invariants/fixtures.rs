@@ -147,7 +147,8 @@ impl HistoryBuilder {
     }
 
     pub(crate) fn acking(self, upto: u64) -> Self {
-        let (partition, upto) = (PartitionId(0), Offset(upto));
+        let partition = PartitionId(0);
+        let upto = Offset(upto);
         self.event(Event::Acking {
             consumer: CONSUMER,
             partition,
@@ -156,7 +157,8 @@ impl HistoryBuilder {
     }
 
     pub(crate) fn confirmed(self, upto: u64) -> Self {
-        let (partition, offset) = (PartitionId(0), Offset(upto));
+        let partition = PartitionId(0);
+        let offset = Offset(upto);
         self.acking(upto).event(Event::Confirmed {
             consumer: CONSUMER,
             partition,
@@ -166,7 +168,8 @@ impl HistoryBuilder {
 
     /// Adds the replica of one broker, which holds these records from offset 0.
     pub(crate) fn replica(mut self, broker: u64, records: &[u64]) -> Self {
-        let (broker, partition) = (BrokerId(broker), PartitionId(0));
+        let broker = BrokerId(broker);
+        let partition = PartitionId(0);
         self = self.event(Event::ReplicaStart {
             broker,
             partition,

@@ -117,7 +117,8 @@ mod tests {
     use crate::{Event, Rule};
 
     fn end(incarnation: u32, end: u64, request_id: Option<u64>) -> Event {
-        let (broker, partition) = (BrokerId(1), PartitionId(0));
+        let broker = BrokerId(1);
+        let partition = PartitionId(0);
         Event::EndOffsetObserved {
             broker,
             incarnation,

@@ -32,7 +32,8 @@ impl Invariant for Liveness {
                 self.converged = true;
                 let elapsed = at_us.saturating_sub(self.healed_at.unwrap_or(*at_us));
                 if elapsed > self.limits.converge_us_max {
-                    let (elapsed, limit) = (elapsed / 1000, self.limits.converge_us_max / 1000);
+                    let elapsed = elapsed / 1000;
+                    let limit = self.limits.converge_us_max / 1000;
                     let text =
                         format!("the cluster converged after {elapsed} ms, limit {limit} ms");
                     violations.add(Rule::Liveness, text);

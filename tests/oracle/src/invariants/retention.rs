@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn a_record_that_is_deleted_too_early_is_found() {
-        let (broker, partition) = (BrokerId(1), PartitionId(0));
+        let broker = BrokerId(1);
+        let partition = PartitionId(0);
         let history = |at_us| {
             let replica_start = Event::ReplicaStart {
                 broker,

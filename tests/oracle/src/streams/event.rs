@@ -23,10 +23,8 @@ impl RecordKind {
     /// Returns the payload and the attributes of a record of this kind.
     #[must_use]
     pub fn encode(self, record: RecordId) -> (Vec<u8>, RecordAttributesBuf) {
-        let (id, mut attributes) = (
-            record.0.to_string().into_bytes(),
-            RecordAttributesBuf::default(),
-        );
+        let id = record.0.to_string().into_bytes();
+        let mut attributes = RecordAttributesBuf::default();
         if self != Self::Tombstone {
             return (id, attributes);
         }

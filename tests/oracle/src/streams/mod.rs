@@ -538,7 +538,8 @@ mod tests {
             sent(1, Plain),
             acked(1, NEW, 0),
         ];
-        let (first, second) = (|| delivered((0, OLD, 0)), || delivered((1, NEW, 0)));
+        let first = || delivered((0, OLD, 0));
+        let second = || delivered((1, NEW, 0));
         assert_eq!(violated(&history, &[first(), second(), first()]), []);
         assert_eq!(
             violated(&history, &[second(), first()]),

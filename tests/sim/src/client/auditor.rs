@@ -68,11 +68,11 @@ async fn probe(ctx: &mut ClientContext, broker: u64) -> Result<(), ConnectionLos
     let mut connection = Connection::connect(ctx, broker).ok_or(ConnectionLost)?;
     for key in 1..=KEYS {
         let record = ctx.recorder.send(connection.number, key, 0, None);
-        let (topic, key, payload) = (topic_name(0), key_name(key), record.0.to_string());
-        let (key, payload) = (
-            Cow::Borrowed(key.as_bytes()),
-            Cow::Borrowed(payload.as_bytes()),
-        );
+        let topic = topic_name(0);
+        let key = key_name(key);
+        let payload = record.0.to_string();
+        let key = Cow::Borrowed(key.as_bytes());
+        let payload = Cow::Borrowed(payload.as_bytes());
         let sent = connection
             .send(&[Command::Produce {
                 topic: &topic,
@@ -211,7 +211,8 @@ fn report_replicas(ctx: &ClientContext, ends: &OffsetRanges, replicas: &ReplicaC
         let Some((_, start, end)) = ends.iter().find(|(id, ..)| id == partition) else {
             continue;
         };
-        let (broker, partition) = (BrokerId(*broker), *partition);
+        let broker = BrokerId(*broker);
+        let partition = *partition;
         ctx.recorder.observe(&Event::ReplicaStart {
             broker,
             partition,

@@ -129,7 +129,9 @@ pub fn observed_record(reply: &Reply<'_>) -> Option<ObservedRecord> {
         let digest = [topic.as_bytes(), key, payload]
             .into_iter()
             .fold(0, crc32c::crc32c_append);
-        let (record, key, topic) = (RecordId::foreign(digest.into()), u32::MAX, u16::MAX);
+        let record = RecordId::foreign(digest.into());
+        let key = u32::MAX;
+        let topic = u16::MAX;
         return Some(ObservedRecord {
             partition: *partition,
             offset: *offset,
@@ -317,7 +319,8 @@ impl Connection {
         end: Offset,
         request_id: Option<u64>,
     ) {
-        let (broker, incarnation) = (BrokerId(self.broker), self.incarnation);
+        let broker = BrokerId(self.broker);
+        let incarnation = self.incarnation;
         ctx.recorder.observe(&Event::EndOffsetObserved {
             broker,
             incarnation,

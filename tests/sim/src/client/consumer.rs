@@ -111,7 +111,8 @@ impl ConsumerSession {
                     highest: BTreeMap::new(),
                 });
             drop(delivered);
-            let (consumer, topics) = (self.consumer.number, self.consumer.topics.clone());
+            let consumer = self.consumer.number;
+            let topics = self.consumer.topics.clone();
             self.ctx.recorder.observe(&Event::Registered {
                 consumer,
                 topics,
@@ -174,7 +175,9 @@ impl ConsumerSession {
             },
         ) in &names
         {
-            let (consumer, partition, upto) = (self.consumer.number, *partition, *offset);
+            let consumer = self.consumer.number;
+            let partition = *partition;
+            let upto = *offset;
             self.ctx.recorder.observe(&Event::Acking {
                 consumer,
                 partition,

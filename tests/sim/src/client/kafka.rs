@@ -63,10 +63,13 @@ pub(super) fn encode_batch(
     key: &[u8],
     payloads: &[Vec<u8>],
 ) -> Vec<u8> {
-    let (mut batches, mut bytes) = (BatchEncoder::default(), Vec::new());
-    (batches.producer, batches.is_transactional) = (Some(producer), is_transactional);
+    let mut batches = BatchEncoder::default();
+    let mut bytes = Vec::new();
+    batches.producer = Some(producer);
+    batches.is_transactional = is_transactional;
     for (offset, payload) in (0..).zip(payloads) {
-        let (topic, attributes) = (&b""[..], RecordAttributes::NONE);
+        let topic = &b""[..];
+        let attributes = RecordAttributes::NONE;
         batches.push(
             &mut bytes,
             offset,
@@ -87,11 +90,15 @@ pub(super) fn encode_batch(
 
 /// Returns the payloads in the batches of a Fetch response, and the offset after the last batch if there is one.
 pub(super) fn decode_batches(mut rest: &[u8]) -> Option<(Vec<Vec<u8>>, Option<i64>)> {
-    let (mut payloads, mut next) = (Vec::new(), None);
+    let mut payloads = Vec::new();
+    let mut next = None;
     while !rest.is_empty() {
         let mut r = Decoder::new(rest);
-        let (first, size, attributes) = (r.i64()?, r.i32()?, r.take(9).and(r.i16())?);
-        let (last, count) = (r.i32()?, r.take(30).and(r.i32())?);
+        let first = r.i64()?;
+        let size = r.i32()?;
+        let attributes = r.take(9).and(r.i16())?;
+        let last = r.i32()?;
+        let count = r.take(30).and(r.i32())?;
         let batch = rest.split_off(..12 + size as usize)?;
         // An empty batch only moves the position, and so does a control batch.
         if count > 0 && attributes & 1 << 5 == 0 {

@@ -39,7 +39,8 @@ async fn run_session(
             if ctx.rng.one_in(8) {
                 *position = Offset(ctx.rng.between(start.0, position.0.max(start.0)));
             }
-            let (max, wait_ms) = (ctx.rng.between(1, 200), ctx.rng.below(3) * 100);
+            let max = ctx.rng.between(1, 200);
+            let wait_ms = ctx.rng.below(3) * 100;
             let fetched = connection
                 .fetch_checked(ctx, partition, *position, max, wait_ms)
                 .await?;

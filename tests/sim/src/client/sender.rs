@@ -56,7 +56,8 @@ impl SenderState {
     }
 
     async fn run_session(&mut self, mut connection: Connection) -> Result<(), ConnectionLost> {
-        let (id, mode) = (format!("s{}", self.queue.number), ProducerMode::PerRecord);
+        let id = format!("s{}", self.queue.number);
+        let mode = ProducerMode::PerRecord;
         connection
             .request_ok(&Command::RegisterProducer { id: &id, mode })
             .await?;
@@ -105,7 +106,8 @@ impl SenderState {
             DELAY_MS_MAX / 10
         };
         let delay_ms = rng.one_in(12).then(|| rng.between(1, longest_ms));
-        let (queue, attempts_max) = (self.queue.number, self.queue.attempts);
+        let queue = self.queue.number;
+        let attempts_max = self.queue.attempts;
         let message = self.ctx.recorder.queue_counts().sent;
         self.ctx.recorder.queue(QueueClientEvent::Sent {
             message,
@@ -121,7 +123,8 @@ impl SenderState {
 impl PendingMessage {
     fn command<'a>(&self, topic: &'a str, number: u64) -> Command<'a> {
         let key = key_name(self.group).into_bytes().into();
-        let (sequence, payload) = (number + 1, number.to_string().into_bytes().into());
+        let sequence = number + 1;
+        let payload = number.to_string().into_bytes().into();
         let Some(delay_ms) = self.delay_ms else {
             return Command::ProduceOnce {
                 sequence,

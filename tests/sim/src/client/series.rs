@@ -65,7 +65,9 @@ async fn write_burst(
     ctx: &mut ClientContext,
     connection: &mut Connection,
 ) -> Result<(), ConnectionLost> {
-    let (history, mut values, mut commands) = (Arc::clone(&ctx.progress), Vec::new(), Vec::new());
+    let history = Arc::clone(&ctx.progress);
+    let mut values = Vec::new();
+    let mut commands = Vec::new();
     for _ in 0..ctx.rng.between(1, 6) {
         let times = &mut history.samples.lock().times;
         let value = times.len() as u64;
@@ -96,7 +98,8 @@ async fn write_burst(
 async fn flush(mut ctx: ClientContext) {
     while !ctx.is_draining() {
         ctx.pause_ms(500, 12_000).await;
-        let (brokers, compact) = (ctx.listeners.brokers(), ctx.rng.one_in(2));
+        let brokers = ctx.listeners.brokers();
+        let compact = ctx.rng.one_in(2);
         if let Some(broker) = ctx.rng.pick(&brokers) {
             ctx.listeners.spawn(*broker, move |store| async move {
                 store.flush_series(compact).await
@@ -155,7 +158,8 @@ pub(super) async fn check_first(
     };
     let lost = |ConnectionLost| "the connection is lost".to_owned();
     connection.send(&[command]).await.map_err(lost)?;
-    let (mut found, mut wrong) = (BTreeSet::new(), None);
+    let mut found = BTreeSet::new();
+    let mut wrong = None;
     loop {
         let line = connection.read_response().await.map_err(lost)?;
         match Reply::decode(&line) {

@@ -110,7 +110,8 @@ impl WorkerState {
     }
 
     async fn receive(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
-        let (rng, requested_us) = (&mut self.ctx.rng, self.ctx.recorder.now_us());
+        let rng = &mut self.ctx.rng;
+        let requested_us = self.ctx.recorder.now_us();
         let next_ms = self
             .in_flight
             .iter()
@@ -155,8 +156,8 @@ impl WorkerState {
                 id: receipt.id,
                 attempt: receipt.attempt,
             };
-            let (connection, visibility_timeout_us) =
-                (connection.number, u64::from(visibility_timeout_ms) * 1000);
+            let connection = connection.number;
+            let visibility_timeout_us = u64::from(visibility_timeout_ms) * 1000;
             let at_us = self.ctx.recorder.now_us();
             self.ctx.recorder.queue(QueueClientEvent::Received {
                 received,
@@ -203,10 +204,15 @@ impl WorkerState {
             visibility_timeout_ms,
             ..
         } = message;
-        let (queue, receipt, at_us) = (self.queue, receipt(received), self.ctx.recorder.now_us());
+        let queue = self.queue;
+        let receipt = receipt(received);
+        let at_us = self.ctx.recorder.now_us();
         let is_poison = !received.is_dead_letter && received.message.is_multiple_of(POISON_EVERY);
         let mut chance = |once_in| !self.ctx.is_draining() && self.ctx.rng.one_in(once_in);
-        let (abandons, extends, fails, delays) = (chance(40), chance(15), chance(15), chance(3));
+        let abandons = chance(40);
+        let extends = chance(15);
+        let fails = chance(15);
+        let delays = chance(3);
         if abandons {
             return Ok(());
         }
@@ -227,14 +233,12 @@ impl WorkerState {
             self.ctx
                 .recorder
                 .queue(QueueClientEvent::NackSent { received, at_us });
-            let (delay_ms, reason) = (
-                if delays {
-                    visibility_timeout_ms / 10
-                } else {
-                    0
-                },
-                b"failed"[..].into(),
-            );
+            let delay_ms = if delays {
+                visibility_timeout_ms / 10
+            } else {
+                0
+            };
+            let reason = b"failed"[..].into();
             self.request(
                 connection,
                 Command::Return {
@@ -253,7 +257,8 @@ impl WorkerState {
 
     /// Sends a DONE for each finished message, all at once. Messages whose result is unknown stay in `pending_acks`.
     async fn finish(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
-        let (acks, at_us) = (self.pending_acks.clone(), self.ctx.recorder.now_us());
+        let acks = self.pending_acks.clone();
+        let at_us = self.ctx.recorder.now_us();
         let mut commands = Vec::new();
         for received in &acks {
             self.ctx.recorder.queue(QueueClientEvent::AckSent {

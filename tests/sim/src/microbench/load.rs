@@ -87,16 +87,21 @@ pub fn batches() -> Vec<Batch> {
 fn batch(index: u64) -> Batch {
     let mut builder = RecordBatchBuilder::new();
     for n in index * BATCH_RECORDS..(index + 1) * BATCH_RECORDS {
-        let (topic, key, payload) = (topic(n), key(n), payload(n));
+        let topic = topic(n);
+        let key = key(n);
+        let payload = payload(n);
         // All records get the same timestamp, because the batches are appended repeatedly. Otherwise the time
         // would go back at each repetition, and the log would begin a new segment.
         let time_us = u64::from(START_S) * 1_000_000;
-        let (topic, key, payload) = (topic.as_str(), key.as_bytes(), payload.as_bytes());
+        let topic = topic.as_str();
+        let key = key.as_bytes();
+        let payload = payload.as_bytes();
         builder.push(&Record {
             time_us,
             ..Record::new(topic, key, payload)
         });
     }
-    let (index, term) = (RaftIndex(index), Term(1));
+    let index = RaftIndex(index);
+    let term = Term(1);
     Batch::new(index, term, BatchKind::Records, builder.finish())
 }

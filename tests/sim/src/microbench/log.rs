@@ -63,7 +63,9 @@ pub fn index(rounds: u64) -> anyhow::Result<u64> {
     for _ in 0..rounds {
         let (log, _driver) = open(&disk, load::log_options())?;
         let end = log.bounds().end_offset;
-        let (mut search, mut next, mut found) = (log.topic_search(&filter), Offset(0), 0);
+        let mut search = log.topic_search(&filter);
+        let mut next = Offset(0);
+        let mut found = 0;
         loop {
             next = search.next(next, end);
             if next == end {

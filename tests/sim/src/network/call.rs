@@ -50,7 +50,10 @@ impl NetworkState {
         }
         let is_replayed = self.bug.is_some_and(|bug| bug.replays(&message));
         let (response, receiver) = oneshot::channel();
-        let (from, to, kind, group) = (message.from, message.to, message.kind, message.group);
+        let from = message.from;
+        let to = message.to;
+        let kind = message.kind;
+        let group = message.group;
         let id = self.new_id();
         let Some(from_incarnation) = self.incarnation(from) else {
             return receiver;
@@ -146,7 +149,8 @@ impl NetworkState {
         now_us: u64,
         trace: &Trace,
     ) -> Option<InboundRpc> {
-        let (from, to) = (message.from, message.to);
+        let from = message.from;
+        let to = message.to;
         if self.link(from, to).is_cut {
             self.stats.lost += 1;
             return None;
@@ -166,7 +170,9 @@ impl NetworkState {
         let Some(waiting) = self.calls.waiting.get(&id) else {
             return;
         };
-        let (from, to, key) = (waiting.from, waiting.to, (waiting.kind, waiting.group));
+        let from = waiting.from;
+        let to = waiting.to;
+        let key = (waiting.kind, waiting.group);
         if let Ok(bytes) = &response
             && waiting.is_replayed
         {

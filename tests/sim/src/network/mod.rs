@@ -288,7 +288,9 @@ impl PeerTransport for SimTransport {
         messages: BoxStream<'static, Envelope>,
         time_limit: Duration,
     ) -> BoxFuture<'static, Result<ResponseStream, PeerError>> {
-        let (net, from, to) = (self.net.clone(), self.from, to.id.0);
+        let net = self.net.clone();
+        let from = self.from;
+        let to = to.id.0;
         async move { net.open_stream(from, to, kind, messages, time_limit).await }.boxed()
     }
 }

@@ -210,7 +210,8 @@ impl NetworkState {
         let new_end = |inner: &mut Self| {
             StreamEnd::new(inner.rng.between(CUT_TIMEOUT_US.0, CUT_TIMEOUT_US.1))
         };
-        let (sender, receiver) = (new_end(self), new_end(self));
+        let sender = new_end(self);
+        let receiver = new_end(self);
         let stream = PeerStream {
             from,
             to,
@@ -296,7 +297,8 @@ impl NetworkState {
     /// Breaks the streams of a broker that has died. The brokers at the other ends learn of this later.
     pub(super) fn break_streams_of(&mut self, broker: u64, now_us: u64) {
         for (id, mut stream) in std::mem::take(&mut self.streams) {
-            let (from, to) = (stream.from, stream.to);
+            let from = stream.from;
+            let to = stream.to;
             if from == broker {
                 stream.sender.is_open = false;
                 stream.receiver.notify(now_us + self.delay_us(from, to));
@@ -329,8 +331,10 @@ impl NetworkState {
         now_us: u64,
         trace: &Trace,
     ) -> Option<InboundRpc> {
-        let (from, to) = (stream.from, stream.to);
-        let (forward_cut, backward_cut) = (self.link(from, to).is_cut, self.link(to, from).is_cut);
+        let from = stream.from;
+        let to = stream.to;
+        let forward_cut = self.link(from, to).is_cut;
+        let backward_cut = self.link(to, from).is_cut;
         // A cut in either direction stops the stream, because TCP sends data in one direction and
         // acknowledgements in the other.
         let is_cut = forward_cut || backward_cut;
@@ -399,7 +403,8 @@ impl NetworkState {
         trace: &Trace,
     ) {
         let cut_us = stream.cut_since_us.map_or(0, |since| now_us - since);
-        let (from, to) = (stream.from, stream.to);
+        let from = stream.from;
+        let to = stream.to;
         let detects = |end: &StreamEnd| {
             let is_notified = end.notified_at_us.is_some_and(|at| at <= now_us && !is_cut);
             end.is_open && (is_notified || cut_us > end.timeout_us)

@@ -50,8 +50,11 @@ impl TwoBrokers {
     }
 
     fn message(body: &str) -> Envelope {
-        let (from, to, kind) = (1, 2, RpcKind::Produce as u32);
-        let (version, body) = (WIRE_VERSION, Bytes::copy_from_slice(body.as_bytes()));
+        let from = 1;
+        let to = 2;
+        let kind = RpcKind::Produce as u32;
+        let version = WIRE_VERSION;
+        let body = Bytes::copy_from_slice(body.as_bytes());
         Envelope {
             version,
             cluster: String::new(),
@@ -187,7 +190,8 @@ fn a_stream_keeps_its_order_despite_delays() {
 fn a_paused_broker_receives_its_messages_when_it_resumes() {
     let cluster = TwoBrokers::new(3);
     cluster.net.set_paused(2, true);
-    let (call, stream) = (cluster.call("hello"), cluster.stream(10));
+    let call = cluster.call("hello");
+    let stream = cluster.stream(10);
     cluster.advance_ms(500);
     assert!(!call.is_finished() && !stream.is_finished());
     cluster.net.set_paused(2, false);

@@ -50,7 +50,8 @@ impl Session {
 
 /// Handles the commands of the connection with this number, until either side closes it.
 pub(super) fn serve(socket: &TcpStream, number: usize, shared: &SharedState) {
-    let (mut reader, mut line) = (BufReader::new(socket), Vec::new());
+    let mut reader = BufReader::new(socket);
+    let mut line = Vec::new();
     while reader.read_until(b'\n', &mut line).is_ok() && line.pop() == Some(b'\n') {
         // The lock is held until the reply is written, so that no record is pushed between the lines of a reply.
         let is_paused = |state: &mut BrokerState| state.fault == Some(Fault::Paused);
@@ -145,7 +146,8 @@ impl BrokerState {
                 key,
                 payload,
             } => {
-                let (producer, sequence) = (session.producer.clone(), *sequence);
+                let producer = session.producer.clone();
+                let sequence = *sequence;
                 assert!(!producer.is_empty(), "a producer registers before it sends");
                 let record = StoredRecord {
                     producer,
@@ -316,10 +318,8 @@ impl BrokerState {
         session: &mut Session,
         out: &mut Vec<u8>,
     ) -> bool {
-        let (id, topic) = (
-            (record.producer.clone(), record.sequence),
-            record.topic.clone(),
-        );
+        let id = (record.producer.clone(), record.sequence);
+        let topic = record.topic.clone();
         let existing = self.offsets.get(&id).copied();
         self.duplicates += usize::from(existing.is_some());
         let (partition, offset) = existing.unwrap_or_else(|| {
@@ -339,7 +339,8 @@ impl BrokerState {
         let skips_ack = self
             .stop_acking_after
             .is_some_and(|limit| self.partitions[0].len() > limit);
-        let (offset, partition) = (Offset(offset), PartitionId(partition));
+        let offset = Offset(offset);
+        let partition = PartitionId(partition);
         match session.is_cumulative {
             _ if skips_ack || is_last && session.plan.drop_last_reply => {}
             true => Reply::Acks(1).encode(out),
@@ -367,7 +368,8 @@ impl BrokerState {
                     std::slice::from_ref(&pattern),
                 ));
             }
-            (session.next, session.is_pushing) = (end_offsets(&self.partitions), true);
+            session.next = end_offsets(&self.partitions);
+            session.is_pushing = true;
         }
         session.patterns.push(pattern);
     }
@@ -381,7 +383,8 @@ impl BrokerState {
         max: u64,
         out: &mut Vec<u8>,
     ) -> Reply<'static> {
-        let (mut count, mut next) = (0, Vec::new());
+        let mut count = 0;
+        let mut next = Vec::new();
         let partitions = visible(&self.partitions);
         for (partition, records) in
             partitions.filter(|(id, _)| only_partition.is_none_or(|it| it == *id))
@@ -503,10 +506,8 @@ fn messages(
 }
 
 fn message(record: &StoredRecord, partition: PartitionId, offset: Offset) -> Reply<'_> {
-    let (key, payload) = (
-        record.key.as_slice().into(),
-        record.payload.as_slice().into(),
-    );
+    let key = record.key.as_slice().into();
+    let payload = record.payload.as_slice().into();
     Reply::Message {
         topic: &record.topic,
         offset,

@@ -84,10 +84,8 @@ fn draw_group(svg: &mut SvgCanvas, top: f64, bars: &[(&str, RoundSummary)], unit
             BAR_HEIGHT,
             colour(system),
         );
-        let (min, max) = (
-            MARGIN_LEFT + summary.min * scale,
-            MARGIN_LEFT + summary.max * scale,
-        );
+        let min = MARGIN_LEFT + summary.min * scale;
+        let max = MARGIN_LEFT + summary.max * scale;
         svg.line(&[(min, middle), (max, middle)], 1.5, TEXT_COLOUR);
         let number = format!("{} {}", format_number(summary.median), unit.symbol());
         svg.text(

@@ -57,10 +57,8 @@ fn draw_series(
         .map(|(_, summary)| summary.max)
         .fold(f64::MIN_POSITIVE, f64::max);
     let steps = crate::workloads::to_f64(points.len().saturating_sub(1).max(1) as u64);
-    let (bottom, plot_height) = (
-        top + HEIGHT - MARGIN_BOTTOM,
-        HEIGHT - MARGIN_TOP - MARGIN_BOTTOM,
-    );
+    let bottom = top + HEIGHT - MARGIN_BOTTOM;
+    let plot_height = HEIGHT - MARGIN_TOP - MARGIN_BOTTOM;
     svg.line(
         &[(MARGIN_LEFT, bottom), (WIDTH - MARGIN_RIGHT, bottom)],
         1.0,

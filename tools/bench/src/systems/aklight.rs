@@ -398,7 +398,8 @@ impl AklightPublisher {
             let (count, rest) = parse_number(rest).context("an ACKS without a number")?;
             ensure!(rest.is_empty() && count > 0, "an ACKS with a wrong number");
             self.acked += count;
-            let (acked, sent) = (self.acked, self.records.sent);
+            let acked = self.acked;
+            let sent = self.records.sent;
             ensure!(
                 acked <= sent,
                 "{acked} records were acknowledged, but only {sent} were sent"

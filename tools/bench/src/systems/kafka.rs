@@ -196,8 +196,8 @@ impl KafkaConsumer {
         while !records.is_empty() {
             let length = take_length(&mut records)?;
             let mut record = records.split_off(..length)?.get(1..)?;
-            let (_timestamp_delta, _offset_delta) =
-                (take_length(&mut record)?, take_length(&mut record)?);
+            let _timestamp_delta = take_length(&mut record)?;
+            let _offset_delta = take_length(&mut record)?;
             let key_len = take_length(&mut record)?;
             record = record.get(key_len..)?;
             let value_len = take_length(&mut record)?;

@@ -96,7 +96,8 @@ impl SystemDriver for RabbitMq {
     /// Logs in, and opens channel 1.
     fn handshake(&self, conn: &mut Connection) -> Result<()> {
         exchange(conn, b"AMQP\x00\x00\x09\x01", amqp::START)?;
-        let (mut request, login) = (Vec::new(), long_string(b"\0guest\0guest"));
+        let mut request = Vec::new();
+        let login = long_string(b"\0guest\0guest");
         let arguments: [&[u8]; 4] = [
             &long_string(b""),
             &short_string("PLAIN"),
@@ -257,7 +258,8 @@ impl WorkerCodec for AmqpConsumer {
     // acknowledged message.
     fn request(&mut self, count: u64, out: &mut Vec<u8>) {
         if self.requested == 0 {
-            let (queue, tag) = (short_string(QUEUE_NAME), short_string("bench"));
+            let queue = short_string(QUEUE_NAME);
+            let tag = short_string("bench");
             put_method(
                 out,
                 amqp::CONSUME,

@@ -197,7 +197,8 @@ impl EntryParser {
     }
 
     fn begin(&mut self, count: u64) {
-        (self.remaining, self.token_index) = (count, 0);
+        self.remaining = count;
+        self.token_index = 0;
     }
 
     fn parse(&mut self, token: Token<'_>, sink: RecordSink<'_>) -> Result<()> {
@@ -481,7 +482,8 @@ impl WorkerCodec for GroupReader {
                         self.unacked += 1;
                     }
                     if self.entries.remaining == 0 {
-                        (self.header_tokens, self.is_reading) = (0, false);
+                        self.header_tokens = 0;
+                        self.is_reading = false;
                     }
                 }
                 _ => bail!("not a response to XREADGROUP: {token:?}"),

@@ -35,7 +35,8 @@ fn feed_in_chunks(
     step: usize,
     mut parse: impl FnMut(&[u8]) -> Result<usize>,
 ) -> Result<()> {
-    let (mut from, mut to) = (0, 0);
+    let mut from = 0;
+    let mut to = 0;
     while to < bytes.len() {
         to = (to + step).min(bytes.len());
         from += parse(&bytes[from..to])?;
@@ -56,7 +57,8 @@ fn check_reader(
     for step in [input.len(), 7, 1] {
         let mut codec = driver.read_codec(&load(), selection).expect("a codec");
         codec.start(&mut Vec::new());
-        let (mut found, mut out) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut out = Vec::new();
         let result = feed_in_chunks(input, step, |bytes| {
             codec.parse(bytes, &mut out, &mut |record| {
                 found.push(record_number(record.payload).expect("a payload of ours"));
@@ -336,7 +338,8 @@ fn run_worker(
     step: usize,
 ) -> Result<String> {
     let mut worker = driver.queue().expect("a queue").worker();
-    let (mut found, mut acks) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut acks = Vec::new();
     worker.request(2, &mut Vec::new());
     feed_in_chunks(delivered, step, |bytes| {
         assert!(!worker.is_idle(), "the last byte is missing");

@@ -66,7 +66,8 @@ pub fn cost(ctx: &mut AgentContext<'_>) -> Result<Vec<Measurement>> {
     let remaining = ctx.seconds - seconds_since(ctx.last.at_ns);
     sleep(Duration::from_secs_f64(remaining.max(0.0)));
     let pids = running.pids();
-    let (cpu, seconds) = (CpuTime::from_pids(&pids), seconds_since(ctx.last.at_ns));
+    let cpu = CpuTime::from_pids(&pids);
+    let seconds = seconds_since(ctx.last.at_ns);
     let percent = cpu.seconds_since(&ctx.last.cpu) / seconds * 100.0;
     ctx.last = CpuSample {
         at_ns: now_ns(),

@@ -195,10 +195,8 @@ mod tests {
     /// Checks the records in `found` as if they had been read back from a server. The check assumes that two records
     /// were acknowledged, at offsets 7 and 8 of partition 0.
     fn read(found: &[(u64, &str)]) -> Result<()> {
-        let (driver, load) = (
-            Aklight::new(Path::new("aklight")),
-            RecordGenerator::new(4, 16)?,
-        );
+        let driver = Aklight::new(Path::new("aklight"));
+        let load = RecordGenerator::new(4, 16)?;
         let acked_at = |offset| {
             Some(RecordPosition {
                 partition: 0,

@@ -37,10 +37,12 @@ pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     // The first tenth of the records is a warm-up and is not counted.
     let counted_from = records / 10;
     let mut latencies = new_histogram();
-    let (cpu, client_cpu) = (servers.cpu(), own_cpu_seconds());
+    let cpu = servers.cpu();
+    let client_cpu = own_cpu_seconds();
     let first_ns = now_ns() + START_DELAY_NS;
     let scheduled_ns = |n: u64| first_ns + n * (SECOND_NS / RATE);
-    let (mut sent, mut progress_ns) = (0, first_ns);
+    let mut sent = 0;
+    let mut progress_ns = first_ns;
     while receiver.records < records {
         let now = now_ns();
         while sent < records && scheduled_ns(sent) <= now {

@@ -43,7 +43,9 @@ pub fn downtime(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     }
     servers.kill(leader)?;
     let killed_ns = now_ns();
-    let (mut last_ns, mut longest_ns, mut consecutive_acks) = (killed_ns, 0, 0);
+    let mut last_ns = killed_ns;
+    let mut longest_ns = 0;
+    let mut consecutive_acks = 0;
     let mut sender = Some(sender);
     while consecutive_acks < RECOVERY_ACKS {
         ensure!(
@@ -57,7 +59,9 @@ pub fn downtime(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
         if let Ok(succeeded) = succeeded {
             let now = now_ns();
             longest_ns = longest_ns.max(now - last_ns);
-            (last_ns, consecutive_acks, sender) = (now, consecutive_acks + 1, Some(succeeded));
+            last_ns = now;
+            consecutive_acks = consecutive_acks + 1;
+            sender = Some(succeeded);
         } else {
             consecutive_acks = 0;
             sleep(RETRY_INTERVAL);

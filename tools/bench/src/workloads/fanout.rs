@@ -12,9 +12,12 @@ pub fn run(ctx: &WorkloadContext<'_>, subscribers: usize) -> Result<Vec<Measurem
     let sizes = ctx.sizes;
     let servers = ctx.start(1)?;
     let mut clients = PubSubClients::connect(ctx, &servers, subscribers)?;
-    let (cpu, client_cpu, begin_ns) = (servers.cpu(), own_cpu_seconds(), now_ns());
+    let cpu = servers.cpu();
+    let client_cpu = own_cpu_seconds();
+    let begin_ns = now_ns();
     clients.run(sizes.ingest_records, sizes.seconds_max)?;
-    let (seconds, sent) = (seconds_since(begin_ns), clients.sent);
+    let seconds = seconds_since(begin_ns);
+    let sent = clients.sent;
     let deliveries = sent * subscribers as u64;
     let client_cpu_seconds = own_cpu_seconds() - client_cpu;
     let stats = SendStats {

@@ -61,7 +61,8 @@ impl PubSubClients {
     /// Sends `records` records, or fewer if `seconds_max` passes first, and waits until every subscriber has received
     /// each record once.
     pub fn run(&mut self, records: u64, seconds_max: f64) -> Result<()> {
-        let (begin_ns, readers) = (now_ns(), self.receivers.len());
+        let begin_ns = now_ns();
+        let readers = self.receivers.len();
         loop {
             let is_finished = seconds_since(begin_ns) > seconds_max || self.sent >= records;
             if is_finished && self.min_received(readers) == self.sent {
@@ -138,7 +139,8 @@ impl PubSubClients {
         if !self.filling {
             return;
         }
-        let (before, now) = (self.sent, now_ns());
+        let before = self.sent;
+        let now = now_ns();
         while self.sent < before + capacity && !self.sender.is_buffer_full() {
             self.sender.publish();
             if let Ok(index) = usize::try_from(self.sent % self.window) {

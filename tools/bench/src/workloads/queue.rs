@@ -71,7 +71,8 @@ impl<'a> QueueFixture<'a> {
 
     /// Fills the queue. Returns the number of its messages, and the measured rate and costs of sending them.
     fn fill(&self, ctx: &WorkloadContext<'_>) -> Result<(u64, Vec<Measurement>)> {
-        let (mut sender, sizes) = (self.sender()?, ctx.sizes);
+        let mut sender = self.sender()?;
+        let sizes = ctx.sizes;
         // The first batch creates files and buffers, and is not measured.
         send_batches(&mut sender, BATCH_SIZE, f64::INFINITY)?;
         let measurements = self
@@ -88,7 +89,9 @@ impl<'a> QueueFixture<'a> {
     /// Runs `work`, which returns how many messages it handled. Returns the message rate, the CPU time per
     /// message, and the server's peak memory.
     fn measure_work(&self, work: impl FnOnce() -> Result<u64>) -> Result<Vec<Measurement>> {
-        let (before, client_before, begin_ns) = (self.servers.cpu(), own_cpu_seconds(), now_ns());
+        let before = self.servers.cpu();
+        let client_before = own_cpu_seconds();
+        let begin_ns = now_ns();
         let records = work()?;
         let seconds = seconds_since(begin_ns);
         let sent = SendStats {
@@ -113,7 +116,8 @@ impl<'a> QueueFixture<'a> {
 
 /// Sends `messages` messages in batches, or fewer if `seconds_max` passes first. Returns how many were sent.
 fn send_batches(sender: &mut RecordSender, messages: u64, seconds_max: f64) -> Result<u64> {
-    let (begin_ns, mut sent) = (now_ns(), 0);
+    let begin_ns = now_ns();
+    let mut sent = 0;
     while sent < messages && seconds_since(begin_ns) < seconds_max {
         let batch = BATCH_SIZE.min(messages - sent);
         sent += send_pipelined(
@@ -168,7 +172,8 @@ pub fn cluster(ctx: &WorkloadContext<'_>, leader_distance: usize) -> Result<Vec<
 /// acknowledged.
 pub fn round_trip(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let fixture = QueueFixture::start(ctx, 1)?;
-    let (mut sender, mut worker) = (fixture.sender()?, fixture.worker()?);
+    let mut sender = fixture.sender()?;
+    let mut worker = fixture.worker()?;
     let seconds = ctx.sizes.single_seconds;
     // The first cycles create files and buffers, and are not measured.
     run_cycles(&mut sender, &mut worker, true, seconds / 4.0)?;
@@ -190,7 +195,8 @@ fn run_cycles(
     is_waiting: bool,
     seconds: f64,
 ) -> Result<Histogram<u64>> {
-    let (mut latencies, begin_ns) = (new_histogram(), now_ns());
+    let mut latencies = new_histogram();
+    let begin_ns = now_ns();
     while seconds_since(begin_ns) < seconds {
         if is_waiting {
             worker.request(1)?;
@@ -220,10 +226,8 @@ pub fn memory(ctx: &WorkloadContext<'_>, is_grouped: bool) -> Result<Vec<Measure
     // A first pass fills the broker's caches and buffers, whose size does not depend on the length of the queue.
     fixture.drain(fixture.fill(ctx)?.0)?;
     let publisher = Box::new(QueueSender::new(&fixture.load, is_grouped));
-    let (mut sender, mut worker) = (
-        RecordSender::connect(fixture.address, publisher)?,
-        fixture.worker()?,
-    );
+    let mut sender = RecordSender::connect(fixture.address, publisher)?;
+    let mut worker = fixture.worker()?;
     let empty = fixture.servers.memory().anonymous;
     send_batches(&mut sender, messages, f64::INFINITY)?;
     let waiting = fixture.servers.memory().anonymous;

@@ -96,12 +96,15 @@ fn read(
     let (expected, sum) = matching.fold((0, 0_u64), |(expected, sum), n| {
         (expected + 1, sum.wrapping_add(n))
     });
-    let (cpu, client_cpu, memory) = (servers.cpu(), own_cpu_seconds(), servers.memory());
+    let cpu = servers.cpu();
+    let client_cpu = own_cpu_seconds();
+    let memory = servers.memory();
     let begin_ns = now_ns();
     let mut receiver = RecordReceiver::connect(servers.address(0), codec)?;
     receiver.read_until(expected)?;
     let seconds = seconds_since(begin_ns);
-    let (client_cpu, after) = (own_cpu_seconds() - client_cpu, servers.memory());
+    let client_cpu = own_cpu_seconds() - client_cpu;
+    let after = servers.memory();
     ensure!(
         receiver.records == expected && receiver.sum == sum,
         "received {} records, but not each of the {expected} matching ones once",
@@ -124,7 +127,8 @@ fn fill(ctx: &mut WorkloadContext<'_>) -> Result<()> {
         let mut sender = [ctx.sender(&servers)?];
         let records = ctx.sizes.stored_records;
         let sent = send_pipelined(&mut sender, records, ctx.sizes.window, f64::INFINITY)?;
-        (ctx.stored, ctx.servers) = (sent.records, Some(servers));
+        ctx.stored = sent.records;
+        ctx.servers = Some(servers);
     }
     Ok(())
 }

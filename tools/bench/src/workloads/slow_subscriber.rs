@@ -78,7 +78,8 @@ impl PhaseStats {
 }
 
 fn run_phase(clients: &mut PubSubClients, readers: usize, seconds: f64) -> Result<PhaseStats> {
-    let (begin_ns, first) = (now_ns(), clients.sent);
+    let begin_ns = now_ns();
+    let first = clients.sent;
     let mut latencies = new_histogram();
     loop {
         let is_finished = seconds_since(begin_ns) > seconds;
@@ -101,7 +102,9 @@ fn run_phase(clients: &mut PubSubClients, readers: usize, seconds: f64) -> Resul
 fn resume_slow_subscriber(clients: &mut PubSubClients) -> Result<Vec<Measurement>> {
     let sent = clients.sent;
     let slow = &mut clients.receivers[FAST_SUBSCRIBERS];
-    let (begin_ns, mut last_received_ns, mut is_disconnected) = (now_ns(), now_ns(), false);
+    let begin_ns = now_ns();
+    let mut last_received_ns = now_ns();
+    let mut is_disconnected = false;
     while slow.records < sent && seconds_since(last_received_ns) < STALL_TIMEOUT_SECONDS {
         match slow.receive(&mut |_, _| {}) {
             Ok(true) => last_received_ns = now_ns(),

@@ -186,12 +186,11 @@ fn run_phase(
         .iter()
         .map(|body| encode_request(servers.http_address(0), action, body))
         .collect();
-    let (before, begin_ns) = (servers.cpu(), now_ns());
+    let before = servers.cpu();
+    let begin_ns = now_ns();
     let responses = exchange(conns, &requests)?;
-    let (seconds, cpu_seconds) = (
-        seconds_since(begin_ns),
-        servers.cpu().seconds_since(&before),
-    );
+    let seconds = seconds_since(begin_ns);
+    let cpu_seconds = servers.cpu().seconds_since(&before);
     let responses = responses
         .iter()
         .map(|body| serde_json::from_slice(body))
@@ -214,7 +213,8 @@ fn encode_request(server: SocketAddr, action: &str, body: &Value) -> String {
 
 /// Sends each request on the next free connection. Returns the bodies of the responses in the order of their arrival.
 fn exchange(conns: &mut [Connection], requests: &[String]) -> Result<Vec<Vec<u8>>> {
-    let (mut unsent, mut responses) = (requests.iter(), Vec::with_capacity(requests.len()));
+    let mut unsent = requests.iter();
+    let mut responses = Vec::with_capacity(requests.len());
     for (conn, request) in conns.iter_mut().zip(&mut unsent) {
         conn.out.extend_from_slice(request.as_bytes());
     }

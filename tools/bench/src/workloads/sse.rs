@@ -107,10 +107,8 @@ impl SseClients {
         server: SocketAddr,
         count: usize,
     ) -> Result<Self> {
-        let (epoll, mut buffer) = (
-            Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?,
-            vec![0; READ_BYTES],
-        );
+        let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
+        let mut buffer = vec![0; READ_BYTES];
         let mut clients = Vec::with_capacity(count);
         for number in 0..count as u64 {
             let topic = str::from_utf8(load.topic(load.topic_index(number)))?;
@@ -137,12 +135,11 @@ impl SseClients {
             epoll,
             buffer,
         } = self;
-        let (first, records, events) = (
-            sender.sent(),
-            seconds * *topics,
-            seconds * clients.len() as u64,
-        );
-        let (mut latency, mut sent_ns) = (new_histogram(), Vec::new());
+        let first = sender.sent();
+        let records = seconds * *topics;
+        let events = seconds * clients.len() as u64;
+        let mut latency = new_histogram();
+        let mut sent_ns = Vec::new();
         let mut ready = [EpollEvent::empty(); READY_MAX];
         let begin_ns = now_ns();
         while latency.len() < events || seconds_since(begin_ns) < to_f64(seconds) {
@@ -181,7 +178,8 @@ impl SseClients {
         let mut expected = vec![(0, 0); usize::try_from(self.topics)?];
         for number in BACKLOG..self.sender.sent() {
             let (records, sum) = &mut expected[usize::try_from(number % self.topics)?];
-            (*records, *sum) = (*records + 1, *sum + number);
+            *records = *records + 1;
+            *sum = *sum + number;
         }
         let mut pairs = self.clients.iter().zip(expected.iter().cycle());
         let is_complete = pairs.all(|(client, expected)| (client.records, client.sum) == *expected);
@@ -194,10 +192,8 @@ impl SseClients {
 pub fn run(ctx: &WorkloadContext<'_>, topics: usize) -> Result<Vec<Measurement>> {
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
-    let (servers, load) = (
-        ctx.start(1)?,
-        Arc::new(RecordGenerator::new(topics, EVENT_BYTES)?),
-    );
+    let servers = ctx.start(1)?;
+    let load = Arc::new(RecordGenerator::new(topics, EVENT_BYTES)?);
     let mut sender = RecordSender::connect(
         servers.address(0),
         ctx.driver.publisher(&load, LoadShard::ALL),

@@ -61,7 +61,8 @@ impl TestServer {
 
 fn recovers_from_a_failed_fsync(log: &str) {
     let dir = temp_dir();
-    let (library, trigger) = (dir.path().join("fail_fsync.so"), dir.path().join("trigger"));
+    let library = dir.path().join("fail_fsync.so");
+    let trigger = dir.path().join("trigger");
     let source = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/tests/it/accounts/fail_fsync.c"
@@ -170,7 +171,8 @@ fn built_in_keys_can_be_renewed_but_not_removed_or_restricted() {
 
 #[test]
 fn commands_wait_for_a_broker_that_is_starting() {
-    let (dir, port) = (temp_dir(), free_port());
+    let dir = temp_dir();
+    let port = free_port();
     let lines = [
         &["keys", "add", "early", "--role=viewer"][..],
         &["cluster"],

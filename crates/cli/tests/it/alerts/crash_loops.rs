@@ -122,10 +122,8 @@ impl Pipeline {
 
     /// The container exits, and Docker restarts it before the next measurement.
     fn crash(&mut self, code: i64) {
-        let (restarts, now) = (
-            self.inspected["RestartCount"].as_u64(),
-            timestamp(self.at_ms),
-        );
+        let restarts = self.inspected["RestartCount"].as_u64();
+        let now = timestamp(self.at_ms);
         self.inspected["RestartCount"] = json!(restarts.expect("a count") + 1);
         self.inspected["State"] = json!({"Status": "restarting", "ExitCode": code, "FinishedAt": now,
             "OOMKilled": code == 137, "StartedAt": self.inspected["State"]["StartedAt"]});
@@ -145,10 +143,8 @@ impl Pipeline {
     }
 
     fn remove(&mut self) {
-        let (now, id) = (
-            self.now(),
-            self.inspected["Id"].as_str().expect("an id").to_owned(),
-        );
+        let now = self.now();
+        let id = self.inspected["Id"].as_str().expect("an id").to_owned();
         let destroyed = ContainerEvent {
             action: EngineEventKind::Destroy,
             ts_ms: now.wall_ms,
@@ -231,7 +227,8 @@ fn check_all_periods(fault: FailureMode) {
         .into_iter()
         .chain([70, 240, 600].map(|s| (s, 60)));
     for (period_s, minutes) in cases {
-        let (mut pipeline, period_ms) = (Pipeline::new(), period_s * SECOND);
+        let mut pipeline = Pipeline::new();
+        let period_ms = period_s * SECOND;
         while pipeline.at_ms < minutes * MINUTE {
             pipeline.run_period(fault, period_ms);
         }
@@ -257,7 +254,8 @@ fn check_all_periods(fault: FailureMode) {
                 && sent.last() == resolved.last().copied()
         };
         if !is_correct {
-            let (count, transcript) = (sent.len(), pipeline.consumer.transcript());
+            let count = sent.len();
+            let transcript = pipeline.consumer.transcript();
             failures.push(format!(
                 "{period_s} s for {minutes} min: {count}\n{transcript:.700}"
             ));
@@ -297,7 +295,8 @@ fn a_crash_loop_of_new_containers_with_one_name_is_one_incident() {
         .map(|s| [(s, true), (s, false)])
         .concat()
     {
-        let (mut pipeline, half_ms) = (Pipeline::new(), period_s * SECOND / 2);
+        let mut pipeline = Pipeline::new();
+        let half_ms = period_s * SECOND / 2;
         while pipeline.at_ms < 30 * MINUTE {
             pipeline.run_stable(half_ms);
             pipeline.exit();

@@ -180,7 +180,8 @@ fn kinds(consumer: &TestConsumer) -> Vec<ChangeKind> {
 
 /// Runs a normal phase, a phase with the problem, and another normal phase. Returns what is wrong.
 fn check(source: &SampleSource, gaps: Gaps, form: &str) -> Result<(), String> {
-    let (is_absent, is_increase) = (form.contains("absent"), form.contains("increase"));
+    let is_absent = form.contains("absent");
+    let is_increase = form.contains("increase");
     let is_word = form.contains("open") || form.contains("closed");
     let keys = match if is_word {
         source.fields.1
@@ -192,10 +193,12 @@ fn check(source: &SampleSource, gaps: Gaps, form: &str) -> Result<(), String> {
         None => return Ok(()),
     };
     let mut consumer = TestConsumer::new(&rule("#", &keys), 0);
-    let (mut gaps, mut at_ms) = (gaps.iter().cycle(), 0);
+    let mut gaps = gaps.iter().cycle();
+    let mut at_ms = 0;
     // A phase has three samples, and more if that is needed to outlast the rule's minute.
     let mut phase = |consumer: &mut TestConsumer, number: f64, word, is_paused: bool| {
-        let (mut first_ms, mut count) = (None, 0);
+        let mut first_ms = None;
+        let mut count = 0;
         while count < 3 || at_ms < first_ms.unwrap_or(at_ms) + 2 * MINUTE {
             let gap_ms = if is_paused {
                 30 * MINUTE
@@ -217,7 +220,8 @@ fn check(source: &SampleSource, gaps: Gaps, form: &str) -> Result<(), String> {
                 consumer.record(at_ms, &topic, &payload);
                 consumer.tick(at_ms);
             }
-            (first_ms, count) = (first_ms.or(Some(at_ms)), count + 1);
+            first_ms = first_ms.or(Some(at_ms));
+            count = count + 1;
         }
         kinds(consumer)
     };
@@ -307,7 +311,8 @@ fn a_counter_that_is_sent_only_on_change_fires_for_each_increase() {
         "a/b",
         &[(0, "7"), (10, "8"), (200, "9")],
     );
-    let (fired, resolved) = (ChangeKind::Fired, ChangeKind::Resolved);
+    let fired = ChangeKind::Fired;
+    let resolved = ChangeKind::Resolved;
     assert_eq!(
         sent,
         [(10, fired), (70, resolved), (200, fired), (260, resolved)]
@@ -332,10 +337,8 @@ fn the_consumer_reports_rules_that_it_cannot_evaluate() {
         }
         serde_json::to_value(consumer.engine.status()).expect("JSON")["rule_warnings"].take()
     };
-    let (good, bad) = (
-        ("home/a", r#"{"temperature":1}"#),
-        ("home/a", r#"{"temp":1}"#),
-    );
+    let good = ("home/a", r#"{"temperature":1}"#);
+    let bad = ("home/a", r#"{"temp":1}"#);
     // The built-in rules about file systems do not apply to this sample, which is no reason for a warning.
     let disk = ("metrics/docker/vm/disk", r#"{"value":1}"#);
     assert_eq!(warnings("home/+", &[bad, good, bad, disk]), json!([]));

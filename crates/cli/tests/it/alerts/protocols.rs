@@ -103,7 +103,8 @@ fn produce(port: u16, topic: &str, value: &str) {
 #[test]
 fn a_rule_for_topics_that_the_consumer_may_not_read_stops_no_other_rule() {
     let dir = temp_dir();
-    let (rules, line) = (dir.path().join("rules.toml"), free_port());
+    let rules = dir.path().join("rules.toml");
+    let line = free_port();
     let text = "rule = [{ name = 'audit', match = '$SYS/audit', fire = '> 1' },
         { name = 'any-memory', match = 'metrics/docker/+/memory', fire = '> 0' }]";
     std::fs::write(&rules, text).expect("written");

@@ -7,7 +7,8 @@ use crate::support::{BrokerProcess, free_port, temp_dir};
 
 #[test]
 fn alerts_added_rules_and_mutes_outlive_retention_and_the_state_file() {
-    let (dir, port) = (temp_dir(), free_port());
+    let dir = temp_dir();
+    let port = free_port();
     let process = BrokerProcess::start_on(port, &dir.path().join("data"), &["--retention=5s"]);
     let broker = TestBroker {
         process,

@@ -26,7 +26,8 @@ pub struct TestBroker {
 
 impl TestBroker {
     pub fn start() -> Self {
-        let (dir, port) = (temp_dir(), free_port());
+        let dir = temp_dir();
+        let port = free_port();
         let process = BrokerProcess::start_on(port, &dir.path().join("data"), &[]);
         Self {
             process,
@@ -105,7 +106,8 @@ pub fn stdout_with_input(mut command: Command, input: &str) -> String {
         .spawn()
         .expect("started");
     let mut stdin = child.stdin.take().expect("piped");
-    let (stdout, input) = (child.stdout.take().expect("piped"), input.to_owned());
+    let stdout = child.stdout.take().expect("piped");
+    let input = input.to_owned();
     // Each pipe has its own thread, because the input and the output may be longer than a pipe holds.
     let writer = std::thread::spawn(move || stdin.write_all(input.as_bytes()));
     let reader = std::thread::spawn(move || std::io::read_to_string(stdout));

@@ -59,7 +59,8 @@ impl Screen {
             c if c.is_control() => {}
             c => {
                 self.log_char(c);
-                let (row, column) = (self.row, self.column);
+                let row = self.row;
+                let column = self.column;
                 if let Some(cell) = self
                     .cells
                     .get_mut(row)
@@ -111,7 +112,8 @@ pub struct Terminal {
 impl Terminal {
     /// Starts a shell command on a terminal of 30 lines and 120 columns.
     pub fn start(command: &str) -> Self {
-        let (rows, columns) = (30, 120);
+        let rows = 30;
+        let columns = 120;
         let mut script = Command::new("script")
             .args(["-q", "-e", "-f", "-c"])
             .arg(format!("stty rows {rows} cols {columns}; {command}"))
@@ -132,7 +134,8 @@ impl Terminal {
         }));
         let shared = Arc::clone(&screen);
         std::thread::spawn(move || {
-            let (mut chunk, mut rest) = ([0; 4096], Vec::new());
+            let mut chunk = [0; 4096];
+            let mut rest = Vec::new();
             while let Ok(read @ 1..) = output.read(&mut chunk) {
                 rest.extend_from_slice(&chunk[..read]);
                 // A chunk may end in the middle of a character.

@@ -184,7 +184,8 @@ fn build(
     patterns: &[Pattern],
     query: &OverviewQuery,
 ) -> Result<Overview, Problem> {
-    let (now, mut latest) = (store.now_us() / 1000, store.blocking_latest(patterns)?);
+    let now = store.now_us() / 1000;
+    let mut latest = store.blocking_latest(patterns)?;
     latest.retain(|it| {
         split_topic(&it.topic).is_some_and(|(_, container, _)| {
             let is_recent = now.saturating_sub(it.time_us / 1000) < CONTAINER_TTL_MS;
@@ -204,7 +205,8 @@ fn build(
         }
     }
     let entity = |((host, container), last_seen): ((&str, &str), u64)| {
-        let (host, container) = (host.to_owned(), container.to_owned());
+        let host = host.to_owned();
+        let container = container.to_owned();
         (
             (host.clone(), container.clone()),
             MonitoredEntity {
@@ -359,7 +361,8 @@ fn select(
     sort: Option<(ContainerOrder, bool)>,
     limit: Option<usize>,
 ) -> EntityList {
-    let (total, mut levels) = (items.len(), BTreeMap::new());
+    let total = items.len();
+    let mut levels = BTreeMap::new();
     items.retain(|entity| search.is_empty() || matches(entity, search));
     items
         .iter()
@@ -383,7 +386,8 @@ fn select(
         }
         Some((order, is_reversed)) => {
             // The last samples of a stopped container are not its present use. Containers without a number come last.
-            let ((metric, field), sign) = (order.source(), if is_reversed { 1.0 } else { -1.0 });
+            let (metric, field) = order.source();
+            let sign = if is_reversed { 1.0 } else { -1.0 };
             let number = |it: &MonitoredEntity| {
                 it.field(metric, field)
                     .as_f64()

@@ -77,7 +77,9 @@ impl MonitoredEntity {
     /// Sets the state and the levels.
     pub(super) fn evaluate(&mut self, now_ms: u64) {
         let (level, state, detail) = self.describe(now_ms);
-        (self.state_level, self.state, self.detail) = (level, state.to_owned(), detail);
+        self.state_level = level;
+        self.state = state.to_owned();
+        self.detail = detail;
         self.alerts.sort_by_key(|alert| alert_level(alert, now_ms));
         let worst_alert = self.alerts.first().map(|alert| alert_level(alert, now_ms));
         self.level = worst_alert.map_or(level, |it| it.min(level));
@@ -85,10 +87,8 @@ impl MonitoredEntity {
 
     fn describe(&self, now_ms: u64) -> (StatusLevel, &str, String) {
         use StatusLevel::{Critical, Info, Off, Ok, Warning};
-        let (is_host, idle_ms) = (
-            self.container.is_empty(),
-            now_ms.saturating_sub(self.last_seen),
-        );
+        let is_host = self.container.is_empty();
+        let idle_ms = now_ms.saturating_sub(self.last_seen);
         let interval_ms = self
             .field(if is_host { "cpu" } else { "state" }, "interval_ms")
             .as_u64();

@@ -130,7 +130,8 @@ async fn store_request(
     is_json: bool,
     is_gzip: bool,
 ) -> Result<Option<ExportMetricsPartialSuccess>, Problem> {
-    let (shared, account) = (state.clone(), store.principal().name().to_owned());
+    let shared = state.clone();
+    let account = store.principal().name().to_owned();
     let add = move |batch: &mut SampleBatch| {
         let request = parse_request(body.clone(), is_json, is_gzip, &batch.budget)?;
         series::add(

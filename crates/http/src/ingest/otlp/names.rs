@@ -16,7 +16,8 @@ const PER_UNITS: &str = "s=second m=minute min=minute h=hour d=day w=week mo=mon
 /// Returns the name of a metric, and its unit in words.
 pub fn prometheus_name(name: &str, unit: &str, kind: MetricType) -> (String, String) {
     let (main, period) = unit.split_once('/').unwrap_or((unit, ""));
-    let (main, period) = (unit_word(main, UNITS), unit_word(period, PER_UNITS));
+    let main = unit_word(main, UNITS);
+    let period = unit_word(period, PER_UNITS);
     let period = if period.is_empty() {
         period
     } else {

@@ -246,7 +246,8 @@ fn to_native(point: &ExponentialHistogramDataPoint) -> Histogram {
 
 impl<'a> ResourceConverter<'a> {
     fn add_scopes(&mut self, resource: &'a ResourceMetrics) -> Result<(), Problem> {
-        let (scopes, is_json) = (&resource.scope_metrics, self.request.is_json);
+        let scopes = &resource.scope_metrics;
+        let is_json = self.request.is_json;
         // For each name of a metric, the index of its scope, or `None` if several scopes have it.
         let mut owners = HashMap::default();
         for (index, scope) in scopes.iter().enumerate().filter(|_| scopes.len() > 1) {
@@ -259,10 +260,8 @@ impl<'a> ResourceConverter<'a> {
         }
         for scope in scopes {
             for metric in &scope.metrics {
-                let (metric, resource_labels) = (
-                    parse_metric(metric, is_json, &self.batch.budget)?,
-                    self.inherited.len(),
-                );
+                let metric = parse_metric(metric, is_json, &self.batch.budget)?;
+                let resource_labels = self.inherited.len();
                 if let Some(scope) = scope
                     .scope
                     .as_ref()
@@ -486,10 +485,8 @@ impl<'a> ResourceConverter<'a> {
                 .chain([(NAME, &*name)])
                 .chain(extra_label)
                 .collect();
-            let (ms, value) = (
-                (period_ns.1 / 1_000_000).cast_signed(),
-                if is_stale { STALE.into() } else { value },
-            );
+            let ms = (period_ns.1 / 1_000_000).cast_signed();
+            let value = if is_stale { STALE.into() } else { value };
             crate::ingest::add(
                 self.batch,
                 &mut labels,
@@ -521,7 +518,8 @@ impl<'a> ResourceConverter<'a> {
             return Ok(());
         }
         self.inherited.clear();
-        let (name, temporality) = ("target_info", AggregationTemporality::Unspecified);
+        let name = "target_info";
+        let temporality = AggregationTemporality::Unspecified;
         self.add_point(
             &PointContext {
                 name,

@@ -46,7 +46,8 @@ impl FileChange {
             Self::Write(position, data) => {
                 // In half of the cases, a write is kept or lost as a whole. In the other half, the write is torn: each
                 // of its sectors is kept or lost independently.
-                let (keep_all, tear) = (rng.below(2) == 0, rng.below(2) == 0);
+                let keep_all = rng.below(2) == 0;
+                let tear = rng.below(2) == 0;
                 let mut from = 0;
                 while from < data.len() {
                     let to_sector_end = SECTOR_BYTES - (position + from) % SECTOR_BYTES;

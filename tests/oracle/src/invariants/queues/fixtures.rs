@@ -52,7 +52,8 @@ impl HistoryBuilder {
 
     /// Adds a delivery: a worker sends a RECEIVE at `requested_ms` and receives the message at `at_ms`.
     pub(super) fn received(self, received: ReceivedMessage, requested_ms: u64, at_ms: u64) -> Self {
-        let (requested_us, at_us) = (requested_ms * 1000, at_ms * 1000);
+        let requested_us = requested_ms * 1000;
+        let at_us = at_ms * 1000;
         self.queue(QueueClientEvent::Received {
             received,
             connection: 1,

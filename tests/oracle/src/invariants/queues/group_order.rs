@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn a_message_that_overtakes_its_group_is_found() {
-        let (first, second) = (attempt(0, 1), attempt(1, 1));
+        let first = attempt(0, 1);
+        let second = attempt(1, 1);
         let in_flight = || messages(2).received(first, 0, 1).alive_at(500);
         expect(&[], in_flight().ack_sent(first, 10).received(second, 5, 11));
         expect(

@@ -56,7 +56,8 @@ impl StreamRequest {
     async fn send(self, store: StoreHandle, name: String) -> Result<(), StoreError> {
         match self {
             Self::Create { claim, partitions } => {
-                let (topics, partitions) = (vec![claim.to_owned()], Some(partitions));
+                let topics = vec![claim.to_owned()];
+                let partitions = Some(partitions);
                 let new = NewStream {
                     name,
                     topics,
@@ -111,7 +112,8 @@ async fn change_stream(ctx: &mut ClientContext, new_name: String) {
         return;
     };
     for view in &views {
-        let (stream, partitions) = (view.name.clone(), partition_ids(view));
+        let stream = view.name.clone();
+        let partitions = partition_ids(view);
         ctx.recorder
             .stream(&StreamEvent::Listed { stream, partitions });
     }

@@ -129,7 +129,8 @@ fn find_superseded(records: &[StoredRecord]) -> Option<String> {
         .iter()
         .filter(|stored| stored.topic == COMPACTED)
         .find_map(|stored| {
-            let (key, newer) = (&stored.key, stored.position.1);
+            let key = &stored.key;
+            let newer = stored.position.1;
             let (partition, older) = positions.insert(key, stored.position)?;
             Some(format!(
                 "partition {partition} has the key {key} at the offsets {older} and {newer}"
@@ -141,10 +142,13 @@ fn find_superseded(records: &[StoredRecord]) -> Option<String> {
 /// and then rightly miss its tombstone.
 async fn read_partitions(store: StoreHandle) -> Result<Vec<StoredRecord>, StoreError> {
     store.strict_read_barrier(ReadScope::All).await?;
-    let (filter, mut records) = (store.filter(&Pattern::all())?, Vec::new());
+    let filter = store.filter(&Pattern::all())?;
+    let mut records = Vec::new();
     for id in store.covering_partitions(&[Pattern::all()]) {
         let reading = store.read_from((id, Offset(0)), &filter, |offset, record| {
-            let (topic, key, payload) = (record.topic, record.key, record.payload);
+            let topic = record.topic;
+            let key = record.key;
+            let payload = record.payload;
             let stored = StoredRecord::decode((id, offset), topic, key, payload, record.attributes);
             let name = stored.topic.as_str();
             if payload != PROBE_PAYLOAD && (name == COMPACTED || TOPICS.contains(&name)) {

@@ -65,7 +65,8 @@ async fn run_session(
             return Err(ConnectionLost);
         };
         if *payload != *PROBE_PAYLOAD {
-            let (position, topic) = ((partition, offset), topic.as_bytes());
+            let position = (partition, offset);
+            let topic = topic.as_bytes();
             let stored = StoredRecord::decode(position, topic, &key, &payload, attributes.get());
             ctx.recorder.stream(&StreamEvent::Delivered {
                 consumer,

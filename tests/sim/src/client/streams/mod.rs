@@ -50,7 +50,8 @@ pub async fn set_up(store: StoreHandle, replicas: Option<u32>) -> Result<(), Sto
             compaction_lag_ms_max: Some(1000),
             ..StreamSettings::default()
         };
-        let (name, topics) = (COMPACTED.to_owned(), vec![COMPACTED.to_owned()]);
+        let name = COMPACTED.to_owned();
+        let topics = vec![COMPACTED.to_owned()];
         let new = NewStream {
             name,
             topics,

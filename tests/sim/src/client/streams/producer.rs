@@ -35,8 +35,10 @@ struct PendingRecord {
 impl PendingRecord {
     fn command(&self) -> Command<'_> {
         let (payload, attributes) = self.kind.encode(self.record);
-        let (sequence, topic) = (self.record.0 + 1, self.topic);
-        let (key, payload) = (Cow::Borrowed(self.key.as_bytes()), Cow::Owned(payload));
+        let sequence = self.record.0 + 1;
+        let topic = self.topic;
+        let key = Cow::Borrowed(self.key.as_bytes());
+        let payload = Cow::Owned(payload);
         if self.kind != RecordKind::Tombstone {
             return Command::ProduceOnce {
                 sequence,
@@ -93,7 +95,8 @@ impl ProducerState {
     }
 
     async fn run_session(&mut self, mut connection: Connection) -> Result<(), ConnectionLost> {
-        let (id, mode) = (self.id, ProducerMode::PerRecord);
+        let id = self.id;
+        let mode = ProducerMode::PerRecord;
         connection
             .request_ok(&Command::RegisterProducer { id, mode })
             .await?;

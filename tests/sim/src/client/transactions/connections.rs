@@ -127,10 +127,8 @@ impl KafkaConnections {
 
     async fn coordinator(&mut self) -> Option<u64> {
         if self.coordinator.is_none() {
-            let (broker, request) = (
-                random_broker(&mut self.ctx),
-                encode(ApiKey::FindCoordinator, 0, |out| out.string("g")),
-            );
+            let broker = random_broker(&mut self.ctx);
+            let request = encode(ApiKey::FindCoordinator, 0, |out| out.string("g"));
             let frame = self.send(broker, &request, false).await?;
             self.coordinator = u64::try_from(Decoder::new(&frame[10..]).i32()?).ok();
         }

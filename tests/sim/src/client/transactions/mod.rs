@@ -49,14 +49,13 @@ pub async fn set_up(store: StoreHandle) -> Result<(), StoreError> {
         };
         if topic == CHANGELOG {
             // These times are shorter than the interval of retention, so that each of its rounds has work.
-            (
-                settings.cleanup,
-                settings.compaction_lag_ms_min,
-                settings.compaction_lag_ms_max,
-            ) = (CleanupPolicy::Compact, Some(0), Some(1000));
+            settings.cleanup = CleanupPolicy::Compact;
+            settings.compaction_lag_ms_min = Some(0);
+            settings.compaction_lag_ms_max = Some(1000);
         }
-        let (name, topics, partitions) =
-            (topic.to_owned(), vec![topic.to_owned()], Some(PARTITIONS));
+        let name = topic.to_owned();
+        let topics = vec![topic.to_owned()];
+        let partitions = Some(PARTITIONS);
         if store.stream(topic).await.is_err() {
             store
                 .create_stream(
@@ -134,10 +133,8 @@ async fn read(ctx: &ClientContext, broker: u64) -> Result<TopicContents, String>
         for topic in STREAMS {
             let (pattern, partitions) = partitions_of(&store, topic);
             for (number, id) in (0..).zip(partitions) {
-                let (records, filter) = (
-                    contents.entry((topic, number)).or_default(),
-                    store.filter(&pattern)?,
-                );
+                let records = contents.entry((topic, number)).or_default();
+                let filter = store.filter(&pattern)?;
                 let reading = store.read_from((id, Offset(0)), &filter, |offset, record| {
                     records.push((offset, WorkloadRecord::decode(record.payload)));
                     true
@@ -193,7 +190,8 @@ pub async fn audit(ctx: ClientContext, brokers: Vec<u64>, status: AuditStatus) {
 async fn audit_broker(kafka: &mut KafkaConnections, broker: u64) -> Result<(), String> {
     // The input no longer changes after the first check, and the output no longer after the second.
     request(&kafka.ctx, broker, check_all_complete).await?;
-    let (before, mut offsets) = (read(&kafka.ctx, broker).await?, Vec::new());
+    let before = read(&kafka.ctx, broker).await?;
+    let mut offsets = Vec::new();
     for partition in 0..PARTITIONS as i32 {
         let offset = processor::committed_offset(kafka, partition)
             .await

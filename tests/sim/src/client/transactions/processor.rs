@@ -23,8 +23,9 @@ const UNKNOWN_MEMBER: ErrorCode = 25;
 
 /// Processes the input for ever.
 pub async fn process(id: &'static str, ctx: ClientContext) {
-    let (mut kafka, mut membership, mut producer) =
-        (KafkaConnections::new(ctx), GroupMembership::default(), None);
+    let mut kafka = KafkaConnections::new(ctx);
+    let mut membership = GroupMembership::default();
+    let mut producer = None;
     loop {
         if run_generation(&mut kafka, id, &mut membership, &mut producer).await
             == Err(UNKNOWN_MEMBER)
@@ -45,7 +46,8 @@ async fn run_generation(
     if idle.is_none() {
         *idle = Some(TransactionalProducer::init(kafka, id).await?);
     }
-    let (partitions, mut positions) = (join(kafka, membership).await?, BTreeMap::new());
+    let partitions = join(kafka, membership).await?;
+    let mut positions = BTreeMap::new();
     loop {
         let GroupMembership { generation, member } = &*membership;
         let read = |r: &mut Decoder<'_>| r.i16().map(|code| (code, ()));
@@ -130,12 +132,12 @@ async fn join(
                 .bytes(&[])
         },
         |r| {
-            let (code, generation, _protocol, _leader) =
-                (r.i16()?, r.i32()?, r.string()?, r.string()?);
-            let (member, members) = (
-                r.string()?.to_owned(),
-                r.list(|r| r.string().zip(r.bytes()))?,
-            );
+            let code = r.i16()?;
+            let generation = r.i32()?;
+            let _protocol = r.string()?;
+            let _leader = r.string()?;
+            let member = r.string()?.to_owned();
+            let members = r.list(|r| r.string().zip(r.bytes()))?;
             Some((
                 code,
                 (
@@ -187,11 +189,9 @@ pub async fn committed_offset(
                 .i8(1)
         },
         |r| {
-            let (offset, _epoch, _metadata) = (
-                r.i32().and(skip_to_partition(r)).and(r.i64())?,
-                r.i32()?,
-                r.string()?,
-            );
+            let offset = r.i32().and(skip_to_partition(r)).and(r.i64())?;
+            let _epoch = r.i32()?;
+            let _metadata = r.string()?;
             Some((r.i16()?, offset.max(0)))
         },
     );

@@ -108,10 +108,8 @@ impl TransactionalProducer {
                 .map(WorkloadRecord::encode)
                 .collect()
         };
-        let (ProducerEpoch { id, epoch }, next) = (
-            self.epoch,
-            self.sequences.entry((topic, partition)).or_default(),
-        );
+        let ProducerEpoch { id, epoch } = self.epoch;
+        let next = self.sequences.entry((topic, partition)).or_default();
         let batch = encode_batch(
             BatchProducer {
                 id,
@@ -242,10 +240,8 @@ async fn run_transaction(
 ) -> Result<bool, ErrorCode> {
     producer.begin(&kafka.ctx);
     for _ in 0..kafka.ctx.rng.between(1, 3) {
-        let (partition, count) = (
-            kafka.ctx.rng.below(PARTITIONS.into()),
-            kafka.ctx.rng.between(1, 12),
-        );
+        let partition = kafka.ctx.rng.below(PARTITIONS.into());
+        let count = kafka.ctx.rng.between(1, 12);
         producer
             .send(
                 kafka,

@@ -25,7 +25,8 @@ impl QueueDriver for Aklight {
     /// Waits until the cluster accepts messages for queues. That happens only after every broker has announced itself.
     /// The measured queue is created later, by its first message.
     fn create(&self, server: SocketAddr) -> Result<()> {
-        let (mut conn, mut response) = (self.connect(server)?, String::new());
+        let mut conn = self.connect(server)?;
+        let mut response = String::new();
         for _ in 0..ATTEMPTS_MAX {
             conn.round_trip(b"PRODUCE|$queue/ready||\n", |bytes| {
                 response = excerpt(bytes);
@@ -60,10 +61,8 @@ pub struct QueueSender {
 impl QueueSender {
     /// Creates the encoder and parser. If `is_grouped` is set, each message belongs to a different message group.
     pub fn new(load: &Arc<RecordGenerator>, is_grouped: bool) -> Self {
-        let (produce, ack) = (
-            format!("PRODUCE|$queue/{QUEUE_NAME}|"),
-            format!("ACK|$queue/{QUEUE_NAME}|"),
-        );
+        let produce = format!("PRODUCE|$queue/{QUEUE_NAME}|");
+        let ack = format!("ACK|$queue/{QUEUE_NAME}|");
         Self {
             load: Arc::clone(load),
             is_grouped,
