@@ -62,6 +62,7 @@ impl AuthMode {
         let dir = &config.store.data_dir;
         let is_reachable = listen_addresses(config).any(|address| !is_loopback(address.ip()));
         let auth_disabled = args.insecure || !(is_reachable || args.require_auth);
+
         // The data directory is checked too, because --peers may still name only the first broker after a cluster has
         // grown.
         let is_single_broker =
@@ -79,6 +80,7 @@ impl AuthMode {
         } else {
             None
         };
+
         let secrets = match (hint, is_single_broker) {
             (Some(_), true) => Some(ClusterSecrets::read_or_create(&file)?),
             (Some(hint), false) => {
@@ -104,6 +106,7 @@ impl AuthMode {
             settings_secret_file: (args.settings_secret_file.clone())
                 .or_else(|| is_single_broker.then(|| dir.join(aklight_auth::SETTINGS_SECRET_FILE))),
         };
+
         let authenticator = Authenticator::new(auth_config, clock);
         Ok(Self {
             authenticator,
@@ -126,6 +129,7 @@ impl AuthMode {
                 "authentication is required: clients need a key or a login",
             );
         }
+
         let is_loopback_only = listen_addresses(config).all(|address| is_loopback(address.ip()));
         if let Some(host) = config
             .advertise
@@ -154,6 +158,7 @@ impl AuthMode {
         else {
             return;
         };
+
         let command = format!(
             "aklight users login-link --cluster-secret-file {} --public-url {url}",
             file.display()

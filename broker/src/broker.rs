@@ -133,6 +133,7 @@ impl Broker {
         if required_fds >= fd_limit {
             return Err(StartError::OpenFiles(required_fds, fd_limit));
         }
+
         let listener = listen("--listen", config.listen)?;
         let http_listener = listen("--listen-http", config.listen_http)?;
         let peer_listener = config
@@ -157,6 +158,7 @@ impl Broker {
         let tls = reloader.peers(config.security.insecure);
         let reload_task = AbortOnDropHandle::new(tokio::spawn(reloader.run(events.clone())));
         auth_mode.log_mode(&config, address, &events);
+
         let ui_url = web_ui_url(&config, http_address, &addresses.http);
         let stopping = CancellationToken::new();
         let object_storage = match &config.object_store {
@@ -185,6 +187,7 @@ impl Broker {
             stopping.clone(),
             authenticator.clone(),
         );
+
         let http_server = http::serve(
             http_listener,
             acceptor.clone(),
@@ -220,6 +223,7 @@ impl Broker {
             self_scrape_interval,
             ..
         } = config;
+
         let id = config.broker;
         let dir = config.data_dir.display().to_string();
         let segments = segments_max(&config);
@@ -229,6 +233,7 @@ impl Broker {
             AbortOnDropHandle::new(tokio::spawn(line::reject_while_starting(listener.clone())));
         let node = Node::start(config, addresses, environment, handler, telemetry).await?;
         drop(reject_task);
+
         let partitions = node.store().default_partitions();
         let reserved = RESERVED_FDS
             + http::CONNECTIONS_MAX as u64
@@ -245,16 +250,19 @@ impl Broker {
             .saturating_sub(needed)
             .min(http::MESSAGING_MAX as u64);
         http_handler.set_messaging_fd_budget(messaging_fds as usize);
+
         let limits = ClientLimits {
             connections_max,
             ..limits
         };
+
         // Setting the `OnceLock` cannot fail, because `store` is set only here.
         let _ = store.set(node.store().clone());
         let self_scrape = self_scrape_interval.map(|interval| {
             tokio::spawn(http_handler.store_own_metrics(node.store().clone(), interval))
         });
         node.start_maintenance(RealDisk::shared(), client_keys_dir);
+
         let handler = LineServer::new(node.store().clone(), limits, clock.clone());
         let protocols = protocols.serve(node.store(), limits, &acceptor, &clock);
         let listeners = vec![listener];
@@ -271,6 +279,7 @@ impl Broker {
         );
         events.info("start", text);
         auth_mode.log_login_link(&ui_url, clock.wall_ms() / 1000);
+
         let trim_task = AbortOnDropHandle::new(tokio::spawn(malloc::trim_periodically()));
         let _background = [reload_task, trim_task]
             .into_iter()
@@ -296,6 +305,7 @@ impl Broker {
         if let Err(error) = self.client_servers.await {
             tracing::error!(%error, "the server for clients failed");
         }
+
         self.node.save_disk_error().await;
         self.node.shutdown().await;
         self.stopping.cancel();
@@ -335,6 +345,7 @@ impl ProtocolListeners {
             };
             advertised = kafka.iter().map(bound_address).map(address).collect();
         }
+
         let mqtt = listen_all("--listen-mqtt", &config.listeners.mqtt)?;
         Ok(Self {
             kafka,
@@ -368,11 +379,13 @@ impl ProtocolListeners {
             let text = format!("Kafka clients connect to {bound} (advertised as {address})");
             store.events().info("start", text);
         }
+
         for bound in mqtt.iter().map(bound_address) {
             store
                 .events()
                 .info("start", format!("MQTT clients connect to {bound}"));
         }
+
         let listener_for = |listeners: Vec<_>| ClientListener {
             listeners: listeners.into_iter().map(Arc::new).collect(),
             acceptor: acceptor.clone(),
@@ -457,6 +470,7 @@ pub fn run(args: BrokerArgs) -> anyhow::Result<ExitCode> {
                 _ = interrupt.recv() => Some(EXIT_INTERRUPTED),
                 Ok(shutdown_reason) = shutdown_reason.wait_for(Option::is_some) => { reason = *shutdown_reason; None }
             };
+
             // A second signal exits at once. This is safe, because acknowledged records are already written
             // to the log files.
             tokio::select! {
@@ -464,6 +478,7 @@ pub fn run(args: BrokerArgs) -> anyhow::Result<ExitCode> {
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => {}
             }
+
             match (code, reason) {
                 (Some(code), _) => return Ok(ExitCode::from(code)),
                 (None, Some(ShutdownReason::Removed)) => anyhow::bail!(
@@ -588,6 +603,7 @@ fn fit_connections_to_fd_limit(
     if (connections * protocols) as u64 + reserved <= soft {
         return connections;
     }
+
     // `reserved` is the number of file descriptors needed for anything but connections. It is only an estimate, so at
     // most half of the limit on open files is reserved for it, unless the configuration requires more.
     let allowed = usize::try_from(soft - reserved.min(soft / 2).max(required))

@@ -437,6 +437,7 @@ impl BrokerArgs {
                 .is_some_and(|time| time.is_zero() || time >= Duration::from_secs(1)),
             "--consumer-expiry must be a time of at least 1s, such as 12h or 30d, or 0 for no expiry",
         );
+
         let listen = parse_address("--listen", &self.listen, &mut errors);
         let listen_http = match (&self.listen_http, listen) {
             (Some(http), _) => parse_address("--listen-http", http, &mut errors),
@@ -462,6 +463,7 @@ impl BrokerArgs {
                 derived
             }
         };
+
         let listeners = self.listeners.resolve(&mut errors);
         let object_store = self
             .object_store
@@ -472,6 +474,7 @@ impl BrokerArgs {
                     .map_err(|error| errors.push(format!("--object-store is invalid: {error}")))
                     .ok()
             });
+
         match (listen, listen_http) {
             (Some(listen), Some(listen_http)) if errors.is_empty() => Ok(BrokerConfig {
                 listen_peer,
@@ -565,6 +568,7 @@ impl BrokerArgs {
                 cache_bytes: self.object_store_cache_size.unwrap_or(ByteSize::mib(128)).0,
             },
         };
+
         BrokerConfig {
             store,
             listen,
@@ -666,6 +670,7 @@ pub fn parse_peers(text: &str, own_id: BrokerId) -> Result<Vec<Peer>, String> {
         if peers.iter().any(|other| other.id == peer.id) {
             return Err(format!("--peers names broker {} twice", peer.id));
         }
+
         if let Some(other) = peers.iter().find(|other| other.address == peer.address) {
             return Err(format!(
                 "--peers gives brokers {} and {} the same address, {}: each broker needs its own address",
@@ -674,6 +679,7 @@ pub fn parse_peers(text: &str, own_id: BrokerId) -> Result<Vec<Peer>, String> {
         }
         peers.push(peer);
     }
+
     if peers.is_empty() {
         // An empty list is probably an empty variable in a start script. If it were accepted, each broker would become
         // a cluster of its own.
@@ -749,6 +755,7 @@ mod tests {
         assert_eq!(port(&["--listen", "127.0.0.1:7001"]), 7071);
         assert_eq!(port(&["--listen", "127.0.0.1:0"]), 0);
         assert_eq!(port(&["--listen-http", "127.0.0.1:8123"]), 8123);
+
         let high = ["--listen", "127.0.0.1:65500"];
         let error = resolve(&high).expect_err("no port so high");
         assert!(
@@ -778,6 +785,7 @@ mod tests {
             peers("2@b:7090, 1@a:7090,3@[::1]:7090"),
             Ok((3, Some("0.0.0.0:7090".parse().expect("an address"))))
         );
+
         // The broker listens on the port of its own entry in --peers, because other brokers connect to that port.
         let own = peers("1@a:7090,2@b:7192").expect("resolves").1;
         assert_eq!(own, Some("0.0.0.0:7192".parse().expect("an address")));
@@ -814,11 +822,13 @@ mod tests {
         ] {
             assert_eq!(exposed(flags), [false; 3], "{flags:?}");
         }
+
         assert_eq!(exposed(&["--listen", "0.0.0.0:7000"]), [true, true, false]);
         assert_eq!(
             exposed(&["--listen-http", "[::]:7070"]),
             [false, true, false]
         );
+
         let remote = ["--peers", "1@127.0.0.1:7090,2@b:7090"];
         let error = resolve(&remote)
             .expect_err("broker 2 cannot connect")
@@ -856,6 +866,7 @@ mod tests {
             (bytes, age_us.map(|us| us / 3_600_000_000))
         };
         assert_eq!(retention(&[]), (Some(4 << 30), Some(168)));
+
         let flags = ["--retention-size=2MiB", "--retention=1d"];
         assert_eq!(retention(&flags), (Some(2 << 20), Some(24)));
         assert_eq!(
@@ -864,6 +875,7 @@ mod tests {
         );
         assert!(Cli::try_parse_from(["broker", "--retention=24"]).is_err());
         assert!(Cli::try_parse_from(["broker", "--retention-size=0.5"]).is_err());
+
         let config = resolve(&["--mqtt-max-keepalive=2m"]).expect("resolves");
         assert_eq!(config.listeners.mqtt_server.keep_alive_max, 120);
         assert_eq!(config.limits.line_bytes_max, LINE_BYTES_MAX);

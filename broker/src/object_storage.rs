@@ -63,6 +63,7 @@ impl FromStr for ObjectStoreUrl {
         if bucket.is_empty() || location.contains(['@', ':', '?', '#']) {
             return Err(invalid());
         }
+
         Ok(Self::S3 {
             bucket: bucket.to_owned(),
             prefix: Path::parse(prefix).map_err(|error| error.to_string())?,
@@ -111,6 +112,7 @@ impl ObjectStoreClient {
                     .with_automatic_cleanup(true),
             ),
         };
+
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let stop = CancellationToken::new();
         let handle = runtime.handle().clone();
@@ -140,6 +142,7 @@ impl ObjectStoreClient {
         {
             return Err(timed_out());
         }
+
         let (sender, receiver) = std::sync::mpsc::channel();
         let stopping = self.stopping.clone();
         self.runtime.spawn(async move {
@@ -150,6 +153,7 @@ impl ObjectStoreClient {
                 drop(sender.send(response));
             }
         });
+
         let response = if Handle::try_current().is_ok() {
             run_blocking(|| receiver.recv())
         } else {
@@ -180,6 +184,7 @@ impl ObjectStorage for ObjectStoreClient {
         if (part.len() as u64) < PART_BYTES {
             return self.request(async move { store.put(&path, part.into()).await.map(drop) });
         }
+
         let mut upload = self.request(async move { store.put_multipart(&path).await })?;
         let mut put_parts = || {
             while !part.is_empty() {

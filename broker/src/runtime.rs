@@ -79,6 +79,7 @@ mod tests {
         let address = listener.local_addr().expect("bound");
         let (unblock_disk, disk) = channel();
         runtime.spawn(serve(listener, disk));
+
         let echo = |client: &mut TcpStream, byte: u8| {
             client.write_all(&[byte]).expect("sent");
             let mut response = [0];
@@ -93,6 +94,7 @@ mod tests {
         };
         let mut first = connect();
         assert_eq!(echo(&mut first, b'a').expect("a response"), b'a');
+
         first.write_all(b"!").expect("sent");
         for _ in 0..3 {
             assert_eq!(echo(&mut connect(), b'b').expect("a response"), b'b');

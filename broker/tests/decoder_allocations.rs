@@ -50,6 +50,7 @@ fn no_frame_makes_a_decoder_panic_or_reserve_memory() {
         LARGEST.set(0);
         let decoded = request::decode(&kafka);
         assert_eq!(LARGEST.get(), 0, "seed {seed}");
+
         valid[0] += u64::from(decoded.is_ok());
         let mut allowed = 256 + 8 * kafka.len();
         if let Ok((_, Request::Produce { topics, .. })) = decoded {
@@ -64,6 +65,7 @@ fn no_frame_makes_a_decoder_panic_or_reserve_memory() {
                 valid[1] += u64::from(batch.and_then(|it| it.for_each(|_| Ok(()))).is_ok());
             }
         }
+
         drop(packet::frame_length(&mqtt));
         drop(packet::decode_connect(&mqtt));
         drop(packet::decode(&mqtt, false));
@@ -75,6 +77,7 @@ fn no_frame_makes_a_decoder_panic_or_reserve_memory() {
         );
         largest = largest.max(LARGEST.get());
     }
+
     println!(
         "{count} frames each; valid requests, batches and packets: {valid:?}; largest allocation: {largest}"
     );

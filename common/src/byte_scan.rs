@@ -20,6 +20,7 @@ pub fn has_none(bytes: &[u8], predicate: impl Fn(u8) -> bool + Copy) -> bool {
         let (blocks, _) = bytes.as_chunks::<LANES>();
         return any(blocks.as_flattened()) | any(last) == 0;
     }
+
     match (bytes.first_chunk::<8>(), bytes.last_chunk::<8>()) {
         (Some(first), Some(last)) => any(first) | any(last) == 0,
         _ => any(bytes) == 0,
@@ -38,6 +39,7 @@ pub fn has_no_pair(bytes: &[u8], predicate: impl Fn(u8, u8) -> bool + Copy) -> b
     let (Some((_, seconds)), Some((_, firsts))) = (bytes.split_first(), bytes.split_last()) else {
         return true;
     };
+
     let (blocks, rest) = firsts.as_chunks::<LANES>();
     let (second_blocks, seconds_rest) = seconds.as_chunks::<LANES>();
     let any_in_blocks = any(blocks.as_flattened(), second_blocks.as_flattened());

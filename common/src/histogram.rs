@@ -97,6 +97,7 @@ impl Histogram {
             buckets()
                 .map(|it| it.1)
                 .chain([self.count, self.zero_count, self.zero_threshold]);
+
         // The highest index of an exponential schema is that of the bucket for infinity.
         let indexes = match self.is_custom() {
             true => 0..=self.bounds.len().min(BUCKETS_MAX) as i32,
@@ -159,6 +160,7 @@ impl Histogram {
                 count,
             }
         };
+
         let mirror = |it: Bucket| Bucket {
             lower: -it.upper,
             upper: -it.lower,
@@ -245,6 +247,7 @@ impl Histogram {
         let Some(last) = split.max() else {
             return self.zero_threshold = threshold;
         };
+
         threshold = threshold.max(self.upper_bound(last));
         for side in [&mut self.positive, &mut self.negative] {
             let end = side.partition_point(|bucket| bucket.0 <= last);
@@ -276,6 +279,7 @@ impl Histogram {
                 aligned.to_mut().bounds.clone_from(&common);
             }
         }
+
         while pair[0]
             .zero_threshold
             .partial_cmp(&pair[1].zero_threshold)
@@ -285,6 +289,7 @@ impl Histogram {
             pair.iter_mut()
                 .for_each(|it| it.to_mut().widen_zero_bucket(threshold));
         }
+
         let schema = self.schema.min(other.schema);
         for finer in pair.iter_mut().filter(|it| it.schema > schema) {
             finer.to_mut().reduce_schema(schema);
@@ -306,6 +311,7 @@ impl Histogram {
             side.sort_by_key(|bucket| bucket.0);
             remap(side, |index| index);
         }
+
         sum.count += factor * other.count;
         sum.sum += factor * other.sum;
         sum.zero_count += factor * other.zero_count;
@@ -327,6 +333,7 @@ impl Histogram {
             ResetHint::NotReset => return false,
             ResetHint::Unknown | ResetHint::Gauge => {}
         }
+
         let Some([current, aligned]) = self.align(previous) else {
             return true;
         };
@@ -390,6 +397,7 @@ impl Histogram {
                 i64::from(*index)
             });
         }
+
         let counts = self
             .positive
             .iter()
@@ -405,6 +413,7 @@ impl Histogram {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         use ResetHint::{Gauge, NotReset, Reset, Unknown};
+
         let mut reader = VarintReader::new(bytes);
         let reset_hint = *[Unknown, Reset, NotReset, Gauge].get(reader.unsigned()? as usize)?;
         let schema = reader.signed()?.try_into().ok()?;
@@ -421,11 +430,13 @@ impl Histogram {
             };
             (0..count).map(bucket).collect::<Option<Vec<_>>>()
         };
+
         let mut positive = side()?;
         let mut negative = side()?;
         for bucket in positive.iter_mut().chain(&mut negative) {
             bucket.1 = reader.float()?;
         }
+
         let zero_count = reader.float()?;
         let count = reader.float()?;
         let sum = reader.float()?;
@@ -494,6 +505,7 @@ mod tests {
             ..histogram(CUSTOM_SCHEMA, 0.0, &[(1, 1.0)])
         };
         assert_eq!(custom.validate(), Ok(()));
+
         for invalid in [
             histogram(9, 0.0, &[]),
             histogram(0, f64::NAN, &[]),

@@ -192,6 +192,7 @@ mod tests {
             state(r#"{"state":"a","x":{"state":"b"},"st\u0061te":"c"}"#).as_deref(),
             Some("c")
         );
+
         for other in [
             r#"["a"]"#,
             r#"{"state":1}"#,

@@ -232,6 +232,7 @@ pub fn put_text<'a>(
         out.push(std::mem::replace(&mut separator, ','));
         put_quoted(out, name);
     }
+
     for (label, value) in labels {
         out.push(std::mem::replace(&mut separator, ','));
         if is_plain_name(label) {
@@ -242,6 +243,7 @@ pub fn put_text<'a>(
         out.push('=');
         put_quoted(out, value);
     }
+
     out.push_str(match separator {
         ',' => "}",
         _ if name.is_empty() => "{}",
@@ -281,11 +283,13 @@ pub fn parse_text<'a>(text: &'a str, labels: &mut Vec<ParsedLabel<'a>>) -> Optio
     let Some(mut rest) = rest.trim_ascii_start().strip_prefix('{') else {
         return (!name.is_empty()).then_some(rest);
     };
+
     loop {
         rest = rest.trim_ascii_start();
         if let Some(rest) = rest.strip_prefix('}') {
             return Some(rest);
         }
+
         let (name, after) = match split_name(rest) {
             ("", _) => split_quoted(rest)?,
             (name, after) => (name.into(), after),
@@ -324,6 +328,7 @@ fn split_quoted(text: &str) -> Option<(Cow<'_, str>, &str)> {
     if text[end..].starts_with('"') {
         return Some((text[..end].into(), &text[end + 1..]));
     }
+
     let mut value = String::new();
     let mut chars = text.chars();
     loop {

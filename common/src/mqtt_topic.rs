@@ -96,6 +96,7 @@ pub fn parse_filter(filter: &str) -> Result<(FilterKind, Pattern), String> {
         }
         _ => (FilterKind::Plain, filter),
     };
+
     if pattern.is_empty() {
         return Err("a topic filter must not be empty".to_owned());
     }

@@ -93,6 +93,7 @@ impl Pattern {
         if excludes(self, other) || excludes(other, self) {
             return None;
         }
+
         let mut left = self.levels();
         let mut right = other.levels();
         let mut both = Vec::new();
@@ -115,12 +116,14 @@ impl Pattern {
         if topic.starts_with('$') && self.0.starts_with(['+', '#']) {
             return false;
         }
+
         // This quick check rejects most topics that do not match, because they differ in their last byte. It does not
         // apply if the pattern ends in a wildcard.
         let last = self.0.bytes().next_back();
         if !matches!(last, Some(b'+' | b'#')) && last != topic.bytes().next_back() {
             return false;
         }
+
         let mut topic = topic.split('/');
         let mut pattern = self.0.split('/');
         loop {
@@ -175,6 +178,7 @@ pub fn check_pattern(text: &[u8]) -> Result<&str, PatternError> {
     if text.iter().any(|b| *b < 0x20 || matches!(*b, 0x7f | b'|')) || has_c1(text) {
         return Err(TopicError::Forbidden.into());
     }
+
     let mut after_hash = false;
     for level in checked.split('/') {
         if after_hash {
@@ -231,6 +235,7 @@ mod tests {
                     .map(|level| [&paths[index][..], &[*level]].concat());
                 paths.extend(longer.collect::<Vec<_>>());
             }
+
             paths
                 .iter()
                 .skip(1)
@@ -243,6 +248,7 @@ mod tests {
             .flat_map(|text| Pattern::new(text))
             .collect();
         let topics = texts(&["a", "b", "$s"]);
+
         for (one, other) in patterns
             .iter()
             .flat_map(|a| patterns.iter().map(move |b| (a, b)))

@@ -408,6 +408,7 @@ mod tests {
             ),
             (None, Some(longest))
         );
+
         for invalid in [
             "",
             ".",

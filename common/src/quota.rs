@@ -51,6 +51,7 @@ mod tests {
             );
             own
         });
+
         assert_eq!(taken, [60, 20, 7, 2, 1]);
         assert!(
             QuotaUsage {

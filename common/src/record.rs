@@ -157,6 +157,7 @@ impl RecordBatchBuilder {
             self.first_time_us = record.time_us;
             self.last_time_us = record.time_us;
         }
+
         self.last_time_us = self.last_time_us.max(record.time_us);
         let mut flags = 0;
         if self.bytes.len() - self.part_start >= PART_BYTES {
@@ -165,6 +166,7 @@ impl RecordBatchBuilder {
             self.producers.clear();
             flags |= BEGINS_PART;
         }
+
         let topic = self.topics.find(&self.bytes, record.topic);
         if let NameLookup::New(_) = topic {
             flags |= INLINE_TOPIC;
@@ -181,6 +183,7 @@ impl RecordBatchBuilder {
                 flags |= INLINE_PRODUCER;
             }
         }
+
         let attributes = record.attributes.bytes();
         if !attributes.is_empty() {
             flags |= HAS_ATTRIBUTES;
@@ -193,6 +196,7 @@ impl RecordBatchBuilder {
                 .put(&mut self.bytes, producer, sequence.producer.as_bytes());
             put_varint(&mut self.bytes, sequence.sequence);
         }
+
         put_varint(&mut self.bytes, record.key.len() as u64);
         self.bytes.extend_from_slice(record.key);
         put_varint(&mut self.bytes, record.payload.len() as u64);
@@ -393,6 +397,7 @@ impl NameDictionary {
                 .rposition(is_match)
                 .map_or(NameLookup::New(None), NameLookup::Found);
         }
+
         let hash = hash(name);
         let mut index = first_slot(hash);
         loop {
@@ -414,6 +419,7 @@ impl NameDictionary {
             NameLookup::Found(ordinal) => return put_varint(bytes, ordinal as u64),
             NameLookup::New(hash) => hash,
         };
+
         // Topics and ids have at most 255 bytes. This was checked when they were received.
         bytes.push(u8::try_from(name.len()).unwrap_or(u8::MAX));
         let start = bytes.len();
@@ -421,6 +427,7 @@ impl NameDictionary {
         if self.spans.len() == NAMES_MAX {
             return;
         }
+
         self.spans.push((start, bytes.len()));
         match hash {
             Some(hash) => self.insert(hash, self.spans.len() - 1),
@@ -477,6 +484,7 @@ mod tests {
         builder.push(&record("metrics/docker/web/cpu", b"1", 100));
         let first = builder.len();
         builder.push(&record("metrics/docker/web/cpu", b"2", 105));
+
         // The second record takes one byte for each of: flags, time difference, reference to the topic, key length,
         // key, payload length, payload.
         assert_eq!(builder.len() - first, 7);
@@ -499,6 +507,7 @@ mod tests {
                 builder.push(&record(&format!("metrics/docker/web{n}/cpu"), b"1", 7));
                 lens.push(builder.len() - before);
             }
+
             assert!(
                 lens[..names].iter().all(|len| *len > 20),
                 "{names}: {lens:?}"
@@ -539,6 +548,7 @@ mod tests {
                 ..record(&format!("t/{}", n % 100), b"x", n)
             });
         }
+
         let body = builder.finish();
         let filter = |name: &[u8]| name.ends_with(b"7");
         let mut records = body.records();
@@ -568,6 +578,7 @@ mod tests {
                     ..record(&format!("t/{}", n % names), &[b'x'; 70], n)
                 });
             }
+
             let body = builder.finish();
             let mut all: RawRecords<'_, &[u8]> = RawRecords::new(&body.bytes, 0);
             let mut starts = Vec::new();
@@ -579,6 +590,7 @@ mod tests {
                 let Some(record) = all.next(Some) else { break };
                 records.push(record.expect("decodes"));
             }
+
             assert!((4..8).contains(&starts.len()), "{starts:?}");
             for (position, before) in starts {
                 let mut part: RawRecords<'_, &[u8]> = RawRecords::new(&body.bytes[position..], 0);
@@ -600,6 +612,7 @@ mod tests {
             }),
             ..record("a/b", b"payload", 1)
         });
+
         let body = builder.finish();
         for len in 1..body.bytes.len() {
             let read: Vec<_> = Records::new(&body.bytes[..len], 1).collect();

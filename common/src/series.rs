@@ -138,6 +138,7 @@ pub fn normalize<T: AsRef<str>>(labels: &mut Vec<(T, T)>) -> Result<(), SeriesEr
     } else if pairs().any(|(name, _)| name.is_empty() || name.starts_with(RESERVED_PREFIX)) {
         return Err(SeriesError::LabelName);
     }
+
     labels.sort_unstable_by(|one, other| one.0.as_ref().cmp(other.0.as_ref()));
     match labels
         .array_windows()

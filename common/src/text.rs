@@ -35,6 +35,7 @@ pub fn escape_controls(text: &str) -> Cow<'_, str> {
     if !text.contains(is_escaped) {
         return Cow::Borrowed(text);
     }
+
     let escape = |c| {
         if is_escaped(c) {
             format!("\\u{:04x}", u32::from(c))

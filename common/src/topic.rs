@@ -160,6 +160,7 @@ pub(crate) fn check_levels(name: &[u8]) -> Result<&str, TopicError> {
             level_bytes += 1;
         }
     }
+
     if levels > TOPIC_LEVELS_MAX {
         return Err(TopicError::TooDeep(levels));
     }
@@ -243,6 +244,7 @@ mod tests {
                             "{}",
                             name.escape_ascii()
                         );
+
                         let needs_slow_check = name.iter().any(|byte| matches!(byte, b'}' | b'~'));
                         assert!(
                             !slow(name)

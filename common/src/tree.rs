@@ -97,6 +97,7 @@ impl<T> TopicTree<T> {
             }
             node = node.children.get_mut(level).expect("inserted above");
         }
+
         let previous = node.value.replace(value);
         self.len += usize::from(previous.is_none());
         previous
@@ -193,6 +194,7 @@ impl<T> TopicNode<T> {
             }
             walk.remaining -= 1;
         }
+
         match pattern.split_first() {
             None => self.visit_value(from, name, walk),
             Some((&"#", _)) => {
@@ -340,6 +342,7 @@ impl<T> PatternTree<T> {
                 level => node = node.child_or_insert(level),
             }
         }
+
         let slot = if is_multi_level {
             &mut node.multi_level
         } else {
@@ -396,6 +399,7 @@ impl<T> PatternTree<T> {
             node = child;
             rest = below;
         }
+
         // The result is ignored. It only reports whether `visit` stopped the search, which the caller already
         // knows.
         let _ = node.matches(rest, visited, visit);
@@ -434,6 +438,7 @@ impl<T> PatternNode<T> {
         if level == "#" {
             return self.multi_level.take();
         }
+
         let index = if level == "+" {
             None
         } else {
@@ -480,6 +485,7 @@ impl<T> PatternNode<T> {
         if let Some(value) = &self.multi_level {
             visit(value)?;
         }
+
         let Some(topic) = topic else {
             return self.value.as_ref().map_or(ControlFlow::Continue(()), visit);
         };
@@ -487,6 +493,7 @@ impl<T> PatternNode<T> {
         if let Some(child) = self.child(level) {
             child.matches(rest, visited, visit)?;
         }
+
         match &self.single_level {
             Some(child) => child.matches(rest, visited, visit),
             None => ControlFlow::Continue(()),
@@ -565,6 +572,7 @@ mod tests {
             assert_eq!(tree.insert(&pattern(text), text), None);
             assert_eq!(tree.get(&pattern(text)), Some(&text));
         }
+
         let mut found = Vec::new();
         tree.matches("a/b", &mut 0, &mut |text| {
             found.push(*text);
@@ -572,6 +580,7 @@ mod tests {
         });
         found.sort_unstable();
         assert_eq!(found, ["#", "+/b", "a/#", "a/+"]);
+
         for (n, text) in texts.iter().enumerate() {
             assert_eq!(tree.remove(&pattern(text)), Some(*text));
             assert_eq!(tree.remove(&pattern(text)), None);

@@ -133,6 +133,7 @@ fn matching_scales_to_thousands_of_topics_and_patterns() {
             host,
         );
     }
+
     for host in 0..2000 {
         let mut found = Vec::new();
         let mut visited = 0;
@@ -147,6 +148,7 @@ fn matching_scales_to_thousands_of_topics_and_patterns() {
         assert_eq!(found, [host, host]);
         assert!(visited < 10, "{visited} nodes for one topic");
     }
+
     let mut count = 0;
     topics.matching(
         &Pattern::new("metrics/+/+/cpu").expect("ok"),

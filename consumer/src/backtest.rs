@@ -95,6 +95,7 @@ impl Backtest {
                 .estimate_interval_ms(topic, at_ms)
                 .inspect(|ms| sample.set_series_interval(*ms));
         }
+
         let mut alerts = self.advance_to(at_ms);
         let now_ms = self.now_ms;
         let transitions = match TopicSubject::from_topic(topic) {
@@ -117,6 +118,7 @@ impl Backtest {
                 if sample.value == 0.0 {
                     return alerts;
                 }
+
                 let labels = ContainerLabels::from_info(container, &sample);
                 let (transitions, label_errors) = self.evaluator.set_labels(labels, now_ms);
                 self.label_errors.extend(label_errors);
@@ -166,6 +168,7 @@ impl Backtest {
         samples
             .into_iter()
             .for_each(|sample| by_time.entry(sample.ms).or_default().push(sample));
+
         for at_ms in times {
             self.now_ms = at_ms;
             let result = by_time.remove(&at_ms).unwrap_or_default();
@@ -242,6 +245,7 @@ mod tests {
         let t0 = 1_795_229_527_000_u64;
         let labels = format!(r#"{{"ts":{t0},"value":1,"aklight.alert.memory":"> 50 for 2s"}}"#);
         process_record("info/docker/p/web", &labels);
+
         for second in 0..5 {
             let ts = t0 + second * 1000;
             process_record(
@@ -251,6 +255,7 @@ mod tests {
             let state = format!(r#"{{"ts":{ts},"value":60,"unit":"percent"}}"#);
             process_record("metrics/docker/p/web/memory", &state);
         }
+
         // The producer sends nothing for five minutes, so that the alert `producer-silent` fires. The next sample ends
         // that alert. The producer then reports that the container `web` was removed.
         let ts = t0 + 305_000;
@@ -259,6 +264,7 @@ mod tests {
             &format!(r#"{{"ts":{ts},"value":1}}"#),
         );
         process_record("info/docker/p/web", &format!(r#"{{"ts":{ts},"value":0}}"#));
+
         let actual: Vec<_> = fired
             .iter()
             .map(|fired| {

@@ -258,18 +258,21 @@ impl Lease {
         self.config
             .brokers
             .rotate_left(connected_index.unwrap_or(0));
+
         let message = client.last(&self.pattern).await?.pop();
         let newest = message.as_ref().map(parse_record);
         let now_ms = self.clock.monotonic_ms();
         if self.last_seen.as_ref().map(|(record, _)| record) != newest.as_ref() {
             self.last_seen = newest.clone().map(|record| (record, now_ms));
         }
+
         let is_holder = newest
             .as_ref()
             .is_none_or(|record| record.instance == self.instance);
         if releasing && !is_holder {
             return Ok(LeaseOutcome::HeldByOther);
         }
+
         if let Some((record, since_ms)) = &self.last_seen
             && !is_holder
             && !record.released
@@ -279,6 +282,7 @@ impl Lease {
                 return Ok(LeaseOutcome::HeldByOther);
             }
         }
+
         if !self.is_ready && !releasing {
             return Ok(LeaseOutcome::NotReady);
         }
@@ -304,6 +308,7 @@ impl Lease {
                 predecessor,
             )
             .await?;
+
         // A competitor's record would be newer than the one that both have read. A topic moves to higher partition ids.
         let is_older = |stored: &LeaseRecord| {
             let is_before =
@@ -322,11 +327,13 @@ impl Lease {
             self.last_seen = Some((stored, self.clock.monotonic_ms()));
             return Ok(LeaseOutcome::HeldByOther);
         }
+
         // The broker may return the lease record of an earlier attempt that used the same sequence number. That old
         // record does not renew the lease, because another consumer may have taken over since.
         if stored.attempt != attempt {
             return Err(LeaseError::StaleRecord);
         }
+
         self.last_seen = Some((stored, now_ms));
         if !releasing {
             self.sent_ms = Some(now_ms);
@@ -375,11 +382,13 @@ impl Lease {
                 payload.insert("restoring".to_owned(), true.into());
             }
         }
+
         let payload = payload.to_string();
         let mut config = self.config.clone();
         if epoch > 0 {
             config.id = format!("{}.{epoch}", config.id);
         }
+
         let producer = match self.producer.take() {
             Some((producer_epoch, cached))
                 if producer_epoch == epoch && cached.next_sequence() == sequence =>
@@ -389,6 +398,7 @@ impl Lease {
             _ => Producer::open(config, sequence, Arc::clone(&self.clock)),
         };
         self.is_storing = true;
+
         let sent = producer
             .send(&self.topic, self.topic.as_bytes(), payload.as_bytes())
             .await;
@@ -398,6 +408,7 @@ impl Lease {
             Err(ClientError::Rejected(error)) => return Err(LeaseError::Refused(error)),
             sent => sent?,
         };
+
         // `producer` is saved for reuse only here, after the send has succeeded. After a failure or a timeout it is
         // dropped, so that it cannot resend an outdated lease record later.
         self.producer = Some((epoch, producer));
@@ -433,6 +444,7 @@ impl Lease {
             .messages
             .iter()
             .find(|message| message.offset == offset);
+
         // A broker that has not read past the offset may simply lack the record, which may be a competitor's.
         if message.is_none() && fetched.next.iter().all(|(_, next)| *next <= offset) {
             return Err(LeaseError::Unreadable(offset));
@@ -516,6 +528,7 @@ pub(crate) async fn run_lease_task(
             last_login_error = None;
             login_failures = 0;
         }
+
         let wait = match outcome {
             Ok(LeaseOutcome::Acquired { .. }) => {
                 let until_ms = lease.valid_until_ms();
@@ -559,6 +572,7 @@ pub(crate) async fn run_lease_task(
                 POLL_INTERVAL
             }
         };
+
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             // If the consumer's status changes, the lease is renewed at once, so that the web UI soon shows the change.
@@ -566,6 +580,7 @@ pub(crate) async fn run_lease_task(
             _ = &mut stop => break,
         }
     }
+
     if let Err(error) = lease.release().await {
         debug!(%error, "cannot release the lease: standby consumers wait until it expires");
     }

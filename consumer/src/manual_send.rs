@@ -54,12 +54,14 @@ pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<(usize, usize)> {
             "no channel is set up: set the variables that the consumer has (TWILIO_…, AKLIGHT_WEBHOOK_URL, AKLIGHT_SMTP_…)"
         );
     }
+
     file_mode::set_private_umask();
     let dead_letter_file = DeadLetterFile::new(&args.offsets_dir);
     let dead_letters = dead_letter_file.take()?;
     if dead_letters.is_empty() {
         return Ok((0, 0));
     }
+
     let dead_letters = remove_outdated(dead_letters, &args.offsets_dir);
     let failed = block_on(resend(
         &dead_letters,
@@ -150,6 +152,7 @@ async fn send(
         .await
         .context("the queue is closed")?;
     drop(requests);
+
     let task = tokio::spawn(sender.run(queue, events_tx));
     let mut error = None;
     while let Some(event) = events.recv().await {
@@ -191,6 +194,7 @@ fn remove_outdated(dead_letters: Vec<DeadLetter>, dir: &Path) -> Vec<DeadLetter>
             remaining.push(dead_letter);
             continue;
         }
+
         match dead_letter
             .notification
             .with_alerts(alerts, &dead_letter.consumer)
@@ -257,6 +261,7 @@ pub async fn resend(
             dead_letter_file.append(dead_letter)?;
             continue;
         };
+
         let to = destination.display_name();
         let notification = PendingNotification {
             sid: None,
@@ -309,6 +314,7 @@ mod tests {
         };
         let mut test = dead_letter("test", ChangeKind::Fired);
         test.notification.alert = Alert::test("c", "anna", 1);
+
         let dead_letters = vec![
             test,
             dead_letter("firing", ChangeKind::Fired),
@@ -318,6 +324,7 @@ mod tests {
         ];
         let remaining = remove_outdated(dead_letters.clone(), dir.path());
         assert_eq!(remaining, dead_letters, "all, without a state file");
+
         let (store, mut state) = state_file::StateFile::open(dir.path(), "c", 1).expect("opened");
         state.alert_states.push(AlertState {
             rule: "firing".to_owned(),
@@ -331,6 +338,7 @@ mod tests {
             },
         });
         store.write(&state).expect("written");
+
         let remaining = remove_outdated(dead_letters, dir.path());
         let remaining: Vec<_> = remaining
             .iter()

@@ -108,12 +108,14 @@ impl RulePreview {
         let Some((topic, last_ms)) = self.current.take() else {
             return;
         };
+
         // A container that sends no more samples has usually been removed, which ends its alerts.
         let is_container = container_of(&topic).is_some();
         if !is_container {
             let alerts = self.backtest.advance_to(now_ms);
             self.record(alerts);
         }
+
         for (_, index) in self.open.drain() {
             if is_container && now_ms.saturating_sub(last_ms) > STALE_AFTER_MS {
                 self.periods[index].end_ms = Some(last_ms);
@@ -152,6 +154,7 @@ impl RulePreview {
                 if self.budget.charge(bytes).is_err() {
                     return;
                 }
+
                 self.open.insert(alert.topic.clone(), self.periods.len());
                 self.periods.push(FiringPeriod {
                     topic: alert.topic,

@@ -32,6 +32,7 @@ impl RemovedHosts {
             else {
                 continue;
             };
+
             let is_newer_sample = |sample: &Message| {
                 let is_host_sample = TopicSubject::from_topic(&sample.topic).is_none();
                 is_host_sample

@@ -129,12 +129,14 @@ impl ConsumerSettings {
                 .join(","),
             "consumer started"
         );
+
         let (alert_events, queue) = mpsc::channel(ALERT_EVENTS_MAX);
         let (published_tx, published) = mpsc::channel(ALERT_EVENTS_MAX);
         let first_sequence = state
             .alert_events
             .front()
             .map_or(state.next_sequence, |a| a.sequence);
+
         // An access key with the role `consumer` may use only producer ids that begin with the key's id. `prefixes_id`
         // adds that prefix.
         let producer = ClientConfig {
@@ -150,6 +152,7 @@ impl ConsumerSettings {
             queue,
             published_tx,
         ));
+
         let (brokers_tx, brokers) = mpsc::channel(1);
         let probe = probe::PartitionProbe::new(&args, Arc::clone(&clock));
         tasks.spawn(cluster::poll(
@@ -158,6 +161,7 @@ impl ConsumerSettings {
             progress.clone(),
             brokers_tx,
         ));
+
         let (updates_tx, settings_updates) = mpsc::channel(1);
         if args.persistent {
             tasks.spawn(settings.poller(updates_tx));
@@ -169,6 +173,7 @@ impl ConsumerSettings {
                 Arc::clone(&clock),
             ));
         }
+
         let out = anstream::AutoStream::auto(std::io::stdout());
         let console = Console::new(Box::new(out), args.output, args.samples);
         let group_wait_ms = u64::try_from(args.group_wait.as_millis()).unwrap_or(u64::MAX);
@@ -188,6 +193,7 @@ impl ConsumerSettings {
         if args.has_custom_patterns() {
             engine.set_series_scope(args.patterns.clone());
         }
+
         let lease_task = match args.persistent {
             true => {
                 let (status_tx, status_rx) = watch::channel(engine.status());
@@ -213,6 +219,7 @@ impl ConsumerSettings {
                 None
             }
         };
+
         let main_loop = MainLoop {
             started_ms: clock.monotonic_ms(),
             args,
@@ -314,6 +321,7 @@ impl MainLoop {
                     None => self.reload().await,
                 },
             }
+
             if self.engine.is_urgent() {
                 self.process_ready_events().await?;
                 self.commit();
@@ -396,10 +404,12 @@ impl MainLoop {
             .collect();
         let is_complete = !partitions.is_empty() && end_offsets.len() == partitions.len();
         self.engine.set_backlog(&end_offsets);
+
         let lagging = self.engine.lagging_partitions(positions);
         if lagging.is_empty() {
             return;
         }
+
         self.commit();
         for (partition, position, next) in lagging {
             let end = end_offsets
@@ -508,6 +518,7 @@ impl MainLoop {
         self.drain_events().await;
         self.settings.stop_channels();
         self.commit();
+
         let is_confirmed = async {
             let is_confirmed = match self.subscription.take() {
                 Some(subscription) => subscription.close().await,

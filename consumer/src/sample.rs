@@ -94,6 +94,7 @@ impl Sample {
                 ..sample
             });
         }
+
         let as_text = || std::str::from_utf8(payload).ok().map(str::trim).into();
         let fields = match serde_json::from_slice(payload).unwrap_or_else(|_| as_text()) {
             Value::Object(fields) => fields,
@@ -105,6 +106,7 @@ impl Sample {
         if is_series && sample.text(VALUE) == Some("stale") {
             return Err(SampleError::Stale);
         }
+
         sample.at_ms = sample.at_ms.filter(|ms| is_unix_ms(topic.as_str(), *ms));
         sample.irregular = interval_ms.is_none();
         if is_series {
@@ -280,6 +282,7 @@ mod tests {
             (Some(true), None)
         );
         assert_eq!((sample.text("value"), sample.text("none")), (None, None));
+
         let bare = Sample::parse(br#"{"value":1,"interval_ms":60000}"#).expect("a sample");
         assert_eq!(
             (bare.at_ms, bare.late, bare.interval_ms),

@@ -96,6 +96,7 @@ impl SeriesExpander {
         if !is_source && !topic.as_str().starts_with(OWN_PREFIX) {
             return None;
         }
+
         let mut record = SeriesRecord::parse(topic.as_str(), payload)?;
 
         // The error and the unit are copied into each sample.
@@ -188,6 +189,7 @@ impl SeriesExpander {
                     ..MetricMetadata::default()
                 }
             });
+
         let mut values = vec![value.clone()];
         if let (Some(period), Some(delta)) =
             (header.delta, value.float().filter(|it| it.is_finite()))
@@ -196,6 +198,7 @@ impl SeriesExpander {
             if state.periods.contains(&period) {
                 return Vec::new();
             }
+
             // Without an initial 0, the first delta would not count as an increase.
             values = state
                 .periods
@@ -209,6 +212,7 @@ impl SeriesExpander {
             state.periods.truncate(DELTA_PERIODS_MAX - 1);
             state.periods.push_front(period);
         }
+
         let parse = |value: &Value| {
             Sample::from_record(
                 topic,
@@ -250,6 +254,7 @@ impl SeriesExpander {
             let median_ms = *times.select_nth_unstable(TOPICS_MAX / 2).1;
             self.states.retain(|_, state| state.last_ms > median_ms);
         }
+
         let new = || SeriesState {
             last_ms: 0,
             interval_ms: SERIES_INTERVAL_MS_DEFAULT,

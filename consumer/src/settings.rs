@@ -39,6 +39,7 @@ impl ConsumerSettings {
         if args.patterns.is_empty() {
             add_error("--patterns: name at least one, as in metrics/docker/#".to_owned());
         }
+
         let rules = match args.rules_file() {
             Some(file) => load_rules(file).map_err(|error| add_error(with_causes(&error))),
             None => Ok(defaults()),

@@ -58,6 +58,7 @@ pub(crate) fn save(
     if load(args, kind) == settings {
         return Ok(());
     }
+
     let text = encrypt(
         &args.login.login().key_material(),
         kind.as_str(),

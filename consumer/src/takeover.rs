@@ -41,6 +41,7 @@ pub(crate) async fn read_predecessor_state(
     let mut last_samples = Vec::new();
     let mut series = Vec::new();
     absence_patterns.push(Pattern::new(STATE_PATTERN)?);
+
     for pattern in absence_patterns {
         match client.last(&pattern).await {
             // The consumer reports the rule when its subscription is denied.
@@ -68,17 +69,20 @@ pub(crate) async fn read_predecessor_state(
             }
         }
     }
+
     last_samples.retain(|message| {
         subscribed
             .iter()
             .any(|it| it.matches(message.topic.as_str()))
     });
     series.retain(|topic| subscribed.iter().any(|it| it.matches(topic.as_str())));
+
     let alerts = client.last(&Pattern::new("alerts/#")?).await?;
     let status = client
         .last(&Pattern::new(&format!("consumers/{consumer}"))?)
         .await?
         .pop();
+
     // Fetches all records about users' actions and about notification deliveries. There are few such records, because
     // each one is either written by a user or describes a notification.
     let actions = client.fetch_all(&Pattern::new(actions::TOPIC)?).await?;

@@ -62,6 +62,7 @@ pub fn load_rules(path: &Path) -> Result<RuleSet, LoadError> {
         path: path.to_owned(),
         source,
     })?;
+
     // Editors and Kubernetes keep hidden files beside the real ones.
     let is_hidden = |file: &Path| {
         file.file_name()
@@ -74,6 +75,7 @@ pub fn load_rules(path: &Path) -> Result<RuleSet, LoadError> {
                 .any(|it| has_extension(file, it))
     });
     files.sort();
+
     let mut rules = RuleSet::default();
     for path in files {
         rules
@@ -98,6 +100,7 @@ fn load_file(path: &Path) -> Result<RuleSet, LoadError> {
             path: path.to_owned(),
         });
     }
+
     let text = std::fs::read_to_string(path).map_err(read_error)?;
     let is_yaml = has_extension(path, "yml")
         || has_extension(path, "yaml")

@@ -282,6 +282,7 @@ impl ProducerArgs {
                 .and_then(|name| parse_id(&name).map_err(anyhow::Error::msg))
                 .context("the host's name cannot be the producer's name: set one with --id")?,
         };
+
         let spool_dir = self
             .spool_dir
             .unwrap_or_else(|| state_dir().join("spool").join(&id));
@@ -294,6 +295,7 @@ impl ProducerArgs {
                     .map_or(DEFAULT_BROKER, |token| &token.brokers),
             )?,
         };
+
         let mount_filter = MountFilter {
             include: self.disk_include,
             exclude: self.disk_exclude,
@@ -319,6 +321,7 @@ impl ProducerArgs {
             send_logs: self.container_output,
             scrape_interval: self.scrape_interval,
         });
+
         let interval = self.scrape_interval;
         let mut targets: Vec<_> = self
             .scrape
@@ -329,11 +332,13 @@ impl ProducerArgs {
             let loaded = config_file::load(path, &id, interval);
             targets.extend(loaded.with_context(|| format!("--scrape-config {}", path.display()))?);
         }
+
         if let Some(source) = ScrapeTarget::find_duplicate(&targets) {
             bail!(
                 "duplicate --scrape target {source}: give each a distinct job name, as in --scrape JOB=URL"
             );
         }
+
         let producer = id.clone();
         let statsd = self.statsd;
         // This comes last, so that a wrong setting does not use up the token.
@@ -352,6 +357,7 @@ impl ProducerArgs {
             interval,
             statsd,
         };
+
         Ok(ProducerSettings {
             brokers,
             login,
@@ -398,11 +404,13 @@ mod tests {
             parse_flags(&[]).expect("settings").id,
             System::host_name().expect("a name")
         );
+
         // In a container, the container's own host name has no meaning. So the name is read from the host's file tree,
         // which is mounted at `--host-root`.
         let host = tempfile::tempdir().expect("a directory");
         std::fs::create_dir(host.path().join("etc")).expect("made");
         std::fs::write(host.path().join("etc/hostname"), "nas\n").expect("written");
+
         let root = host.path().to_str().expect("text");
         assert_eq!(
             parse_flags(&["--host-root", root]).expect("settings").id,
@@ -439,6 +447,7 @@ mod tests {
             parse_flags(&["--docker=off"]).expect("settings").docker,
             None
         );
+
         let flags = [
             "--docker-host=tcp://proxy,unix:///a",
             "--include=a,image=b",

@@ -78,12 +78,14 @@ impl Backlog {
         {
             self.sending = spool.load_next().into();
         }
+
         if let Some(record) = self.sending.pop_front() {
             return Some(BacklogEntry {
                 record,
                 spooled: true,
             });
         }
+
         self.pop_memory().map(|record| BacklogEntry {
             record,
             spooled: false,
@@ -243,6 +245,7 @@ mod tests {
         let mut backlog = backlog_in(dir.path());
         (1..=3).for_each(|n| backlog.push(OutgoingRecord::example(n)));
         assert_eq!(backlog.len(), 3);
+
         let first = backlog.pop_oldest().expect("a sample");
         assert_eq!(first.record.sequence, 1);
         backlog.push_front(first);
@@ -276,16 +279,19 @@ mod tests {
         let spool_dir = dir.path().join("spool");
         let mut backlog = backlog_in(&spool_dir);
         backlog.push(OutgoingRecord::example(1));
+
         // The test simulates a failing disk by moving the directory away, so that no file can be created. It first
         // removes a sample from the backlog. This closes the current file, so the next sample needs a new file.
         assert_eq!(
             backlog.pop_oldest().map(|entry| entry.record.sequence),
             Some(1)
         );
+
         std::fs::rename(&spool_dir, dir.path().join("away")).expect("moved");
         backlog.push(OutgoingRecord::example(2));
         backlog.push(OutgoingRecord::example(3));
         assert_eq!(backlog.len(), 2);
+
         std::fs::rename(dir.path().join("away"), &spool_dir).expect("back");
         backlog.push(OutgoingRecord::example(4));
         assert_eq!(take_all(&mut backlog), [(2, true), (3, true), (4, true)]);
@@ -301,6 +307,7 @@ mod tests {
             backlog.pop_oldest().map(|entry| entry.record.sequence),
             Some(1)
         );
+
         (11..=3000).for_each(|n| backlog.push(OutgoingRecord::example(n)));
         let remaining = take_all(&mut backlog);
         assert_eq!(backlog.take_lost() + remaining.len() as u64, 2999);

@@ -171,6 +171,7 @@ pub(crate) fn fork_process(run: impl FnOnce() -> i32) -> Result<Pid, ForkError> 
     if threads != 1 {
         return Err(ForkError::Threads(threads));
     }
+
     // SAFETY: this process has only one thread (counted above). No other thread can hold a lock, so the child may run
     // any code.
     match unsafe { nix::unistd::fork() }? {
@@ -211,10 +212,12 @@ fn run_child(
         error!("{} cannot start: {error}", collector.name());
         return EXIT_FAILED;
     }
+
     // From now on, the kernel kills this process when its parent dies. But the parent may have died already.
     if getppid() != parent {
         return EXIT_ORPHANED;
     }
+
     match collector {
         CollectorKind::Cpu => {
             let mut reader = CpuReader::new(config.root.clone(), &config.groups);
@@ -291,6 +294,7 @@ fn init_child(collector: CollectorKind, pipe: &OwnedFd) -> io::Result<()> {
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     close_all_but(pipe);
     SigSet::empty().thread_set_mask()?;
+
     // Ctrl-C sends SIGINT to all processes in the terminal's group. The child ignores the signal, because
     // the parent decides when and in which order its children end.
     //
@@ -311,6 +315,7 @@ fn init_child(collector: CollectorKind, pipe: &OwnedFd) -> io::Result<()> {
 /// death. Only `pipe` and the standard streams stay open.
 fn close_all_but(pipe: &OwnedFd) {
     const FIRST_FD_AFTER_STDERR: libc::c_int = 3;
+
     let pipe_fd = pipe.as_raw_fd();
     let close = |first: libc::c_int, last: libc::c_uint| {
         // SAFETY: the values that own these descriptors were copied from the parent by `fork`. This process either
@@ -348,6 +353,7 @@ fn collect(
     // This reading is the baseline for rates. It is not sent, so the first sample of every metric comes one interval
     // later. By then, the parent process has usually connected to a broker.
     failure_log.observe(read(clock.wall_ms()));
+
     let mut ticker = Ticker::new(clock.monotonic_us() + config.interval_us, period_us);
     let mut aligner = TimestampAligner::new(Duration::from_micros(period_us));
     let mut dropped = 0_u64;
@@ -371,6 +377,7 @@ fn collect(
                 Err(_) => return EXIT_ORPHANED,
             }
         }
+
         if wait_for_parent_exit(pipe, ticker.wait_ms(clock.monotonic_us())) {
             return EXIT_ORPHANED;
         }
@@ -383,6 +390,7 @@ fn write_atomic(pipe: &OwnedFd, line: &[u8]) -> Result<(), Errno> {
         "too long for one write: {}",
         line.escape_ascii()
     );
+
     let written = nix::unistd::write(pipe, line)?;
     assert_eq!(
         written,
@@ -537,6 +545,7 @@ mod tests {
             for part in input.chunks(step) {
                 child.split_lines(part, &mut lines);
             }
+
             assert_eq!(
                 lines,
                 [&b"one"[..], b"two", b"three"],
@@ -562,10 +571,12 @@ mod tests {
         while write_atomic(&write_end, &encode_line(&sample)).is_ok() {
             written += 1;
         }
+
         assert_eq!(
             write_atomic(&write_end, &encode_line(&sample)),
             Err(Errno::EAGAIN)
         );
+
         let mut child = CollectorProcess {
             pid: Pid::from_raw(1),
             pipe: Some(read_end),

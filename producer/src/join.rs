@@ -36,6 +36,7 @@ pub(crate) fn login(token: &JoinToken, brokers: &[String], dir: &Path) -> anyhow
     if let Some(key) = read_key(&saved) {
         return Ok(login.or_key(key));
     }
+
     let save = |text: &str| {
         let written =
             fs::create_dir_all(dir).and_then(|()| atomic_file::write(&path, text.as_bytes()));
@@ -46,6 +47,7 @@ pub(crate) fn login(token: &JoinToken, brokers: &[String], dir: &Path) -> anyhow
             )
         })
     };
+
     // The token works once, so it is not used before it is known that the key can be saved.
     save(&saved)?;
     let config = ClientConfig {
@@ -61,6 +63,7 @@ pub(crate) fn login(token: &JoinToken, brokers: &[String], dir: &Path) -> anyhow
             runtime.block_on(Client::join(config, &token.secret))?
         ))
     };
+
     // A runtime leaves descriptors in global state, which collectors would inherit. So a child process has it.
     let (reader, mut writer) = io::pipe()?;
     let child = fork_process(move || {
@@ -71,6 +74,7 @@ pub(crate) fn login(token: &JoinToken, brokers: &[String], dir: &Path) -> anyhow
     })?;
     let error = io::read_to_string(reader)?;
     waitpid(child, None)?;
+
     let key = read_key(&fs::read_to_string(&path)?)
         .with_context(|| format!("cannot join the cluster: {error}"))?;
     info!(

@@ -75,6 +75,7 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
     file_mode::restrict(&settings.spool_dir, spool::is_spool_file);
     let system_root = FsRoot::system();
     let mut groups = ProcessCgroups::find(&system_root);
+
     // If the host's whole file tree is mounted, the producer measures the host instead of its own container,
     // because that is the purpose of such a mount.
     let host = &settings.disks.host;
@@ -97,6 +98,7 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
         groups.layout.name(),
         settings.brokers.join(","),
     );
+
     let config = CollectorConfig {
         root,
         groups,

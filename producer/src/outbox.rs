@@ -101,6 +101,7 @@ impl Outbox {
             key,
             payload,
         };
+
         if self.link.is_connected() && self.backlog.is_empty() && self.is_in_window(sequence) {
             let Some(unsent) = self.try_send(BacklogEntry {
                 record,
@@ -230,11 +231,13 @@ impl Outbox {
         {
             return;
         }
+
         let new = producer_id::generate(&self.name);
         warn!("producer id '{old}' is used by another producer: resending samples as '{new}'");
         for sent in self.in_flight.values_mut() {
             sent.record.producer_id = new.clone();
         }
+
         self.backlog.reassign_producer_id(&old, &new);
         if self.producer_id == old {
             self.producer_id = new;
@@ -256,6 +259,7 @@ impl Outbox {
         {
             return;
         }
+
         warn!(
             "the key does not allow '{foreign}', the id of spooled samples: they are sent as '{own}'"
         );
@@ -275,6 +279,7 @@ impl Outbox {
         {
             return;
         }
+
         for sent in self.in_flight.values() {
             let OutgoingRecord {
                 sequence,
@@ -356,6 +361,7 @@ impl Outbox {
         if !self.backlog.spool_in_flight(&unspooled) {
             return unspooled.len() as u64;
         }
+
         self.in_flight
             .values_mut()
             .for_each(|sent| sent.spooled = true);
@@ -383,6 +389,7 @@ mod tests {
         let link = ProducerLink::new(config, 1, SystemClock::shared());
         let mut outbox = Outbox::new(link, "p1", "p1.1".into(), Backlog::new(None));
         outbox.drive();
+
         let (mut broker, _) = listener.accept().expect("a producer");
         broker.write_all(b"OK\n").expect("written");
         while !outbox.link.is_connected() {
@@ -394,6 +401,7 @@ mod tests {
             ready.expect("waited");
             outbox.drive();
         }
+
         // One measurement of 400 running containers produces 3,600 samples. All of them must be sent at once and not
         // marked as late, even though the broker has acknowledged none yet.
         for n in 0..3600_u64 {
@@ -403,6 +411,7 @@ mod tests {
                 payload,
             });
         }
+
         assert_eq!((outbox.in_flight.len(), outbox.backlog.len()), (3600, 0));
         let late = |sent: &&BacklogEntry| sent.record.payload.ends_with(b"\"late\":true}");
         assert_eq!(outbox.in_flight.values().filter(late).count(), 0);

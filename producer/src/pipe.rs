@@ -51,6 +51,7 @@ impl PipeBuffer {
             );
             return;
         }
+
         if self.retained.len() == RETAINED_MAX {
             self.retained.pop_front();
             self.dropped += 1;
@@ -102,6 +103,7 @@ impl PipeBuffer {
             self.drop_samples(0);
             return Ok(());
         }
+
         while let Some(line) = self.retained.front() {
             if writer.write(line)? == 0 {
                 self.drop_samples(0);
@@ -109,6 +111,7 @@ impl PipeBuffer {
             }
             self.retained.pop_front();
         }
+
         let mut written = 0;
         let mut start = 0;
         while written < self.ends.len() && self.unfinished.is_empty() {
@@ -199,6 +202,7 @@ mod tests {
         let mut file = std::fs::File::from(read_end.try_clone().expect("a clone"));
         let end = file.read_to_end(&mut bytes).expect_err("nothing more now");
         assert_eq!(end.kind(), std::io::ErrorKind::WouldBlock);
+
         let lines = bytes
             .split(|byte| *byte == b'\n')
             .filter(|line| !line.is_empty());
@@ -224,6 +228,7 @@ mod tests {
         lines
             .write(write_end.as_fd(), &SystemClock::shared())
             .expect("written");
+
         let topics = topics(&read_end);
         assert_eq!(topics.len(), 101);
         assert_eq!(
@@ -240,6 +245,7 @@ mod tests {
         let mut lines = PipeBuffer::default();
         fill(&mut lines, 1000);
         lines.write(write_end.as_fd(), &clock).expect("written");
+
         let dropped = lines.dropped();
         assert!(dropped > 0);
         // The event is deliberately too long for the space that is left in the pipe. Unlike a sample, it must not be
@@ -247,6 +253,7 @@ mod tests {
         let event = Sample::new(1, 1_u64, "event").with("filler", "x".repeat(3000).as_str());
         lines.push_retained("events/x", &event);
         fill(&mut lines, 3);
+
         let start_ms = clock.monotonic_ms();
         lines.write(write_end.as_fd(), &clock).expect("waited");
         assert!(
@@ -255,6 +262,7 @@ mod tests {
         );
         assert_eq!(lines.dropped(), dropped + 3);
         assert_eq!(topics(&read_end).len() as u64 + dropped, 1000);
+
         fill(&mut lines, 1);
         lines.write(write_end.as_fd(), &clock).expect("written");
         assert_eq!(topics(&read_end), ["events/x", "metrics/0"]);
@@ -270,6 +278,7 @@ mod tests {
             payload: vec![b'x'; 100_000],
         });
         lines.push_retained("events/x", &Sample::new(1, 1_u64, "event"));
+
         let mut file = std::fs::File::from(read_end);
         for _ in 0..2 {
             lines
@@ -279,6 +288,7 @@ mod tests {
                 .expect_err("nothing more now");
             lines.push_retained("events/y", &Sample::new(1, 1_u64, "event"));
         }
+
         let lengths: Vec<_> = received
             .split(|byte| *byte == b'\n')
             .map(<[u8]>::len)
@@ -301,6 +311,7 @@ mod tests {
                 received += chunk[..read].iter().filter(|byte| **byte == b'\n').count();
             }
         });
+
         lines
             .write(write_end.as_fd(), &SystemClock::shared())
             .expect("written");

@@ -50,6 +50,7 @@ fn overwrite(start: usize, end: usize, name: &[u8]) {
     // kernel assumes that the name continues into the environment variables, which follow in memory.
     let length = name.len().min(end - start - 1);
     let arguments: *mut u8 = std::ptr::with_exposed_provenance_mut(start);
+
     // SAFETY: the kernel put the arguments into [start, end) of our stack, which is writable and stays mapped
     // for as long as the process lives. No Rust object lies there. Only libc and `std::env::args` also hold
     // pointers into this range, and they copy the strings at each call. After the write, each of their pointers

@@ -106,6 +106,7 @@ pub fn parse_line(line: &[u8]) -> Option<PipeMessage> {
     if topic.is_empty() {
         return serde_json::from_slice(payload).ok().map(PipeMessage::Stats);
     }
+
     is_payload(payload).then(|| {
         PipeMessage::Record(Record {
             topic: topic.to_owned(),
@@ -157,6 +158,7 @@ mod tests {
             payload: b"{\"ts\":1}".to_vec(),
         };
         assert_eq!(parse_line(&line), Some(PipeMessage::Record(record)));
+
         let engine_error = "permission denied\n".to_owned();
         let stats = CollectorStats {
             containers: 3,

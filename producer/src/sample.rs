@@ -309,10 +309,12 @@ mod tests {
             mark_interval(&mut payload, interval_us);
             assert_eq!(String::from_utf8_lossy(&payload), expect);
         }
+
         let slow = Sample::new(7, 1_u64, "x")
             .with_interval(5_000_000)
             .to_json();
         assert_eq!(slow, r#"{"ts":7,"value":1,"unit":"x","interval_ms":5000}"#);
+
         let mut payload = slow.clone().into_bytes();
         mark_interval(&mut payload, 100_000);
         assert_eq!(String::from_utf8_lossy(&payload), slow);

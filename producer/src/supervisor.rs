@@ -124,6 +124,7 @@ impl Supervisor {
                 restart_at_us: now_us + RESTART_DELAY_US,
             })
         };
+
         // If a later step fails, this process exits and the kernel ends its children.
         let mut slots = vec![
             fork(CollectorKind::Cpu)?,
@@ -135,6 +136,7 @@ impl Supervisor {
         if config.docker.is_some() {
             slots.push(fork(CollectorKind::Docker)?);
         }
+
         let outbox = create_outbox(settings, &config.clock).map_err(ProducerError::Spool)?;
         Ok(Self {
             disk: DiskReader::new(config.root.clone(), &config.groups, config.disks.clone()),
@@ -196,6 +198,7 @@ impl Supervisor {
             .iter()
             .filter_map(|slot| slot.child.as_ref()?.pipe());
         fds.extend(pipes.map(|pipe| PollFd::new(pipe, PollFlags::POLLIN)));
+
         let pipes = 1..fds.len();
         if let Some((socket, for_writing)) = self.pipeline.outbox.fd() {
             let writing = if for_writing {
@@ -205,6 +208,7 @@ impl Supervisor {
             };
             fds.push(PollFd::new(socket, PollFlags::POLLIN | writing));
         }
+
         let wait = PollTimeout::try_from(wait_ms.min(POLL_MS_MAX)).unwrap_or(PollTimeout::MAX);
         poll_fds(&mut fds, wait)?;
         let is_tick = self.ticker.wait_ms(self.config.clock.monotonic_us()) == 0;
@@ -282,6 +286,7 @@ impl Supervisor {
         if !self.ticker.try_tick(now.monotonic_us) {
             return;
         }
+
         let [disk_log, network_log, usage_log] = &mut self.failure_logs;
         let disk = disk_log.observe(self.disk.read(now)).flatten();
         let network = network_log.observe(self.network.read(now)).flatten();
@@ -290,6 +295,7 @@ impl Supervisor {
                 self.pipeline.on_sample(metric, &sample);
             }
         }
+
         if self.self_usage_ticker.try_tick(now.monotonic_us) {
             let children = self.slots.iter().filter_map(|slot| slot.child.as_ref());
             let children = children.map(|child| child.pid.as_raw());
@@ -304,6 +310,7 @@ impl Supervisor {
                         .with("engine_error", error),
                     error => self_usage.with("engine_error", error),
                 };
+
                 let interval_us =
                     round_up_to_ticks(SELF_USAGE_INTERVAL_US, self.config.interval_us);
                 let self_usage = self_usage
@@ -324,6 +331,7 @@ impl Supervisor {
                 let _ = kill(child.pid, Signal::SIGTERM);
             }
         }
+
         for slot in &mut self.slots {
             if let Some(mut child) = slot.child.take() {
                 // A collector has no signal handler, so SIGTERM ends it at once, unless it is suspended
@@ -337,6 +345,7 @@ impl Supervisor {
                 drain_pipe(&mut self.pipeline, slot.collector, &mut child);
             }
         }
+
         let clock = self.config.clock.clone();
         let deadline_ms = clock.monotonic_ms() + SHUTDOWN_TIMEOUT_MS;
         loop {
@@ -396,12 +405,14 @@ fn create_outbox(settings: &ProducerSettings, clock: &SharedClock) -> Result<Out
             None
         }
     };
+
     let producer_id = producer_id::generate(&settings.id);
     let login = settings.login.clone();
     let config = ClientConfig {
         login,
         ..ClientConfig::new(settings.brokers.clone(), &producer_id)
     };
+
     // The argument 1 is the connection's first sequence number. It is never used, because `Outbox` numbers the records.
     let link = ProducerLink::new(config, 1, clock.clone());
     Ok(Outbox::new(

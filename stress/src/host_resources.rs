@@ -65,6 +65,7 @@ fn cgroup_available(root: &Path, proc_cgroup: &str) -> Option<u64> {
             if !is_v1 && !controllers.is_empty() {
                 return None;
             }
+
             let mount = if is_v1 {
                 root.join("memory")
             } else {

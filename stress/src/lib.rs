@@ -172,6 +172,7 @@ pub fn run(args: StressArgs) -> anyhow::Result<ExitCode> {
             available / MIB
         );
     }
+
     let control = RunControl::shared();
     control::stop_on_signals(&control).context("cannot wait for signals")?;
     let clock = SystemClock::new();
@@ -283,6 +284,7 @@ mod tests {
         };
         let phases = |plan: &LoadPlan| [0, 9_999, 10_000, 19_999, 20_000].map(|ms| plan.phase(ms));
         use CpuPhase::{Busy, Idle};
+
         assert_eq!(phases(&steady), [Busy; 5]);
         assert_eq!(phases(&spike), [Busy, Busy, Idle, Idle, Busy]);
     }

@@ -67,6 +67,7 @@ impl MemoryLoad {
             self.blocks.lock().push(block);
             allocated += mib;
         }
+
         let mut round = 0_u8;
         while self.requested_mib > 0 && control.wait_for_stop(TOUCH_INTERVAL).is_none() {
             round = round.wrapping_add(1);

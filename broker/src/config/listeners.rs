@@ -70,6 +70,7 @@ impl ListenerArgs {
             let text = "--kafka-advertise needs one HOST:PORT for each address of --listen-kafka";
             errors.push(text.to_owned());
         }
+
         for endpoint in &kafka_advertise {
             let host = host_of(endpoint);
             let is_unspecified = host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
@@ -79,6 +80,7 @@ impl ListenerArgs {
                 ));
             }
         }
+
         let origins = split_list(self.mqtt_origins.as_deref());
         let origins: Vec<_> = origins
             .map(|it| it.trim_end_matches('/').to_owned())
@@ -90,6 +92,7 @@ impl ListenerArgs {
         for invalid in origins.iter().filter(|it| *it != "*" && !is_origin(it)) {
             errors.push(format!("--mqtt-origins has '{invalid}': write a scheme and a host, as in https://dashboard.example.com"));
         }
+
         ListenerConfig {
             kafka,
             kafka_advertise,

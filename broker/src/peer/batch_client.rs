@@ -113,6 +113,7 @@ impl CallTable {
         if let Some(status) = &state.error {
             return Err(status.clone());
         }
+
         state.last_id += 1;
         let id = state.last_id;
         state.unsent.insert(id, request);

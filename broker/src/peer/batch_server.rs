@@ -92,6 +92,7 @@ async fn read_requests(
             } = request;
             let mut envelope =
                 envelope.ok_or_else(|| Status::invalid_argument("a request has no envelope"))?;
+
             // A slice would keep the whole batch in memory, which the permit does not cover.
             envelope.body = Bytes::copy_from_slice(&envelope.body);
             let responses = responses.clone();
@@ -144,6 +145,7 @@ impl Call {
         if response_permit.is_none() {
             reply = unknown_outcome("too many responses wait to be read: retry later");
         }
+
         // Sending fails only if the stream has ended.
         let _ = responses.send(PendingResponse {
             response: CallResponse {

@@ -125,6 +125,7 @@ async fn connect(
         .max_concurrent_reset_streams(STREAMS_MAX as usize)
         .max_local_error_reset_streams(Some(ERROR_RESETS_MAX))
         .enable_push(false);
+
     let (sender, mut connection) = builder.handshake(socket).await.map_err(io::Error::other)?;
     let pings = connection.ping_pong();
     tokio::spawn(async move {
@@ -177,6 +178,7 @@ async fn dial(address: &str) -> io::Result<TcpStream> {
     let mut last_error = io::Error::new(io::ErrorKind::NotFound, "its name has no address");
     let attempt_timeout =
         CONNECT_TIMEOUT / u32::try_from(addresses.len().max(1)).unwrap_or(u32::MAX);
+
     for address in addresses {
         match timeout(attempt_timeout, TcpStream::connect(address)).await {
             Ok(Ok(socket)) => {
@@ -254,6 +256,7 @@ async fn send(
             stream.send_reset(Reason::CANCEL);
         }
     });
+
     let response = response.await?;
     connection.record_response();
     Ok(response.map(|stream| ResponseBody {
@@ -276,6 +279,7 @@ async fn send_body(body: RequestBody, stream: &mut SendStream<Bytes>) -> Result<
             body.as_mut().poll_frame(context).map(Ok)
         });
         let Some(frame) = frame.await? else { break };
+
         // A frame without data would hold HTTP trailers. Requests have no trailers, so nothing is lost by skipping it.
         let Ok(mut data) = frame?.into_data() else {
             continue;
@@ -349,6 +353,7 @@ mod tests {
         let connection =
             H2Connection::new(&listener.local_addr().expect("bound").to_string(), None);
         assert!(connection.connected.clone().now_or_never().is_none());
+
         let time_limit = Duration::from_secs(30);
         let (mut server_socket, _) = listener.accept().await.expect("connected");
         let mut preface = [0; 3];
@@ -357,6 +362,7 @@ mod tests {
         assert_eq!(&preface, b"PRI");
         assert!(connection.connected.clone().await.is_ok());
         assert!(!connection.is_broken());
+
         drop(server_socket);
         timeout(time_limit, connection.until_broken())
             .await

@@ -99,6 +99,7 @@ impl LinkPool {
             entry.last_used = use_counter;
             return Ok(entry.link.clone());
         }
+
         let link = Arc::new(PeerLink::new(address, lane, self.tls.clone(), now)?);
         state.links.insert(
             key,
@@ -246,6 +247,7 @@ mod tests {
                 .expect("an address")
         };
         let link = get();
+
         let mut now = Instant::now();
         for _ in 0..3 {
             (0..1000).for_each(|_| links.record_timeout(&link, now));
@@ -253,11 +255,13 @@ mod tests {
             link.connection.record_response();
             now += UNRESPONSIVE_TIMEOUT;
         }
+
         links.record_timeout(&link, now);
         assert!(Arc::ptr_eq(&link, &get()));
         links.record_timeout(&link, now + UNRESPONSIVE_TIMEOUT);
         let new = get();
         assert!(!Arc::ptr_eq(&link, &new));
+
         // The old connection (`link`) is reported as failed after it was replaced. This must not remove `new`.
         links.record_timeout(&link, now + UNRESPONSIVE_TIMEOUT);
         assert!(Arc::ptr_eq(&new, &get()));
@@ -274,6 +278,7 @@ mod tests {
         timeout(TEST_TIMEOUT, link.connection.until_broken())
             .await
             .expect("it breaks");
+
         let get = |now| {
             links
                 .get_at(&address(0), RpcLane::Control, now)

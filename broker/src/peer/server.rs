@@ -115,6 +115,7 @@ pub async fn serve(
         },
         None => AdmissionPolicy::Wait(limiter.clone()),
     };
+
     let abort = CancellationToken::new();
     let failure = Arc::new(Mutex::new(None));
     // Closes all connections when this function ends, even if its future is dropped.
@@ -133,6 +134,7 @@ pub async fn serve(
         abort,
         failure: failure.clone(),
     };
+
     let remaining = accept_loop.run(handler).await;
     if remaining > 0 {
         tracing::debug!(remaining, "closing peer connections");
@@ -190,6 +192,7 @@ async fn authenticate(
         let revoked = CancellationToken::new();
         return serve_stream(PeerTlsStream { stream, revoked }, server, permit).await;
     };
+
     let from = socket.peer_addr()?.ip();
     let authenticating =
         async { Some((tls.accept(socket, from).await?, limiter.acquire(from).await)) };
@@ -199,6 +202,7 @@ async fn authenticate(
         () = server.stopping.cancelled() => None,
     };
     drop(permit);
+
     let Some((stream, permit)) = authenticated else {
         return Ok(());
     };
@@ -255,6 +259,7 @@ pub async fn serve_connection(
             peer.clone().call(request)
         })
     };
+
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())
@@ -266,6 +271,7 @@ pub async fn serve_connection(
         .max_local_error_reset_streams(ERROR_RESETS_MAX)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
+
     let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
     let mut first_message_timer = pin!(sleep(first_message_timeout));
     let mut is_timer_armed = true;
@@ -320,6 +326,7 @@ impl Peer for PeerService {
                 "a connection has only one stream of calls: open another connection",
             ));
         }
+
         let handler = self.handler.clone();
         let permit = self.permit.clone();
         let respond_to = move |message: wire::Envelope| {

@@ -149,6 +149,7 @@ impl TestServer {
         let peer_handler = Arc::new(SharedHandler(handler.clone()));
         let mut server = PeerRpcServer::new(peer_handler, stopping.clone());
         server.first_message_timeout = first_message_timeout;
+
         let serving = tokio::spawn(serve(listener, None, server, SystemClock::shared()));
         Self {
             handler,
@@ -337,6 +338,7 @@ async fn a_response_comes_before_the_next_message_is_sent() {
             .expect("in time");
         assert_eq!(response, Some(Ok(Bytes::from(body))));
     }
+
     drop(sender);
     assert_eq!(responses.next().await, None);
     until("the handler ends", || broker.handler.active_count() == 0).await;
@@ -372,6 +374,7 @@ async fn a_stalled_lane_blocks_no_other() {
         );
         stalled.push(opened.await.expect("opened"));
     }
+
     let body = Bytes::from(vec![0; 1000]);
     let same = envelope(RpcKind::Snapshot, body.clone());
     // The test needs a blocked connection. So it repeats a call until one gets no response, which shows that the unread
@@ -380,6 +383,7 @@ async fn a_stalled_lane_blocks_no_other() {
     let call = || transport.call(&broker.peer(), same.clone(), ttl);
     let filled = async { while call().await.is_ok() {} };
     timeout(TEST_TIMEOUT, filled).await.expect("it fills");
+
     // Messages of other kinds use other connections, and still get a response.
     for kind in [RpcKind::Heartbeat, RpcKind::Append, RpcKind::Produce] {
         let message = envelope(kind, body.clone());
@@ -407,6 +411,7 @@ async fn a_handler_that_does_not_read_makes_the_sender_wait() {
             .await
             .expect("a response");
     }
+
     let sent = sent.load(Ordering::SeqCst);
     assert!(sent <= 2 * window + 2, "{sent} messages of 1 MiB");
     drop(responses);
@@ -422,17 +427,20 @@ async fn unread_responses_make_the_handler_wait() {
     let responded = || broker.handler.responded.load(Ordering::SeqCst);
     let window = STREAM_WINDOW as usize / MIB;
     until("the window fills", || responded() >= window).await;
+
     let before = responded();
     for _ in 0..100 {
         call(&transport, &broker.peer(), command("ping"))
             .await
             .expect("a response");
     }
+
     let additional = responded() - before - 100;
     assert!(
         before + additional <= 2 * window + 2,
         "{before} and {additional} responses of 1 MiB"
     );
+
     // The handler had to wait because its responses were not read. They must all arrive once the test reads them.
     assert_eq!(
         responses
@@ -459,6 +467,7 @@ async fn dropping_the_responses_cancels_the_request_stream_and_the_handler() {
         (alive.load(Ordering::SeqCst), broker.handler.active_count()),
         (1, 1)
     );
+
     drop(responses);
     until("messages are dropped", || alive.load(Ordering::SeqCst) == 0).await;
     until("the handler ends", || broker.handler.active_count() == 0).await;
@@ -516,10 +525,12 @@ async fn calls_to_a_failing_broker_share_their_connection_attempts() {
             counting.fetch_add(1, Ordering::SeqCst);
         }
     });
+
     let started = Instant::now();
     for _ in 0..1000 {
         unreachable(call(&transport, &peer, command("hello")).await);
     }
+
     // This bound holds however slowly the test runs.
     let allowed = 1 + started.elapsed().as_millis() / CONNECT_INTERVAL_MIN.as_millis();
     let accepted = accepted.load(Ordering::SeqCst);
@@ -536,6 +547,7 @@ async fn a_stream_reports_that_its_broker_died() {
     let peer = broker.peer();
     let mut responses = open(&transport, &peer, one_then_pending()).await;
     assert!(next(&mut responses).await.is_ok());
+
     let address = broker.kill().await;
     unreachable(next(&mut responses).await);
     assert_eq!(responses.next().await, None);
@@ -543,6 +555,7 @@ async fn a_stream_reports_that_its_broker_died() {
         .stream(&peer, RpcKind::Produce, one_then_pending(), TEST_TIMEOUT)
         .await;
     assert!(matches!(opened, Err(PeerError::Unreachable(_))));
+
     let _broker = TestServer::start_at(address).await;
     call_until(&transport, &peer, command("hello"), |response| {
         response.is_ok()
@@ -596,6 +609,7 @@ async fn long_bodies_pass_and_too_long_ones_are_refused() {
             "{length}"
         );
     }
+
     let too_long = envelope(RpcKind::Append, vec![5; MESSAGE_BYTES_MAX + 1]);
     let reason = refused(call(&transport, &broker.peer(), too_long.clone()).await);
     assert!(reason.contains(&MESSAGE_BYTES_MAX.to_string()), "{reason}");
@@ -619,6 +633,7 @@ async fn long_bodies_pass_and_too_long_ones_are_refused() {
         .await
         .expect_err("too large");
     assert!(status.message().contains("too large"), "{status:?}");
+
     let messages = stream::iter([wire::Envelope::from(command("one")), message]);
     let mut replies = unchecked
         .stream(messages)
@@ -626,6 +641,7 @@ async fn long_bodies_pass_and_too_long_ones_are_refused() {
         .expect("opened")
         .into_inner();
     assert!(replies.message().await.expect("a response").is_some());
+
     let status = replies.message().await.expect_err("too large");
     assert!(status.message().contains("too large"), "{status:?}");
     assert_eq!(broker.handler.received.load(Ordering::SeqCst), 4);
@@ -639,6 +655,7 @@ async fn a_handler_panic_fails_only_its_own_call() {
     let mut responses = open(&transport, &broker.peer(), messages).await;
     let link = current_link(&transport, &broker.peer(), RpcLane::Forward);
     unreachable(call(&transport, &broker.peer(), command("panic")).await);
+
     let (failing_sender, messages) = channel();
     let mut failing = open(&transport, &broker.peer(), messages).await;
     failing_sender.send(command("panic")).await.expect("sent");
@@ -647,6 +664,7 @@ async fn a_handler_panic_fails_only_its_own_call() {
         &link,
         &current_link(&transport, &broker.peer(), RpcLane::Forward)
     ));
+
     sender.send(command("still there?")).await.expect("sent");
     assert!(next(&mut responses).await.is_ok());
     assert!(
@@ -665,6 +683,7 @@ async fn garbage_closes_only_its_own_connection() {
             .await
             .is_ok()
     );
+
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let garbage: [&[u8]; 4] = [
         b"GET / HTTP/1.1\r\nHost: a\r\n\r\n",
@@ -681,6 +700,7 @@ async fn garbage_closes_only_its_own_connection() {
             .await
             .expect("closed");
     }
+
     assert!(
         call(&transport, &broker.peer(), command("after"))
             .await
@@ -695,6 +715,7 @@ async fn idle_unauthenticated_clients_do_not_lock_brokers_out() {
     let peer = broker.peer();
     let transport = GrpcTransport::default();
     assert!(call(&transport, &peer, command("first")).await.is_ok());
+
     let mut no_data = Vec::new();
     for _ in 0..200 {
         no_data.push(TcpStream::connect(address).await.expect("connected"));
@@ -710,10 +731,12 @@ async fn idle_unauthenticated_clients_do_not_lock_brokers_out() {
             .await
             .is_ok()
     );
+
     // Anybody may send a Handshake message. A connection that has sent only Handshake messages is therefore not
     // trusted, and cannot displace the connection of a real broker.
     let mut responses = open(&transport, &peer, one_then_pending()).await;
     assert!(next(&mut responses).await.is_ok());
+
     let mut outsiders = Vec::new();
     for _ in 0..200 {
         let outsider = GrpcTransport::default();
@@ -728,6 +751,7 @@ async fn idle_unauthenticated_clients_do_not_lock_brokers_out() {
         );
         outsiders.push(outsider);
     }
+
     assert!(
         responses.next().now_or_never().is_none(),
         "the stream stays open"
@@ -747,6 +771,7 @@ async fn a_connection_that_never_sends_is_closed_and_an_idle_one_is_not() {
     let _ = timeout(TEST_TIMEOUT, no_data.read_to_end(&mut Vec::new()))
         .await
         .expect("closed");
+
     // The connection `no_data` never sent anything, so it timed out. The connection `idle` has been idle for longer,
     // but it has opened a stream, so it must still work.
     sender.send(command("still there?")).await.expect("sent");
@@ -760,6 +785,7 @@ async fn shutdown_does_not_wait_for_streams_hung_calls_or_unused_connections() {
     let peer = broker.peer();
     let mut responses = open(&transport, &peer, one_then_pending()).await;
     assert!(next(&mut responses).await.is_ok());
+
     let _no_data = TcpStream::connect(broker.address).await.expect("connected");
     let pending_call = transport.call(&peer, command("wait"), TEST_TIMEOUT);
     let pending_call = tokio::spawn(pending_call);
@@ -834,6 +860,7 @@ async fn thousands_of_streams_are_opened_and_cancelled_on_one_connection() {
     for responses in &mut streams {
         assert!(next(responses).await.is_ok());
     }
+
     drop(streams);
     until("the handlers end", || broker.handler.active_count() == 0).await;
     // These streams are reset before the server has accepted them.
@@ -841,6 +868,7 @@ async fn thousands_of_streams_are_opened_and_cancelled_on_one_connection() {
         let opening = transport.stream(&peer, RpcKind::Produce, one_then_pending(), TEST_TIMEOUT);
         assert!(opening.now_or_never().is_none());
     }
+
     assert!(call(&transport, &peer, command("hello")).await.is_ok());
     assert!(Arc::ptr_eq(
         &link,
@@ -942,6 +970,7 @@ fn request_batch(count: usize, body: &'static str) -> Batch {
         };
         messages.extend_from_slice(&Batch::from_messages(iter::once(request)).messages);
     }
+
     Batch {
         messages: Bytes::from(messages),
     }
@@ -1020,6 +1049,7 @@ async fn batched_calls_complete_out_of_order_and_fail_separately() {
         refused(call(&transport, &peer, heartbeat("refuse")).await),
         "not the leader"
     );
+
     let response = call(&transport, &peer, heartbeat("fail")).await;
     assert_eq!(unreachable(response), "the leader is unreachable");
     assert!(unreachable(call(&transport, &peer, heartbeat("panic")).await).contains("panicked"));
@@ -1036,6 +1066,7 @@ async fn timeouts_of_batched_calls_end_their_handlers_but_not_the_connection() {
     let link = current_link(&transport, &peer, RpcLane::Control);
     let first = tokio::spawn(transport.call(&peer, heartbeat("later"), TEST_TIMEOUT));
     until("it is received", || broker.handler.active_count() == 1).await;
+
     for _ in 0..3 {
         let ttl = Duration::from_millis(100);
         let calls = (0..1000).map(|_| transport.call(&peer, heartbeat("wait"), ttl));
@@ -1044,6 +1075,7 @@ async fn timeouts_of_batched_calls_end_their_handlers_but_not_the_connection() {
         }
         assert_echoed(&transport, &peer, 1).await;
     }
+
     until("the handlers end", || broker.handler.active_count() == 1).await;
     assert!(Arc::ptr_eq(
         &link,
@@ -1064,6 +1096,7 @@ async fn a_call_that_expires_or_is_dropped_before_it_is_sent_is_not_sent() {
             .now_or_never()
             .is_none()
     );
+
     // This call is polled only once, so it is still in the table when its time limit has expired.
     let mut expired = transport.call(&peer, heartbeat("expired"), Duration::ZERO);
     let _ = (&mut expired).now_or_never();
@@ -1084,6 +1117,7 @@ async fn the_longest_body_passes_in_a_batch_with_other_calls() {
     for (response, body) in join_all(calls).await.into_iter().zip(&bodies) {
         assert!(response.as_ref() == Ok(body), "{}", body.len());
     }
+
     refused(
         call(
             &transport,
@@ -1104,6 +1138,7 @@ async fn a_connection_has_a_limited_number_of_batched_calls_in_progress() {
         broker.handler.active_count() >= CALLS_MAX
     })
     .await;
+
     let second = client
         .calls(stream::iter([request_batch(1, "later")]))
         .await;
@@ -1112,6 +1147,7 @@ async fn a_connection_has_a_limited_number_of_batched_calls_in_progress() {
         Code::ResourceExhausted
     );
     assert_eq!(broker.handler.active_count(), CALLS_MAX);
+
     broker.handler.released.cancel();
     assert_eq!(
         read_batches(opened.into_inner()).await.1.len(),
@@ -1132,6 +1168,7 @@ async fn unread_batched_responses_are_limited() {
         broker.handler.responded.load(Ordering::SeqCst) == 200
     })
     .await;
+
     let (_, responses) = read_batches(opened.into_inner()).await;
     assert_eq!(responses.len(), 200);
     let replies = responses
@@ -1175,12 +1212,14 @@ async fn shutdown_completes_batched_calls_and_does_not_wait_for_hung_ones() {
         broker.handler.active_count() == 2
     })
     .await;
+
     let link = current_link(&transport, &peer, RpcLane::Control);
     broker.stopping.cancel();
     let is_replaced = || !Arc::ptr_eq(&link, &current_link(&transport, &peer, RpcLane::Control));
     until("new calls avoid the closing connection", is_replaced).await;
     broker.handler.released.cancel();
     assert_eq!(slow.await.expect("no panic"), Ok(Bytes::from("later")));
+
     unreachable(
         timeout(TEST_TIMEOUT, hung)
             .await

@@ -64,6 +64,7 @@ impl Batch {
                 break;
             }
         }
+
         Self {
             messages: Bytes::from(encoded),
         }

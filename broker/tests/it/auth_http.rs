@@ -142,6 +142,7 @@ impl TestBroker {
         ))
         .read_to_string(&mut response)
         .expect("a response");
+
         let (head, text) = response.split_once("\r\n\r\n").expect("a head");
         let status = head[9..12].parse().expect("a status");
         HttpResponse {
@@ -252,6 +253,7 @@ fn invalid_credentials(fixture: &TestBroker) -> Vec<(&'static str, String)> {
     fixture
         .request("DELETE /auth/keys/deleted", &root)
         .expect_status(200);
+
     let ada = fixture.create_user("ada", &["admin"]);
     let cookie = ada.cookie();
     let session = cookie.trim().rsplit_once('=').expect("a token").1;
@@ -316,6 +318,7 @@ fn assert_auth_required(routes: &[Route]) {
             fixture.request(&request, "").expect_status(200);
             continue;
         }
+
         let mut attempts = vec![("a cross-site request", cross_site.clone(), 403)];
         if !LOGINS.contains(&action.as_str()) {
             attempts.extend(
@@ -337,6 +340,7 @@ fn assert_auth_required(routes: &[Route]) {
                 }
             }
         }
+
         rejected.insert(action, attempts.len());
         for (case, headers, status) in attempts {
             // The query and the body are not valid. The rejection must come before they are parsed.
@@ -353,6 +357,7 @@ fn assert_auth_required(routes: &[Route]) {
             assert!(!response.field("error").is_empty());
         }
     }
+
     // Entries are written in order, so this one comes after all others.
     fixture.create_key("last", &[]);
     fixture.wait_for_audit("root", "see the secret of the key last", true);
@@ -366,6 +371,7 @@ fn assert_auth_required(routes: &[Route]) {
             .entry(entry["action"].as_str().expect("an action").to_owned())
             .or_default() += 1;
     }
+
     let ends_a_session = rejected.contains_key("DELETE /auth/sessions/{id}");
     assert_eq!(
         recorded.remove("end a session"),
@@ -382,11 +388,13 @@ fn unauthenticated_clients_cannot_flood_the_audit_log() {
     fixture
         .request("GET /auth/users", &bearer(&viewer))
         .expect_status(403);
+
     let mut client = fixture.broker.connect();
     assert_eq!(
         client.request(&format!("AUTH|{}", fixture.secrets().key("root", 0))),
         "OK"
     );
+
     wait_until("the refusal is recorded", || {
         client.listing("LAST|$SYS/audit")[0].contains("GET /auth/users")
     });
@@ -409,9 +417,11 @@ fn only_a_few_long_bodies_are_read_before_their_signatures_are_checked() {
         );
         lines
     };
+
     let signed = "Authorization: AWS4-HMAC-SHA256 x\r\n";
     let _authenticated: Vec<_> = (0..9).map(|_| begin(&fixture.root())).collect();
     let _unauthenticated: Vec<_> = (0..4).map(|_| begin(signed)).collect();
+
     // The fifth times out waiting for a permit. The broker reads its body only to discard it.
     let rejected = begin(signed).skip(1).map(|line| line.expect("read"));
     let head: Vec<_> = rejected.take_while(|line| !line.is_empty()).collect();
@@ -434,6 +444,7 @@ fn an_sqs_client_is_rejected_in_its_own_protocol() {
         )
     };
     send_action(&sender, "CreateQueue").expect_status(200);
+
     for (credential, code) in [("", "InvalidClientTokenId"), (&sender, "AccessDenied")] {
         let response = send_action(credential, "ReceiveMessage").expect_status(403);
         assert_eq!(
@@ -456,12 +467,14 @@ fn login_routes_reject_other_kinds_of_credentials() {
     fixture
         .request("GET /auth/me", &bearer(&valid))
         .expect_status(200);
+
     let old = fixture.secrets().login_link("", 1).replace("/#login=", "");
     for token in tokens.iter().map(|(_, token)| token).chain([&valid, &old]) {
         fixture
             .request_json("POST /auth/link", "", json!({ "token": token }))
             .expect_status(401);
     }
+
     let invalid = invalid_credentials(&fixture);
     for headers in invalid
         .iter()
@@ -473,6 +486,7 @@ fn login_routes_reject_other_kinds_of_credentials() {
             .expect_status(401);
         assert_eq!(response.field("error"), "invalid_client");
     }
+
     let unknown = fixture.log_in("gone", PASSWORD).expect_status(401);
     assert_eq!(
         fixture
@@ -481,6 +495,7 @@ fn login_routes_reject_other_kinds_of_credentials() {
             .text,
         unknown.text
     );
+
     let change = json!({"username": "ada", "password": "wrong", "new_password": "long enough"});
     fixture
         .request_json("POST /auth/password", &fixture.root(), change)
@@ -524,11 +539,13 @@ fn openapi_lists_every_route_and_marks_public_ones() {
             ));
         }
     }
+
     let routes = routes().into_iter().map(|route| {
         let is_public = matches!(route.policy, RoutePolicy::Public | RoutePolicy::Login);
         (route_name(&route).replace("{*", "{"), is_public)
     });
     assert_eq!(documented, routes.collect());
+
     let forbidden = &document["paths"]["/fault"]["post"]["responses"]["403"]["description"];
     assert!(
         forbidden
@@ -536,6 +553,7 @@ fn openapi_lists_every_route_and_marks_public_ones() {
             .is_some_and(|text| text.contains("`admin #`")),
         "{forbidden}"
     );
+
     for rest in document.to_string().split("\"$ref\":\"#").skip(1) {
         let (reference, _) = rest.split_once('"').expect("a whole text");
         assert!(
@@ -560,6 +578,7 @@ fn a_key_works_as_bearer_as_basic_and_for_a_token() {
     )
     .expect_status(200);
     assert_eq!(by_form.header("cache-control"), Some("no-store"));
+
     let tokens = [by_basic, by_form].map(|response| bearer(&response.field("access_token")));
     for headers in [bearer(&key), basic(&key)].iter().chain(&tokens) {
         assert_eq!(
@@ -600,6 +619,7 @@ fn a_link_opens_one_session_and_a_logout_ends_it() {
     let use_link = || fixture.request_json("POST /auth/link", origin, json!({ "token": token }));
     let login = use_link().expect_status(200);
     use_link().expect_status(401);
+
     let (cookie, set) = (
         login.cookie(),
         login.header("set-cookie").expect("a cookie"),
@@ -610,6 +630,7 @@ fn a_link_opens_one_session_and_a_logout_ends_it() {
         set.ends_with("; HttpOnly; SameSite=Strict; Path=/; Max-Age=2592000; Secure"),
         "{set}"
     );
+
     fixture
         .request("GET /auth/me", &format!("{cookie}{}", basic("of-a.proxy")))
         .expect_status(200);
@@ -622,6 +643,7 @@ fn a_link_opens_one_session_and_a_logout_ends_it() {
     let sessions = |cookie: &str| fixture.request("GET /auth/sessions", cookie).json();
     assert_eq!(sessions(&cookie).as_array().map(Vec::len), Some(2));
     assert_eq!(sessions(&bob).as_array().map(Vec::len), Some(1));
+
     let end = |of: &str, by: &str| {
         let id = fixture.request("GET /auth/me", of).field("session");
         fixture.request(&format!("DELETE /auth/sessions/{id}"), by)
@@ -650,6 +672,7 @@ fn a_new_password_ends_sessions_and_tokens() {
             .expect("a cookie")
             .contains("Secure")
     );
+
     let change = json!({"username": "ada", "password": PASSWORD, "new_password": "another one"});
     fixture
         .request_json("POST /auth/password", "", change)
@@ -712,11 +735,13 @@ fn a_stream_shows_what_may_be_read_and_ends_when_its_key_is_deleted() {
     read_until(&mut stream, "event: hello");
     fixture.post_metric("hidden/a");
     fixture.post_metric("shop/a");
+
     let records = read_until(&mut stream, "\"topic\"");
     assert!(
         records.contains("metrics/shop/a") && !records.contains("hidden"),
         "{records}"
     );
+
     fixture
         .request("DELETE /auth/keys/shop", &fixture.root())
         .expect_status(200);
@@ -736,6 +761,7 @@ fn a_scrape_shows_what_may_be_read() {
     ] {
         fixture.post_metric(&format!("docker/{name}"));
     }
+
     let scrape = |id, permission| {
         fixture.request(
             "GET /metrics",
@@ -753,6 +779,7 @@ fn a_scrape_shows_what_may_be_read() {
         visible(&scrape("jobs", "read jobs/status/a").expect_status(200).text),
         [false; 3]
     );
+
     scrape("none", "read shop/#").expect_status(403);
     let narrow = bearer(&fixture.create_key("narrow", &["read metrics/#"]));
     fixture
@@ -768,10 +795,12 @@ fn user_actions_are_attributed_and_never_partly_applied() {
     fixture
         .request_json("POST /api/alerts/actions", &ada, action)
         .expect_status(200);
+
     let stored = fixture
         .request("GET /api/last?match=actions/alerts", &ada)
         .json();
     assert_eq!(stored["records"][0]["payload"]["by"], "ada");
+
     fixture.wait_for_audit("ada", "act on alerts: acknowledge cpu for #", true);
 
     // Each of these keys has one of the two permissions that it takes to forget a consumer.
@@ -785,10 +814,12 @@ fn user_actions_are_attributed_and_never_partly_applied() {
     fixture
         .raw("POST /metrics/b", &id, "not a number")
         .expect_status(403);
+
     let stored = fixture
         .request("GET /api/last?match=consumers/c1", &ada)
         .json();
     assert_eq!(stored["records"], json!([]));
+
     forget(&ada).expect_status(200);
     fixture.wait_for_audit("ada", "forget consumers/c1", true);
     assert!(!fixture.audit().iter().any(|entry| {
@@ -816,6 +847,7 @@ fn an_account_cannot_grant_permissions_that_it_lacks() {
     key("reed shop/a").expect_status(400);
     key("read shop/a").expect_status(201);
     key("read shop/a").expect_status(409);
+
     for (request, body) in [
         ("POST /auth/register", json!({"username": "a-viewer"})),
         ("PATCH /auth/keys/shop", json!({"permissions": ["admin"]})),
@@ -847,6 +879,7 @@ fn account_limits_are_enforced() {
                 .field("key"),
         )
     };
+
     for (id, limit) in [
         ("slow", "requests_per_second"),
         ("thin", "bytes_per_second"),
@@ -858,6 +891,7 @@ fn account_limits_are_enforced() {
         });
         assert!(rejected.expect_status(429).header("retry-after").is_some());
     }
+
     let single = limited("single", json!({"connections": 1}));
     let mut first = fixture.send(&format!("GET /auth/me HTTP/1.1\r\nHost: x\r\n{single}\r\n"));
     read_until(&mut first, "HTTP/1.1 200");
@@ -890,6 +924,7 @@ fn unauthenticated_clients_evict_no_authenticated_one_and_use_little_memory() {
         authenticated.push(fixture.send(&request));
         read_until(authenticated.last_mut().expect("pushed"), "HTTP/1.1 200");
     }
+
     let unauthenticated: Vec<_> = (0..100)
         .map(|_| fixture.send("GET /cluster HTTP/1.1\r\n"))
         .collect();
@@ -901,12 +936,14 @@ fn unauthenticated_clients_evict_no_authenticated_one_and_use_little_memory() {
             .expect("sent");
         read_until(connection, "HTTP/1.1 200");
     }
+
     drop(unauthenticated);
     let mut long = fixture.send(&format!(
         "GET /livez HTTP/1.1\r\nLong: {}\r\n\r\n",
         "x".repeat(8200)
     ));
     read_until(&mut long, "HTTP/1.1 431");
+
     // The broker must reject the request even if its body never arrives.
     let mut endless =
         fixture.send("POST /fault HTTP/1.1\r\nHost: x\r\nContent-Length: 9999999\r\n\r\n");
@@ -980,6 +1017,7 @@ fn a_secret_appears_in_no_response_log_line_or_file() {
         .map(|text| secret_of(text))
         .to_vec();
     canaries.extend([PASSWORD.to_owned(), ada.field("session_secret")]);
+
     let mut output = String::new();
     let mut capture = |response: HttpResponse| output += &(response.head + &response.text);
     for canary in &canaries {
@@ -1014,6 +1052,7 @@ fn a_secret_appears_in_no_response_log_line_or_file() {
             );
         }
     }
+
     fixture
         .request_json("POST /auth/link", "", json!({ "token": link }))
         .expect_status(200);
@@ -1030,6 +1069,7 @@ fn a_secret_appears_in_no_response_log_line_or_file() {
             capture(fixture.request(&request, headers));
         }
     }
+
     assert!(output.contains("log in with a password") && !output.contains("argon2"));
     fixture.broker.signal(Signal::SIGTERM);
     output += &fixture.broker.wait_for_exit().1;
@@ -1044,6 +1084,7 @@ fn a_secret_appears_in_no_response_log_line_or_file() {
         [dir.join(SECRET_FILE).display().to_string()]
     );
     assert!(!output.contains(&cluster));
+
     for canary in canaries {
         assert!(!output.contains(&canary), "{canary}");
         assert_eq!(files_with(dir, &canary), [""; 0], "{canary}");
@@ -1057,10 +1098,12 @@ fn anyone_can_register_and_log_in_when_auth_is_off() {
     fixture
         .request_json("POST /auth/register", "", ada.clone())
         .expect_status(201);
+
     let login = fixture
         .request_json("POST /auth/login", "", ada)
         .expect_status(200);
     assert_eq!(login.header("set-cookie"), None);
+
     let users = fixture
         .request("GET /auth/users", &bearer(&login.field("access_token")))
         .json();
@@ -1068,6 +1111,7 @@ fn anyone_can_register_and_log_in_when_auth_is_off() {
         (&users[0]["username"], &users[0]["permissions"]),
         (&json!("ada"), &json!(["viewer"]))
     );
+
     let me = fixture
         .request("GET /auth/me", "Authorization: anything\r\n")
         .json();
@@ -1075,6 +1119,7 @@ fn anyone_can_register_and_log_in_when_auth_is_off() {
         [&me["allows_anonymous"], &me["unlimited"], &me["insecure"]],
         [true, true, false]
     );
+
     fixture
         .raw("POST /oauth/token", "", "grant_type=client_credentials")
         .expect_status(200);
@@ -1104,12 +1149,14 @@ fn a_cookie_without_the_session_header_is_rejected() {
     ] {
         fixture.request(request, &cookie).expect_status(401);
     }
+
     let header = |secret: &str| format!("X-AKLight-Session: {secret}\r\n");
     for secret in ["", &bob.field("session_secret")] {
         fixture
             .request("GET /auth/me", &(header(secret) + &cookie))
             .expect_status(401);
     }
+
     fixture
         .request("GET /auth/me", &header(&ada.field("session_secret")))
         .expect_status(401);

@@ -196,12 +196,14 @@ fn no_command_is_executed_without_a_valid_credential_and_permission() {
             Some(index)
         );
     }
+
     let (fixture, broker) = start_with_auth();
     let user = json!({ "username": "gone", "password": "correct horse" });
     fixture.request(&broker, "POST /auth/register", &user);
     let deleted_user_login =
         success_json(support::post(broker.http, "/auth/login", &user.to_string()));
     fixture.request(&broker, "DELETE /auth/users/gone", &json!({}));
+
     let others = [
         ClusterSecrets::random().key(ROOT, 0),
         deleted_user_login["access_token"]
@@ -231,6 +233,7 @@ fn no_command_is_executed_without_a_valid_credential_and_permission() {
         let response = logged_in(broker.address, &without_permissions).request(line);
         assert!(response.starts_with(expected), "{line}: {response}");
     }
+
     let forbidden = COMMANDS
         .iter()
         .filter(|(_, response)| *response == "ERR|forbidden")
@@ -258,11 +261,13 @@ fn an_unauthenticated_client_gets_a_few_lines_and_a_few_kilobytes() {
             .refused("ping", "unauthorized")
             .contains("AUTH|id.secret")
     );
+
     let key = fixture.secrets.key(ROOT, 0);
     assert_eq!(
         client.request(&format!("\r\nAUTH|{key}\r\nPING|1\nPING")),
         "OK"
     );
+
     client.expect("PONG|1");
 
     let mut client = broker.connect();
@@ -289,6 +294,7 @@ fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
     );
     let mut live = logged_in(broker.address, &key);
     assert_eq!(live.request("SUBSCRIBE|#"), "OK");
+
     let mut root = fixture.root(broker.address);
     root.refused("PRODUCE|$SYS/audit||forged", "forbidden");
     root.send(
@@ -302,12 +308,14 @@ fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
     client.send("PRODUCE|shop/a||1\nPRODUCE|bank/a||1\nPRODUCE|shop/a/b||1\nPRODUCE|shop/b||1");
     let responses = [(); 4].map(|()| client.line().expect("a reply")[..3].to_owned());
     assert_eq!(responses, ["ACK", "ERR", "ERR", "ACK"]);
+
     let allowed = ["shop/cpu", "bank/cpu", "shop/a", "shop/b"];
     assert_eq!(
         topics(&[(); 4].map(|()| live.line().expect("a record"))),
         allowed
     );
     assert_eq!(topics(&client.listing("FETCH|#|0")), allowed);
+
     for listing in ["LAST|#", "TOPICS|#"] {
         assert_eq!(
             BTreeSet::from_iter(topics(&client.listing(listing))),
@@ -315,6 +323,7 @@ fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
             "{listing}"
         );
     }
+
     assert_eq!(topics(&client.listing("FETCH|bank/#|0")), ["bank/cpu"]);
     for line in [
         "FETCH|bank/a|0",
@@ -324,6 +333,7 @@ fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
     ] {
         client.refused(line, "forbidden");
     }
+
     for line in [
         "REGISTER_PRODUCER|shop:1",
         "REGISTER_PRODUCER|till-1",
@@ -331,12 +341,14 @@ fn a_key_reads_and_writes_its_own_topics_and_ids_only() {
     ] {
         assert!(client.request(line).starts_with("OK"), "{line}");
     }
+
     let mut many = logged_in(broker.address, &key);
     let is_registered = |n: &u32| {
         many.request(&format!("REGISTER_CONSUMER|shop:{n}|1"))
             .starts_with("OK")
     };
     assert_eq!((0..20).chain([0]).filter(is_registered).count(), 16 + 1);
+
     fixture.request(
         &broker,
         "PATCH /auth/keys/shop",
@@ -351,11 +363,13 @@ fn a_key_sends_to_and_works_on_its_own_queues_only() {
     let (fixture, broker) = start_with_auth();
     let mut sender = fixture.log_in_with(&broker, "s", &["write $queue/jobs"]);
     let mut worker = fixture.log_in_with(&broker, "w", &["work jobs"]);
+
     // The refusal for one queue must not be applied to the next line, which names another queue.
     sender.refused(
         "PRODUCE|$queue/other||a\nPRODUCE|$queue/jobs||a",
         "forbidden",
     );
+
     let ack = sender.line().expect("a reply");
     let id = ack
         .strip_prefix("ACK|$queue/jobs|")
@@ -369,10 +383,12 @@ fn a_key_sends_to_and_works_on_its_own_queues_only() {
     ] {
         worker.refused(line, "forbidden");
     }
+
     assert_eq!(
         worker.listing("RECEIVE|jobs"),
         [&format!("TASK|jobs|{id}.1|1||a"), "END|1"]
     );
+
     let done = format!("DONE|jobs|{id}.1");
     sender.refused(&done, "forbidden");
     assert_eq!(worker.request(&done), "OK");
@@ -393,6 +409,7 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
     for id in cluster.ids() {
         cluster.process(id).wait_for_log("serves clients");
     }
+
     let new = json!({ "id": "shop", "permissions": ["read #", "write #"] }).to_string();
     // The first account can be created only after every broker has reported which data format it can read.
     let created = wait_until("a key is created", || {
@@ -405,6 +422,7 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
         .to_owned();
     let [mut live, mut waiting, mut writer] = [(); 3].map(|()| logged_in(cluster.client(3), &key));
     assert_eq!(live.request("SUBSCRIBE|#"), "OK");
+
     writer.acked("PRODUCE|bank|k|before");
     assert!(live.line().is_some_and(|line| line.ends_with("|before")));
     waiting.send("FETCH|+/later|0|*|10|20000");
@@ -415,6 +433,7 @@ fn a_revocation_at_one_broker_reaches_the_open_connections_of_another() {
         writer.request("TOPICS|bank").starts_with("ERR|forbidden") || writer.line().is_none()
     });
     writer.refused("PRODUCE|bank|k|after", "forbidden");
+
     let mut root = fixture.root(cluster.client(2));
     for topic in ["bank", "bank/later", "shop/later"] {
         root.acked(&format!("PRODUCE|{topic}|k|after"));
@@ -448,11 +467,13 @@ fn accounts_and_their_deletion_survive_a_kill() {
     );
     fixture.request(&broker, "DELETE /auth/keys/deleted", &json!({}));
     broker.kill();
+
     let broker = fixture.start();
     assert_eq!(
         logged_in(broker.address, &key).listing("TOPICS|#"),
         ["END|0"]
     );
+
     broker
         .connect()
         .refused(&format!("AUTH|{deleted}"), "unauthorized");
@@ -468,11 +489,13 @@ fn an_account_over_its_limits_waits_or_gets_a_retryable_error() {
     );
     let mut slow = logged_in(broker.address, &key);
     broker.connect().refused(&format!("AUTH|{key}"), "busy");
+
     // At ten bytes a second, this line would take a quarter of an hour.
     slow.send(&format!("PING|{}", "x".repeat(9000)));
     assert_eq!(fixture.root(broker.address).request("PING|1"), "PONG|1");
     slow.socket.set_nonblocking(true).expect("a socket");
     assert!(slow.try_line().is_err(), "no reply yet");
+
     slow.socket.set_nonblocking(false).expect("a socket");
     fixture.request(&broker, "PATCH /auth/keys/slow", &json!({ "limits": {} }));
     assert!(slow.line().is_some_and(|line| line.starts_with("PONG|")));
@@ -485,6 +508,7 @@ fn a_wildcard_does_not_cover_the_ids_of_other_accounts_or_of_jobs() {
     let rows = format!("{job}.rows");
     let mut other =
         fixture.log_in_with(&broker, "other", &["producer", "consumer", "producer con*"]);
+
     // The consumer's lease, a Kafka producer, an MQTT session, and a job's commits and output.
     for id in [
         "consumer:consumer1.turns.259f391e",
@@ -495,12 +519,14 @@ fn a_wildcard_does_not_cover_the_ids_of_other_accounts_or_of_jobs() {
     ] {
         other.refused(&format!("REGISTER_PRODUCER|{id}"), "forbidden");
     }
+
     other.refused("REGISTER_CONSUMER|shop:c|1", "forbidden");
     other.refused("FORGET_CONSUMER|shop:c", "forbidden");
     // The second id is that of a producer on a host named `jobs`.
     for id in ["other:1", "jobs.0123456789abcdef", "web1.0123456789abcdef"] {
         assert_eq!(other.request(&format!("REGISTER_PRODUCER|{id}")), "OK");
     }
+
     for (id, permissions) in [
         ("named", &["producer shop:*", "producer jobs.*"][..]),
         ("ops", &["admin"]),
@@ -529,10 +555,12 @@ fn the_key_of_a_host_writes_only_about_that_host() {
         writer.push("up", &1.0.into());
         writer.finish()
     };
+
     let line = |(topic, _): &(String, _), (_, payloads): &(_, Vec<Vec<u8>>)| {
         format!("PRODUCE|{topic}||{}", String::from_utf8_lossy(&payloads[0]))
     };
     let sample = |instance| line(&series(instance), &series(instance));
+
     // The topic of such an instance is truncated before the host's name.
     let [own, foreign] = ["web1", "db1"].map(|it| format!("{}@{it}:80", "container".repeat(6)));
     let topics = [
@@ -544,16 +572,19 @@ fn the_key_of_a_host_writes_only_about_that_host() {
     for line in topics.chain(["web1", "web1:9100", "c@web1:80", &own].map(sample)) {
         assert!(client.request(&line).starts_with("ACK|"), "{line}");
     }
+
     let topics = ["info/docker/db1", "metrics/docker/db1/cpu"];
     let samples = ["db1", "web10:9100", "web1@db1:80", "myweb1:80", &foreign].map(sample);
     let forged = line(&series("db1"), &series(&own));
     for line in topics.map(plain).into_iter().chain(samples).chain([forged]) {
         client.refused(&line, "forbidden");
     }
+
     assert_eq!(
         client.request("REGISTER_PRODUCER|web1.0123456789abcdef"),
         "OK"
     );
+
     client.refused(
         "REGISTER_PRODUCER|web1.example.com.0123456789abcdef",
         "forbidden",
@@ -572,6 +603,7 @@ fn actions_are_audited_and_stored_with_the_account_that_wrote_them() {
         let stored = client.listing("LAST|actions/alerts").remove(0);
         let by = format!(r#""by":"{account}""#);
         assert!(stored.contains(&by) && !stored.contains("ada"), "{stored}");
+
         fixture.wait_for_audit(&broker, account, "act on alerts: mute + for # until 5");
         // A consumer would read this array as the fields of an action.
         client.refused(
@@ -595,6 +627,7 @@ fn forgetting_a_host_or_a_consumer_is_audited() {
             r#"PRODUCE|{topic}||{{"value":0,"state":"{state}"}}"#
         ));
     }
+
     fixture.wait_for_audit(&broker, "ops", "forget consumers/gone");
     fixture.wait_for_audit(&broker, "ops", "forget info/docker/db1");
     let audit = fixture.root(broker.address).listing("FETCH|$SYS/audit|0");

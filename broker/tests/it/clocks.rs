@@ -26,11 +26,13 @@ fn time_of(message: &Message) -> Option<u64> {
 #[test]
 fn clock_skew_evicts_no_consumer_at_the_consumer_limit() {
     const CONSUMERS_MAX: usize = 10_000;
+
     let dir = tempfile::tempdir().expect("a directory");
     let broker = InProcessBroker::start(dir.path(), 0);
     let mut client = LineClient::connect(broker.address);
     let position = client.request("REGISTER_CONSUMER|first|1");
     broker.produce("unread", 1);
+
     // Each registration waits for a disk sync. Many clients register at once, so that one sync covers several
     // registrations.
     let address = broker.address;
@@ -68,12 +70,14 @@ fn a_clock_that_was_wrong_hides_and_deletes_nothing() {
         for n in 0..3000 {
             client.send(&format!("PRODUCE|old/{}|k|{}", n % 7, "x".repeat(1000)));
         }
+
         client.expect_acks(3000);
         broker.shutdown();
 
         let broker = InProcessBroker::start(dir.path(), skew_days * DAY_MS);
         broker.produce(CPU, 1);
         broker.produce("metrics/docker/host/gone/cpu", 1);
+
         // Retention runs as soon as the broker starts. If it had deleted any records, an event would report that.
         let events = get(broker.http, "/debug/events").1;
         assert!(!events.contains("now starts at"), "{skew_days}: {events}");
@@ -87,16 +91,19 @@ fn a_clock_that_was_wrong_hides_and_deletes_nothing() {
             first[0].starts_with("MESSAGE|old/0|0|"),
             "{skew_days}: {first:?}"
         );
+
         let chart = json(broker.http, &format!("/api/history?match={CPU}"));
         assert!(
             chart["series"][0]["points"].to_string().contains(",2"),
             "{skew_days}: {chart}"
         );
+
         let newest = json(broker.http, "/api/records?match=%23&limit=1");
         assert_eq!(
             newest["records"][0]["topic"], "events/x",
             "{skew_days}: {newest}"
         );
+
         let time = newest["records"][0]["time"].as_u64().expect("a time");
         assert!(time.abs_diff(now_ms()) < 60_000, "{skew_days}: {newest}");
         wait_until("the container is shown", || {
@@ -116,6 +123,7 @@ fn a_record_with_a_timestamp_in_the_past_does_not_age_the_records_before_it() {
     for name in ["recent", "old"] {
         create(broker.http, name, 1, json!({"retention_ms": 90_000}));
     }
+
     broker.produce("recent/a", 1);
     broker.shutdown();
 
@@ -158,6 +166,7 @@ fn offset_for_time_tolerates_skewed_timestamps() {
     let broker = InProcessBroker::start(dir.path(), 0);
     let now = now_ms();
     let mut line_client = LineClient::connect(broker.address);
+
     // There is one sample a second. Every fifth one comes from a host whose clock is a day behind or ahead. These
     // wrong timestamps must not mislead the search by time below.
     for n in 0..4000_u64 {
@@ -170,6 +179,7 @@ fn offset_for_time_tolerates_skewed_timestamps() {
         };
         line_client.send(&format!("PRODUCE|m/{}|k|{{\"ts\":{ts}}}", n % 5));
     }
+
     line_client.expect_acks(4000);
     let config = ClientConfig::new(vec![broker.address.to_string()], "c");
     let found = broker.runtime.block_on(async {
@@ -185,6 +195,7 @@ fn offset_for_time_tolerates_skewed_timestamps() {
             .await
             .expect("found")
     });
+
     // The record at offset 3000 has the requested timestamp. The search may return a slightly lower offset, because
     // some earlier samples come from a host whose clock is a day ahead.
     assert!((2985..=3000).contains(&found.0), "{found}");

@@ -20,12 +20,14 @@ fn a_cluster_forms_when_all_are_up_and_each_serves_the_same_records() {
     );
     assert_eq!(cluster.get(1, "/livez").0, 200);
     assert_eq!(cluster.get(1, "/readyz").0, 503);
+
     let (status, text) = cluster.get(1, "/cluster");
     assert_eq!(status, 503, "{text}");
     assert!(
         text.contains("\"error\":\"this broker is starting"),
         "{text}"
     );
+
     // A client of the line protocol must also get an error while the broker is starting, instead of waiting without a
     // reply.
     let mut client = cluster.connect(1);
@@ -35,6 +37,7 @@ fn a_cluster_forms_when_all_are_up_and_each_serves_the_same_records() {
         "{lines}"
     );
     assert_eq!(client.line(), None);
+
     cluster.start_all();
     cluster.process(1).wait_for_log("serves clients on ");
 
@@ -44,10 +47,12 @@ fn a_cluster_forms_when_all_are_up_and_each_serves_the_same_records() {
             client.acked(&format!("PRODUCE|from/{id}|key{n}|{n}"));
         }
     }
+
     let records = cluster.records(1);
     assert_eq!(records.len(), 3 * 10);
     assert_same(&cluster.records(2), &records);
     assert_same(&cluster.records(3), &records);
+
     for id in cluster.ids() {
         let listing = cluster.connect(id).listing("CLUSTER");
         for preferred in ["PARTITION|0|1|", "PARTITION|1|2|"] {
@@ -56,6 +61,7 @@ fn a_cluster_forms_when_all_are_up_and_each_serves_the_same_records() {
                 "{listing:?}"
             );
         }
+
         assert_eq!(cluster.leader(id, "metadata"), Some(3));
         let alive = listing
             .iter()
@@ -69,6 +75,7 @@ fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     let mut client = cluster.connect(3);
     client.acked("PRODUCE|t|k|before");
+
     // Broker 3 is made the leader of the metadata and of all partitions. It must then detect the
     // loss of the majority by itself, because no new leader can inform it.
     for group in ["metadata", "partition 0", "partition 1"] {
@@ -77,6 +84,7 @@ fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
             cluster.post(3, "/cluster/transfer-leader", &body).0 == 200
         });
     }
+
     assert_eq!(cluster.get(3, "/readyz").0, 200);
     cluster.kill(1);
     cluster.kill(2);
@@ -90,6 +98,7 @@ fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
     ] {
         client.refused(command, "unavailable");
     }
+
     // The broker must refuse records that are sent together at once. With a timeout for each, this would take minutes.
     client.send(&["PRODUCE_WITH|a=b|t|k|alone"; 20].join("\n"));
     let mut refused = 0;
@@ -103,6 +112,7 @@ fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
         refused += 1;
         refused == 20
     });
+
     // A client that continues to send without waiting for the reply gets `unavailable` too.
     let mut steady = cluster.connect(3);
     let read_timeout = Some(Duration::from_millis(300));
@@ -110,15 +120,18 @@ fn without_a_majority_producing_fails_in_time_and_resumes_when_one_returns() {
         .socket
         .set_read_timeout(read_timeout)
         .expect("a timeout");
+
     let response = wait_until("it replies while the client sends", || {
         steady.send("PRODUCE|t|k|and on");
         steady.try_line().ok().map(|line| line.expect("a reply"))
     });
     assert!(response.starts_with("ERR|unavailable|"), "{response}");
+
     drop(steady);
     // Records that are known to be committed can still be read.
     let stored = client.listing("FETCH|t|0");
     assert!(stored[0].ends_with("|k|before"), "{stored:?}");
+
     cluster.post_refused(
         3,
         "/cluster/add",
@@ -154,12 +167,14 @@ fn a_member_with_an_empty_disk_is_refused() {
             .expect_failure(&[&format!("{log} is missing")]);
         std::fs::rename(&moved, &original).expect("it is put back");
     }
+
     std::fs::remove_dir_all(cluster.data_dir(2)).expect("its disk is lost");
     cluster.spawn(2);
     let advice = "aklight cluster replace 2 NEW@HOST:7090";
     cluster
         .process(2)
         .expect_failure(&["broker 2 is a member of cluster", advice]);
+
     // The other brokers still work.
     wait_until("the two others accept records", || {
         client.request("PRODUCE|t|k|v").starts_with("ACK|")
@@ -187,6 +202,7 @@ fn leadership_is_transferred_and_returns_to_the_preferred_leader() {
         assert_eq!(text, format!("broker {to} leads partition 0"));
         assert_eq!(cluster.agreed_leader("partition 0"), to);
     }
+
     cluster.connect(1).acked("PRODUCE|t|k|v");
     let transfer = "/cluster/transfer-leader";
     let refused = |body, status, reason| cluster.post_refused(1, transfer, &body, status, reason);
@@ -214,6 +230,7 @@ fn leadership_is_transferred_and_returns_to_the_preferred_leader() {
         status == 409 && text.contains("is unreachable and cannot lead")
     });
     cluster.start_one(2);
+
     // The earlier transfer made broker 2 the preferred leader, so it must become the leader again some time after its
     // restart.
     wait_until("broker 2 leads again", || {
@@ -228,6 +245,7 @@ fn an_admin_request_must_be_valid_json_with_valid_values() {
     let path = "POST /cluster/remove HTTP/1.1\r\n";
     let (status, text) = cluster.http(1, path, "{\"id\":1}");
     assert_eq!(status, 415, "without a type: {text}");
+
     let form = format!("{path}Content-Type: text/plain\r\n");
     assert_eq!(cluster.http(1, &form, "{\"id\":1}").0, 415);
     let typed = format!("{path}Content-Type: application/json; charset=utf-8\r\n");
@@ -238,6 +256,7 @@ fn an_admin_request_must_be_valid_json_with_valid_values() {
             .0,
         400
     );
+
     let (status, text) = cluster.http(1, &typed, "{\"id\":1}");
     assert_eq!(status, 409, "its own removal: {text}");
     let refused = |path, body, status, reason| cluster.post_refused(1, path, &body, status, reason);
@@ -327,12 +346,14 @@ fn injected_faults_take_effect_and_can_be_cleared() {
             .filter(|next| *next != leader)
     });
     assert_ne!(next, leader);
+
     let mut client = cluster.connect(other);
     wait_until("the others accept records", || {
         client.request("PRODUCE|t|k|without").starts_with("ACK|")
     });
     let mut isolated = cluster.connect(leader);
     isolated.refused("PRODUCE|t|k|alone", "unavailable");
+
     let own_view = cluster.view(leader).expect("an HTTP response");
     let own = own_view["brokers"]
         .as_array()
@@ -340,6 +361,7 @@ fn injected_faults_take_effect_and_can_be_cleared() {
         .iter()
         .find(|b| b["id"] == leader);
     assert_eq!(own.expect("itself")["fault"], "isolate");
+
     fault(leader, "alive");
     wait_until("it accepts records again", || {
         isolated.request("PRODUCE|t|k|again").starts_with("ACK|")
@@ -387,6 +409,7 @@ fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
                 .filter(|ok| ok.starts_with("OK|"))
         })
     };
+
     // These consumers stay connected, so they must not expire. They register before the consumer "gone", which must
     // expire. So if they wrongly expired, they would do so first.
     let _idle = [1, 2, 3].map(|id| {
@@ -398,6 +421,7 @@ fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
         .connect(1)
         .refused("FORGET_CONSUMER|connected2", "forbidden");
     assert!(reason.contains("is connected"), "{reason}");
+
     let registered = Instant::now();
     let start = register(&mut cluster.connect(1), "gone");
     wait_until("a record is stored", || {
@@ -406,6 +430,7 @@ fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
             .request("PRODUCE|t|k|v")
             .starts_with("ACK|")
     });
+
     let has_deleted = |id| {
         cluster
             .get(id, "/debug/events")
@@ -419,12 +444,14 @@ fn a_consumer_without_a_connection_expires_and_idle_connected_ones_do_not() {
         registered.elapsed() >= Duration::from_secs(2),
         "it expired too early"
     );
+
     for id in cluster.ids() {
         assert_eq!(
             register(&mut cluster.connect(id), &format!("connected{id}")),
             start
         );
     }
+
     cluster.kill(1);
     assert_ne!(
         register(&mut cluster.connect(2), "gone"),

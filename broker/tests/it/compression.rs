@@ -53,6 +53,7 @@ fn bytes(dir: &Path) -> u64 {
 #[test]
 fn history_takes_less_space_and_reads_as_before_across_kills() {
     const COUNT: u64 = 60_000;
+
     // Compression is off at first, because on a slow host it would begin before the records are measured.
     let uncompressed = [&FLAGS[..], &["--compression", "none"]].concat();
     let (dir, broker) = start_broker(&uncompressed);
@@ -60,11 +61,13 @@ fn history_takes_less_space_and_reads_as_before_across_kills() {
     for from in (0..COUNT).step_by(2000) {
         produce(&mut client, from..from + 2000);
     }
+
     let stored = records(&mut client, "#");
     assert_eq!(stored.len() as u64, COUNT);
     for (n, record) in (0..).zip(&stored) {
         assert_eq!((record.offset, &record.payload), (n, &payload(n)));
     }
+
     let before = bytes(dir.path());
     assert!(before > 80 * COUNT, "{before}: nothing is compressed yet");
     broker.kill();
@@ -73,6 +76,7 @@ fn history_takes_less_space_and_reads_as_before_across_kills() {
     wait_within(LONG_TIMEOUT, "segments are compressed", || {
         bytes(dir.path()) * 2 < before
     });
+
     let is_web7 = |record: &&FetchedRecord| record.topic.ends_with("/web7/cpu");
     let web7_records: Vec<_> = stored.iter().filter(is_web7).cloned().collect();
     assert_eq!(web7_records.len() as u64, COUNT / 50);
@@ -82,6 +86,7 @@ fn history_takes_less_space_and_reads_as_before_across_kills() {
         records(&mut client, "metrics/docker/web7/cpu"),
         web7_records
     );
+
     broker.kill();
     // Compressed segments can still be read after compression was turned off.
     let broker = BrokerProcess::start_with(dir.path(), &uncompressed);

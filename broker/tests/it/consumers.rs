@@ -128,6 +128,7 @@ fn start_with_consumers() -> (KafkaMqttBroker, [&'static str; 4]) {
         assert_eq!(client.subscribe(filter, 1), 1);
         client.disconnect();
     }
+
     let ids = ["reader", "group", "device", SHARED];
     ids.iter().for_each(|id| api.wait_until_disconnected(id));
     assert_eq!(ids.map(|id| api.counted(id).lag), [Some(0); 4]);
@@ -151,6 +152,7 @@ fn the_lag_of_each_kind_counts_only_its_own_messages() {
             "mqtt-shared $share/g/shop/# Some(3)",
         ]
     );
+
     let metrics = api.send("GET /metrics", "").1;
     for line in [
         r#"aklight_consumer_lag{kind="kafka",consumer="group"} 3"#,
@@ -159,15 +161,18 @@ fn the_lag_of_each_kind_counts_only_its_own_messages() {
     ] {
         assert!(metrics.lines().any(|it| it == line), "{line}\n{metrics}");
     }
+
     // The counts so far are cached, and a new stream is counted from its start.
     success_json(api.send(
         "POST /streams",
         r#"{"name": "carts", "topics": ["shop/carts"]}"#,
     ));
+
     let mut writer = server.broker.connect();
     produce_among_others(&mut writer, &["6"]);
     produce(&mut writer, "shop/carts", "x", 2);
     assert_eq!(ids.map(|id| api.counted(id).lag), [4, 4, 6, 6].map(Some));
+
     let server = server.kill_and_restart(FLAGS);
     assert_eq!(
         ids.map(|id| Api(&server, "-").counted(id).lag),
@@ -188,11 +193,13 @@ fn each_kind_is_reset_in_both_directions_and_continues_there() {
         ] {
             assert_eq!(api.lag_after(id, json!({"to": to})), lag, "{id} to {to}");
         }
+
         assert_eq!(
             api.lag_after(id, json!({"offsets": {"0": 1001}})),
             4,
             "{id}"
         );
+
         for invalid in [
             json!({}),
             json!({"to": "soon"}),
@@ -205,15 +212,18 @@ fn each_kind_is_reset_in_both_directions_and_continues_there() {
         }
         assert_eq!(api.counted(id).lag, Some(4), "{id}");
     }
+
     assert_eq!(committed(&server, "group", "shop.orders"), 1001);
     let mut reader = server.broker.connect();
     subscribe(&mut reader, "reader", &["shop/orders"]);
     assert!(reader.line().expect("a record").ends_with("|2"));
+
     let mut clients = ["device", "member"].map(|id| server.mqtt_client(session(id, PERSISTENT)));
     for client in &mut clients {
         let messages = [(); 4].map(|()| client.message().0);
         assert_eq!(messages, [2, 3, 4, 5].map(|n| format!("shop/orders={n}")));
     }
+
     for id in ["reader", "device", SHARED] {
         assert_eq!(
             api.reset(id, json!({"to": "latest"})).0,
@@ -226,6 +236,7 @@ fn each_kind_is_reset_in_both_directions_and_continues_there() {
             "{id} is connected"
         );
     }
+
     // No message was acknowledged.
     clients.into_iter().for_each(|client| client.disconnect());
     drop(reader);
@@ -251,11 +262,13 @@ fn a_native_consumer_has_the_patterns_of_its_last_connection() {
     let mut writer = server.broker.connect();
     let mut reader = server.broker.connect();
     subscribe(&mut reader, "c", &[]);
+
     let unknown = api.show("c");
     assert!(
         unknown.lag.is_none() && unknown.lag_unknown_reason.is_some(),
         "{unknown:?}"
     );
+
     for (topic, count) in [("a/b", 1), ("a/c", 2), ("d/b", 4), ("e", 8)] {
         produce(&mut writer, topic, "x", count);
     }
@@ -269,6 +282,7 @@ fn a_native_consumer_has_the_patterns_of_its_last_connection() {
             lags.eq(expected.iter().copied()) && consumer.lag == Some(total)
         });
     };
+
     reader.send("SUBSCRIBE|a/#");
     reader.send("SUBSCRIBE|+/b");
     wait_for(7, &[("+/b", 5), ("a/#", 3)]);
@@ -285,6 +299,7 @@ fn a_kafka_group_is_reset_only_after_its_members_have_expired() {
     let mut kafka = server.kafka_client();
     produce(&mut server.broker.connect(), "t", "x", 2);
     commit(&server, "g", "t", 2);
+
     let join = request(ApiKey::JoinGroup, 0, |out| {
         out.string("g")
             .i32(6000)
@@ -301,6 +316,7 @@ fn a_kafka_group_is_reset_only_after_its_members_have_expired() {
         let _leader = r.string()?;
         Some((generation, r.string()?.to_owned()))
     });
+
     let sync = request(ApiKey::SyncGroup, 0, |out| {
         out.string("g")
             .i32(generation)
@@ -311,6 +327,7 @@ fn a_kafka_group_is_reset_only_after_its_members_have_expired() {
     });
     assert_eq!(kafka.call(&sync, |r| r.i16()), 0);
     assert_eq!(api.reset("g", json!({"to": "earliest"})).0, 409);
+
     // The member neither leaves nor sends a heartbeat, as after a crash.
     wait_within(LONG_TIMEOUT, "the member expires", || {
         api.show("g").connected == Some(false)
@@ -350,12 +367,14 @@ fn an_account_sees_and_changes_only_what_it_may() {
         client
     };
     subscribe(&mut connect(), "c", &["#", "secret"]);
+
     let options = ConnectOptions {
         key: Some(&fleet),
         ..session("device", PERSISTENT)
     };
     let mut device = server.mqtt_client(options);
     assert_eq!(device.subscribe("#", 1), 1);
+
     device.disconnect();
     for (topic, count) in [("fleet/a", 1), ("shop/a", 2), ("secret", 4)] {
         produce(&mut connect(), topic, "x", count);
@@ -364,6 +383,7 @@ fn an_account_sees_and_changes_only_what_it_may() {
     wait_until("both patterns are stored", || {
         root.show("c").subscriptions.len() == 2
     });
+
     let lags = |api: &Api<'_>| {
         let row = |it: ConsumerView| format!("{} {:?} {}", it.id, it.lag, it.subscriptions.len());
         api.list().into_iter().map(row).collect::<Vec<_>>()
@@ -372,6 +392,7 @@ fn an_account_sees_and_changes_only_what_it_may() {
     assert_eq!(lags(&shop), ["c Some(2) 1"]);
     assert_eq!(lags(&fleet), ["device Some(1) 1"]);
     assert!(!shop.send("GET /metrics", "").1.contains("secret"));
+
     root.wait_until_disconnected("device");
     for (api, status) in [(&shop, 404), (&viewer, 403), (&fleet, 200), (&root, 200)] {
         assert_eq!(api.reset("device", json!({"to": "latest"})).0, status);
@@ -382,6 +403,7 @@ fn an_account_sees_and_changes_only_what_it_may() {
         "a reset keeps the account"
     );
     assert_eq!(viewer.request("DELETE", "c", "", "").0, 403);
+
     wait_until("the reset is audited", || {
         let audit = root
             .send("GET /api/records?match=$SYS/audit&limit=1000", "")

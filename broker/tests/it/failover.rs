@@ -26,6 +26,7 @@ fn when_a_leader_is_killed_the_others_continue_and_nothing_acknowledged_is_lost(
         load.wait_for_more(ACKS);
         cluster.start_all();
     }
+
     load.wait_for_more(ACKS);
     let acks = load.stop();
     let stored = cluster.records(1);
@@ -42,13 +43,16 @@ fn acknowledged_records_and_deduplication_survive_killing_all_brokers() {
     cluster.kill_all();
     let acks = load.stop();
     (1..=3).for_each(|id| cluster.spawn(id));
+
     // Broker 3 remembers the leaders from before the restart, which are alive but do not lead yet.
     cluster.process(3).wait_for_log("serves clients on ");
     wait_until("broker 3 is ready", || cluster.get(3, "/readyz").0 == 200);
     assert_ne!(cluster.group(3, "partition 0").expect("a view")["term"], 1);
+
     cluster.wait_until_ready();
     let stored = cluster.records(2);
     acks.iter().for_each(|acks| acks.check(&stored));
+
     // The PRODUCE_ONCE producer sends all its records again, to each broker. No record may be stored twice.
     let once = acks
         .iter()
@@ -79,11 +83,13 @@ fn a_consumer_resumes_at_another_broker_exactly_where_it_was() {
     let mut client = cluster.connect(broker_id);
     assert_eq!(client.request("REGISTER_CONSUMER|reader|1"), "OK|0:0,1:0");
     assert_eq!(client.request("SUBSCRIBE|t"), "OK");
+
     let mut producer = cluster.connect(others[0]);
     for n in 0..20 {
         producer.acked(&format!("PRODUCE|t|key{n}|{n}"));
     }
     let received: Vec<_> = (0..20).map(|_| read_message(&mut client)).collect();
+
     // The consumer acknowledges the first half, and uses PING to wait until the acknowledgements are stored. After the
     // failover, it must get only the second half again.
     let mut next = [0, 0];
@@ -91,6 +97,7 @@ fn a_consumer_resumes_at_another_broker_exactly_where_it_was() {
         client.send(&format!("ACK|t|{offset}|{partition}"));
         next[*partition] = offset + 1;
     }
+
     assert_eq!(client.request("PING|done"), "PONG|done");
     cluster.kill(broker_id);
 
@@ -106,6 +113,7 @@ fn a_consumer_resumes_at_another_broker_exactly_where_it_was() {
             response == position
         });
         assert_eq!(client.request("SUBSCRIBE|t"), "OK");
+
         let mut redelivered: Vec<_> = (0..10).map(|_| read_message(&mut client)).collect();
         let mut rest = received[10..].to_vec();
         redelivered.sort();
@@ -133,9 +141,11 @@ fn an_ack_beyond_the_log_of_an_isolated_broker_is_retryable() {
             &json!({ "broker": broker_id, "fault": fault }),
         );
     };
+
     let mut client = cluster.connect(broker_id);
     assert_eq!(client.request("REGISTER_CONSUMER|reader|1"), "OK|0:0");
     fault("isolate");
+
     // A consumer may read a record at one broker and acknowledge it at another one. Here, the isolated broker gets the
     // acknowledgement before it has the record. It must reply with `unavailable`, so that the consumer tries again.
     let mut producer = cluster.connect(leader);
@@ -154,6 +164,7 @@ fn an_ack_beyond_the_log_of_an_isolated_broker_is_retryable() {
         response == "PONG|done"
     });
     assert_eq!(client.request("REGISTER_CONSUMER|reader|1"), "OK|0:1");
+
     wait_until("the leader confirms that the offset does not exist", || {
         let response = client.request("ACK|t|7|0");
         let is_final = response.starts_with("ERR|offset_out_of_range|");
@@ -195,6 +206,7 @@ fn write_while_isolated(cluster: &Cluster, attempt: u32) -> Option<(u64, [String
     wait_until("it accepts records", || {
         isolated.request("PRODUCE|t|k|before").starts_with("ACK|")
     });
+
     let log = partition_log(cluster, leader);
     fault("isolate");
     let texts = [0, 1, 2].map(|n| format!("alone-{attempt}-{n}"));
@@ -233,12 +245,14 @@ fn uncommitted_entries_of_an_isolated_leader_are_dropped_even_if_corrupt() {
     for n in 0..20 {
         client.acked(&format!("PRODUCE|t|k|without-{n}"));
     }
+
     cluster.kill(leader);
     corrupt(&log, texts[1].as_bytes());
     cluster.spawn(leader);
     cluster.process(leader).wait_for_log("were never committed");
     cluster.process(leader).wait_for_log("serves clients on ");
     cluster.wait_until_ready();
+
     let stored = cluster.records(other);
     assert!(
         stored
@@ -274,6 +288,7 @@ fn a_restarted_broker_catches_up_from_the_log() {
     for n in 0..500 {
         client.send(&format!("PRODUCE|t|key{n}|{n}"));
     }
+
     client.expect_acks(500);
     cluster.start_all();
     assert_same(&cluster.records(3), &cluster.records(1));
@@ -290,6 +305,7 @@ fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
         client.request("PRODUCE_ONCE|1|first|k|kept in no log"),
         "ACK|first|0|0"
     );
+
     wait_for_end_offset(&cluster, 3, 1);
     cluster.kill(3);
     let payload = "x".repeat(64 << 10);
@@ -300,6 +316,7 @@ fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
                 .starts_with("ACK|")
         });
     }
+
     // The limit holds 32 records. Above it, retention could delete records while they are read below.
     wait_until("retention drops what broker 3 lacks", || {
         [1, 2]
@@ -307,6 +324,7 @@ fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
             .all(|id| log_range(&mut cluster.connect(*id)).count() <= 32)
     });
     cluster.start_all();
+
     let retained = cluster.records(1);
     assert!(retained[0].1 > 1, "it starts at {}", retained[0].1);
     let on_broker_3 = cluster.records(3);
@@ -322,6 +340,7 @@ fn a_broker_that_was_down_longer_than_retention_gets_the_retained_records() {
             .collect()
     };
     assert_same(&from_start(&on_broker_3), &from_start(&on_broker_1));
+
     // Broker 3 also has a copy of the producers' sequence numbers. So when it becomes the leader,
     // it must recognize duplicates.
     let transfer = json!({ "group": "partition 0", "to": 3 });
@@ -355,11 +374,13 @@ fn corruption_that_a_reader_finds_is_repaired_and_reported() {
             .connect(1)
             .acked(&format!("PRODUCE|t|k|number {n} {payload}"));
     }
+
     wait_for_end_offset(&cluster, 3, 20);
     // A broker reads records from memory if it has just written them. So broker 3 is restarted, to make it read the
     // corrupt file on the disk.
     cluster.kill(3);
     cluster.start_one(3);
+
     let log = partition_log(&cluster, 3);
     corrupt(&log, b"number 2 ");
     cluster.connect(3).listing("FETCH|t|0|0|20|0");

@@ -64,6 +64,7 @@ fn a_directory_without_permission_is_named() {
             .arg(&program)
             .status();
         assert!(copied.expect("cp is installed").success());
+
         let mut as_nobody = Command::new(program);
         as_nobody.args(command.get_args());
         std::os::unix::process::CommandExt::uid(&mut as_nobody, 65534);
@@ -110,6 +111,7 @@ fn five_thousand_connections_leave_the_broker_serving() {
         hard >= 6000,
         "this test needs 6,000 file handles, the system allows {hard}"
     );
+
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("raised");
     let broker = BrokerProcess::start(dir.path());
     let mut first = broker.connect();
@@ -121,6 +123,7 @@ fn five_thousand_connections_leave_the_broker_serving() {
             |_| std::net::TcpStream::connect(broker.address).expect("accepted or refused");
         sockets.extend((0..100).map(connect));
     }
+
     // The 5,000 connections deliberately exceed the default limit of 4,096. A surplus client gets an error. On a slow
     // host it may instead evict an earlier one, which has sent nothing and is closed without a message.
     sockets
@@ -136,6 +139,7 @@ fn five_thousand_connections_leave_the_broker_serving() {
         rejected.count() > 5000 - 4096
     });
     assert_eq!(first.request("PING|2"), "PONG|2");
+
     drop(sockets);
     let response = first.request("PRODUCE|t|k|v");
     assert!(response.starts_with("ACK|t|0|"), "{response}");
@@ -149,6 +153,7 @@ fn a_client_that_never_reads_is_disconnected_and_blocks_nobody() {
     let mut fast = broker.connect();
     let mut producer = broker.connect();
     assert_eq!(fast.request("SUBSCRIBE|#"), "OK");
+
     let payload = "x".repeat(100_000);
     // The broker notices that the client `stalled` never reads only when the kernel's buffers for that connection are
     // full. The test sends 30 MB of records to fill them.
@@ -160,15 +165,18 @@ fn a_client_that_never_reads_is_disconnected_and_blocks_nobody() {
                 .starts_with(&format!("MESSAGE|t|{n}|"))
         );
     }
+
     broker.wait_for_log("was disconnected: it read nothing");
     let rss = resident_bytes(broker.pid());
     assert!(rss < 200 << 20, "a slow reader costs no memory: {rss}");
+
     // The disconnected client now reads what was sent to it. The last complete line must be a record or the reason for
     // the disconnection.
     let mut last = String::new();
     while let Ok(Some(line)) = stalled.try_line() {
         last = line;
     }
+
     assert!(
         last.starts_with("MESSAGE|") || last.starts_with("ERR|busy|cut off"),
         "{last:.40}"
@@ -182,6 +190,7 @@ fn a_client_that_reads_slowly_is_not_disconnected() {
     let mut slow = broker.connect();
     let mut producer = broker.connect();
     assert_eq!(slow.request("SUBSCRIBE|t"), "OK");
+
     let line = format!("PRODUCE|t|k|{}", "x".repeat(50_000));
     std::thread::scope(|scope| {
         scope.spawn(|| (0..200).for_each(|_| producer.acked(&line)));
@@ -241,6 +250,7 @@ fn a_corrupt_batch_is_reported_quarantined_and_skipped() {
     let mut client = broker.connect();
     let events = get(broker.http, "/debug/events").1;
     assert!(events.contains(r#""kind":"corruption""#), "{events}");
+
     let is_quarantined = fs::read_dir(path.parent().expect("a directory"))
         .expect("listed")
         .any(|entry| {
@@ -251,12 +261,14 @@ fn a_corrupt_batch_is_reported_quarantined_and_skipped() {
                 .contains(".damaged-")
         });
     assert!(is_quarantined, "the corrupt bytes are quarantined");
+
     let partition = partition_of("k");
     let listing = client.listing(&format!("FETCH|t|0|{partition}|1000|0"));
     assert_eq!(
         listing.last().expect("an END"),
         &format!("END|50|{partition}:50")
     );
+
     let text = client.refused(
         &format!("FETCH|t|50|{partition}|1000|0"),
         "offset_out_of_range",
@@ -284,6 +296,7 @@ fn a_torn_tail_is_truncated_and_acknowledged_records_remain() {
         let written = written_bytes(bytes);
         bytes.copy_within(..40, written);
     });
+
     let broker = BrokerProcess::start(dir.path());
     let mut client = broker.connect();
     assert_eq!(client.listing("FETCH|t|0").len(), 11);
@@ -316,6 +329,7 @@ fn a_full_disk_refuses_records_and_accepts_them_again_when_there_is_space() {
         refused.starts_with("ERR|busy|") && refused.contains("free"),
         "{refused}"
     );
+
     // The broker still serves reads, registrations of consumers, and PING.
     assert_eq!(
         client.listing("TOPICS|#")[0],
@@ -323,11 +337,13 @@ fn a_full_disk_refuses_records_and_accepts_them_again_when_there_is_space() {
     );
     assert!(client.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
     assert_eq!(client.request("PING|x"), "PONG|x");
+
     let (status, reasons) = get(broker.http, "/readyz");
     assert!(
         status == 503 && reasons.contains("disk is full"),
         "{status} {reasons}"
     );
+
     mounted.resize("64m");
     assert_eq!(get(broker.http, "/readyz").0, 200);
     let response = client.request(&format!("PRODUCE|t|k|{payload}"));
@@ -335,6 +351,7 @@ fn a_full_disk_refuses_records_and_accepts_them_again_when_there_is_space() {
         response.starts_with(&format!("ACK|t|{acknowledged}|")),
         "{response}"
     );
+
     drop(client);
     broker.kill();
     let broker = BrokerProcess::start(&dir.path().join("data"));
@@ -360,10 +377,12 @@ fn a_broker_is_not_ready_while_it_knows_consumers_and_none_of_them_works() {
         "there has never been a consumer"
     );
     assert_eq!(status_after("a", "ended"), 503);
+
     let starting = r#"PRODUCE|consumers/b|k|{"state":"working","evaluating":false}"#;
     LineClient::connect(broker.address).acked(starting);
     assert_eq!(get(broker.http, "/readyz").0, 503);
     assert_eq!(status_after("b", "working"), 200);
+
     broker.set_clock(now_ms() + 60_000);
     let (status, reasons) = get(broker.http, "/readyz");
     assert!(
@@ -374,6 +393,7 @@ fn a_broker_is_not_ready_while_it_knows_consumers_and_none_of_them_works() {
     assert_eq!(get(broker.http, "/readyz?exclude=writes").0, 400);
     assert_eq!(status_after("a", "forgotten"), 503);
     assert_eq!(status_after("b", "forgotten"), 200);
+
     broker.shutdown();
 
     let expecting = BrokerProcess::start_with(dir.path(), &["--expect-consumer"]);
@@ -387,6 +407,7 @@ fn sigterm_shuts_down_cleanly_while_clients_are_connected() {
     subscriber.request("SUBSCRIBE|#");
     let mut waiting = broker.connect();
     waiting.send("FETCH|none|0|0|1|60000");
+
     let mut producer = broker.connect();
     producer.acked("PRODUCE|t|k|v");
     // This wait fails before the FETCH would end.
@@ -424,23 +445,27 @@ fn corruption_covered_by_a_checkpoint_changes_nothing() {
         client.request("REGISTER_CONSUMER|c|1"),
         "OK|0:0,1:0,2:0,3:0,4:0"
     );
+
     for n in 0..50 {
         client.acked(&format!("PRODUCE|t||{n}"));
     }
     wait_for_checkpoint_of_consumer(dir.path());
     broker.kill();
+
     let segment = "00000000000000000000.log";
     corrupt(&dir.path().join("metadata.log").join(segment), b"create");
     corrupt(
         &dir.path().join("metadata.log").join(segment),
         b"\"consumer\"",
     );
+
     // The text `configs` selects the log's first entry, which lists the members of the Raft group. The broker must work
     // despite the corruption, because a checkpoint also holds that list.
     corrupt(
         &dir.path().join("partition_0.log").join(segment),
         b"configs",
     );
+
     let broker = BrokerProcess::start(dir.path());
     let mut client = broker.connect();
     assert_eq!(client.listing("CLUSTER").len(), 7);
@@ -462,6 +487,7 @@ fn corrupt_metadata_after_the_checkpoint_fails_the_start() {
         client.send(&ack);
         assert_eq!(client.request("PING|x"), "PONG|x");
     }
+
     broker.kill();
     let metadata = dir.path().join("metadata.log");
     corrupt(&metadata.join("00000000000000000000.log"), b"acknowledged");
@@ -470,6 +496,7 @@ fn corrupt_metadata_after_the_checkpoint_fails_the_start() {
         &[],
         &["the metadata is corrupt", "move that directory away"],
     );
+
     fs::rename(&metadata, dir.path().join("aside")).expect("set aside");
     let broker = BrokerProcess::start(dir.path());
     assert_eq!(broker.connect().listing("TOPICS|t"), ["TOPIC|t|3", "END|1"]);
@@ -516,6 +543,7 @@ fn a_lost_tail_is_reported_and_its_offsets_are_not_used_again() {
     let broker = BrokerProcess::start(dir.path());
     let mut client = broker.connect();
     let partition = partition_of("k");
+
     // The broker reports the lost records at once, even though no new record has been written yet.
     let text = client.refused(
         &format!("FETCH|t|99|{partition}|1000|0"),
@@ -527,11 +555,13 @@ fn a_lost_tail_is_reported_and_its_offsets_are_not_used_again() {
             .request("PRODUCE|t|k|after")
             .starts_with("ACK|t|100|")
     );
+
     let retained = client
         .listing(&format!("FETCH|t|0|{partition}|1000|0"))
         .len()
         - 1;
     assert!((40..60).contains(&retained), "{retained}");
+
     client.refused(
         &format!("FETCH|t|{retained}|{partition}|1000|0"),
         "offset_out_of_range",

@@ -52,6 +52,7 @@ fn last_shows_the_newest_record_of_each_topic() {
     produce(&mut client, "a/x", &json!({"value": 2}));
     client.request("PRODUCE|a/y||<b>no JSON</b>");
     produce(&mut client, "b/z", &json!({"value": 4}));
+
     let last = json(broker.http, "/api/last?match=a/%2B|b/%23");
     let returned: Vec<_> = last["records"].as_array().expect("a list").iter().collect();
     let payloads: Vec<_> = returned
@@ -69,6 +70,7 @@ fn last_shows_the_newest_record_of_each_topic() {
     assert_eq!(returned[0]["topic"], "a/x");
     assert!(returned[0]["time"].as_u64() <= last["now"].as_u64());
     assert_eq!(last["omitted"], 0);
+
     // With a limit, the topics with the newest records are shown, still sorted by name.
     produce(&mut client, "a/x", &json!({"value": 5}));
     let last = json(broker.http, "/api/last?match=a/%2B|b/%23&limit=2");
@@ -78,6 +80,7 @@ fn last_shows_the_newest_record_of_each_topic() {
         (returned, &last["omitted"]),
         (vec![json!("a/x"), json!("b/z")], &json!(1))
     );
+
     // With a `where` condition, a topic is shown if its newest record meets the condition, however
     // old that record is.
     produce(&mut client, "b/y", &json!({"state": "firing"}));
@@ -88,6 +91,7 @@ fn last_shows_the_newest_record_of_each_topic() {
     );
     assert_eq!(last["records"].as_array().expect("a list").len(), 1);
     assert_eq!(last["records"][0]["topic"], "b/y");
+
     // Topics that do not meet the condition do not count towards the limit.
     let last = json(
         broker.http,
@@ -104,6 +108,7 @@ fn a_short_history_buckets_samples_by_their_timestamps() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
     let from = now_ms() - 100_000;
+
     // The sample of second 2 is deliberately sent late, after that of second 30. The history must place it by its
     // timestamp, not by its arrival.
     for (second, value) in [(1, 10.0), (30, 4.0), (2, 30.0), (31, 8.0)] {
@@ -111,6 +116,7 @@ fn a_short_history_buckets_samples_by_their_timestamps() {
         let sample = json!({"ts": ts, "value": value, "unit": "percent", "bytes": value * 100.0});
         produce(&mut client, "metrics/docker/h/web/memory", &sample);
     }
+
     let path = format!(
         "/api/history?match=metrics/docker/h/%2B/memory&from={from}&to={}&points=4&fields=value,bytes",
         from + 100_000
@@ -118,6 +124,7 @@ fn a_short_history_buckets_samples_by_their_timestamps() {
     let history = json(broker.http, &path);
     let series = history["series"].as_array().expect("a list");
     assert_eq!(history["step"], 25_000);
+
     let points = json!([[from, 20.0, 10.0, 30.0], [from + 25_000, 6.0, 4.0, 8.0]]);
     assert_eq!(series[0]["points"], points);
     assert_eq!(series[0]["unit"], "percent");
@@ -131,6 +138,7 @@ fn a_short_history_buckets_samples_by_their_timestamps() {
 #[test]
 fn a_short_peak_is_in_the_chart_of_any_range() {
     const DAY_MS: u64 = 86_400_000;
+
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
     let now = now_ms();
@@ -145,6 +153,7 @@ fn a_short_peak_is_in_the_chart_of_any_range() {
             client.expect_acks(540);
         }
     }
+
     for is_flushed in [false, true] {
         if is_flushed {
             assert_eq!(
@@ -182,6 +191,7 @@ fn records_come_newest_first_from_every_partition() {
         client.request("PRODUCE|other||{}");
         client.request("PRODUCE|other||{}");
     }
+
     let records = json(broker.http, "/api/records?match=events/%23&limit=5");
     let numbers = records["records"].as_array().expect("a list").iter();
     let numbers: Vec<_> = numbers
@@ -189,12 +199,14 @@ fn records_come_newest_first_from_every_partition() {
         .collect();
     assert_eq!(numbers, [Some(19), Some(18), Some(17), Some(16), Some(15)]);
     assert_eq!(records["whole"], true);
+
     let before = records["records"][4]["time"].as_u64().expect("a time");
     let older = json(
         broker.http,
         &format!("/api/records?match=events/%23&to={before}&limit=1000"),
     );
     assert!(older["records"].as_array().expect("a list").len() <= 15);
+
     let later = before + 3_600_000;
     let none = json(
         broker.http,
@@ -210,6 +222,7 @@ fn a_stream_delivers_committed_records_and_ends_with_the_broker() {
     produce(&mut client, "a", &json!({"value": "before"}));
     let mut events = SseClient::open(broker.http, "/api/live?match=a|b/%23");
     assert_eq!(events.next().expect("begins").0, "hello");
+
     produce(&mut client, "c", &json!({"value": "not subscribed"}));
     produce(&mut client, "b/x", &json!({"value": 1}));
     let (name, records) = events.next().expect("goes on");
@@ -218,6 +231,7 @@ fn a_stream_delivers_committed_records_and_ends_with_the_broker() {
     assert_eq!(records[0]["payload"], json!({"value": 1}));
     assert_eq!(records.as_array().expect("a list").len(), 1);
     assert_eq!(events.next().expect("a keepalive").0, "alive");
+
     let shutdown = std::thread::spawn(move || broker.terminate());
     let (name, text) = events.next().expect("a last event");
     assert_eq!(name, "cut");
@@ -236,12 +250,14 @@ fn a_slow_stream_client_is_notified_and_disconnected() {
     assert_eq!(events.next().expect("begins").0, "hello");
     let mut client = broker.connect();
     assert_eq!(client.request("REGISTER_PRODUCER|p|cumulative"), "OK");
+
     // Send 100,000 records of 300 bytes while the client reads nothing. This overflows the socket buffers, and puts the
     // event stream so far behind that the broker must close it.
     let record = format!("PRODUCE|t|k|{}\n", "x".repeat(300));
     for _ in 0..100 {
         client.send_bytes(record.repeat(1000).as_bytes());
     }
+
     client.send("PING|all");
     while client.line().expect("a response") != "PONG|all" {}
     // The broker must disconnect this slow client, so the event after the records must be `cut`. If the connection
@@ -274,6 +290,7 @@ fn a_query_over_the_read_budget_is_marked_partial() {
             Some(format!("ACK|t|{n}|{}", partition_of("k")))
         )
     });
+
     let records = json(broker.http, "/api/records?match=t&limit=1000");
     assert_eq!(records["whole"], false);
     assert!(
@@ -309,6 +326,7 @@ fn an_alert_action_becomes_a_record() {
         (200, true),
         "{text}"
     );
+
     let last = json(broker.http, "/api/last?match=actions/alerts");
     let mut stored = last["records"][0]["payload"].clone();
     let ts = stored
@@ -317,9 +335,11 @@ fn an_alert_action_becomes_a_record() {
         .remove("ts")
         .expect("a time");
     assert!(ts.as_u64() <= last["now"].as_u64());
+
     let mut expected = action;
     expected["by"] = json!("page");
     assert_eq!(stored, expected);
+
     // The action is stored as an ordinary record.
     let line = broker.connect().listing("LAST|actions/alerts").remove(0);
     assert!(
@@ -362,6 +382,7 @@ fn invalid_requests_get_a_reason() {
             "{path}: {body}"
         );
     }
+
     let (status, text) = post(
         broker.http,
         "/api/alerts/actions",
@@ -408,6 +429,7 @@ fn every_error_has_problem_details() {
             (status == 405).then_some("POST,GET,HEAD"),
             "{response}"
         );
+
         let body: Value = serde_json::from_str(body).expect("JSON");
         let text = body["detail"]
             .as_str()
@@ -428,11 +450,13 @@ fn the_docs_load_everything_from_this_broker() {
         page.contains("policy: default-src 'none'; script-src 'self';"),
         "{page}"
     );
+
     let links = ["href=\"", "src=\""]
         .into_iter()
         .flat_map(|start| page.split(start).skip(1));
     let links: Vec<_> = links.filter_map(|rest| rest.split('"').next()).collect();
     assert!(links.contains(&"docs/swagger-ui-bundle.js"), "{page}");
+
     for link in links {
         let response = raw(
             broker.http,
@@ -462,11 +486,13 @@ fn cross_site_requests_are_rejected() {
         let headers = format!("{json_type}Host: {host}\r\nOrigin: {origin}\r\n");
         assert_eq!(post(&headers), status, "{headers}");
     }
+
     assert_eq!(post("Content-Type: text/plain\r\nHost: localhost\r\n"), 415);
     let get = |path: &str, headers: &str| {
         let head = format!("GET {path} HTTP/1.1\r\n{headers}");
         try_http(broker.http, &head, "").expect("HTTP is served").0
     };
+
     // One request uses a host name that a third party could register. The other request loads an
     // image for a page of another site.
     let cross_site = [
@@ -484,6 +510,7 @@ fn cross_site_requests_are_rejected() {
             assert_eq!(get(path, headers), 403, "{path} {headers}");
         }
     }
+
     // Paths that return no stored data are open to every client. The web UI can therefore load, and show the user
     // that its requests for data are rejected.
     for path in ["/", "/page/main.js", "/openapi.json", "/livez", "/readyz"] {
@@ -491,6 +518,7 @@ fn cross_site_requests_are_rejected() {
             assert_eq!(get(path, headers), 200, "{path} {headers}");
         }
     }
+
     for host in [
         "127.0.0.1:7070",
         "localhost:7070",
@@ -522,6 +550,7 @@ fn the_web_ui_has_a_csp_and_an_etag() {
             .starts_with("default-src 'none'; script-src 'self';")
     );
     assert!(page.contains("nosniff"), "{page}");
+
     let tag = page
         .lines()
         .find_map(|line| line.strip_prefix("etag: "))
@@ -531,6 +560,7 @@ fn the_web_ui_has_a_csp_and_an_etag() {
         &format!("GET / HTTP/1.1\r\nHost: x\r\nIf-None-Match: {tag}\r\n"),
     );
     assert!(again.starts_with("HTTP/1.1 304"), "{again}");
+
     // The broker serves every file of the web UI, and none of them refers to another site.
     let web = Path::new(env!("CARGO_MANIFEST_DIR")).join("../web");
     // The namespace of SVG, and the examples in forms.
@@ -540,6 +570,7 @@ fn the_web_ui_has_a_csp_and_an_etag() {
         "http://192.168.1.20:9100/metrics",
         "http://aklight:7070",
     ];
+
     for dir in ["", "components/", "lib/", "views/"] {
         for file in std::fs::read_dir(web.join(dir)).expect("the web UI's files") {
             let file = file.expect("a file");
@@ -550,6 +581,7 @@ fn the_web_ui_has_a_csp_and_an_etag() {
             };
             let (status, body) = get(broker.http, &path);
             assert_eq!(status, 200, "{path}");
+
             let external = not_requested
                 .iter()
                 .fold(body, |body, url| body.replace(url, ""));
@@ -559,6 +591,7 @@ fn the_web_ui_has_a_csp_and_an_etag() {
             );
         }
     }
+
     for name in [
         "none.js",
         "tsconfig.json",
@@ -604,6 +637,7 @@ fn containers_have_the_names_that_dashboards_expect() {
         ] {
             produce(&mut client, topic, &payload);
         }
+
         let response = raw(
             broker.http,
             "GET /metrics HTTP/1.1\r\nHost: prometheus.example.com\r\n",
@@ -614,6 +648,7 @@ fn containers_have_the_names_that_dashboards_expect() {
         );
         assert!(response.contains(expected), "{response}");
         assert!(!response.contains("gone"), "{response}");
+
         // The samples contain no total CPU time, and the broker must not estimate one from the percentages.
         assert!(
             !response.contains("container_cpu_usage_seconds_total"),
@@ -642,6 +677,7 @@ fn a_forgotten_host_has_no_containers_until_it_reports_again() {
     let is_exported = || get(broker.http, "/metrics").1.contains("host_name=\"old\"");
     sample();
     assert!(is_exported());
+
     let (status, text) = post(broker.http, "/api/forget", r#"{"producer":"old"}"#);
     assert_eq!(
         (status, text.contains("forgotten: old")),
@@ -649,19 +685,23 @@ fn a_forgotten_host_has_no_containers_until_it_reports_again() {
         "{text}"
     );
     assert!(!is_exported());
+
     let stored = json(broker.http, "/api/last?match=info/docker/%2B");
     let record = &stored["records"][0];
     assert_eq!(record["topic"], "info/docker/old");
     assert_eq!(record["payload"]["value"], 0);
+
     sample();
     assert!(is_exported());
     let (status, text) = post(broker.http, "/api/forget", r#"{"consumer":"night"}"#);
     assert_eq!(status, 200, "{text}");
+
     let (_, last) = get(broker.http, "/api/last?match=consumers/%2B");
     assert!(
         last.contains("consumers/night") && last.contains("forgotten"),
         "{last}"
     );
+
     let (status, text) = post(broker.http, "/api/forget", r#"{"producer":"a/b"}"#);
     assert_eq!(
         (status, text.contains("is not a valid name")),
@@ -679,6 +719,7 @@ fn idle_topics_do_not_count_towards_the_series_limit() {
             "PRODUCE|metrics/docker/h/old{n:04}/cpu|k|{{\"value\":{n}}}"
         ));
     }
+
     client.expect_acks(2100);
     let all_records = json(broker.http, "/api/last?match=metrics/%23");
     let all_records = all_records["records"].as_array().expect("a list");
@@ -691,6 +732,7 @@ fn idle_topics_do_not_count_towards_the_series_limit() {
         (0..2100).map(Some).collect::<Vec<_>>(),
         "sorted by topic"
     );
+
     let newest = all_records
         .iter()
         .filter_map(|record| record["time"].as_u64())
@@ -699,12 +741,14 @@ fn idle_topics_do_not_count_towards_the_series_limit() {
     while now_ms() <= newest {
         std::hint::spin_loop();
     }
+
     let from = now_ms();
     produce(
         &mut client,
         "metrics/docker/h/new/cpu",
         &json!({"value": 7}),
     );
+
     let last = json(
         broker.http,
         &format!("/api/last?match=metrics/%23&from={from}"),
@@ -715,6 +759,7 @@ fn idle_topics_do_not_count_towards_the_series_limit() {
         "{last}"
     );
     assert_eq!(last["records"][0]["payload"]["value"], 7);
+
     let path = format!(
         "/api/history?match=metrics/%23&from={from}&to={}",
         from + 600_000
@@ -736,6 +781,7 @@ fn a_history_of_many_series_has_fewer_steps() {
             "PRODUCE|metrics/many/{n}|k|{{\"value\":1,\"a\":2}}"
         ));
     }
+
     client.expect_acks(300);
     let from = now_ms() - 300_000;
     let to = now_ms() + 100_000;
@@ -757,6 +803,7 @@ fn a_history_of_all_time_has_no_more_steps_than_requested() {
     for ts in [0, 1, now_ms(), u64::MAX - 1, u64::MAX] {
         produce(&mut client, "metrics/t", &json!({"ts": ts, "value": 1}));
     }
+
     for (from, to) in [
         (0, 253_402_300_799_999),
         (1, 253_402_300_799_999),
@@ -770,6 +817,7 @@ fn a_history_of_all_time_has_no_more_steps_than_requested() {
             let step = history["step"].as_u64();
             let steps = (to - begin.expect("a time")).div_ceil(step.expect("a length"));
             assert!(steps <= points, "{path}: {steps} steps of {step:?}");
+
             for line in history["series"].as_array().expect("lines") {
                 assert!(
                     line["points"].as_array().expect("steps").len() as u64 <= points,
@@ -787,6 +835,7 @@ fn records_are_paged_without_losing_one() {
     for n in 0..300 {
         client.send(&format!("PRODUCE|events/x|{}|{{\"n\":{n}}}", n % 3));
     }
+
     client.expect_acks(300);
     let mut numbers = Vec::new();
     let mut before = String::new();
@@ -801,11 +850,13 @@ fn records_are_paged_without_losing_one() {
                 .iter()
                 .map(|r| r["payload"]["n"].as_u64().expect("a number")),
         );
+
         let Some(next) = page["next"].as_str() else {
             break;
         };
         before = format!("&before={next}");
     }
+
     assert_eq!(numbers.len(), 300);
     numbers.sort_unstable();
     assert_eq!(numbers, (0..300).collect::<Vec<_>>());
@@ -821,15 +872,18 @@ fn records_over_the_read_budget_come_with_the_next_request() {
     for n in 0..72 {
         client.send(&format!("PRODUCE|t|k|{}", json!({"n": n, "fill": fill})));
     }
+
     client.expect_acks(72);
     let page = json(broker.http, "/api/records?match=t&limit=20");
     let returned = page["records"].as_array().expect("a list").len();
+
     // If the writes were slow, the read limit ends the search at the boundary of a period, before 20 records are found.
     let omitted = page["omitted"].as_u64().expect("a count") as usize;
     assert!(
         returned < 20 && returned + omitted <= 20,
         "{returned} and {omitted}"
     );
+
     let number = |record: &Value| record["payload"]["n"].as_u64().expect("a number");
     let oldest = number(&page["records"][returned - 1]);
     let next = page["next"].as_str().expect("more");
@@ -849,6 +903,7 @@ fn records_that_do_not_fit_into_a_response_are_not_buffered() {
     for n in 0..60 {
         client.acked(&format!("PRODUCE|t/{n}|k|{payload}"));
     }
+
     let before = broker.peak_kib();
     let reply = json(broker.http, "/api/last?match=t/%23");
     let topics = reply["records"]
@@ -861,6 +916,7 @@ fn records_that_do_not_fit_into_a_response_are_not_buffered() {
         json!(["t/55", "t/56", "t/57", "t/58", "t/59"])
     );
     assert_eq!(reply["omitted"], 55);
+
     let reply = json(broker.http, "/api/records?match=t/%23");
     assert_eq!(
         (&reply["records"][0]["topic"], &reply["omitted"]),
@@ -885,6 +941,7 @@ fn a_custom_metric_is_stored_by_one_post_and_has_a_history() {
         (200, true),
         "{text}"
     );
+
     // A plain number must also be accepted in two other ways. The test sends 43 with curl's default content type, and 7
     // over the line protocol.
     let form = "application/x-www-form-urlencoded";
@@ -892,12 +949,14 @@ fn a_custom_metric_is_stored_by_one_post_and_has_a_history() {
         post_as(broker.http, "/metrics/shop/orders", form, "43").0,
         200
     );
+
     broker.connect().request("PRODUCE|metrics/shop/carts|k|7");
     let custom = json(
         broker.http,
         "/api/last?match=metrics/%23&except=metrics/docker/%23",
     );
     assert_eq!(custom["records"][1]["payload"]["value"], 43);
+
     let history = json(broker.http, "/api/history?match=metrics/shop/%2B");
     let newest = |n: usize| {
         history["series"][n]["points"][0][1]
@@ -905,6 +964,7 @@ fn a_custom_metric_is_stored_by_one_post_and_has_a_history() {
             .expect("a value")
     };
     assert!(newest(0) == 7.0 && newest(1) >= 42.0, "{history}");
+
     let (status, text) = post_as(broker.http, "/metrics/shop/orders", form, "orders=1");
     assert_eq!(
         (status, text.contains("send a number")),
@@ -921,6 +981,7 @@ fn metrics_show_jobs_and_the_workers_of_a_live_server() {
     let mut client = broker.connect();
     let scrape = || get(broker.http, "/metrics").1;
     assert!(!scrape().contains("aklight_job"));
+
     let job = json!({ "id": "a", "work": { "kind": "sql", "sql": "", "verify": false }, "into": "client",
                       "format": "csv", "ends": [], "dir": "/" });
     let status = json!({ "ts": 0, "job": job, "command_offset": 0, "is_retrying": false, "state": "running", "runs": 7,
@@ -935,6 +996,7 @@ fn metrics_show_jobs_and_the_workers_of_a_live_server() {
     produce(&mut client, "jobs/status/words", &status);
     produce(&mut client, "jobs/status/odd", &json!(1));
     produce(&mut client, "jobs/server", &server_status(now_ms()));
+
     let text = scrape();
     for expected_line in [
         r#"aklight_job_state{job_name="words",state="running"} 1"#,
@@ -952,6 +1014,7 @@ fn metrics_show_jobs_and_the_workers_of_a_live_server() {
             "{expected_line}\n{text}"
         );
     }
+
     assert!(!text.contains(r#""odd""#), "{text}");
     produce(
         &mut client,

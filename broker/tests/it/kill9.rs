@@ -25,6 +25,7 @@ fn no_acknowledged_record_is_lost_duplicated_or_reordered_over_many_kills() {
         broker.kill();
         broker = BrokerProcess::start_on(port, dir.path(), &[]);
     }
+
     load.wait_for_more(ACKS_PER_ROUND);
     let clients = load.stop();
     let stored = read_records(&mut broker.connect(), 0);

@@ -39,6 +39,7 @@ fn a_broker_is_added_and_another_is_removed_under_load() {
     let reported = cluster.post_ok(2, "/cluster/add", &json!({ "id": 4, "peer": peer }));
     assert!(reported.contains("--node-id 4"), "{reported}");
     assert!(reported.contains(&format!("4@{peer}")), "{reported}");
+
     let state = |view: &Value| {
         let brokers = view["brokers"].as_array().expect("a list").clone();
         brokers
@@ -50,6 +51,7 @@ fn a_broker_is_added_and_another_is_removed_under_load() {
         state(&cluster.view(2).expect("shown")),
         Some(json!("expected"))
     );
+
     cluster.start_one(4);
     wait_for_voters(&cluster, 1, &[1, 2, 3, 4]);
     load.wait_for_more(20);
@@ -58,6 +60,7 @@ fn a_broker_is_added_and_another_is_removed_under_load() {
     cluster.post_refused(2, "/cluster/remove", &json!({ "id": 2 }), 409, "");
     cluster.post_ok(3, "/cluster/remove", &json!({ "id": 2 }));
     wait_for_voters(&cluster, 3, &[1, 3, 4]);
+
     // No Raft group needs broker 2 any more after its removal, so its process exits.
     cluster
         .process(2)
@@ -67,14 +70,17 @@ fn a_broker_is_added_and_another_is_removed_under_load() {
         let body = json!({ "id": used_id, "peer": "127.0.0.1:9" });
         cluster.post_refused(1, "/cluster/add", &body, 409, "");
     }
+
     let reported = load.stop();
     let stored = cluster.records(4);
     reported.iter().for_each(|reported| reported.check(&stored));
     assert_same(&cluster.records(1), &stored);
+
     // Make broker 2 forget its removal, as if it had been down when it was removed. It still cannot rejoin, because the
     // other brokers notify it of the removal.
     let was_removed = clear_identity_flag(&cluster.data_dir(2), "is_removed");
     assert!(was_removed, "recorded before it exited");
+
     cluster.spawn(2);
     cluster.process(2).expect_failure(&["was removed"]);
     // Broker 2 must have stored its removal. To check this, stop all other brokers, so that none can notify it again.
@@ -100,19 +106,23 @@ fn a_lost_broker_is_replaced_by_an_empty_one() {
     for n in 0..50 {
         client.acked(&format!("PRODUCE|t|key{n}|{n}"));
     }
+
     let peer = cluster.plan([4]).to_string();
     let replace = json!({ "dead": 2, "id": 4, "peer": peer });
     cluster.post_refused(1, "/cluster/replace", &replace, 409, "broker 2 is alive");
     cluster.kill(2);
+
     // One of two brokers would be no majority.
     cluster.post_refused(3, "/cluster/remove", &json!({ "id": 1 }), 409, "dead: 2");
     cluster.post_ok(1, "/cluster/replace", &replace);
+
     // Repeating the request does no harm. A client would repeat it if the response were lost.
     cluster.post_ok(3, "/cluster/replace", &replace);
     cluster.start_one(4);
     wait_for_voters(&cluster, 1, &[1, 3, 4]);
     wait_for_voters(&cluster, 4, &[1, 3, 4]);
     assert_same(&cluster.records(4), &cluster.records(1));
+
     // The new broker counts towards the majority, so the cluster survives the loss of another
     // broker.
     cluster.kill(3);
@@ -127,6 +137,7 @@ fn a_copy_of_a_data_directory_does_not_join_while_the_original_runs() {
     let mut cluster = Cluster::start(3, TWO_PARTITIONS);
     let copy = tempfile::tempdir().expect("a directory");
     let dir = copy.path().join("broker2");
+
     // The copy would fail if the broker renamed a file meanwhile, as it does after it has created the built-in streams.
     cluster.process(2).signal(Signal::SIGSTOP);
     let copied = Command::new("cp")
@@ -135,11 +146,13 @@ fn a_copy_of_a_data_directory_does_not_join_while_the_original_runs() {
         .status();
     cluster.process(2).signal(Signal::SIGCONT);
     assert!(copied.expect("cp is there").success());
+
     let free = aklight_app::port_reservation::reserve(0).expect("a port");
     let peers = format!("1@{},2@{free},3@{}", cluster.peer(1), cluster.peer(3));
     let flags = ["--node-id", "2", "--peers", &peers];
     let original = cluster.peer(2).to_string();
     BrokerProcess::spawn(&dir, &flags).expect_failure(&["is already running at", &original]);
+
     // Broker 2 may start at a new address if it uses its original data directory.
     cluster.kill(2);
     BrokerProcess::start_with(&cluster.data_dir(2), &flags);
@@ -152,6 +165,7 @@ fn a_broker_is_removed_as_soon_as_the_other_can_replace_it() {
     for n in 0..200 {
         client.acked(&format!("PRODUCE|t|key{n}|{n}"));
     }
+
     cluster.add(2);
     // The removal of broker 1 is requested as soon as broker 2 runs. It must not succeed before the
     // new broker has all records.
@@ -164,6 +178,7 @@ fn a_broker_is_removed_as_soon_as_the_other_can_replace_it() {
     });
     cluster.process(1).expect_failure(&[]);
     assert_eq!(cluster.records(2).len(), 200);
+
     let mut client = cluster.connect(2);
     wait_until("the new broker accepts records", || {
         client.request("PRODUCE|t|k|after").starts_with("ACK|")
@@ -184,6 +199,7 @@ fn a_member_that_names_only_itself_is_not_treated_as_a_single_broker() {
     });
     cluster.stop(1);
     std::fs::remove_dir_all(cluster.data_dir(1).join("metadata.log")).expect("removed");
+
     let flags = [
         "--node-id",
         "1",
@@ -209,6 +225,7 @@ fn a_single_broker_records_its_identity_and_that_its_partitions_exist() {
             "{name} of {initial}"
         );
     }
+
     wait_until("all partitions are recorded as created", || {
         stored()["is_complete"] == true
     });
@@ -258,6 +275,7 @@ fn the_last_broker_cannot_be_removed() {
     cluster.post_ok(1, "/cluster/remove", &json!({ "id": 2 }));
     wait_for_voters(&cluster, 1, &[1]);
     cluster.post_refused(1, "/cluster/remove", &json!({ "id": 1 }), 409, "");
+
     let mut client = cluster.connect(1);
     wait_until("one broker works", || {
         client.request("PRODUCE|t|k|v").starts_with("ACK|")

@@ -36,6 +36,7 @@ async fn http_is_served_over_a_pipe_until_the_broker_stops() {
         stopping.clone(),
         authenticator,
     );
+
     let (mut client, server) = duplex(4096);
     let (reader, writer) = split(server);
     let permit = Arc::new(ConnectionPermit::unlimited());
@@ -46,10 +47,12 @@ async fn http_is_served_over_a_pipe_until_the_broker_stops() {
         .write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
         .await
         .expect("sent");
+
     let mut status = [0; 12];
     client.read_exact(&mut status).await.expect("a reply");
     assert_eq!(&status, b"HTTP/1.1 200");
     stopping.cancel();
+
     // The broker closes every connection after a minute anyway. The timeout is shorter, so that the test passes only if
     // the shutdown closed the connection.
     let ended = timeout(Duration::from_secs(30), served)
@@ -67,12 +70,14 @@ async fn another_broker_is_served_over_a_pipe() {
     let (reader, writer) = split(server);
     let permit = Arc::new(ConnectionPermit::unlimited());
     tokio::spawn(peer::serve_connection(reader, writer, service, permit));
+
     let (mut client, connection) = h2::client::handshake(client).await.expect("HTTP/2");
     tokio::spawn(connection);
     let call = hyper::Request::post("http://broker/aklight.peer.v1.Peer/Call").body(());
     let (reply, mut body) = client
         .send_request(call.expect("a request"), false)
         .expect("sent");
+
     // The test sends the simplest valid request: a gRPC message of length 0, whose fields all have default values. It
     // is therefore addressed to broker 0, and the receiver must reply that it is broker 1.
     body.send_data(Bytes::from_static(&[0; 5]), true)

@@ -67,6 +67,7 @@ fn a_non_member_learns_nothing_and_changes_nothing() {
                 !response.contains(&cluster.peer(1).to_string()),
                 "names a member: {response}"
             );
+
             anonymous
                 .call(&target, message(RpcKind::Bootstrap, &bootstrap))
                 .expect_err("it is formed");
@@ -78,6 +79,7 @@ fn a_non_member_learns_nothing_and_changes_nothing() {
         assert!(!cluster.get(target.id.0, "/cluster").1.contains(&id));
         assert!(!cluster.get(target.id.0, "/debug/events").1.contains(&id));
     }
+
     // Even a client that knows the cluster's id is refused if it claims a wrong broker id. The test tries an unknown id
     // (`UNKNOWN_BROKER`), and the id of the receiving broker itself.
     let non_member = TestPeerClient::new(id);
@@ -109,6 +111,7 @@ fn a_non_member_learns_nothing_and_changes_nothing() {
             }
         }
     }
+
     assert_healthy(&cluster);
     cluster.kill_all();
     cluster.start_all();
@@ -142,6 +145,7 @@ fn an_implausibly_high_term_is_rejected() {
                         matches!(refused, PeerError::Refused(_)),
                         "{kind:?} {term}: {refused}"
                     );
+
                     if kind == RpcKind::Append {
                         peer_client
                             .stream(&target, kind, message)
@@ -170,6 +174,7 @@ fn garbage_on_the_peer_port_leaves_the_cluster_healthy() {
             let _ = socket.write_all(garbage);
             connections.push(socket);
         }
+
         let from = target.id.0 % 3 + 1;
         for kind in rpc_kinds() {
             for body in [
@@ -187,6 +192,7 @@ fn garbage_on_the_peer_port_leaves_the_cluster_healthy() {
             }
         }
     }
+
     for mut socket in connections {
         socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         if let Err(error) = socket.read_to_end(&mut Vec::new()) {

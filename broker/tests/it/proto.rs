@@ -9,6 +9,7 @@ fn the_generated_code_is_up_to_date() {
     let proto = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto");
     let out = tempfile::tempdir().expect("a directory");
     let descriptors = protox::compile(["peer.proto"], [&proto]).expect("it compiles");
+
     // Every field of the type `bytes` becomes a `Bytes`, which is a slice of the received data and
     // not a copy.
     let generator = tonic_prost_build::configure()
@@ -19,6 +20,7 @@ fn the_generated_code_is_up_to_date() {
         .out_dir(out.path())
         .compile_fds(descriptors)
         .expect("it is generated");
+
     let generated = fs::read_to_string(out.path().join("aklight.peer.v1.rs")).expect("it is there");
     let checked_in = proto.join("peer.rs");
     if fs::read_to_string(&checked_in).ok().as_ref() != Some(&generated) {

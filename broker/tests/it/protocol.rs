@@ -19,6 +19,7 @@ fn a_record_is_acknowledged_and_can_be_fetched() {
         let ack = client.request(&format!("PRODUCE|metrics/docker/web/cpu|web|{payload}"));
         assert_eq!(ack, format!("ACK|metrics/docker/web/cpu|{offset}|{p}"));
     }
+
     let listing = client.listing("FETCH|metrics/#|0");
     let next = if p == 0 { "0:2,1:0" } else { "0:0,1:2" };
     assert_eq!(
@@ -50,6 +51,7 @@ fn keys_and_payloads_are_binary_safe() {
     let mut client = broker.connect();
     client.send_bytes(b"PRODUCE|t|k\\p\\\\|raw|pipe \\n\\r\\\\ \x00\xff\r\n");
     assert!(client.line().expect("a reply").starts_with("ACK|t|0|"));
+
     client.send("LAST|t");
     let mut line = Vec::new();
     std::io::BufRead::read_until(
@@ -58,6 +60,7 @@ fn keys_and_payloads_are_binary_safe() {
         &mut line,
     )
     .expect("read");
+
     let text = b"|k\\p\\\\|raw\\ppipe \\n\\r\\\\ \x00\xff\n";
     assert!(
         line.windows(text.len()).any(|w| w == text),
@@ -86,6 +89,7 @@ fn bad_input_gets_its_code_and_the_connection_continues() {
     ] {
         client.refused(command, code);
     }
+
     client.send_bytes(b"PRODUCE|bad\xff|k|v\n");
     assert!(
         client
@@ -134,6 +138,7 @@ fn a_consumer_that_was_forgotten_begins_at_the_end() {
         refused.starts_with("the consumer 'c' is connected"),
         "{refused}"
     );
+
     consumer.request("QUIT");
     client.acked("PRODUCE|t|k|v");
     assert_eq!(
@@ -141,11 +146,13 @@ fn a_consumer_that_was_forgotten_begins_at_the_end() {
         first,
         "it is known"
     );
+
     // The broker may take some time to notice that the consumer has disconnected, and refuses FORGET_CONSUMER until
     // then. So the command is retried.
     wait_until("it is forgotten", || {
         client.request("FORGET_CONSUMER|c") == "OK"
     });
+
     let refused = client.refused("FORGET_CONSUMER|c", "not_registered");
     assert!(
         refused.starts_with("no persistent consumer is called"),
@@ -165,6 +172,7 @@ fn headers_and_null_are_shown_on_request_also_after_a_restart() {
     client.refused("PRODUCE_ONCE_WITH|1|a=b|t|k|v", "not_registered");
     client.refused("PRODUCE_WITH|a=%zz|t|k|v", "bad_escape");
     client.refused("PRODUCE_WITH|=b|t|k|v", "bad_command");
+
     let p = partition_of("k");
     // After HEADERS, the records that a client gets by SUBSCRIBE, FETCH and LAST have headers.
     let mut reader = broker.connect();
@@ -175,17 +183,20 @@ fn headers_and_null_are_shown_on_request_also_after_a_restart() {
         format!("ACK|t|0|{p}")
     );
     assert_eq!(client.request("REGISTER_PRODUCER|nc"), "OK");
+
     for _ in 0..2 {
         assert_eq!(
             client.request("PRODUCE_ONCE_WITH|1||t|k|\\0"),
             format!("ACK|t|1|{p}")
         );
     }
+
     let first = format!("MESSAGE|t|0|{p}|k|v\\pw|a=1&a=x%7Cy&b=");
     let second = format!("MESSAGE|t|1|{p}|k|\\0");
     reader.expect(&first);
     reader.expect(&second);
     assert_eq!(broker.terminate().code(), Some(0));
+
     let broker = BrokerProcess::start(dir.path());
     let mut reader = broker.connect();
     assert_eq!(
@@ -209,6 +220,7 @@ fn the_largest_numbers_get_a_reply() {
     assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
     client.acked("PRODUCE|a|k|v");
     assert!(client.request("REGISTER_CONSUMER|c|1").starts_with("OK|"));
+
     for number in [
         "0",
         "4294967295",
@@ -250,6 +262,7 @@ fn a_line_of_two_mebibytes_is_refused_in_order() {
             .expect("a reply")
             .starts_with("ERR|too_large|")
     );
+
     client.expect("PONG|after");
     let payload = "x".repeat((1 << 20) - "PRODUCE|t|k|".len());
     assert!(
@@ -268,6 +281,7 @@ fn replies_come_in_the_order_of_the_commands() {
         .map(|n| format!("PRODUCE|t|k|{n}\nPING|{n}\nNOPE\n"))
         .collect();
     client.send_bytes(commands.as_bytes());
+
     for n in 0..500 {
         assert!(
             client
@@ -275,6 +289,7 @@ fn replies_come_in_the_order_of_the_commands() {
                 .expect("a reply")
                 .starts_with(&format!("ACK|t|{n}|"))
         );
+
         client.expect(&format!("PONG|{n}"));
         assert!(
             client
@@ -295,6 +310,7 @@ fn cumulative_acks_count_stored_records_and_stay_in_order_with_errors() {
         let topic = if n == 60 { "a//b" } else { "a/b" };
         commands += &format!("PRODUCE|{topic}|k|{n}\n");
     }
+
     client.send_bytes(format!("{commands}PING|end\n").as_bytes());
     let mut before = 0;
     let mut after = 0;
@@ -321,17 +337,21 @@ fn produce_once_appends_once_whatever_the_connection() {
     assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
     let first = client.request("PRODUCE_ONCE|10000|t|k|v");
     assert_eq!(client.request("PRODUCE_ONCE|10000|t|k|v"), first);
+
     // The broker accepts a sequence number far below the producer's highest one. Otherwise, a
     // single huge number would prevent the producer from ever using lower numbers.
     let second = client.request("PRODUCE_ONCE|1|t|k|v");
     assert!(second.starts_with("ACK|t|1|"));
     assert_eq!(client.request("PRODUCE_ONCE|1|t|k|v"), second);
+
     let mut other = broker.connect();
     assert_eq!(other.request("REGISTER_PRODUCER|p"), "OK");
     assert_eq!(other.request("PRODUCE_ONCE|10000|t|k|v"), first);
+
     // Without a key, the partition is the sequence modulo the number of partitions.
     assert!(client.request("PRODUCE_ONCE|10003|x||v").ends_with("|1"));
     assert!(client.request("PRODUCE_ONCE|10002|x||v").ends_with("|0"));
+
     // Each producer has its own sequences.
     assert_eq!(other.request("REGISTER_PRODUCER|q"), "OK");
     assert!(
@@ -369,6 +389,7 @@ fn subscribers_get_each_new_matching_record_once() {
     );
     assert_eq!(consumer.request("SUBSCRIBE|metrics/#"), "OK");
     assert_eq!(consumer.request("SUBSCRIBE|metrics/+"), "OK");
+
     for n in 0..100 {
         producer.request(&format!(
             "PRODUCE|metrics/{}|k|{n}",
@@ -376,6 +397,7 @@ fn subscribers_get_each_new_matching_record_once() {
         ));
         producer.request(&format!("PRODUCE|other/{n}|k|no"));
     }
+
     producer.request("PRODUCE|metrics|k|parent");
     let p = partition_of("k");
     for n in 0..100 {
@@ -383,6 +405,7 @@ fn subscribers_get_each_new_matching_record_once() {
         let offset = 1 + 2 * n;
         consumer.expect(&format!("MESSAGE|metrics/{topic}|{offset}|{p}|k|{n}"));
     }
+
     consumer.expect(&format!("MESSAGE|metrics|201|{p}|k|parent"));
     assert_eq!(consumer.request("UNSUBSCRIBE|metrics/#"), "OK");
     assert_eq!(consumer.request("UNSUBSCRIBE|metrics/+"), "OK");
@@ -417,26 +440,31 @@ fn a_persistent_consumer_resumes_where_it_acknowledged() {
             format!("OK|0:0,1:{position}")
         }
     };
+
     producer.request("PRODUCE|t|k|before");
     let mut consumer = broker.connect();
     assert_eq!(
         consumer.request("REGISTER_CONSUMER|c|1"),
         positions_reply(1)
     );
+
     for n in 0..10 {
         producer.request(&format!("PRODUCE|t|k|{n}"));
     }
     assert_eq!(consumer.request("SUBSCRIBE|t"), "OK");
+
     for n in 0..10 {
         consumer.expect(&format!("MESSAGE|t|{}|{p}|k|{n}", n + 1));
     }
     consumer.send(&format!("ACK|t|4|{p}"));
     assert_eq!(consumer.request("PING|1"), "PONG|1");
+
     consumer.send(&format!("ACK|t|2|{p}"));
     assert_eq!(consumer.request("PING|2"), "PONG|2");
     consumer.refused(&format!("ACK|t|11|{p}"), "offset_out_of_range");
     consumer.refused("ACK|t|0|7", "bad_number");
     broker.kill();
+
     let broker = BrokerProcess::start(dir.path());
     let mut consumer = broker.connect();
     assert_eq!(
@@ -444,6 +472,7 @@ fn a_persistent_consumer_resumes_where_it_acknowledged() {
         positions_reply(5)
     );
     assert_eq!(consumer.request("SUBSCRIBE|#"), "OK");
+
     for n in 4..10 {
         consumer.expect(&format!("MESSAGE|t|{}|{p}|k|{n}", n + 1));
     }
@@ -457,6 +486,7 @@ fn fetch_pages_waits_and_returns_the_next_offsets() {
     for n in 0..1500 {
         client.send(&format!("PRODUCE|t/{}|k|{n}", n % 3));
     }
+
     client.expect_acks(1500);
     let listing = client.listing("FETCH|#|0");
     assert_eq!(listing.len(), 1001);
@@ -472,12 +502,14 @@ fn fetch_pages_waits_and_returns_the_next_offsets() {
         client.listing(&format!("FETCH|none|0|{p}|10|0")),
         [format!("END|0|{p}:1500")]
     );
+
     // A waiting FETCH returns when a record comes in.
     client.send(&format!("FETCH|#|1500|{p}|10|20000"));
     let mut other = broker.connect();
     other.request("PRODUCE|late|k|x");
     client.expect(&format!("MESSAGE|late|1500|{p}|k|x"));
     client.expect(&format!("END|1|{p}:1501"));
+
     // If no record comes in, the FETCH returns when its time limit ends.
     assert_eq!(
         client.listing(&format!("FETCH|none|1501|{p}|10|50")),
@@ -492,6 +524,7 @@ fn last_and_topics_know_every_matching_topic() {
     for n in 0..4 {
         client.request(&format!("PRODUCE|a/x||{n}"));
     }
+
     client.request("PRODUCE|a/y|k|only");
     client.request("PRODUCE|$hidden|k|h");
     let check = |client: &mut LineClient| {
@@ -503,6 +536,7 @@ fn last_and_topics_know_every_matching_topic() {
             client.listing("TOPICS|$hidden"),
             ["TOPIC|$hidden|1", "END|1"]
         );
+
         let last = client.listing("LAST|a/+");
         assert!(
             last[0].starts_with("MESSAGE|a/x|") && last[0].ends_with("||3"),
@@ -511,6 +545,7 @@ fn last_and_topics_know_every_matching_topic() {
         assert!(last[1].ends_with("|k|only"), "{last:?}");
         assert_eq!(last[2], "END|2");
     };
+
     check(&mut client);
     broker.kill();
     let broker = BrokerProcess::start(dir.path());
@@ -527,6 +562,7 @@ fn cluster_names_the_broker_and_its_partitions() {
     client.request("PRODUCE|t|k|v");
     let listing = client.listing("CLUSTER");
     assert_eq!(listing[0], format!("BROKER|1|{}|alive", broker.address));
+
     let ends = if partition_of("k") == 0 {
         [1, 0]
     } else {
@@ -543,6 +579,7 @@ fn http_reports_liveness_readiness_and_metrics() {
     broker.connect().request("PRODUCE|t|k|v");
     assert_eq!(get(broker.http, "/livez"), (200, "alive\n".to_owned()));
     assert_eq!(get(broker.http, "/readyz"), (200, "ready\n".to_owned()));
+
     let (status, metrics) = get(broker.http, "/metrics");
     assert_eq!(status, 200);
     assert!(
@@ -567,11 +604,13 @@ fn a_second_pattern_delivers_its_backlog_without_duplicates() {
             if n % 2 == 0 { "a" } else { "b" }
         ));
     }
+
     assert_eq!(consumer.request("SUBSCRIBE|a"), "OK");
     for n in [0, 2, 4] {
         consumer.expect(&format!("MESSAGE|a|{n}|{p}|k|{n}"));
     }
     assert_eq!(consumer.request("SUBSCRIBE|+"), "OK");
+
     for n in [1, 3, 5] {
         consumer.expect(&format!("MESSAGE|b|{n}|{p}|k|{n}"));
     }
@@ -604,6 +643,7 @@ fn last_finds_every_topic_of_a_batch() {
         .collect();
     client.send_bytes(lines.as_bytes());
     client.expect_acks(500);
+
     let last = client.listing("LAST|many/#");
     assert_eq!(last.len(), 101);
     assert!(last.iter().take(100).all(|line| {
@@ -629,6 +669,7 @@ fn last_finds_a_topic_that_is_being_written() {
         .chain(others)
         .collect();
     assert_eq!(writer.request("REGISTER_PRODUCER|writer"), "OK");
+
     std::thread::scope(|scope| {
         let writing = scope.spawn(|| {
             let mut sequences = (1..).map(|n: u64| n.to_string());
@@ -670,11 +711,13 @@ fn a_partition_of_another_stream_is_named_once_it_has_records() {
         named(&mut client),
         ["0,1", "OK|0:0,1:0", "OK|0:0,1:0", "END|0|0:0,1:0"]
     );
+
     // One read has records for two streams.
     client.send("PRODUCE|logs/a||1\nPRODUCE|alerts/a||2\nPRODUCE|logs/a||3");
     for ack in ["ACK|logs/a|0|5", "ACK|alerts/a|0|3", "ACK|logs/a|1|5"] {
         client.expect(ack);
     }
+
     let ends = "OK|0:0,1:0,3:1,5:2";
     assert_eq!(
         named(&mut client),
@@ -697,12 +740,14 @@ fn a_persistent_consumer_follows_streams_that_are_created_and_deleted() {
     let mut producer = broker.connect();
     let mut consumer = broker.connect();
     consumer.request("REGISTER_CONSUMER|c|1");
+
     // The older records need several reads.
     let payload = "x".repeat(100_000);
     (0..10).for_each(|_| producer.acked(&format!("PRODUCE|logs/a|a|{payload}")));
     create_stream(&broker, "logs", "logs/#");
     producer.acked("PRODUCE|logs/a|a|new");
     assert_eq!(consumer.request("SUBSCRIBE|logs/#"), "OK");
+
     for offset in 0..10 {
         let line = consumer.line().expect("a record");
         assert!(
@@ -710,6 +755,7 @@ fn a_persistent_consumer_follows_streams_that_are_created_and_deleted() {
             "{line:.40}"
         );
     }
+
     consumer.expect("MESSAGE|logs/a|0|5|a|new");
     assert_eq!(
         consumer.request("ACK|logs/a|9|0\nACK|logs/a|0|5\nPING|1"),
@@ -719,6 +765,7 @@ fn a_persistent_consumer_follows_streams_that_are_created_and_deleted() {
         broker.connect().request("REGISTER_CONSUMER|c|1"),
         "OK|0:10,1:0,5:1"
     );
+
     delete_stream(&broker, "logs");
     assert_eq!(consumer.request("ACK|logs/a|0|5\nPING|2"), "PONG|2");
     producer.acked("PRODUCE|logs/a|a|back");
@@ -804,6 +851,7 @@ fn a_stream_that_a_client_may_not_read_does_not_affect_it() {
         ),
         201
     );
+
     admin.acked("PRODUCE|hidden||1");
     assert_eq!(status("DELETE /streams/hidden/records", ""), 200);
     admin.refused("FETCH|#|0", "offset_out_of_range");
@@ -834,6 +882,7 @@ fn a_ping_waits_for_every_acknowledgement_of_its_connection() {
         let mut client = broker.connect();
         let p = partition_of("k");
         assert!(client.request("REGISTER_CONSUMER|a|1").starts_with("OK|"));
+
         client.request("PRODUCE|t|k|v");
         client.send(&format!("ACK|t|0|{p}\nREGISTER_CONSUMER|b|1\nPING|x"));
         assert!(client.line().expect("a reply").starts_with("OK|"));
@@ -851,6 +900,7 @@ fn records_are_pushed_to_a_connection_that_keeps_producing() {
     let mut client = broker.connect();
     client.send("SUBSCRIBE|t");
     client.expect("OK");
+
     // The client sends far more records than the broker can take in one read from the connection. This keeps the broker
     // busy with input, and it must still push records to the client meanwhile.
     let writer = client.socket.try_clone().expect("cloned");
@@ -885,11 +935,13 @@ fn replies_arrive_though_input_is_left_unread() {
     for _ in 0..20 {
         client.request(&format!("PRODUCE|t|k|{payload}"));
     }
+
     let trailing = "PING|never\n".repeat(5000);
     client.send_bytes(format!("FETCH|t|0\nQUIT\n{trailing}").as_bytes());
     for _ in 0..20 {
         assert!(client.line().expect("a record").starts_with("MESSAGE|t|"));
     }
+
     assert!(client.line().expect("the end").starts_with("END|20|"));
     client.expect("BYE");
     assert_eq!(client.line(), None);
@@ -902,11 +954,13 @@ fn records_of_an_earlier_connection_may_be_acknowledged_on_the_next() {
     let mut first = broker.connect();
     first.request("REGISTER_CONSUMER|c|1");
     first.request("SUBSCRIBE|a");
+
     let mut producer = broker.connect();
     (0..2000).for_each(|n| producer.send(&format!("PRODUCE|a|k|{n}")));
     producer.expect_acks(2000);
     (0..2000).for_each(|_| assert!(first.line().expect("pushed").starts_with("MESSAGE|a|")));
     drop(first);
+
     let mut next = broker.connect();
     // The commands are sent together, so that the broker reads the ACK before it has sent any record on this
     // connection. It must still accept the ACK, because it sent the record on the earlier connection.
@@ -918,6 +972,7 @@ fn records_of_an_earlier_connection_may_be_acknowledged_on_the_next() {
             .expect("its position")
             .contains(&format!("{p}:0"))
     );
+
     next.expect("OK");
     let mut sent: Vec<_> = (0..11).map(|_| next.line().expect("the rest")).collect();
     sent.retain(|line| line != "PONG|x");
@@ -942,16 +997,19 @@ fn an_acknowledgement_does_not_skip_pending_records_of_another_pattern() {
             if n % 2 == 0 { "a" } else { "b" }
         ));
     }
+
     producer.expect_acks(1000);
     assert_eq!(consumer.request("SUBSCRIBE|a"), "OK");
     (0..500).for_each(|_| assert!(consumer.line().expect("pushed").starts_with("MESSAGE|a|")));
     consumer.send(&format!("SUBSCRIBE|b\nACK|a|998|{p}\nPING|x"));
     consumer.expect("OK");
+
     let mut sent = 0;
     while consumer.line().expect("a line") != "PONG|x" {
         sent += 1;
     }
     broker.kill();
+
     let broker = BrokerProcess::start(dir.path());
     let positions = broker.connect().request("REGISTER_CONSUMER|c|1");
     // The ACK for topic `a` must not make the consumer miss the older records of topic `b`. Either it has already

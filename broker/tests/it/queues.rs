@@ -31,6 +31,7 @@ fn parse_task(line: &str) -> TaskLine {
     assert_eq!(fields[0], "TASK", "{line}");
     let receipt: Receipt = fields[2].parse().expect(line);
     assert_eq!(fields[3], receipt.attempt.to_string());
+
     let [group, payload, headers] =
         [4, 5, 6].map(|n| fields.get(n).copied().unwrap_or("").to_owned());
     TaskLine {
@@ -107,6 +108,7 @@ fn a_message_is_received_returned_and_finished() {
     );
     assert_eq!(client.listing("RECEIVE|jobs|||"), ["END|0"]);
     assert_eq!(client.listing("RECEIVE|jobs|1|20"), ["END|0"]);
+
     expect_ok(&mut client, "HOLD|jobs|0.1|60000");
     expect_ok(&mut client, "RETURN|jobs|0.1|0|the disk is full");
     client.refused("HOLD|jobs|0.1|60000", "stale_receipt");
@@ -114,10 +116,12 @@ fn a_message_is_received_returned_and_finished() {
         client.listing("RECEIVE|jobs|10"),
         ["TASK|jobs|0.2|2||a\\pb", "END|1"]
     );
+
     for stale in ["RETURN|jobs|0.1", "HOLD|jobs|0.1|1", "DONE|jobs|0.3"] {
         client.refused(stale, "stale_receipt");
     }
     client.refused("DONE|jbos|0.2", "stale_receipt");
+
     // The receipt of an earlier attempt finishes the message, and DONE may be repeated.
     expect_ok(&mut client, "DONE|jobs|0.1");
     expect_ok(&mut client, "DONE|jobs|0.2");
@@ -141,11 +145,13 @@ fn invalid_commands_are_refused_and_store_nothing() {
     ] {
         client.refused(line, code);
     }
+
     assert_eq!(send(&mut client, "jobs", "first"), 0);
     // The work for a range depends on the messages that exist, not on its length.
     for line in ["DONE|jobs|0-4000000000.1", "RETURN|jobs|0-4000000000.1"] {
         client.refused(line, "stale_receipt");
     }
+
     assert_eq!(
         receive_next(&mut client, "jobs").receipt,
         Receipt::new(0, 1)
@@ -168,6 +174,7 @@ fn a_queue_is_in_one_partition_and_keeps_its_order() {
         acks.iter()
             .all(|ack| ack.rsplit('|').next() == acks[0].rsplit('|').next())
     );
+
     send(&mut client, "jobs", "4");
     let first = receive(&mut client, &format!("jobs|2|{LONG_TIMEOUTS}"));
     assert_eq!(payloads(&first), ["1", "2"]);
@@ -195,6 +202,7 @@ fn consecutive_dones_share_a_write_and_get_replies_in_order() {
     client.send(&["PRODUCE|$queue/jobs||x"; 200].join("\n"));
     (0..200).for_each(|id| client.expect(&format!("ACK|$queue/jobs|{id}|0")));
     assert_eq!(receive_all(&mut client, "jobs").len(), 200);
+
     let dones = (10..200)
         .map(|id| format!("DONE|jobs|{id}.1\n"))
         .collect::<String>();
@@ -207,11 +215,13 @@ fn consecutive_dones_share_a_write_and_get_replies_in_order() {
             .line()
             .is_some_and(|line| line.starts_with("ERR|stale_receipt|4.9 "))
     );
+
     ["OK", "PONG|1"]
         .iter()
         .chain(&["OK"; 190])
         .chain(&["BYE"])
         .for_each(|line| client.expect(line));
+
     let mut client = broker.connect();
     assert!(queue_events(&mut client, "jobs", "ack").len() < 100);
     let ids: Vec<_> = receive_all(&mut client, "jobs")
@@ -256,12 +266,14 @@ fn a_message_is_redelivered_after_its_visibility_timeout() {
         .iter()
         .for_each(|payload| _ = send(&mut client, "jobs", payload));
     assert_eq!(receive(&mut client, "jobs|2|0|200").len(), 2);
+
     expect_ok(&mut client, "HOLD|jobs|1.1|3600000");
     assert_eq!(
         receive_next(&mut client, "jobs").receipt,
         Receipt::new(0, 2)
     );
     assert!(receive_all(&mut client, "jobs").is_empty());
+
     expect_ok(&mut client, "HOLD|jobs|1.1|0");
     assert_eq!(
         receive_next(&mut client, "jobs").receipt,
@@ -286,17 +298,20 @@ fn a_group_is_delivered_in_order_and_blocks_no_other() {
             &format!("PRODUCE|$queue/jobs|{group}|{payload}"),
         );
     }
+
     let first = receive_all(&mut client, "jobs");
     assert_eq!(
         (payloads(&first), &*first[0].group),
         (vec!["a1", "b1", "x", "y"], "a")
     );
     assert!(receive_all(&mut client, "jobs").is_empty());
+
     expect_ok(&mut client, "RETURN|jobs|0.1|3600000");
     assert!(
         receive_all(&mut client, "jobs").is_empty(),
         "a delayed message blocks its group"
     );
+
     let mut other = broker.connect();
     other.send(&format!("RECEIVE|jobs|10|{LONG_TIMEOUTS}"));
     expect_ok(&mut client, "DONE|jobs|0.1");
@@ -316,6 +331,7 @@ fn delay_expiry_and_deduplication_are_headers() {
     };
     with("$delay=3600000", "in an hour");
     with("$delay=100&$ttl=1", "expired");
+
     let original = with("$delay=300&$dedup=17", "soon");
     with("$dedup=17", "duplicate");
     assert_eq!(receive_next(&mut client, "jobs").payload, "soon");
@@ -324,6 +340,7 @@ fn delay_expiry_and_deduplication_are_headers() {
         receive_next(&mut client, "jobs").receipt,
         Receipt::new(original, 2)
     );
+
     expect_ok(&mut client, &format!("DONE|jobs|{original}.2"));
     produce(
         &mut client,
@@ -342,6 +359,7 @@ fn a_message_that_keeps_failing_is_delivered_singly_and_becomes_a_dead_letter() 
         &mut client,
         "PRODUCE_WITH|by=me&$dedup=1|$queue/jobs|g|poison",
     );
+
     let mut sizes = Vec::new();
     for attempt in 1..=5 {
         send(&mut client, "jobs", "fine");
@@ -356,12 +374,14 @@ fn a_message_that_keeps_failing_is_delivered_singly_and_becomes_a_dead_letter() 
         );
         sizes.push(tasks.len());
     }
+
     assert_eq!(sizes, [2, 2, 1, 1, 1]);
     let dead = receive_next(&mut client, "jobs.dead");
     assert_eq!(
         (&*dead.group, &*dead.payload, dead.receipt.attempt),
         ("g", "poison", 1)
     );
+
     let headers: Vec<_> = dead.headers.split('&').collect();
     for header in ["by=me", "$from=jobs", "$reason=failure5", "$attempts=5"] {
         assert!(headers.contains(&header), "{header}: {headers:?}");
@@ -405,6 +425,7 @@ fn a_disconnect_returns_messages_and_cancels_a_waiting_receive() {
         .iter()
         .for_each(|text| _ = send(&mut client, "jobs", text));
     assert_eq!(receive_all(&mut worker, "jobs").len(), 3);
+
     expect_ok(&mut worker, "DONE|jobs|0.1");
     expect_ok(&mut client, "DONE|jobs|2.1");
     worker.send("RECEIVE|other|1|300000");
@@ -414,6 +435,7 @@ fn a_disconnect_returns_messages_and_cancels_a_waiting_receive() {
         Receipt::new(1, 2)
     );
     assert!(receive_all(&mut client, "jobs").is_empty());
+
     let id = send(&mut client, "other", "x");
 
     // This is what `echo … | nc` does.
@@ -439,6 +461,7 @@ fn workers_are_not_evicted_at_the_connection_limit() {
     let [mut busy, mut waiting, mut idle] =
         [(); 3].map(|()| wait_until("a permit is free", admitted));
     waiting.send("RECEIVE|other|1|300000");
+
     let in_flight = receive_next(&mut busy, "jobs");
     assert_eq!(idle.request("PING|1"), "PONG|1");
     let mut new_client = wait_until("an idle connection is evicted", admitted);
@@ -446,6 +469,7 @@ fn workers_are_not_evicted_at_the_connection_limit() {
         idle.line()
             .is_some_and(|line| line.starts_with("ERR|busy|"))
     );
+
     expect_ok(&mut busy, &format!("DONE|jobs|{}", in_flight.receipt));
     send(&mut new_client, "other", "y");
     assert_eq!(parse_task(&waiting.line().expect("a message")).payload, "y");
@@ -459,6 +483,7 @@ fn workers_that_do_not_read_their_messages_are_evicted() {
     let mut client = broker.connect();
     let payload = "x".repeat(1_000_000);
     (0..70).for_each(|_| _ = send(&mut client, "jobs", &payload));
+
     let stall = |_| {
         let mut worker = broker.connect();
         worker.send(&format!("RECEIVE|jobs|5|{LONG_TIMEOUTS}"));
@@ -471,6 +496,7 @@ fn workers_that_do_not_read_their_messages_are_evicted() {
         .map(|task| task.receipt.attempt)
         .collect();
     assert_eq!(attempts, [1; 5]);
+
     let is_truncated = |mut worker: LineClient| {
         !std::iter::from_fn(|| worker.try_line().ok()?).any(|line| line == "END|5")
     };
@@ -491,11 +517,13 @@ fn messages_stay_in_flight_when_a_broker_is_killed_or_stopped() {
     ["done", "held", "returned"]
         .iter()
         .for_each(|payload| _ = send(&mut client, "jobs", payload));
+
     let original = produce(
         &mut client,
         "PRODUCE_WITH|$dedup=1|$queue/jobs|g|first of a group",
     );
     assert_eq!(receive_all(&mut client, "jobs").len(), 4);
+
     produce(&mut client, "PRODUCE|$queue/jobs|g|second of a group");
     send(&mut client, "jobs", "waiting");
     expect_ok(&mut client, "DONE|jobs|0.1");
@@ -510,6 +538,7 @@ fn messages_stay_in_flight_when_a_broker_is_killed_or_stopped() {
         (payloads(&tasks), tasks[0].receipt.attempt),
         (vec!["returned", "waiting"], 2)
     );
+
     client.send("RECEIVE|jobs|1|300000");
     assert!(broker.terminate().success());
 
@@ -557,6 +586,7 @@ fn followers_forward_and_a_new_leader_keeps_receipts_and_attempts() {
             retry(&mut client, &format!("PRODUCE_ONCE|{n}|$queue/{queue}||x")).starts_with("ACK|")
         );
     }
+
     let left = next_in_cluster(&mut cluster.connect(leader % 3 + 1), "left");
     assert!(next_in_cluster(&mut client, "left").receipt.attempt > left.receipt.attempt);
     let mut leader_client = cluster.connect(leader);
@@ -564,12 +594,14 @@ fn followers_forward_and_a_new_leader_keeps_receipts_and_attempts() {
     let [retried, timed] =
         ["retried", "timed"].map(|queue| next_in_cluster(&mut client, queue).receipt);
     assert_eq!(retry(&mut client, &format!("HOLD|timed|{timed}|500")), "OK");
+
     cluster.kill(leader);
 
     assert_eq!(
         retry(&mut client, &format!("RETURN|retried|{retried}")),
         "OK"
     );
+
     for (queue, before) in [("retried", retried), ("timed", timed)] {
         let after = next_in_cluster(&mut client, queue).receipt;
         assert!(
@@ -577,6 +609,7 @@ fn followers_forward_and_a_new_leader_keeps_receipts_and_attempts() {
             "{before} {after}"
         );
     }
+
     assert_eq!(retry(&mut client, "RECEIVE|kept"), "END|0");
     assert_eq!(
         retry(&mut client, &format!("HOLD|kept|{retained}|60000")),
@@ -596,10 +629,12 @@ fn unfinished_messages_outlive_retention_at_their_offsets() {
         .iter()
         .for_each(|payload| _ = send(&mut client, "jobs", payload));
     assert_eq!(receive_all(&mut client, "jobs").len(), 3);
+
     expect_ok(&mut client, "DONE|jobs|0.1");
     expect_ok(&mut client, "RETURN|jobs|2.1");
     let waiting = produce(&mut client, "PRODUCE_WITH|by=me|$queue/jobs|g|waiting");
     let filler = format!("PRODUCE|other||{}", "x".repeat(100_000));
+
     // In the second round, the messages already lie before the start of the log.
     for _ in 0..2 {
         let mark = produce(&mut client, &filler);
@@ -609,6 +644,7 @@ fn unfinished_messages_outlive_retention_at_their_offsets() {
             log_range(&mut client).start > mark
         });
     }
+
     broker.kill();
 
     let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
@@ -620,6 +656,7 @@ fn unfinished_messages_outlive_retention_at_their_offsets() {
             "END|1"
         ]
     );
+
     expect_ok(&mut client, "HEADERS");
     let expect = [
         "TASK|jobs|2.2|2||returned",
@@ -627,6 +664,7 @@ fn unfinished_messages_outlive_retention_at_their_offsets() {
         "END|2",
     ];
     assert_eq!(client.listing("RECEIVE|jobs|10|0|3600000"), expect);
+
     expect_ok(&mut client, "RETURN|jobs|1.1");
     assert_eq!(
         client.listing("RECEIVE|jobs|10"),
@@ -642,11 +680,13 @@ fn a_full_queue_is_busy_until_messages_are_finished() {
     let stored = (0..40)
         .take_while(|_| client.request(&line).starts_with("ACK|"))
         .count();
+
     // The queue may hold a quarter of 2 MiB.
     assert!((9..=12).contains(&stored), "{stored}");
     assert!(client.refused(&line, "busy").contains("jobs"));
     let tasks = receive_all(&mut client, "jobs");
     assert_eq!(tasks.len(), stored);
+
     let receipts: Vec<_> = tasks.iter().map(|task| task.receipt.to_string()).collect();
     expect_ok(&mut client, &format!("DONE|jobs|{}", receipts.join(",")));
     produce(&mut client, &line);
@@ -685,6 +725,7 @@ fn work_on_full_disks(brokers: u64) {
             retry(&mut client, &format!("PRODUCE_ONCE|{n}|$queue/jobs||{n}")).starts_with("ACK|")
         );
     }
+
     // The reserve of these brokers is 2 MiB. Records are accepted until the preallocated part of the log is used up.
     disks.iter().for_each(|disk| disk.leave_free(1800 << 10));
     for bytes in [100_000, 10_000, 1000, 100, 0] {
@@ -693,6 +734,7 @@ fn work_on_full_disks(brokers: u64) {
             client.request(&line).starts_with("ERR|busy|")
         });
     }
+
     let is_refused = |client: &mut LineClient| {
         let response = retry(client, "PRODUCE|$queue/jobs||more");
         assert!(
@@ -701,6 +743,7 @@ fn work_on_full_disks(brokers: u64) {
         );
     };
     is_refused(&mut client);
+
     let returned = next_in_cluster(&mut client, "jobs").receipt;
     assert_eq!(retry(&mut client, &format!("RETURN|jobs|{returned}")), "OK");
     let mut finished = [(); 3].map(|()| {
@@ -713,6 +756,7 @@ fn work_on_full_disks(brokers: u64) {
     });
     finished.sort_unstable();
     assert_eq!(finished, ["1", "2", "3"]);
+
     is_refused(&mut client);
     disks.iter().for_each(|disk| disk.resize("16m"));
     assert!(retry(&mut client, "PRODUCE|$queue/jobs||more").starts_with("ACK|"));

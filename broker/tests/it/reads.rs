@@ -35,6 +35,7 @@ fn an_acknowledged_record_is_readable_at_every_broker() {
         let [_, _, offset, partition] = fields[..] else {
             panic!("{acked}")
         };
+
         let stored = format!("MESSAGE|seen/t|{offset}|{partition}|key|{round}");
         let has_record = |listing: &[String]| listing.contains(&stored);
         match round % 6 {
@@ -86,10 +87,12 @@ fn an_acknowledged_record_is_readable_during_an_election() {
     for n in 0..20 {
         producer.acked(&format!("PRODUCE|t|key|{n}"));
     }
+
     cluster.kill(leader);
     for reader in &mut readers {
         assert_eq!(count(&reader.listing("FETCH|t|0")), 20);
     }
+
     // After this kill only one broker is left. It still serves the records in its own replica.
     cluster.kill(followers[0]);
     wait_until("it is not ready", || {

@@ -183,6 +183,7 @@ fn the_curl_examples_of_the_documentation_work() {
         lines.lines().filter(|line| line.contains("curl ")).count(),
         10
     );
+
     let output = dir.path().join("output");
     let mut shell = Command::new("sh");
     shell
@@ -192,6 +193,7 @@ fn the_curl_examples_of_the_documentation_work() {
         .env("no_proxy", "*")
         .stdout(std::fs::File::create(&output).expect("a file"));
     assert!(shell.status().expect("a shell").success());
+
     // The subscription continues in the background, until the broker ends.
     wait_until("the event arrives", || {
         file_contains(&output, br#""data":"order 17"}"#)
@@ -211,16 +213,19 @@ fn a_queue_is_created_changed_and_deleted() {
     let queue = client.request("POST /messages/queues", new.clone(), 201);
     client.request("POST /messages/queues", new, 409);
     assert_eq!(client.get("/messages/queues"), json!({"queues": [queue]}));
+
     let change = json!({"ttl_ms": null, "max_attempts": 2, "dead_letter_queue": "failed"});
     assert_eq!(
         client.request("PATCH /messages/queues/jobs", change, 200)["settings"],
         json!({"visibility_timeout_ms": 1000, "delay_ms": 0, "ttl_ms": null, "max_attempts": 2, "dead_letter_queue": "failed", "labels": {}})
     );
+
     client.post(JOBS, json!([{"data": "a"}, {"data": "b", "delay": "1h"}]));
     let counts = || client.get("/messages/queues/jobs")["counts"].clone();
     assert_eq!([&counts()["ready"], &counts()["delayed"]], [1, 1]);
     client.post("/messages/queues/jobs/purge", Value::Null);
     assert_eq!(counts()["done"], 2);
+
     client.request("DELETE /messages/queues/jobs", Value::Null, 200);
     for method in ["GET", "PATCH", "DELETE"] {
         client.request(&format!("{method} /messages/queues/jobs"), Value::Null, 404);
@@ -235,6 +240,7 @@ fn a_message_is_nacked_dead_lettered_redriven_and_acked() {
         json!({"name": "jobs", "max_attempts": 2}),
         201,
     );
+
     let sent = json!({"data": {"n": 1}, "group": "g", "dedup": "d", "attributes": {"a": "b"}});
     let ids = client.post(JOBS, json!([sent, sent]))["ids"].clone();
     assert_eq!(ids[0], ids[1], "the second is a duplicate");
@@ -245,10 +251,12 @@ fn a_message_is_nacked_dead_lettered_redriven_and_acked() {
         [&first["data"], &first["group"], &first["attributes"]["a"]],
         [r#"{"n":1}"#, "g", "b"]
     );
+
     client.post(&path(&first, "hold"), Value::Null);
     client.post(&path(&first, "return"), Value::Null);
     let second = receive();
     assert_eq!((&second["id"], &second["attempt"]), (&ids[0], &json!(2)));
+
     client.request(
         &format!("POST {}", path(&first, "hold")),
         json!({"hold": 5}),
@@ -272,6 +280,7 @@ fn any_bytes_arrive_as_they_were_sent() {
     for (field, value) in message.as_object().expect("an object") {
         assert_eq!(&got[0][field], value);
     }
+
     assert!(got[1]["data"] == long && got[1].get("encoding").is_none());
     assert_eq!(client.get("/messages/queues/jobs")["counts"]["done"], 2);
 
@@ -305,6 +314,7 @@ fn head_and_cross_site_requests_neither_receive_nor_send() {
             .with_header(origin)
             .request(&format!("POST {JOBS}"), json!({"data": "x"}), 403);
     }
+
     let got = browser
         .with_header("X-AKLight-Take: 1")
         .get(&format!("{JOBS}?max=9"))["messages"]
@@ -327,6 +337,7 @@ fn waiting_workers_are_exempt_from_request_and_pre_auth_limits() {
     let workers: Vec<_> = (0..100).map(wait).collect();
     client.get("/api/last?match=a");
     client.post(JOBS, (0..100).map(|n| json!({"data": n})).collect());
+
     let got = workers
         .into_iter()
         .map(|worker| worker.body()["messages"][0]["data"].clone());
@@ -342,11 +353,13 @@ fn a_stream_resumes_after_any_event_without_loss_or_duplicates() {
     let (_dir, _broker, client) = start(&["--partitions", "3"]);
     let mut first = client.subscribe("a/+");
     let _other = client.subscribe("a/%23");
+
     // The records are many times as long as one read of a stream.
     let record = |n: u32| json!({"data": format!("{n:01000}"), "key": n.to_string()});
     for (topic, range) in [("a/x", 0..150), ("b", 900..950), ("a/y", 150..300)] {
         client.post(&format!("{TOPIC}/{topic}"), range.map(record).collect());
     }
+
     let mut id = first.id.clone();
     let mut got = Vec::new();
     let number = |record: Value| text(&record["data"]).parse::<u32>().expect("a number");
@@ -357,12 +370,14 @@ fn a_stream_resumes_after_any_event_without_loss_or_duplicates() {
         got.extend((0..events).map(|_| number(stream.record())));
         id = stream.id;
     }
+
     for mut got in [got, (0..300).map(|_| number(first.record())).collect()] {
         got.sort_unstable();
         assert_eq!(got, Vec::from_iter(0..300));
     }
     let mut stream = client.subscribe(&format!("a/+?offset={id}"));
     client.post(&format!("{TOPIC}/a/z"), json!({"data": "last"}));
+
     let last = stream.record();
     assert_eq!(last["data"], "last");
     let mut since = client.subscribe(&format!("a/z?from={}", last["time"]));
@@ -374,6 +389,7 @@ fn streams_of_rare_topics_get_their_records_while_others_come_and_go() {
     let (_dir, _broker, client) = start(&[]);
     let publish =
         |topic, n: u32| client.post(&format!("{TOPIC}/{topic}"), json!({"data": n.to_string()}));
+
     // The streams of the first round end when the second one begins.
     for round in [0, 100] {
         let [mut rare, leaving, mut any] = ["a/x", "a/x", "%2B/x"].map(|to| client.subscribe(to));
@@ -383,6 +399,7 @@ fn streams_of_rare_topics_get_their_records_while_others_come_and_go() {
             publish("a/x", n);
             assert_eq!(rare.record()["data"], n.to_string());
         }
+
         // This stream begins at an offset that is older than the broker's remembered positions of the topic's records.
         let mut late = client.subscribe(&format!("a/x?offset={}", any.id));
         for n in round..round + 20 {
@@ -401,6 +418,7 @@ fn a_stream_that_begins_before_the_log_start_gets_a_gap_event() {
         .map(|_| json!({"data": "x".repeat(4000)}))
         .collect();
     (0..8).for_each(|_| drop(client.post(&format!("{TOPIC}/t"), records.clone())));
+
     // Retention runs at once when a broker starts.
     broker.terminate();
     let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
@@ -410,6 +428,7 @@ fn a_stream_that_begins_before_the_log_start_gets_a_gap_event() {
             .request("FETCH|t|0|0|1|0")
             .starts_with("ERR|")
     });
+
     let mut stream = RestClient {
         address: broker.http,
         ..client
@@ -440,6 +459,7 @@ fn workers_that_do_not_read_their_messages_are_evicted() {
     let mut line_client = broker.connect();
     let line = format!("PRODUCE|$queue/jobs||{}", "x".repeat(1_000_000));
     (0..70).for_each(|_| line_client.acked(&line));
+
     let rest = format!("GET {JOBS}?max=5&hold=1h HTTP/1.0\r\nHost: x\r\n\r\n");
     let body = r#"{"QueueUrl":"jobs","MaxNumberOfMessages":5,"VisibilityTimeout":3600}"#;
     let head = "POST / HTTP/1.0\r\nHost: x\r\nX-Amz-Target: AmazonSQS.ReceiveMessage";
@@ -457,6 +477,7 @@ fn workers_that_do_not_read_their_messages_are_evicted() {
         .iter()
         .map(|one| &one["attempt"]);
     assert_eq!(attempts.collect::<Vec<_>>(), [1; 5]);
+
     let is_truncated = |mut socket: &TcpStream| {
         let mut response = Vec::new();
         socket.read_to_end(&mut response).is_err() || !response.ends_with(b"]}")
@@ -478,6 +499,7 @@ fn a_deleted_topic_stays_hidden_after_a_restart_and_comes_back_without_its_recor
     for name in ["a/empty", "a/b"] {
         client.request("POST /messages/topics", json!({"name": name}), 409);
     }
+
     client.request("DELETE /messages/topics/a/b", Value::Null, 200);
     broker.kill();
     let broker = BrokerProcess::start(dir.path());
@@ -487,6 +509,7 @@ fn a_deleted_topic_stays_hidden_after_a_restart_and_comes_back_without_its_recor
     };
     let listed = || client.get("/messages/topics?match=a/%23")["topics"].clone();
     assert_eq!(listed(), json!([{"name": "a/empty", "records": 0}]));
+
     client.request("DELETE /messages/topics/a/b", Value::Null, 404);
     client.request("DELETE /messages/topics/a/empty", Value::Null, 200);
     client.post(&format!("{TOPIC}/a/b"), json!({"data": "new"}));
@@ -506,6 +529,7 @@ fn a_consumer_is_rewound_to_a_time_unless_it_is_connected() {
     let mut stream = client.subscribe("t");
     assert_eq!(consumer.request("REGISTER_CONSUMER|c|1"), "OK|0:0");
     assert_eq!(consumer.request("SUBSCRIBE|t"), "OK");
+
     let mut publish = || {
         client.post(&format!("{TOPIC}/t"), json!({"data": ""}));
         stream.record()
@@ -519,6 +543,7 @@ fn a_consumer_is_rewound_to_a_time_unless_it_is_connected() {
     wait_until("the pattern is stored", || lag() == offset + 1);
     consumer.send(&format!("ACK|t|{offset}|0"));
     wait_until("the acknowledgement is stored", || lag() == 0);
+
     let rewind = "POST /messages/consumers/c/rewind";
     let to = json!({"to": later["time"]});
     client.request(rewind, to.clone(), 409);
@@ -526,6 +551,7 @@ fn a_consumer_is_rewound_to_a_time_unless_it_is_connected() {
     wait_until("the consumer is rewound", || {
         client.raw(rewind, &to.to_string()).0 == 200
     });
+
     let unmoved = client.request(rewind, json!({"to": "2999-01-01T00:00:00Z"}), 200);
     let fields = ["id", "offsets", "lag"].map(|field| unmoved[field].clone());
     assert_eq!(fields, [json!("c"), json!([offset]), json!(1)]);
@@ -560,6 +586,7 @@ fn acls_apply_per_topic_and_queue_and_revocation_ends_pending_requests() {
     ] {
         shop.request(&request, body, 403);
     }
+
     assert_eq!(shop.get("/messages/topics")["topics"], json!([]));
     let worker = shop.begin("/messages/messages/queue/mine?wait=5m");
     let mut limited = shop.subscribe("%23");
@@ -567,6 +594,7 @@ fn acls_apply_per_topic_and_queue_and_revocation_ends_pending_requests() {
     for topic in ["secret", "shop/a"] {
         root.post(&format!("{TOPIC}/{topic}"), json!({"data": "", "key": "k"}));
     }
+
     assert_eq!(limited.record()["topic"], "shop/a");
     root.request("DELETE /auth/keys/shop", Value::Null, 200);
     assert_eq!(limited.next().expect("a reason").0, "cut");
@@ -595,6 +623,7 @@ fn invalid_requests_are_rejected_with_problem_details() {
         r#"{"data":1,"x":1}"#,
         r#"{"data":"\ud800"}"#,
     ];
+
     let other_bodies = [
         r#"{"data":"?","encoding":"base64"}"#,
         &too_long,
@@ -609,6 +638,7 @@ fn invalid_requests_are_rejected_with_problem_details() {
                 .map(|body| (format!("POST {path}"), *body)),
         );
     }
+
     for query in [
         "max=0",
         "max=10001",
@@ -621,6 +651,7 @@ fn invalid_requests_are_rejected_with_problem_details() {
     ] {
         invalid.push((format!("GET {JOBS}?{query}"), ""));
     }
+
     for rest in [
         "a%23",
         "%ff",
@@ -631,6 +662,7 @@ fn invalid_requests_are_rejected_with_problem_details() {
     ] {
         invalid.push((format!("GET {TOPIC}/{rest}"), ""));
     }
+
     invalid.extend([
         (
             format!("POST {JOBS}"),
@@ -653,6 +685,7 @@ fn invalid_requests_are_rejected_with_problem_details() {
         ("POST /messages/topics".to_owned(), r#"{"name":"a//b"}"#),
         ("DELETE /messages/topics/$SYS/audit".to_owned(), ""),
     ]);
+
     for (request, body) in invalid {
         let (status, response) = client.raw(&request, body);
         let excerpt = &body[..body.len().min(50)];
@@ -687,6 +720,7 @@ fn every_broker_of_a_cluster_serves_every_request() {
                 assert_eq!(listed[kind][n]["name"], name, "{listed}");
             }
         }
+
         let mut stream = second.subscribe(&name);
         ok(
             first,
@@ -701,10 +735,12 @@ fn every_broker_of_a_cluster_serves_every_request() {
             &format!("POST {queue}"),
             json!({"data": "work", "dedup": "once"}),
         );
+
         // A response that is lost in an election hides its message only for a short time.
         let got = ok(second, &format!("GET {queue}?wait=20&hold=2"), Value::Null);
         let message = &got["messages"][0];
         assert_eq!(message["data"], "work");
+
         ok(
             third,
             &format!("POST {queue}/{}/done", text(&message["receipt"])),
@@ -732,10 +768,12 @@ fn a_stream_resumes_at_another_broker_without_loss_or_duplicates() {
             200
         );
     };
+
     let mut stream = RestClient::for_broker(&cluster, victim).subscribe("t");
     publish(0..40);
     let mut got: Vec<_> = (0..25).map(|_| stream.record()).collect();
     cluster.kill(victim);
+
     // The new stream begins while partition 0 has no leader.
     let mut stream = other
         .with_header(&format!("Last-Event-ID: {}", stream.id))
@@ -747,6 +785,7 @@ fn a_stream_resumes_at_another_broker_without_loss_or_duplicates() {
     assert!(log.len() >= 80);
     got.extend((got.len()..log.len()).map(|_| stream.record()));
     got.sort_by_key(|record| record["partition"].as_u64());
+
     for (record, (partition, offset, line)) in got.iter().zip(log) {
         assert_eq!(
             [&record["partition"], &record["offset"]],

@@ -42,6 +42,7 @@ fn records_beyond_the_limit_are_deleted_and_readers_get_an_error() {
     for n in 0..2000 {
         client.acked(&format!("PRODUCE|t/{}|k|{payload}", n % 7));
     }
+
     let start = wait_until("8 MB exceed the limit", || {
         let response = client.listing("FETCH|#|0|0|1|0").swap_remove(0);
         let text = response.strip_prefix("ERR|offset_out_of_range|")?;
@@ -54,6 +55,7 @@ fn records_beyond_the_limit_are_deleted_and_readers_get_an_error() {
         ((2001 - start) * payload.len() as u64 <= RETENTION_BYTES).then_some(start)
     });
     assert!(start > 500 && start < 2001, "{start}");
+
     let counts = count_by_reading(&mut client, start);
     assert_eq!(
         counts.iter().map(|(_, count)| count).sum::<u64>(),
@@ -65,16 +67,19 @@ fn records_beyond_the_limit_are_deleted_and_readers_get_an_error() {
         "TOPICS counts what is kept, and `early` is gone"
     );
     assert_eq!(client.listing("LAST|early"), ["END|0"]);
+
     // Readers see the new start before it is durable.
     broker.wait_for_log(&format!("partition 0 now starts at offset {start}"));
     broker.kill();
     let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
     let mut client = broker.connect();
     assert_eq!(topics(&mut client), counts);
+
     // The record at the position of this consumer was deleted. So the consumer continues with the
     // first record that is kept.
     assert_eq!(client.request("REGISTER_CONSUMER|c|1"), "OK|0:0");
     assert_eq!(client.request("SUBSCRIBE|#"), "OK");
+
     let first = client.line().expect("a record");
     assert_eq!(first.split('|').nth(2), Some(start.to_string().as_str()));
     broker.terminate();

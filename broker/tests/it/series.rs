@@ -95,6 +95,7 @@ fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
     );
     let broker = BrokerProcess::start(dir.path());
     assert_eq!(export(broker.http, &first), json!({}));
+
     broker.kill();
     let broker = BrokerProcess::start(dir.path());
     export(broker.http, &first);
@@ -106,9 +107,11 @@ fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
         instant_query(broker.http, "count_over_time(orders_total[1m])", ms + 2000),
         [4.0]
     );
+
     let values = [ms - 1, ms, ms + 1000, ms + 2000]
         .map(|ms| instant_query(broker.http, "orders_total{town='Ipoh'}", ms));
     assert_eq!(values, [[0.0], [3.0], [7.0], [12.0]]);
+
     // The first request is repeated, this time after a later request. Then twenty deltas are sent at once.
     export(broker.http, &first);
     let http = broker.http;
@@ -123,6 +126,7 @@ fn a_repeated_request_is_stored_once_and_deltas_add_up_across_a_restart() {
         }
     });
     assert_eq!(instant_query(http, "orders_total", ms + 4000), [32.0]);
+
     // An older sample that is not a duplicate is kept.
     export(
         broker.http,
@@ -160,6 +164,7 @@ fn series_beyond_a_limit_are_named_and_the_others_are_stored() {
         assert!(rejected.to_string().contains(expected), "{rejected}");
         assert_eq!(rejected["rejectedDataPoints"], count, "{rejected}");
     }
+
     assert_eq!(
         instant_query(
             broker.http,
@@ -256,6 +261,7 @@ fn a_principal_writes_and_reads_only_the_series_in_its_acl() {
         )
         .0
     });
+
     assert_eq!(statuses, [200, 403, 200]);
     assert_eq!(
         send(&root, "/api/v1/label/job/values", "").1["data"],
@@ -265,6 +271,7 @@ fn a_principal_writes_and_reads_only_the_series_in_its_acl() {
         send(&key, "/api/v1/label/job/values", "").1["data"],
         json!(["shop"])
     );
+
     let response = send(
         &key,
         "/api/v1/query",
@@ -286,6 +293,7 @@ fn containers_have_the_names_of_both_schemes() {
         let cpu = json!({"ts": ms - 1400, "value": 50, "usage_us": (ms - start_ms) * 500});
         produce(&mut client, "metrics/docker/nas/web/cpu", &cpu);
     }
+
     let info = json!({"ts": end_ms - 1400, "value": 1, "image": "nginx", "limit_cpus": 2});
     produce(&mut client, "info/docker/nas/web", &info);
     for query in [
@@ -295,6 +303,7 @@ fn containers_have_the_names_of_both_schemes() {
     ] {
         assert_eq!(instant_query(broker.http, query, end_ms), [0.5], "{query}");
     }
+
     let later = instant_query(broker.http, "container_cpu_usage", end_ms + 20_000);
     assert_eq!(later, [0.0; 0], "its samples have stopped");
     assert_eq!(
@@ -317,6 +326,7 @@ fn late_and_future_samples_are_found() {
     let times = (0..600).map(|nth| ms - 5 * HOUR_MS + nth * 1000);
     let late: Vec<_> = times.map(|ms| point(ms, 1, &"x".repeat(900))).collect();
     export(broker.http, &orders_request("late", 2, &late));
+
     let ahead = [point(ms + HOUR_MS, 2, "a"), point(ms + HOUR_MS + 1, 3, "a")];
     export(broker.http, &orders_request("ahead", 2, &ahead));
     let counts = instant_query(
@@ -357,6 +367,7 @@ fn samples_outlive_their_records() {
             .is_some_and(|it| it.iter().all(|it| it["payload"].is_string()))
     });
     broker.kill();
+
     let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
     assert_eq!(
         instant_query(broker.http, "sum_over_time(aklight_value[91d])", ms),
@@ -386,6 +397,7 @@ fn one_account_cannot_use_up_the_series_of_the_others() {
         );
         serde_json::from_str::<Value>(&response).expect("JSON")["partialSuccess"].take()
     });
+
     assert!(
         rejected[0].to_string().contains("flood has used its quota"),
         "{rejected:?}"
@@ -404,6 +416,7 @@ fn the_byte_rate_of_an_account_counts_what_is_stored() {
     let limits = json!({"bytes_per_second": 10_000});
     let account = json!({"id": "thin", "permissions": ["write metrics/#"], "limits": limits});
     let key = create_key(broker.http, &root, &account.to_string());
+
     // The request names the instance once, and the record of each timestamp repeats it.
     let instance =
         json!({"key": "service.instance.id", "value": {"stringValue": "i".repeat(2000)}});
@@ -477,11 +490,13 @@ fn alerts_are_rules_and_series() {
         let alert = json!({"ts": ts, "since": ts, "rule": "hot", "state": state, "topic": "metrics/a", "value": 99, "severity": "info"});
         produce(&mut client, "alerts/hot/metrics/a", &alert);
     }
+
     produce(
         &mut client,
         "consumers/c",
         &json!({"state": "working", "rule_names": ["cold", "hot"]}),
     );
+
     let counts = [10, 7, 4, 0].map(|hours_ago| {
         instant_query(
             broker.http,
@@ -491,6 +506,7 @@ fn alerts_are_rules_and_series() {
         .len()
     });
     assert_eq!(counts, [0, 1, 0, 1]);
+
     let rules = &json(broker.http, "/api/v1/rules")["data"]["groups"][0]["rules"];
     let actual = json!([
         rules[0]["state"],
@@ -511,10 +527,12 @@ fn an_alert_keeps_firing_when_only_its_newest_record_outlives_retention() {
     let alert =
         json!({"ts": ms, "since": ms, "rule": "hot", "state": "firing", "topic": "metrics/a"});
     produce(&mut client, "alerts/hot/metrics/a", &alert);
+
     let head = "PATCH /streams/state HTTP/1.1\r\nContent-Type: application/json\r\n";
     let limited = try_http(broker.http, head, r#"{"retention_bytes":2097152}"#).expect("served");
     assert_eq!(limited.0, 200, "{}", limited.1);
     (0..12).for_each(|_| produce(&mut client, "consumers/c", &json!("x".repeat(500_000))));
+
     // Retention runs at once when a broker starts.
     broker.terminate();
     let broker = BrokerProcess::start_with(dir.path(), &TWO_SEGMENTS);
@@ -572,6 +590,7 @@ fn a_conflicting_value_for_the_newest_timestamp_is_rejected() {
         broker.http,
         &orders_request("shop", 2, &[point(ms, 1, "a")]),
     );
+
     let response = export(
         broker.http,
         &orders_request("shop", 2, &[point(ms - 9, 20, "a"), point(ms, 300, "a")]),
@@ -594,12 +613,14 @@ fn no_attribute_is_lost_and_a_point_that_cannot_be_converted_is_refused() {
         {"key": "id", "value": {"bytesValue": "AQI="}},
         {"key": "map", "value": {"kvlistValue": {"values": [{"key": "k", "value": {"intValue": 1}}]}}},
     ]);
+
     let empty = json!({"timeUnixNano": format!("{ms}000000")});
     let response = export(broker.http, &orders_request("shop", 2, &[labelled, empty]));
     assert_eq!(
         response["partialSuccess"]["rejectedDataPoints"], 1,
         "{response}"
     );
+
     let query = r#"orders_total{a_b='first;second',id='AQI=',map='{"k":1}'}"#;
     assert_eq!(instant_query(broker.http, query, ms), [7.0]);
 
@@ -668,6 +689,7 @@ fn every_valid_form_of_json_is_stored_exactly() {
             6.0,
         ),
     ];
+
     // The cases are half an hour apart, so that a query does not see the samples of another case.
     for ((data, query, value), ms) in cases
         .into_iter()
@@ -807,6 +829,7 @@ fn deltas_differ_by_their_start_and_cannot_lower_a_counter() {
         let response = export(broker.http, &orders_request("shop", 1, &[delta]));
         assert_eq!(response["partialSuccess"]["rejectedDataPoints"], rejected);
     }
+
     assert_eq!(instant_query(broker.http, "orders_total", ms + 1000), [2.0]);
     assert_eq!(
         post(broker.http, "/v1/metrics", r#"{"resource_metrics":[{}]}"#).0,
@@ -850,6 +873,7 @@ fn a_long_description_of_a_container_is_not_repeated_in_every_series() {
         "metrics/docker/nas/web/cpu",
         &json!({"value": 50}),
     );
+
     let response = promql(broker.http, "query?timeout=10s", "container_cpu_usage").to_string();
     assert!(
         response.contains("aaa…aaa") && response.len() < 5_000,
@@ -871,6 +895,7 @@ fn a_total_survives_a_delta_from_the_future_and_one_without_a_value() {
     ] {
         export(broker.http, &orders_request("shop", 1, &[point]));
     }
+
     assert_eq!(
         instant_query(broker.http, "orders_total", ms + 2 * MINUTE_MS),
         [101.0]

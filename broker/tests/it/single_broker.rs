@@ -38,6 +38,7 @@ fn a_broker_that_has_deleted_old_records_grows_to_a_cluster_under_load() {
     wait_until("old records are deleted", || {
         line_client.listing("FETCH|#|0|0|1|0")[0].starts_with("ERR|offset_out_of_range|")
     });
+
     let load = LoadGenerator::start(&cluster.clients());
     for id in [2, 3] {
         load.wait_for_more(50);
@@ -57,6 +58,7 @@ fn a_broker_that_has_deleted_old_records_grows_to_a_cluster_under_load() {
                 .all(is_voter)
         });
     }
+
     load.wait_for_more(50);
     let clients = load.stop();
     cluster.kill(1);
@@ -72,12 +74,14 @@ fn no_broker_is_added_while_the_only_replica_is_corrupt() {
     for payload in ["first", "damaged payload", "last"] {
         client.acked(&format!("PRODUCE|t|k|{payload}"));
     }
+
     cluster.kill(1);
     let segment = cluster
         .data_dir(1)
         .join("partition_0.log/00000000000000000000.log");
     corrupt(&segment, b"damaged payload");
     cluster.start_one(1);
+
     let peer = cluster.plan([2]).to_string();
     let (status, text) = cluster.post(1, "/cluster/add", &json!({ "id": 2, "peer": peer }));
     assert!(

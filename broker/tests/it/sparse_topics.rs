@@ -40,6 +40,7 @@ fn a_sparse_topic_is_read_completely_from_any_offset() {
     let (_dir, broker) = start_broker(&["--partitions", "1", "--segment-size", "3145728"]);
     let mut client = broker.connect();
     produce(&mut client);
+
     let topic = "metrics/docker/web700/cpu";
     let expect = |from: u64| {
         (0..COUNT)
@@ -47,6 +48,7 @@ fn a_sparse_topic_is_read_completely_from_any_offset() {
             .collect::<Vec<_>>()
     };
     assert_eq!(expect(0).len() as u64, COUNT / TOPICS);
+
     for (from, max) in [
         (0, 10_000),
         (0, 1),
@@ -62,6 +64,7 @@ fn a_sparse_topic_is_read_completely_from_any_offset() {
             "from {from}, {max} each"
         );
     }
+
     assert!(offsets(&mut client, "metrics/docker/web1000/cpu", 0, 10).is_empty());
     let sparse = client.listing("FETCH|metrics/docker/+/cpu|31234|0|4|0");
     assert_eq!(sparse.len(), 5, "four records and an END: {sparse:?}");

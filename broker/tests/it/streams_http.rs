@@ -76,6 +76,7 @@ fn a_stream_is_created_changed_and_deleted() {
         created["settings"],
         json!({"cleanup": "delete", "retention_ms": 60_000})
     );
+
     let names = || column(&client.get("/streams")["streams"], "name");
     assert_eq!(
         names(),
@@ -87,11 +88,13 @@ fn a_stream_is_created_changed_and_deleted() {
         patch(json!({"cleanup": "compact,delete"}))["settings"],
         json!({"cleanup": "compact,delete", "retention_ms": 60_000})
     );
+
     // Every setting that a response shows can be set.
     assert_eq!(
         patch(created["effective"].clone())["settings"],
         created["effective"]
     );
+
     let names_of_settings = created["effective"].as_object().expect("an object").keys();
     let nulls: Value = names_of_settings
         .map(|name| (name.clone(), Value::Null))
@@ -106,6 +109,7 @@ fn a_stream_is_created_changed_and_deleted() {
     expect_numbers(&mut client.subscribe("logs/a?from=start"), 2..5);
     let grown = client.request("PUT /streams/logs/partitions", json!({"count": 3}), 200);
     assert_eq!(column(&grown["partitions"], "id"), json!([5, 6, 7]));
+
     let emptied = client.request("DELETE /streams/logs/records", Value::Null, 200);
     assert_eq!(column(&emptied["partitions"], "start"), json!([5, 0, 0]));
 
@@ -118,6 +122,7 @@ fn a_stream_is_created_changed_and_deleted() {
     ] {
         assert!(scrape().contains(line), "{line}");
     }
+
     delete(&client, "logs");
     assert_eq!(names(), json!(["default", "audit", "state", "series"]));
     assert!(!scrape().contains("aklight_partition_end_offset{partition=\"5\"}"));
@@ -128,12 +133,14 @@ fn a_refused_request_names_the_cause_and_changes_nothing() {
     let (_dir, _broker, plain) = start(&[]);
     let client = plain.with_header(JSON);
     create(&client, "logs", "logs/+/debug", 2);
+
     // The keys `a` and `d` select the first and the second partition. Only the first gets an offset 2.
     let records: Value = ["a", "a", "a", "d"]
         .iter()
         .map(|key| json!({"data": "", "key": key}))
         .collect();
     client.post(&format!("{TOPIC}/logs/web/debug"), records);
+
     let state = || {
         let streams = client.get("/streams")["streams"].clone();
         let partitions = &streams[4]["partitions"];
@@ -146,6 +153,7 @@ fn a_refused_request_names_the_cause_and_changes_nothing() {
     };
     let before = state();
     assert_eq!(before.2, [json!([0, 0]), json!([3, 1])]);
+
     let with = |field: &str, value: Value| {
         let mut new = definition("new", "new/#", 1);
         new[field] = value;
@@ -294,12 +302,14 @@ fn permissions_and_the_quota_apply_to_streams() {
         create(&owner, "orders", "shop/orders/#", 2)["owner"],
         "owner"
     );
+
     refuse(
         &outsider,
         "POST /streams",
         definition("new", "shop/new", 1),
         403,
     );
+
     let cause = refuse(
         &owner,
         "POST /streams",
@@ -310,6 +320,7 @@ fn permissions_and_the_quota_apply_to_streams() {
         cause.contains("owner has used its quota of the 256 partitions"),
         "{cause}"
     );
+
     refuse(
         &owner,
         "PUT /streams/orders/partitions",
@@ -339,6 +350,7 @@ fn permissions_and_the_quota_apply_to_streams() {
         column(&outsider.get("/streams")["streams"], "name"),
         json!(["default"])
     );
+
     for (request, body) in [
         ("PATCH /streams/orders", json!({"retention_ms": 1})),
         ("PUT /streams/orders/partitions", json!({"count": 3})),
@@ -348,6 +360,7 @@ fn permissions_and_the_quota_apply_to_streams() {
         refuse(&other, request, body.clone(), 403);
         refuse(&outsider, request, body, 404);
     }
+
     delete(&owner, "orders");
     assert_eq!(
         column(&root.get("/streams")["streams"], "name"),
@@ -362,6 +375,7 @@ fn a_created_topic_has_a_stream_that_is_deleted_with_it() {
     let stream = client.get("/streams/shop.orders");
     assert_eq!(stream["topics"], json!(["shop/orders"]));
     assert_eq!(column(&stream["partitions"], "id"), json!([6, 7, 8]));
+
     publish(&client, "shop/orders", 0..1);
     client.request("DELETE /messages/topics/shop/orders", Value::Null, 200);
     client.request("GET /streams/shop.orders", Value::Null, 404);
@@ -380,6 +394,7 @@ fn a_topic_that_a_stream_names_beside_others_is_not_reported_as_deleted() {
         .with_header(JSON)
         .request("POST /streams", stream, 201);
     publish(&client, "orders", 0..1);
+
     let refusal = client.request("DELETE /messages/topics/orders", Value::Null, 409);
     assert!(
         refusal
@@ -397,6 +412,7 @@ fn subscriptions_keep_their_order_across_new_streams_and_survive_deleted_ones() 
     publish(&client, "other/a", 0..1);
     let mut open = client.subscribe("logs/%23");
     let first_id = open.id.clone();
+
     // The records in the stream `default` take many reads, and the newer ones must wait for them.
     publish(&client, "logs/a", 0..2000);
     create(&client, "logs", "logs/#", 8);
@@ -410,6 +426,7 @@ fn subscriptions_keep_their_order_across_new_streams_and_survive_deleted_ones() 
         "no empty or unrelated partition: {}",
         open.id
     );
+
     let middle_id = resumed.id;
     expect_numbers(&mut resume(&client, &middle_id, "logs/%23"), 2005..2010);
 
@@ -440,6 +457,7 @@ fn an_event_id_names_no_partition_that_the_account_may_not_read() {
     create(&root, "earlier", "earlier/#", 1);
     publish(&root, "earlier/a", 0..2);
     root.request("DELETE /streams/earlier/records", Value::Null, 200);
+
     let mut events = shop.subscribe("%23");
     create(&root, "later", "later/#", 1);
     create(&root, "shop", "shop/#", 1);
@@ -448,6 +466,7 @@ fn an_event_id_names_no_partition_that_the_account_may_not_read() {
         publish(&root, "shop/a", number..number + 1);
         expect_numbers(&mut events, number..number + 1);
     }
+
     assert_eq!(partitions_of(&events.id), ["0", "1", "7"]);
     // The deleted records of `earlier` cause no gap event.
     publish(&root, "shop/a", 2..3);
@@ -471,12 +490,14 @@ fn the_api_of_the_web_ui_reads_across_streams() {
     publish(&client, "logs/a", 0..2);
     create(&client, "logs", "logs/#", 2);
     publish(&client, "logs/a", 2..4);
+
     let mut payloads = Vec::new();
     while payloads.len() < 4 {
         let (_, records) = live.next().expect("an event");
         let records = records.as_array().expect("records");
         payloads.extend(records.iter().map(|record| record["payload"].clone()));
     }
+
     assert_eq!(payloads, [0, 1, 2, 3]);
     assert_eq!(
         column(
@@ -485,6 +506,7 @@ fn the_api_of_the_web_ui_reads_across_streams() {
         ),
         json!([3])
     );
+
     let page = client.get("/api/records?match=logs/%23&limit=1");
     let older = client.get(&format!(
         "/api/records?match=logs/%23&before={}",
@@ -500,6 +522,7 @@ fn every_broker_serves_a_stream_that_another_has_created() {
     wait_until("the built-in streams exist", || {
         first.raw("GET /streams/state", "").0 == 200
     });
+
     let mut events = third.subscribe("logs/%23");
     let first_id = events.id.clone();
     let new = definition("logs", "logs/#", 1);
@@ -508,6 +531,7 @@ fn every_broker_serves_a_stream_that_another_has_created() {
         .with_header(JSON)
         .request_with_retry("POST /streams", &new);
     assert!([201, 409].contains(&status), "{response}");
+
     let (status, stream) = second.request_with_retry("GET /streams/logs", &Value::Null);
     assert_eq!(status, 200, "{stream}");
     let (status, stored) =

@@ -118,6 +118,7 @@ impl TlsClient {
             .get_mut()
             .write_all(request.as_bytes())
             .expect("the broker reads");
+
         let head: Vec<_> = std::iter::repeat_with(|| self.line())
             .take_while(|line| !line.is_empty())
             .collect();
@@ -172,6 +173,7 @@ fn a_broker_on_loopback_requires_authentication_only_if_configured() {
             .contains("authentication is off")
     );
     assert!(!file.exists());
+
     let error =
         TlsClient::connect(broker.address, BROKER_NAME, &ClusterSecrets::random()).map(drop);
     assert!(
@@ -180,6 +182,7 @@ fn a_broker_on_loopback_requires_authentication_only_if_configured() {
             .to_string()
             .contains("HandshakeFailure")
     );
+
     broker.terminate();
 
     let broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
@@ -190,6 +193,7 @@ fn a_broker_on_loopback_requires_authentication_only_if_configured() {
             .request(&auth_line(&read_secrets(dir.path()))),
         "OK"
     );
+
     broker.terminate();
 
     let broker = BrokerProcess::start(dir.path());
@@ -213,11 +217,13 @@ fn a_reachable_single_broker_requires_authentication_and_prints_a_link() {
                 .wait_for_log("aklight users login-link")
                 .contains(text(&file))
         );
+
         broker.wait_for_log("http://mon.example.com:7070/#login=eyJ");
         assert_eq!(
             fs::metadata(&file).expect("created").permissions().mode() & 0o777,
             0o600
         );
+
         broker.connect().refused("PRODUCE|t|k|v", "unauthorized");
         let key = root_key(dir.path());
         let (_, events) = request_with_key(broker.http, &key, "GET /debug/events", "");
@@ -240,6 +246,7 @@ fn no_link_is_printed_once_there_is_a_user() {
         .0 == 201
     });
     broker.kill();
+
     let mut broker = BrokerProcess::start_with(dir.path(), &["--require-auth"]);
     let line = broker.wait_for_log("aklight users login-link");
     assert!(
@@ -267,6 +274,7 @@ fn a_cluster_member_does_not_start_without_a_required_secret() {
         broker.expect_failure(&["--cluster-secret-file", "--insecure"]);
         assert!(!file.exists());
     }
+
     // The cluster has grown, but --peers still names only its first broker.
     let identity = r#"{"format_version":13,"broker":1,"peers":[[2,"127.0.0.1:1"]]}"#;
     fs::write(dir.path().join("broker.json"), identity).expect("written");
@@ -301,6 +309,7 @@ fn tls_and_plain_text_share_a_port() {
     let broker = BrokerProcess::start_with(dir.path(), &["--cluster-secret-file", text(&file)]);
     let secrets = read_secrets(dir.path());
     let mut idle = broker.connect();
+
     // A client that stalls in its handshake delays nobody.
     let mut stalled = broker.connect();
     stalled.send_bytes(&[22, 3, 1]);
@@ -312,6 +321,7 @@ fn tls_and_plain_text_share_a_port() {
         assert!(response.starts_with("ACK|"), "{response}");
         assert!(tls.send_line("LAST|t").ends_with(&long));
     }
+
     let mut https = TlsClient::connect(broker.http, "localhost", &secrets).expect("a handshake");
     assert_eq!(
         https.send_line("GET /livez HTTP/1.1\r\nHost: x\r\n\r"),
@@ -332,6 +342,7 @@ fn tls_and_plain_text_share_a_port() {
         assert!(eager.read_tls(&mut socket).expect("the broker responds") > 0);
         eager.process_new_packets().expect("a handshake");
     }
+
     while eager.write_tls(&mut bytes).expect("encrypted") > 0 {}
     socket.write_all(&bytes).expect("the broker reads");
     assert!(
@@ -365,6 +376,7 @@ fn plain_text_is_refused_if_tls_is_required() {
             .contains("--tls required")
     );
     assert_eq!(plain.line(), None);
+
     for path in ["/", "/cluster", "/metrics"] {
         let (status, output) = get(broker.http, path);
         assert!(
@@ -372,10 +384,12 @@ fn plain_text_is_refused_if_tls_is_required() {
             "{path}: {status} {output}"
         );
     }
+
     assert_eq!(get(broker.http, "/livez").0, 200);
     wait_until("it is ready", || get(broker.http, "/readyz").0 == 200);
     let mut tls = TlsClient::connect(broker.address, BROKER_NAME, &secrets).expect("a handshake");
     assert!(tls.send_line("PRODUCE|t|k|v").starts_with("ACK|"));
+
     let mut https = TlsClient::connect(broker.http, BROKER_NAME, &secrets).expect("a handshake");
     assert_eq!(
         https.send_line("GET /cluster HTTP/1.1\r\nHost: x\r\n\r"),
@@ -399,6 +413,7 @@ fn topics_and_queues_are_served_over_https() {
     );
     assert_eq!(stream.request(&format!("GET {topic}"), &key, "").0, 200);
     assert!(stream.events().expect("an event").contains("event: hello"));
+
     // The long text needs many TLS records, and its end must not stay in a buffer.
     for data in ["short".to_owned(), "x".repeat(900_000)] {
         let body = json!({"data": data}).to_string();
@@ -413,6 +428,7 @@ fn topics_and_queues_are_served_over_https() {
         let receipt = message["receipt"].as_str().expect("a receipt");
         client.json(&format!("POST {queue}/{receipt}/done"), &key, "");
     }
+
     assert!(broker.terminate().success());
     let last = std::iter::from_fn(|| stream.events()).last();
     assert!(last.expect("a reason").contains("event: cut"));
@@ -429,6 +445,7 @@ fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
             STANDARD.encode(der)
         )
     };
+
     // The certificate authorities of two other clusters stand in for public authorities.
     let first = ClusterSecrets::random();
     let second = ClusterSecrets::random();
@@ -441,6 +458,7 @@ fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
     put_certificate(&first_cert)
         .and(put_key(&first_cert))
         .expect("written");
+
     let flags = [
         "--require-auth",
         "--tls-cert",
@@ -454,6 +472,7 @@ fn certificates_and_secrets_are_replaced_while_the_broker_runs() {
     let old = read_secrets(dir.path());
     let mut open = connect("localhost", &first).expect("the user's certificate");
     assert_eq!(open.send_line(&auth_line(&old)), "OK");
+
     connect(BROKER_NAME, &old).expect("the cluster's certificate");
 
     put_certificate(&second_cert).expect("written");
@@ -553,6 +572,7 @@ fn the_secret_is_rotated_while_records_are_produced() {
     let (_dir, file) = secret_dir();
     let old = ClusterSecrets::random();
     let new = ClusterSecrets::random();
+
     // Each broker reads its own copy of the secret file, so the test decides which broker sees a change first.
     let mut cluster = Cluster::planned(3, &[]);
     let copy = |id: u64| file.with_extension(id.to_string());
@@ -561,11 +581,13 @@ fn the_secret_is_rotated_while_records_are_produced() {
         cluster.set_flags(&["--cluster-secret-file", text(&copy(id))]);
         cluster.spawn(id);
     }
+
     cluster
         .ids()
         .into_iter()
         .for_each(|id| drop(cluster.process(id).wait_for_log(READY_LOG_TEXT)));
     cluster.wait_until_ready();
+
     let peer_client = TestPeerClient::new(cluster_id(&cluster));
     let tunnels = TlsTunnels::new();
     let both = ClusterSecrets::parse(&(old.text() + &new.text())).expect("two secrets");
@@ -589,6 +611,7 @@ fn the_secret_is_rotated_while_records_are_produced() {
             load.wait_for_more(20);
         }
     }
+
     status(&peer_client, &with_old).expect_err("its connection was closed");
     status(&peer_client, &with_new).expect("a member");
     cluster.wait_until_ready();
@@ -605,6 +628,7 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
     let peer_client = TestPeerClient::new(cluster_id(&cluster));
     let tunnels = TlsTunnels::new();
     let load = LoadGenerator::start(&cluster.clients());
+
     for target in peers(&cluster) {
         let with = |own: Option<&ClusterSecrets>| {
             tunnels.to(
@@ -614,6 +638,7 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
         };
         let member = with(Some(&secrets));
         status(&peer_client, &member).expect("only the certificate makes the difference");
+
         let from = target.id.0 % 3 + 1;
         for route in [
             target.clone(),
@@ -641,6 +666,7 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
     let mut before =
         TlsClient::with_config(cluster.peer(1), BROKER_NAME, member.clone()).expect("a handshake");
     before.0.fill_buf().expect("the settings of HTTP/2");
+
     let flood: Vec<_> = (0..400)
         .map(|number| {
             let mut socket = TcpStream::connect(&target.address).expect("it listens");
@@ -654,6 +680,7 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
         status(&peer_client, &after).is_ok()
     });
     before.0.get_ref().sock.set_nonblocking(true).expect("set");
+
     let end = before
         .0
         .read_to_end(&mut Vec::new())
@@ -663,6 +690,7 @@ fn a_non_member_is_refused_whatever_it_sends_to_the_peer_port() {
         io::ErrorKind::WouldBlock,
         "a member lost its connection"
     );
+
     load.wait_for_more(50);
     drop(flood);
 
@@ -690,6 +718,7 @@ fn brokers_whose_secrets_differ_report_it() {
         cluster.set_flags(&["--cluster-secret-file", text(&copy)]);
         cluster.spawn(id);
     }
+
     let wait_for_event = |id, text: &str| {
         wait_until(text, || {
             let events = try_http(

@@ -36,6 +36,7 @@ fn http_is_served_however_many_connections_are_stalled() {
     for n in 0..16 {
         client.acked(&format!("PRODUCE|large/{n}|k|{payload}"));
     }
+
     // Each of these clients requests 14 MB and deliberately reads nothing, so that the broker cannot finish its
     // response. The broker must still serve other clients.
     let request = "GET /api/last?match=large/%23 HTTP/1.1\r\nHost: x\r\n\r\n";
@@ -61,6 +62,7 @@ fn http_is_served_however_many_connections_are_stalled() {
         .take(200)
         .map(|text| send_raw(broker.http, text))
         .collect();
+
     for path in [
         "/livez",
         "/readyz",
@@ -82,6 +84,7 @@ fn http_is_served_however_many_requests_are_queued() {
     /// The time limit for the health check. It is deliberately shorter than the broker's timeout for queued requests.
     /// Otherwise the test would pass even if the broker responded only after the queued requests had timed out.
     const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
+
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
     for n in 0..500 {
@@ -89,12 +92,14 @@ fn http_is_served_however_many_requests_are_queued() {
             "PRODUCE|metrics/docker/host/{n}/cpu|k|{{\"value\":1}}"
         ));
     }
+
     client.expect_acks(500);
     let scrapes = "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".repeat(30);
     let _waiting: Vec<_> = (0..200).map(|_| send_raw(broker.http, &scrapes)).collect();
     let request = "GET /livez HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
     let mut probe = send_raw(broker.http, request);
     probe.set_read_timeout(Some(PROBE_TIMEOUT)).expect("set");
+
     let mut response = String::new();
     probe
         .read_to_string(&mut response)
@@ -109,9 +114,11 @@ fn an_idle_connection_is_evicted_and_one_in_use_is_not() {
     assert_eq!(subscriber.request("SUBSCRIBE|t"), "OK");
     let mut waiting = broker.connect();
     waiting.send("FETCH|t|0|*|1|60000");
+
     let mut producer = broker.connect();
     producer.acked("PRODUCE|other|k|v");
     let mut unused = send_raw(broker.address, "");
+
     // For a new client, the broker first evicts the connection that never sent anything.
     let second = connect_until_accepted(&broker);
     let mut reply = String::new();
@@ -120,11 +127,13 @@ fn an_idle_connection_is_evicted_and_one_in_use_is_not() {
         reply.starts_with("ERR|busy|") && reply.contains("connect again"),
         "{reply}"
     );
+
     producer.acked("PRODUCE|other|k|v");
     // For another client, the broker evicts `second`, which has sent only a PING.
     let mut third = connect_until_accepted(&broker);
     drop(second);
     assert!(third.request("PRODUCE|t|k|v").starts_with("ACK|t|"));
+
     // Connections whose clients wait for records stay open.
     assert!(subscriber.line().expect("pushed").starts_with("MESSAGE|t|"));
     assert!(waiting.line().expect("found").starts_with("MESSAGE|t|"));
@@ -142,6 +151,7 @@ fn one_address_cannot_take_all_connections() {
         .collect();
     let mut refused = connect_from(2, broker.address);
     assert!(refused.line().expect("a reply").starts_with("ERR|busy|"));
+
     for _ in 0..4 {
         subscribed(connect_from(3, broker.address));
     }
@@ -157,6 +167,7 @@ fn unfinished_long_lines_are_evicted_for_others() {
     let mut partial_senders: Vec<_> = (0..3)
         .map(|_| send_raw(broker.address, &partial_line))
         .collect();
+
     // Each client in `partial_senders` has sent an unfinished line. The clients continue to send single bytes, so that none of
     // them is idle. The broker must still disconnect one, in favour of other long lines.
     wait_until("one of them is disconnected", || {
@@ -170,6 +181,7 @@ fn unfinished_long_lines_are_evicted_for_others() {
             .request(&partial_line)
             .starts_with("ACK|t|")
     );
+
     drop(partial_senders);
     // These limits allow a line whose record does not fit into a batch.
     let mut client = broker.connect();
@@ -186,6 +198,7 @@ fn unfinished_long_lines_are_evicted_for_others() {
 #[test]
 fn expensive_patterns_delay_only_their_subscribers() {
     const LEVELS: u32 = 13;
+
     let (_dir, broker) = start_broker(&[]);
     let mut subscribes = String::new();
     for n in 0..1 << LEVELS {
@@ -204,11 +217,13 @@ fn expensive_patterns_delay_only_their_subscribers() {
         };
         subscribes += &format!("SUBSCRIBE|{}/{last}\n", levels.join("/"));
     }
+
     let mut subscribers: Vec<_> = (0..4).map(|_| broker.connect()).collect();
     for client in &mut subscribers {
         client.send_bytes(subscribes.as_bytes());
         (0..1 << LEVELS).for_each(|_| assert_eq!(client.line().as_deref(), Some("OK")));
     }
+
     let parents: Vec<_> = (0..LEVELS - 1).map(|index| index.to_string()).collect();
     let parents = parents.join("/");
     let mut outsider = broker.connect();
@@ -217,11 +232,13 @@ fn expensive_patterns_delay_only_their_subscribers() {
         .collect();
     lines += &format!("PRODUCE|{parents}/end|k|v\n");
     outsider.send_bytes(lines.as_bytes());
+
     let mut producer = broker.connect();
     for _ in 0..5 {
         assert!(producer.request("PRODUCE|t|k|v").starts_with("ACK|t|"));
         assert_eq!(producer.listing("LAST|t").len(), 2);
     }
+
     // The subscribers must not have received a record yet. This proves that the producer got its replies while the
     // broker was still busy with their patterns.
     for client in &mut subscribers {

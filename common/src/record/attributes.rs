@@ -45,12 +45,14 @@ impl<'a> RecordAttributes<'a> {
         if flags & !(NULLS | HAS_TIMESTAMP | HAS_BRANCH) != 0 {
             return None;
         }
+
         if flags & HAS_TIMESTAMP != 0 {
             rest.varint()?;
         }
         if flags & HAS_BRANCH != 0 {
             rest.varint()?;
         }
+
         while !rest.0.is_empty() {
             std::str::from_utf8(rest.length_prefixed()?).ok()?;
             rest.length_prefixed()?;
@@ -269,6 +271,7 @@ mod tests {
                     attributes,
                     ..Record::new("t", b"", b"")
                 });
+
                 let batch = builder.finish();
                 let read = batch
                     .records()

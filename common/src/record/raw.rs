@@ -116,6 +116,7 @@ impl<'a, T: Copy> RawRecords<'a, T> {
         {
             return None;
         }
+
         if flags & BEGINS_PART != 0 {
             self.topics.clear();
             self.producers.clear();
@@ -130,6 +131,7 @@ impl<'a, T: Copy> RawRecords<'a, T> {
             add_to_dictionary(&mut self.topics, topic);
             topic
         };
+
         let sequence = if flags & HAS_SEQUENCE == 0 {
             None
         } else {

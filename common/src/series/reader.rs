@@ -43,12 +43,14 @@ impl SeriesRecord {
         record.source_topic = topic
             .strip_prefix(OWN_PREFIX)
             .map_or_else(|| topic.to_owned(), |broker| source_topic(OWN_JOB, broker));
+
         let topic = &record.source_topic;
         let RecordHeader { job, instance, .. } = &mut record.header;
         if let Some(group) = topic.strip_prefix(RULES_PREFIX) {
             return (job.is_empty() && instance.is_empty() && !group.contains('/'))
                 .then_some(record);
         }
+
         for (label, level) in [&mut *job, &mut *instance]
             .into_iter()
             .zip(source(topic)?.split('/'))

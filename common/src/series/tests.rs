@@ -47,6 +47,7 @@ fn a_series_has_the_documented_topics_and_payloads() {
     let (topic, payloads) = write(&labels, &[42.0]);
     assert_eq!(topic, "metrics/series/shop/web1:8080");
     assert_eq!(payloads, [br#"{"ts":7,"orders_total{town=\"Ipoh\"}":42}"#]);
+
     let single = series_topic(&labels);
     assert_eq!(
         single,
@@ -60,6 +61,7 @@ fn a_series_has_the_documented_topics_and_payloads() {
         display_name(&single).as_deref(),
         Some("orders_total of shop on web1:8080")
     );
+
     let truncated = |job: &str| source_topic(job, "a b").replace(&"j".repeat(32), "…");
     assert_eq!(truncated(&"j".repeat(33)), "metrics/series/…j/a%20b");
     assert_eq!(truncated(&"j".repeat(34)), "metrics/series/…j~/a%20b");

@@ -109,11 +109,13 @@ impl RecordWriter {
                 label.clear();
             }
         }
+
         let encode = |header: &RecordHeader| {
             let mut bytes = serde_json::to_vec(header).unwrap_or_default();
             bytes.pop();
             bytes
         };
+
         // Each part of the metadata begins a payload, to which samples are added if there is space.
         let mut metadata = std::mem::take(&mut header.metadata).into_iter().peekable();
         let mut payloads = Vec::new();
@@ -126,6 +128,7 @@ impl RecordWriter {
             payloads.push(encode(&header));
             header.metadata.clear();
         }
+
         Self {
             topic,
             header: encode(&header),
@@ -146,11 +149,13 @@ impl RecordWriter {
             .last()
             .is_none_or(|payload| payload.len() >= PAYLOAD_BYTES);
         self.payloads.extend(is_full.then(|| self.header.clone()));
+
         let Some(payload) = self.payloads.last_mut() else {
             return 0;
         };
         let start = if is_full { 0 } else { payload.len() };
         payload.push(b',');
+
         let _ = serde_json::to_writer(&mut *payload, field);
         payload.push(b':');
         let _ = JsonValue(value).serialize(&mut serde_json::Serializer::new(&mut *payload));
@@ -201,6 +206,7 @@ pub fn sample_payload(
         r#type: MetricType,
         labels: Labels,
     }
+
     let value = JsonValue(value);
     let metric = labels.get(NAME);
     let labels = labels.with(NAME, "");

@@ -86,6 +86,7 @@ fn verify_trusted(
     if now.as_secs() > validity.not_after.to_unix_duration().as_secs() {
         return Err(CertificateError::Expired.into());
     }
+
     // The common name counts only if there are no alternative names (RFC 6125, section 6.4.4).
     let common_name = certificate.subject().common_name().ok().flatten();
     if matches!(certificate.get_extension::<SubjectAltName>(), Ok(None))

@@ -151,6 +151,7 @@ impl AlertAction {
             severity,
             channel,
         } = record;
+
         let pattern =
             Pattern::new(&pattern).map_err(|error| ActionError::Pattern(error.to_string()))?;
         match action.as_str() {
@@ -232,6 +233,7 @@ mod tests {
         let Ok(AlertAction::Mute(mute)) = mute else {
             panic!("{mute:?}")
         };
+
         assert!(mute.covers("cpu-high", "metrics/docker/web/cpu") && !mute.covers("x", "a/b"));
         let text = br#"{"ts":1,"action":"mute","rule":"+","match":"a","until":5}"#;
         let Ok(AlertAction::Mute(received)) = AlertAction::parse(text, Some(1_000)) else {
@@ -242,6 +244,7 @@ mod tests {
             (5, 1_004),
             "the duration stays the same"
         );
+
         let named = Mute {
             rule: "cpu-high".to_owned(),
             ..mute
@@ -255,6 +258,7 @@ mod tests {
             bare("unmute", "a/b"),
             Ok(AlertAction::Unmute { .. })
         ));
+
         let test = parse(r##"{"action":"test","rule":"+","match":"#","by":"me"}"##);
         assert_eq!(
             test,
@@ -263,6 +267,7 @@ mod tests {
                 channel: None
             })
         );
+
         let rule =
             parse(r#"{"action":"add_rule","rule":"r","match":"a/b","fire":"> 2","by":"me"}"#);
         let Ok(AlertAction::AddRule(rule)) = rule else {

@@ -220,6 +220,7 @@ impl Alert {
             "consumer": consumer,
             "text": describe(self),
         });
+
         if let Some(sample_ms) = state.map(|state| state.sample_ms).filter(|ms| *ms > 0) {
             record["sample_ts"] = json!(sample_ms);
         }
@@ -230,6 +231,7 @@ impl Alert {
                 record["non_finite_value"] = json!(text);
             }
         }
+
         if let Some(by) = &actions.acknowledged_by {
             record["acknowledged_by"] = json!(by);
         }
@@ -314,6 +316,7 @@ impl ConditionText {
                 };
             }
         };
+
         let description = || subject::value_description(topic).to_owned();
         let (mut measure, unit) = match (field.as_str(), window) {
             // The increase of a value within a time window is shown as a plain count, without a unit.
@@ -353,6 +356,7 @@ impl ConditionText {
                 describe_equality(field, *is_equal, word),
             ),
         };
+
         if value_kind == ValueKind::Equality {
             measure =
                 describe_condition(field, &limit, kind == ChangeKind::Resolved).unwrap_or_default();
@@ -412,6 +416,7 @@ pub fn describe(alert: &Alert) -> String {
         }
         _ => String::new(),
     };
+
     // The description has the value of the last result in which the condition held, so it is omitted at the end.
     let details = alert
         .details
@@ -465,6 +470,7 @@ pub(crate) fn summarize(alert: &Alert) -> String {
             ),
         };
     }
+
     let measured = if measure.is_empty() {
         name.clone()
     } else {

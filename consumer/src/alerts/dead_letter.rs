@@ -119,6 +119,7 @@ impl DeadLetterFile {
         if let Some(dir) = self.path.parent() {
             std::fs::create_dir_all(dir).map_err(error)?;
         }
+
         let mut file = OpenOptions::new()
             .create(true)
             .append(true)
@@ -152,6 +153,7 @@ impl DeadLetterFile {
                 moved => moved.map_err(|source| io_error("move", &self.path, source))?,
             }
         }
+
         let text = std::fs::read_to_string(&path).map_err(|it| io_error("read", &path, it))?;
         let lines = text
             .lines()
@@ -200,11 +202,13 @@ mod tests {
     #[test]
     fn dead_letters_are_appended_taken_and_removed() {
         use std::os::unix::fs::PermissionsExt;
+
         let dir = tempfile::tempdir().expect("a directory");
         let file = DeadLetterFile::new(dir.path());
         assert_eq!(file.take().expect("none yet"), []);
         file.append(&dead_letter("one")).expect("appended");
         file.append(&dead_letter("two")).expect("appended");
+
         let mode = std::fs::metadata(file.path())
             .expect("metadata")
             .permissions()
@@ -214,6 +218,7 @@ mod tests {
             file.take().expect("taken"),
             [dead_letter("one"), dead_letter("two")]
         );
+
         // Simulate an `alerts retry` that is killed after taking two dead letters. Its next run
         // must get the same two, although the consumer has appended a third.
         file.append(&dead_letter("three")).expect("appended");

@@ -78,6 +78,7 @@ pub(super) fn encode(state: &ConsumerState) -> Vec<u8> {
     for (partition, next) in &state.next_offsets {
         let _ = writeln!(text, "partition|{partition}|{next}");
     }
+
     for ((topic, partition), offset) in &state.processed {
         let _ = writeln!(text, "topic|{topic}|{partition}|{offset}");
     }
@@ -124,6 +125,7 @@ pub(super) fn decode(content: &[u8]) -> Result<ConsumerState, DecodeError> {
         Some(stored) if stored == checksum => {}
         _ => return Err(DecodeError::Checksum),
     }
+
     // The checksum comes first, so that a corrupt digit is not taken for another version.
     if version != VERSION {
         return Err(DecodeError::Version(version));
@@ -246,6 +248,7 @@ pub(super) mod tests {
                 mean: WindowMean::default(),
             },
         });
+
         let alert = Alert {
             value_kind: ValueKind::Increase,
             context: "exit code 137".to_owned(),
@@ -256,6 +259,7 @@ pub(super) mod tests {
             Destination::Console,
             alert.clone(),
         ));
+
         let anna = Destination::WhatsApp {
             to: "whatsapp:+34600000089".to_owned(),
         };
@@ -267,11 +271,13 @@ pub(super) mod tests {
             sid: Some("SM1".to_owned()),
             ..PendingNotification::new(0, anna, alert)
         });
+
         let web = Container::new("p", "web");
         state.labels.push(ContainerLabels {
             container: web.clone(),
             labels: [("aklight.alert.memory".to_owned(), "> 90 | \n".to_owned())].into(),
         });
+
         let mut names = ContainerNames::default();
         names.on_info(
             &web,

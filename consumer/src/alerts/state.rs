@@ -377,6 +377,7 @@ mod tests {
             // The test keeps using topic 0, to check that the oldest topic is not evicted while it is in use.
             state.mark_processed(&topic(0), PartitionId(0), Offset(2 * n + 1));
         }
+
         assert!((9_000..=TOPICS_MAX).contains(&state.processed.len()));
         let listed = |n: u64| state.processed.contains_key(&(topic(n), PartitionId(0)));
         assert!(listed(0) && listed(24_999) && listed(20_000) && !listed(1) && !listed(10_000));
@@ -395,6 +396,7 @@ mod tests {
             assert!(state.has_processed(partition, Offset(9)));
             assert!(!state.has_processed(partition, Offset(10)));
         }
+
         state.reset_partition(PartitionId(0), Offset(2));
         assert!(!state.has_processed(PartitionId(0), Offset(2)));
         assert_eq!(

@@ -127,6 +127,7 @@ impl StateFile {
                 });
             }
         };
+
         match decode(&content) {
             Ok(state) if state.consumer == consumer => Ok((store, state)),
             Ok(state) => Err(StateFileError::WrongOwner {
@@ -206,12 +207,14 @@ mod tests {
         let nested = dir.path().join("a/b");
         let (store, fresh) = StateFile::open(&nested, "consumer1", 5).expect("opened");
         assert_eq!(fresh, ConsumerState::new("consumer1", 5));
+
         store.write(&example_state()).expect("written");
         let error = StateFile::open(&nested, "consumer1", 6).expect_err("in use");
         assert!(error.to_string().contains("already uses"), "{error}");
         drop(store);
         let (_, read) = StateFile::open(&nested, "consumer1", 6).expect("opened again");
         assert_eq!(read, example_state());
+
         std::fs::rename(
             nested.join("consumer1.offsets"),
             nested.join("other.offsets"),

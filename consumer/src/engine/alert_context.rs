@@ -102,6 +102,7 @@ impl AlertContext {
             }
             return;
         }
+
         if !matches!(metric, "cpu" | "memory") {
             return;
         }
@@ -146,6 +147,7 @@ impl AlertContext {
         let Some(history) = self.history_mut(container) else {
             return;
         };
+
         // The event's own timestamp is used only if the event reached this consumer with a delay (`delayed`). Otherwise
         // the current time is used, because the sender's clock may be wrong.
         let at_ms = event
@@ -156,12 +158,14 @@ impl AlertContext {
         if at_ms.saturating_sub(merged.at_ms) > EVENT_AGE_MS_MAX {
             merged = ExitEvent::default();
         }
+
         merged.at_ms = at_ms;
         if kind == "die" {
             merged.exit_code = event.number("exit_code");
             merged.oom_killed = false;
             merged.output = last_lines(event.text("last_output").unwrap_or_default());
         }
+
         merged.oom_killed |= kind == "oom" || event.flag("oom_killed") == Some(true);
         merged.restarts = event.number("restarts").or(merged.restarts);
         for (field, series) in [
@@ -173,6 +177,7 @@ impl AlertContext {
                 *series = last;
             }
         }
+
         if kind == "die" {
             history.failed_exit = (event.flag("failed") == Some(true)).then(|| merged.clone());
         }
@@ -201,6 +206,7 @@ impl AlertContext {
         if alert.kind == ChangeKind::Resolved {
             return;
         }
+
         if let Some(error) = self.errors.get(&topic) {
             alert.context.clone_from(error);
         }
@@ -262,12 +268,14 @@ impl AlertContext {
             cpu.clone_from(&event.cpu);
             memory.clone_from(&event.memory);
         }
+
         if cpu.is_empty() {
             cpu = history.cpu.iter().copied().collect();
         }
         if memory.is_empty() {
             memory = history.memory.iter().copied().collect();
         }
+
         // The last measurement may have been taken after the exit had freed the memory.
         let usage = [
             format_usage("cpu", &cpu, false),
@@ -361,11 +369,13 @@ mod tests {
         assert_eq!(enriched(&context, FAILED, 0), pair(FAILED, ""));
         context.record_sample(web(), "cpu", &sample(r#"{"value":50}"#));
         assert_eq!(enriched(&context, FAILED, 0), pair(FAILED, "cpu ▅ 50.0 %"));
+
         let die = r#"{"ts":2,"value":1,"event":"die","exit_code":7,"restarts":3,
             "last_cpu":[0,100],"last_memory":[50.5,98],"last_output":"a\nb\nloading\nno such file"}"#;
         context.record_event(web(), &sample(die), 9);
         let start = r#"{"ts":3,"value":1,"event":"start","restarts":3}"#;
         context.record_event(web(), &sample(start), 9);
+
         let details = "3 restarts; last log lines: b / loading / no such file; cpu ▁█ 100.0 %, memory ▅█ 98.0 % (peak)";
         let exit = "stopped with exit code 7";
         assert_eq!(enriched(&context, FAILED, 9), pair(exit, details));
@@ -391,6 +401,7 @@ mod tests {
             enriched(&context, FAILED, 9).0,
             "stopped with exit code 137"
         );
+
         context.record_event(
             web(),
             &sample(r#"{"ts":1,"value":1,"event":"oom","restarts":0}"#),

@@ -97,6 +97,7 @@ mod tests {
         tracker.on_record(P0, Offset(3));
         tracker.tick();
         assert!(!tracker.is_caught_up());
+
         tracker.tick();
         assert!(tracker.is_caught_up());
         let mut tracker = CatchUpTracker::new(&[(P0, Offset(u64::MAX))]);

@@ -124,6 +124,7 @@ impl Checkpointer {
         save(&mut self.state);
         let result = store.write(&self.state);
         self.is_dirty = result.is_err();
+
         match (
             std::mem::replace(&mut self.is_failing, result.is_err()),
             result,

@@ -240,6 +240,7 @@ impl Dispatcher {
             change,
         } = transition;
         let alert = evaluator.build_alert(transition, now_ms);
+
         // Once an alert is acknowledged, users get no reminders of it. They also get no `Fired` notification that was
         // delayed by a mute or by quiet hours. Such a notification has the scope `AllButConsole`.
         let is_repeat = alert.kind == ChangeKind::Reminder
@@ -250,6 +251,7 @@ impl Dispatcher {
             }
             return;
         }
+
         let is_notifiable = banner(alert.kind).is_some();
         let mut should_send = is_notifiable && change.scope != NotifyScope::ConsoleOnly;
         let mut not_before_ms = now_ms;
@@ -263,6 +265,7 @@ impl Dispatcher {
                 evaluator.mark_suppressed(&alert);
             }
         }
+
         let should_print = is_notifiable && change.scope != NotifyScope::AllButConsole;
         if should_print && rule.notifies(Channel::Console) {
             self.add_immediate(Destination::Console, &alert);
@@ -271,16 +274,19 @@ impl Dispatcher {
             // A fallback channel that has not reported the previous resolution yet is kept.
             self.fallbacks.retain(|it| !it.matches(&alert) || !it.ended);
         }
+
         if should_send {
             self.notify_channels(evaluator, rule, &alert, not_before_ms, now_ms);
             if alert.kind == ChangeKind::Resolved {
                 self.resolve_via_fallbacks(evaluator, rule, &alert, not_before_ms, now_ms);
             }
         }
+
         let is_cancelled = alert.kind == ChangeKind::Cancelled && change.reason.is_some();
         if is_cancelled {
             self.withdraw(&alert, now_ms);
         }
+
         // For a delayed notification (`NotifyScope::AllButConsole`), the alert is already stored at the broker. It is
         // stored again only if users are notified now, so that a consumer that takes over knows that they were.
         if (change.scope != NotifyScope::AllButConsole || should_send)
@@ -288,6 +294,7 @@ impl Dispatcher {
         {
             self.publish_alert(evaluator, &alert, now_ms);
         }
+
         if is_cancelled || alert.kind == ChangeKind::Resolved {
             self.suppressions.remove_acknowledgement(&rule.name, topic);
         }
@@ -450,6 +457,7 @@ impl Dispatcher {
             notification.other_alerts.push(alert.clone());
             return notification.reference(&self.consumer);
         }
+
         let channel = destination.channel();
         let pending = self
             .notifications
@@ -549,6 +557,7 @@ impl Dispatcher {
             if suppressed.is_empty() {
                 continue;
             }
+
             self.update_notification(notification.id, allowed, now_ms);
             for alert in suppressed {
                 // The topic of such an alert gets no more samples that would trigger the notification again.
@@ -570,6 +579,7 @@ impl Dispatcher {
                 }
             }
         }
+
         // The marks are also stored at the broker, in case another consumer takes over from this one.
         for alert in suppressed_alerts {
             evaluator.mark_suppressed(&alert);
@@ -728,6 +738,7 @@ impl Dispatcher {
                 "It is kept in alerts.dead; `aklight alerts retry` sends it again",
             ),
         };
+
         let PendingNotification {
             destination, alert, ..
         } = &notification;
@@ -740,6 +751,7 @@ impl Dispatcher {
         let text = describe(alert);
         let note = format!("{channel}{to} {outcome} ({reason}): [{rule}] {text}. {next_step}");
         self.print(|console| console.print_note(&note));
+
         let mut fields = json!({ "reason": reason });
         let fallback_references = self.fall_back(evaluator, &notification, now_ms);
         if !fallback_references.is_empty() {
@@ -762,6 +774,7 @@ impl Dispatcher {
         if notification.fell_back {
             return references;
         }
+
         for other in &mut self.notifications {
             other.fell_back |=
                 other.fallback == notification.fallback && other.alerts().eq(notification.alerts());
@@ -787,11 +800,13 @@ impl Dispatcher {
                         )
                     })
                 });
+
             let (channel, destinations, remaining) =
                 next.unwrap_or((Channel::Console, Vec::new(), Vec::new()));
             if is_notified(channel) || !self.track_fallback(alert, channel) {
                 continue;
             }
+
             if channel == Channel::Console {
                 self.print(|console| console.print_alert(alert));
             }
@@ -814,6 +829,7 @@ impl Dispatcher {
                 }
             }
         }
+
         // The new records list the fallback channels.
         for alert in notification.alerts() {
             self.republish_alert(evaluator, alert, now_ms);
@@ -854,6 +870,7 @@ impl Dispatcher {
         {
             return !std::mem::replace(&mut existing.ended, is_resolved) || !is_resolved;
         }
+
         if !is_resolved {
             self.add_fallback(alert, channel);
         }
@@ -893,6 +910,7 @@ impl Dispatcher {
             it.ended = true;
             channels.push(it.channel);
         }
+
         for channel in channels
             .into_iter()
             .filter(|channel| !rule.notifies(*channel))
@@ -978,12 +996,14 @@ impl Dispatcher {
             "state": alert.state(),
             "alerts": notification.alerts().count(),
         });
+
         if let Some(to) = destination.recipient() {
             record["to"] = json!(to);
         }
         if let (Some(record), Value::Object(extra)) = (record.as_object_mut(), extra) {
             record.extend(extra);
         }
+
         let channel = destination.channel().as_str();
         // A consumer's id contains no slash and no wildcard, so this is a valid topic.
         if let Ok(topic) = Topic::new(&format!("deliveries/{}/{channel}", self.consumer)) {
@@ -1028,6 +1048,7 @@ impl Dispatcher {
                 self.suppressions.acknowledge(&record.rule, topic, by);
             }
         }
+
         // No id of the predecessor is reused.
         self.next_notification_id = self.next_notification_id.max(deliveries.highest_id + 1);
         let before = self.notifications.len();
@@ -1044,6 +1065,7 @@ impl Dispatcher {
                 }
                 continue;
             };
+
             for (reference, delivery) in latest.filter(|(_, delivery)| !delivery.done) {
                 let destinations = self.destinations(|channel| channel == delivery.channel);
                 let Some(destination) = destinations.into_iter().nth(delivery.recipient) else {
@@ -1064,6 +1086,7 @@ impl Dispatcher {
                 }
             }
         }
+
         for (reference, notification) in restored {
             let mut id = notification.id;
             match self.notification(id).map(|it| it.reference(&self.consumer)) {

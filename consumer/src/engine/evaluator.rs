@@ -92,11 +92,13 @@ impl AlertEvaluator {
             units: BTreeMap::new(),
             invalid_payloads: HashMap::new(),
         };
+
         evaluator.apply_rules();
         for labels in take(&mut state.labels) {
             // Errors in the labels are ignored, because they were reported when the labels first arrived.
             evaluator.rules.set_labels(labels, now_ms);
         }
+
         for AlertState { rule, topic, state } in take(&mut state.alert_states) {
             if let Ok(topic) = Topic::new(&topic) {
                 evaluator.rules.restore(&rule, &topic, state);
@@ -429,6 +431,7 @@ impl AlertEvaluator {
             warn!(by = added.by, "{text}");
             return;
         }
+
         self.runtime_rules.retain(|other| other.rule != added.rule);
         info!(
             rule = added.rule,

@@ -227,6 +227,7 @@ impl AlertRecord {
             },
             _ => AlertPhase::Ok,
         };
+
         AlertInstanceState {
             phase,
             firing_notified: self.firing_notified,
@@ -248,6 +249,7 @@ impl AlertRecord {
         } else {
             ChangeKind::Resolved
         };
+
         // Here, `pending` means that an alert has resolved and that the value has since crossed the limit again. The
         // next alert has not fired yet, so users are notified only that the previous one has resolved. The notification
         // omits the record's value and times, because they describe the next alert.
@@ -333,6 +335,7 @@ impl DeliveryLog {
             let Some(id) = id_text.and_then(|text| text.parse().ok()) else {
                 continue;
             };
+
             log.highest_id = log.highest_id.max(id);
             let last = topic.as_str().rsplit('/').next().unwrap_or_default();
             let by_name = Channel::BY_NAME.iter().find(|(name, _)| *name == last);
@@ -350,6 +353,7 @@ impl DeliveryLog {
                         fell_back: false,
                         fallback_references: Vec::new(),
                     });
+
             delivery.done |= !matches!(record.status.as_str(), "queued" | "delayed");
             delivery.fell_back |= record.status == "delayed";
             delivery

@@ -138,6 +138,7 @@ impl Engine {
             catch_up: CatchUpTracker::default(),
             removals: RecentRemovals::default(),
         };
+
         // If a stored time is in the future, it was written while the clock was ahead. All stored times are moved back,
         // so that the newest of them is the current time.
         let ahead_ms = engine.evaluator.rules.newest_ms().saturating_sub(now_ms);
@@ -172,6 +173,7 @@ impl Engine {
         if let Some(rules) = runtime_rules {
             self.evaluator.replace_runtime_rules(rules);
         }
+
         // Mutes are applied before the descriptions of containers, so that a rename extends them to the new name.
         for mute in mutes.into_iter().filter_map(MuteStatus::into_mute) {
             self.dispatcher.suppressions.mute(mute, now_ms);
@@ -181,6 +183,7 @@ impl Engine {
                 self.apply_action(action, now_ms);
             }
         }
+
         for (container, info) in predecessor.containers() {
             self.on_info(container, &info, now_ms);
         }
@@ -188,12 +191,14 @@ impl Engine {
         for (topic, interval_ms) in &intervals {
             self.evaluator.rules.mark_seen(topic, *interval_ms, now_ms);
         }
+
         let records = predecessor.alert_records(self.dispatcher.consumer());
         for (topic, record) in &records {
             let interval_ms = intervals.get(topic).copied().unwrap_or_default();
             let state = record.instance_state(interval_ms, now_ms);
             self.evaluator.rules.restore(&record.rule, topic, state);
         }
+
         let firing = records
             .iter()
             .filter(|(_, record)| record.is_firing())
@@ -221,6 +226,7 @@ impl Engine {
         if !self.checkpointer.mark_processed(topic, *partition, *offset) {
             return;
         }
+
         let delayed = self.catch_up.on_record(*partition, *offset);
         self.dispatcher
             .print(|console| console.print_record(message));
@@ -230,6 +236,7 @@ impl Engine {
                 return;
             }
         }
+
         let mut sample = Sample::from_record(topic, payload);
         if let Ok(sample) = &mut sample {
             sample.delayed |= delayed;
@@ -237,6 +244,7 @@ impl Engine {
         self.evaluator
             .context
             .record_error(topic, sample.as_ref().ok());
+
         match (sample, TopicSubject::from_topic(topic)) {
             _ if topic.as_str() == actions::TOPIC => self.on_action(payload, delayed, now_ms),
             (Ok(sample), Some(TopicSubject::Info(container))) => {
@@ -265,6 +273,7 @@ impl Engine {
                 if is_removed && sample.delayed || !self.evaluator.admit(topic, subject, &sample) {
                     return;
                 }
+
                 self.evaluate(topic, &sample, now_ms);
                 // The result is the same as if the sample had arrived before the removal.
                 if is_removed
@@ -351,12 +360,14 @@ impl Engine {
         if self.catch_up.is_caught_up() {
             self.dispatcher.mark_due_as_sending(now_ms);
         }
+
         self.checkpoint(now_ms);
         self.dispatcher.dispatch(&self.evaluator, now_ms);
         // Notifications that were just printed on the console must no longer be listed as unsent.
         if self.is_urgent() {
             self.checkpoint(now_ms);
         }
+
         let events = &self.dispatcher.events;
         self.checkpointer
             .commit(events.next_sequence(), events.first_sequence())
@@ -605,6 +616,7 @@ impl Engine {
             else {
                 continue;
             };
+
             // A series has one value at a time. Each further one could cause an alert event for a few bytes.
             if !evaluated.insert(topic.clone()) {
                 continue;

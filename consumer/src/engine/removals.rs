@@ -27,6 +27,7 @@ impl RecentRemovals {
             self.0.remove(name);
             return;
         };
+
         if self.0.len() >= CONTAINERS_MAX {
             // Samples follow a removal within moments, so nearly all entries are obsolete.
             self.0.clear();

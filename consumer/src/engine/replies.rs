@@ -60,6 +60,7 @@ impl Engine {
         if alerts.is_empty() {
             return "No alert is firing.".to_owned();
         }
+
         let heading = match command {
             ReplyCommand::Status => "Firing".to_owned(),
             ReplyCommand::Acknowledge => {
@@ -90,6 +91,7 @@ impl Engine {
                 format!("Muted for {}", format_duration(ms))
             }
         };
+
         if command != ReplyCommand::Status {
             self.dispatcher
                 .republish(&self.evaluator, ALL_RULES, &Pattern::all(), now_ms);

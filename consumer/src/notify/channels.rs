@@ -99,6 +99,7 @@ impl ChannelArgs {
                 .map(|it| wrap_all(it, Notifier::Email))
                 .map_err(|error| with_causes(&error)),
         ];
+
         let errors: Vec<String> = notifiers
             .iter()
             .filter_map(|notifier| notifier.as_ref().err().cloned())

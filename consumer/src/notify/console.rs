@@ -74,6 +74,7 @@ impl Console {
         {
             return Ok(());
         }
+
         let text = String::from_utf8_lossy(payload);
         let sample = Sample::from_record(topic, payload).ok();
         let sample = sample
@@ -92,6 +93,7 @@ impl Console {
             });
             return writeln!(self.out, "{}", escape_controls(&line.to_string()));
         }
+
         let text = match sample {
             Some(sample) if matches!(subject, Some(TopicSubject::Event(_))) => {
                 sanitize(&describe_event(sample))
@@ -245,6 +247,7 @@ mod tests {
             print("events/docker/p/web", die),
             "events/docker/p/web die, exit code 137, OOM-killed (p0@1234)\n"
         );
+
         let health = br#"{"ts":1,"value":1,"event":"health","health":"unhealthy"}"#;
         assert_eq!(
             print("events/docker/p/web", health),
@@ -273,6 +276,7 @@ mod tests {
             "*** THRESHOLD EXCEEDED *** [critical] cpu-high: web: CPU use is 93.1 %, \
              limit > 80, for 5s at 2026-11-21T02:52:12Z\n"
         );
+
         let line = printed(OutputFormat::Text, |c| {
             c.print_alert(&alert(ChangeKind::Resolved))
         });
@@ -285,6 +289,7 @@ mod tests {
                 .print_alert(&alert(ChangeKind::Pending))),
             ""
         );
+
         let line = printed(OutputFormat::Json, |c| {
             c.print_alert(&alert(ChangeKind::Fired))
         });

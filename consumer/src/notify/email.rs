@@ -122,12 +122,14 @@ impl EmailArgs {
         let Some([url, from, to]) = all_or_none(required).map_err(EmailError::Missing)? else {
             return Ok(None);
         };
+
         let from = parse_mailbox("AKLIGHT_SMTP_FROM", &from)?;
         let url = Url::parse(&url).map_err(|_| EmailError::Url)?;
         let (tls_mode, default_port) = tls_mode_and_port(&url)?;
         if tls_mode != TlsMode::None {
             aklight_outbound::check_system_roots()?;
         }
+
         let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let server = SmtpServer {
             host: url.host_str().ok_or(EmailError::Url)?.to_owned(),
@@ -139,6 +141,7 @@ impl EmailArgs {
             ehlo_name: self.ehlo_name(&url, &from)?,
             connect_timeout: policy.connect_timeout,
         };
+
         let mut recipients = Vec::new();
         for to in to.split(',') {
             let to = parse_mailbox("AKLIGHT_SMTP_TO", to)?;
@@ -146,6 +149,7 @@ impl EmailArgs {
                 recipients.push(to);
             }
         }
+
         let timeout = policy.request_timeout * TIMEOUT_FACTOR;
         Ok(Some(EmailClient {
             server,
@@ -182,6 +186,7 @@ fn tls_mode_and_port(url: &Url) -> Result<(TlsMode, u16), EmailError> {
     {
         return Err(EmailError::Password);
     }
+
     let tls = url
         .query_pairs()
         .find(|(name, _)| name == "tls")
@@ -382,6 +387,7 @@ mod tests {
         ] {
             assert!(!is_fqdn(invalid), "{invalid}");
         }
+
         for (names, expect) in [
             (["mon.example.org", "example.com"], "mon.example.org"),
             (["vm", "example.com"], "example.com"),
@@ -389,6 +395,7 @@ mod tests {
         ] {
             assert_eq!(choose_ehlo_name(names).to_string(), expect);
         }
+
         let from = "AKLight <alerts@example.org>".parse().expect("an address");
         let mut args = args("", "", "");
         let name = |args: &EmailArgs, url| args.ehlo_name(&Url::parse(url).expect("a URL"), &from);
@@ -398,6 +405,7 @@ mod tests {
                 .to_string(),
             "a.example.org"
         );
+
         args.smtp_hello = Some("mon.example.org".to_owned());
         assert_eq!(
             name(&args, "smtp://mail").expect("valid").to_string(),
@@ -418,14 +426,17 @@ mod tests {
             invalid.to_string().contains("set AKLIGHT_SMTP_FROM too"),
             "{invalid}"
         );
+
         let url = resolve(args("http://u:s3cret@h", "a@b.c", "a@b.c"))
             .err()
             .expect("no server");
         assert!(!url.to_string().contains("s3cret"), "{url}");
+
         let address = resolve(args("smtp://h", "a@b.c", "a@b.c, nobody"))
             .err()
             .expect("nobody");
         assert!(address.to_string().contains("'nobody'"), "{address}");
+
         for url in [
             "smtps://u:p@h",
             "smtp://u:p@h?tls=required",

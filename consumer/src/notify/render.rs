@@ -111,6 +111,7 @@ pub(crate) fn whatsapp_body(outgoing: OutgoingMessage<'_>) -> String {
             format_lines(notification)
         )
     };
+
     let overhead = state_banner.len() + link.chars().count() + reference.len() + "\n\n".len();
     let budget = WHATSAPP_CHARS_MAX.saturating_sub(overhead);
     let text = truncate_parts(
@@ -167,6 +168,7 @@ pub(crate) fn format_title(notification: &PendingNotification) -> String {
         let summary: Vec<_> = summary.into_iter().collect();
         (format!("{} alerts: ", alerts.len()), summary.join(", "))
     };
+
     let prefix = format!("{state} ({severity}): {count}");
     let budget = TITLE_CHARS_MAX.saturating_sub(prefix.chars().count() + resolved.len());
     // The commas of a single alert divide a sentence, not a list, so its parts are not counted.
@@ -302,6 +304,7 @@ pub(crate) mod tests {
             url,
             "https://mon.example.org/aklight/#/alerts/of/cpu-high/metrics/docker/nas/my%2520web/cpu"
         );
+
         let text = whatsapp_body(OutgoingMessage {
             link: Some(&url),
             ..outgoing(&notification, "[ref]")
@@ -310,6 +313,7 @@ pub(crate) mod tests {
             text.ends_with("/#/alerts/of/cpu-high/metrics/docker/nas/my%2520web/cpu\n[ref]"),
             "{text}"
         );
+
         notification.other_alerts.push(fired());
         assert_eq!(
             build_link(&notification, ui_url),
@@ -334,6 +338,7 @@ pub(crate) mod tests {
             }),
             "web: CPU use is back at 12.0 %, limit > 80, after 5s"
         );
+
         let absent = Alert {
             is_absence_rule: true,
             value: 31.0,
@@ -345,6 +350,7 @@ pub(crate) mod tests {
             describe(&absent),
             "web has sent nothing for 31 s, limit 30s"
         );
+
         let unhealthy = Alert {
             value_kind: ValueKind::Equality,
             limit: "unhealthy".to_owned(),
@@ -356,6 +362,7 @@ pub(crate) mod tests {
             describe(&unhealthy),
             "web is unhealthy, for 5s; memory ▁▇ 98.0 %"
         );
+
         let removed = Alert {
             reason: "the container was removed".to_owned(),
             ..alert(ChangeKind::Resolved)
@@ -377,6 +384,7 @@ pub(crate) mod tests {
         };
         let text = "web: used disk space is 100.0 %, limit > 90, for 5s";
         assert_eq!(describe(&disk), text);
+
         let errors = Alert {
             value_kind: ValueKind::Increase,
             unit: String::new(),
@@ -443,6 +451,7 @@ pub(crate) mod tests {
                     "{text}"
                 );
             }
+
             assert!(describe(&notification.alert).chars().count() <= DESCRIPTION_CHARS_MAX);
             assert!(format_title(&notification).chars().count() <= TITLE_CHARS_MAX);
             let text = whatsapp_body(outgoing(&notification, "[ref]"));
@@ -457,11 +466,13 @@ pub(crate) mod tests {
             format_title(&notification),
             "FIRING (critical): web: CPU use is 93.1 %, limit > 80"
         );
+
         let long = Alert {
             custom_text: "a cause, ".repeat(50),
             ..fired()
         };
         assert!(!format_title(&notification_of([long])).contains(" more"));
+
         let topic = "metrics/docker/db/cpu".to_owned();
         let rule = "other".to_owned();
         notification.other_alerts = vec![
@@ -476,6 +487,7 @@ pub(crate) mod tests {
             format_title(&notification),
             "FIRING (critical): 41 alerts: db, web"
         );
+
         let text = whatsapp_body(outgoing(&notification, "[ref]"));
         assert!(
             text.starts_with("*** THRESHOLD EXCEEDED ***\n41 alerts\nFIRING [critical] cpu-high: ")
@@ -484,6 +496,7 @@ pub(crate) mod tests {
             text.ends_with(" more\n[ref]") && text.chars().count() < 1600,
             "{text}"
         );
+
         let shown = text.matches("FIRING [critical] other").count();
         assert!(
             text.contains(&format!("… and {} more", 40 - shown)),
@@ -504,6 +517,7 @@ pub(crate) mod tests {
         };
         notification.other_alerts = vec![info; 48];
         notification.other_alerts.push(worst);
+
         let text = format_lines(&notification);
         assert!(text.starts_with("FIRING [critical] worst: "), "{text}");
         assert!(
@@ -533,6 +547,7 @@ pub(crate) mod tests {
             (expect, Severity::Info)
         );
         assert!(whatsapp_variables(&notification, "[ref]").contains("\"2\":\"silent\""));
+
         let all_resolved = PendingNotification {
             other_alerts: vec![resolved],
             ..notification

@@ -81,11 +81,13 @@ impl SmtpServer {
                 (_, false) => return Err(SmtpError::NoStarttls),
                 (_, true) => session.command(Starttls).await?,
             };
+
             drop(session);
             stream = TcpStream::from_std(socket)?;
             // A server does not greet again after STARTTLS (RFC 3207, section 4.2), but a new session waits for that.
             greeting = Some(&b"220 continued\r\n"[..]);
         }
+
         let stream = aklight_outbound::start_tls(stream, &self.host).await?;
         let stream = Box::new(SecureStream {
             stream,

@@ -52,6 +52,7 @@ impl ChannelArgs {
                 format!("a channel of the type {kind} has no such field"),
             ));
         }
+
         if setting
             .link_url
             .as_deref()
@@ -62,6 +63,7 @@ impl ChannelArgs {
                 "write the address of the web UI, with http:// or https://",
             ));
         }
+
         match kind {
             "webhook" => {
                 let url = required("url", &setting.url)?;
@@ -90,6 +92,7 @@ fn email(setting: &ChannelSetting, policy: &RetryPolicy) -> Result<Notifier, Fie
             "give the user and the password in their own fields",
         ));
     }
+
     if setting.username.is_some() || setting.password.is_some() {
         // The setters leave a percent sign as it is, and the client decodes both values.
         let escaped = |field, value| {
@@ -100,6 +103,7 @@ fn email(setting: &ChannelSetting, policy: &RetryPolicy) -> Result<Notifier, Fie
         url.set_password(Some(&escaped("password", &setting.password)?))
             .map_err(|()| bad_server())?;
     }
+
     let args = EmailArgs {
         smtp_url: Some(RedactedString::new(url.into())),
         smtp_from: Some(required("from", &setting.from)?.to_owned()),
@@ -136,6 +140,7 @@ fn whatsapp(
     if !account.starts_with("AC") || !account.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         return Err(bad_account());
     }
+
     let args = TwilioArgs {
         twilio_account_sid: Some(account.to_owned()),
         twilio_auth_token: Some(RedactedString::new(

@@ -24,6 +24,7 @@ pub fn describe_subject(topic: &str) -> String {
     {
         return format!("the disk error flag of broker {}", text(id));
     }
+
     if let Some(levels) = topic
         .strip_prefix(ALERT_TOPIC_PREFIX)
         .map(|rest| rest.split('/').collect::<Vec<_>>())
@@ -40,6 +41,7 @@ pub fn describe_subject(topic: &str) -> String {
             present.join(" on ")
         };
     }
+
     let Ok(parsed) = Topic::new(topic) else {
         return topic.to_owned();
     };

@@ -53,6 +53,7 @@ pub fn truncate_parts(text: &str, separator: &str, max: usize, unit: LengthUnit)
         truncated = truncated + separator + part;
         kept += 1;
     }
+
     if kept < parts.len() {
         truncated += &suffix(parts.len() - kept);
     }
@@ -71,6 +72,7 @@ mod tests {
             truncate_parts(&text, "\n", text.len(), LengthUnit::Characters),
             text
         );
+
         for max in 24..text.len() {
             let truncated = truncate_parts(&text, "\n", max, LengthUnit::Bytes);
             let kept: Vec<&str> = truncated.lines().collect();

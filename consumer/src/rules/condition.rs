@@ -246,6 +246,7 @@ impl CounterIncrease {
             }
             Some(_) => {}
         }
+
         self.last = Some(value);
         self.steps
             .retain(|(step_ms, _)| step_ms.saturating_add(window_ms) > at_ms);
@@ -314,6 +315,7 @@ impl WindowMean {
         }
         self.buckets
             .retain(|bucket| bucket.at_ms.saturating_add(window_ms) > at_ms);
+
         match self.buckets.last_mut() {
             Some(bucket) if at_ms < bucket.at_ms.saturating_add(window_ms / MEAN_BUCKETS) => {
                 bucket.sum = saturating_add(bucket.sum, value);
@@ -325,6 +327,7 @@ impl WindowMean {
                 count: 1,
             }),
         }
+
         let (sum, count) = self
             .buckets
             .iter()
@@ -385,6 +388,7 @@ mod tests {
             predicate("> 80"),
             Predicate::Number("> 80".parse().expect("one"))
         );
+
         for bad in [
             "> unhealthy",
             "== ",

@@ -60,6 +60,7 @@ impl<'a> TopicSubject<'a> {
         if let Some(id) = text.strip_prefix(CONSUMERS_PREFIX) {
             return (!id.contains('/')).then_some(Self::Consumer(id));
         }
+
         let (rest, is_info) = match text.strip_prefix(INFO_PREFIX) {
             Some(rest) => (rest, true),
             None => (text.strip_prefix(EVENTS_PREFIX)?, false),
@@ -70,6 +71,7 @@ impl<'a> TopicSubject<'a> {
         if name.contains('/') {
             return None;
         }
+
         let container = Container::new(producer, name);
         Some(if is_info {
             Self::Info(container)
@@ -222,6 +224,7 @@ mod tests {
             prefix("metrics/docker/p/disk").as_deref(),
             Some("metrics/docker/p/disk/fs/")
         );
+
         for other in [
             "metrics/docker/p/web/disk",
             "metrics/docker/p/cpu",
@@ -248,6 +251,7 @@ mod tests {
         ] {
             assert_eq!(TopicSubject::from_topic(&topic(text)), Some(subject));
         }
+
         for other in [
             "metrics/docker/p/cpu",
             "metrics/docker/p/web/cpu/x",
@@ -256,6 +260,7 @@ mod tests {
         ] {
             assert_eq!(TopicSubject::from_topic(&topic(other)), None, "{other}");
         }
+
         assert_eq!(container_of(&cpu), Some("metrics/docker/p/web"));
         for other in [
             "metrics/docker/p/cpu",
@@ -264,6 +269,7 @@ mod tests {
         ] {
             assert_eq!(container_of(&topic(other)), None, "{other}");
         }
+
         assert!(web.owns(&cpu) && !web.owns(&topic("metrics/docker/p/webb/cpu")));
         assert_eq!(web.topic_of("cpu"), cpu.as_str());
         let shop = Container::new("p", "shop");
@@ -272,6 +278,7 @@ mod tests {
             Some(topic("metrics/docker/p/shop/cpu"))
         );
         assert_eq!(shop.renamed(&cpu, &web), None);
+
         let pattern = |text: &str| Pattern::new(text).expect(text);
         let named = shop.rename_in_pattern(&pattern("metrics/docker/+/web/#"), &web);
         assert_eq!(named, Some(pattern("metrics/docker/+/shop/#")));

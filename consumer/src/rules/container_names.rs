@@ -74,6 +74,7 @@ impl ContainerNames {
         let is_tracked =
             !id.1.is_empty() && (self.by_id.len() < CONTAINERS_MAX || self.by_id.contains_key(&id));
         self.former_names.remove(container);
+
         if info.value == 0.0 {
             let Some(name) = info.name("renamed") else {
                 self.by_id.remove(&id);
@@ -88,6 +89,7 @@ impl ContainerNames {
             }
             return ContainerUpdate::Renamed(container.clone(), to);
         }
+
         if !is_tracked {
             return ContainerUpdate::Present;
         }

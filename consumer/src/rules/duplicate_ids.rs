@@ -57,6 +57,7 @@ impl DuplicateIdDetector {
         if !self.names.contains_key(topic) && self.names.len() >= NAMES_MAX {
             return None;
         }
+
         let new = || ProducerInstances {
             since_ms: now_ms,
             last_seen: Vec::new(),
@@ -67,6 +68,7 @@ impl DuplicateIdDetector {
         let is_recent = |last_seen_ms: u64| now_ms.saturating_sub(last_seen_ms) < expiry_ms;
         name.last_seen
             .retain(|(_, last_seen_ms)| is_recent(*last_seen_ms));
+
         if let Some(index) = name
             .last_seen
             .iter()
@@ -79,6 +81,7 @@ impl DuplicateIdDetector {
         } else if name.last_seen.len() == INSTANCES_MAX {
             name.last_seen.remove(0);
         }
+
         name.last_seen.push((instance.to_owned(), now_ms));
         let others = if name.interleaved_ms.is_some_and(is_recent) {
             (name.last_seen.len() - 1).max(1)

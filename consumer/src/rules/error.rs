@@ -64,6 +64,7 @@ impl<'a> ErrorCollector<'a> {
                 self.line(*position)
             )
         };
+
         let mut lines: Vec<_> = self
             .errors
             .iter()
@@ -91,6 +92,7 @@ pub(super) fn suggest(input: &str, valid: &[&str]) -> String {
         sorted_chars.sort_unstable();
         sorted_chars
     };
+
     // A valid name with the same characters in another order is preferred. A transposition is a single typo, but
     // `nearest` counts it as two edits.
     let swapped = valid

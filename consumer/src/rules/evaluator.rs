@@ -157,6 +157,7 @@ impl RuleEvaluator {
             if states.is_empty() {
                 return EvalResult::NoRule;
             }
+
             let source = SampleSource::from_topic(topic.as_str());
             let usage = (self.topics.len(), TOPICS_MAX);
             let existing = self
@@ -168,6 +169,7 @@ impl RuleEvaluator {
             }
             self.topics.insert(topic.clone(), states);
         }
+
         let counted = self.duplicate_ids.count(topic, sample, now_ms);
         let sample = counted.as_ref().unwrap_or(sample);
         let mut transitions = Vec::new();
@@ -196,6 +198,7 @@ impl RuleEvaluator {
             let change = cancel_alert(&state, RULE_REMOVED, now_ms);
             transitions.extend(change.map(|it| AlertTransition::new(&rule, &topic, it)));
         }
+
         self.topics.retain(|topic, states| {
             if removed_containers::is_removed(states) {
                 return removed_containers::end_after_grace(
@@ -205,6 +208,7 @@ impl RuleEvaluator {
                     &mut transitions,
                 );
             }
+
             for (rule, state) in states {
                 state.absent_ms = state.absent_ms(now_ms, receiving_since_ms);
                 state.checked_ms = now_ms;
@@ -237,6 +241,7 @@ impl RuleEvaluator {
             );
             return (Vec::new(), vec![error]);
         }
+
         let existing = self.containers.get(&container);
         let is_unchanged = existing.map_or(labels.is_empty(), |existing| existing.labels == labels);
         let source = SampleSource::from_host(&container.producer);
@@ -250,6 +255,7 @@ impl RuleEvaluator {
         {
             return (Vec::new(), Vec::new());
         }
+
         let mut settings = labels::parse(&container, &labels);
         let errors = std::mem::take(&mut settings.errors);
         let rules = std::mem::take(&mut settings.rules)
@@ -268,6 +274,7 @@ impl RuleEvaluator {
                 },
             );
         }
+
         let mut transitions = Vec::new();
         for topic in self.topics_of(&container) {
             let initial = self.new_states(&topic);
@@ -276,6 +283,7 @@ impl RuleEvaluator {
             };
             let before = std::mem::replace(states, initial);
             set_last_seen(states, last_seen(&before));
+
             for (rule, state) in before {
                 match states
                     .iter_mut()
@@ -308,6 +316,7 @@ impl RuleEvaluator {
             };
             self.set_labels(labels, now_ms);
         }
+
         let mut transitions = Vec::new();
         for topic in self.topics_of(from) {
             let states = self.topics.remove(&topic).unwrap_or_default();
@@ -328,6 +337,7 @@ impl RuleEvaluator {
                 };
                 transitions.extend(change.map(|it| AlertTransition::new(&rule, &topic, it)));
             }
+
             // The alerts of the name's previous container would otherwise stay recorded as firing.
             for (rule, state) in replaced.into_iter().flatten() {
                 if !self
@@ -476,6 +486,7 @@ impl RuleEvaluator {
                     None => self.orphaned.push((topic.clone(), rule, state)),
                 }
             }
+
             if !states.is_empty() {
                 self.topics.insert(topic, states);
             }
@@ -610,6 +621,7 @@ impl RuleEvaluator {
         if let Some(rule) = self.rules.iter().find(is_query_of_topic) {
             return vec![(Arc::clone(rule), AlertInstanceState::default())];
         }
+
         let entry = match super::TopicSubject::from_topic(topic) {
             Some(super::TopicSubject::Sample(container, _)) => self.containers.get(&container),
             _ => None,
@@ -621,6 +633,7 @@ impl RuleEvaluator {
             });
             !is_overridden
         });
+
         let matches = |rule: &&Arc<Rule>| rule.pattern.matches(topic.as_str());
         let general = general.filter(matches).map(|rule| match entry {
             Some(entry) if entry.settings.changes_rules() => {

@@ -106,6 +106,7 @@ impl RuleSet {
             !definitions.contains_key(name) && list.iter().all(|it| it.name != *name)
         });
         definitions.append(&mut built_in.definitions);
+
         let is_kept =
             |name: &String| !disabled.contains(name) && list.iter().all(|rule| rule.name != *name);
         groups.extend(
@@ -114,6 +115,7 @@ impl RuleSet {
                 .into_iter()
                 .filter(|group| is_kept(&group.name)),
         );
+
         let mut merged: Vec<Rule> = Vec::new();
         for built_in in built_in
             .list
@@ -123,6 +125,7 @@ impl RuleSet {
             let index = list.iter().position(|rule| rule.name == built_in.name);
             merged.push(index.map_or(built_in, |index| list.remove(index)));
         }
+
         merged.extend(list);
         Self {
             list: merged,
@@ -152,6 +155,7 @@ impl RuleSet {
                 rule.name
             ));
         }
+
         self.list.extend(thresholds);
         // The groups are added anew, because the ids of their rules depend on the earlier ones.
         let first = self.list.len();
@@ -165,6 +169,7 @@ impl RuleSet {
                 ..rule
             };
         }
+
         self.definitions.extend(other.definitions);
         self.disabled.extend(other.disabled);
         self.quiet_hours = self.quiet_hours.take().or(other.quiet_hours);
@@ -186,6 +191,7 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
             format!("not valid TOML: {}", error.message().replace('\n', ", ")),
         );
     }
+
     if !syntax_errors.is_empty() {
         return errors.finish(file, RuleSet::default());
     }
@@ -236,6 +242,7 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
             }
         }
     }
+
     check_rule_set(&rules, &mut errors);
     let list = rules.into_iter().map(|(rule, _)| rule).collect();
     let definitions = definitions(file, text);
@@ -277,6 +284,7 @@ fn check_rule_set(rules: &[(Rule, usize)], errors: &mut ErrorCollector<'_>) {
                 format!("more than {RULES_MAX} rules: join some with wildcards"),
             );
         }
+
         if let Some(earlier) = first.get(rule.name.as_str()) {
             let line = errors.line(*earlier);
             errors.add(
@@ -371,6 +379,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
             );
             (pattern, self.parse_condition(), None)
         };
+
         let repeat_ms = self.optional("repeat", parse_duration_ms);
         let channels = "[\"console\", \"whatsapp\"]";
         let notify = self.parse_names("notify", channels, "channel", &Channel::BY_NAME);
@@ -410,6 +419,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         rule.definition.keep_firing_for_ms = clear_for_ms;
         rule.set_label("severity", severity.as_str()).ok()?;
         self.optional("summary", |text| rule.set_annotation("summary", text));
+
         let interval_ms = interval_ms.unwrap_or(INTERVAL_MS_DEFAULT);
         Some(RuleGroup {
             name: name.to_owned(),
@@ -501,6 +511,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
                 "a rule has either 'average' or 'increase': write two rules",
             );
         }
+
         let field = self.optional("field", |text| {
             if text.is_empty() {
                 Err("'field' needs a name: write field = \"fs_used_percent\"".to_owned())
@@ -516,6 +527,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
                 "'increase' needs a number: write fire = \"> 2\"",
             );
         }
+
         if average.is_some() && !is_number {
             self.error_at("average", "'average' needs a number: write fire = \"> 80\"");
         }
@@ -523,6 +535,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         if let Some(text) = overlap_error(&fire, &clear) {
             self.error_at("clear", text);
         }
+
         let field = field.unwrap_or_else(|| VALUE.to_owned());
         let window = increase.or(average);
         Some(ValueCondition {
@@ -552,6 +565,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
             self.errors.add(value.span().start, text);
             return None;
         };
+
         let mut names = Vec::new();
         for entry in entries.iter() {
             let name = match entry.get_ref().as_str() {

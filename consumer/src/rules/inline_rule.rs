@@ -47,6 +47,7 @@ impl InlineRule {
             }
             _ => return Err("begin with a comparison, as in \"> 90 for 2m clear < 80\"".to_owned()),
         }
+
         let mut seen = BTreeSet::new();
         while let Some(word) = words.next() {
             let Some((_, example)) = KEYWORDS.iter().find(|(name, _)| *name == word) else {
@@ -59,6 +60,7 @@ impl InlineRule {
             if words.peek().is_none() {
                 return Err(format!("'{word}' needs a value: write {example}"));
             }
+
             match word {
                 "clear" => rule.clear = Some(parse_predicate(&take_comparison(&mut words))?),
                 "for" => rule.for_ms = take_duration(&mut words)?,
@@ -78,6 +80,7 @@ impl InlineRule {
         if let Some(error) = overlap_error(&fire, &clear) {
             return Err(error);
         }
+
         let for_ms = self.for_ms;
         let clear_for_ms = 0;
         let window = self.window_ms.map(WindowFunction::Increase);

@@ -136,6 +136,7 @@ pub fn parse(container: &Container, labels: &BTreeMap<String, String>) -> LabelR
             .map_err(|error| add_error("notify", error))
             .ok()
     });
+
     for (label, text) in labels {
         let Some(label) = label.strip_prefix(PREFIX) else {
             continue;
@@ -143,6 +144,7 @@ pub fn parse(container: &Container, labels: &BTreeMap<String, String>) -> LabelR
         if matches!(label, "severity" | "notify") {
             continue;
         }
+
         let aspect = label.split('.').next().unwrap_or_default();
         match parse_rule(container, label, text) {
             Ok(rule) => {
@@ -192,6 +194,7 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
         };
         return Err(format!("{aspect} has no field '{field}': {hint}"));
     }
+
     // These are the spellings of false in YAML 1.1. Some versions of Compose replace one with another.
     if ["off", "false", "no", "n"]
         .iter()
@@ -199,6 +202,7 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
     {
         return Ok(None);
     }
+
     let with_label_text = |error: String| format!("'{text}': {error}");
     let (condition, repeat_ms) = match aspect {
         ABSENT => {
@@ -227,6 +231,7 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
                     "'in' applies only to restarts: leave it out".to_owned(),
                 ));
             }
+
             let default_window = WindowFunction::Increase(RESTARTS_WINDOW_MS);
             let window = (aspect == RESTARTS).then(|| condition.window.unwrap_or(default_window));
             (
@@ -238,6 +243,7 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
             )
         }
     };
+
     let metric = if matches!(aspect, HEALTH | ABSENT) {
         STATE
     } else {
@@ -274,6 +280,7 @@ fn state_condition(aspect: &str, inline: &InlineRule) -> Result<Condition, Strin
     let Some(word) = &inline.word else {
         return Err(format!("write a word, as in {example}"));
     };
+
     let valid: &[&str] = if aspect == STATE {
         &STATES
     } else {
@@ -292,6 +299,7 @@ fn state_condition(aspect: &str, inline: &InlineRule) -> Result<Condition, Strin
             "'clear' and 'in' apply only to numbers: write {example}"
         ));
     }
+
     let number = |comparison, limit| Predicate::Number(Threshold { comparison, limit });
     let (field, fire) = match (aspect, word.as_str()) {
         (STATE, "failed") => ("failed", number(Comparison::Equal, 1.0)),
@@ -507,6 +515,7 @@ mod tests {
             (parsed.rules.len(), parsed.overridden.contains("health")),
             (0, true)
         );
+
         for text in [" OFF", "False", "false", "no", "N"] {
             let parsed = parse_one("pids", text);
             assert!(
@@ -514,6 +523,7 @@ mod tests {
                 "{text}"
             );
         }
+
         let container = Container::new("p", "web");
         let labels = [
             ("memory", "> 90"),

@@ -71,12 +71,14 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
         );
         Vec::new()
     });
+
     if documents.len() > 1 {
         parser.add_error(
             None,
             "the file has several YAML documents: write one list of groups",
         );
     }
+
     let mut rules = RuleSet::default();
     let mut names = HashSet::new();
     for group in documents.into_iter().filter_map(|it| it.groups).flatten() {
@@ -86,6 +88,7 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
                 "each group of a file needs a name of its own",
             );
         }
+
         let interval_ms = parser.duration_ms(group.interval.as_ref());
         if let Some(interval) = group
             .interval
@@ -96,6 +99,7 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
                 "the interval must be at least 1s",
             );
         }
+
         let group_rules = group.rules.iter().flatten();
         rules.add_group(RuleGroup {
             name: group.name.value,
@@ -200,11 +204,13 @@ impl FileParser<'_> {
             ("", name) => QueryRule::new(name, false, &expr.value),
             _ => Err("a rule has either 'alert' or 'record': write two rules".to_owned()),
         };
+
         let mut rule = rule
             .map_err(|error| self.add_error(Some(expr.referenced), error))
             .ok()?;
         rule.definition.for_ms = for_ms;
         rule.definition.keep_firing_for_ms = keep_firing_for_ms;
+
         let labels = group_labels
             .into_iter()
             .chain(labels)

@@ -121,6 +121,7 @@ impl QueryRule {
         if !query.has_values_over_time() {
             return Err("the expression must return an instant vector or a number".to_owned());
         }
+
         let name = name.to_owned();
         let expr = expr.trim().to_owned();
         let alert_id = is_alerting.then(String::new);
@@ -145,6 +146,7 @@ impl QueryRule {
                 series::LABELS_BYTES_MAX
             ));
         }
+
         let template = Template::parse(if self.definition.alert_id.is_some() {
             text
         } else {
@@ -189,6 +191,7 @@ impl QueryRule {
                 ALERTS_MAX
             },
         )?;
+
         let rule_id = self.definition.alert_id.clone().unwrap_or_default();
         let mut active = BTreeMap::new();
 
@@ -229,6 +232,7 @@ impl QueryRule {
                 return Err(duplicate_error(&details.labels));
             }
         }
+
         Ok(RuleEvaluation {
             rule_id,
             at_ms,
@@ -254,6 +258,7 @@ impl QueryRule {
                 usize::MAX
             },
         )?;
+
         let mut samples = BTreeMap::new();
         for QuerySample { labels, value, .. } in result {
             let set = |labels: Labels, (name, _): &(String, _)| {
@@ -356,6 +361,7 @@ pub(crate) fn limit_alerts(result: &mut Vec<QuerySample>) -> Result<(), String> 
         }
         ranked.sort_by_key(|(rank, _)| *rank);
     }
+
     result.extend(
         ranked
             .into_iter()
@@ -416,6 +422,7 @@ impl RuleSet {
                     .with(NAME, &format!("{ordinal} {}", rule.definition.name));
                 rule.definition.alert_id = series::parts(&series::series_topic(&identity))
                     .map(|[.., hash]| hash.to_owned());
+
                 let new = rule.alerting_rule();
                 if new
                     .as_ref()

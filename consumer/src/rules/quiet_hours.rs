@@ -101,6 +101,7 @@ mod tests {
         // In winter, local time is one hour ahead of UTC.
         assert!(!is_suppressed("2026-11-26T20:59:59Z") && is_suppressed("2026-11-26T21:00:00Z"));
         assert!(is_suppressed("2026-11-27T05:59:59Z") && !is_suppressed("2026-11-27T06:00:00Z"));
+
         // The quiet hours must follow daylight saving time. In summer, local time is two hours ahead of UTC.
         assert!(is_suppressed("2026-07-01T20:00:00Z") && !is_suppressed("2026-07-02T05:00:00Z"));
         for evening in ["2026-11-26T21:00:00Z", "2026-11-27T05:59:59Z"] {
@@ -110,6 +111,7 @@ mod tests {
                 Some(morning)
             );
         }
+
         assert_eq!(
             night.until_ms(Severity::Warning, unix_ms("2026-11-26T20:00:00Z")),
             None

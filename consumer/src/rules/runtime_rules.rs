@@ -63,6 +63,7 @@ impl RuntimeRule {
             r#for,
             severity,
         };
+
         let text =
             toml::to_string(&RulesFile { rule: [table] }).map_err(|error| error.to_string())?;
         let rules = file::parse(Path::new(rule), &text).map_err(|errors| errors.to_string())?;
@@ -95,10 +96,12 @@ mod tests {
             ("shop-orders", Severity::Critical)
         );
         assert_eq!(rule.pattern.as_str(), "metrics/shop/or\"ders");
+
         let Condition::Value(condition) = rule.condition else {
             panic!("{rule:?}")
         };
         assert_eq!(condition.for_ms, 300_000);
+
         let invalid = RuntimeRule {
             fire: "about 100".to_owned(),
             ..added

@@ -175,6 +175,7 @@ impl AlertInstanceState {
         if self.removed_ms > 0 {
             self.removed_ms = self.removed_ms.saturating_add_signed(by_ms).max(1);
         }
+
         if let AlertPhase::Firing {
             since_ms,
             notified_ms,
@@ -214,6 +215,7 @@ impl AlertInstanceState {
         let max_gap_ms = self.max_gap_ms(condition.for_ms.max(condition.clear_for_ms));
         // A frozen clock is treated as if it were set back by the time between the two arrivals.
         let was_set_back = at_ms < self.sample_ms || (at_ms == self.sample_ms && !delayed);
+
         // Delayed samples arrive in quick succession although they were measured far apart. So for these
         // samples, a jump in the timestamps does not mean that the clock was set forward.
         let was_set_forward = !delayed
@@ -223,6 +225,7 @@ impl AlertInstanceState {
             let before_ms = at_ms.saturating_sub(elapsed_ms);
             self.on_source_clock_jump(before_ms.wrapping_sub(self.sample_ms).cast_signed());
         }
+
         let gap_ms = at_ms.saturating_sub(self.sample_ms);
         self.sample_ms = at_ms;
         gap_ms
@@ -383,6 +386,7 @@ impl<'a> RuleInput<'a> {
                 word @ FieldValue::Text(_) => (sample.value, Some(word)),
             },
         };
+
         let Sample {
             late,
             delayed,
@@ -423,6 +427,7 @@ pub fn on_sample(
         value,
         field_value,
     } = input;
+
     let elapsed_ms = now_ms.saturating_sub(before.last_seen_ms);
     let mut after = AlertInstanceState {
         last_seen_ms: now_ms,
@@ -433,6 +438,7 @@ pub fn on_sample(
     after.missed = 0;
     after.skipped = 0;
     after.absent_ms = 0;
+
     // `event_ms` is the time that a notification shows if this sample fires or resolves the alert. For a delayed sample
     // (`delayed`), it is the time of the measurement instead of the current time.
     let event_ms = if delayed { at_ms.min(now_ms) } else { now_ms };
@@ -446,6 +452,7 @@ pub fn on_sample(
                 // This sample changes nothing, because a newer one was evaluated already.
                 return (after, None);
             }
+
             let gap_ms = after.advance(value_condition, input, elapsed_ms);
             after.value = value;
             if let (Some(window), FieldValue::Number(number)) =
@@ -470,6 +477,7 @@ pub fn on_sample(
                 };
                 field_value = FieldValue::Number(after.value);
             }
+
             let started_ms = after.since_ms(event_ms);
             let step = EvalStep {
                 at_ms,
@@ -526,6 +534,7 @@ pub(crate) fn on_query_result(
         input,
         now_ms,
     );
+
     // `keep_firing_for` means what it does in Prometheus, so it is not extended for a recurring problem.
     after.ended_ms = 0;
     after.missed = if active.is_some() {
@@ -627,6 +636,7 @@ pub fn on_tick(
         }
         (Condition::Value(_) | Condition::Query(_), _) => return unchanged(),
     };
+
     let mut after = AlertInstanceState {
         reminder_pending: false,
         ..before.clone()
@@ -646,6 +656,7 @@ pub fn on_tick(
         notified_ms,
     };
     after.firing_notified |= kind == ChangeKind::Fired;
+
     let value = before.reported_value(rule, now_ms);
     let since_ms = Some(since_ms);
     let change = StateChange {
@@ -676,6 +687,7 @@ fn evaluate_last_value(
     if !before.irregular || is_idle {
         return None;
     }
+
     // The value may have changed while the consumer could not receive samples, so that time does not count.
     let held_ms = before.absent_ms(now_ms, receiving_since_ms);
     let at_ms = before.sample_ms.saturating_add(held_ms);
@@ -686,6 +698,7 @@ fn evaluate_last_value(
         value_condition,
         gap_ms: 0,
     };
+
     let mut after = before.clone();
     let kind = match value_condition.window {
         Some(WindowFunction::Increase(window_ms)) => {
@@ -699,6 +712,7 @@ fn evaluate_last_value(
         }
         _ => None,
     };
+
     after.reminder_pending &= after.is_firing();
     let since_ms = after
         .since_ms(before.last_seen_ms)
@@ -738,6 +752,7 @@ impl EvalStep<'_> {
             clear_for_ms,
             ..
         } = *self.value_condition;
+
         // An increase of 0 does not show a stalled counter until the samples cover the window.
         let is_window_incomplete = matches!(self.value_condition.window, Some(WindowFunction::Increase(window_ms))
             if !state.increase.covers(self.at_ms, window_ms) && self.value_condition.fire.matches(FieldValue::Number(0.0)));
@@ -746,6 +761,7 @@ impl EvalStep<'_> {
         if healthy_ms > RECURRENCE_WINDOW_MS {
             state.ended_ms = 0;
         }
+
         let firing = |first_ms: u64| {
             let since_ms = self
                 .event_ms
@@ -782,6 +798,7 @@ impl EvalStep<'_> {
             }
             phase => (phase, None),
         };
+
         match kind {
             Some(ChangeKind::Fired) if state.ended_ms > 0 => {
                 state.recurrence_clear_ms = 2 * healthy_ms
@@ -792,6 +809,7 @@ impl EvalStep<'_> {
             }
             _ => {}
         }
+
         if !clears || kind == Some(ChangeKind::Resolved) {
             state.clear_since_ms = 0;
         }

@@ -38,6 +38,7 @@ pub fn parse(name: &str, fields: &Value) -> Result<RuleSet, FieldError> {
         }
         keys.push((key, value.clone()));
     }
+
     // A parser of files skips a disabled rule, but this one may be enabled again without being read.
     let is_disabled = fields["enabled"] == false;
     if is_disabled && keys.len() > 2 {
@@ -49,6 +50,7 @@ pub fn parse(name: &str, fields: &Value) -> Result<RuleSet, FieldError> {
                 .collect::<Vec<_>>(),
         )?;
     }
+
     let rules = parse_keys(&keys)?;
     match rules.list.iter().find_map(super::Rule::pattern_error) {
         Some(error) => Err(FieldError::new("match", error)),
@@ -76,6 +78,7 @@ fn parse_keys(keys: &[(&str, Value)]) -> Result<RuleSet, FieldError> {
             .and_then(|line| line.parse::<usize>().ok())
             .unwrap_or_default();
         let reason = parts.nth(1).unwrap_or_default().trim();
+
         // The error for a missing key is on the first line, and quotes the key.
         let quoted = || reason.split('\'').find(|word| file::KEYS.contains(word));
         let key = line
@@ -145,6 +148,7 @@ mod tests {
             parse("cpu-high", &json!({"expr": "up == 0"})).expect("valid"),
         );
         assert_eq!((rules.list.len(), rules.groups.len()), (count, groups + 1));
+
         rules.replace(
             "job-failed",
             parse("job-failed", &json!({"enabled": false})).expect("valid"),

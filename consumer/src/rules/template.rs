@@ -122,6 +122,7 @@ impl Template {
                 "a template must have at most {SOURCE_BYTES_MAX} bytes"
             ));
         }
+
         // The library limits the nesting of blocks, but also recurses for each `else if`.
         let actions = source
             .split("{{")
@@ -138,11 +139,13 @@ impl Template {
             prepare_list(&mut tree, 0)?;
             compiled = compiled.add_parse_tree(NAME, tree);
         }
+
         for (name, function) in FUNCTIONS {
             compiled = compiled.func(name, move |args| {
                 function(args).ok_or_else(|| argument_error(name, args))
             });
         }
+
         Ok(Self {
             source: source.to_owned(),
             compiled: Some(Arc::new(compiled)),
@@ -174,6 +177,7 @@ impl Template {
             }
             compiled
         });
+
         TemplateExpander {
             source: &self.source,
             compiled,
@@ -538,10 +542,12 @@ fn significant(value: f64) -> String {
             .parse(r#"{{printf "%.4g" .}}"#)
             .ok()
     });
+
     // The library spells the infinities as Rust does.
     if value.is_infinite() {
         return if value > 0.0 { "+Inf" } else { "-Inf" }.to_owned();
     }
+
     FORMAT
         .as_ref()
         .and_then(|it| it.execute_to_string(&Value::Float(value)).ok())
@@ -716,6 +722,7 @@ mod tests {
         for source in [branches(99), calls(50)] {
             assert_eq!(expand(&source).as_deref(), Ok("1"));
         }
+
         for source in [branches(2400), calls(51)] {
             assert!(
                 expand(&source)

@@ -69,6 +69,7 @@ impl MainLoop {
             }
             ConsumerEvent::Rejected(_) => false,
         };
+
         if needs_lease && !(self.can_evaluate() && self.buffered.is_empty()) {
             self.buffered.push_back(event);
             return Ok(());
@@ -97,17 +98,20 @@ impl MainLoop {
         if self.uptime() < WARM_UP {
             return;
         }
+
         self.progress.set_error(FailureSource::Startup, None);
         let is_full = self.engine.is_full();
         let full = "the brokers do not store the records of alerts: is a disk full or failing?";
         self.progress
             .set_error(FailureSource::Engine, is_full.then(|| full.to_owned()));
+
         let ticks = &mut self.activity.connected_ticks;
         *ticks = ticks.map(|ticks| ticks.saturating_add(1));
         let is_new_connection = *ticks == Some(ESTABLISHED_TICKS);
         if is_new_connection {
             self.progress.set_error(FailureSource::Subscription, None);
         }
+
         let has_evaluated = std::mem::take(&mut self.activity.has_evaluated);
         if has_evaluated {
             self.progress.mark_evaluated();

@@ -25,6 +25,7 @@ impl MainLoop {
         if !self.can_evaluate() {
             return;
         }
+
         // A consumer without state has no lease records that would show progress while no samples arrive.
         self.activity.has_evaluated |= self.lease_task.is_none() && self.activity.is_established();
         // Consumers that share the work by patterns must not all report the same broker.
@@ -78,6 +79,7 @@ pub(super) async fn poll(
             client = None;
             config.brokers.rotate_left(1);
         }
+
         progress.set_error(FailureSource::Cluster, error);
         if is_refused {
             tokio::time::sleep(LOGIN_BACKOFF).await;

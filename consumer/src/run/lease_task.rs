@@ -78,6 +78,7 @@ impl MainLoop {
                 .sort_by_key(|warning| !warning.is_error);
             status.rule_warnings.truncate(WARNINGS_MAX);
         }
+
         let uptime = self.uptime();
         let is_due = self
             .logged_status
@@ -90,6 +91,7 @@ impl MainLoop {
             info!("{status}");
             self.logged_status = Some((status.clone(), uptime));
         }
+
         let Some(task) = &self.lease_task else { return };
         task.status_tx.send_if_modified(|before| {
             let has_changed = before.mutes != status.mutes
@@ -204,6 +206,7 @@ impl MainLoop {
                 self.args.id
             );
         }
+
         match lease_status {
             // It is not known yet which consumer holds the lease. Pending notifications are sent anyway, because they
             // may be urgent. If the brokers are down, any other consumer's lease has expired by now, so they are not
@@ -232,11 +235,13 @@ impl MainLoop {
             }
             _ => {}
         }
+
         self.update_group_runner();
         let is_active = self.group_runner.is_some();
         self.settings
             .is_active
             .send_if_modified(|it| std::mem::replace(it, is_active) != is_active);
+
         let can_evaluate = self.can_evaluate();
         if can_evaluate != std::mem::replace(&mut self.is_evaluating, can_evaluate) && is_subscribed
         {

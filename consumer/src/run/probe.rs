@@ -61,6 +61,7 @@ impl PartitionProbe {
                 Err(error) => return self.on_error(&error, "the partitions cannot be listed"),
             }
         }
+
         let ids = &self.topic_ids;
         let partitioner = Partitioner::new(u32::try_from(ids.len()).ok()?.max(1));
         for &PartitionInfo { id, end, .. } in partitions {
@@ -75,6 +76,7 @@ impl PartitionProbe {
             if Duration::from_millis(now_ms - last_end.1) < self.idle_max {
                 continue;
             }
+
             let mut keys = (0..=u16::MAX).map(|number| number.to_string());
             let key = keys.find(|key| partitioner.route(key.as_bytes()) == id)?;
             if let Err(error) = client.produce(topic.as_str(), key.as_bytes(), b"").await {

@@ -33,6 +33,7 @@ const RESTART_BACKOFF: Duration = Duration::from_secs(3);
 pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
     const RUNTIME_ERROR: &str =
         "cannot start the runtime: are threads or file descriptors used up?";
+
     file_mode::set_private_umask();
     let clock = SystemClock::shared();
     let progress = EvalProgress::new(Arc::clone(&clock));
@@ -66,11 +67,13 @@ pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
             error!("{error}. No rules are evaluated; retrying every {RESTART_BACKOFF:?}");
             logged_error = error;
         }
+
         let pause = async { tokio::time::timeout(RESTART_BACKOFF, signals.next()).await };
         if let Ok(Some(code)) = runtime.block_on(pause) {
             break Ok(code);
         }
     };
+
     // Tasks that are still waiting, for example for name resolution, must not delay the exit.
     runtime.shutdown_background();
     result

@@ -93,6 +93,7 @@ impl ReplyPoller {
             if is_active.wait_for(|it| *it).await.is_err() {
                 return;
             }
+
             let result = self.poll().await;
             match (&result, std::mem::replace(&mut is_failing, result.is_err())) {
                 (Err(error), false) => warn!(%error, "replies on WhatsApp cannot be read"),
@@ -120,6 +121,7 @@ impl ReplyPoller {
             self.stored = Some((executed, at));
             return Ok(());
         }
+
         // A list that lacks a recent message for a moment must not make that message new again.
         let mut sids = listed.clone();
         sids.extend(
@@ -128,6 +130,7 @@ impl ReplyPoller {
                 .take(InboundMessage::LISTED_MAX)
                 .cloned(),
         );
+
         let payload = serde_json::to_vec(&ListedReplies { sids: sids.clone() })?;
         self.pool
             .produce(&self.topic, self.topic.as_bytes(), &payload)
@@ -168,6 +171,7 @@ impl ReplyPoller {
                 text.await.unwrap_or_default()
             }
         };
+
         if let Err(error) = self
             .twilio
             .send(&message.from, &MessageContent::Body(text))

@@ -114,6 +114,7 @@ impl MainLoop {
                 slow_permits: Semaphore::new(1),
                 evaluations: sender,
             });
+
             let tasks = (0..shared.groups.len())
                 .map(|index| Arc::clone(&shared).run_group(index))
                 .collect();
@@ -202,6 +203,7 @@ impl RunnerState {
                 sleep(RETRY_DELAY).await;
                 continue;
             };
+
             let due_ms = now_ms.saturating_sub(DELAY_MS + group.query_offset_ms);
             let at_ms = due_ms - due_ms % group.interval_ms;
             // Another broker's clock may be a little behind. A larger step back is a correction of the clock.
@@ -223,6 +225,7 @@ impl RunnerState {
                                 .await
                         }
                     };
+
                     status
                         .seconds
                         .push((self.clock.monotonic_us() - start_us) as f64 / 1e6);
@@ -231,6 +234,7 @@ impl RunnerState {
                     }
                     self.set_health((index, position), result.err());
                 }
+
                 let is_due = published_ms.abs_diff(at_ms) >= REPUBLISH_MS;
                 if is_due && self.publish(&topic, &group.definition(self.version)).await {
                     published_ms = at_ms;
@@ -239,6 +243,7 @@ impl RunnerState {
                 last_ms = at_ms;
                 is_slow = self.clock.monotonic_ms() - start_ms > SLOW_GROUP_MS;
             }
+
             drop(permits);
             let elapsed_ms = self.clock.monotonic_ms() - start_ms;
             sleep(Duration::from_millis(
@@ -268,6 +273,7 @@ impl RunnerState {
                 return Ok(());
             }
         }
+
         let mut result = self
             .pool
             .query(&rule.definition.expr, at_ms..=at_ms, 1)
@@ -281,6 +287,7 @@ impl RunnerState {
         let groups = self.groups.clone();
         let rule = rule.clone();
         let evaluate = move || rule.evaluate(&groups[group_index], at_ms, &result, &budget);
+
         // An idle consumer needs no further thread.
         let evaluation = if has_alerts {
             tokio::task::spawn_blocking(evaluate)
@@ -324,6 +331,7 @@ impl RunnerState {
         for (field, value) in samples.iter().chain(ended) {
             writer.push(field, value);
         }
+
         let topic = series::rules_topic(&group.name);
         for payload in writer.finish().1 {
             self.pool
@@ -350,6 +358,7 @@ impl RunnerState {
             (Some(_), None) => info!(rule, "the rule is evaluated again"),
             _ => {}
         }
+
         let count = if health.error.is_some() == error.is_some() {
             health.count.saturating_add(1)
         } else {

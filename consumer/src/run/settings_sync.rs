@@ -122,6 +122,7 @@ impl EffectiveSettings {
                 ),
             }
         }
+
         let mut previous = std::mem::take(&mut self.channels);
         let mut take_running = |name: &str, revision| {
             previous
@@ -134,6 +135,7 @@ impl EffectiveSettings {
         for own in self.own_channels.iter().filter(|own| !is_replaced(own)) {
             channels.push(take_running(&own.name, 0).unwrap_or_else(|| self.start(own.clone(), 0)));
         }
+
         for view in &self.stored.channels {
             let ConsumerContext { args, clock, .. } = &self.context;
             let start = || {
@@ -147,6 +149,7 @@ impl EffectiveSettings {
                 }
             }
         }
+
         self.channels = channels;
         self.errors = errors;
         self.report.send_replace(self.build_report());
@@ -183,6 +186,7 @@ impl EffectiveSettings {
             let poller = ReplyPoller::new(&self.context, twilio.clone(), self.replies.clone());
             tasks.spawn(poller.run(self.is_active.subscribe()));
         }
+
         let sender =
             NotificationSender::new(&args.id, notifier, self.policy.clone(), Arc::clone(clock));
         tasks.spawn(sender.with_ui_url(ui_url).run(queue, self.events.clone()));
@@ -226,6 +230,7 @@ impl EffectiveSettings {
                     json!({ "type": notifier.channel(), "to": to.join(", ") }),
                 )
             });
+
         let mut definitions = self.own_rules.definitions.clone();
         for group in &self.own_rules.groups {
             for rule in group
@@ -240,6 +245,7 @@ impl EffectiveSettings {
                     .or_insert_with(|| (group.file.clone(), fields));
             }
         }
+
         let mut bytes = 0;
         let rules = definitions.into_iter().map(|(name, (file, fields))| {
             bytes += fields.to_string().len();
@@ -253,6 +259,7 @@ impl EffectiveSettings {
                 },
             )
         });
+
         let with_stored = |kind: SettingKind, own: Vec<SettingView>, stored: &[SettingView]| {
             let applied = stored.iter().map(
                 |SettingView {
@@ -273,6 +280,7 @@ impl EffectiveSettings {
                 own.into_iter().chain(applied).collect(),
             )
         };
+
         let settings = [
             with_stored(
                 SettingKind::Channels,
@@ -331,6 +339,7 @@ impl SettingsPoller {
                 }
                 due = Instant::now() + interval;
             }
+
             if let Err(error) = self.publish().await {
                 debug!(%error, "cannot store the list of channels and rules");
                 self.client = None;

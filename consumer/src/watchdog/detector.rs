@@ -54,6 +54,7 @@ impl OutageDetector {
         if gap_ms >= PAUSE_MS.min(self.timeout_ms) {
             self.resumed_ms = None;
         }
+
         self.resumed_ms = self.resumed_ms.or(new_ms);
         self.last_ms = new_ms.unwrap_or(self.last_ms);
         let is_steady = self

@@ -112,6 +112,7 @@ fn start_thread(
         outbox: WatchdogOutbox::default(),
         in_flight: HashSet::new(),
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -143,6 +144,7 @@ impl Watchdog {
         self.add_senders();
         let (stored_tx, mut stored) = mpsc::channel(1);
         let (outbox_tx, outbox_rx) = watch::channel(WatchdogOutbox::default());
+
         // An invalid id is reported like every other invalid setting, and must not become a path.
         if self.args.persistent && check_client_id(self.args.id.as_bytes()).is_ok() {
             let path = state_file::watchdog_path(&self.args.offsets_dir, &self.args.id);
@@ -153,6 +155,7 @@ impl Watchdog {
             if let Ok(Some(channels)) = tokio::time::timeout(LOAD_TIMEOUT, stored.recv()).await {
                 self.set_stored_channels(channels);
             }
+
             let content = load(path.clone()).await.unwrap_or_default();
             if has_other_version(&content) {
                 error!(
@@ -166,6 +169,7 @@ impl Watchdog {
                 tokio::spawn(save(path, outbox_rx));
             }
         }
+
         let is_down = self.outbox.firing().is_some();
         let mut detector = OutageDetector::new(self.args.watchdog_timeout, started_ms, is_down);
         let mut check = tokio::time::interval(CHECK_INTERVAL);
@@ -181,6 +185,7 @@ impl Watchdog {
                 Some(event) = events.recv() => self.on_delivery_event(event),
                 Some(channels) = stored.recv() => self.set_stored_channels(channels),
             }
+
             self.dispatch();
             if *outbox_tx.borrow() != self.outbox {
                 outbox_tx.send_replace(self.outbox.clone());
@@ -224,6 +229,7 @@ impl Watchdog {
         let stored = stored_channels
             .iter()
             .flat_map(|it| ChannelClient::stored(args, it, policy, clock));
+
         for ChannelClient {
             notifier, ui_url, ..
         } in own.chain(stored).collect::<Vec<_>>()
@@ -234,6 +240,7 @@ impl Watchdog {
             if destinations.is_empty() {
                 continue;
             }
+
             let (requests, queue) = mpsc::channel(NOTIFICATIONS_MAX);
             self.senders
                 .extend(destinations.into_iter().map(|to| (to, requests.clone())));
@@ -256,11 +263,13 @@ impl Watchdog {
             self.has_invalid_channels = !errors.is_empty();
             self.add_senders();
         }
+
         let Some(alert) = self.build_alert(transition) else {
             return;
         };
         self.outbox
             .push(&alert, &self.destinations(), &self.args.id);
+
         let output = self.args.output;
         // A blocked standard output may be the very reason for the notification.
         spawn_blocking(move || {
@@ -282,6 +291,7 @@ impl Watchdog {
                 ..firing
             });
         };
+
         let (source, cause) = self.progress.cause();
         let rule = if source == FailureSource::Cluster {
             "majority-lost"

@@ -50,6 +50,7 @@ impl WatchdogOutbox {
                 self.remove(opposite);
                 continue;
             }
+
             self.last_id += 1;
             let notification =
                 PendingNotification::new(self.last_id, destination.clone(), alert.clone());

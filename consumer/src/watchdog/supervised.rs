@@ -94,6 +94,7 @@ fn receive_reports(socket: &UnixDatagram, progress: &EvalProgress) {
         else {
             continue;
         };
+
         progress.mark_tick();
         progress.replace_errors(source, cause);
         if has_evaluated || uptime_ms >= STABLE_AFTER_MS {

@@ -28,6 +28,7 @@ async fn publish(broker: &FakeBroker, first: u64, records: &[(&str, &str)]) -> V
             })
             .expect("capacity");
     }
+
     drop(alert_events);
     let published = async {
         publish_alert_events(config, first, SystemClock::shared(), queue, done_tx).await;
@@ -49,6 +50,7 @@ async fn a_busy_broker_does_not_reorder_the_events_of_an_alert() {
         ("alerts/hot/a", "firing"),
     ];
     assert_eq!(publish(&broker, 1, &records).await, [1, 2, 3, 4]);
+
     let log = broker.lock();
     let payloads_of = |topic: &str| {
         let payloads_of = log.partitions[0]

@@ -133,6 +133,7 @@ async fn each_webhook_gets_the_format_of_its_service() {
         .respond_with(ResponseTemplate::new(200))
         .mount(&server)
         .await;
+
     let base_url = server.uri();
     let room = "_matrix/client/v3/rooms/!r:h/send/m.room.message";
     let urls = format!(
@@ -145,17 +146,20 @@ async fn each_webhook_gets_the_format_of_its_service() {
         .map(|it| it.display_name())
         .collect();
     assert_eq!(names, ["127.0.0.1", "127.0.0.1 2", "127.0.0.1 3"]);
+
     for notifier in notifiers {
         let to = notifier.destinations().remove(0);
         let events = send(notifier, new_notification(7, to), false).await;
         assert_eq!(events, [DELIVERED]);
     }
+
     let requests = received_requests(&server).await;
     let body = |n: usize| requests[n].body_json::<serde_json::Value>().expect("JSON");
     assert_eq!(
         (requests[0].url.path(), &body(0)["chat_id"]),
         ("/bot7/sendMessage", &"9".into())
     );
+
     // The URL ends with the idempotency key, which Matrix uses as the transaction id to drop retries.
     let transaction_id = "c1-7%202026-11-21T02:52:12Z";
     assert_eq!(requests[1].url.path(), format!("/{room}/{transaction_id}"));
@@ -172,6 +176,7 @@ async fn a_dead_letter_is_resent_to_its_own_webhook() {
     let server = webhook_server(vec![]).await;
     let dir = tempfile::tempdir().expect("a directory");
     let notifiers = webhooks(&format!("{0}/first {0}/second", server.uri()), None);
+
     // The last webhook is no longer configured, so the first one is used instead.
     let dead_letters = ["127.0.0.1 2", "127.0.0.1", "removed.example"].map(|to| {
         dead_letter(new_notification(
@@ -189,6 +194,7 @@ async fn a_dead_letter_is_resent_to_its_own_webhook() {
     )
     .await;
     assert_eq!(failed.expect("sent"), 0);
+
     let requests = received_requests(&server).await;
     let paths: Vec<_> = requests.iter().map(|request| request.url.path()).collect();
     assert_eq!(paths, ["/second", "/first", "/first"]);
@@ -206,6 +212,7 @@ async fn a_notification_is_one_post_with_its_alerts_and_an_idempotency_key() {
         "c1-7 2026-11-21T02:52:12Z"
     );
     assert_eq!(requests[0].headers["content-type"], "application/json");
+
     let body: Value = serde_json::from_slice(&requests[0].body).expect("JSON");
     assert_eq!(body["alerts"].as_array().map(Vec::len), Some(2));
     assert_eq!(
@@ -242,6 +249,7 @@ async fn transient_errors_are_retried_with_the_same_key_and_permanent_ones_are_n
             requests[1].headers["idempotency-key"]
         );
     }
+
     let server = webhook_server(vec![ResponseTemplate::new(404)]).await;
     let events = send_webhook(&server).await;
     let reason = failure_reason(&events, 7);
@@ -264,6 +272,7 @@ async fn a_timeout_or_a_crash_resends_with_the_same_key() {
         true,
     )
     .await;
+
     let requests = received_requests(&server).await;
     let keys: Vec<_> = requests
         .iter()
@@ -316,6 +325,7 @@ async fn notifications_behind_an_open_breaker_are_reported_as_delayed_and_expire
         ..new_notification(8, webhook_destination())
     };
     other.alert.rule = "third".to_owned();
+
     let notifications = vec![new_notification(7, webhook_destination()), other];
     let events = send_all(webhook(&server.uri(), None), policy, notifications, false).await;
     let delayed = |id| DeliveryEvent::Delayed {
@@ -328,6 +338,7 @@ async fn notifications_behind_an_open_breaker_are_reported_as_delayed_and_expire
         reason: reason.to_owned(),
     };
     assert_eq!(events.len(), 4, "{events:?}");
+
     for event in [delayed(7), delayed(8), failed(7), failed(8)] {
         assert!(events.contains(&event), "{event:?}: {events:?}");
     }
@@ -411,6 +422,7 @@ async fn a_delayed_notification_has_the_current_state() {
         },
         new(10, third_resolved),
     ];
+
     let events = send_all(webhook(&server.uri(), None), policy, notifications, false).await;
     let sent = received_requests(&server).await.into_iter().map(|request| {
         let body: Value = serde_json::from_slice(&request.body).expect("JSON");
@@ -426,6 +438,7 @@ async fn a_delayed_notification_has_the_current_state() {
             .all(|rules| *rules == [remaining_rule.clone()] || *rules == ["fourth"]),
         "{sent:?}"
     );
+
     let changed: Vec<_> = events
         .iter()
         .filter_map(|event| match event {
@@ -434,6 +447,7 @@ async fn a_delayed_notification_has_the_current_state() {
         })
         .collect();
     assert_eq!(changed, [(7, 1), (9, 1), (8, 0), (10, 0)]);
+
     let done = |id| {
         events.contains(&DeliveryEvent::Delivered {
             id,
@@ -486,6 +500,7 @@ async fn an_email_has_one_recipient_a_subject_and_a_message_id() {
     assert_eq!(events, [SENT], "sent, not delivered");
     let mails = server.mails();
     assert_eq!(mails.len(), 1);
+
     for part in [
         "RCPT TO:<anna@example.org>",
         "To: anna@example.org",
@@ -494,11 +509,13 @@ async fn an_email_has_one_recipient_a_subject_and_a_message_id() {
     ] {
         assert!(mails[0].contains(part), "{part}: {}", mails[0]);
     }
+
     assert!(!mails[0].contains("ben"), "{}", mails[0]);
     assert_eq!(
         header(&mails[0], "Message-ID"),
         "Message-ID: <c1-7-2026-11-21T02-52-12Z@aklight>"
     );
+
     let subject = header(&mails[0], "Subject");
     assert_eq!(
         subject,
@@ -528,6 +545,7 @@ async fn a_rejected_recipient_does_not_affect_the_others() {
     else {
         panic!("{events:?}")
     };
+
     assert!(reason.contains("550 5.1.1 no such user"), "{reason}");
     let mails = server.mails();
     assert!(
@@ -544,12 +562,14 @@ async fn smtp_4xx_is_retried_and_5xx_is_permanent() {
     });
     let events = send_email(&server).await;
     assert_eq!(events, [SENT]);
+
     let mails = server.mails();
     assert_eq!(mails.len(), 2);
     assert_eq!(
         header(&mails[0], "Message-ID"),
         header(&mails[1], "Message-ID")
     );
+
     let server = MailServer::start(MailServerConfig {
         responses: vec!["550 like spam"],
         ..Default::default()

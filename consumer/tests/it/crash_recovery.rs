@@ -94,6 +94,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
         .respond_with(slow)
         .mount(&webhook)
         .await;
+
     let uri = server.uri();
     let hook = webhook.uri();
     let extra_env = [
@@ -113,6 +114,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
             .filter(|body| reports(body, banner, word, host))
             .count()
     };
+
     // The test waits until both channels have the notification before it ends the alert. If the alert ended earlier,
     // the consumer would drop the notification.
     let until_sent = async |round: u64| {
@@ -121,6 +123,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
             twilio_count(FIRED, "FIRING", &subject) > 0
         })
         .await;
+
         let alert = (
             format!("metrics/docker/{}/cpu", name(round)),
             "firing".to_owned(),
@@ -134,6 +137,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
             .await
             .expect("the webhook has the alert");
     };
+
     for round in 0..ROUNDS {
         let consumer = ConsumerProcess::register(&broker, dir.path(), &args, &env).await;
         broker.sample(&name(round), now_ms(), 90.0);
@@ -145,6 +149,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
         tokio::time::sleep(Duration::from_millis(next_random(&mut state) % 120)).await;
         lines.extend(consumer.kill());
     }
+
     let last = ConsumerProcess::register(&broker, dir.path(), &args, &env).await;
     until_sent(ROUNDS - 1).await;
     broker.sample(&name(ROUNDS - 1), now_ms(), 50.0);
@@ -169,6 +174,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
         2 * ROUNDS,
         "seed {seed}"
     );
+
     let keys_by_alert = idempotency_keys(&webhook).await;
     for host in &hosts {
         let topic = format!("metrics/docker/{host}/cpu");
@@ -182,6 +188,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
             "seed {seed}, {host} at Twilio: {:#?}",
             bodies.all()
         );
+
         for state in ["firing", "ok"] {
             let keys = keys_by_alert.get(&(topic.clone(), state.to_owned()));
             let keys = keys.map_or(0, BTreeSet::len);
@@ -190,10 +197,12 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
                 "seed {seed}, {topic} {state} at the webhook: {keys_by_alert:#?}"
             );
         }
+
         let on_console = lines
             .iter()
             .filter(|line| line.contains(FIRED) && line.contains(host))
             .count();
+
         // A restarted consumer cannot find out whether its last run printed a line, so it may print
         // the line a second time.
         assert!(
@@ -286,6 +295,7 @@ async fn one_of_two_consumers_is_active_and_the_other_takes_over() {
         "the first consumer reported it: {:?}",
         second.lines()
     );
+
     broker.sample("db", now_ms(), 90.0);
     second.until_line(FIRED).await;
     until("recorded", || {
@@ -332,6 +342,7 @@ async fn absence_that_begins_before_a_takeover_fires() {
         first.wait().1.is_empty(),
         "the absence is not long enough yet"
     );
+
     until("the second takes over", || broker.lock().registrations == 2).await;
     second.until_line("host2 has sent nothing").await;
     until("recorded", || !broker.alert_states("silent").is_empty()).await;
@@ -352,6 +363,7 @@ async fn a_consumer_suspended_past_its_lease_exits_without_notifying() {
     broker.sample("web", now_ms(), 90.0);
     second.until_line(FIRED).await;
     first.signal(Signal::SIGCONT);
+
     let (status, lines, log) = first.wait();
     assert_eq!(status.code(), Some(1), "{log}");
     assert!(
@@ -380,12 +392,14 @@ async fn lose_host(group_wait: &str) {
     if group_wait == "0s" {
         until("Twilio has it", || bodies.count_containing(FIRED) == 1).await;
     }
+
     until("acknowledged", || broker.lock().positions["c1"][&0] == 1).await;
     first.kill();
     let is_lost = group_wait == "0s";
     if is_lost {
         std::fs::remove_file(fixture.first_dir.path().join("c1.offsets")).expect("removed");
     }
+
     until("the second takes over", || broker.lock().registrations == 2).await;
     let status = |status: &str| {
         let log = broker.lock();
@@ -402,6 +416,7 @@ async fn lose_host(group_wait: &str) {
         "--group-wait {group_wait}: {:#?}",
         bodies.all()
     );
+
     broker.sample("web", now_ms(), 91.0);
     broker.sample("web", now_ms(), 50.0);
     until("the resolution is sent", || {
@@ -415,9 +430,11 @@ async fn lose_host(group_wait: &str) {
         bodies.all()
     );
     assert_eq!(second.count(FIRED), 0);
+
     if is_lost {
         return;
     }
+
     // The first consumer is started again with its old state file, which still lists the alert's notification as
     // unsent. It must not send that notification, because the second consumer has already done so.
     let first = fixture.start(&fixture.first_dir);
@@ -459,6 +476,7 @@ async fn pending_notifications_are_sent_after_a_restart_without_a_broker() {
         .respond_with(ResponseTemplate::new(200))
         .mount(&webhook)
         .await;
+
     let offline = FailoverFixture {
         broker: FakeBroker::unreachable(),
         ..fixture

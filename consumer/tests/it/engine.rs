@@ -105,12 +105,14 @@ fn nothing_is_sent_or_acknowledged_before_the_checkpoint() {
     assert_eq!(harness.count_printed(FIRED), 1);
     harness.assert_sent(2, "one message by WhatsApp and one by e-mail");
     assert_eq!(harness.take_statuses("alerts/"), ["firing"]);
+
     harness.engine.on_published(2);
     harness.sample("metrics/docker/web/network", 90.0);
     assert!(
         harness.engine.commit(NOW_MS).is_empty(),
         "acknowledged before all is recorded"
     );
+
     harness.engine.on_published(3);
     let acknowledged = harness.engine.commit(NOW_MS);
     assert_eq!(
@@ -137,6 +139,7 @@ fn pending_notifications_are_sent_after_a_restart() {
         sequence: 1,
         ..first.alert_events.try_recv().expect("one")
     };
+
     // Builds the content that the state file would have had when the consumer was killed.
     let setup = EngineSetup::new(RULES).with_state(|state| {
         let alert = notification.alert.clone();
@@ -147,12 +150,14 @@ fn pending_notifications_are_sent_after_a_restart() {
     });
     let mut second = setup.start(NOW_MS);
     assert_eq!(second.count_printed(FIRED), 1);
+
     let requests = second.take_requests();
     assert!(
         requests.len() == 1 && requests[0].maybe_sent,
         "it is looked up first: {requests:?}"
     );
     assert_eq!(second.take_sequences(), [1], "with its old sequence");
+
     second.confirm(requests[0].notification.id, NOW_MS);
     second.engine.on_published(2);
     second.engine.commit(NOW_MS);
@@ -177,6 +182,7 @@ fn a_failed_checkpoint_still_notifies_and_acknowledges_nothing() {
     harness.sample(CPU, 90.0);
     assert!(harness.engine.commit(NOW_MS).is_empty());
     assert_eq!(harness.count_printed(FIRED), 1);
+
     std::fs::remove_dir(&obstacle).expect("removed");
     harness.engine.on_published(3);
     assert_eq!(
@@ -195,6 +201,7 @@ fn a_late_sample_is_printed_and_only_a_timely_one_notifies() {
     harness.engine.commit(NOW_MS);
     harness.assert_printed("(late sample)");
     assert!(harness.take_requests().is_empty());
+
     harness.feed(CPU, 91.0);
     assert_eq!(harness.take_requests().len(), 2);
     let notified: Vec<_> = harness
@@ -251,6 +258,7 @@ fn reminders_and_absence_checks_pause_while_disconnected() {
         1,
         "no reminder while not connected"
     );
+
     harness.engine.set_receiving_since(Some(NOW_MS));
     harness.tick(NOW_MS + 40_000);
     harness.assert_line_count(2);
@@ -298,6 +306,7 @@ fn an_alert_names_the_field_in_words_and_its_limit_with_a_unit() {
         rule("flow", "network", "value", "> 1000000"),
         rule("restarts", "restarts", "value", "> 2") + "increase = \"10m\"\n",
     ];
+
     let mut harness = TestEngine::new(&rules.concat());
     let mut payload = |metric: &str, fields: &str| {
         let payload =
@@ -312,6 +321,7 @@ fn an_alert_names_the_field_in_words_and_its_limit_with_a_unit() {
     payload("network", r#""rx_errors":4"#);
     harness.sample("metrics/docker/p/restarts", 0.0);
     harness.feed("metrics/docker/p/restarts", 3.0);
+
     for text in [
         "p: used disk space is 100.0 %, limit > 90",
         "p: write rate is 5.0 MB/s, limit > 1.5 MB/s",
@@ -343,6 +353,7 @@ fn a_value_that_hovers_around_the_threshold_fires_once() {
         } else {
             [80.1, 79.9][second as usize / 10 % 2]
         };
+
         // In the first minute, every seventh sample dips below the `fire` limit but stays above the `clear` limit.
         // These dips must not end the alert or make it fire again.
         let value = if second <= 60 && second % 7 == 6 {
@@ -375,11 +386,13 @@ fn disks_are_evaluated_separately_and_duplicate_producer_ids_fire() {
     {
         harness.payload(topic, &full(ts));
     }
+
     for instance in ["p.1", "p.2", "p.1"] {
         let cost = format!("{{\"ts\":{NOW_MS},\"value\":0.1,\"instance\":\"{instance}\"}}");
         harness.payload("metrics/docker/p/cost", &cost);
     }
     harness.engine.commit(NOW_MS);
+
     let printed = harness.printed();
     assert!(
         printed.contains("disk-full: p: used disk space is 95.0 %"),
@@ -404,17 +417,20 @@ fn simultaneous_alerts_are_grouped_and_printed_at_once() {
     harness.engine.commit(NOW_MS);
     harness.assert_line_count(60);
     harness.assert_sent(0, "the messages wait for further alerts");
+
     harness.engine.commit(NOW_MS + 4_999);
     assert!(harness.take_requests().is_empty());
     // The consumer is killed during the group wait. The notifications are not lost, and are sent when they are due.
     let mut harness = harness.restart();
     harness.assert_sent(0, "the messages are not due yet");
+
     harness.engine.commit(NOW_MS + 5_000);
     let requests = harness.take_requests();
     let counts: Vec<_> = requests
         .iter()
         .map(|request| request.notification.alerts().count())
         .collect();
+
     // A notification holds at most 50 alerts, so the 60 alerts need two notifications. Both are sent by WhatsApp and by
     // e-mail.
     assert_eq!(counts, [50, 50, 10, 10]);
@@ -448,6 +464,7 @@ fn clock_jumps_do_not_affect_durations() {
             ["pending", "firing"],
             "{case}"
         );
+
         let shift = |ms: u64| {
             if is_backward {
                 ms - HOUR_MS
@@ -467,6 +484,7 @@ fn clock_jumps_do_not_affect_durations() {
                 .engine
                 .on_clock_jump(if is_backward { -by_ms } else { by_ms });
         }
+
         let mut observed = Vec::new();
         let mut reminders = 0;
         for second in 6..=66 {
@@ -478,15 +496,18 @@ fn clock_jumps_do_not_affect_durations() {
                 let text = |name: &str| record[name].as_str().expect("text").to_owned();
                 observed.push((second, format!("{} {}", text("rule"), text("state"))));
             }
+
             let count = harness.printed().matches("s now").count();
             if std::mem::replace(&mut reminders, count) < count {
                 observed.push((second, "reminder".to_owned()));
             }
         }
+
         let observed: Vec<_> = observed
             .iter()
             .map(|(second, what)| (*second, what.as_str()))
             .collect();
+
         // A restarted consumer counts a topic's absence from the restart, because it could not receive samples before
         // then.
         let absent_at = if restarted { 35 } else { 30 };
@@ -515,6 +536,7 @@ fn the_delivery_status_is_recorded() {
     harness.confirm(whatsapp, NOW_MS);
     harness.accept(mail, NOW_MS);
     harness.engine.commit(NOW_MS);
+
     let records = harness.take_events("deliveries/c1/");
     let statuses_of = |id: u64| {
         statuses(
@@ -541,6 +563,7 @@ fn a_new_absence_rule_counts_from_the_last_sample() {
     harness.sample(CPU, 90.0);
     harness.sample(WEB, 10.0);
     harness.feed("metrics/docker/p/web/state", 1.0);
+
     let firing = |harness: &mut TestEngine, now_ms: u64| {
         harness.tick(now_ms);
         let records = harness.take_events("alerts/silent/");
@@ -557,6 +580,7 @@ fn a_new_absence_rule_counts_from_the_last_sample() {
         "a new rule alone causes no alert"
     );
     assert_eq!(firing(&mut harness, NOW_MS + 30_000), [30.0]);
+
     // The test renames the rule, so that the restarted consumer sees it as a new rule. This must not cause an alert
     // either.
     let rules = rules.replace("silent", "silence");
@@ -589,6 +613,7 @@ fn the_alert_of_a_removed_rule_ends_without_a_notification() {
             ),
             (2, vec!["firing".into()])
         );
+
         let renamed = RULES.replace("\"hot\"", "\"hotter\"");
         if restarted {
             harness = EngineSetup {
@@ -600,6 +625,7 @@ fn the_alert_of_a_removed_rule_ends_without_a_notification() {
         } else {
             harness.engine.replace_rules(parse_rules(&renamed));
         }
+
         harness.engine.set_receiving_since(Some(NOW_MS));
         harness.tick(NOW_MS + 500);
         let record = harness.take_events("alerts/hot/").pop().expect("one");
@@ -633,6 +659,7 @@ fn a_notification_has_the_state_at_the_time_of_sending() {
             }
             now_ms += 100;
             harness.engine.commit(now_ms);
+
             for SendRequest { notification, .. } in harness.take_requests() {
                 assert_eq!(
                     notification.alerts().count(),
@@ -643,6 +670,7 @@ fn a_notification_has_the_state_at_the_time_of_sending() {
                 harness.confirm(notification.id, now_ms);
             }
         }
+
         assert_eq!(observed, expect, "{script}");
         // Each notification that was recorded as queued gets a second record with its final status. So a consumer that
         // takes over does not send the notification again.
@@ -675,11 +703,13 @@ fn a_reminder_is_merged_into_a_pending_notification() {
             .map(|request| request.notification.alert.kind)
             .collect::<Vec<_>>()
     };
+
     harness.sample(CPU, 90.0);
     for second in 1..=5 {
         harness.tick(NOW_MS + second * 1000);
     }
     assert_eq!(take_kinds(&mut harness), [ChangeKind::Fired]);
+
     harness.engine.on_tick(NOW_MS + 6_000);
     harness.sample_at(CPU, NOW_MS + 7_000, 10.0);
     harness.engine.commit(NOW_MS + 12_000);
@@ -702,6 +732,7 @@ fn only_the_final_state_of_a_backlog_is_sent() {
         harness.payload(topic, &payload);
         harness.engine.commit(NOW_MS);
     }
+
     harness.assert_sent(0, "the backlog is not fully read yet");
     harness.feed(CPU, 91.0);
     let requests = harness.take_requests();
@@ -721,10 +752,12 @@ fn only_the_final_state_of_a_backlog_is_sent() {
 #[test]
 fn an_unsent_notification_is_updated_after_a_restart() {
     const DB: &str = "metrics/docker/db/cpu";
+
     let mut harness = TestEngine::grouping(RULES, 5_000);
     harness.sample(CPU, 95.0);
     harness.feed(DB, 95.0);
     harness.assert_sent(0, "the message waits for further alerts");
+
     let later_ms = NOW_MS + 20_000;
     let mut harness = EngineSetup {
         group_wait_ms: 0,
@@ -734,6 +767,7 @@ fn an_unsent_notification_is_updated_after_a_restart() {
     harness.engine.await_backlog();
     harness.engine.commit(later_ms);
     harness.assert_sent(0, "the backlog is read first");
+
     harness.engine.set_backlog(&[(PartitionId(0), Offset(3))]);
     harness.feed_at(CPU, later_ms, 5.0);
     let requests = harness.take_requests();
@@ -741,11 +775,13 @@ fn an_unsent_notification_is_updated_after_a_restart() {
         requests.iter().all(|request| !request.maybe_sent),
         "{requests:?}"
     );
+
     let expect = (
         "hot".to_owned(),
         "db: CPU use is 95.0 %, limit > 80".to_owned(),
     );
     assert_eq!(emailed_texts(&requests), [expect]);
+
     // After this restart, the consumer does not know whether its notifications were sent. So they are resent unchanged,
     // and later changes get notifications of their own.
     let mut harness = harness.stop().start(later_ms);
@@ -755,6 +791,7 @@ fn an_unsent_notification_is_updated_after_a_restart() {
             .iter()
             .all(|request| request.maybe_sent)
     );
+
     harness.feed_at(DB, later_ms, 5.0);
     harness.engine.set_backlog(&[]);
     let expect = (
@@ -769,6 +806,7 @@ fn an_unsent_notification_is_updated_after_a_restart() {
 #[test]
 fn extreme_timestamps_do_not_stop_the_consumer() {
     const TIMES: [u64; 6] = [0, 1, NOW_MS, 1 << 63, u64::MAX - 1, u64::MAX];
+
     let rules = &[
         rule("lasting", "+/cpu", "fire = '> 80'\nfor = '30s'"),
         rule("once", "+/cpu", "fire = '> 80'\nclear_for = '1m'"),
@@ -777,6 +815,7 @@ fn extreme_timestamps_do_not_stop_the_consumer() {
     let mut harness = TestEngine::grouping(&format!("{MEMORY_RULE}{rules}"), 3_000);
     harness.payload("info/docker/p/web", &info(""));
     harness.feed(WEB, 99.0);
+
     let mute = r#"{"action":"mute","rule":"+","match":"metrics/#","until":18446744073709551615}"#;
     harness.payload("actions/alerts", mute);
     let removal = format!(r#"{{"ts":{},"value":0,"id":"abc"}}"#, u64::MAX);

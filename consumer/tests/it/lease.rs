@@ -30,6 +30,7 @@ async fn the_lease_survives_the_move_to_another_partition() {
     for _ in 0..3 {
         assert_eq!(attempt(&mut first).await, Acquired { took_over: false });
     }
+
     broker.lock().lease_partition = 3;
     assert_eq!(attempt(&mut first).await, Acquired { took_over: false });
     first
@@ -40,6 +41,7 @@ async fn the_lease_survives_the_move_to_another_partition() {
         assert_eq!(attempt(&mut second).await, HeldByOther);
         assert_eq!(attempt(&mut first).await, Acquired { took_over: false });
     }
+
     first.release().await.expect("ended");
     for took_over in [true, false] {
         assert_eq!(attempt(&mut second).await, Acquired { took_over });
@@ -56,6 +58,7 @@ async fn a_successor_repeats_the_status_of_its_predecessor_until_it_has_restored
         r#"{"instance":"first","state":"ended","mutes":[{"by":"anna"}]}"#,
         1,
     );
+
     let newest = || {
         broker
             .lock()
@@ -78,6 +81,7 @@ async fn a_successor_repeats_the_status_of_its_predecessor_until_it_has_restored
         assert_eq!(attempt(&mut restarted).await, Acquired { took_over });
         assert_eq!(newest()["mutes"][0]["by"], "anna");
     }
+
     status_tx.send_modify(|status| status.takeovers = 1);
     attempt(&mut restarted).await;
     assert_eq!(newest()["mutes"], serde_json::json!([]));
@@ -96,6 +100,7 @@ async fn renewals_share_a_connection() {
     for _ in 0..3 {
         assert_eq!(attempt(&mut lease).await, Acquired { took_over: false });
     }
+
     lease.release().await.expect("ended");
     assert_eq!(broker.lock().leases().len(), 4);
     assert_eq!(
@@ -121,6 +126,7 @@ async fn a_lease_record_has_the_status_and_is_renewed_on_a_mute() {
     let mute =
         format!(r#"{{"action":"mute","rule":"+","match":"a/#","by":"anna","until":{until_ms}}}"#);
     broker.append("actions/alerts", &mute, 0);
+
     let newest = || {
         let record = broker.lock().leases().last().map(|record| record.text());
         record.and_then(|record| serde_json::from_str::<serde_json::Value>(&record).ok())
@@ -129,6 +135,7 @@ async fn a_lease_record_has_the_status_and_is_renewed_on_a_mute() {
         newest().is_some_and(|record| record["mutes"][0]["by"] == "anna")
     })
     .await;
+
     let record = newest().expect("a lease");
     assert_eq!(
         (&record["hosts"], &record["containers"]),
@@ -139,6 +146,7 @@ async fn a_lease_record_has_the_status_and_is_renewed_on_a_mute() {
         record["rules"].as_u64() > Some(5) && record["channels"][0] == "console",
         "{record}"
     );
+
     consumer.signal(nix::sys::signal::Signal::SIGTERM);
     consumer.wait();
     let record = newest().expect("a lease");
@@ -161,6 +169,7 @@ async fn a_consumer_whose_renewals_are_refused_logs_that_alerting_is_paused() {
         log.contains("alerting paused: cannot renew the lease"),
         "{log}"
     );
+
     broker.sample("web", now_ms(), 5.0);
     broker.lock().refuses_leases = false;
     until("it resumes", || consumer.log().contains("alerting resumed")).await;

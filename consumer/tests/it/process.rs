@@ -51,12 +51,14 @@ async fn a_restarted_consumer_processes_nothing_twice_and_misses_nothing() {
         for _ in 0..25 {
             next = broker.sample("producer1", now_ms(), 5.0) + 1;
         }
+
         consumer.until_line(&format!("(p0@{})", next - 1)).await;
         // The samples above may have arrived while the consumer was still subscribing. It acknowledges such samples
         // only when a later one arrives, so one more is sent.
         next = broker.sample("producer1", now_ms(), 5.0) + 1;
         consumer.until_line(&format!("(p0@{})", next - 1)).await;
         consumer.signal(Signal::SIGTERM);
+
         let (status, printed, log) = consumer.wait();
         assert_eq!(status.code(), Some(0), "round {round}: {log}");
         lines.extend(printed);
@@ -68,6 +70,7 @@ async fn a_restarted_consumer_processes_nothing_twice_and_misses_nothing() {
         // This sample is deliberately stored while no consumer runs. The consumer of the next round must not miss it.
         next = broker.sample("producer2", now_ms(), 6.0) + 1;
     }
+
     let counts = count_by_offset(&lines);
     // Every sample must have been printed except the last one, which was stored after the last consumer had ended.
     assert_eq!(counts.len() as u64, next - 1, "{counts:?}");
@@ -77,6 +80,7 @@ async fn a_restarted_consumer_processes_nothing_twice_and_misses_nothing() {
             .iter()
             .any(|line| line.starts_with("metrics/docker/producer1/cpu 5.0 % (p0@"))
     );
+
     let file = state_file(dir.path());
     assert!(
         file.contains("\ntopic|metrics/docker/producer1/cpu|0|"),
@@ -91,6 +95,7 @@ async fn redelivered_records_are_skipped() {
     for _ in 0..10 {
         broker.sample("producer1", now_ms(), 5.0);
     }
+
     until("the state is written", || has_checkpoint(dir.path(), 10)).await;
     let mut lines = first.kill();
     // The test resets the consumer's position, as if its acknowledgement had been lost. The broker then sends the ten
@@ -99,6 +104,7 @@ async fn redelivered_records_are_skipped() {
         .lock()
         .positions
         .insert("c1".to_owned(), [(0, 0), (1, 0)].into());
+
     let second = ConsumerProcess::start(&broker, dir.path(), &["--samples"], &[]);
     until("acknowledged again", || {
         broker.lock().positions["c1"][&0] == 10
@@ -152,6 +158,7 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
             has_checkpoint(dir.path(), 1)
         })
         .await;
+
         if point != KillPoint::Pending {
             broker.sample("web", t0 + 1000, 91.0);
             until("Twilio has it", || bodies.count_containing(FIRED) == 1).await;
@@ -160,12 +167,14 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
             })
             .await;
         }
+
         if point == KillPoint::Sent {
             until("Twilio's response is stored", || {
                 is_stored("\"sid\":\"SM1\"")
             })
             .await;
         }
+
         let mut lines = first.kill();
 
         let second = start();
@@ -181,6 +190,7 @@ async fn an_alert_fires_once_wherever_the_consumer_is_killed() {
         second.until_line(RESOLVED).await;
         until("recorded", || broker.alert_states("hot").len() >= 3).await;
         second.signal(Signal::SIGTERM);
+
         let (status, printed, log) = second.wait();
         assert_eq!(status.code(), Some(0), "{log}");
         lines.extend(printed);
@@ -222,10 +232,12 @@ async fn sighup_reloads_the_rules_and_an_error_keeps_the_old_ones() {
         consumer.log().contains("did you mean 'fire'?")
     })
     .await;
+
     let t0 = now_ms() - 5000;
     broker.sample("web", t0, 90.0);
     broker.sample("web", t0 + 1000, 90.0);
     consumer.until_line(FIRED).await;
+
     // The rule gets new limits but keeps its name, so it is still firing. The new limits apply from
     // the next sample on.
     std::fs::write(
@@ -297,11 +309,13 @@ async fn invalid_payloads_are_logged_once_per_topic_and_skipped() {
         broker.append("metrics/docker/web/cpu", payload, 0);
         broker.append("metrics/docker/web/memory", payload, 0);
     }
+
     broker.sample("web", now_ms(), 7.0);
     consumer
         .until_line("metrics/docker/web/cpu 7.0 % (p0@10)")
         .await;
     consumer.signal(Signal::SIGINT);
+
     let (status, lines, log) = consumer.wait();
     assert_eq!(status.code(), Some(130));
     assert_eq!(count_by_offset(&lines).len(), 11);
@@ -331,6 +345,7 @@ async fn a_replaced_log_is_detected() {
     for _ in 0..5 {
         broker.sample("web", now_ms(), 7.0);
     }
+
     until("the state is written", || has_checkpoint(dir.path(), 5)).await;
     first.kill();
     // A new fake broker simulates a broker whose data was deleted. Its log begins at offset 0 again, and the consumer
@@ -364,6 +379,7 @@ async fn a_new_partition_is_read_and_a_deleted_one_leaves_the_state_file() {
         .get_mut("c1")
         .expect("registered")
         .remove(&7);
+
     let _second = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
     until("the offset is discarded", || {
         !state_file(dir.path()).contains("\npartition|7|")
@@ -378,12 +394,14 @@ async fn the_end_offset_of_a_leaderless_partition_is_ignored() {
     for n in 0..5 {
         broker.sample("web", now_ms(), f64::from(n));
     }
+
     until("the state is written", || has_checkpoint(dir.path(), 5)).await;
     first.kill();
     // The next consumer connects to another broker. That broker's replica lags, and there is no leader that knows the
     // real end of the log. The consumer must not conclude from the short log that the data was deleted.
     let lagging = FakeBroker::start_ordered();
     lagging.lock().leaderless = true;
+
     let second = ConsumerProcess::start(&lagging, dir.path(), &["--samples"], &[]);
     // The consumer requests the end offsets to find out which records were stored before its start.
     until("registered", || lagging.lock().registrations > 0).await;
@@ -394,6 +412,7 @@ async fn the_end_offset_of_a_leaderless_partition_is_ignored() {
     for n in 0..6 {
         lagging.sample("web", now_ms(), f64::from(n));
     }
+
     second.until_line("web/cpu 5.0 % (p0@5)").await;
     assert_eq!(
         second.count("web/cpu"),
@@ -421,6 +440,7 @@ async fn all_configuration_errors_are_reported_at_once() {
         log.contains("TWILIO_AUTH_TOKEN and TWILIO_FROM_NUMBER and TWILIO_TO_NUMBER"),
         "{log}"
     );
+
     let (status, _, log) =
         ConsumerProcess::start(&broker, dir.path(), &["--patterns", "a/#/b"], &[]).wait();
     assert_eq!(status.code(), Some(2));
@@ -439,6 +459,7 @@ async fn a_webhook_uses_the_proxy_unless_no_proxy_matches() {
             let accept = Mock::given(method("POST")).respond_with(ResponseTemplate::new(204));
             accept.mount(server).await;
         }
+
         let proxy_url = proxy.uri();
         let hook_url = hook.uri();
         let env = [
@@ -456,6 +477,7 @@ async fn a_webhook_uses_the_proxy_unless_no_proxy_matches() {
                 .any(|record| record.text().contains("delivered"))
         })
         .await;
+
         let by_proxy = proxy.received_requests().await;
         let direct = hook.received_requests().await;
         let counts = (

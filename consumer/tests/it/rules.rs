@@ -179,6 +179,7 @@ fn an_average_fires_despite_dips() {
         };
         script += &format!("{second}s | {value} | {expected}\n");
     }
+
     run_script(
         "fire = \"> 75\"\nclear = \"< 65\"\naverage = \"1m\"",
         &script,
@@ -202,6 +203,7 @@ fn an_hourly_failure_does_not_notify_every_hour() {
         let change = evaluate_number(&rule, &mut state, value, now_ms);
         changes.extend(change.map(|change| (change.kind, minute)));
     }
+
     // An alert that fires again soon deliberately resolves later. The pause between the two failures is 59 minutes, so
     // the second alert ends only after twice that time (118 minutes) has passed without a failure. The last failure is
     // over at minute 601, so the alert ends at minute 719.
@@ -333,6 +335,7 @@ fn source_clock_jumps_do_not_affect_durations() {
              8s  | 50 @{one}   | resolved, all"
         );
         run_script(CPU, &script);
+
         let script = format!(
             "0s     | 0 @{one}   |
              1m     | 3 @{one}   | fired, all
@@ -438,6 +441,7 @@ fn a_flapping_container_fires_once() {
         let change = evaluate_number(&rule, &mut state, failed, now_ms);
         changes.extend(change.map(|change| (second, change.kind)));
     }
+
     // The last failure ended at 280 s. The alert ends a minute later.
     assert_eq!(
         changes,
@@ -503,6 +507,7 @@ fn a_suppressed_absence_alert_is_sent_when_allowed() {
         describe(tick(&rule, &mut state, START_MS + 30_000)),
         "fired, all"
     );
+
     state.firing_notified = false;
     assert_eq!(
         describe(tick(&rule, &mut state, START_MS + 31_000)),
@@ -655,6 +660,7 @@ fn the_built_in_rules_are_valid_and_show_every_key() {
             .iter()
             .any(|rule| matches!(rule.condition, Condition::Absent { .. }))
     );
+
     for key in file::KEYS.iter().chain(&file::QUIET_KEYS) {
         let is_shown = |line: &str| {
             line.trim_start_matches('#')
@@ -662,6 +668,7 @@ fn the_built_in_rules_are_valid_and_show_every_key() {
         };
         assert!(DEFAULTS.lines().any(is_shown), "'{key}' is shown");
     }
+
     // The built-in rules name no fallback channels. Otherwise every consumer that lacks one of
     // these channels would log a warning.
     assert!(rules.iter().all(|rule| rule.fallback.is_empty()));
@@ -685,12 +692,14 @@ fire = "> 99"
 name = "container-throttled"
 enabled = false
 "#;
+
     let rules = file::parse(Path::new("own.toml"), text)
         .expect("valid rules")
         .with_defaults()
         .list;
     let built_in = defaults().list;
     assert_eq!(rules.len(), built_in.len());
+
     let find = |name: &str| rules.iter().find(|rule| rule.name == name);
     assert!(find("orders").is_some() && find("container-failed").is_some());
     assert!(find("container-throttled").is_none());
@@ -743,6 +752,7 @@ groups:
     for: 1m
 - name: g
 ";
+
     let errors = |text| {
         prometheus_file::parse(Path::new("r.yml"), text)
             .expect_err("errors")
@@ -764,6 +774,7 @@ groups:
             .all(|(line, start)| line.starts_with(start)),
         "{found}"
     );
+
     let found = errors("groups:\n- name: g\n  rule: []\n");
     assert!(
         found.starts_with("r.yml:3:3: ") && found.contains("unknown field `rule`"),

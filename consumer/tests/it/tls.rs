@@ -98,6 +98,7 @@ async fn an_untrusted_mail_server_gets_no_mail_and_the_error_has_a_hint() {
             .until_line("the mail server presents an untrusted certificate")
             .await;
         assert_eq!(consumer.count("SSL_CERT_FILE"), 1, "{:?}", consumer.lines());
+
         // An alert that no channel can deliver is printed on the console.
         consumer.until_line(FIRED).await;
         assert!(server.mails().is_empty());
@@ -153,6 +154,7 @@ async fn an_invalid_url_is_reported_without_its_credentials() {
     let twilio = twilio_env("htps://AC1:s3cret@h");
     let webhook = [("AKLIGHT_WEBHOOK_URL", "htps://h/s3cret?to=a+https://b")];
     let heartbeat = [("AKLIGHT_HEARTBEAT_URL", "htps://h/s3cret")];
+
     // The slash ends the host, so the rest of the password would be sent in the greeting.
     let mail = smtp_env("smtp://localhost:25/s3cret@h");
     for env in [&twilio[..], &webhook, &heartbeat, &mail] {
@@ -198,6 +200,7 @@ async fn unreadable_root_certificates_are_reported_at_startup() {
     let env = [&env[..], &smtp_env("smtps://h")].concat();
     let (status, _, log) = ConsumerProcess::start(&broker, dir.path(), &[], &env).wait();
     assert!(!status.success());
+
     for part in [
         "cannot set up TLS for the mail server",
         "cannot set up HTTPS",
@@ -237,6 +240,7 @@ fn handle_post(mut stream: BufReader<impl Read + Write>) -> Option<()> {
             break;
         }
     }
+
     stream.read_exact(&mut vec![0; length]).ok()?;
     let ok = b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
     stream

@@ -153,6 +153,7 @@ async fn an_alert_is_one_post_with_the_right_fields() {
     assert_eq!(events, delivered_events("SM1", 7));
     let posts = posts(&server).await;
     assert_eq!(posts.len(), 1);
+
     let fields = form(&posts[0]);
     assert_eq!(fields.len(), 3);
     assert_eq!(fields["To"], ANNA);
@@ -160,6 +161,7 @@ async fn an_alert_is_one_post_with_the_right_fields() {
     assert!(fields["Body"].starts_with("*** THRESHOLD EXCEEDED ***\ncpu-high (critical)\n"));
     assert!(fields["Body"].contains("web7: memory use is 93.1 %, limit > 80"));
     assert!(fields["Body"].ends_with("[c1-7 2026-11-21T02:52:12Z]"));
+
     // The header holds the account and the token in Base64: `AC1:s3cret`.
     assert_eq!(posts[0].headers["authorization"], "Basic QUMxOnMzY3JldA==");
     assert_eq!(
@@ -242,6 +244,7 @@ async fn outside_the_window_the_template_is_used_and_remembered() {
         .filter(|e| matches!(e, DeliveryEvent::Delivered { .. }))
         .count();
     assert_eq!(delivered, 2, "{events:?}");
+
     let posts = posts(&server).await;
     assert_eq!(posts.len(), 3);
     assert!(form(&posts[0]).contains_key("Body"));
@@ -281,6 +284,7 @@ async fn an_accepted_but_undelivered_message_is_resent_as_a_template() {
         .with_priority(1)
         .mount(&server)
         .await;
+
     let settings = settings(&server.uri(), Some("HX1"));
     let events = send(settings, test_policy(), vec![new_notification(1)], false).await;
     assert_eq!(
@@ -290,6 +294,7 @@ async fn an_accepted_but_undelivered_message_is_resent_as_a_template() {
             confirmed: true
         })
     );
+
     let posts = posts(&server).await;
     assert_eq!(posts.len(), 2);
     assert!(form(&posts[1]).contains_key("ContentSid"));
@@ -311,6 +316,7 @@ async fn after_a_timeout_an_accepted_message_is_not_resent() {
         .with_priority(1)
         .mount(&server)
         .await;
+
     let events = send(
         settings(&server.uri(), None),
         timeout_policy(),
@@ -348,12 +354,14 @@ async fn a_notification_in_doubt_is_looked_up_first() {
     )
     .await;
     assert_eq!(events, delivered_events("SM1", 7));
+
     let received: Vec<_> = server.received_requests().await.expect("recorded");
     let methods: Vec<_> = received
         .iter()
         .map(|request| request.method.as_str())
         .collect();
     assert_eq!(methods, ["GET", "POST", "GET"]);
+
     // If Twilio's id of a message is known, only the status of the message is requested.
     let with_sid = PendingNotification {
         sid: Some("SM5".to_owned()),
@@ -402,6 +410,7 @@ async fn the_breaker_opens_blocks_requests_and_closes_again() {
         "open for {:?}",
         started.elapsed()
     );
+
     // Six requests are expected: three that fail, and three that succeed. None may be sent in between, while the
     // circuit breaker is open.
     assert_eq!(posts(&server).await.len(), 6);
@@ -425,6 +434,7 @@ async fn delivery_to_an_unreachable_twilio_expires() {
         false,
     )
     .await;
+
     let reason = failure_reason(&events, 1);
     assert!(
         reason.contains("abandoned after") && reason.contains("refused"),
@@ -455,6 +465,7 @@ async fn the_rate_limit_delays_messages_after_the_burst() {
     // With this limit, the first five messages are sent at once, and then one message every half
     // second.
     settings.twilio.whatsapp_per_minute = 120;
+
     let started = Instant::now();
     let events = send(
         settings,
@@ -486,6 +497,7 @@ async fn dead_letters_are_resent_and_kept_if_they_fail_again() {
             .append(&dead_letter(new_notification(id)))
             .expect("kept");
     }
+
     let server = twilio(vec![accepted(), refused(400, 21211)]).await;
     let dead_letters = dead_letter_file.take().expect("taken");
     let clock = SystemClock::shared();
@@ -499,6 +511,7 @@ async fn dead_letters_are_resent_and_kept_if_they_fail_again() {
     )
     .await;
     assert_eq!(failed.expect("kept"), 1);
+
     dead_letter_file.remove_taken().expect("removed");
     // Twilio refused the second message again, so that message was kept as a dead letter with the
     // new reason. This time Twilio accepts it.
@@ -510,6 +523,7 @@ async fn dead_letters_are_resent_and_kept_if_they_fail_again() {
         "{}",
         dead_letters[0].reason
     );
+
     let failed = resend(
         &dead_letters,
         &notifiers,
@@ -519,6 +533,7 @@ async fn dead_letters_are_resent_and_kept_if_they_fail_again() {
     )
     .await;
     assert_eq!(failed.expect("sent"), 0);
+
     dead_letter_file.remove_taken().expect("removed");
     assert_eq!(dead_letter_file.take().expect("taken"), []);
     assert_eq!(posts(&server).await.len(), 3);

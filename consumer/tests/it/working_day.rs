@@ -113,6 +113,7 @@ fn samples(second: u64) -> Vec<(String, Value)> {
         };
         samples.push((format!("{service}/state"), state));
         samples.push((format!("{service}/restarts"), json!({ "value": restarts })));
+
         if runs {
             let memory = if service == "leaky" {
                 leaky_memory(second)
@@ -154,6 +155,7 @@ fn a_working_day_notifies_only_of_actionable_problems() {
             }
         }
     }
+
     // The simulated day includes a backup, an upgrade and a deployment. These three are normal work, so none of the
     // expected notifications below is about them.
     assert_eq!(

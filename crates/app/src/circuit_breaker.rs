@@ -277,6 +277,7 @@ mod tests {
             pause,
             pause_max,
         };
+
         let mut breaker = CircuitBreaker::new(policy);
         for (outcome, now_ms, state, allowed_ms) in [
             (Failure, 0, Closed, 0),

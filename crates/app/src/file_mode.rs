@@ -56,6 +56,7 @@ fn restrict_owned(dir: &Path, is_ours: impl Fn(&str) -> bool) -> io::Result<()> 
             is_all_ours = false;
         }
     }
+
     if is_all_ours {
         restrict_path(dir, &fs::metadata(dir)?)?;
     }
@@ -123,6 +124,7 @@ mod tests {
             .into_iter()
             .for_each(|path| create_public_file(path));
         std::os::unix::fs::symlink(&other, log.join("link")).expect("linked");
+
         let is_ours = |name: &str| name != "foreign";
         restrict(&dir, is_ours);
         assert_eq!(
@@ -134,6 +136,7 @@ mod tests {
             [0o755, 0o644],
             "another program needs it"
         );
+
         fs::remove_file(&other).expect("removed");
         fs::remove_file(log.join("link")).expect("removed");
         restrict(&dir, is_ours);

@@ -95,6 +95,7 @@ impl LogArgs {
             // process if stderr is closed.
             .log_internal_errors(false)
             .with_timer(UtcTimer(SystemClock::new()));
+
         // An error means that logging is already set up. The first setup stays.
         let result = match self.log_format {
             LogFormat::Json => builder
@@ -180,6 +181,7 @@ fn escape_line_breaks(event: &str) -> Cow<'_, str> {
     if !line.contains(needs_escape) {
         return Cow::Borrowed(event);
     }
+
     let escape = |c: char| {
         if needs_escape(c) {
             c.escape_default().to_string()
@@ -214,6 +216,7 @@ fn check_level(text: &str) -> Result<String, String> {
     if is_valid {
         return Ok(text.to_owned());
     }
+
     Err(
         "write off, error, warn, info, debug or trace, or directives such as \
          info,openraft=debug"

@@ -176,6 +176,7 @@ fn config_file(args: &[OsString]) -> Option<PathBuf> {
             None => {}
         }
     }
+
     path.or_else(|| {
         env::var_os(CONFIG_ENV)
             .filter(|v| !v.is_empty())
@@ -251,6 +252,7 @@ fn read_file(commands: &[&Command], file: &Path) -> Result<DefaultOverrides, Vec
             ));
             continue;
         };
+
         let checked = to_arg_values(value.get_ref()).and_then(|list| {
             let list = join_for_arg(arg, list);
             check_values(owner, arg, &list).map(|()| list)
@@ -267,6 +269,7 @@ fn read_file(commands: &[&Command], file: &Path) -> Result<DefaultOverrides, Vec
             Err(reason) => errors.push(format!("{location}: {long}: {reason}")),
         }
     }
+
     if errors.is_empty() {
         Ok(values)
     } else {
@@ -433,6 +436,7 @@ fn check_values(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), Strin
             _ => Err("this must be true or false".to_owned()),
         };
     }
+
     let long = arg.get_long().unwrap_or_default();
     let isolated = owner
         .clone()
@@ -446,6 +450,7 @@ fn check_values(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), Strin
     let Err(error) = isolated.try_get_matches_from(args) else {
         return Ok(());
     };
+
     let is_value_error = matches!(
         error.kind(),
         ErrorKind::InvalidValue
@@ -456,10 +461,12 @@ fn check_values(owner: &Command, arg: &Arg, list: &[String]) -> Result<(), Strin
             | ErrorKind::TooManyValues
             | ErrorKind::TooFewValues
     );
+
     // Other errors, such as a conflict or a missing argument, are not caused by this value.
     if !is_value_error || error.get(ContextKind::InvalidArg).is_none() {
         return Ok(());
     }
+
     let text = error.render().to_string();
     let text = text.strip_prefix("error: ").unwrap_or(&text);
     let text = text.split("\n\n").next().unwrap_or_default();

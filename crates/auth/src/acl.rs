@@ -124,6 +124,7 @@ enum AclEntry {
 impl AclEntry {
     fn parse(text: &str) -> Result<Self, String> {
         const USAGE: &str = "write a role (admin, viewer, producer, consumer), or read, write, work or admin and a pattern, or producer or consumer and an id, or machine and a name";
+
         let (keyword, object) = text.split_once(' ').ok_or(USAGE)?;
         let object = object.trim_start();
         let ids = || match check_client_id(object.as_bytes()) {
@@ -274,6 +275,7 @@ impl Acl {
                 allowed.cloned().chain([jobs]).collect(),
             );
         };
+
         let mut entries: Vec<_> = own
             .entries
             .iter()
@@ -516,6 +518,7 @@ mod tests {
         ] {
             assert_eq!(grant(text).to_string(), text);
         }
+
         for invalid in [
             "",
             "reader",
@@ -528,6 +531,7 @@ mod tests {
         ] {
             assert!(invalid.parse::<PermissionGrant>().is_err(), "{invalid}");
         }
+
         for (name, texts) in ROLES {
             assert_eq!(
                 grant(name).entries().len(),
@@ -606,6 +610,7 @@ mod tests {
                 !limited.can_grant(&grant(text)) && acl_from(&["admin"]).can_grant(&grant(text))
             );
         }
+
         assert!(limited.can_grant(&grant("producer ops*")));
         assert!(!acl_from(&["producer ops*"]).can_produce_as("ops:1"));
         assert_eq!(
@@ -613,6 +618,7 @@ mod tests {
             None,
             "`consumer *` lifts the limit"
         );
+
         for invalid in [
             "machine a/b",
             "machine +",
@@ -641,6 +647,7 @@ mod tests {
         ] {
             assert_eq!(acl.can_grant(&grant(text)), expect, "{text}");
         }
+
         assert!(
             !acl_from(&["viewer"]).can_grant(&grant("read a")),
             "not an administrator"

@@ -116,6 +116,7 @@ impl Principal {
                 "root belongs to the cluster's secret: `aklight secret` shows how to derive or replace it".to_owned(),
             ));
         }
+
         let account = self.state.snapshot().directory()?.account(&name).cloned();
         let account = account.filter(|account| account.kind == kind);
         let account = account
@@ -140,6 +141,7 @@ impl Principal {
         if kind == AccountKind::Key {
             self.require_secret()?;
         }
+
         let directory = self.state.snapshot().directory()?.clone();
         if [ROOT, ANONYMOUS].contains(&name.as_str()) || directory.account(&name).is_some() {
             return Err(AuthError::Conflict(format!(
@@ -151,6 +153,7 @@ impl Principal {
                 format!("a cluster must have at most {ACCOUNTS_MAX} users and keys: delete one");
             return Err(AuthError::Conflict(text));
         }
+
         let mut account = Account::new(name, kind);
         account.created_by = (!self.is_full_administrator(&acl)).then(|| self.name().to_owned());
         let account = self.apply_edit(account, edit).await?;
@@ -201,6 +204,7 @@ impl Principal {
             )
             .await?;
         old.check_replacement(Some(&account))?;
+
         let key = self
             .state
             .snapshot()
@@ -248,6 +252,7 @@ impl Principal {
                     format!("an account must have at most {GRANTS_MAX} permissions: use wildcards");
                 return Err(AuthError::Invalid(text));
             }
+
             if let Some(creator) = account
                 .created_by
                 .as_ref()
@@ -258,6 +263,7 @@ impl Principal {
                     account.name
                 )));
             }
+
             for grant in &grants {
                 self.authorize(format!("grant '{grant}'"), grant, |acl| {
                     acl.can_grant(grant)
@@ -265,6 +271,7 @@ impl Principal {
             }
             account.grants = grants;
         }
+
         account.limits = edit.limits.unwrap_or(account.limits);
         if edit.rotate_credentials || edit.password.is_some() {
             account.rotate_credentials();
@@ -345,6 +352,7 @@ impl Principal {
             let user = self.managed_account("make a link for", AccountKind::User, name)?;
             (user.name.clone(), user.generation)
         };
+
         self.require_secret()?;
         self.audit(&format!("make a login link for {name}"));
         let claims = Claims::new(TokenPurpose::Link, &name, generation, self.state.now());
@@ -369,6 +377,7 @@ impl Principal {
             );
             return Err(AuthError::Conflict(text));
         }
+
         self.audit(&format!("make a join token for {}", key.name));
         let claims = Claims::new(
             TokenPurpose::Join,
@@ -430,6 +439,7 @@ impl Principal {
             since,
             until,
         };
+
         let link = link.map(|RedeemedLoginLink { id, until }| (id, until));
         Ok(NewSession {
             change: DirectoryChange::LogIn { session, link },

@@ -158,6 +158,7 @@ impl AuditLog {
             queue.omitted += 1;
             return;
         }
+
         let omitted = Some(std::mem::take(&mut queue.omitted)).filter(|count| *count > 0);
         queue.entries.push_back(AuditEntry {
             ts: self.clock.wall_ms(),
@@ -197,6 +198,7 @@ mod tests {
         for n in 0..100_000 {
             audit.record_denied(None, address(n), "PING", &error);
         }
+
         audit.record_allowed("ada", address(1), "delete the user bob");
         let entries = audit.drain().await;
         assert_eq!(entries.len(), QUEUE_MAX / 2 + 1);

@@ -331,6 +331,7 @@ impl Authenticator {
                 identity
             }
         };
+
         let principal = self.new_principal(identity, request.from)?;
         self.state
             .audit
@@ -412,6 +413,7 @@ impl Authenticator {
         password: &str,
     ) -> Result<Principal, AuthError> {
         const ACTION: &str = "log in with a password";
+
         // All invalid names become the empty name. They share one rate limit, and no account has that name.
         let name = normalize_name(name).unwrap_or_default();
         let principal = self
@@ -443,6 +445,7 @@ impl Authenticator {
                     retry_after: wait,
                 }
             })?;
+
         let account = self.state.snapshot().directory()?.account(name).cloned();
         let hash = account
             .as_ref()
@@ -519,6 +522,7 @@ impl Authenticator {
             })?;
             let mut account = old.revised();
             account.rotate_credentials();
+
             let key = snapshot.secrets.key(&account.name, account.generation);
             let change = DirectoryChange::Put {
                 account,

@@ -89,6 +89,7 @@ impl ClusterSecrets {
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
+
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("aws-lc-rs has P-256");
         let signed = params.signed_by(&key, &certificate_authority(self.current()));
         IssuedCertificate {
@@ -109,6 +110,7 @@ fn certificate_authority(secret: &ClusterSecret) -> CertifiedIssuer<'static, Key
         let der = PrivateKeyDer::Sec1(der.concat().into());
         KeyPair::from_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256).ok()
     });
+
     let mut params = CertificateParams::default();
     params.distinguished_name = common_name(&format!("{AUTHORITY_NAME} {}", secret.id));
     params.not_before = date_time_ymd(1970, 1, 1);
@@ -162,6 +164,7 @@ mod tests {
         for name in [BROKER_NAME, "b1", "10.0.0.1"] {
             assert!(accepts(&both, &issued, name, NOW), "{name}");
         }
+
         assert!(!accepts(&both, &issued, "b2", NOW));
         assert!(!accepts(&other, &issued, BROKER_NAME, NOW));
         assert_eq!(

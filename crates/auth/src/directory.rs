@@ -91,6 +91,7 @@ impl AccountDirectory {
         self.applied = Some(index);
         self.sessions.retain(|_, session| session.until > now);
         self.used_links.retain(|_, until| *until > now);
+
         match change {
             DirectoryChange::Put { account, replaces } => {
                 let old = self.accounts.get(&account.name);
@@ -102,6 +103,7 @@ impl AccountDirectory {
                     let creator = account.created_by.clone();
                     self.accounts
                         .insert(account.name.clone(), Arc::new(account));
+
                     // The creator may have been deleted since it proposed the change.
                     if let Some(creator) = creator
                         && creator != ANONYMOUS
@@ -250,6 +252,7 @@ mod tests {
             &put(first.revised(), Some(first.revision)),
             1
         ));
+
         let delete = DirectoryChange::Delete {
             name: "ada".to_owned(),
             replaces: first.revision,
@@ -270,6 +273,7 @@ mod tests {
             replaces: None,
         };
         assert!(apply(&mut directory, &create, 1) && apply(&mut directory, &delete, 1));
+
         let snapshot = serde_json::to_string(&directory).expect("JSON");
         let mut directory: AccountDirectory = serde_json::from_str(&snapshot).expect("a directory");
         directory.apply(create, 0, 1);
@@ -301,6 +305,7 @@ mod tests {
             directory.sessions().map(|session| session.since).min(),
             Some(8)
         );
+
         apply(
             &mut directory,
             &DirectoryChange::LogOut { id: String::new() },

@@ -51,6 +51,7 @@ fn reserved_prefix(id: &str) -> &str {
     {
         return &id[..=name.len()];
     }
+
     // The suffix is checked too, because the ids of a producer on a host named `jobs` have the same prefix.
     let job = id
         .strip_prefix(JOBS_PREFIX)

@@ -46,6 +46,7 @@ impl PasswordHasher {
                 "a password must have {min} to {max} characters"
             )));
         }
+
         let password = password.to_owned();
         self.run(move || {
             let salt = random_bytes::<16>();
@@ -116,6 +117,7 @@ mod tests {
         let hash = hasher.hash("correct horse").await.expect("a hash");
         let shape = |hash: &str| (hash.rsplitn(3, '$').last().map(str::to_owned), hash.len());
         assert_eq!(shape(&hash), shape(DUMMY_HASH));
+
         let library_result = Argon2::default().verify_password(b"correct horse", hash.as_str());
         assert_eq!(library_result, Ok(()));
         assert_eq!(hasher.verify("correct horse", Some(&hash)).await, Ok(true));

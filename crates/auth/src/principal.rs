@@ -118,6 +118,7 @@ impl Principal {
         let Some(identity) = &self.identity else {
             return Ok(None);
         };
+
         // A key does not expire, so the clock is read for tokens only.
         let now = if identity.token.is_some() {
             self.state.now()

@@ -135,6 +135,7 @@ impl AccountLimiters {
         {
             return Some(limiter.clone());
         }
+
         if limiters.len() > ACCOUNTS_MAX {
             // Only deleted accounts can make the table this large.
             limiters.clear();

@@ -40,15 +40,18 @@ impl AccountDirectory {
                     AccountKind::User => RestoredAccess::Password,
                 });
             }
+
             if account.grants != other.grants {
                 add(RestoredAccess::Permissions(*kind));
             }
         }
+
         for session in self.sessions() {
             if session.until > now && replaced.session(&session.id).is_none() {
                 restored_access.push((session.name.clone(), RestoredAccess::Sessions));
             }
         }
+
         // A login link that was used after the backup can be used again. Its account has a session that is not in the
         // backup.
         if replaced.has_used_link_unknown_to(self, now) {

@@ -171,6 +171,7 @@ impl ClusterSecrets {
                 path: path.to_owned(),
             });
         }
+
         let secrets = std::str::from_utf8(&bytes).ok().and_then(Self::parse);
         secrets.map(Some).ok_or_else(|| SecretError::Malformed {
             path: path.to_owned(),
@@ -226,6 +227,7 @@ fn create_atomically(path: &Path, text: &str) -> io::Result<()> {
         .create_new(true)
         .mode(0o600)
         .open(&temp_path)?;
+
     // Unlike a rename, a link fails if another process has created the file in the meantime.
     let linked = (file
         .write_all(text.as_bytes())

@@ -92,6 +92,7 @@ impl RequestSignature {
             _ => return Err(malformed()),
         };
         let names = field("SignedHeaders")?;
+
         // Strict sorting also forbids repeated names, with which a client could make the broker hash one header often.
         if !names.split(';').is_sorted_by(|one, next| one < next)
             || names.split(';').all(|name| name != "host")
@@ -100,6 +101,7 @@ impl RequestSignature {
                 "SignedHeaders must be sorted, and include host",
             ));
         }
+
         // `x-amz-target` names the action of an SQS request. If it were unsigned, an attacker could change the action.
         if !request.header(TARGET_HEADER).is_empty()
             && names.split(';').all(|name| name != TARGET_HEADER)
@@ -108,6 +110,7 @@ impl RequestSignature {
                 "SignedHeaders must include x-amz-target",
             ));
         }
+
         let headers: String = names
             .split(';')
             .map(|name| format!("{name}:{}\n", request.header(name)))
@@ -115,6 +118,7 @@ impl RequestSignature {
         let method = request.method;
         let path = request.canonical_path(service);
         let body = request.body_hash()?;
+
         // Some clients sign the query as it was written, and some encode its `|` only after they have signed it. All of
         // these forms have the same meaning, so all are accepted.
         let decode_pipes = |text: &str| text.replace("%7C", "|");
@@ -126,6 +130,7 @@ impl RequestSignature {
                 sha256(canonical.as_bytes())
             )
         });
+
         let hex = field("Signature")?.to_owned();
         Ok(Self {
             id: id.to_owned(),
@@ -172,6 +177,7 @@ impl RequestSignature {
             is_verified.store(true, Ordering::Relaxed);
             return true;
         }
+
         let sign = |key: &[u8], text: &str| {
             hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes())
                 .as_ref()
@@ -343,6 +349,7 @@ mod tests {
                 !verify(SignedRequest { ..request }, "another secret"),
                 "{service}"
             );
+
             let other_host = |header| {
                 if header == HOST {
                     ("host", "other")
@@ -352,6 +359,7 @@ mod tests {
             };
             let headers: Vec<_> = request.headers.iter().copied().map(other_host).collect();
             let path = format!("/x/..{}", request.path);
+
             for changed in [
                 SignedRequest {
                     method: "DELETE",
@@ -395,6 +403,7 @@ mod tests {
             )
             .is_err()
         );
+
         let headers = &[HOST, ("x-amz-content-sha256", UNSIGNED_PAYLOAD), DATE];
         assert!(parse(&SignedRequest { headers, ..GET }, "s3", "").is_ok());
         assert!(parse(&SignedRequest { headers, ..POST }, "s3", "").is_err());

@@ -98,6 +98,7 @@ impl AuthSnapshot {
                 "the cluster's secret was replaced: get a new key or token",
             ));
         }
+
         if let Some(TokenInfo { purpose, id, until }) = &identity.token {
             if *until <= now {
                 return Err(expired(*purpose));
@@ -108,6 +109,7 @@ impl AuthSnapshot {
                 ));
             }
         }
+
         if identity.name == ROOT {
             return Ok(None);
         }

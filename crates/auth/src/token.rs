@@ -114,6 +114,7 @@ impl Claims {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(invalid());
         }
+
         let kid = jsonwebtoken::decode_header(token)
             .ok()
             .and_then(|header| header.kid);
@@ -122,10 +123,12 @@ impl Claims {
             .iter()
             .find(|secret| Some(&secret.id) == kid.as_ref());
         let secret = secret.ok_or_else(invalid)?;
+
         // The algorithm is fixed here. The one in the token's header is only compared with it.
         let mut validation = Validation::new(Algorithm::EdDSA);
         validation.set_issuer(&[ISSUER]);
         validation.set_audience(&[purpose.audience()]);
+
         // Expiry is checked below against `now`, because `jsonwebtoken` would use the system clock.
         validation.validate_exp = false;
         let key = DecodingKey::from_ed_der(derive_key_pair(secret).public_key().as_ref());

@@ -57,6 +57,7 @@ impl TopicWriters {
                     .map(|scope| (scope, account.name.clone())),
             );
         }
+
         scopes.sort_by_key(|(scope, _)| Reverse(scope.narrowness()));
         Self {
             scopes,

@@ -139,6 +139,7 @@ async fn a_built_in_key_is_not_deleted_and_only_its_stale_values_are_replaced() 
         .built_in_replacement("consumer", "consumer.stale")
         .expect("a key");
     assert!(broker.authenticate_text(&current).is_ok());
+
     for unchanged in [current.as_str(), "other.key", ""] {
         assert_eq!(
             broker
@@ -161,6 +162,7 @@ async fn a_key_that_is_renewed_or_created_again_has_another_secret() {
         ..AccountEdit::default()
     };
     broker.apply(broker.root().edit_account(Key, "shop.eu", renew).await);
+
     let second = broker.key("shop.eu");
     assert!(is_unauthorized(principal.acl()) && broker.authenticate_text(&second).is_ok());
     assert!(matches!(
@@ -189,6 +191,7 @@ async fn only_an_existing_key_has_a_secret() {
             "{id}"
         );
     }
+
     assert!(
         broker
             .authenticate_text(&broker.secrets.key("consumer", 0))
@@ -232,10 +235,12 @@ fn a_secret_is_valid_while_it_is_in_the_file() {
             .map(|text| broker.authenticate_text(text).is_ok())
     };
     assert_eq!(accepted(), [true, true, false]);
+
     broker
         .authenticator
         .set_secrets(ClusterSecrets::parse(&(new.text() + &old.text())).expect("two"));
     assert_eq!((accepted(), principal.acl().is_ok()), ([true; 3], true));
+
     broker.authenticator.set_secrets(new);
     assert_eq!(
         (accepted(), principal.acl().is_ok()),
@@ -286,6 +291,7 @@ fn a_link_works_once_for_an_hour_and_only_as_a_link() {
         is_unauthorized(broker.authenticate(credential)),
         "not stored yet"
     );
+
     broker.apply(Ok(session.change));
     let browser = broker.authenticate(credential).expect("logged in");
     assert!(is_unauthorized(broker.authenticate_text(&session.token)));
@@ -302,6 +308,7 @@ fn a_link_works_once_for_an_hour_and_only_as_a_link() {
     assert!(is_unauthorized(
         broker.authenticator.redeem_link(LOCALHOST, &first)
     ));
+
     broker.advance(LINK_SECONDS);
     assert!(is_unauthorized(
         broker.authenticator.redeem_link(LOCALHOST, &second)
@@ -317,6 +324,7 @@ async fn an_administrator_cannot_escalate_through_another_account() {
     broker.add(User, "new", &[]).await;
     broker.add(Key, "full", &["admin"]).await;
     broker.add(User, "ada", &["viewer"]).await;
+
     let limited = broker
         .authenticate_text(&broker.key("limited"))
         .expect("authenticated");
@@ -325,6 +333,7 @@ async fn an_administrator_cannot_escalate_through_another_account() {
             .create_account(Key, "reader", edit(&["read shop/a"]))
             .await,
     );
+
     let promoted = broker
         .root()
         .edit_account(Key, "reader", edit(&["admin"]))
@@ -337,6 +346,7 @@ async fn an_administrator_cannot_escalate_through_another_account() {
         is_forbidden(limited.login_link_for("new", "http://a")),
         "it may get permissions later"
     );
+
     let visible = limited.accounts(Key).expect("listed");
     assert_eq!(
         visible.iter().map(|key| &key.name[..]).collect::<Vec<_>>(),
@@ -345,6 +355,7 @@ async fn an_administrator_cannot_escalate_through_another_account() {
     assert!(is_forbidden(limited.reveal_key("full")));
     assert!(is_forbidden(limited.delete_account(Key, "full")));
     assert!(is_forbidden(limited.login_link_for("ada", "http://a")));
+
     let password = AccountEdit {
         password: Some(PASSWORD.to_owned()),
         ..AccountEdit::default()
@@ -367,6 +378,7 @@ async fn an_administrator_cannot_escalate_through_another_account() {
     assert!(is_forbidden(full.login_link_for(ROOT, "http://a")));
     assert!(full.reveal_key(" Root").is_err());
     assert!(full.create_account(Key, "ROOT", edit(&[])).await.is_err());
+
     let reader = broker
         .authenticate_text(&broker.key("reader"))
         .expect("authenticated");
@@ -390,6 +402,7 @@ async fn anonymous_clients_cannot_obtain_existing_credentials() {
                 "{name}"
             );
         }
+
         assert!(
             anonymous
                 .create_account(User, "eve", edit(&["admin"]))
@@ -427,6 +440,7 @@ async fn a_password_change_revokes_tokens_and_needs_the_old_password() {
             .set_own_password("a thief's password".to_owned())
             .await
     ));
+
     broker.apply(ada.set_own_password("another password".to_owned()).await);
     assert!(is_unauthorized(by_token.acl()));
     assert!(is_unauthorized(
@@ -453,6 +467,7 @@ async fn logins_are_rate_limited_per_normalized_name_and_per_network() {
     };
     let authenticator = Authenticator::new(config, broker.clock.clone());
     authenticator.set_directory(Arc::default());
+
     let is_limited = async |from: &str, name: &str| {
         let result = authenticator
             .log_in(from.parse().expect("an address"), name, "guess")
@@ -461,6 +476,7 @@ async fn logins_are_rate_limited_per_normalized_name_and_per_network() {
     };
     assert!(!is_limited("10.0.0.1", "ada").await);
     assert!(is_limited("10.0.0.2", " ADA").await);
+
     for (from, name) in [
         ("2001:db8::1", "a"),
         ("2001:db8::2", "b"),
@@ -468,6 +484,7 @@ async fn logins_are_rate_limited_per_normalized_name_and_per_network() {
     ] {
         assert!(!is_limited(from, name).await);
     }
+
     assert!(is_limited("2001:db8::4", "d").await);
     broker.advance(60);
     assert!(!is_limited("2001:db8::4", "ada").await);
@@ -487,16 +504,19 @@ async fn account_limits_are_shared_by_all_its_connections() {
         ..edit(&[])
     };
     broker.apply(broker.root().create_account(Key, "slow", edit).await);
+
     let [one, other] = [(); 2].map(|()| {
         broker
             .authenticate_text(&broker.key("slow"))
             .expect("authenticated")
     });
     assert!(one.try_request(1).is_ok() && other.try_request(1).is_ok());
+
     let rejected = one.try_request(1);
     assert!(
         matches!(rejected, Err(AuthError::RateLimited { retry_after: wait, .. }) if wait == Duration::from_millis(500))
     );
+
     let open = [one.connect("line", 100), other.connect("line", 100)];
     assert!(open.iter().all(Result::is_ok) && one.connect("line", 100).is_err());
     drop(open);
@@ -517,6 +537,7 @@ async fn the_audit_log_names_accounts_and_leaks_no_client_input() {
                 .is_err()
         );
     }
+
     assert!(broker.authenticate_text("producer.canary").is_err());
     assert!(broker.authenticate_text("canary.canary").is_err());
     let entries = broker.authenticator.audit_entries().await;

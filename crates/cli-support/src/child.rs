@@ -95,6 +95,7 @@ pub fn set_parent_death_signal(command: &mut Command, parent_death_signal: Signa
         SigSet::empty().thread_set_mask()?;
         Ok(())
     };
+
     // SAFETY: between fork and exec the closure makes system calls only: it takes no lock and
     // allocates nothing, so it is safe whatever the process did before.
     #[expect(unsafe_code, reason = "the death signal can be set only there")]
@@ -118,6 +119,7 @@ mod tests {
         ] {
             command.env(name, "canary");
         }
+
         command.env("AKLIGHT_BROKERS", "kept");
         let output = without_secrets(command).output().expect("ran");
         let printed = String::from_utf8_lossy(&output.stdout);

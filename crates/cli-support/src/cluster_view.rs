@@ -71,6 +71,7 @@ pub fn groups_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
             .iter()
             .map(|broker| format!("LAG OF {}", broker.id)),
     );
+
     let is_healthy = |group: &RaftGroupView| {
         group.leader.is_some()
             && !group.under_replicated
@@ -80,6 +81,7 @@ pub fn groups_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
                 .all(|replica| replica.lag < LAG_THRESHOLD)
     };
     let mut indexes: Vec<usize> = (0..view.groups.len()).collect();
+
     // The first group is that of the metadata.
     indexes.sort_by_key(|index| *index > 0 && is_healthy(&view.groups[*index]));
     let (listed, summarized) = indexes.split_at_mut(view.groups.len().min(LISTED_GROUPS_MAX));
@@ -113,6 +115,7 @@ pub fn placement_summary(view: &ClusterView) -> Vec<String> {
     if let count @ 1.. = moving.count() {
         lines.push(format!("{count} more partitions are being moved"));
     }
+
     lines
         .iter()
         .map(|line| printable(line.as_bytes()))
@@ -130,6 +133,7 @@ fn groups_row(view: &ClusterView, groups: &[&RaftGroupView]) -> Vec<String> {
     let leader = first
         .leader
         .map_or_else(|| "none".to_owned(), |id| id.to_string());
+
     let mut cells = match groups.len() {
         1 => {
             let committed = first.committed.unwrap_or_default().to_string();
@@ -161,6 +165,7 @@ fn groups_row(view: &ClusterView, groups: &[&RaftGroupView]) -> Vec<String> {
             groups.iter().copied().max_by_key(lag).unwrap_or(first),
             broker.id,
         );
+
         // The last known lag of a dead broker says nothing about its replica.
         cells.push(if broker.state == BrokerState::Dead && cell != "-" {
             "dead".to_owned()
@@ -184,11 +189,13 @@ pub fn changes_since(view: &ClusterView, before: &ClusterView) -> Vec<String> {
             None => changes.push(format!("broker {} has joined", broker.id)),
         }
     }
+
     for previous in &before.brokers {
         if view.brokers.iter().all(|broker| broker.id != previous.id) {
             changes.push(format!("broker {} has left", previous.id));
         }
     }
+
     let previous: BTreeMap<_, _> = before
         .groups
         .iter()
@@ -204,6 +211,7 @@ pub fn changes_since(view: &ClusterView, before: &ClusterView) -> Vec<String> {
         0 => {}
         count => changes.push(format!("and {count} more changes of partitions")),
     }
+
     changes
         .iter()
         .map(|change| printable(change.as_bytes()))
@@ -219,6 +227,7 @@ fn broker_changes(broker: &BrokerView, before: &BrokerView) -> Vec<String> {
     if broker.voter && !before.voter {
         changes.push(format!("broker {id} is now a voter"));
     }
+
     match (&broker.fault, &before.fault) {
         (fault, previous) if fault == previous => {}
         (Some(fault), _) => changes.push(format!("broker {id} has the fault: {fault}")),
@@ -236,6 +245,7 @@ fn lag_cell(group: &RaftGroupView, broker: u64) -> String {
     if group.leader == Some(broker) {
         return "leader".to_owned();
     }
+
     match group
         .replicas
         .iter()
@@ -272,6 +282,7 @@ fn group_changes(group: &RaftGroupView, before: &RaftGroupView) -> Vec<String> {
         }
         _ => {}
     }
+
     for replica in &group.replicas {
         let previous = before
             .replicas
@@ -316,6 +327,7 @@ mod tests {
             groups_table(&three_brokers(Some(1), 7, 12, "dead")).1[0][6],
             "dead"
         );
+
         let (header, rows) = groups_table(&three_brokers(Some(1), 7, 12, "alive"));
         assert_eq!(header[5..], ["LAG OF 1", "LAG OF 2", "LAG OF 3"]);
         assert_eq!(
@@ -331,6 +343,7 @@ mod tests {
                 "12 (learner)"
             ]]
         );
+
         let (_, rows) = brokers_table(&three_brokers(None, 7, 12, "dead"));
         assert_eq!(
             rows[1],
@@ -381,6 +394,7 @@ mod tests {
         view.groups[500].leader = None;
         view.groups[600].replicas[1].lag = LAG_THRESHOLD;
         view.groups[700].replicas[1].lag = 9;
+
         let rows: Vec<_> = groups_table(&view)
             .1
             .iter()
@@ -394,6 +408,7 @@ mod tests {
                 "984 more partitions|99 streams|1|-|-|leader|?|9 (learner)",
             ]
         );
+
         let changes = changes_since(&with_leader(None), &with_leader(Some(1)));
         assert_eq!(
             changes[LISTED_GROUPS_MAX..],

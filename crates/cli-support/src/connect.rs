@@ -212,6 +212,7 @@ where
             }
             _ => 0,
         };
+
         if clock.monotonic_ms() >= timeout_ms {
             return Err(error);
         }

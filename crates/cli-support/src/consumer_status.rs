@@ -77,6 +77,7 @@ impl ConsumerStatus {
             };
             return format!("Alerting inactive: {id} {status} since {last}");
         }
+
         let count = |field: &str, noun: &str| match record[field].as_u64().unwrap_or_default() {
             1 => format!("1 {noun}"),
             count => format!("{count} {noun}s"),
@@ -149,6 +150,7 @@ pub async fn fetch_consumers(client: &mut Client) -> anyhow::Result<Vec<Consumer
             let has_advanced = before.is_some_and(|before| before.position < consumer.position);
             consumer.is_active |= has_advanced && consumer.record["state"] == "working";
         }
+
         let may_be_active = consumers
             .iter()
             .any(|it| !it.is_active && it.record["state"] == "working");

@@ -83,6 +83,7 @@ impl LocalJobProcess {
             // Ctrl-C must reach only this process, which then records that the job was stopped.
             command.process_group(0);
         }
+
         child::set_parent_death_signal(&mut command, Signal::SIGKILL);
         let start_error = || format!("{} cannot be started", program.display());
         let mut runner = Self(command.spawn().with_context(start_error)?);

@@ -84,17 +84,20 @@ pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckS
             for (file, problem) in base.problems {
                 findings.add(format!("{} {problem}", file.display()));
             }
+
             groups
                 .entry(name)
                 .or_default()
                 .push(Replica { log_dir, verified });
         }
     }
+
     for dir in dirs {
         for name in missing_logs(dir) {
             findings.add(format!("{} has no {name}", dir.display()));
         }
     }
+
     for replicas in groups.values() {
         match compare(&disk, replicas, findings) {
             Err(_) if replicas.iter().any(|replica| is_deleted(&replica.log_dir)) => {}
@@ -162,6 +165,7 @@ pub fn list_logs(dir: &Path, inventory: &LogInventory) -> anyhow::Result<Vec<(St
             .list(log_dir)
             .is_ok_and(|names| names.iter().any(|name| name.ends_with(".log")))
     };
+
     let mut logs = Vec::new();
     for entry in fs::read_dir(dir).with_context(list_error)? {
         let path = entry.with_context(list_error)?.path();
@@ -172,6 +176,7 @@ pub fn list_logs(dir: &Path, inventory: &LogInventory) -> anyhow::Result<Vec<(St
             logs.push((name.to_owned(), path.clone()));
         }
     }
+
     if logs.is_empty() {
         bail!(
             "{} holds no log: name the data directory of a broker",
@@ -193,6 +198,7 @@ fn compare(disk: &dyn Disk, replicas: &[Replica], findings: &mut Findings) -> an
             .and_then(|stored| committed_index(stored));
         cursors.push(EntryCursor::open(disk, log_dir, committed)?);
     }
+
     let mut compared = 0;
     let mut differing = 0;
     let mut first_difference = None;
@@ -202,6 +208,7 @@ fn compare(disk: &dyn Disk, replicas: &[Replica], findings: &mut Findings) -> an
             .filter_map(|cursor| cursor.entry_at(index))
             .collect();
         compared += u64::from(entries.len() > 1);
+
         if let Some((one, other)) = find_conflict(&entries) {
             differing += 1;
             first_difference.get_or_insert_with(|| {
@@ -212,11 +219,13 @@ fn compare(disk: &dyn Disk, replicas: &[Replica], findings: &mut Findings) -> an
                 format!("entry {index} is {one} in {one_dir}, and {other} in {other_dir}")
             });
         }
+
         cursors
             .iter_mut()
             .filter(|cursor| cursor.index() == Some(index))
             .for_each(EntryCursor::advance);
     }
+
     if let Some(text) = first_difference {
         let remaining = differing - 1;
         findings.add(format!("{text}; {remaining} more entries differ there"));

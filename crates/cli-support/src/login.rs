@@ -99,6 +99,7 @@ async fn from_local_secret(addresses: &[String]) -> Option<Login> {
             .all(|it| it.ip().is_loopback())
             .then_some(())?;
     }
+
     for address in addresses {
         for (file, secrets) in &found {
             let login = with_secret(Login::default(), secrets);
@@ -131,6 +132,7 @@ pub fn find_secrets() -> anyhow::Result<Vec<(PathBuf, ClusterSecrets)>> {
         .map(|it| it.join(SECRET_FILE))
         .collect();
     files.dedup();
+
     let mut found = Vec::new();
     let mut tried = Vec::new();
     for file in files {
@@ -140,6 +142,7 @@ pub fn find_secrets() -> anyhow::Result<Vec<(PathBuf, ClusterSecrets)>> {
             Err(error) => tried.push(error.to_string()),
         }
     }
+
     ensure!(
         !found.is_empty(),
         "no secret was found ({}): name it with --cluster-secret-file",

@@ -50,6 +50,7 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
         let ago_ms = u64::try_from(ago.as_millis()).unwrap_or(u64::MAX);
         return Ok(now_ms.saturating_sub(ago_ms));
     }
+
     let time = text
         .parse::<Timestamp>()
         .ok()
@@ -159,6 +160,7 @@ impl MergeReader {
                     newest.first().copied().unwrap_or(partition.end)
                 }
             };
+
             let id = partition.id;
             let end = partition.end;
             let buffered = VecDeque::new();
@@ -170,6 +172,7 @@ impl MergeReader {
                 max_timestamp_ms: 0,
             });
         }
+
         let opened_ms = SystemClock::new().wall_ms();
         let ready = BTreeMap::new();
         let mut reader = Self {
@@ -200,6 +203,7 @@ impl MergeReader {
                     cursor.max_timestamp_ms =
                         messages.iter().find_map(plausible_time).unwrap_or_default();
                 }
+
                 for message in messages {
                     if message.offset < cursor.end {
                         cursor.max_timestamp_ms = cursor
@@ -215,6 +219,7 @@ impl MergeReader {
                 self.ready.insert((arrival_ms, cursor.id), cursor);
             }
         }
+
         let Some((_, mut oldest)) = self.ready.pop_first() else {
             return Ok(None);
         };
@@ -266,6 +271,7 @@ async fn newest_offsets(
             offsets.extend(messages.iter().map(|message| message.offset));
             offset = next;
         }
+
         offsets.retain(|offset| *offset < partition.end);
         if offsets.len() >= count || first == partition.start {
             return Ok(offsets.split_off(offsets.len().saturating_sub(count)));
@@ -317,6 +323,7 @@ mod tests {
         let parse = |text: &str| parse_time(text).map(format_time).expect(text);
         assert_eq!(parse("2026-12-17T22:00"), "2026-12-17 22:00:00");
         assert_eq!(parse("2026-12-17"), "2026-12-17 00:00:00");
+
         let now_ms = SystemClock::new().wall_ms();
         for text in ["00:00", "23:59", "12:30"] {
             let ms = parse_time(text).expect(text);
@@ -325,6 +332,7 @@ mod tests {
                 formatted.ends_with(&format!("{text}:00")),
                 "{text}: {formatted}"
             );
+
             // The time must lie within the last day. The test allows 25 hours, the length of the day on which daylight
             // saving time ends.
             assert!(

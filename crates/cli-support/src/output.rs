@@ -130,6 +130,7 @@ impl Output {
                 let position = format!("p{}@{}", message.partition, message.offset);
                 let time = timestamp_ms(message).and_then(format_local_time);
                 self.has_times |= time.is_some();
+
                 let time = if self.has_times {
                     format!("{:<TIME_WIDTH$}  ", time.unwrap_or_default())
                 } else {
@@ -196,6 +197,7 @@ fn message_json(message: &Message) -> Value {
         "key": value(&message.key, attributes.has_null_key()),
         "payload": value(&message.payload, attributes.has_null_payload()),
     });
+
     // Header names may repeat, so the headers are printed as a list of pairs in their original order.
     let headers: Vec<_> = attributes
         .headers()

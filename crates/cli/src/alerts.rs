@@ -108,6 +108,7 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
     let mut hosts = client.last(&Pattern::new("info/docker/+")?).await?;
     hosts.extend(client.last(&Pattern::new("metrics/docker/+/+")?).await?);
     client.quit().await?;
+
     let forgotten = RemovedHosts::from_records(hosts.iter());
     messages.retain(|message| !forgotten.covers(message.topic.as_str()));
     let mut alerts: Vec<Value> = messages.iter().filter_map(parse_payload).collect();
@@ -119,6 +120,7 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
     });
     consumers.retain(|consumer| !consumer.forgotten);
     alerts.sort_by_key(|alert| alert["since"].as_u64());
+
     let row = |alert: &Value| {
         let value = alert["value"].as_f64().unwrap_or_default();
         vec![
@@ -140,6 +142,7 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
     if output.format() == Format::Json {
         return Ok(output.table(&header, &rows, &alerts.into())?);
     }
+
     show_consumers(&mut output, &consumers)?;
     match rows.is_empty() {
         true => output.line("No alert is firing.")?,
@@ -156,6 +159,7 @@ fn show_consumers(output: &mut Output, consumers: &[ConsumerStatus]) -> anyhow::
     for consumer in consumers {
         output.line(&consumer.describe())?;
     }
+
     let mutes: BTreeSet<_> = consumers
         .iter()
         .flat_map(ConsumerStatus::mutes)
@@ -197,6 +201,7 @@ async fn list_deliveries(args: &DeliveriesArgs) -> anyhow::Result<()> {
         |message: &Message| Some((parse_payload(message)?, message.topic.as_str().to_owned()));
     let mut records: Vec<_> = messages.iter().filter_map(with_topic).collect();
     records.sort_by_key(|(record, _)| record["ts"].as_u64());
+
     let records = records.split_off(records.len().saturating_sub(args.last));
     let row = |(record, topic): &(Value, String)| {
         let mut cells = vec![record["ts"].as_u64().map(format_time).unwrap_or_default()];

@@ -77,6 +77,7 @@ impl ClientKeyDir {
             .recursive(true)
             .mode(DIR_MODE)
             .create(self.0.join(id))?;
+
         // The certificates are always written again. Their signatures are random, so a comparison cannot show whether
         // the file is up to date.
         replace(&self.ca_file(id), &secrets.ca_certificates_pem())?;
@@ -85,6 +86,7 @@ impl ClientKeyDir {
         let checksum_file = self.0.join(id).join("derived.crc");
         let old = read_or_empty(&file)?;
         let new = secrets.key(id, 0);
+
         // A key file that already holds `new` counts as written by this module, even if the stored checksum differs. A
         // crash between the two writes below leaves that state.
         let is_derived =

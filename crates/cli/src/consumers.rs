@@ -132,6 +132,7 @@ pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
                 reset.offsets.len() == offsets.len(),
                 "--offsets names a partition twice"
             );
+
             let session = name.common.http.any_broker();
             let selector = name.selector();
             let consumer = session
@@ -191,6 +192,7 @@ fn print_list(output: &mut Output, consumers: &[ConsumerView]) -> Result<(), Out
             printable(patterns.as_bytes()),
         ]
     };
+
     let rows: Vec<_> = consumers.iter().map(row).collect();
     let header = [
         "KIND",
@@ -215,6 +217,7 @@ fn print_consumer(args: &OutputArgs, consumer: &ConsumerView) -> anyhow::Result<
         }
         output.line("")?;
     }
+
     let mut rows = Vec::new();
     for subscription in &consumer.subscriptions {
         rows.extend(subscription.partitions.iter().map(|it| {
@@ -227,6 +230,7 @@ fn print_consumer(args: &OutputArgs, consumer: &ConsumerView) -> anyhow::Result<
             ]
         }));
     }
+
     // A native consumer has offsets even if its patterns are not known.
     if rows.is_empty() {
         rows.extend(consumer.offsets.iter().enumerate().map(|(id, offset)| {
@@ -238,6 +242,7 @@ fn print_consumer(args: &OutputArgs, consumer: &ConsumerView) -> anyhow::Result<
             ]
         }));
     }
+
     Ok(output.table(
         &["PATTERN", "PARTITION", "OFFSET", "LAG"],
         &rows,

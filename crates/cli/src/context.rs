@@ -103,9 +103,11 @@ pub fn run(args: &ContextArgs) -> anyhow::Result<()> {
             format!("The context {name} is removed.")
         }
     };
+
     let path = ContextFile::path()
         .context("there is no place for contexts: set HOME or XDG_CONFIG_HOME")?;
     let text = toml::to_string(&file)?;
+
     // The file may hold keys.
     aklight_app::file_mode::set_private_umask();
     let written = path

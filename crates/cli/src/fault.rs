@@ -60,6 +60,7 @@ pub fn run(args: &FaultArgs) -> anyhow::Result<ExitCode> {
         anstream::eprintln!("aklight: only the fault 'slow' takes a delay: leave it out");
         return Ok(ExitCode::from(EXIT_USAGE));
     }
+
     request["broker"] = args.broker.into();
     let result = block_on(async { args.common.http.any_broker().post("/fault", &request).await })?;
     args.common.output.done(&result)?;

@@ -99,6 +99,7 @@ async fn print_range(args: &FetchArgs, from: StartPosition) -> anyhow::Result<()
         output.record(&message)?;
         records += 1;
     }
+
     if records == 0 {
         check_kafka_name(&mut args.brokers.connect().await?, &args.pattern).await?;
     }
@@ -118,6 +119,7 @@ async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
     };
     let mut client = Client::connect(args.brokers.config_with_headers().await?).await?;
     client.request_timestamps().await?;
+
     let response = match (args.offset, request.partition) {
         (Some(_), _) => client.fetch(&request).await?,
         (None, Some(id)) => {
@@ -135,11 +137,13 @@ async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
     if response.messages.is_empty() {
         check_kafka_name(&mut client, &args.pattern).await?;
     }
+
     client.quit().await?;
     let mut output = Output::new(&args.output);
     for message in &response.messages {
         output.record(message)?;
     }
+
     if output.format() == Format::Table {
         let next: Vec<_> = response
             .next
@@ -175,6 +179,7 @@ async fn fetch_oldest(client: &mut Client, args: &FetchArgs) -> anyhow::Result<F
             messages.extend(page);
             positions.set(partition.id, next);
         }
+
         if !messages.is_empty() || Instant::now() >= deadline {
             return Ok(FetchResponse {
                 messages,

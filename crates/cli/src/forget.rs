@@ -107,6 +107,7 @@ async fn forget_host(client: &mut Client, producer: &str) -> anyhow::Result<()> 
     let samples = client
         .last(&Pattern::new(&format!("metrics/docker/{producer}/+"))?)
         .await?;
+
     // The tombstone gets the key of the host's samples, so that later samples follow it in the same partition.
     let key = samples
         .iter()

@@ -90,6 +90,7 @@ async fn list(args: &AdminArgs) -> anyhow::Result<()> {
         );
         cells
     };
+
     let rows: Vec<_> = elements(hosts).iter().map(row).collect();
     let header = [
         "HOST",

@@ -224,6 +224,7 @@ fn main() -> ExitCode {
     } else if !command.is_full_screen() {
         log.init_quiet();
     }
+
     run(command, &log).unwrap_or_else(|error| match error.downcast_ref() {
         Some(OutputError::Closed) => ExitCode::from(EXIT_SUCCESS),
         _ => {

@@ -108,6 +108,7 @@ pub async fn run(args: &ProduceArgs) -> anyhow::Result<()> {
                 .await?
         }
     }
+
     client.quit().await?;
     if sender.sent == 0 {
         anstream::eprintln!("Standard input was empty, so no record was stored.");
@@ -142,6 +143,7 @@ impl BatchSender<'_> {
             .header
             .iter()
             .for_each(|(name, value)| attributes.push(name, value.as_bytes()));
+
         let results = client
             .produce_with_attributes(&attributes, &records)
             .await
@@ -207,6 +209,7 @@ fn read_line(input: &mut impl BufRead, number: u64) -> anyhow::Result<Option<Vec
     if read == 0 {
         return Ok(None);
     }
+
     match line.pop() {
         Some(b'\n') => {}
         _ if read as u64 == limit => {

@@ -59,6 +59,7 @@ pub async fn run(args: &QueryArgs) -> anyhow::Result<()> {
             )
         }
     };
+
     let response = args
         .common
         .http
@@ -71,6 +72,7 @@ pub async fn run(args: &QueryArgs) -> anyhow::Result<()> {
     {
         anstream::eprintln!("{}", printable_str(note));
     }
+
     let (data, result) = (&response["data"], &response["data"]["result"]);
     let row = |series: &str, point: &Value| {
         let time = point[0].as_f64().and_then(|it| {
@@ -91,6 +93,7 @@ pub async fn run(args: &QueryArgs) -> anyhow::Result<()> {
             printable(value.as_bytes()),
         ]
     };
+
     let rows_of = |series: &Value| {
         let single = ["value", "histogram"]
             .iter()

@@ -105,6 +105,7 @@ pub fn run(args: &SecretArgs) -> anyhow::Result<()> {
             lines.join("\n")
         }
     };
+
     let field = match args.command {
         SecretCommand::Ca(_) => "ca",
         SecretCommand::RootKey(_) => "key",
@@ -227,6 +228,7 @@ fn add(args: &SecretFileArgs) -> anyhow::Result<String> {
             args.step_command("remove", &other.id)
         );
     }
+
     entries.extend(secret_lines(&ClusterSecrets::random()));
     write(&file, &entries)?;
     Ok(format!(
@@ -247,6 +249,7 @@ fn activate(SecretIdArgs { id, file: args }: &SecretIdArgs) -> anyhow::Result<St
         "{} has only one secret: `aklight secret add` adds one",
         file.display()
     );
+
     let index = index_of(&file, &entries, id)?;
     entries.swap(0, index);
     write(&file, &entries)?;

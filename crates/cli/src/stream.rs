@@ -270,6 +270,7 @@ pub async fn run(args: &StreamArgs) -> anyhow::Result<()> {
                 ))
             };
             confirmation.ask(prompt).await?;
+
             let broker = common.http.any_broker();
             if *delete_history {
                 broker
@@ -278,6 +279,7 @@ pub async fn run(args: &StreamArgs) -> anyhow::Result<()> {
             } else {
                 broker.call(|admin| admin.delete_stream(name)).await?;
             }
+
             common
                 .output
                 .done(&format!("The stream {name} is deleted."))
@@ -355,6 +357,7 @@ async fn delete_records(args: &DeleteRecordsArgs) -> anyhow::Result<()> {
     args.confirmation
         .ask(async { Ok(format!("Delete {} of {name}?", count.await?)) })
         .await?;
+
     let partition = args.partition.map(PartitionId);
     let before = args.before.map(Offset);
     let view = common
@@ -392,6 +395,7 @@ async fn list(args: &AdminArgs) -> anyhow::Result<()> {
             .to_string(),
         ]
     };
+
     let rows: Vec<_> = views.iter().map(row).collect();
     let header = [
         "STREAM",
@@ -440,6 +444,7 @@ fn show(view: &StreamView, args: &OutputArgs) -> anyhow::Result<()> {
                 .join(","),
         ]
     };
+
     let partitions: Vec<_> = view.partitions.iter().map(row).collect();
     let mut output = Output::new(args);
     output.table(&["SETTING", "VALUE"], &settings, &Value::Null)?;
@@ -482,6 +487,7 @@ pub fn describe(view: &StreamView) -> Vec<(&str, String)> {
         ),
         ("cleanup", effective.cleanup.as_str().to_owned()),
     ];
+
     if effective.cleanup.deletes() {
         let [retention, retention_size] = format_limits(view);
         rows.push(("retention", marked(retention, settings.retention_ms)));
@@ -490,12 +496,14 @@ pub fn describe(view: &StreamView) -> Vec<(&str, String)> {
             marked(retention_size, settings.retention_bytes),
         ));
     }
+
     if let Some(bytes @ 1..) = effective.local_retention_bytes {
         rows.push((
             "local-retention-size",
             marked(ByteSize(bytes).to_string(), settings.local_retention_bytes),
         ));
     }
+
     if effective.cleanup.compacts() {
         let durations = [
             (
@@ -518,6 +526,7 @@ pub fn describe(view: &StreamView) -> Vec<(&str, String)> {
             rows.push((name, marked(format_ms(ms.unwrap_or_default()), given)));
         }
     }
+
     let segment_size = ByteSize(effective.segment_bytes.unwrap_or_default()).to_string();
     rows.push(("segment-size", marked(segment_size, settings.segment_bytes)));
     rows.extend(

@@ -89,6 +89,7 @@ async fn print_records(args: &TailArgs) -> anyhow::Result<u8> {
         } => Some(StartPosition::Newest(*last)),
         _ => None,
     };
+
     if let Some(from) = history {
         let ends = start_offsets(&mut live).await?;
         let mut reader = MergeReader::open(client, &args.pattern, from, Some(&ends)).await?;
@@ -98,6 +99,7 @@ async fn print_records(args: &TailArgs) -> anyhow::Result<u8> {
     } else {
         client.quit().await?;
     }
+
     let first = Offset(args.offset.unwrap_or_default());
     while let Some(event) = live.next().await {
         match event {

@@ -107,6 +107,7 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
     if topics.is_empty() {
         check_kafka_name(&mut client, &args.pattern).await?;
     }
+
     client.quit().await?;
     let rows: Vec<_> = topics
         .iter()
@@ -117,6 +118,7 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
             ]
         })
         .collect();
+
     let json: Vec<_> = topics
         .iter()
         .map(|t| json!({ "topic": t.topic.as_str(), "records": t.records }))
@@ -153,6 +155,7 @@ impl NameArgs {
         let claiming = streams
             .into_iter()
             .filter(|it| it.topics.iter().any(claims));
+
         // The stream `default` claims all topics, but stores only those that no other one claims.
         let stream = claiming.min_by_key(|it| it.topics == ["#"]);
         let stream = stream.with_context(|| format!("you may not see the stream of {topic}"))?;
@@ -188,6 +191,7 @@ async fn describe(name: &NameArgs) -> anyhow::Result<()> {
             .and_then(format_local_time)
             .map(|time| ("newest record", time)),
     );
+
     let row = |(name, value): (&str, String)| vec![name.to_owned(), printable(value.as_bytes())];
     let rows: Vec<_> = rows
         .into_iter()
@@ -220,6 +224,7 @@ async fn delete(name: &NameArgs, confirmation: &ConfirmationArgs) -> anyhow::Res
         .any_broker()
         .call(|admin| admin.delete_stream(&stream.name))
         .await?;
+
     // Records from before the stream was created are in the stream `default`.
     let left = name
         .find()

@@ -60,6 +60,7 @@ pub async fn run(args: &TransactionsArgs) -> anyhow::Result<()> {
                     ))
                 })
                 .await?;
+
             let selector = TransactionSelector {
                 id: id.clone(),
                 account: account.clone(),
@@ -97,6 +98,7 @@ async fn list(AdminArgs { http, output }: &AdminArgs) -> anyhow::Result<()> {
             cell(&it.groups.join(", ")),
         ]
     };
+
     let rows: Vec<_> = transactions.iter().map(row).collect();
     let header = [
         "ID", "ACCOUNT", "STATUS", "AGE", "TIMEOUT", "TOPICS", "GROUPS",

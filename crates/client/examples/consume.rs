@@ -28,6 +28,7 @@ pub async fn run(brokers: &str, key_file: &str, ca_file: &str) -> Result<String,
     if !consumer.close().await {
         eprintln!("the acknowledgement was not stored, so the order will be delivered again");
     }
+
     Ok(format!(
         "{}: {}",
         order.topic,

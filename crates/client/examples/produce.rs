@@ -31,6 +31,7 @@ pub async fn run(brokers: &str, key_file: &str, ca_file: &str) -> Result<String,
                 .await,
         );
     }
+
     let mut offsets = Vec::new();
     for delivery in deliveries {
         offsets.push(delivery.wait().await?.offset.to_string());

@@ -25,6 +25,7 @@ pub async fn run(brokers: &str, key_file: &str, ca_file: &str) -> Result<String,
         .build()?;
     let mut queue = QueueClient::connect(config, "receipts").await?;
     queue.send(b"", b"print receipt 17").await?;
+
     loop {
         let message = match queue.receive(1, Duration::from_secs(20), None).await {
             Ok(mut messages) => messages.pop(),

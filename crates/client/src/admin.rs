@@ -109,6 +109,7 @@ impl AdminClient {
                     .filter_map(|broker| default_http_address(broker)),
             );
         }
+
         Self::with_login_provider(http_addresses, move |_| {
             std::future::ready(Ok(login.clone()))
         })
@@ -169,6 +170,7 @@ impl AdminClient {
                 }
             }
         }
+
         Err(rejection.unwrap_or_else(|| ClientError::NoHttpBroker {
             tried: failures.join(", "),
         }))
@@ -214,6 +216,7 @@ impl AdminClient {
                 }
             }
         }
+
         Err(ClientError::NoHttpBroker {
             tried: failures.join(", "),
         })
@@ -246,6 +249,7 @@ impl AdminClient {
             };
             failures.push(format!("http://{address}{path} ({reason})"));
         }
+
         Err(rejection.unwrap_or_else(|| ClientError::NoHttpBroker {
             tried: failures.join(", "),
         }))
@@ -446,6 +450,7 @@ impl AdminClient {
         if let Some(body) = body {
             request = request.json(body);
         }
+
         match request.send().await {
             Ok(response) if response.status().is_success() => Ok(response),
             Ok(response) => Err(error_from_response(address, path, response).await),
@@ -470,6 +475,7 @@ impl AdminClient {
         if !path.starts_with('/') {
             return Err(invalid(format!("the path '{path}' must begin with /")));
         }
+
         let login = (self.login_for)(address.to_owned())
             .await
             .map_err(RequestError::Rejected)?;
@@ -486,6 +492,7 @@ impl AdminClient {
                 ));
             }
         };
+
         let mut key = None;
         for peer in &peers {
             key = credentials
@@ -496,6 +503,7 @@ impl AdminClient {
                 checked.map_err(|LoginError(text)| invalid(text))?;
             }
         }
+
         // Brokers are contacted directly, even if the environment names a proxy.
         let client = Client::builder().no_proxy().redirect(Policy::none());
         let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
@@ -516,6 +524,7 @@ impl AdminClient {
             .connect_timeout(CONNECT_TIMEOUT)
             .build();
         let client = client.map_err(|error| invalid(root_cause(&error)))?;
+
         // With TLS, the URL must use the host name in the broker's certificate. The `Host` header keeps the address
         // that the user gave, because the broker builds links from it.
         let request = client

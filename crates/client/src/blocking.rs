@@ -240,6 +240,7 @@ impl ProducerLink {
         if self.wants_write() {
             events |= PollFlags::POLLOUT;
         }
+
         let mut fds: Vec<PollFd<'_>> = self
             .fd()
             .map(|fd| PollFd::new(fd, events))
@@ -260,6 +261,7 @@ impl ProducerLink {
             if let Some(broker) = self.dialer.broker() {
                 self.dns_cache.on_failure(broker, now_ms);
             }
+
             let retry_in_ms = self.dialer.on_failure(&reason);
             self.state = LinkState::Idle {
                 retry_at_ms: now_ms + retry_in_ms,
@@ -293,6 +295,7 @@ impl ProducerLink {
             let addresses = self.dns_cache.addresses(broker, now_ms, resolve)?;
             self.dial(addresses, credentials, now_ms)?;
         }
+
         if matches!(self.state, LinkState::Connecting { .. }) {
             self.check_connecting(now_ms)?;
         }
@@ -345,6 +348,7 @@ impl ProducerLink {
         else {
             return Ok(());
         };
+
         let reason = match (socket.take_error(), socket.peer_addr()) {
             (Ok(None), Ok(peer)) => {
                 socket::configure(&SockRef::from(&socket), self.config.request_timeout)
@@ -376,6 +380,7 @@ impl ProducerLink {
             }
             (Ok(Some(error)) | Err(error), _) => error_text(&error),
         };
+
         // A name may have several addresses (::1 and 127.0.0.1), and the broker may listen on only one of them.
         if remaining.is_empty() {
             Err(reason)

@@ -155,6 +155,7 @@ impl ClientConfig {
             }
             .encode(&mut auth);
         }
+
         let key_id = credentials.key_id().filter(|_| self.prefixes_id);
         Ok(Handshake {
             auth,
@@ -208,11 +209,13 @@ fn parse_broker(entry: &str) -> Result<String, ClientError> {
         let text = "the list of brokers has an empty entry: write host:port,host:port";
         return Err(ClientError::InvalidInput(text.to_owned()));
     }
+
     let malformed = || {
         ClientError::InvalidInput(format!(
             "'{entry}' is not a broker address: write host:port, as in broker1:7000 or [::1]:7000"
         ))
     };
+
     // An IPv6 address needs brackets if a port follows, because the address itself contains colons.
     let host_end = match entry.strip_prefix('[') {
         Some(rest) => rest.find(']').ok_or_else(malformed)? + 2,
@@ -229,6 +232,7 @@ fn parse_broker(entry: &str) -> Result<String, ClientError> {
     if port.is_empty() {
         return Ok(format!("{host}:{PORT_DEFAULT}"));
     }
+
     let port: u16 = port
         .strip_prefix(':')
         .and_then(|p| p.parse().ok())
@@ -320,6 +324,7 @@ impl ClientBuilder {
             .login
             .read()
             .map_err(|LoginError(text)| ClientError::InvalidInput(text))?;
+
         let http_addresses = http_addresses
             .as_deref()
             .map(parse_brokers)

@@ -84,6 +84,7 @@ impl Client {
                 Err(DialError::Other(reason)) => attempts.push(format!("{broker} ({reason})")),
             }
         }
+
         Err(login_error.unwrap_or_else(|| ClientError::NoBroker {
             tried: attempts.join(", "),
         }))
@@ -127,6 +128,7 @@ impl Client {
                     continue;
                 }
             };
+
             let config = config.clone();
             let broker = broker.clone();
             let decoder = LineDecoder::new(REPLY_BYTES_MAX);
@@ -137,6 +139,7 @@ impl Client {
                 decoder,
                 out: Vec::new(),
             };
+
             let mut key = String::new();
             let mut visit = |_: &str, _, payload: &[u8]| {
                 std::str::from_utf8(payload).ok().map(|it| key.push_str(it))
@@ -151,6 +154,7 @@ impl Client {
                 .await?;
             return Ok(key);
         }
+
         Err(ClientError::NoBroker {
             tried: attempts.join(", "),
         })
@@ -178,6 +182,7 @@ impl Client {
             self.out = auth;
             self.read_reply(|reply| matches!(reply, Reply::Ok)).await?;
         }
+
         self.ping().await?;
         if self.config.include_headers {
             self.request_ok(&Command::Headers).await?;
@@ -240,6 +245,7 @@ impl Client {
             check_topic(topic.as_bytes())
                 .map_err(|error| ErrorCode::BadTopic.with_message(&error.to_string()))?;
         }
+
         for (topic, key, payload) in records {
             let key = (*key).into();
             let payload = (*payload).into();
@@ -340,6 +346,7 @@ impl Client {
         let max = *max;
         let wait_ms = *wait_ms;
         let pattern = pattern.as_str();
+
         // The broker may wait up to `wait_ms` for records, so the timeout for the reply is extended by `wait_ms`.
         let saved_timeout = self.config.request_timeout;
         self.config.request_timeout += std::time::Duration::from_millis(wait_ms);
@@ -423,6 +430,7 @@ impl Client {
             ) {
                 return Err(error);
             }
+
             let partitions = self.cluster().await?.partitions;
             match partitions.into_iter().find(|it| it.id == partition) {
                 None => return Ok((Vec::new(), Offset(u64::MAX))),
@@ -676,6 +684,7 @@ impl Client {
         if out.is_empty() {
             return Ok(());
         }
+
         let mut out = Bytes::from(out);
         let limit = self.config.request_timeout;
         let Self {
@@ -688,6 +697,7 @@ impl Client {
             broker: broker.clone(),
             source,
         };
+
         loop {
             while let Some(line) = decoder.next_line() {
                 let Line::Complete(line) = line else {
@@ -704,10 +714,12 @@ impl Client {
                         error,
                     });
                 }
+
                 if !on_reply(reply) {
                     return Ok(());
                 }
             }
+
             let input = decoder.buffer();
             input.reserve(CHUNK_BYTES);
             match timeout(limit, stream.step(Some(input), &mut out)).await {

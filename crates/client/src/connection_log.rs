@@ -89,6 +89,7 @@ impl ConnectionLog {
             } else {
                 self.connection_event(broker)
             };
+
         self.failed.clear();
         self.failures = 0;
         self.change_logged = false;
@@ -106,6 +107,7 @@ impl ConnectionLog {
             Some((_, last_reason)) => reason.clone_into(last_reason),
             None => self.failed.push((broker.to_owned(), reason.to_owned())),
         }
+
         self.failures += 1;
         // An outage is logged only after every broker has been tried once. If the client was connected before
         // (`self.current`), one of the `failures` is just the loss of that connection, so one more is needed.
@@ -113,6 +115,7 @@ impl ConnectionLog {
         if self.outage_logged || self.failures < threshold {
             return None;
         }
+
         self.outage_logged = true;
         let reasons: Vec<_> = self
             .failed
@@ -200,6 +203,7 @@ mod tests {
             outage,
             warning("no broker is available (a: closed; b: refused); trying again")
         );
+
         for broker in ["c", "a", "b", "c", "a"] {
             assert_eq!(
                 (
@@ -209,6 +213,7 @@ mod tests {
                 (None, None)
             );
         }
+
         assert_eq!(
             (log.on_connected("b"), log.on_serving("b")),
             (None, info("connected again to b"))
@@ -232,6 +237,7 @@ mod tests {
             (log.on_failure("b", "no leader"), log.on_connected("c")),
             (None, None)
         );
+
         // The last logged line named broker `b`. So a new line is logged when broker `c` serves requests.
         assert_eq!(
             log.on_serving("c"),
@@ -247,6 +253,7 @@ mod tests {
             log.on_connected("b"),
             warning("connected to b, because a failed: refused")
         );
+
         let mut log = ConnectionLog::new(1);
         assert_eq!(
             log.on_failure("a", "refused"),

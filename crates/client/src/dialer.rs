@@ -156,6 +156,7 @@ mod tests {
             );
             waits.into_iter().max().unwrap_or(0)
         };
+
         let first = longest(1);
         let sixth = longest(6);
         let late = longest(30);

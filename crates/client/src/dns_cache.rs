@@ -39,6 +39,7 @@ impl DnsCache {
         {
             return Ok(entry.addresses.clone());
         }
+
         match (resolve(broker), self.0.get_mut(broker)) {
             (Ok(addresses), _) => {
                 let entry = CacheEntry {
@@ -98,12 +99,14 @@ mod tests {
             cache.addresses("b:1", 1_000_000, must_not_resolve),
             Ok(localhost(1))
         );
+
         cache.on_failure("b:1", 1_000_000);
         cache.on_failure("b:1", 1_020_000);
         assert_eq!(
             cache.addresses("b:1", 1_029_999, must_not_resolve),
             Ok(localhost(1))
         );
+
         // The resolver reports that the name does not exist. The old address then stays in use for another 30 seconds
         // (`FAILING_TTL_MS`).
         assert_eq!(
@@ -118,6 +121,7 @@ mod tests {
             cache.addresses("b:1", 1_060_000, |_| Ok(localhost(2))),
             Ok(localhost(2))
         );
+
         cache.on_failure("b:1", 1_060_000);
         cache.on_success("b:1");
         assert_eq!(

@@ -95,6 +95,7 @@ impl Client {
                     Labels::new(pairs.iter().map(|(name, value)| (&**name, &**value))),
                 );
             }
+
             // A computed histogram may be one that could not be stored, for example with negative counts.
             let value = value_from_json(std::str::from_utf8(payload).ok()?)
                 .or_else(|| Some(Value::Histogram(serde_json::from_slice(payload).ok()?)))?;
@@ -105,6 +106,7 @@ impl Client {
             });
             Some(())
         };
+
         self.request_rows(
             &Command::Query {
                 times,

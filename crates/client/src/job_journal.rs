@@ -85,6 +85,7 @@ impl JobJournal {
             *error =
                 format!("`aklight job status` shows the error to {owner} and to administrators");
         }
+
         status.ts = self.pool.time_ms().await?;
         self.write(&status.job.status_topic(), &status)
             .await

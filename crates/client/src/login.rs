@@ -165,6 +165,7 @@ impl Login {
                 )
             }
         };
+
         let tls_config = self.ca_source.as_ref().map(|ca_source| match ca_source {
             CaSource::Pem(pem) => TlsConfig::from_pem(pem.as_bytes()).map_err(LoginError),
             CaSource::File(path) => {
@@ -304,6 +305,7 @@ mod tests {
                 Ok(Some("a.b.c"))
             );
         }
+
         let error = credentials
             .key_for(REMOTE_IP)
             .expect_err("another host")
@@ -312,6 +314,7 @@ mod tests {
             error.contains("--ca") && error.contains("--allow-plaintext-auth"),
             "{error}"
         );
+
         let allowed = Login {
             allows_plaintext_auth: true,
             ..login

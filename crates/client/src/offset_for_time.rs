@@ -43,6 +43,7 @@ impl Client {
             let first = found.first().filter(|_| 2 * older > found.len());
             search.narrow(offset, first.map(|first| first.offset));
         }
+
         // The binary search ended at `search.low`. The first few records there may still be older than `from_ms`, so
         // they are skipped.
         let found = self.probe(pattern, partition, search.low).await?;

@@ -175,6 +175,7 @@ impl ProducerPipeline {
             self.reject_unsent(sequence, error);
             return Ok(());
         }
+
         let mut line = Vec::with_capacity(topic.len() + key.len() + payload.len() + 48);
         let key = key.into();
         let payload = payload.into();
@@ -204,6 +205,7 @@ impl ProducerPipeline {
                 3,
             )
         };
+
         command.encode(&mut line);
         if line.len() - 1 > self.config.line_bytes_max {
             let text = format!(
@@ -214,6 +216,7 @@ impl ProducerPipeline {
             self.reject_unsent(sequence, ErrorCode::TooLarge.with_message(&text));
             return Ok(());
         }
+
         if !self.has_capacity(sequence, line.len()) {
             return Err(WindowFull);
         }
@@ -259,6 +262,7 @@ impl ProducerPipeline {
         ) {
             return Err("the broker has not yet confirmed the last registration".to_owned());
         }
+
         id.clone_into(&mut self.config.id);
         if self.phase == ConnectionPhase::Ready {
             debug_assert!(
@@ -374,6 +378,7 @@ impl ProducerPipeline {
                         "the broker acknowledged '{topic}' in the wrong order"
                     ));
                 }
+
                 self.made_progress = true;
                 self.retryable_errors = 0;
                 self.results
@@ -421,6 +426,7 @@ impl ProducerPipeline {
         if error.code != ErrorCode::Unavailable {
             return Ok(());
         }
+
         // `self.stuck` holds the sequence number of the first rejected record, and the time of its first rejection.
         // Timing this one record is enough, because the broker rejects the others too.
         let (stuck, since_ms) = *self.stuck.get_or_insert((sequence, now_ms));
@@ -456,6 +462,7 @@ impl ProducerPipeline {
         if self.phase != ConnectionPhase::Ready || self.paused_until_ms.is_some() {
             return;
         }
+
         while self.out.len() < OUT_BYTES_MAX {
             let Some(sequence) = self.unsent.pop_first() else {
                 break;
@@ -552,6 +559,7 @@ mod tests {
                 .send(&format!("t/{n}"), b"", b"x")
                 .expect("capacity");
         }
+
         pipeline.fill(0);
         pipeline.out().clear();
         assert_eq!(pipeline.in_flight.len(), count);
@@ -575,11 +583,13 @@ mod tests {
                     "within the pause"
                 );
             }
+
             pipeline.fill(until_ms);
             assert!(
                 pipeline.out().starts_with(b"PRODUCE_ONCE|1|t/0|"),
                 "the same sequence"
             );
+
             pipeline.out().clear();
             if n == errors {
                 return until_ms - now_ms;
@@ -607,6 +617,7 @@ mod tests {
         pipeline.send("t/2", b"", b"x").expect("capacity");
         pipeline.fill(1_000);
         assert!(!pipeline.wants_write() && pipeline.wake_ms() > Some(1_000));
+
         pipeline
             .on_input(b"ERR|unavailable|moved\n", 1_000)
             .expect("taken");
@@ -651,6 +662,7 @@ mod tests {
                 "{unexpected}"
             );
         }
+
         let mut pipeline = pipeline_with_in_flight(1);
         let twice = pipeline.on_input(b"ACK|t/0|0|0\nACK|t/0|1|0\n", 0);
         assert!(twice.is_err() && pipeline.take_results().len() == 1);

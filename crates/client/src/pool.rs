@@ -260,9 +260,11 @@ impl ConnectionPool {
                 "sequence numbers must begin at 1".to_owned(),
             ));
         }
+
         // The payloads are sent in chunks, each after the previous chunk is stored. So if the broker has forgotten a
         // sequence number (`BadSequence`), the record with that number is already stored.
         const CHUNK_RECORDS: usize = SEQUENCE_WINDOW as usize / 2;
+
         let mut last = None;
         for (first, chunk) in (first..)
             .step_by(CHUNK_RECORDS)

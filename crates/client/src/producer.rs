@@ -200,6 +200,7 @@ impl Producer {
             .pipeline
             .add(sequence, topic, (key, payload), attributes)
             .ok()?;
+
         let (sender, receiver) = oneshot::channel();
         state.waiters.insert(sequence, sender);
         // `pipeline.add` may have rejected the record at once, without sending it to a broker. `complete_waiters` then
@@ -278,6 +279,7 @@ async fn serve(
         .lock()
         .pipeline
         .on_connected(handshake, clock.monotonic_ms())?;
+
     let mut input = BytesMut::new();
     let mut out = BytesMut::new();
     let mut connect_reported = false;
@@ -297,12 +299,14 @@ async fn serve(
             if state.pipeline.has_made_progress() {
                 dialer.on_progress();
             }
+
             // Wait for at least a millisecond. Otherwise a clock that lags behind the timer would cause a busy loop.
             state
                 .pipeline
                 .wake_ms()
                 .map(|wake| wake.saturating_sub(now_ms).max(1))
         };
+
         let timer = async {
             match sleep_ms {
                 Some(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
@@ -310,6 +314,7 @@ async fn serve(
             }
         };
         input.reserve(CHUNK_BYTES);
+
         tokio::select! {
             done = stream.step(Some(&mut input), &mut out) => {
                 done.map_err(|error| error.to_string())?;

@@ -117,6 +117,7 @@ impl QueueClient {
             visibility_timeout_ms,
         };
         self.connection.set_has_message(false);
+
         let client = self.connection.begin().await?;
         let mut messages = Vec::new();
         let saved_timeout = client.config.request_timeout;
@@ -133,6 +134,7 @@ impl QueueClient {
                 else {
                     return false;
                 };
+
                 let group = group.into_owned().into();
                 let payload = payload.into_owned().into();
                 messages.push(QueueMessage {
@@ -164,6 +166,7 @@ impl QueueClient {
         receipts
             .iter()
             .for_each(|receipt| receipt.add_to(&mut ranges));
+
         let command = Command::Done {
             queue: self.queue.as_str(),
             receipts: ranges,

@@ -43,6 +43,7 @@ impl MaybeTlsStream {
             let Some(input) = input.as_deref_mut() else {
                 return written;
             };
+
             // Received bytes take precedence over a failed write, because they may explain why the broker has closed.
             match pin!(self.0.read_buf(input)).poll(context) {
                 Poll::Pending => written,
@@ -108,6 +109,7 @@ pub(super) async fn dial(
     let Some(tls_config) = credentials.tls_config() else {
         return Ok((MaybeTlsStream::new(stream), handshake));
     };
+
     let name = tls_config.server_name(broker).map_err(LoginError)?;
     // The handshake is boxed because its state is large. Otherwise it would enlarge every future that calls `dial`.
     let tls_handshake = Box::pin(TlsConnector::from(tls_config.config()).connect(name, stream));

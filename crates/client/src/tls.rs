@@ -45,6 +45,7 @@ impl TlsConfig {
         if roots.is_empty() {
             return Err(empty_error.to_owned());
         }
+
         let is_cluster_ca = (roots.roots.iter())
             .any(|root| memchr::memmem::find(&root.subject, AUTHORITY_NAME.as_bytes()).is_some());
         let mut config = verifier.client_config().with_no_client_auth();

@@ -83,6 +83,7 @@ pub(super) async fn authorize(
             sqs::error_response(&parts, problem)
         }
     };
+
     conn.release_body();
     // Responses must not be cached, because they depend on the principal, and some contain secrets.
     let headers = response.headers_mut();
@@ -121,11 +122,13 @@ impl AuthLayer {
         if self.policy == RoutePolicy::Login {
             return body::read(body).await.map(drop);
         }
+
         let (principal, public) = self.authenticate(conn, parts, body).await?;
         if let Some(public) = public {
             parts.extensions.insert(public);
         }
         self.check_permission(&principal)?;
+
         let limits = &self.state.limits;
         limits.assign_pool(self.class, conn)?;
         conn.mark_authenticated(&principal, limits)?;
@@ -161,6 +164,7 @@ impl AuthLayer {
             };
             return Ok((state.authenticate(&request).await?, None));
         }
+
         let audit_failure = |auth_error: &AuthError| {
             state
                 .authenticator
@@ -189,6 +193,7 @@ impl AuthLayer {
                 Credential::Signed(&signature)
             }
         };
+
         let principal = state
             .authenticate(&AuthRequest {
                 credential,

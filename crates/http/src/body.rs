@@ -39,11 +39,13 @@ pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Byte
             "the body is longer than {bytes_max} bytes or incomplete"
         ))
     };
+
     // A body whose declared length is too large is rejected without being read. The caller can then still discard it.
     let declared_len = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     if declared_len > bytes_max {
         return Err(rejection());
     }
+
     // Each chunk is copied and dropped at once. Retaining even a one-byte chunk would retain hyper's whole read buffer.
     let mut chunks = std::mem::take(body).into_data_stream();
     let mut bytes = Vec::with_capacity(declared_len);
@@ -53,6 +55,7 @@ pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Byte
             .filter(|chunk| bytes.len() + chunk.len() <= bytes_max);
         bytes.extend_from_slice(&chunk.ok_or_else(rejection)?);
     }
+
     let bytes = Bytes::from(bytes);
     *body = Body::from(bytes.clone());
     Ok(bytes)

@@ -97,6 +97,7 @@ pub(super) fn parse_signature(
         headers: &headers,
         body,
     };
+
     let signature = RequestSignature::parse(fields, &request)?;
     let Some((_, public)) = public_url.and_then(|url| url.split_once("://")) else {
         return Ok(signature);
@@ -144,6 +145,7 @@ pub(super) fn find_session<'a>(
     let Some(value) = header_text(headers, SESSION_HEADER) else {
         return Ok(None);
     };
+
     let (secret, port) = value
         .split_once('.')
         .map_or((value, None), |(secret, port)| (secret, port.parse().ok()));

@@ -67,6 +67,7 @@ impl OriginPolicy {
         if !matches!(site, None | Some("same-origin" | "none")) {
             return Err(Problem::forbidden("refused: cross-site request"));
         }
+
         if let Some(origin) = text("origin") {
             let authority = origin
                 .split_once("://")
@@ -87,12 +88,14 @@ impl OriginPolicy {
                     .is_some_and(|it| authority.eq_ignore_ascii_case(it))
                 || self.is_listed(name) && !is_other_port
                 || site.is_some() && self.is_trusted_host(name);
+
             if authority.is_empty() || !is_own {
                 return Err(Problem::forbidden(format!(
                     "refused: the request has the origin {origin}, but is addressed to {host}; if a reverse proxy is in front of this broker, start the broker with --http-hosts {name}"
                 )));
             }
         }
+
         if !self.is_auth_disabled || self.is_trusted_host(host_name(host)) {
             return Ok(());
         }
@@ -151,6 +154,7 @@ pub(super) fn check_receive(headers: &HeaderMap) -> Result<(), &'static str> {
     let is_browser = text("user-agent").starts_with(b"Mozilla/")
         || headers.contains_key("sec-fetch-site")
         || headers.contains_key(header::COOKIE);
+
     // A browser may add a Basic credential by itself, but no other kind.
     let is_intended = text("sec-fetch-site") == b"same-origin"
         || text("authorization").starts_with(b"Bearer ")
@@ -232,6 +236,7 @@ mod tests {
         for origin in ["http://evil.com", "null", "http://localhost:3000"] {
             assert!(check(&[host, ("origin", origin)]).is_some(), "{origin}");
         }
+
         // A browser sends no `Origin` header when it loads an image for a page, so `Sec-Fetch-Site` alone must decide.
         for (site, rejected) in [
             ("cross-site", true),
@@ -280,6 +285,7 @@ mod tests {
         let is_rejected =
             |headers: &[(&'static str, &str)]| check(&[&[host], headers].concat()).is_some();
         assert!(!is_rejected(&[("origin", "https://mon.example.com")]));
+
         let same_origin = ("sec-fetch-site", "same-origin");
         assert!(!is_rejected(&[same_origin, ("origin", "http://localhost")]));
         assert!(

@@ -79,6 +79,7 @@ pub(super) async fn convert_error(response: Response) -> Response {
         429 | 503 => 14,
         _ => 13,
     };
+
     let is_unknown = response.status() == StatusCode::NOT_FOUND;
     let body = to_bytes(response.into_body(), usize::MAX)
         .await

@@ -92,6 +92,7 @@ pub(super) async fn readyz(
         Ok(None) if state.config.expects_consumer => AlertingCheck::Required,
         Ok(None) => AlertingCheck::IfKnown,
     };
+
     // Details are omitted when authentication is required. This route is public, and they name files and consumers.
     let describe =
         |ReadinessFailure { summary, detail }| match state.authenticator.allows_anonymous() {
@@ -108,10 +109,12 @@ pub(super) async fn readyz(
         None => vec!["this broker is starting: see /debug/events for progress".to_owned()],
     };
     reasons.dedup();
+
     let (status, mut text) = match reasons.is_empty() {
         true => (StatusCode::OK, "ready".to_owned()),
         false => (StatusCode::SERVICE_UNAVAILABLE, reasons.join("\n")),
     };
+
     // This does not fail the check, because all brokers would then be taken out of service at once.
     if let Some(count @ 1..) = state
         .store_cell
@@ -120,6 +123,7 @@ pub(super) async fn readyz(
     {
         text += &format!("\nwarning: under-replicated partitions: {count}");
     }
+
     if state.config.is_insecure {
         text += "\ninsecure: this broker was started with --insecure, so every client may read and change everything";
     }

@@ -54,6 +54,7 @@ async fn submit(
             "no jobs server is running: start one with `aklight-jobs server`",
         ));
     }
+
     let payload = serde_json::to_vec(&JobCommand { ts, action, job }).map_err(Problem::internal)?;
     store
         .write_all(&[Record::new(COMMANDS, KEY, &payload)])
@@ -139,6 +140,7 @@ pub(crate) async fn failures(
             .read(&(0..u64::MAX), &mut |_, _, record| {
                 commits.extend(serde_json::from_slice(record.payload).ok());
             })?;
+
         let dead_letters = unretried(commits)
             .into_iter()
             .flat_map(|it| it.dead)
@@ -245,6 +247,7 @@ pub(crate) async fn start_query(
         dir: "/".into(),
         owner: store.principal().account_name().map(str::to_owned),
     };
+
     let (partition, offset) = submit(&store, JobAction::Run, job).await?;
     Ok(Json(SqlQueryStatus {
         id: format!("{partition}-{offset}"),
@@ -284,6 +287,7 @@ pub(crate) async fn query_status(
         let partition = PartitionId(partition);
         let mut end = Offset(offset);
         store.partition(partition).inspect(|it| end = it.end);
+
         let next = store.read_forward(
             &parse_patterns(&[STATUS])?,
             (partition, Offset(offset)),
@@ -294,6 +298,7 @@ pub(crate) async fn query_status(
                 last.is_none()
             },
         )?;
+
         let mut response = SqlQueryStatus {
             id,
             state: JobState::Running.as_str(),

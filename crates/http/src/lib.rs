@@ -195,6 +195,7 @@ impl HttpServer {
             authenticator,
             config,
         });
+
         let plaintext_router = state
             .config
             .requires_tls
@@ -301,6 +302,7 @@ pub async fn serve_connection(
         {
             request.headers_mut().entry(HOST).or_insert(host);
         }
+
         let is_grpc = grpc::is_grpc(request.headers());
         let response = routes.call(request);
         async move {
@@ -312,6 +314,7 @@ pub async fn serve_connection(
             })
         }
     });
+
     // Larger reads bypass this buffer.
     let mut socket = BufReader::with_capacity(HTTP2_PREFIX.len(), socket);
     let Some(start) = server
@@ -321,12 +324,14 @@ pub async fn serve_connection(
     else {
         return Ok(());
     };
+
     if start?? == HTTP2_PREFIX {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         // The limits of a connection assume one request at a time.
         builder
             .max_concurrent_streams(1)
             .max_header_list_size(limits::HEADER_BYTES_MAX as u32);
+
         let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
         // Pings could keep a connection open without any request. gRPC clients reconnect after a graceful shutdown.
         if let Some(Ok(result)) = server
@@ -336,11 +341,13 @@ pub async fn serve_connection(
         {
             return result.map_err(io::Error::other);
         }
+
         connection.as_mut().graceful_shutdown();
         return timeout(limits::MAX_LIFETIME, connection)
             .await?
             .map_err(io::Error::other);
     }
+
     let mut builder = http1::Builder::new();
     // `max_buf_size` also limits how much of an event stream hyper buffers for a client that does not read.
     builder
@@ -349,6 +356,7 @@ pub async fn serve_connection(
     builder
         .timer(TokioTimer::new())
         .header_read_timeout(limits::HEADER_TIMEOUT);
+
     let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
     if let Some(result) = server
         .shutdown

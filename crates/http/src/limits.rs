@@ -154,6 +154,7 @@ impl ConnectionContext {
                 principal.connect("http", AUTHENTICATED_MAX + limits.messaging.limit())?,
             ));
         }
+
         if self.is_unauthenticated() {
             self.move_to(&limits.authenticated, &self.permits.authenticated);
         }
@@ -290,6 +291,7 @@ impl ConcurrencyLimits {
             }
             _ => return body::read(body).await,
         }
+
         let is_short = body
             .size_hint()
             .upper()
@@ -297,6 +299,7 @@ impl ConcurrencyLimits {
         if is_short || conn.permits.long_body.lock().is_some() {
             return body::read_up_to(body, body::MESSAGES_BYTES_MAX).await;
         }
+
         let bodies = if conn.is_unauthenticated() {
             &self.pre_auth_bodies
         } else {
@@ -305,6 +308,7 @@ impl ConcurrencyLimits {
         let permit = timeout(QUEUE_TIMEOUT, bodies.acquire(conn.peer_ip())).await;
         let permit = permit.map_err(|_| busy())?;
         permit.set_busy(false);
+
         let read = body::read_up_to(body, body::MESSAGES_BYTES_MAX);
         let bytes = permit
             .evicted()
@@ -345,6 +349,7 @@ impl ConcurrencyLimits {
         if let Err(problem) = self.assign_pool(class, conn) {
             return problem.into_response();
         }
+
         let busy = || busy().into_response();
         // While the request waits, the broker may evict its connection in favor of another client. The request
         // must then be ended here, because hyper notices an eviction only when it uses the socket.
@@ -364,6 +369,7 @@ impl ConcurrencyLimits {
             .is_response_pending
             .store(permit.is_none(), Ordering::Relaxed);
         conn_permit.set_busy(true);
+
         let response = tokio::select! {
             response = response => response,
             () = permit.as_ref().unwrap_or(conn_permit).evicted().cancelled() => busy(),
@@ -425,6 +431,7 @@ impl<S> LimitedConnection<S> {
             self.evicted.set(permit.evicted().clone().cancelled_owned());
             self.socket.permit = permit.clone();
         }
+
         let has_deadline = !self
             .conn
             .permits
@@ -473,6 +480,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedConnection<S> {
         {
             self.deadline.set(sleep(MAX_LIFETIME));
         }
+
         self.check(context)?;
         let written = Pin::new(&mut self.socket).poll_write_vectored(context, buffers);
         let ConnectionPermits {

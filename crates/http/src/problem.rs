@@ -195,6 +195,7 @@ pub(super) async fn standardize(response: Response) -> Response {
     if !(response.status().is_client_error() && is_plain) {
         return response;
     }
+
     let (mut parts, body) = response.into_parts();
     let original = to_bytes(body, AXUM_ERROR_BYTES_MAX)
         .await

@@ -92,6 +92,7 @@ pub fn routes() -> Vec<Route> {
 fn settings_routes() -> Vec<Route> {
     use RequestClass::{Interactive, Messages, Promql};
     use RoutePolicy::{AllTopics, AnyPermission, AnyTopic};
+
     let editor = AnyPermission(&[Admin, Write]);
     vec![
         get!(
@@ -131,6 +132,7 @@ fn job_routes() -> Vec<Route> {
 fn stream_routes() -> Vec<Route> {
     use RequestClass::Interactive;
     use RoutePolicy::AnyPermission;
+
     let viewer = AnyPermission(&[Read, Write, Admin]);
     let owner = AnyPermission(&[Write, Admin]);
     vec![
@@ -147,6 +149,7 @@ fn stream_routes() -> Vec<Route> {
 /// Returns the routes of OpenTelemetry and Prometheus.
 fn metrics_routes() -> Vec<Route> {
     use RequestClass::{Messages, Promql};
+
     let reader = RoutePolicy::AnyTopic(Read);
     let writer = RoutePolicy::AnyTopic(Write);
     vec![
@@ -181,11 +184,13 @@ fn metrics_routes() -> Vec<Route> {
 fn messaging_routes() -> Vec<Route> {
     use RequestClass::{Interactive, Messages};
     use RoutePolicy::{AnyPermission, AnyTopic};
+
     let reader = AnyTopic(Read);
     let writer = AnyTopic(Write);
     let worker = AnyTopic(Consume);
     let queue_user = AnyPermission(&[Write, Consume]);
     let viewer = AnyPermission(&[Read, Write, Consume]);
+
     // The permission `work` is enough for the publishing route, because a worker may publish its state below
     // `workers/`.
     let publisher = queue_user;
@@ -275,6 +280,7 @@ fn messaging_routes() -> Vec<Route> {
 fn broker_routes() -> Vec<Route> {
     use RequestClass::{Accounts, ClusterChanges, Interactive, Logins, Scrapes};
     use RoutePolicy::{AllTopics, AnyTopic, Authenticated, Login, Public};
+
     let admin = AllTopics(Admin, "#");
     let account_admin = AnyTopic(Admin);
     vec![
@@ -358,6 +364,7 @@ pub(super) fn router(state: &SharedState, include: impl Fn(&str) -> bool) -> Rou
         if policy == RoutePolicy::Public {
             return router.route(path, handler);
         }
+
         let action = format!("{method} {path}").into();
         let layer = AuthLayer {
             state: state.clone(),

@@ -53,6 +53,7 @@ fn apply_patch(settings: &mut StreamSettings, patch: JsonObject) -> Result<(), P
                 "'{name}' cannot be set: use {names}"
             )));
         }
+
         let mut fields: JsonObject = parse(json!(settings))?;
         match value {
             Value::Null => fields.remove(&name),
@@ -61,6 +62,7 @@ fn apply_patch(settings: &mut StreamSettings, patch: JsonObject) -> Result<(), P
         *settings = serde_json::from_value(Value::Object(fields))
             .map_err(|error| Problem::bad_request(format!("{name}: {error}")))?;
     }
+
     if sets_limit && !settings.cleanup.deletes() {
         return Err(Problem::bad_request(
             "a stream that is only compacted has no retention limits: set its cleanup to compact,delete too",

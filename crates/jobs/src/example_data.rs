@@ -89,11 +89,13 @@ fn write(args: &ExampleDataArgs) -> Result<()> {
     for (id, name) in (1..).zip(STORES) {
         writeln!(file, "{id},{name}")?;
     }
+
     file.flush()?;
     let mut file = args.create("products", "product_id,product_name,price")?;
     for (id, (name, price)) in (1..).zip(PRODUCTS) {
         writeln!(file, "{id},{name},{}", format_cents(price))?;
     }
+
     file.flush()?;
     let mut file = args.create("users", "user_id,birthdate")?;
     for id in 1..=users {
@@ -136,6 +138,7 @@ fn write_sales(args: &ExampleDataArgs, rng: &mut SplitMix64, users: u64) -> Resu
                     format_cents(subtotal)
                 )?;
             }
+
             // Half of the buyers have no account. Of the others, those with low numbers come more often.
             let user_range = 1 + rng.below(users);
             let user = if rng.below(2) == 0 {

@@ -44,6 +44,7 @@ pub fn error_text(error: &anyhow::Error) -> String {
     if let Some(error) = error.downcast_ref() {
         return broker_error_text(error);
     }
+
     // DataFusion's errors already include the texts of their causes, so a cause is appended only if it is new.
     error
         .chain()
@@ -94,6 +95,7 @@ fn extract_message(debug: &str) -> String {
         }
         strings.extend((!string.is_empty()).then_some(string));
     }
+
     if !strings.is_empty() {
         return strings.join(": ");
     }

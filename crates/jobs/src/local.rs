@@ -42,6 +42,7 @@ pub async fn run(args: LocalArgs) -> Result<()> {
     let Some((offset, action)) = command else {
         return print_query(&engine, &job).await;
     };
+
     let stored = engine
         .journal
         .jobs()
@@ -49,6 +50,7 @@ pub async fn run(args: LocalArgs) -> Result<()> {
         .into_iter()
         .find(|it| it.job.name == job.name);
     let status = commands::apply(stored.clone(), offset, action, job.clone());
+
     // `apply` returns `None` if a jobs server has already applied the command. The stored status is then used.
     let status = status
         .or(stored.filter(|it| it.job.id == job.id))
@@ -63,6 +65,7 @@ async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
     let Computation::Sql { sql, verify, .. } = &job.work else {
         bail!("a query is SQL")
     };
+
     // `--verify` computes the query twice over the same records, so the end offsets are fixed here. An error is
     // ignored, because a query over files needs no broker.
     let to = if *verify {
@@ -82,6 +85,7 @@ async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
         progress: Arc::default(),
         invalid: None,
     };
+
     let rows = engine
         .query(
             &input,
@@ -93,6 +97,7 @@ async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
             },
         )
         .await?;
+
     let mut out = BufWriter::with_capacity(64 << 10, Stdout);
     output::write(
         (rows.schema(), rows.err_into()),

@@ -85,11 +85,13 @@ fn main() -> ExitCode {
     if is_service && std::env::var_os("RUST_LOG").is_none() {
         log.log_level.get_or_insert_with(|| SERVICE_LOG.to_owned());
     }
+
     if is_service {
         log.init();
     } else {
         log.init_quiet();
     }
+
     let name = if matches!(command, Command::Local(_)) {
         "aklight"
     } else {

@@ -41,6 +41,7 @@ pub async fn write(
             OutputWriter::Parquet(Box::new(writer))
         }
     };
+
     let mut count = 0;
     while let Some(batch) = rows.next().await {
         let batch = batch?;

@@ -58,11 +58,13 @@ pub async fn run(args: &WorkerArgs) -> Result<()> {
         result = shutdown_signal() => result.map(|()| true),
         result = serve(args, &journal, &dir) => result.map(|()| false),
     };
+
     // An error is ignored, because the directory is cleared at the next start too.
     let _ = fs::remove_dir_all(&dir);
     if is_shutdown? {
         return Ok(());
     }
+
     let mut arguments = std::env::args_os();
     let mut reexec = std::process::Command::new("/proc/self/exe");
     Err(reexec
@@ -85,6 +87,7 @@ async fn serve(args: &WorkerArgs, journal: &JobJournal, dir: &Path) -> Result<()
             result = start_executor_process(config.clone()) => Ok(result?),
         }
     };
+
     let next = wait_for_server(journal, Some(&identity.instance));
     tokio::pin!(next);
     tokio::select! {
@@ -94,6 +97,7 @@ async fn serve(args: &WorkerArgs, journal: &JobJournal, dir: &Path) -> Result<()
             Err(error) => tracing::warn!(error = failure::error_text(&error), "cannot run tasks for the jobs server"),
         },
     }
+
     // The pause prevents a restart loop if the worker cannot reach the server.
     let _ = tokio::time::timeout(Duration::from_secs(1), next).await;
     Ok(())
@@ -124,6 +128,7 @@ async fn wait_for_server(journal: &JobJournal, current: Option<&str>) -> WorkerI
             Ok(None) => "waiting for a jobs server".to_owned(),
             Err(error) => error.to_string(),
         };
+
         if status != last_logged && !status.is_empty() {
             tracing::info!("{status}");
         }
@@ -150,6 +155,7 @@ async fn executor_config(
             address.to_string()
         }
     };
+
     let (port, grpc_port) = match args.port {
         Some(port) => (port, port + 1),
         None => (

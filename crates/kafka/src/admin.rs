@@ -85,6 +85,7 @@ fn check_assignments<'a>(
     if assignments.len() != count {
         return invalid("each new partition must be assigned exactly once".to_owned());
     }
+
     let running: Vec<_> = client.nodes().iter().map(|node| node.id).collect();
     for brokers in assignments {
         let distinct = running
@@ -128,17 +129,20 @@ fn new_stream(client: &KafkaClient, topic: CreatableTopic<'_>) -> Result<NewStre
         check_assignments(client, assignments.map(|it| it.1), valid)?;
         replicas = brokers;
     }
+
     if replicas != DEFAULT_COUNT && !(1..=brokers).contains(&replicas) {
         let text = format!(
             "the replication factor must be -1, or from 1 to the number of brokers, which is {brokers}"
         );
         return Err(KafkaError::new(INVALID_REPLICATION_FACTOR, text));
     }
+
     let mut settings = StreamSettings {
         replicas: u32::try_from(replicas).ok(),
         ..StreamSettings::default()
     };
     configs::apply(client, &mut settings, changes)?;
+
     let partitions = match partitions {
         DEFAULT_COUNT => topics::default_partitions(client),
         // The store refuses 0.
@@ -165,6 +169,7 @@ pub(super) async fn create_topics(
     {
         *counts.entry(pattern.to_string()).or_insert(0_u32) += 1;
     }
+
     out.throttle(2).count(topics.len());
     while topics.len() > 0 {
         let mut names = Vec::new();
@@ -181,6 +186,7 @@ pub(super) async fn create_topics(
             let stream = new_stream(client, requested);
             creations.push(create_topic(client, topic, stream, validate_only));
         }
+
         let results = join_all(creations).await;
         for (name, created) in names.into_iter().zip(results) {
             let (code, text) = code_and_message(&created, INVALID_PARTITIONS);
@@ -203,6 +209,7 @@ async fn create_topic(
             "topics that begin with $ are reserved",
         ));
     }
+
     // An existing topic is reported in preference to an invalid definition, as in Kafka. Applications rely on that if
     // their topics were created for them, for example with fewer replicas than they request.
     let definition = stream.clone().unwrap_or_default();
@@ -216,6 +223,7 @@ async fn create_topic(
     {
         return stream.map(drop);
     }
+
     Err(KafkaError::new(
         TOPIC_ALREADY_EXISTS,
         format!("the topic {topic} exists"),
@@ -235,6 +243,7 @@ pub(super) async fn delete_topics(
         for name in names.by_ref().take(CONCURRENT_CHANGES_MAX) {
             deletions.push(delete_topic(client, to_topic(name)));
         }
+
         let results = join_all(deletions).await;
         for (name, deleted) in chunk.zip(results) {
             out.string(name).i16(match deleted {
@@ -348,6 +357,7 @@ pub(super) async fn alter_configs(
         validate_only,
     } = request;
     out.throttle(0).count(resources.len());
+
     for resource in resources {
         let kind = resource.kind;
         let name = resource.name;
@@ -373,6 +383,7 @@ async fn alter_resource(
         let text = "only the settings of topics can be changed: restart a broker with other flags";
         return Err(KafkaError::new(INVALID_REQUEST, text));
     }
+
     let (stream, _) = own_stream(client, name).await?;
     let update = move |settings: &mut StreamSettings| {
         if !is_incremental {

@@ -81,10 +81,12 @@ pub(super) fn apply(
             KafkaError::new(INVALID_CONFIG, format!("{:.100}: {reason}", change.name))
         })?;
     }
+
     if settings.compaction_lag_ms_min > settings.compaction_lag_ms_max.or(Some(u64::MAX)) {
         let text = "min.compaction.lag.ms must not exceed max.compaction.lag.ms";
         return Err(KafkaError::new(INVALID_CONFIG, text));
     }
+
     let is_tiered = settings.local_retention_bytes > Some(0)
         || settings
             .kafka_configs
@@ -139,6 +141,7 @@ fn set(
             .transpose()
     };
     let number = |min: i64| at_least(min).map(|number| number.map(i64::cast_unsigned));
+
     // For a stream, 0 stands for no limit. So Kafka's 0 becomes the smallest limit.
     let to_limit = |number: i64| {
         if number == UNLIMITED {
@@ -310,6 +313,7 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, (String
         ),
         ("unclean.leader.election.enable", default("false")),
     ];
+
     let mut entries = BTreeMap::from(entries.map(|(name, entry)| (name.to_owned(), entry)));
     if client.handle.has_object_store() {
         let is_tiered = effective.local_retention_bytes != Some(0);
@@ -320,6 +324,7 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, (String
         let local_bytes = limit(given.local_retention_bytes, effective.local_retention_bytes);
         entries.insert("local.retention.bytes".to_owned(), local_bytes);
     }
+
     entries.extend(
         given
             .kafka_configs
@@ -394,6 +399,7 @@ pub(super) async fn describe(
             .and_then(|()| resource_configs(client, kind, name));
         let (code, text) = admin::code_and_message(&found, INVALID_REQUEST);
         out.i16(code).nullable_string(text).i8(kind).string(name);
+
         let ResourceConfigs {
             mut entries,
             is_read_only,
@@ -401,6 +407,7 @@ pub(super) async fn describe(
         if let Some(keys) = keys.filter(|keys| keys.len() > 0) {
             entries = keys.filter_map(|key| entries.remove_entry(key)).collect();
         }
+
         out.count(entries.len());
         for (key, (value, is_set)) in entries {
             let source = match is_set {

@@ -79,6 +79,7 @@ pub async fn serve_connection(
         input.set_authenticated(REQUEST_BYTES_MAX);
         login_timeout = Duration::MAX;
     }
+
     let login = login::authenticate(&server.shared, permit.peer_ip(), &mut input, &mut output);
     let login = store
         .stopping()
@@ -89,6 +90,7 @@ pub async fn serve_connection(
     let ((handle, _connection_guard), first) = authenticated?;
     permit.set_busy(true);
     input.set_authenticated(REQUEST_BYTES_MAX);
+
     let host = permit.peer_ip().to_string();
     let first_sequences = Default::default();
     let request_epoch = Default::default();
@@ -101,6 +103,7 @@ pub async fn serve_connection(
         position,
         request_epoch,
     };
+
     let (queue, queued) = mpsc::channel(QUEUED_MAX);
     let serving = async {
         let mut writing = Box::pin(write_responses(&client, queued, output));
@@ -113,6 +116,7 @@ pub async fn serve_connection(
             unthrottled: (0, 0),
         };
         let mut stopped = pin!(store.stopping().cancelled());
+
         // `writing` is polled after each change of the queue, which `next_queued` relies on.
         let result = loop {
             tokio::select! {
@@ -124,6 +128,7 @@ pub async fn serve_connection(
                 },
             }
         };
+
         drop(reader);
         match result {
             // When the broker stops, the requests that were queued still get a response.
@@ -165,6 +170,7 @@ impl RequestReader {
         } = self;
         let principal = client.handle.principal();
         principal.throttle(unthrottled.0, unthrottled.1).await;
+
         if frames.is_empty() {
             // An idle connection keeps no memory for frames.
             frames.shrink_to_fit();
@@ -184,6 +190,7 @@ impl RequestReader {
                 }
                 frame => frame?,
             };
+
             let mut bytes = frame.bytes.len();
             frames.push_back(frame);
             while bytes < LARGE_BYTES
@@ -194,6 +201,7 @@ impl RequestReader {
                 frames.push_back(frame);
             }
         }
+
         // A rate limit is applied after each item, so a large item would exceed it.
         let count_max = if principal.is_rate_limited() {
             1
@@ -214,6 +222,7 @@ impl RequestReader {
             .stats()
             .bytes_received
             .inc_by(bytes as u64);
+
         if requests.is_empty() {
             drop(requests);
             let frame = frames[0].bytes.clone();

@@ -164,6 +164,7 @@ impl ConsumerGroup {
             member.has_joined = false;
             member.assignment = OpaqueBytes::default();
         }
+
         let deadline_ms = self.deadline(now_ms);
         self.phase = if self.members.is_empty() {
             GroupPhase::Stable
@@ -282,6 +283,7 @@ impl ConsumerGroup {
         {
             return Err(INCONSISTENT_GROUP_PROTOCOL);
         }
+
         let member = GroupMember {
             last_heartbeat_ms: now_ms,
             has_joined: true,
@@ -311,6 +313,7 @@ impl ConsumerGroup {
             None if self.members.len() < MEMBERS_MAX => self.members.push(member),
             None => return Err(GROUP_MAX_SIZE_REACHED),
         }
+
         protocol_type.clone_into(&mut self.protocol_type);
         self.rebalance(now_ms);
         Ok(())
@@ -332,6 +335,7 @@ impl ConsumerGroup {
             }
             (self.phase, self.assigned_generation) = (GroupPhase::Stable, self.generation);
         }
+
         match self.phase {
             _ if self.assigned_generation == self.generation => {
                 Ok(Some(self.members[index].assignment.0.clone()))
@@ -437,11 +441,13 @@ mod tests {
             group.heartbeat(identity("a", 1), 0),
             Err(REBALANCE_IN_PROGRESS)
         );
+
         join(&mut group, "a", &["sticky", "range"], 0).expect("joins");
         assert_eq!(
             (group.generation, group.leader(), group.protocol.as_str()),
             (2, "a", "range")
         );
+
         let assignments = [("a", &b"0"[..]), ("b", b"1")].into_iter();
         assert_eq!(
             group.sync(identity("b", 2), assignments.clone(), 0),
@@ -472,6 +478,7 @@ mod tests {
             Err(UNKNOWN_MEMBER_ID)
         );
         assert_eq!(group.check_commit(identity("b", 2), 11), Ok(()));
+
         join(&mut group, "b", &["range"], 12).expect("joins");
         assert_eq!((group.generation, group.leader()), (3, "b"));
         assert_eq!(
@@ -495,6 +502,7 @@ mod tests {
                 .for_each(|id| _ = group.touch(identity(id, 2), now_ms));
             group.tick(now_ms);
         }
+
         assert_eq!(
             (group.generation, group.leader(), group.members.len()),
             (3, "b", 1)
@@ -516,6 +524,7 @@ mod tests {
         let mut group = two_members();
         group.members[1].instance = Some("host".into());
         group.members[1].protocols = protocols_for(b't');
+
         let restart = |group: &mut ConsumerGroup, id: &str, topic| {
             let id = id.into();
             let protocols = protocols_for(topic);

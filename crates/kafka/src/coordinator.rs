@@ -77,6 +77,7 @@ impl GroupCoordinator {
                 .for_each(|member| member.last_heartbeat_ms = loaded.since_ms);
             (id.to_owned(), group)
         });
+
         let before = (group.generation, group.phase);
         let had_members = !group.members.is_empty();
         group.tick(now_ms);
@@ -85,6 +86,7 @@ impl GroupCoordinator {
         if before != (group.generation, group.phase) {
             self.changed.notify_waiters();
         }
+
         // A group that has just lost its last member stays in memory. Otherwise the next request would load the old
         // members from the saved state.
         if had_members || !group.members.is_empty() {
@@ -112,6 +114,7 @@ impl GroupCoordinator {
                 !group.members.is_empty()
             });
         }
+
         QuotaUsage {
             own: own as u64,
             used: used as u64,

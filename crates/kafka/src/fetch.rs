@@ -119,6 +119,7 @@ impl FetchScanState {
             .since(7)
             .i32(0)
             .count(fetch.topics.len());
+
         let header_len = out.bytes.len();
         let items = fetch.topics.clone().map(|it| 1 + it.1.len()).sum::<usize>();
         loop {
@@ -137,6 +138,7 @@ impl FetchScanState {
                     BYTES_MIN
                 },
             );
+
             let mut found = found.into_iter();
             let isolation = fetch.isolation;
             let ends = BTreeMap::new();
@@ -148,6 +150,7 @@ impl FetchScanState {
                 records: 0,
                 is_complete: false,
             };
+
             for (name, requested) in fetch.topics.clone() {
                 out.string(name).count(requested.len());
                 for (requested, found) in requested.zip(&mut found) {
@@ -156,6 +159,7 @@ impl FetchScanState {
                     consume_budget().await;
                 }
             }
+
             let has_enough =
                 attempt.is_complete || remaining - attempt.remaining >= to_usize(fetch.bytes_min);
             if has_enough || Instant::now() >= deadline || stopping.is_cancelled() {
@@ -168,6 +172,7 @@ impl FetchScanState {
                     .inc_by(attempt.records);
                 return permit.filter(|_| out.bytes.len() > BYTES_MIN);
             }
+
             drop(permit);
             out.bytes.truncate(header_len);
             out.bytes.shrink_to(BYTES_MIN);
@@ -177,6 +182,7 @@ impl FetchScanState {
                 Duration::ZERO
             };
             let pause = pause + PAUSE_PER_PARTITION * items as u32;
+
             // A pause of less than a millisecond is skipped, because the timer cannot wait so briefly.
             if pause.as_millis() > 0 {
                 sleep_until(deadline.min(Instant::now() + pause)).await;
@@ -220,6 +226,7 @@ impl FetchScanState {
             attempt.is_complete = true;
             return;
         }
+
         let records_start = out.bytes.len();
         let remaining = usize::try_from(bytes_max)
             .unwrap_or_default()
@@ -238,6 +245,7 @@ impl FetchScanState {
             out.bytes.truncate(records_start);
             attempt.is_complete = true;
         }
+
         let length = out.bytes.len() - records_start;
         attempt.remaining = attempt.remaining.saturating_sub(length);
         let mut header = Encoder::new(out.version);
@@ -262,6 +270,7 @@ impl FetchScanState {
         if found.is_deleted {
             return Ok(ReportedOffsets::stable(Offset(0), offset));
         }
+
         let mut partition = local_replica(handle, id)?;
         if offset > partition.high_watermark {
             // This broker catches up with the log before it refuses the offset. The client may have got the offset from
@@ -272,9 +281,11 @@ impl FetchScanState {
                 return Err(out_of_range());
             }
         }
+
         let isolation = found.isolation(attempt.isolation);
         let partition_end = partition.end_for(isolation);
         attempt.ends.entry(id).or_insert((isolation, partition_end));
+
         // `end` is where the topic ends for this client. It may be beyond the offsets that were read above.
         let report = |start, end: Offset| match isolation {
             _ if !found.is_exclusive => ReportedOffsets::stable(start, end),
@@ -289,12 +300,14 @@ impl FetchScanState {
                 high_watermark: partition.high_watermark.max(end),
             },
         };
+
         let is_pattern = pattern.as_literal().is_none();
         let scanned = self
             .scanned
             .get(&(pattern.clone(), id))
             .filter(|it| it.0 == offset);
         let from = scanned.map_or(offset, |it| it.1);
+
         // For a pattern, the bounds of the whole partition are used unless retention may have deleted requested
         // records. Computing the exact range would visit every matching topic.
         let range = if found.is_exclusive {
@@ -312,6 +325,7 @@ impl FetchScanState {
         } else {
             handle.offset_range(pattern, id).await?
         };
+
         if from < range.lost_before {
             return Err(out_of_range());
         }
@@ -320,6 +334,7 @@ impl FetchScanState {
         if remaining == 0 {
             return Ok(report(start, range.end.max(offset)));
         }
+
         let mut end = offset;
         let mut scanned_to = partition_end.max(from);
         let mut is_truncated = false;
@@ -340,10 +355,12 @@ impl FetchScanState {
             });
             scanned_to = reading.await?;
             batches.close(out);
+
             // The read skips records that retention has deleted in the meantime.
             if found.is_exclusive && local_replica(handle, id)?.start > offset {
                 return Err(out_of_range());
             }
+
             // The last records are aborted or compacted, and the client must still reach the end.
             if found.is_exclusive && !is_truncated && end < scanned_to {
                 put_gap_batch(
@@ -354,6 +371,7 @@ impl FetchScanState {
                 end = scanned_to;
             }
         }
+
         if is_pattern {
             if self.scanned.len() >= SCANNED_MAX {
                 self.scanned.clear();
@@ -361,6 +379,7 @@ impl FetchScanState {
             self.scanned
                 .insert((pattern.clone(), id), (end, scanned_to));
         }
+
         attempt.is_complete |= is_truncated;
         Ok(report(
             start,
@@ -410,6 +429,7 @@ pub(super) async fn list_offsets(
         client,
         readable_partitions(client, topics.clone(), |it| it.index).await,
     );
+
     // This broker catches up with the log first. An outdated end offset would make a new consumer begin too early.
     let caught_up = client
         .handle
@@ -417,6 +437,7 @@ pub(super) async fn list_offsets(
         .await;
     let mut found = found.into_iter();
     out.throttle(2).count(topics.len());
+
     for (name, requested) in topics {
         out.string(name).count(requested.len());
         for (ListOffsetsPartition { index, time_ms }, found) in requested.zip(&mut found) {
@@ -460,6 +481,7 @@ pub(super) async fn offset_for_leader_epoch(
     let caught_up = caught_up.map_err(|error| KafkaError::from(error).code);
     let mut found = found.into_iter();
     out.throttle(2).count(topics.len());
+
     for (name, requested) in topics {
         out.string(name).count(requested.len());
         for (index, found) in requested.zip(&mut found) {

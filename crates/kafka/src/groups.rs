@@ -140,6 +140,7 @@ impl KafkaClient {
         else {
             return Ok(());
         };
+
         let new = value.map(|value| ClientState {
             value,
             keep_ms: MEMBERS_TTL_MS,
@@ -155,6 +156,7 @@ impl KafkaClient {
         if !is_saved.map_err(group_error_code)? {
             return Err(NOT_COORDINATOR);
         }
+
         self.with_group(id, |group, _| {
             group.saved_revision = revision;
             Ok(())
@@ -205,6 +207,7 @@ pub(super) async fn find_coordinator(
         }
         error => TransactionError::from(error).into(),
     });
+
     let found = allowed.and_then(|()| {
         let electing = || {
             KafkaError::new(
@@ -262,6 +265,7 @@ pub(super) async fn join(
             if group.members[index].has_joined {
                 return Ok(None);
             }
+
             out.throttle(2)
                 .i16(NONE)
                 .i32(group.generation)
@@ -278,6 +282,7 @@ pub(super) async fn join(
         };
         client.wait_in_group(identity.group, respond).await
     };
+
     match joined.await {
         Ok(()) => guard.1 = None,
         Err(code) => {
@@ -297,6 +302,7 @@ fn add_member(
     if !SESSION_TIMEOUT_MS_RANGE.contains(&join.session_ms) {
         return Err(INVALID_SESSION_TIMEOUT);
     }
+
     let protocols = join.protocols.clone().take(PROTOCOLS_MAX);
     let member = GroupMember {
         id: id.to_owned(),
@@ -315,12 +321,14 @@ fn add_member(
             .collect(),
         ..GroupMember::default()
     };
+
     if member.bytes() > MEMBER_BYTES_MAX {
         return Err(GROUP_MAX_SIZE_REACHED);
     }
     if join.identity.member.is_empty() || member.subscription_bytes() > RESERVED_BYTES {
         client.check_capacity(member.bytes())?;
     }
+
     client.with_group(join.identity.group, |group, now| {
         group.join(join.identity, join.protocol_type, member, now)
     })
@@ -341,6 +349,7 @@ pub(super) async fn sync(
         {
             return Err(GROUP_MAX_SIZE_REACHED);
         }
+
         let excess = assignments
             .clone()
             .map(|it| it.1.len().saturating_sub(RESERVED_BYTES));
@@ -348,6 +357,7 @@ pub(super) async fn sync(
         let sync =
             |group: &mut ConsumerGroup, now_ms| group.sync(identity, assignments.clone(), now_ms);
         let assignment = client.wait_in_group(identity.group, sync).await?;
+
         // No member gets its partitions before the group is saved. The next coordinator would otherwise load an earlier
         // generation, and accept the commits of these partitions' former owners.
         client.save_members(identity.group, &stored).await?;
@@ -414,10 +424,12 @@ pub(super) async fn leave(
             };
             Ok(members.clone().map(leave).collect::<Vec<_>>())
         })?;
+
         // A failure is ignored, because a saved member that has left expires at the next coordinator.
         let _ = client.save_members(group, &stored).await;
         Ok(codes)
     };
+
     let (code, codes) = result
         .await
         .map_or_else(|code| (code, Vec::new()), |codes| (NONE, codes));
@@ -425,6 +437,7 @@ pub(super) async fn leave(
         out.throttle(1).i16(codes.first().copied().unwrap_or(code));
         return;
     }
+
     out.throttle(1).i16(code).count(codes.len());
     for (LeavingMember { id, instance }, code) in members.zip(codes) {
         out.string(id).nullable_string(instance).i16(code);
@@ -440,6 +453,7 @@ pub(super) fn list(client: &KafkaClient, out: &mut Encoder) {
     let kinds = [MEMBERS, OFFSETS].into_iter().filter(|_| is_local);
     let ids = kinds.flat_map(|kind| client.handle.consumers_with_state(kind).unwrap_or_default());
     let ids: std::collections::BTreeSet<_> = ids.collect();
+
     // Without an error, the client would report that there are no groups.
     let code = if is_local || is_remote {
         NONE
@@ -481,6 +495,7 @@ pub(super) fn describe(client: &KafkaClient, ids: List<'_, &str>, out: &mut Enco
                 .string(state)
                 .string(protocol_type(group));
             out.string(&group.protocol).count(group.members.len());
+
             for member in &group.members {
                 out.string(&member.id)
                     .since(4)
@@ -491,6 +506,7 @@ pub(super) fn describe(client: &KafkaClient, ids: List<'_, &str>, out: &mut Enco
             }
             Ok(())
         });
+
         if let Err(code) = described {
             out.i16(code)
                 .string(id)
@@ -514,6 +530,7 @@ pub(super) async fn delete(client: &KafkaClient, ids: List<'_, &str>, out: &mut 
             {
                 return Err(NON_EMPTY_GROUP);
             }
+
             let had_members = members.get().is_some();
             client.save_members(id, &members).await?;
             let _guard = client.server.shared.lock_state(offsets.key()).await;
@@ -524,6 +541,7 @@ pub(super) async fn delete(client: &KafkaClient, ids: List<'_, &str>, out: &mut 
                     Err(GROUP_ID_NOT_FOUND)
                 };
             };
+
             let is_deleted = offsets
                 .replace(Some(&old), None)
                 .await
@@ -534,6 +552,7 @@ pub(super) async fn delete(client: &KafkaClient, ids: List<'_, &str>, out: &mut 
                 Err(NOT_COORDINATOR)
             }
         };
+
         let code = deleted.await.err().unwrap_or(NONE);
         if code == NONE {
             client.handle.audit(&format!("delete the Kafka group {id}"));

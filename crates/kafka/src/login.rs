@@ -57,6 +57,7 @@ pub(super) fn api_versions(is_supported: bool, out: &mut Encoder) {
             .i16(*api.versions.start())
             .i16(*api.versions.end());
     }
+
     if is_supported {
         out.throttle(1);
     }
@@ -94,6 +95,7 @@ pub(super) async fn authenticate(
                     UNSUPPORTED_SASL_MECHANISM
                 };
                 out.i16(code).count(1).string(PLAIN);
+
                 // After a handshake of version 0, the SASL token and its response are sent as frames without a header.
                 if header.version == 0 && code == NONE {
                     send(output, out).await?;
@@ -121,6 +123,7 @@ pub(super) async fn authenticate(
                         .i16(SASL_AUTHENTICATION_FAILED)
                         .string(&auth_error.to_string()),
                 };
+
                 out.bytes(&[]).since(1).i64(0);
                 send(output, out).await?;
                 return Ok((authenticated.map_err(to_io_error)?, None));

@@ -56,6 +56,7 @@ fn parse_offsets<P: Ord>(
             };
             valid.insert(key(index as i32, id), (offset, metadata));
         }
+
         if !valid.is_empty() {
             offsets.insert(topic, valid);
         }
@@ -152,11 +153,13 @@ async fn save_offsets(
     if new.is_empty() {
         return Ok(());
     }
+
     client
         .handle
         .supersede_pending_offsets(identity.group, &new)
         .await
         .map_err(error::group_error_code)?;
+
     let old = saved.get();
     let permit = permit_for(client, old.as_deref()).await;
     let value = run_with_permit(permit.as_ref(), || {
@@ -245,6 +248,7 @@ fn put_offsets(
         out.i32(index).i64(offset).since(5).i32(-1).string(metadata);
         out.i16(found.err().unwrap_or(NONE)).tagged_fields();
     };
+
     out.throttle(3);
     if let Some(topics) = topics {
         out.count(topics.len());

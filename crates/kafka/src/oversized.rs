@@ -27,6 +27,7 @@ pub(super) async fn refuse(
     if key != ApiKey::Produce as i16 || !(3..=8).contains(&version) {
         return Ok(None);
     }
+
     let mut out = Encoder::new(version);
     out.i32(frame.read_i32().await?);
     let _client_id = read_string(&mut frame).await?;
@@ -36,6 +37,7 @@ pub(super) async fn refuse(
     let text = format!("the request has {length} bytes, and the limit is {bytes_max}");
     let topics = frame.read_u32().await?;
     out.count(topics as usize);
+
     for _ in 0..topics {
         let name = read_string(&mut frame).await?;
         let partitions = frame.read_u32().await?;
@@ -51,16 +53,19 @@ pub(super) async fn refuse(
                 .count(0)
                 .since(8)
                 .string(&text);
+
             let batch_bytes = u64::try_from(frame.read_i32().await?).unwrap_or(0);
             tokio::io::copy(&mut (&mut frame).take(batch_bytes), &mut tokio::io::sink()).await?;
             if out.bytes.len() > RESPONSE_BYTES_MAX {
                 return Ok(None);
             }
         }
+
         if out.bytes.len() > RESPONSE_BYTES_MAX {
             return Ok(None);
         }
     }
+
     out.throttle(1);
     let is_at_end = frame.read(&mut [0]).await? == 0;
     Ok(out.finish().filter(|_| acks != 0 && is_at_end))

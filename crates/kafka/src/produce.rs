@@ -87,12 +87,14 @@ impl<'a> ProduceRequest<'a> {
         else {
             return Ok(None);
         };
+
         let mut pending_bytes = transactional_id.map_or(0, str::len);
         let mut is_compressed = false;
         for (name, mut partitions) in topics.clone() {
             pending_bytes += name.len() + (1 + partitions.len()) * ITEM_BYTES;
             is_compressed |= partitions.any(|it| ProducedBatch::is_compressed(it.batch));
         }
+
         Ok(Some(Self {
             version: header.version,
             correlation_id: header.correlation_id,
@@ -249,6 +251,7 @@ pub(super) async fn begin(
         topics: Vec::with_capacity(requests.len()),
         batches: Vec::with_capacity(requests.len()),
     };
+
     // Routing may wait for the metadata, so it is done before the permits that other clients need are acquired.
     let batches = route(client, cache, requests, &mut pending).await;
     let _decompression = match is_compressed {
@@ -261,6 +264,7 @@ pub(super) async fn begin(
         ),
         false => None,
     };
+
     let _decode = if is_small {
         None
     } else {
@@ -275,6 +279,7 @@ pub(super) async fn begin(
         remaining: STORED_BYTES_MAX,
         bytes: 0,
     };
+
     if is_compressed {
         // The size of a compressed request does not limit its cost: 25 KB can take a tenth of a second.
         run_blocking(|| {
@@ -290,6 +295,7 @@ pub(super) async fn begin(
             }
         }
     }
+
     pending.bytes = appender.bytes;
     pending.appends = appender.writer.submit().await;
     pending
@@ -325,6 +331,7 @@ async fn route<'a>(
                 "acks must be 0, 1 or -1",
             )),
         };
+
         let request = pending.requests.len();
         let topic_count = topics.len();
         let expects_response = acks != 0;
@@ -335,12 +342,14 @@ async fn route<'a>(
             topic_count,
         };
         pending.requests.push(waiting);
+
         for (name, partitions) in topics {
             let mut topic = allowed.clone().and_then(|()| cache.topic(client, name));
             let shared_name = topic
                 .as_ref()
                 .map_or_else(|_| name.into(), |it| it.name.clone());
             pending.topics.push((shared_name, partitions.len()));
+
             for ProducePartition { index, batch } in partitions {
                 let mut destination = find_destination(&topic, index);
                 // The client may know the topic or the partition from a broker that is further ahead.
@@ -356,6 +365,7 @@ async fn route<'a>(
                     let caught_up = refreshed.clone().unwrap_or(Ok(()));
                     destination = caught_up.and_then(|()| find_destination(&topic, index));
                 }
+
                 let producer = ProducedBatch::transactional_producer(batch);
                 if transactional_id.is_some() || producer.is_some() {
                     let transaction = transactional_id
@@ -370,6 +380,7 @@ async fn route<'a>(
                     ))
                     .await;
                 }
+
                 batches.push(RoutedBatch {
                     request,
                     index,
@@ -377,6 +388,7 @@ async fn route<'a>(
                     bytes: batch,
                 });
             }
+
             if !is_small {
                 consume_budget().await;
             }
@@ -434,6 +446,7 @@ impl BatchAppender<'_> {
             self.request = request;
             self.remaining = STORED_BYTES_MAX;
         }
+
         let remaining = self.remaining;
         let mut added = destination.and_then(|destination| self.add_records(&destination, bytes));
         self.bytes += remaining - self.remaining;
@@ -458,6 +471,7 @@ impl BatchAppender<'_> {
             .remaining
             .checked_sub(BATCH_COST)
             .ok_or_else(too_large)?;
+
         // An invalid batch uses up the request's whole size limit, which prevents endless decompression.
         let batch = ProducedBatch::parse(bytes, remaining).inspect_err(|_| self.remaining = 0)?;
         let mut cost = batch.size();
@@ -475,6 +489,7 @@ impl BatchAppender<'_> {
             }
             Ok(())
         });
+
         self.remaining = remaining.saturating_sub(cost.max(batch.decompress_cost));
         checked.and_then(|()| {
             if cost <= remaining {
@@ -483,6 +498,7 @@ impl BatchAppender<'_> {
                 Err(too_large())
             }
         })?;
+
         if !without_key.is_empty() {
             let error = KafkaError::new(
                 INVALID_RECORD,
@@ -493,18 +509,21 @@ impl BatchAppender<'_> {
                 ..error
             });
         }
+
         if self.client.handle.is_remote(partition) {
             return Err(KafkaError::new(
                 NOT_LEADER_OR_FOLLOWER,
                 "the partition is on other brokers",
             ));
         }
+
         let mut sequence = batch
             .producer
             .map(|producer| self.producer_sequence(producer, topic, partition))
             .transpose()?;
         let first = self.writer.record_count(partition);
         self.writer.reserve(cost);
+
         let added = batch.for_each(|entry| {
             let sequence = sequence.as_mut().map(|(producer, next)| {
                 *next += 1;
@@ -532,12 +551,14 @@ impl BatchAppender<'_> {
             )?;
             Ok(())
         });
+
         // The store can refuse any record, for example because of a quota.
         if added.is_err() && self.writer.record_count(partition) > first {
             self.writer.truncate(partition, first);
             // Truncating is expensive, so a request may cause it only once.
             self.remaining = 0;
         }
+
         added?;
         let count = batch.count;
         let producer = sequence;
@@ -574,6 +595,7 @@ impl BatchAppender<'_> {
                 "an earlier batch of this producer may not be stored yet",
             ));
         }
+
         Ok((
             id,
             unwrap_sequence(producer.sequence, highest.unwrap_or_default()),
@@ -610,6 +632,7 @@ impl PendingProduce {
             partitions.push(append.partition);
             results.push(append.wait().await.map_err(KafkaError::from));
         }
+
         let mut topics = topics.into_iter();
         let mut batches = batches.into_iter();
         let stats = client.server.shared.store.stats();
@@ -617,6 +640,7 @@ impl PendingProduce {
         let mut out = Encoder::new(0);
         let mut refreshed = None;
         out.bytes.clear();
+
         for PendingRequest {
             version,
             correlation_id,
@@ -643,6 +667,7 @@ impl PendingProduce {
                                 confirm_gap(client, &added, &partitions, &mut is_caught_up);
                             Box::pin(confirming).await?;
                         }
+
                         if let Some(transaction) = &added.transaction
                             && offset
                                 .as_ref()
@@ -653,6 +678,7 @@ impl PendingProduce {
                             Box::pin(transaction.branch(client, added.partition, &mut refreshed))
                                 .await?;
                         }
+
                         let offset = offset?;
                         stats.records_stored.inc_by(added.count.into());
                         if let Some((producer, _)) = added.producer {
@@ -661,6 +687,7 @@ impl PendingProduce {
                                 .lock()
                                 .remove(&(producer, added.partition));
                         }
+
                         let time_ms = if added.uses_log_append_time {
                             received_ms
                         } else {
@@ -668,10 +695,12 @@ impl PendingProduce {
                         };
                         Ok::<_, KafkaError>((offset, time_ms))
                     };
+
                     let stored = outcome.await;
                     let (code, text) = error::code_and_message(&stored);
                     let (offset, time_ms) = *stored.as_ref().unwrap_or(&(-1, NO_TIMESTAMP));
                     out.i32(index).i16(code).i64(offset).since(2).i64(time_ms);
+
                     // Without a log start offset, the Java client repeats a batch for ever after this error.
                     let log_start = if code == error::UNKNOWN_PRODUCER_ID {
                         0
@@ -687,6 +716,7 @@ impl PendingProduce {
                             .since(8)
                             .nullable_string(text.filter(|_| position == 0));
                     }
+
                     out.since(8).nullable_string(text);
                     let error = stored
                         .err()
@@ -694,6 +724,7 @@ impl PendingProduce {
                     first_error = first_error.or(error);
                 }
             }
+
             out.throttle(1);
             stats.commands_refused.inc_by(first_error.is_some().into());
             if expects_response && !out.is_full() {
@@ -701,6 +732,7 @@ impl PendingProduce {
                 out.bytes[start..start + 4].copy_from_slice(&length.to_be_bytes());
                 continue;
             }
+
             out.bytes.truncate(start);
             let reason = match first_error {
                 _ if expects_response => "the response would be too large".to_owned(),
@@ -732,6 +764,7 @@ async fn confirm_gap(
             .strict_read_barrier(ReadScope::Partitions(partitions));
         *is_caught_up = Some(barrier.await.is_ok());
     }
+
     let is_missing = |(producer, last): &(Arc<str>, u64)| {
         let highest = client.handle.highest_sequence(producer, added.partition);
         highest.is_some_and(|highest| highest + u64::from(added.count) < *last)

@@ -72,6 +72,7 @@ impl ProduceCache {
             let text = "records can be written to a topic, but not to a pattern or a queue";
             return Err(KafkaError::new(INVALID_TOPIC, text));
         }
+
         client.handle.authorize_write(topic.as_str())?;
         let layout = layout(client, &topic)?;
         self.reserve(2 * name.len() + size_of_val(&layout.partitions[..]));

@@ -137,6 +137,7 @@ impl KafkaClient {
             self.handle.broker_and_leader().0,
             self.server.advertised.clone(),
         );
+
         let node = |(id, addresses): (BrokerId, Vec<String>)| {
             let address = addresses.get(self.listener).or(addresses.first())?;
             let port = address.rsplit_once(':')?.1.parse().ok()?;

@@ -59,6 +59,7 @@ impl TimeIndex {
             Some(last) if last.bytes < READ_BYTES << self.doublings => *last = merge(*last, range),
             _ => self.ranges.push(range),
         }
+
         if self.ranges.len() >= RANGES_MAX {
             let pairs = self.ranges.chunks(2);
             self.ranges = pairs
@@ -116,16 +117,19 @@ impl TimeIndexes {
             if let Some(found) = found {
                 return Ok(Some(found).filter(|found| found.start < offsets.end));
             }
+
             offsets.start = offsets.start.max(end);
             if offsets.is_empty() {
                 break;
             }
+
             let from = end.max(start);
             let range = handle.create_time_range((id, from), READ_BYTES)?;
             if range.end == from {
                 // The high watermark has not reached these records yet.
                 break;
             }
+
             self.with_index(id, |index| {
                 // Another search may have extended the index in the meantime.
                 if index.end() == end {
@@ -155,6 +159,7 @@ pub(super) async fn offset_for_timestamp(
             .partition(partition)
             .map_or(range.end, |it| it.high_watermark);
     }
+
     match time_ms {
         LATEST => return Ok((NO_TIMESTAMP, range.end.0.cast_signed())),
         EARLIEST => return Ok((NO_TIMESTAMP, range.start.0.cast_signed())),
@@ -167,6 +172,7 @@ pub(super) async fn offset_for_timestamp(
         }
         _ => {}
     }
+
     let filter = handle.filter(pattern)?.with_isolation(isolation);
     let mut from = range.start;
     let mut found = None;

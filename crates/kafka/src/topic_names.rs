@@ -21,6 +21,7 @@ pub(super) fn to_pattern(name: &str) -> Result<Pattern, KafkaError> {
     if name.contains(['/', '+', '#']) {
         return Pattern::new(name).map_err(|error| invalid(&error));
     }
+
     let mut text = Vec::with_capacity(name.len() + 1);
     for level in name.split('.') {
         let wildcard = WILDCARDS.iter().find(|(_, alias)| *alias == level);
@@ -32,6 +33,7 @@ pub(super) fn to_pattern(name: &str) -> Result<Pattern, KafkaError> {
         }
         text.push(b'/');
     }
+
     text.pop();
     let text = std::str::from_utf8(&text).map_err(|error| invalid(&error))?;
     Pattern::new(text).map_err(|error| invalid(&error))

@@ -159,6 +159,7 @@ pub(super) fn authorize_use(client: &KafkaClient, name: &str) -> Result<Pattern,
             .is_some_and(|topic| permissions.can_write(topic.as_bytes()))
             || !permissions.readable(&pattern).is_empty()
     };
+
     // The error names both permissions, because the request does not show whether the client is a producer or a
     // consumer.
     let required = format!("read {pattern}' or 'write {pattern}");
@@ -187,6 +188,7 @@ async fn list_topics(client: &KafkaClient) -> Vec<(String, Result<Pattern, Error
     {
         return Vec::new();
     }
+
     let topics = client
         .handle
         .listed_topics(&Pattern::all())
@@ -218,6 +220,7 @@ async fn find_topics(
         );
         topics.push((name.to_owned(), pattern));
     }
+
     if !missing.is_empty() {
         let codes = resolve_missing(client, missing, auto_create).await;
         for (_, topic) in &mut topics {
@@ -259,6 +262,7 @@ async fn resolve_missing(
             codes.insert(pattern, LEADER_NOT_AVAILABLE);
         }
     }
+
     let created = join_all(creations).await;
     codes.extend(created);
     codes
@@ -276,6 +280,7 @@ async fn create_with_defaults(client: &KafkaClient, pattern: Pattern) -> (Patter
     let Err(error) = created else {
         return (pattern, NONE);
     };
+
     // The response has no field for the reason.
     tracing::debug!(%error, %topic, "a topic is not created");
     let code = match error {
@@ -308,11 +313,13 @@ pub(super) async fn metadata(
             .since(1)
             .nullable_string(None);
     }
+
     out.since(2)
         .string(&client.server.shared.store.cluster_name());
     out.since(1)
         .i32(client.coordinator().map_or(own_id, |node| node.id));
     out.count(topics.len());
+
     let mut leaders = BTreeMap::new();
     let is_alive = |id: &i32| nodes.iter().any(|node| node.id == *id);
     for (name, topic) in topics {
@@ -325,12 +332,14 @@ pub(super) async fn metadata(
             .since(1)
             .i8(0)
             .count(ids.len());
+
         for (index, id) in (0..).zip(ids) {
             let (leader, replicas) = &*leaders.entry(id).or_insert_with(|| {
                 let replicas: Vec<_> = match client.handle.replicas_of(id) {
                     Some(brokers) => brokers.into_iter().map(node_id).collect(),
                     None => nodes.iter().map(|node| node.id).collect(),
                 };
+
                 // Any replica is named if the leader is unknown or unreachable, because each accepts all requests.
                 let leader = client
                     .handle
@@ -346,12 +355,14 @@ pub(super) async fn metadata(
                     replicas,
                 )
             });
+
             out.i16(if leader.is_some() {
                 NONE
             } else {
                 LEADER_NOT_AVAILABLE
             });
             out.i32(index).i32(leader.unwrap_or(-1)).since(7).i32(-1);
+
             let (in_sync, offline): (Vec<_>, Vec<_>) = replicas.iter().copied().partition(is_alive);
             for (since, ids) in [(0, replicas), (0, &in_sync), (5, &offline)] {
                 out.since(since).count(ids.len());

@@ -203,6 +203,7 @@ pub(super) async fn add_partitions(
     if found.contains(&Err(UNKNOWN_TOPIC_OR_PARTITION)) && topics::refresh(client).await.is_ok() {
         found = look_up();
     }
+
     let added = match found.iter().copied().collect::<Result<Vec<_>, _>>() {
         Ok(ids) => {
             client
@@ -215,6 +216,7 @@ pub(super) async fn add_partitions(
         }
         Err(_) => Err(OPERATION_NOT_ATTEMPTED),
     };
+
     let mut found = found.into_iter();
     out.throttle(0).count(topics.len());
     for (name, indexes) in topics {
@@ -304,6 +306,7 @@ pub(super) async fn commit_offsets(
         // If the partitions have got a new owner in the meantime, it may have fetched their offsets without seeing these.
         check_member()
     };
+
     let failure = client.close_if_superseded(added.await)?.err();
     // Not every client repeats this request after the first code.
     let failure = failure.map(|code| {

@@ -96,6 +96,7 @@ pub(crate) async fn fetch(
     if is_caught_up {
         store.read_barrier(request.scope()).await?;
     }
+
     // This receiver notices every commit from here on, so no commit is missed between a scan and the wait after it.
     let mut commits = store.commits();
     let start = store
@@ -105,6 +106,7 @@ pub(crate) async fn fetch(
     let wait = Duration::from_millis(request.wait_ms.min(FETCH_WAIT_MS_MAX));
     let mut deadline = std::pin::pin!(tokio::time::sleep(wait));
     let max = request.max.min(FETCH_RECORDS_MAX);
+
     let mut sent = 0;
     'pass: loop {
         let mut refused = None;
@@ -116,6 +118,7 @@ pub(crate) async fn fetch(
             if request.partition.is_none() && !store.has_passed_fences(partition, position) {
                 continue;
             }
+
             let mut cursor = (partition, from);
             let scanned = scan(store, &filter, &mut cursor, max - sent, out).await;
             next.set(partition, cursor.1);
@@ -138,6 +141,7 @@ pub(crate) async fn fetch(
                 Err(error) => return Err(error),
             }
         }
+
         // The error is returned only if no records were sent. Otherwise, the reply ends with the last record before the
         // error, and the next FETCH starts after that record and reports the error.
         if let Some(error) = refused.filter(|_| sent == 0) {
@@ -146,6 +150,7 @@ pub(crate) async fn fetch(
         if sent > 0 || max == 0 || request.wait_ms == 0 {
             break;
         }
+
         // There are no records yet, so this FETCH must wait. The replies to earlier commands are sent first.
         out.flush().await?;
         store.poll_remote(&next);
@@ -154,10 +159,12 @@ pub(crate) async fn fetch(
             () = &mut deadline => break,
             () = closed.cancelled() => break,
         }
+
         // The permissions and the streams may have changed during the wait.
         filter = store.filter(&request.pattern)?;
         request.update_partitions(store, &mut next);
     }
+
     out.push(&Reply::End {
         count: sent,
         next: Some(next.iter().collect()),
@@ -255,6 +262,7 @@ pub(crate) async fn last(
         true => record.attributes.to_buf(),
         false => RecordAttributes::NONE.to_buf(),
     };
+
     let mut topics = store
         .latest(std::slice::from_ref(pattern))
         .await?
@@ -281,6 +289,7 @@ pub(crate) async fn last(
             reading.await?;
             tokio::task::yield_now().await;
         }
+
         window.sort_unstable_by(|one, other| one.topic.cmp(&other.topic));
         for latest in window {
             if let Some((key, payload, attributes)) =
@@ -346,6 +355,7 @@ pub(crate) async fn cluster(store: &StoreHandle, out: &mut WriteBuffer) {
     // Brokers without an address are omitted. They are expected members that have not reported their
     // status yet.
     brokers.retain(|broker| !broker.address.is_empty());
+
     for broker in &brokers {
         let state = if broker.state == BrokerState::Alive {
             "alive"
@@ -356,6 +366,7 @@ pub(crate) async fn cluster(store: &StoreHandle, out: &mut WriteBuffer) {
         let address = &broker.address[..];
         out.push(&Reply::Broker { id, address, state });
     }
+
     for &PartitionView {
         id,
         leader,

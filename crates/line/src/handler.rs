@@ -132,6 +132,7 @@ impl CommandHandler {
         if self.worker.has_in_flight() && !keep_in_flight {
             Box::pin(self.worker.nack_in_flight()).await;
         }
+
         result?;
         if let Err(auth_error) = self.store.principal().acl() {
             self.out
@@ -141,6 +142,7 @@ impl CommandHandler {
                 "this broker has reached its limit of connections (--max-connections), and closed this one for another client: connect again, or to another broker",
             )));
         }
+
         self.out.flush().await?;
         self.out.close().await;
         Ok(())
@@ -159,9 +161,11 @@ impl CommandHandler {
                     }
                 }
             }
+
             // `is_lagging` is cleared when the last subscription has ended. Otherwise this task would spin instead of
             // waiting.
             is_lagging &= !self.subscriptions.is_empty();
+
             // After a SUBSCRIBE, records are delayed until the command queue is empty, because more SUBSCRIBEs may
             // follow. If each pattern were served as soon as it arrived, a persistent consumer would not get its
             // unacknowledged records in offset order.
@@ -196,11 +200,13 @@ impl CommandHandler {
             Err(mpsc::error::TryRecvError::Empty) if is_lagging => return Ok(NextAction::Push),
             Err(mpsc::error::TryRecvError::Empty) => {}
         }
+
         // There is nothing to do, so the client gets the buffered replies before this task sleeps.
         self.out.flush().await?;
         let subscribed = !self.subscriptions.is_empty();
         self.permit
             .set_busy(subscribed || self.worker.has_in_flight());
+
         let wake = tokio::select! {
             biased;
             queued = queue.recv() => queued.map_or(NextAction::End, NextAction::Work),
@@ -279,6 +285,7 @@ impl CommandHandler {
             })
             .await;
         }
+
         match work {
             WorkItem::Done(queue, receipts) => self.worker.batch_done(queue, &receipts),
             WorkItem::Produced(run) => self.reply_to_run(run).await?,
@@ -309,6 +316,7 @@ impl CommandHandler {
             errors,
             appends,
         } = run;
+
         let mut batches = Vec::with_capacity(appends.len());
         for mut append in appends {
             let partition = append.partition;
@@ -330,6 +338,7 @@ impl CommandHandler {
                 replied: 0,
             });
         }
+
         let mut stored = 0;
         let result = self
             .reply_to_slots(&text, slots, errors, &mut batches, &mut stored)
@@ -558,6 +567,7 @@ impl CommandHandler {
             );
             return Err(ErrorCode::Busy.with_message(&text).into());
         }
+
         let patterns = std::slice::from_ref(pattern);
         self.store.authorize_read(patterns)?;
         let is_known = self.consumer.as_ref().is_some_and(|it| {
@@ -570,6 +580,7 @@ impl CommandHandler {
                 .read_barrier(ReadScope::Patterns(patterns))
                 .await?;
         }
+
         let committed = self
             .consumer
             .as_ref()

@@ -147,6 +147,7 @@ pub(crate) async fn handle(
     store.authorize_read(&Vec::from_iter(
         [pattern.clone()].into_iter().chain(sources),
     ))?;
+
     let Rows { bytes, rows } = match command {
         Command::Query {
             times,
@@ -211,6 +212,7 @@ pub(crate) async fn handle(
             days.await?
         }
     };
+
     let count = rows.len() as u64;
     let mut rest = &bytes[..];
     for (name_bytes, ms, payload_bytes) in rows {

@@ -182,6 +182,7 @@ async fn handshake(
                 .store
                 .authenticator()
                 .record_denial(peer_ip, "connect in plain text", &denial);
+
             let refused = send_error_and_close(socket, ErrorCode::Unauthorized.with_message(text))?;
             return timeout(LINGER, drain(refused))
                 .await
@@ -263,6 +264,7 @@ async fn log_in(
             .unwrap_or(Ok(()))
             .map(|()| None);
     };
+
     permit.set_busy(true);
     Ok(Some(AuthenticatedConnection {
         reader,
@@ -293,6 +295,7 @@ async fn serve_client(
         permit.clone(),
         closed.clone(),
     );
+
     let input_closed = closed.child_token();
     let worker = QueueWorker::new(
         handle.clone(),
@@ -316,6 +319,7 @@ async fn serve_client(
         closed.clone(),
         has_refusal,
     );
+
     let result = tokio::select! {
         result = handler.run(work) => result,
         () = close_on_eviction(&permit, &login.principal, &closed) => Err(io::ErrorKind::ConnectionAborted.into()),
@@ -323,6 +327,7 @@ async fn serve_client(
             Err(io::ErrorKind::ConnectionAborted.into())
         }
     };
+
     // No more replies can be sent, so the reader task is cancelled. It is not aborted, because it must still pass the
     // records that it has accepted to their partitions.
     closed.cancel();

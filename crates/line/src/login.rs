@@ -54,6 +54,7 @@ pub(super) async fn authenticate(
             _connection_guard: None,
         }));
     }
+
     let mut login = LoginExchange {
         store,
         connections_max,
@@ -65,6 +66,7 @@ pub(super) async fn authenticate(
     let Ok(client) = timeout(LOGIN_TIMEOUT, login.run(reader)).await else {
         return Ok(None);
     };
+
     if !login.buffer.is_empty() {
         let rest = std::mem::replace(reader, Box::new(tokio::io::empty()));
         *reader = Box::new(Cursor::new(login.buffer).chain(rest));
@@ -91,6 +93,7 @@ impl LoginExchange<'_> {
             if let Some(error) = errors::reject_http(&line) {
                 return self.send(&Reply::Err(error)).await.map(|()| None);
             }
+
             match Command::decode(&line) {
                 Ok(Command::Auth { token, restriction }) => {
                     return self.auth(token, restriction).await;
@@ -118,6 +121,7 @@ impl LoginExchange<'_> {
                     return Ok(Some(line.trim_ascii_end().to_vec()));
                 }
             }
+
             if self.remaining == 0 {
                 return self.refuse("a long line").await.map(|()| None);
             }
@@ -155,6 +159,7 @@ impl LoginExchange<'_> {
                     principal,
                 })
             });
+
         match client {
             Ok(client) => self.send(&Reply::Ok).await.map(|()| Some(client)),
             Err(auth_error) => self

@@ -46,6 +46,7 @@ impl ReceivedBytes {
             start + topic.len() <= self.0.len(),
             "the topic is a slice of the received bytes"
         );
+
         // `start` fits into a `u32`, because one socket read is much shorter than 4 GiB. The topic's length fits into a
         // `u8`, because it was checked earlier.
         let start = u32::try_from(start);
@@ -190,6 +191,7 @@ impl ProducePipelineBuilder {
             // (`previous_len`), because a client that has sent many records will probably send as many again.
             self.slots.reserve(self.previous_len);
         }
+
         self.slots.push(ReplySlot::Batch {
             partition,
             topic: self.text.span(record.topic),

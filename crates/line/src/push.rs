@@ -60,6 +60,7 @@ impl PushEncoder {
             }
             pending.should_deliver(offset(line), name())
         };
+
         let first = pending.from.0.saturating_sub(lines.base().0) as usize;
         let mut sent = 0;
         let mut begin = None;
@@ -76,6 +77,7 @@ impl PushEncoder {
                 break;
             }
         }
+
         if let Some(begin) = begin {
             out.push_shared(lines.text(), lines.start(begin)..lines.start(end_line));
         }

@@ -132,6 +132,7 @@ impl CommandReader {
                     return self.socket;
                 }
             };
+
             if may_be_http {
                 let start = self.decoder.buffer();
                 may_be_http = start.len() < errors::HTTP_START_BYTES && !start.contains(&b'\n');
@@ -141,6 +142,7 @@ impl CommandReader {
                     return self.socket;
                 }
             }
+
             if self.process_lines().await.is_err() {
                 return self.socket;
             }
@@ -161,16 +163,19 @@ impl CommandReader {
             long_line_permit.set_busy(false);
             self.long_line = Some(long_line_permit);
         }
+
         if self.long_line.is_some() {
             // Only a few connections may receive a long line at the same time. Without a timeout on the read
             // (`time_limit`), a client that stalls in the middle of its line would block the others.
             time_limit = self.server.limits.stall_timeout;
         }
+
         let buffer = self.decoder.buffer();
         if buffer.is_empty() && buffer.capacity() > 2 * READ_BYTES_MAX {
             // The buffer has grown to hold a long line and is now empty, so its memory is freed.
             *buffer = BytesMut::new();
         }
+
         buffer.reserve(self.read_size);
         let read = timeout(time_limit, self.socket.read_buf(buffer));
         let read = async {
@@ -210,6 +215,7 @@ impl CommandReader {
                 .await
                 .ok_or(ConnectionClosed)?;
         }
+
         self.run.read_from(lines.bytes());
         for line in lines.iter() {
             match line {
@@ -230,6 +236,7 @@ impl CommandReader {
                 self.end_run().await?;
             }
         }
+
         self.end_run().await?;
         // `run` still holds the bytes of the last socket read. They are replaced with an empty buffer, so that an idle
         // connection does not keep that memory.
@@ -277,6 +284,7 @@ impl CommandReader {
             }
             self.producer = Some((*id).into());
         }
+
         self.permit.mark_valid();
         let record = match &command {
             Command::ProduceOnce {
@@ -295,6 +303,7 @@ impl CommandReader {
             self.run.add(line, &command, self.producer.as_deref());
             return Ok(());
         }
+
         let quits = command == Command::Quit;
         self.end_run().await?;
         let bytes = line.len();
@@ -304,6 +313,7 @@ impl CommandReader {
             let bytes = bytes + size_of_val(&receipts[..]);
             return self.queue(WorkItem::Done(queue, receipts), bytes).await;
         }
+
         // The line is copied. Otherwise, a small line would keep the whole read buffer allocated while it
         // waits in the queue.
         self.queue(WorkItem::Command(Bytes::copy_from_slice(line)), bytes)

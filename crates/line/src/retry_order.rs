@@ -53,6 +53,7 @@ impl RetryOrderGuard {
         } else if self.needs_replies(streams_version) && self.has_refusal.load(Ordering::Relaxed) {
             self.refuse_until = Some(Instant::now() + APPEND_TIMEOUT);
         }
+
         self.last_sequence = sequence;
         self.streams_version = streams_version;
         self.refuse_until

@@ -140,6 +140,7 @@ impl QueueWorker {
                 return Err(ErrorCode::Internal.with_message(text).into());
             }
         };
+
         if effects != [true] {
             let text = format!(
                 "{receipt} is no longer in flight: the message is gone, was returned, or was redelivered; stop working on it"
@@ -167,11 +168,13 @@ impl QueueWorker {
         if let Some(prefetched) = self.prefetched.take() {
             return Ok(Some(prefetched?));
         }
+
         // The replies to earlier commands must not wait for this one.
         out.flush().await?;
         if self.closed.is_cancelled() {
             return Ok(None);
         }
+
         // The store is first queried without waiting, and this request cannot be cancelled. So a client that has
         // half-closed the connection still gets the messages that are available now.
         let receive = |request| self.response_budget.receive(queue, request, &self.permit);
@@ -184,6 +187,7 @@ impl QueueWorker {
         if !messages.is_empty() || request.wait_ms == 0 {
             return Ok(Some((messages, budget_permit)));
         }
+
         drop(budget_permit);
         let received = self
             .input_closed
@@ -206,6 +210,7 @@ impl QueueWorker {
             message.receipt.add_to(&mut receipts);
             bytes += message_bytes(&message);
         }
+
         receipts
             .into_iter()
             .for_each(|receipt| self.in_flight.add(queue, receipt));
@@ -217,6 +222,7 @@ impl QueueWorker {
             }
             Ok(())
         };
+
         // Writing stops as soon as the connection is evicted, because the budget already counts the response's memory
         // as free.
         tokio::select! {
@@ -269,6 +275,7 @@ impl QueueWorker {
         else {
             return None;
         };
+
         let request = ReceiveRequest {
             max,
             wait_ms: 0,
@@ -296,6 +303,7 @@ impl QueueWorker {
         else {
             return 0;
         };
+
         let done_queue = self.store.queue(queue.clone());
         let (effects, prefetched) = join(done_queue.ack(&receipts), self.prefetch(next)).await;
         self.prefetched = prefetched;
@@ -318,6 +326,7 @@ impl QueueWorker {
                     stale.get_or_insert(receipt);
                 }
             }
+
             error_count += u64::from(stale.is_some());
             out.push(&stale.map_or(Reply::Ok, |receipt| {
                 Reply::Err(ErrorCode::StaleReceipt.with_message(&format!(

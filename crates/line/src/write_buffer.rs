@@ -178,6 +178,7 @@ impl WriteBuffer {
                 Err(_) => return self.disconnect_stalled(written).await,
             }
         }
+
         // The TLS layer buffers the bytes that the socket has not accepted yet, so it must be flushed.
         match timeout(self.stall_timeout, self.socket.flush()).await {
             Ok(flushed) => flushed?,
@@ -220,6 +221,7 @@ impl WriteBuffer {
             .flat_map(|slice| slice.iter().copied())
             .collect();
         let (sent, unsent) = output.split_at(written);
+
         // If the last write ended within a line, the rest of that line is sent first, so that the error message below
         // begins on a new line.
         let in_line = sent.last().is_some_and(|byte| *byte != b'\n');
@@ -235,6 +237,7 @@ impl WriteBuffer {
         ));
         Reply::Err(error).encode(&mut last_bytes);
         self.reset();
+
         let sent = async {
             self.socket
                 .write_all(&last_bytes)
@@ -299,6 +302,7 @@ impl<'a> FilteredRecords<'a> {
             let record = record?;
             let offset = self.next_offset;
             self.next_offset = offset.next();
+
             if let Some(topic) = record.topic
                 && offset >= from
             {
@@ -370,6 +374,7 @@ mod tests {
             expected += std::str::from_utf8(&lines[10..(20 * round).max(10)]).expect("ASCII");
             expected += "ACKS|1\n";
         }
+
         drop(out);
         let mut actual = String::new();
         client.read_to_string(&mut actual).await.expect("it ends");
@@ -386,6 +391,7 @@ mod tests {
             let lines = lines();
             out.push(&Reply::Ok);
             out.push_shared(&lines, 0..lines.len());
+
             let flushed = tokio::spawn(async move { out.flush().await.map_err(|e| e.kind()) });
             sleep(STALL_TIMEOUT + CLOSE_TIMEOUT / 2).await;
             let mut actual = String::new();
@@ -394,6 +400,7 @@ mod tests {
                 flushed.await.expect("no panic"),
                 Err(io::ErrorKind::TimedOut)
             );
+
             let whole =
                 std::str::from_utf8(&lines[..accepted.next_multiple_of(10)]).expect("ASCII");
             let rest = actual

@@ -93,6 +93,7 @@ impl BudgetShare {
             .bytes
             .fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
         self.bytes = bytes;
+
         if bytes > 0 && self.key.is_none() {
             let key = *self
                 .key
@@ -146,6 +147,7 @@ mod tests {
     #[test]
     fn idle_logs_lose_their_tails_to_busy_ones_but_driven_logs_do_not() {
         const BYTES: usize = 2 << 20;
+
         let disk = MemoryDisk::new().shared();
         let clock = ManualClock::at(1);
         let opened = Log::open_driven(
@@ -157,11 +159,13 @@ mod tests {
         );
         let (driven, _, _driver) = opened.expect("it opens");
         write(&driven, BYTES);
+
         let logs: Vec<_> = (0..TAIL_BYTES_MAX / BYTES + 2).map(|_| open()).collect();
         logs.iter().for_each(|log| write(log, BYTES));
         let cached: Vec<_> = logs.iter().map(has_tail).collect();
         assert_eq!(cached.iter().position(|is_cached| *is_cached), Some(3));
         assert!(cached.is_sorted() && has_tail(&driven), "{cached:?}");
+
         let read = logs[0]
             .read_indexes(RaftIndex(0), RaftIndex(1), 0)
             .expect("it is on disk");
@@ -180,6 +184,7 @@ mod tests {
         let logs = [open(), open(), open()];
         logs.iter().for_each(fill);
         assert_eq!(logs.each_ref().map(is_cached), [false, true, true]);
+
         let [first, second, third] = logs;
         drop(third);
         fill(&first);

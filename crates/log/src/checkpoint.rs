@@ -75,6 +75,7 @@ mod tests {
         write(&disk, Path::new(DIR), RaftIndex(3), b"old").expect("written");
         disk.fail("sync names", "", 0, io::ErrorKind::Other);
         assert!(write(&disk, Path::new(DIR), RaftIndex(4), b"newer").is_err());
+
         let read = |seed| {
             read(&disk.crash(seed), Path::new(DIR))
                 .expect("readable")

@@ -66,16 +66,19 @@ impl SharedLog {
                 .partition_point(|segment| segment.base_offset <= offset);
             state.segments.get(next_segment.checked_sub(1)?)?.clone()
         };
+
         let is_lost =
             |corruption: &Corruption| (corruption.from..corruption.resume).contains(&offset);
         if segment.corruptions.lock().iter().any(is_lost) {
             return None;
         }
+
         let (base_offset, chunk) = self.with_index(&segment, |index| index.chunk_of(offset))??;
         let end_offset = Offset(base_offset.0 + u64::from(chunk.records));
         if offset >= end_offset || end_offset > to {
             return None;
         }
+
         let len = usize::try_from(chunk.len).ok()?;
         let mut buffer = ReadBuffer::new(len);
         read_exact_at(&**segment.file()?, buffer.as_mut(), chunk.position).ok()?;

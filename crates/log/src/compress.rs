@@ -67,6 +67,7 @@ impl Log {
             if self.is_closed() || !shared.has_free_space(bytes) {
                 break;
             }
+
             let staged = match shared.compress(&segment) {
                 Ok(Some(staged)) => staged,
                 Ok(None) => {
@@ -168,6 +169,7 @@ impl SharedLog {
             let _ = self.read_indexes(corrupt_index, corrupt_index.next(), 0);
             return Ok(None);
         }
+
         let now_us = self.clock.monotonic_us();
         let staged = stage_compressed(&*self.disk, &segment.path, now_us, &**file, summary.size)?;
         let Some(staged) = staged else {

@@ -68,6 +68,7 @@ pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
     if size < 2 * HEADER_BYTES as u64 {
         return Ok(raw);
     }
+
     let header_at = |pos| -> io::Result<[u8; HEADER_BYTES]> {
         let mut bytes = [0; HEADER_BYTES];
         read_exact_at(&*file, &mut bytes, pos)?;
@@ -81,6 +82,7 @@ pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
     let Some(header) = CompressedHeader::decode(&first).or(last) else {
         return Ok(raw);
     };
+
     let CompressedHeader { bytes, blocks } = header;
     let computed_position =
         (size - HEADER_BYTES as u64).checked_sub(u64::from(blocks) * POSITION_BYTES as u64);
@@ -180,6 +182,7 @@ impl CompressedFile {
             &mut bytes,
             table_position + from * POSITION_BYTES as u64,
         )?;
+
         let (positions, _) = bytes.as_chunks();
         let positions = positions
             .iter()
@@ -236,6 +239,7 @@ impl CompressedFile {
                     break;
                 }
             }
+
             found.push(located.map(|(position, _)| position));
             expected =
                 located.map(|(position, stored)| position + (BLOCK_HEADER_BYTES + stored) as u64);
@@ -257,6 +261,7 @@ impl CompressedFile {
             into.fill(0);
             return Ok(());
         };
+
         let mut bytes = vec![0; stored];
         read_exact_at(
             &*self.file,
@@ -292,6 +297,7 @@ impl DiskFile for CompressedFile {
         if read_len == 0 {
             return Ok(0);
         }
+
         let first = pos / BLOCK_BYTES as u64;
         let end_block = (pos + read_len)
             .div_ceil(BLOCK_BYTES as u64)
@@ -336,6 +342,7 @@ impl DiskFile for CompressedFile {
                 Some(stored) => decode(stored, target),
                 None => self.decode_by_scan(block, target)?,
             }
+
             if take < len {
                 buffer[filled..filled + take].copy_from_slice(&scratch[skip..skip + take]);
             }
@@ -404,6 +411,7 @@ mod tests {
                 });
             }
         }
+
         let disk = MemoryDisk::new();
         let shared = disk.shared();
         let file = shared.create(Path::new(PATH)).expect("created");

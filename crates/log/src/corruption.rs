@@ -46,6 +46,7 @@ fn copy(
             0 => format!(".damaged-{position}"),
             _ => format!(".damaged-{position}-{number}"),
         });
+
         let copy_path = PathBuf::from(copy_path);
         match read_if_exists(disk.open(&copy_path))? {
             // The same bytes were already copied when the log was opened earlier.
@@ -53,12 +54,14 @@ fn copy(
             Some(_) => continue,
             None => {}
         }
+
         let copy = disk.create(&copy_path)?;
         write_all_at(&*copy, &mut [IoSlice::new(&corrupt_bytes)], 0)?;
         copy.sync()?;
         disk.sync_dir(copy_path.parent().unwrap_or(Path::new(".")))?;
         return Ok(copy_path);
     }
+
     Err(io::Error::other(format!(
         "there are already {COPIES_MAX} other copies of this position"
     )))

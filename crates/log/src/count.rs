@@ -94,6 +94,7 @@ impl SharedLog {
                 let Some(last) = batches.last() else {
                     return Ok(count);
                 };
+
                 for batch in &batches {
                     for (offset, record) in (batch.header.base_offset.0..).zip(batch.records()) {
                         let is_in_range = (next..end).contains(&Offset(offset));

@@ -114,6 +114,7 @@ impl DoubleWriteFile {
                 ),
             ));
         }
+
         self.is_durable = false;
         self.write_slot(self.sequence + 1, value)?;
         self.sequence += 1;
@@ -138,6 +139,7 @@ impl DoubleWriteFile {
         bytes[8..16].copy_from_slice(&sequence.to_le_bytes());
         bytes[16..20].copy_from_slice(&(value.len() as u32).to_le_bytes());
         bytes.extend_from_slice(value);
+
         let crc = crc32c::crc32c(&bytes[CRC_DATA_START..]);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
         write_all_at(

@@ -198,6 +198,7 @@ pub(crate) fn encode_header(
         body.len(),
         "the header describes this body"
     );
+
     let mut bytes = [0_u8; HEADER_BYTES];
     bytes[0..4].copy_from_slice(&MAGIC);
     bytes[8..12].copy_from_slice(&header.body_len.to_le_bytes());
@@ -246,6 +247,7 @@ impl RawHeader {
                 .checked_add(u64::from(header.records))
                 .is_some()
             && header.index.0 != u64::MAX;
+
         plausible.then_some(Self {
             header,
             unsynced: u32_at(bytes, 44),
@@ -317,6 +319,7 @@ mod tests {
                 RawHeader::read(&bytes).is_some_and(|raw| raw.checksum_matches(&bytes, &body));
             assert!(!accepted, "bit {bit}");
         }
+
         let raw = RawHeader::read(&intact).expect("reads");
         assert!(raw.checksum_matches(&intact, b"body"));
         assert_eq!(raw.header, header());

@@ -198,6 +198,7 @@ impl ChunkEntry {
         if len == 0 {
             return Some(None);
         }
+
         let position = block_position.checked_add(number()?)?;
         Some(Some(Self {
             position,
@@ -256,6 +257,7 @@ impl SegmentIndex {
             self.summary.first_index = header.index;
             self.summary.base_offset = header.base_offset;
         }
+
         self.summary.next_index = header.index.next();
         self.summary.end_offset = header.end_offset();
         self.summary.last_term = header.term;
@@ -264,6 +266,7 @@ impl SegmentIndex {
         if header.kind == BatchKind::Records {
             self.summary.record_time(header.last_time_us);
         }
+
         let time_us_max = self.summary.time_us_max;
         // A batch larger than `PART_BYTES` is indexed in several chunks, and always begins a new block of the index.
         let is_small = batch.body.len() <= PART_BYTES;
@@ -296,6 +299,7 @@ impl SegmentIndex {
         let mut block = self.blocks.len() - 1;
         // The chunks of a large batch get separate index blocks only if the batch is the first one in its block.
         let may_have_chunks = self.blocks[block].position == position;
+
         // The start of the current chunk: its position in the body, and the index of its first record in the batch.
         let mut chunk = (0, 0);
         // Neighbouring records usually have the same topic. So the index is updated only once for each run of such
@@ -323,6 +327,7 @@ impl SegmentIndex {
                 chunk = (split, number);
                 block = block + 1;
             }
+
             let Some(record) = records.next(Some) else {
                 break;
             };
@@ -339,6 +344,7 @@ impl SegmentIndex {
             }
             count += 1;
         }
+
         if count > 0 {
             self.topics.add(run, block, count);
         }
@@ -435,6 +441,7 @@ impl SegmentIndex {
         if self.topics.is_too_large_to_search() {
             return self.resume_offset(Some(first), from);
         }
+
         let mut found: Option<usize> = None;
         for (topic, postings) in self.topics.iter() {
             if found == Some(first) {
@@ -480,6 +487,7 @@ impl SegmentIndex {
                 }
             }
         }
+
         (0..)
             .zip(is_match)
             .filter_map(|(block, is_match)| is_match.then_some(block))
@@ -589,6 +597,7 @@ impl SegmentIndex {
         ] {
             put_varint(&mut bytes, number);
         }
+
         for block in &self.blocks {
             for number in [
                 block.position,
@@ -602,11 +611,13 @@ impl SegmentIndex {
                 ChunkEntry::encode(block.chunk.as_ref(), block.position, &mut bytes);
             }
         }
+
         self.topics.encode(&mut bytes);
         put_varint(&mut bytes, self.corruptions.len() as u64);
         for corruption in &self.corruptions {
             corruption.encode(&mut bytes);
         }
+
         bytes[..4].copy_from_slice(&MAGIC);
         let crc = crc32c::crc32c(&bytes[FILE_HEADER_BYTES..]);
         bytes[4..FILE_HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
@@ -620,11 +631,13 @@ impl SegmentIndex {
         if header[..4] != MAGIC || crc != crc32c::crc32c(payload) {
             return None;
         }
+
         let mut reader = VarintReader::new(payload);
         let version = reader.unsigned()?;
         if !(VERSION..=VERSION_WITH_CHUNKS).contains(&version) {
             return None;
         }
+
         let mut summary = SegmentSummary {
             first_index: RaftIndex(reader.unsigned()?),
             next_index: RaftIndex(reader.unsigned()?),
@@ -635,6 +648,7 @@ impl SegmentIndex {
             size: reader.unsigned()?,
             ..SegmentSummary::default()
         };
+
         let time_us_max = reader.unsigned()?;
         let count = usize::try_from(reader.unsigned()?).ok()?;
         let mut blocks = Vec::with_capacity(count.min(reader.remaining().len()));
@@ -652,12 +666,14 @@ impl SegmentIndex {
             summary.record_time(block.time_us_max);
             blocks.push(block);
         }
+
         summary.time_us_max = time_us_max;
         let topics = TopicIndex::decode(bytes, &mut reader)?;
         let mut corruptions = Vec::new();
         for _ in 0..reader.unsigned()? {
             corruptions.push(Corruption::decode(&mut reader)?);
         }
+
         reader.is_empty().then_some(Self {
             summary,
             blocks,
@@ -680,6 +696,7 @@ mod tests {
             time_us: index * 10,
             ..Record::new(topic, b"", &payload)
         });
+
         let mut batch = Batch::new(
             RaftIndex(index),
             Term(1),
@@ -711,6 +728,7 @@ mod tests {
             (index.summary().first_index, index.summary().next_index),
             (RaftIndex(7), RaftIndex(47))
         );
+
         for n in 0..40 {
             let by_offset = index.block_of_offset(Offset(100 + n)).expect("a block");
             let by_index = index.block_of_index(RaftIndex(7 + n)).expect("a block");
@@ -736,6 +754,7 @@ mod tests {
             Some(Offset(104))
         );
         assert_eq!(index.next_with_topics(Offset(100), &|_| false), None);
+
         let stored = SegmentIndex::decode(&index.encode().into()).expect("intact");
         for from in (99..141).map(Offset) {
             for topic_name in ["rare/a", "usual/b", "none"] {
@@ -746,6 +765,7 @@ mod tests {
                 assert_eq!(stored.blocks_with_topic(topic_name), blocks, "{from}");
             }
         }
+
         let mut counts: Vec<_> = index.topic_counts().collect();
         counts.sort_unstable();
         assert_eq!(counts, [("rare/a", 1), ("usual/b", 39)]);
@@ -758,6 +778,7 @@ mod tests {
             let position = index.summary().size;
             index.add(position, &batch(47 + n, 140 + n, &format!("many/{n}"), 1));
         }
+
         let calls = std::cell::Cell::new(0);
         let filter = |_: &str| {
             calls.set(calls.get() + 1);
@@ -772,6 +793,7 @@ mod tests {
             (index.blocks_with(&filter).len(), calls.get()),
             (index.blocks.len(), 0)
         );
+
         let stored = SegmentIndex::decode(&index.encode().into()).expect("intact");
         assert_eq!(
             stored.next_with_topics(Offset(120), &filter),
@@ -788,11 +810,13 @@ mod tests {
         marked.header.records = 2;
         marked.header.body_len = u32::try_from(twice.len()).expect("short");
         marked.body = twice.into();
+
         let first = batch(0, 0, "t", 40);
         index.add(0, &first);
         index.add(first.header.stored_len(), &marked);
         assert_eq!(index.chunk_of(Offset(0)), None);
         assert_eq!(index.chunk_of(Offset(2)), None);
+
         let mut single = SegmentIndex::new(RaftIndex(0), Offset(0));
         single.add(0, &marked);
         assert!(
@@ -820,6 +844,7 @@ mod tests {
         let decode = |bytes: &[u8]| SegmentIndex::decode(&Bytes::copy_from_slice(bytes));
         let mut stored = decode(&bytes).expect("intact");
         assert_eq!(stored.encode(), bytes);
+
         for len in 0..bytes.len() {
             assert!(decode(&bytes[..len]).is_none(), "cut at {len}");
         }
@@ -828,6 +853,7 @@ mod tests {
             flipped[bit / 8] ^= 1 << (bit % 8);
             assert!(decode(&flipped).is_none(), "bit {bit}");
         }
+
         // After an index was saved and read again, batches can be added to it as before.
         let mut index = index;
         for (n, topic) in ["rare/a", "new", "usual/b"].into_iter().enumerate() {

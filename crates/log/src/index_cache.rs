@@ -153,6 +153,7 @@ impl IndexCache {
         if let Some(index) = self.0.lock().indexes.get(segment) {
             return Ok(index);
         }
+
         // Two readers may load the same index at the same time. Both get a correct index.
         let summary = segment.summary();
         let stored = index_file::read(disk, &segment.path)?;

@@ -199,6 +199,7 @@ impl Log {
         if let LogHealth::Failed(reason) = shared.health() {
             return Err(LogError::Failed(reason));
         }
+
         let writes = {
             let mut state = shared.state.write();
             state.check(&batches)?;
@@ -212,6 +213,7 @@ impl Log {
         if let Some(op) = try_inline(WriterOp::Append { writes, done }) {
             self.enqueue(*closed, op).map_err(|_| LogError::Closed)?;
         }
+
         drop(closed);
         self.inner.writer_handle.drain_excess();
         Ok(())
@@ -227,6 +229,7 @@ impl Log {
             );
             return done(Err(io::Error::new(io::ErrorKind::InvalidInput, message)));
         }
+
         let queued = {
             let closed = self.inner.submit.lock();
             self.enqueue(*closed, WriterOp::Vote { vote, done })
@@ -381,6 +384,7 @@ impl Log {
             );
             return done(Err(io::Error::new(io::ErrorKind::InvalidInput, message)));
         }
+
         // A purge past the end of the log changes where the next append goes, so this function waits until that purge
         // has taken effect.
         let (applied_tx, applied_rx) = bounded(0);
@@ -424,6 +428,7 @@ impl Log {
         if status.flushed >= Some(index) {
             return Ok(true);
         }
+
         status
             .failed
             .clone()

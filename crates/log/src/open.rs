@@ -55,6 +55,7 @@ pub(crate) fn open_recovered(
         report,
         ..
     } = recovered;
+
     let Some(open) = segments.last().cloned() else {
         return Err(OpenError::Io {
             operation: "find a segment in",
@@ -75,6 +76,7 @@ pub(crate) fn open_recovered(
             tracing::warn!(dir = %dir.display(), %error, "cannot record where the log ends");
         }
     }
+
     let saved_vote = Some(vote.value().to_vec()).filter(|vote| !vote.is_empty());
     let flushed = recovered.last.map(|last| last.1);
     // `WriterHandle::drain_excess` limits the queue of a driven log.
@@ -115,6 +117,7 @@ pub(crate) fn open_recovered(
         options,
         clock,
     });
+
     let writer = LogWriter {
         queue,
         vote: vote.close(dir.join("vote")),

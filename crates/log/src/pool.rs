@@ -81,6 +81,7 @@ impl ThreadPool {
             let _ = thread.send(task);
             return;
         }
+
         state.tasks.push_back(task);
         if state.threads < self.threads_max {
             state.threads += 1;
@@ -115,6 +116,7 @@ impl ThreadPool {
             let Some(task) = next.or_else(|| self.wait(&sender, &receiver, idle_timeout)) else {
                 return;
             };
+
             // The thread survives a panic, because the pool would otherwise shrink for good.
             if catch_unwind(AssertUnwindSafe(|| task.run())).unwrap_or(false) {
                 unfinished = Some(task);
@@ -202,6 +204,7 @@ mod tests {
     #[test]
     fn a_task_goes_to_the_thread_that_was_used_last() {
         static POOL: ThreadPool = ThreadPool::new("test", 3, TIMEOUT);
+
         POOL.start().expect("started");
         let tasks: Vec<_> = (0..3).map(|_| submit_blocking(&POOL)).collect();
         let threads: Vec<_> = tasks
@@ -218,6 +221,7 @@ mod tests {
     #[test]
     fn unfinished_tasks_alternate_and_a_panic_costs_no_thread() {
         static POOL: ThreadPool = ThreadPool::new("test", 1, TIMEOUT);
+
         POOL.start().expect("started");
         let blocking = submit_blocking(&POOL);
         POOL.submit(Arc::new(|| -> bool { panic!("injected") }));
@@ -228,6 +232,7 @@ mod tests {
             let task = move || sender.send(name).is_ok() && runs.fetch_add(1, Ordering::SeqCst) < 2;
             POOL.submit(Arc::new(task));
         }
+
         drop((blocking, sender));
         let order: String = std::iter::from_fn(|| receiver.recv_timeout(TIMEOUT).ok()).collect();
         assert_eq!(order, "ababab");

@@ -143,6 +143,7 @@ impl SharedLog {
             // The first entry of a log need not be entry 0, even if no entry was ever removed.
             from.max(first)
         };
+
         let limit = ReadLimit {
             to_index: to,
             to_offset: Offset(u64::MAX),
@@ -176,6 +177,7 @@ impl SharedLog {
                 });
             }
         }
+
         let limit = ReadLimit {
             to_index: RaftIndex(u64::MAX),
             to_offset: to,
@@ -253,6 +255,7 @@ impl SharedLog {
         if in_tail.is_some() {
             return BatchLocation::Tail;
         }
+
         let is_past_end = match seek {
             ReadStart::Index(index) => state.last.is_none_or(|last| index > last.1),
             ReadStart::Offset(offset) => offset >= state.end_offset,
@@ -260,6 +263,7 @@ impl SharedLog {
         if is_past_end {
             return BatchLocation::End;
         }
+
         let next_segment = state.segments.partition_point(|segment| match seek {
             ReadStart::Index(index) => segment.first_index() <= index,
             ReadStart::Offset(offset) => segment.base_offset <= offset,
@@ -272,6 +276,7 @@ impl SharedLog {
             let missing = Corruption::missing(&self.dir, state.log_start(), after);
             return BatchLocation::Missing(missing);
         };
+
         let (summary, is_sealed) = match &*segment.index_state.read() {
             IndexState::Open(index) => (*index.summary(), false),
             IndexState::Sealed(summary) => (*summary, true),
@@ -387,6 +392,7 @@ impl SegmentReader<'_> {
                 SegmentReadOutcome::Done
             });
         };
+
         let (position, next) = match self.shared.find_block(segment, seek) {
             Ok(Some(block)) => (
                 block.position,
@@ -398,6 +404,7 @@ impl SegmentReader<'_> {
             // The index cannot be read, so the segment is read from its start.
             Ok(None) | Err(_) => (0, summary.start()),
         };
+
         let chunk = result
             .limit
             .bytes_max
@@ -421,14 +428,17 @@ impl SegmentReader<'_> {
                 ScanStep::End => (true, cursor.next().unwrap_or(next)),
                 ScanStep::Invalid => (false, cursor.next().unwrap_or(next)),
             };
+
             if self.is_stale() {
                 return Ok(SegmentReadOutcome::Retry);
             }
+
             // If the segment was not sealed, batches may have been added to it since the read began. The caller finds
             // them when it continues at `next.index`.
             if is_end && (!is_sealed || *next_start == next) {
                 return Ok(SegmentReadOutcome::Continue(next.index));
             }
+
             let corruption = self.corruption_at(&**file, cursor.position(), summary.size, next)?;
             let is_target_after = match seek {
                 ReadStart::Index(index) => index >= corruption.resume_index,
@@ -461,6 +471,7 @@ impl SegmentReader<'_> {
         if let Some(known) = segment.corruption_at(position) {
             return Ok(known);
         }
+
         let range = CorruptRange {
             disk: &*self.shared.disk,
             segment: &segment.path,

@@ -117,6 +117,7 @@ fn recover_with(
                 DoubleWriteFile::create(disk, &hint_path).map_err(io_error("create", &hint_path))?
             }
         };
+
     disk.sync_dir(dir).map_err(io_error("sync", dir))?;
     let hint = CommitHint::decode(hint_file.value());
     let purged = decode_position(purge.value());
@@ -131,22 +132,26 @@ fn recover_with(
         purged,
         report,
     };
+
     let mut loaded_segments = Vec::new();
     for (position, name) in segments.iter().enumerate() {
         let start = recovery.start_of(*name, loaded_segments.last());
         loaded_segments.push(recovery.load(*name, start, position + 1 == segments.len())?);
     }
+
     if recovery.needs_hint_sync(&loaded_segments) {
         // Acknowledged entries may have been lost. Only the commit hint can show this. It may not be durable yet, so it
         // is synced before the log is truncated or a new segment is created. Otherwise a crash could keep these changes
         // but lose the evidence of the loss.
         hint_file.rewrite().map_err(io_error("sync", &hint_path))?;
     }
+
     if let Some(tail) = loaded_segments.last_mut() {
         recovery.set_empty_start(tail);
     }
     recovery.drop_purged(&mut loaded_segments)?;
     recovery.find_gaps(&mut loaded_segments);
+
     let end = recovery.resolve_end(&mut loaded_segments)?;
     recovery.finish(
         loaded_segments,
@@ -203,6 +208,7 @@ impl LogRecovery<'_> {
         {
             return true;
         }
+
         let stored = loaded_segments
             .iter()
             .rev()
@@ -224,6 +230,7 @@ impl LogRecovery<'_> {
         if is_first_segment || !tail.is_empty() || tail.leftover > 0 {
             return;
         }
+
         let before = self
             .acknowledged
             .filter(|pos| pos.end_offset <= tail.name.offset);

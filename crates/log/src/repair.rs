@@ -176,6 +176,7 @@ pub fn repair(
             Err(_) => break,
         }
     }
+
     // If no entry is missing in a corrupt range, the repair only removes the corrupt bytes.
     let garbage = gaps.iter().filter(|gap| gap.has_no_missing_entries());
     matches.extend(garbage.map(|gap| GapReplacement::filling(gap.corruption.clone(), &[])));
@@ -183,6 +184,7 @@ pub fn repair(
     if let Some(end) = matches.iter().position(|matched| matched.truncates_after) {
         matches.truncate(end + 1);
     }
+
     let repairer = LogRepair {
         disk,
         dir,
@@ -191,6 +193,7 @@ pub fn repair(
     if !matches.is_empty() {
         repairer.apply(&matches)?;
     }
+
     let end = matches.last().filter(|matched| matched.truncates_after);
     let is_repaired = |gap: &MissingEntries| {
         end.is_some_and(|end| gap.corruption.from_index >= end.corruption.from_index)
@@ -279,6 +282,7 @@ impl LogRepair<'_> {
             Some(i) => return Ok((SegmentPatch::in_segment(&segments[i], matched), i + 1)),
             None => 0,
         };
+
         // The restored entries get a segment of their own, unless its file name would clash with that of the next
         // segment. No clash is possible if the repair discards all later segments (`truncates_after`).
         let last = before.checked_sub(1).map(|i| segments[i].name);
@@ -289,6 +293,7 @@ impl LogRepair<'_> {
                 before,
             ));
         }
+
         match own_segment {
             Some(i) if i == before => Ok((SegmentPatch::in_segment(&segments[i], matched), i + 1)),
             _ => {
@@ -324,6 +329,7 @@ impl LogRepair<'_> {
                 .sync_dir(self.dir)
                 .map_err(io_error("sync", self.dir))
         };
+
         // The last segment is removed first. So if a crash interrupts the removal, the removed entries are missing at
         // the end of the log, and not between two segments.
         for path in obsolete.iter().rev().map(|segment| &segment.path) {
@@ -331,6 +337,7 @@ impl LogRepair<'_> {
                 remove_segment(self.disk, path).map_err(io_error("remove", path))?;
             }
         }
+
         for StagedFile { path, .. } in staged {
             remove_if_exists(self.disk, &index_path(path))
                 .map_err(io_error("remove the index of", path))?;

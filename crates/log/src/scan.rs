@@ -150,6 +150,7 @@ impl<'a> BatchCursor<'a> {
         let Some(whole) = self.peek_bytes(len)? else {
             return Ok(ScanStep::Invalid);
         };
+
         let body = whole.slice(HEADER_BYTES..);
         let follows = self
             .next
@@ -160,6 +161,7 @@ impl<'a> BatchCursor<'a> {
         if !follows || !is_valid {
             return Ok(ScanStep::Invalid);
         }
+
         let batch = Batch {
             header: raw.header,
             body,
@@ -212,6 +214,7 @@ impl<'a> BatchCursor<'a> {
         };
         let mut buffer = ReadBuffer::new(read_len.min(remaining));
         let bytes = buffer.as_mut();
+
         // The old buffer may hold the beginning of the next batch. Those bytes are copied instead of being read again.
         let carried = self.buffered().len();
         bytes[..carried].copy_from_slice(self.buffered());
@@ -280,6 +283,7 @@ pub(crate) fn next_valid_batch(
     if let Some(found) = valid_batch_at(rest, from, from, next) {
         return Some(found);
     }
+
     // If the header of the invalid batch is intact, it shows where the next batch begins (`after_invalid`). That
     // position is tried first, because a byte-by-byte search could mistake a record's payload for a batch.
     let header_bytes = rest
@@ -325,6 +329,7 @@ fn valid_batch_at(
     let end = position + HEADER_BYTES + raw.header.body_len as usize;
     let header = &raw.header;
     let skipped = header.index.0.checked_sub(next.index.0)?;
+
     // Each entry takes at least `HEADER_BYTES`, so the size of the corrupt range limits how many
     // entries can be missing before this batch. One more is allowed, because a log may begin with entry 1 instead of
     // entry 0.
@@ -369,11 +374,13 @@ mod tests {
             .create(Path::new("/d/a"))
             .expect("created");
         file.preallocate(0, 4096).expect("made longer");
+
         let mut cursor = BatchCursor::new(&*file, 0, 4096, None, 4096);
         assert!(
             matches!(cursor.step(), Ok(ScanStep::Invalid)),
             "there are zeros"
         );
+
         file.write_at(&[IoSlice::new(&batch)], 0).expect("written");
         cursor.seek(
             0,

@@ -65,6 +65,7 @@ impl Log {
             bytes: summary.size,
             corruption: None,
         };
+
         // A segment with known corruption is not read again, because the corruption was reported when it was found.
         let file = segment
             .file()

@@ -101,6 +101,7 @@ impl<'a> TopicSearch<'a> {
                 *is_sparse = found != Some(offset);
                 return found;
             }
+
             let segment = segment.name;
             cached.take_if(|cached| !cached.is_valid_for(segment, index, to));
             let cached = cached.get_or_insert_with(|| {
@@ -142,6 +143,7 @@ impl SharedLog {
                 let found = lookup(&segment, index, offset).unwrap_or(index.summary().end_offset);
                 return found.max(offset).min(to.max(from));
             }
+
             let found = match self.indexes.get(&*self.disk, &segment) {
                 Ok(index) => lookup(&segment, &index, offset),
                 Err(_) => Some(offset),
@@ -180,6 +182,7 @@ impl SharedLog {
             if summary.first_time_us == 0 {
                 continue;
             }
+
             if ranges.is_empty() || summary.first_time_us < before_us {
                 let from = segment.base_offset;
                 let begin_us = summary.first_time_us;
@@ -210,6 +213,7 @@ impl SharedLog {
                 .map_or(block.base_offset, |batch| first_record_at(&batch, time_us))
                 .max(start);
         }
+
         let state = self.state.read();
         let candidates = state
             .tail
@@ -258,6 +262,7 @@ impl SharedLog {
                 return batches.next().map(|batch| batch.header.base_offset);
             }
         }
+
         if let Some(offset) = self.indexes.offset_of(index) {
             return Some(offset);
         }
@@ -286,6 +291,7 @@ impl SharedLog {
             if from >= next {
                 continue;
             }
+
             let is_whole = segment.is_sealed()
                 && from == segment.first_index()
                 && segment.summary().next_index <= next;
@@ -317,6 +323,7 @@ impl SharedLog {
                 Err(error) => return Err(error),
             };
             let Some(last) = batches.last() else { break };
+
             from = last.header.index.next();
             for record in batches.iter().flat_map(Batch::records).flatten() {
                 add_count(counts, record.topic, 1);
@@ -339,6 +346,7 @@ impl SharedLog {
             .map(|segment| segment.stored_bytes())
             .sum();
         let segments = state.segments.iter().zip(summaries).zip(ages);
+
         let mut expired = None;
         for ((segment, summary), age_us) in segments.filter(|((s, _), _)| s.is_sealed()) {
             let too_large = retention

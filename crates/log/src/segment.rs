@@ -231,6 +231,7 @@ mod tests {
             assert_eq!(name.file_name().parse(), Ok(name));
             names.push(name);
         }
+
         assert!(names.is_sorted() && names.windows(2).all(|pair| pair[0] != pair[1]));
         let mut files: Vec<_> = names.iter().map(|name| name.to_string()).collect();
         files.sort();

@@ -156,6 +156,7 @@ impl SharedLog {
         if total <= preallocated {
             return Ok(());
         }
+
         let dir = &self.dir;
         let shared_reserve = self
             .shared_reserve_bytes
@@ -290,6 +291,7 @@ impl LogState {
         if let Some(empty) = self.segments.back().filter(|_| self.planned_bytes == 0) {
             return empty.clone();
         }
+
         // The segment may stay empty for long. Its name holds the index, because no batch shows where it begins.
         let index = self.next_index();
         self.push_segment(
@@ -328,6 +330,7 @@ impl LogState {
                     });
                 }
             }
+
             if header.kind != BatchKind::Records && header.records > 0 {
                 return Err(LogError::NoRecordsInKind(actual));
             }
@@ -363,6 +366,7 @@ impl LogState {
             if batch.header.kind == BatchKind::Records {
                 self.last_time_us = batch.header.last_time_us;
             }
+
             self.tail.push(batch.clone());
             planned.push(PendingWrite {
                 segment,
@@ -377,6 +381,7 @@ impl LogState {
         let index = batch.header.index;
         let too_long =
             self.planned_bytes + HEADER_BYTES as u64 + batch.body.len() as u64 > segment_bytes;
+
         // Timestamps must not decrease within a segment, because searches by time rely on their order.
         let time_regresses = batch.header.kind == BatchKind::Records
             && batch.header.first_time_us < self.last_time_us;

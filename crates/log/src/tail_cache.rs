@@ -55,6 +55,7 @@ impl TailCache {
                 _ => break,
             }
         }
+
         // Free memory if the queue was much longer before.
         if self.batches.capacity() > 1024 && self.batches.len() < self.batches.capacity() / 4 {
             self.batches.shrink_to(self.batches.len() * 2);

@@ -151,6 +151,7 @@ impl fmt::Display for LogProblem {
                 "acknowledged entries are missing in {file} at byte {position}"
             )?,
         }
+
         write!(f, ": from entry {} and offset {}", from.0, from.1)?;
         match resume {
             Some((index, offset)) => {
@@ -212,6 +213,7 @@ fn verify_once(disk: &dyn Disk, dir: &Path) -> Result<(VerifyReport, Watermarks)
             Err(problem) => report.problems.push(problem),
         }
     }
+
     report.problems.extend(check_metadata_files(disk, dir));
     report.committed = scanner.watermarks.hint.committed.clone();
     let purged = scanner.watermarks.purged;
@@ -300,6 +302,7 @@ impl<'a> EntryScanner<'a> {
         if segments.is_empty() && !names.iter().any(|name| name == "vote") {
             return Err(open_error(io::ErrorKind::NotFound.into()));
         }
+
         Ok(Self {
             disk,
             dir: dir.to_owned(),
@@ -350,6 +353,7 @@ impl<'a> EntryScanner<'a> {
             index: self.end().index,
             offset: name.offset,
         });
+
         let mut cursor = BatchCursor::new(file, 0, size, None, READ_CHUNK_BYTES);
         loop {
             match cursor.step()? {
@@ -361,6 +365,7 @@ impl<'a> EntryScanner<'a> {
                 ScanStep::End => break,
                 ScanStep::Invalid => {}
             }
+
             let position = cursor.position();
             let rest = read_rest(file, position, size)?;
             let data_len = rest
@@ -384,6 +389,7 @@ impl<'a> EntryScanner<'a> {
                 // determined later, from the beginning of the next segment or from the last acknowledged entry.
                 break;
             };
+
             let range = (position, found.position as u64);
             self.report(
                 LogProblemKind::Corrupt,
@@ -417,6 +423,7 @@ impl<'a> EntryScanner<'a> {
         if is_purged {
             return;
         }
+
         let expected = match (self.next, self.last) {
             // A log that was never purged must begin at offset 0. The file name `SegmentName::FIRST` does not state a
             // Raft index, so any first index is accepted in that file. In any other file, the first index must be 0.
@@ -437,6 +444,7 @@ impl<'a> EntryScanner<'a> {
             }
             (next, _) => next,
         };
+
         if let Some(next) = expected.filter(|next| *next != actual) {
             let is_ahead = actual.index >= next.index && actual.offset >= next.offset;
             let kind = if is_ahead {
@@ -446,6 +454,7 @@ impl<'a> EntryScanner<'a> {
             };
             self.report(kind, path, (position, 0), next, Some(actual));
         }
+
         if self.last.is_some_and(|(term, _)| entry.term < term) {
             self.report(
                 LogProblemKind::TermRegression,
@@ -455,6 +464,7 @@ impl<'a> EntryScanner<'a> {
                 None,
             );
         }
+
         self.next = Some(BatchStart::after(&batch.header));
         self.last = Some((entry.term, entry.index));
         self.pending.push_back(Ok(entry));
@@ -480,6 +490,7 @@ impl<'a> EntryScanner<'a> {
             self.is_done |= is_truncated;
             return;
         }
+
         self.pending.push_back(Err(LogProblem {
             kind,
             file: path.to_owned(),
@@ -498,6 +509,7 @@ impl<'a> EntryScanner<'a> {
         if self.last.is_some_and(|last| last >= (pos.term, pos.index)) {
             return;
         }
+
         let (path, position) = self.end_position.clone();
         let from = self.end();
         let resume = Some(pos.next());
@@ -522,6 +534,7 @@ impl Iterator for EntryScanner<'_> {
             if self.is_done {
                 return None;
             }
+
             match self.segments.pop_front() {
                 Some(name) => self.read_segment(name),
                 None => {

@@ -136,6 +136,7 @@ impl LogWriter {
                 None
             };
         }
+
         self.flush();
         self.flush_hint();
         self.maybe_sync();
@@ -265,6 +266,7 @@ impl LogWriter {
         if self.is_sync_stalled() {
             let _ = self.finish_sync(true);
         }
+
         let writes = std::mem::take(&mut self.writes);
         let bytes: u64 = writes
             .iter()
@@ -281,6 +283,7 @@ impl LogWriter {
                 Ok(())
             }
         });
+
         drop(writes);
         self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
         if let (Ok(()), Some(last)) = (&flushed, last) {
@@ -369,6 +372,7 @@ impl LogWriter {
         );
         self.preallocate(end);
         self.is_dirty = true;
+
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?;
         write_all_at(&**file, &mut parts, position)?;
         self.allocated = self.allocated.max(end);
@@ -389,6 +393,7 @@ impl LogWriter {
         if end <= self.allocated || step == 0 || self.cannot_preallocate {
             return;
         }
+
         let steps = (end - self.allocated).div_ceil(step);
         let target = (self.allocated + steps * step).min(self.shared.segment_bytes().max(end));
         let extra_bytes = target - self.allocated;
@@ -402,6 +407,7 @@ impl LogWriter {
             return;
         }
         let Some(file) = self.open.file() else { return };
+
         match file.preallocate(self.allocated, extra_bytes) {
             Ok(()) => self.allocated = target,
             // The disk is too full to preallocate. The error is ignored, because the batches themselves may still fit.
@@ -422,6 +428,7 @@ impl LogWriter {
                 index.add(write.position, &write.batch);
             }
         }
+
         let bytes: u64 = run
             .iter()
             .map(|write| write.batch.header.stored_len())
@@ -432,6 +439,7 @@ impl LogWriter {
             .last()
             .map(|write| write.batch.header.index)
             .or(state.written);
+
         let written = state.written;
         state
             .tail
@@ -478,6 +486,7 @@ impl LogWriter {
         if self.allocated > size {
             file.set_size(size)?;
         }
+
         self.is_dirty = true;
         self.sync()?;
         let mut index_state = self.open.index_state.write();
@@ -486,6 +495,7 @@ impl LogWriter {
         };
         let summary = *index.summary();
         let sealed = std::mem::replace(&mut *index_state, IndexState::Sealed(summary));
+
         // The index is cached first, so that readers need not wait until the index file is written.
         if let IndexState::Open(index) = sealed {
             let index = Arc::new(index);
@@ -516,6 +526,7 @@ impl LogWriter {
             staged.discard(&*disk);
             return Ok(());
         }
+
         let file = staged.install(&*disk, &segment.path)?;
         let sealed = IndexState::Sealed(segment.summary());
         let dir = &self.shared.dir;
@@ -528,6 +539,7 @@ impl LogWriter {
         {
             *slot = Arc::new(compressed);
         }
+
         state.recount_stored_bytes();
         drop(state);
         disk.sync_dir(dir)

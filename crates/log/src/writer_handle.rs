@@ -142,6 +142,7 @@ impl WriterHandle {
         else {
             return;
         };
+
         cell.drain(*queue_ops_max);
         cell.run_callbacks();
         if cell.queue_len() > 0 {

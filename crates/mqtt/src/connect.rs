@@ -82,6 +82,7 @@ pub(super) async fn open(
         )
         .await
     };
+
     match accepted.await {
         Ok(accepted) => Ok((encoder, accepted)),
         Err(mut reason) => {
@@ -90,6 +91,7 @@ pub(super) async fn open(
             }
             encoder.refuse(&mut output.bytes, &reason);
             output.close().await?;
+
             // A refused login needs no warning, because the audit log has already recorded it.
             let is_login = matches!(reason.code, BAD_USER_NAME_OR_PASSWORD | NOT_AUTHORIZED);
             let kind = if is_login {
@@ -129,6 +131,7 @@ async fn accept(
         let text = format!("a client id must have 1 to {CLIENT_ID_BYTES_MAX} bytes");
         return Err(Reason::new(CLIENT_IDENTIFIER_NOT_VALID, text));
     }
+
     let login = connect
         .password
         .map(|password| (connect.user.unwrap_or_default(), password));
@@ -143,6 +146,7 @@ async fn accept(
         other => StoreError::from(other).into(),
     })?;
     input.set_authenticated(server.config.packet_bytes_max);
+
     let client_id = if is_id_empty {
         format!("{:016x}", rand::random::<u64>())
     } else {
@@ -171,6 +175,7 @@ async fn accept(
     if ttl_ms / 1000 < expiry.into() {
         put_number(SESSION_EXPIRY, (ttl_ms / 1000) as u32);
     }
+
     if encoder.is_v5
         && server.config.keep_alive_max > 0
         && !(1..=server.config.keep_alive_max).contains(&keep_alive)
@@ -178,6 +183,7 @@ async fn accept(
         keep_alive = server.config.keep_alive_max;
         put_number(SERVER_KEEP_ALIVE, keep_alive.into());
     }
+
     if is_id_empty {
         let assigned = PropertyValue::Bytes(client_id.as_bytes());
         put_property(&mut connack_properties, ASSIGNED_CLIENT_ID, assigned);
@@ -191,6 +197,7 @@ async fn accept(
     if session.name == 0 {
         session.name = rand::random();
     }
+
     let keep_alive_timeout =
         (keep_alive > 0).then(|| Duration::from_millis(u64::from(keep_alive) * 1500));
     Ok(AcceptedClient {

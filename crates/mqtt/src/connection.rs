@@ -154,6 +154,7 @@ impl MqttConnection {
             sender,
             keep_alive_timeout,
         } = accepted;
+
         permit.set_busy(true);
         let state = owner.state().map_err(io::Error::other)?;
         let token = state.owner.map(|holder| holder.token);
@@ -165,6 +166,7 @@ impl MqttConnection {
             window,
             assigned: Vec::new(),
         };
+
         let group = |filter: &String| match parse_filter(filter) {
             Ok((FilterKind::Shared, pattern)) => {
                 Some(GroupMembership::new(&handle, filter, pattern))
@@ -207,6 +209,7 @@ impl MqttConnection {
                 auth_error = handle.principal().revoked() => StoreError::from(auth_error).into(),
             }
         });
+
         let mut last_packet_at = Instant::now();
         let mut last_tick = Instant::now();
         loop {
@@ -221,6 +224,7 @@ impl MqttConnection {
                 .chain(ticks.then(|| last_tick + TICK_INTERVAL))
                 .min();
             let unsent_bytes = self.output.bytes.len();
+
             // A client that does not read gets no more responses. One message of the largest size stays below this.
             let can_read = unsent_bytes < 2 * self.server.config.packet_bytes_max;
             let has_work = self.groups.iter().any(|group| group.needs_update)
@@ -237,6 +241,7 @@ impl MqttConnection {
                 .await
                 .1
             };
+
             let mut frame = None;
             tokio::select! {
                 read = self.input.next(), if can_read => match read {
@@ -257,6 +262,7 @@ impl MqttConnection {
                     return DisconnectReason::ByServer(Reason::new(KEEP_ALIVE_TIMEOUT, "no packet arrived within the keep-alive interval"));
                 },
             }
+
             let now = Instant::now();
             if ticks && now >= last_tick + TICK_INTERVAL {
                 last_tick = now;
@@ -265,11 +271,13 @@ impl MqttConnection {
                     .iter_mut()
                     .for_each(|group| group.needs_update = true);
             }
+
             let has_read = frame.is_some();
             // The future of an iteration is boxed, so that it takes no memory while the connection is idle.
             if let Err(end) = Box::pin(self.run_once(frame)).await {
                 return end;
             }
+
             // The time that the broker has spent on this iteration does not count towards the client's keep-alive
             // timeout.
             last_packet_at = if has_read {
@@ -286,6 +294,7 @@ impl MqttConnection {
             self.process_packets(frame).await?;
         }
         self.update_groups().await?;
+
         let Self {
             handle,
             session,
@@ -315,6 +324,7 @@ impl MqttConnection {
                 .inc_by(count);
             self.collect_finished();
         }
+
         self.save().await?;
         if self.statistics_at.is_some_and(|at| at <= Instant::now()) {
             let out = (&mut self.encoder, &mut self.output.bytes);
@@ -334,6 +344,7 @@ impl MqttConnection {
             .principal()
             .is_rate_limited()
             .then(|| Instant::now() + THROTTLED_READ_TIME);
+
         let mut bytes = 0;
         while let Some(frame) = next {
             bytes += frame.bytes.len() as u64;
@@ -348,6 +359,7 @@ impl MqttConnection {
                 result.is_ok() && deadline.is_none_or(|deadline| Instant::now() < deadline);
             next = continues.then(|| self.input.buffered()).flatten();
         }
+
         self.server
             .shared
             .store
@@ -400,6 +412,7 @@ impl MqttConnection {
                     self.store().await?;
                     caught_up.clear();
                 }
+
                 let mut results = Vec::new();
                 for (filter, options) in filters {
                     results.push(
@@ -408,6 +421,7 @@ impl MqttConnection {
                     );
                     consume_budget().await;
                 }
+
                 // The groups of shared subscriptions are updated now. A new group begins at the end of the log, so it
                 // would miss the client's next message if it were created later.
                 self.update_groups().await?;
@@ -474,6 +488,7 @@ impl MqttConnection {
                 .await?;
             caught_up.extend(covering);
         }
+
         let ends = self.handle.ends(patterns);
         let start = existing.map_or_else(|| ends.clone(), |existing| existing.start.clone());
         let is_new = existing.is_none();
@@ -502,6 +517,7 @@ impl MqttConnection {
             if wants_retained {
                 subscription.pending_retained = Some(PendingRetained { from: (0, 0), ends });
             }
+
             let next = PartitionOffsets::default();
             let added =
                 self.sender
@@ -514,6 +530,7 @@ impl MqttConnection {
                 self.sender.queue_retained(filter);
             }
         }
+
         if filter.starts_with("$SYS/") {
             self.statistics_at = Some(Instant::now());
         }
@@ -539,12 +556,14 @@ impl MqttConnection {
             } else if existed && let Ok((kind, pattern)) = parse_filter(filter) {
                 self.sender.subscriptions.remove((kind, &pattern));
             }
+
             results.push(Ok(if existed {
                 SUCCESS
             } else {
                 NO_SUBSCRIPTION_EXISTED
             }));
         }
+
         self.encoder
             .ack_filters(&mut self.output.bytes, UNSUBACK, id, &results);
         Ok(())
@@ -668,6 +687,7 @@ impl MqttConnection {
         if !self.session.must_save {
             self.safe_bytes = self.output.bytes.len();
         }
+
         // Packets that have already arrived are processed before the connection ends. One of them may be the client's
         // DISCONNECT.
         let mut reads = 0..FINAL_READS_MAX;
@@ -686,6 +706,7 @@ impl MqttConnection {
                 .err()
                 .unwrap_or(disconnect);
         }
+
         let status = if self.owner.ttl_ms > 0 {
             MemberStatus::Disconnected
         } else {
@@ -695,6 +716,7 @@ impl MqttConnection {
             // A failure is ignored, because the other members notice by themselves that this connection has ended.
             let _ = self.update_group(index, status).await;
         }
+
         self.update_positions();
         let safe_bytes = self.safe_bytes;
         let is_unsaved = self.is_unsaved;
@@ -707,6 +729,7 @@ impl MqttConnection {
             session,
             ..
         } = *self;
+
         let keeps_will = !matches!(disconnect, DisconnectReason::ByClient(SUCCESS));
         let released = owner
             .release(&handle, Some(&session).filter(|_| !is_unsaved), keeps_will)
@@ -718,12 +741,14 @@ impl MqttConnection {
         {
             encoder.disconnect(&mut output.bytes, reason);
         }
+
         let is_refused = matches!(disconnect, DisconnectReason::Refused(_));
         let wait = if is_refused {
             CLOSE_TIMEOUT_REFUSED
         } else {
             CLOSE_TIMEOUT
         };
+
         // Errors are ignored, because the last packets cannot reach a client that has disconnected or does not read.
         let _ = timeout(wait, async {
             output.close().await.and(input.discard().await)

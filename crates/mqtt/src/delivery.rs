@@ -86,6 +86,7 @@ impl MessageSender {
                 })
             )
         });
+
         for sent in &mut session.sent {
             this.last_id = sent.id;
             sent.is_current = sent.delivery.is_none();
@@ -96,6 +97,7 @@ impl MessageSender {
                 None => encoder.ack(out, PUBREL, sent.id, None),
             }
         }
+
         for (filter, subscription) in &session.subscriptions {
             if let Ok((kind @ (FilterKind::Plain | FilterKind::Last), pattern)) =
                 parse_filter(filter)
@@ -191,6 +193,7 @@ impl MessageSender {
             self.listed = listed;
             self.assigned = assigned;
         }
+
         let is_catching_up = self.is_catching_up()
             || self
                 .loaded
@@ -199,6 +202,7 @@ impl MessageSender {
         if !is_catching_up {
             self.subscriptions.read(handle, session)?;
         }
+
         let mut in_flight_count = in_flight(session);
         let mut count = 0;
         let now_us = handle.now_us();
@@ -215,6 +219,7 @@ impl MessageSender {
             count = count + 1;
             session.has_changed = true;
         }
+
         if self.loaded.is_empty() {
             self.loaded = VecDeque::new();
         }
@@ -240,6 +245,7 @@ impl MessageSender {
             });
             self.listed = VecDeque::new();
         }
+
         // Each call handles only one filter, because a search may visit every topic.
         let Some(filter) = self.pending_retained.pop_first() else {
             return Ok(());
@@ -251,6 +257,7 @@ impl MessageSender {
         else {
             return Ok(());
         };
+
         self.listing = Some(filter);
         let ends = &pending_retained.ends;
         let (mut positions, source) = if kind == FilterKind::Last {
@@ -269,6 +276,7 @@ impl MessageSender {
                 DeliverySource::Plain,
             )
         };
+
         // A record is skipped if the subscription will still get it as a new record (its backlog). Sending it now
         // would let it overtake older records of its topic. The backlog has no records before the log start offset.
         let is_in_backlog = |id: PartitionId, offset: Offset| {
@@ -290,6 +298,7 @@ impl MessageSender {
             .get(LISTED_MAX)
             .map(|(partition, offset)| (partition.0, offset.0));
         positions.truncate(LISTED_MAX);
+
         let delivery = |(partition, offset): (PartitionId, Offset)| {
             let delivery = Delivery::new((partition.0, offset.0), source.clone())
                 .with_subscription(subscription);
@@ -320,6 +329,7 @@ impl MessageSender {
         let Some(first) = positions.first() else {
             return Ok(());
         };
+
         // `found` maps each position to its record, or to `None` if the record exists but exceeds the memory budget.
         let mut found = HashMap::new();
         let mut bytes = 0;
@@ -331,6 +341,7 @@ impl MessageSender {
             bytes += LoadedRecord::bytes(record);
         });
         reading.await?;
+
         for position in &positions {
             let read = found.get_mut(position).map(Option::take);
             let Some((reason, delivery)) = list.pop_front_if(|_| !matches!(read, Some(None)))
@@ -379,6 +390,7 @@ impl MessageSender {
             }
             _ => None,
         };
+
         if reason == SendReason::Retained
             && let Some(pending_retained) = self.listing.as_ref().and_then(|filter| {
                 session
@@ -390,6 +402,7 @@ impl MessageSender {
         {
             pending_retained.from = (delivery.at.0, delivery.at.1 + 1);
         }
+
         let id = resent
             .map(|index| session.sent[index].id)
             .or_else(|| (qos > 0).then(|| self.new_id(session)));
@@ -400,6 +413,7 @@ impl MessageSender {
         if delivery.source == DeliverySource::Last {
             name = format!("{LAST_PREFIX}{name}").into();
         }
+
         let mut properties = if encoder.is_v5 {
             headers::properties(attributes, age_us)
         } else {
@@ -408,6 +422,7 @@ impl MessageSender {
         delivery.ids.iter().for_each(|id| {
             put_property(&mut properties, SUBSCRIPTION_ID, PropertyValue::Number(*id))
         });
+
         let flags = u8::from(resent.is_some()) << 3 | qos << 1 | u8::from(retain);
         let packet = OutgoingPublish {
             flags,

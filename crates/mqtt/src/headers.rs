@@ -44,6 +44,7 @@ pub(super) fn from_message(
     if message.qos != 1 {
         attributes.push(QOS, &[b'0' + message.qos]);
     }
+
     if message.retain {
         let seconds = message
             .properties
@@ -51,6 +52,7 @@ pub(super) fn from_message(
             .map(|it| it.to_string());
         attributes.push(RETAIN_HEADER, seconds.unwrap_or_default().as_bytes());
     }
+
     if let Some(sender) = sender {
         attributes.push(SENDER, sender.as_bytes());
     }
@@ -72,6 +74,7 @@ pub(super) fn from_message(
             _ => {}
         }
     }
+
     if attributes.get().headers().count() > HEADERS_MAX {
         return refuse(format!(
             "a message must have at most {HEADERS_MAX} properties, with its QoS and retain flag"
@@ -127,6 +130,7 @@ pub(super) fn properties(attributes: RecordAttributes<'_>, age_us: u64) -> Vec<u
             .into_iter()
             .for_each(|value| put_property(&mut out, id, value));
     }
+
     for (name, value) in attributes.headers().filter(|(name, _)| !is_reserved(name)) {
         if let Some((name, value)) = as_valid_str(name.as_bytes()).zip(as_valid_str(value)) {
             put_property(&mut out, USER_PROPERTY, PropertyValue::Pair(name, value));

@@ -82,6 +82,7 @@ impl PendingPublishes {
             let text = format!("at most {RECEIVE_MAX} messages with QoS 2 may wait for PUBREL");
             return Err(Reason::new(RECEIVE_MAXIMUM_EXCEEDED, text));
         }
+
         // A repeated QoS 2 message is passed to the store again only if an earlier connection may have failed to store
         // it.
         let is_stored = existing.is_some() && !publisher.is_persistent;
@@ -104,6 +105,7 @@ impl PendingPublishes {
             }
             _ => {}
         }
+
         if message.qos > 0 {
             let kind = if message.qos == 1 { PUBACK } else { PUBREC };
             self.acks.push(PendingAck { kind, id, result });
@@ -128,6 +130,7 @@ impl PendingPublishes {
             let text = "the topic of a message must not contain + or #";
             return Err(Reason::new(TOPIC_NAME_INVALID, text));
         }
+
         if let Some(alias) = alias {
             topic_names::to_topic(message.topic)?;
             self.aliases.insert(alias, message.topic.to_owned());
@@ -208,6 +211,7 @@ impl PendingPublishes {
         if let Some(mut writer) = self.writer.take() {
             failed = writer.flush_by_topic().await;
         }
+
         for PendingAck { kind, id, result } in acks {
             if matches!(&result, Ok(Some(partition)) if failed.iter().any(|it| it.0 == *partition))
             {
@@ -215,6 +219,7 @@ impl PendingPublishes {
             }
             encoder.ack(out, kind, id, result.as_ref().err());
         }
+
         let records = std::mem::take(&mut self.records);
         failed
             .pop()

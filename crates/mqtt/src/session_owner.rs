@@ -65,6 +65,7 @@ impl OwnedSession {
                 watch.changed().await;
             }
         };
+
         // A timeout is ignored. The session is taken over even if the other connection has not released it.
         let _ = timeout(RELEASE_TIMEOUT, released).await;
 
@@ -98,6 +99,7 @@ impl OwnedSession {
                 keep_ms: ttl_ms,
                 ..ClientState::default()
             };
+
             if let Some(session) = &session {
                 // This broker catches up with the log, because the session may refer to records that its replica does
                 // not have yet.
@@ -106,6 +108,7 @@ impl OwnedSession {
                     .strict_read_barrier(ReadScope::Partitions(&partitions))
                     .await?;
             }
+
             // The will of the previous connection is published now, unless the client resumes its session before the
             // will's delay has passed.
             let should_publish = |will: &&Will| {
@@ -120,6 +123,7 @@ impl OwnedSession {
                 handle.store_will(will).await?;
                 has_stored_will = true;
             }
+
             if stored.replace(old.as_deref(), Some(new)).await? {
                 let is_resumed = session.is_some();
                 let owned = Self {
@@ -133,6 +137,7 @@ impl OwnedSession {
                 return Ok((owned, session));
             }
         }
+
         Err(Reason::new(
             SERVER_BUSY,
             "another connection keeps using this client id",
@@ -181,6 +186,7 @@ impl OwnedSession {
             // cluster, and the client may have reconnected to another one.
             handle.refresh_states().await?;
         }
+
         let old = self.state()?;
         let mut will = old.will.clone().filter(|_| keeps_will);
         if let Some(will) = will.take_if(|will| will.delay_ms.min(self.ttl_ms) == 0) {
@@ -189,6 +195,7 @@ impl OwnedSession {
         if self.ttl_ms == 0 {
             return self.replace(&old, None).await.map(|()| true);
         }
+
         let released = ClientState {
             owner: None,
             will,

@@ -151,6 +151,7 @@ impl GroupMembership {
             let before: SharedGroup = saved.unwrap_or_default();
             let mut group = self.with_own_member(handle, before.clone(), own_member, status);
             self.distribute(handle, &mut group).await?;
+
             let keep_ms = old
                 .as_ref()
                 .map_or(TTL_MS_MIN, |old| old.keep_ms)
@@ -172,6 +173,7 @@ impl GroupMembership {
                     continue;
                 }
             }
+
             self.needs_update = false;
             self.finished
                 .drain(..)
@@ -198,6 +200,7 @@ impl GroupMembership {
             }
             return Ok(new);
         }
+
         // All attempts have failed. That is not an error for a connected member, which tries again in its next
         // iteration.
         let busy = || Reason::new(SERVER_BUSY, "the members of the group keep changing it");
@@ -223,6 +226,7 @@ impl GroupMembership {
                 .assigned
                 .retain(|position| !self.finished.contains(position));
         }
+
         group.check_members(handle);
         if group.members.is_empty() {
             let next = handle.ends(std::slice::from_ref(&self.pattern));
@@ -231,11 +235,13 @@ impl GroupMembership {
                 ..SharedGroup::default()
             };
         }
+
         // A connection that has lost its session must not disturb the one that has it now.
         let session = handle.account_state(SESSION, &own_member.client_id).get();
         if session.and_then(|state| Some(state.owner?.token)) != own_member.token {
             return group;
         }
+
         let own = group
             .members
             .iter()
@@ -270,12 +276,14 @@ impl GroupMembership {
         if !handle.may_read_any(&self.pattern) {
             return Ok(());
         }
+
         while let Some(position) = group.returned.front().copied() {
             if !group.assign(position) {
                 return Ok(());
             }
             group.returned.pop_front();
         }
+
         let filter = handle.filter(&self.pattern)?;
         let patterns = std::slice::from_ref(&self.pattern);
         let covering = handle.covering_partitions(patterns);
@@ -289,6 +297,7 @@ impl GroupMembership {
         self.scanned
             .iter()
             .for_each(|(id, offset)| group.next.raise(id, offset));
+
         // The loop begins at a random partition. Otherwise a busy partition 0 could starve the others. It then visits
         // all of them in order, so a partition that has waited for a fence comes after the partition of that fence.
         let first = rand::random_range(0..ends.len());
@@ -299,6 +308,7 @@ impl GroupMembership {
             if from >= end || !handle.has_passed_fences(id, position) {
                 continue;
             }
+
             let mut is_found = false;
             let mut has_capacity = true;
             let reading = handle.read_from((id, from), &filter, |offset, _| {

@@ -31,6 +31,7 @@ pub(super) fn publish(
     if patterns.is_empty() {
         return false;
     }
+
     let length = out.len();
     for (topic, payload) in [
         (

@@ -97,6 +97,7 @@ impl Subscriptions {
             self.watched.push(pattern.clone());
             self.watches.push(handle.watch(pattern.clone()));
         }
+
         if self.watched.len() > WATCHED_MAX {
             self.watched = Vec::new();
             self.watches = Vec::new();
@@ -219,6 +220,7 @@ impl Subscriptions {
         {
             return Ok(());
         }
+
         let mut reader = ReadAheadBuilder {
             trees: &self.trees,
             read_ahead: &mut self.read_ahead,
@@ -299,6 +301,7 @@ impl ReadAheadBuilder<'_> {
                 }
                 ControlFlow::Continue(())
             });
+
             if let Some(delivery) = delivery {
                 let loaded = LoadedRecord::new(delivery, record);
                 match self.read_ahead.last_mut() {

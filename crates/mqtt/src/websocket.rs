@@ -66,6 +66,7 @@ async fn upgrade(
         chunk
     });
     let socket = tokio::io::join(StreamReader::new(limited), connection.writer);
+
     // One message may hold several packets.
     let message_bytes_max = Some(server.config.packet_bytes_max + LOGIN_BYTES_MAX);
     let config = WebSocketConfig::default()
@@ -98,6 +99,7 @@ async fn upgrade(
             *refusal.status_mut() = StatusCode::FORBIDDEN;
             return Err(refusal);
         }
+
         let offered = text(header::SEC_WEBSOCKET_PROTOCOL)
             .unwrap_or_default()
             .split(',');
@@ -110,6 +112,7 @@ async fn upgrade(
         }
         Ok(response)
     };
+
     let socket = accept_hdr_async_with_config(socket, respond, Some(config)).await;
     let (sink, stream) = socket.map_err(to_io_error)?.split();
     let stream = stream.map_err(to_io_error).try_filter_map(|message| {
@@ -122,6 +125,7 @@ async fn upgrade(
             _ => Ok(None),
         })
     });
+
     let sink = sink.sink_map_err(to_io_error).with(move |bytes: Bytes| {
         has_responded.store(true, Ordering::Relaxed);
         ready(Ok::<_, io::Error>(Message::Binary(bytes)))

@@ -147,9 +147,11 @@ impl AcceptLoop {
                 Err(reason) => handler.reject(socket, peer, reason),
             }
         };
+
         while stopping.run_until_cancelled(accept_one()).await.is_some() {}
         drop(listeners);
         connections.close();
+
         // The returned count shows whether the drain timed out.
         let _ = timeout(drain_timeout, connections.wait()).await;
         connections.len()

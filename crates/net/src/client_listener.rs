@@ -72,6 +72,7 @@ impl ClientListener {
         if listeners.is_empty() {
             return;
         }
+
         let pre_auth = (!store.authenticator().allows_anonymous())
             .then(|| ConnectionLimiter::new(PRE_AUTH_MAX, timeouts.pre_auth, clock.clone()));
         let limiter = ConnectionLimiter::new(connections_max, timeouts.idle, clock);
@@ -111,6 +112,7 @@ pub async fn open_stream(
         .with_time(TCP_KEEPALIVE_IDLE)
         .with_interval(TCP_KEEPALIVE_IDLE / 4);
     SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
+
     let read_timeout = if store.authenticator().allows_anonymous() {
         Duration::MAX
     } else {

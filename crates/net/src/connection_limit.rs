@@ -137,6 +137,7 @@ impl ConnectionLimiter {
             {
                 return None;
             }
+
             let eviction_candidate = self.eviction_candidate(&state.connections, now_us);
             let id =
                 eviction_candidate.or_else(|| fair_share_candidate(&state.connections, peer_ip));
@@ -146,11 +147,13 @@ impl ConnectionLimiter {
                 state.last_rejection = Some((peer_ip, expires_us));
                 return None;
             };
+
             if let Some(connection) = state.connections.remove(&id) {
                 state.closing += 1;
                 connection.evicted.cancel();
             }
         }
+
         let id = state.next_id;
         state.next_id += 1;
         let connection = Arc::new(ConnectionState::new(peer_ip, now_us));
@@ -472,9 +475,11 @@ mod tests {
         permits[1].mark_valid();
         permits[4].set_busy(true);
         assert!(acquire().is_none(), "no connection has been idle for long");
+
         clock.advance_us(3_000_000);
         permits[2].touch();
         let is_evicted = |permit: &ConnectionPermit| permit.evicted().is_cancelled();
+
         // Each new connection replaces an idle one. The new connections do not replace each other, because they have
         // not been idle for long enough.
         let mut new_permits = Vec::new();
@@ -483,6 +488,7 @@ mod tests {
             new_permits.push(acquire().expect("one is idle"));
             assert!(is_evicted(&permits[next]), "{next}");
         }
+
         assert!(acquire().is_none(), "a producer may be idle for longer");
         clock.advance_us(6_000_000);
         new_permits
@@ -492,6 +498,7 @@ mod tests {
         new_permits.push(acquire().expect("the producer is idle"));
         assert!(is_evicted(&permits[0]));
         assert!(acquire().is_none() && !is_evicted(&permits[2]) && !is_evicted(&permits[4]));
+
         // A connection can be evicted if its client does not read what the broker sends.
         clock.advance_us(3_000_000);
         new_permits
@@ -499,6 +506,7 @@ mod tests {
             .chain([&permits[2]])
             .for_each(|permit| permit.set_busy(true));
         assert!(acquire().is_none());
+
         permits[4].set_stalled(true);
         assert!(acquire().is_none(), "it has only just stopped reading");
         clock.advance_us(3_000_000);

@@ -187,6 +187,7 @@ impl FanoutCache {
         if let Some(cached) = state.get(cache_key) {
             return Ok(Some(cached));
         }
+
         // A stream reads a long batch in several steps, and only the first step may encode the whole batch. Otherwise a
         // batch that is evicted from the cache would be encoded again at every step.
         let is_shared = state.subscribers > 1
@@ -220,11 +221,13 @@ impl FanoutCache {
         if !is_near_end || batch.body.len() > BATCH_BYTES_MAX {
             return own_ids.encode(cache_key, batch).map(Arc::new);
         }
+
         own_ids.clear();
         let mut state = self.state.lock();
         if let Some(cached) = state.get(cache_key) {
             return Ok(cached);
         }
+
         // The lines are encoded while the lock is held. Other subscribers that need the same batch must wait, but that
         // takes less time than if each of them encoded the batch again.
         let lines = Arc::new(state.topic_ids.encode(cache_key, batch)?);
@@ -333,6 +336,7 @@ impl TopicIds {
         let count = batch.header.records as usize;
         let mut text = Vec::new();
         reserve_aligned(&mut text, batch.body.len() + count * LINE_OVERHEAD_BYTES);
+
         let start = text.len();
         let mut lines = Vec::with_capacity(count.min(batch.body.len()));
         let mut records = batch.stored_records();
@@ -347,6 +351,7 @@ impl TopicIds {
             lines.push(((text.len() - start) as u32, topic_id));
             offset = offset.next();
         }
+
         let memory_bytes = text.capacity() + lines.capacity() * size_of::<(u32, u32)>();
         let text = Bytes::from(text).slice(start..);
         Ok(BatchLines {
@@ -421,6 +426,7 @@ mod tests {
             reserve_aligned(&mut bytes, capacity);
             let start = bytes.len();
             assert!(bytes.capacity() >= start + capacity);
+
             let at_page = (start + bytes.as_ptr().addr()).is_multiple_of(PAGE_BYTES);
             assert!(
                 if capacity < FLUSH_BYTES {
@@ -481,6 +487,7 @@ mod tests {
                 .message_lines((PartitionId(0), false), &batch, end, own_ids)
                 .expect("decodes")
         };
+
         let read = |index, end| read_long(index, end, 100_000);
         let first = cache.register();
         read(1, Offset(8));
@@ -489,6 +496,7 @@ mod tests {
             (0, 0),
             "there is no other subscriber"
         );
+
         let second = cache.register();
         (1..200).for_each(|index| drop(read(index, Offset(8))));
         let (batches, bytes, topics) = cached();
@@ -496,6 +504,7 @@ mod tests {
             batches > 10 && bytes <= CACHE_BYTES_MAX && topics == 1,
             "{batches} {bytes}"
         );
+
         read(900, Offset(7 + CACHE_LAG_MAX + 1));
         read_long(901, Offset(8), BATCH_BYTES_MAX);
         assert_eq!(cached().0, batches, "old and long batches are not cached");

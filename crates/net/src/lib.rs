@@ -54,6 +54,7 @@ pub fn is_private_host(name: &str) -> bool {
         ".lan",
         ".home",
     ];
+
     let lowercase = name.to_ascii_lowercase();
     !name.contains('.')
         || name.parse::<std::net::IpAddr>().is_ok()

@@ -219,6 +219,7 @@ mod tests {
         slow.set_stalled(true);
         clock.advance_us(2_000_000);
         assert!(budget.reserve(1, &other).await.is_err() && !slow.evicted().is_cancelled());
+
         clock.advance_us(1_000_000);
         assert!(budget.reserve(1, &other).await.is_ok() && slow.evicted().is_cancelled());
         assert_eq!(budget.state.lock().bytes, 0);
@@ -236,6 +237,7 @@ mod tests {
             clients[stalled].set_stalled(true);
             clock.advance_us(1);
         }
+
         permits
             .iter()
             .for_each(|permit| permit.resize(HARD_LIMIT_BYTES / 3));

@@ -44,6 +44,7 @@ async fn connect_through_proxy(host: &str, port: u16) -> Result<TcpStream, BoxEr
             .or_else(|_| std::env::var(name.to_lowercase()))
             .unwrap_or_default()
     };
+
     // The library matches only URIs of HTTP.
     let destination = format!("https://{host}:{port}").parse()?;
     let matcher = Matcher::builder()
@@ -52,6 +53,7 @@ async fn connect_through_proxy(host: &str, port: u16) -> Result<TcpStream, BoxEr
         .build();
     let mut direct = HttpConnector::new();
     direct.enforce_http(false);
+
     let Some(proxy) = matcher.intercept(&destination) else {
         return Ok(direct.call(destination).await?.into_inner());
     };

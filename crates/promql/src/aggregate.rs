@@ -69,6 +69,7 @@ pub fn top_k(
             "the first argument of topk and bottomk must be a number of series".to_owned(),
         ));
     }
+
     if remove_histograms(&mut vector) {
         annotations.info(IGNORED_HISTOGRAMS);
     }
@@ -151,6 +152,7 @@ pub fn count_values(
             ));
         }
     }
+
     Ok(groups
         .into_values()
         .flat_map(BTreeMap::into_values)

@@ -40,6 +40,7 @@ impl BinaryExpr {
         annotations: &mut Annotations,
     ) -> Option<Value> {
         use Value::{Float, Histogram};
+
         let filter = |is_true: bool| match self.is_bool {
             true => Some(Float(is_true.into())),
             false => is_true.then(|| value.clone()),
@@ -54,6 +55,7 @@ impl BinaryExpr {
             }
             _ => {}
         }
+
         match (self.symbol.as_str(), left, right) {
             ("*", Histogram(a), Float(b)) | ("*", Float(b), Histogram(a)) => {
                 Some(scale(a, *b, |it| it * b).into())
@@ -139,6 +141,7 @@ impl BinaryExpr {
                 .or_insert_with(new);
             let unique = StepMatch::One(match_group.vector.len() as u32);
             match_group.vector.push(series);
+
             for (step_match, _) in match_group
                 .by_step
                 .iter_mut()
@@ -203,11 +206,13 @@ impl BinaryExpr {
                 return Err(duplicate_series_error(&matching, true));
             }
         }
+
         for series in vector {
             let matching = self.matching.key(&series.labels);
             let Some(match_group) = one_side.get(&matching) else {
                 continue;
             };
+
             let mut results = BTreeMap::new();
             for (step, (value, step_match)) in
                 series.values.iter().zip(&match_group.by_step).enumerate()
@@ -223,6 +228,7 @@ impl BinaryExpr {
                 let Some(other) = &matched.values[step] else {
                     continue;
                 };
+
                 let (left, right) = if is_swapped {
                     (other, value)
                 } else {

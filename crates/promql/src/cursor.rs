@@ -59,6 +59,7 @@ impl ChunkBuffer {
                 .drain(..self.samples.partition_point(|sample| sample.ms < first_ms));
             self.chunks.start = chunks.start;
         }
+
         while self.chunks.end < chunks.end {
             let start = self.samples.len();
             series.decode(self.chunks.end, &mut self.samples)?;
@@ -71,6 +72,7 @@ impl ChunkBuffer {
                     .extract_if(start.., |sample| sample.value.is_stale())
                     .for_each(drop);
             }
+
             self.chunks.end += 1;
             let histogram_bytes = self
                 .samples
@@ -144,6 +146,7 @@ impl<'a> SeriesCursor<'a> {
                     value: Value::Float(summary.last),
                 }));
             }
+
             let samples =
                 self.buffers
                     .window
@@ -164,6 +167,7 @@ impl<'a> SeriesCursor<'a> {
         if chunks.is_empty() {
             return Ok(&[]);
         }
+
         let samples = self
             .buffers
             .window

@@ -229,6 +229,7 @@ impl Evaluator<'_> {
                 }
             }
         }
+
         let ms = (evaluate(duration, self.query_steps) * 1000.0).round();
         if !(min_ms as f64..=MS_MAX as f64).contains(&ms) {
             return Err(Error::Invalid(format!(
@@ -331,6 +332,7 @@ impl Evaluator<'_> {
                 if first_ms > *range.end() {
                     return Ok(());
                 }
+
                 let steps = EvalSteps::for_subquery(first_ms, *range.end(), step_ms)?;
                 self.vector(inner, steps)?.into_iter().try_for_each(
                     |ResultSeries { labels, values }| {
@@ -360,6 +362,7 @@ impl Evaluator<'_> {
         if matches!(function, RangeFunction::Statistic(Statistic::Quantile)) {
             self.check_quantiles(&parameters);
         }
+
         let querier = self.querier;
         let (ends, range_ms) = self.windows(&args[range_arg], steps)?;
         let mut results = Vec::new();
@@ -389,6 +392,7 @@ impl Evaluator<'_> {
                     querier.charge(0)?;
                 }
             }
+
             let name = labels.get(NAME);
             if matches!(function, RangeFunction::Delta { is_counter: true, .. })
                 && !name.is_empty()
@@ -397,6 +401,7 @@ impl Evaluator<'_> {
             {
                 annotations.info(&format!("{name} may not be a counter: its name does not end in _total, _sum, _count or _bucket"));
             }
+
             let keeps_name = matches!(function, RangeFunction::First | RangeFunction::Last);
             let series = ResultSeries { labels: if keeps_name { labels } else { labels.with(NAME, "") }, values };
             querier.charge(histogram_bytes(&series)).map(|()| results.push(series))
@@ -444,6 +449,7 @@ impl Evaluator<'_> {
             | (_, [vector, ..]) => self.vector(vector, steps)?,
             (_, []) => vec![unlabelled(times())],
         };
+
         let scalars = args.iter().filter(|arg| arg.kind() == ValueType::Scalar);
         let scalars: Vec<_> = scalars
             .map(|arg| self.scalar(arg, steps))
@@ -555,11 +561,13 @@ impl Evaluator<'_> {
             let scalar = self.scalar(left, steps)?;
             return Ok(binary.with_scalar(results, &scalar, true, self.annotations));
         }
+
         let results = self.vector(left, steps)?;
         if right.kind() == ValueType::Scalar {
             let scalar = self.scalar(right, steps)?;
             return Ok(binary.with_scalar(results, &scalar, false, self.annotations));
         }
+
         let operands = [results, self.vector(right, steps)?];
         binary.with_vectors(
             operands,
@@ -585,6 +593,7 @@ fn absent(expr: &Expr, results: &[ResultSeries], steps: EvalSteps) -> ResultSeri
             }
         }
     }
+
     let values = (0..steps.count()).map(|step| {
         values_at(results, step)
             .next()

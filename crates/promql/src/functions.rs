@@ -128,6 +128,7 @@ impl Function {
     /// arguments in the call. It matters only for `label_join`, which takes any number of labels.
     pub fn arguments(self, arg_count: usize) -> (Vec<ValueType>, usize) {
         use ValueType::{Range, Scalar, Text, Vector};
+
         let types = match self {
             Self::Round => return (vec![Vector, Scalar], 1),
             Self::Date(_) => return (vec![Vector], 0),

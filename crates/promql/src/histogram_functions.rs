@@ -60,6 +60,7 @@ pub fn estimate(
                 .1
                 .clone_from(values);
         }
+
         if values_present().any(|value| value.float().is_some()) {
             match labels.get("le").parse::<f64>() {
                 Ok(bound) => histograms
@@ -73,6 +74,7 @@ pub fn estimate(
             }
         }
     }
+
     let series = histograms.into_iter().map(|(labels, (classic, native))| {
         let value = |(step, estimate): (usize, &HistogramEstimate)| {
             let buckets = classic.iter().filter_map(|(bound, counts)| Some((*bound, counts[step].as_ref()?.float()?)));
@@ -110,6 +112,7 @@ fn classic_quantile(phi: f64, mut buckets: Vec<(f64, f64)>, annotations: &mut An
     if let Some(result) = out_of_range(phi) {
         return result;
     }
+
     // A bucket includes all lower buckets, so its count should not be smaller than theirs. It can be smaller if the
     // counts were read at different times, and is then raised.
     for index in 1..buckets.len() {
@@ -122,12 +125,14 @@ fn classic_quantile(phi: f64, mut buckets: Vec<(f64, f64)>, annotations: &mut An
             *count = previous;
         }
     }
+
     let [.., (highest, _), (f64::INFINITY, total)] = buckets[..] else {
         return f64::NAN;
     };
     if total == 0.0 {
         return f64::NAN;
     }
+
     let rank = phi * total;
     let finite = &buckets[..buckets.len() - 1];
     let Some(index) = finite.iter().position(|(_, count)| *count >= rank) else {
@@ -198,6 +203,7 @@ fn estimated_buckets(histogram: &Histogram) -> Vec<EstimatedBucket> {
         } else if is_linear && has_negative && !has_positive {
             upper = 0.0;
         }
+
         EstimatedBucket {
             lower,
             upper,
@@ -253,9 +259,11 @@ fn native_quantile(phi: f64, histogram: &Histogram, annotations: &mut Annotation
     }
     let mut buckets = estimated_buckets(histogram);
     buckets.retain(|bucket| bucket.count != 0.0);
+
     // Observations of NaN are in no bucket, and count as higher than all others.
     let has_nan =
         histogram.sum.is_nan() && sum(buckets.iter().map(|it| it.count)) < histogram.count;
+
     // A high quantile is more precise if it is counted from the top.
     let is_from_top = phi >= 0.5 && !histogram.sum.is_nan();
     if is_from_top {
@@ -264,6 +272,7 @@ fn native_quantile(phi: f64, histogram: &Histogram, annotations: &mut Annotation
     if has_nan {
         annotations.info("a histogram has observations of NaN, which raise its quantiles");
     }
+
     let rank = if is_from_top { 1.0 - phi } else { phi } * histogram.count;
     let mut count = 0.0;
     for bucket in &buckets {
@@ -277,6 +286,7 @@ fn native_quantile(phi: f64, histogram: &Histogram, annotations: &mut Annotation
             });
         }
     }
+
     buckets
         .last()
         .filter(|_| !has_nan)
@@ -374,6 +384,7 @@ pub fn trim(histogram: &Histogram, limit: f64, keeps_lower: bool) -> Histogram {
         } else {
             share
         };
+
         EstimatedBucket {
             lower,
             upper,
@@ -381,6 +392,7 @@ pub fn trim(histogram: &Histogram, limit: f64, keeps_lower: bool) -> Histogram {
             ..bucket
         }
     };
+
     let mut trimmed = histogram.clone();
     let buckets = estimated_buckets(histogram);
     let kept: Vec<_> = buckets.iter().copied().map(trim_bucket).collect();

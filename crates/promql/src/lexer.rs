@@ -59,6 +59,7 @@ pub fn tokenize(text: &str) -> Result<Vec<(usize, Token<'_>)>, (usize, String)> 
                 None => return Err((position, format!("unexpected character {other:?}"))),
             },
         };
+
         in_brackets = (in_brackets || token == Token::Symbol("[")) && token != Token::Symbol("]");
         tokens.push((position, token));
         if length == 0 {

@@ -69,6 +69,7 @@ fn parse_error(text: &str, pos: usize, reason: &str) -> Error {
 /// Returns the operator that a token stands for, with its precedence.
 fn lookup_operator(token: &Token<'_>) -> Option<(Operator, u8)> {
     use Operator::{And, Arithmetic, Comparison, Or, Trim, Unless};
+
     let (Token::Symbol(text) | Token::Identifier(text)) = token else {
         return None;
     };
@@ -152,6 +153,7 @@ impl<'a> Parser<'a> {
             };
             let symbol = symbol.to_ascii_lowercase();
             self.next += 1;
+
             let is_bool = self.eat("bool");
             let matching = self.parse_grouping("on", "ignoring")?;
             let group_modifier = if matching.is_some() {
@@ -306,6 +308,7 @@ impl<'a> Parser<'a> {
             let grouping = grouping.unwrap_or(Grouping::Only(Vec::new()));
             return Ok(Expr::Aggregate(aggregation, grouping, args));
         }
+
         if !self.is_next("(") {
             return self.parse_selector(pos, Some(word));
         }
@@ -315,6 +318,7 @@ impl<'a> Parser<'a> {
                 &format!("the function {word} is unknown, or AKLight does not have it"),
             );
         };
+
         let args = self.parse_list(["(", ")"], |parser| parser.parse_expr(0))?;
         let (types, required) = function.arguments(args.len());
         self.check_arguments(pos, word, &args, &types, required)?;
@@ -336,6 +340,7 @@ impl<'a> Parser<'a> {
         if types_match && (required..=types.len()).contains(&args.len()) {
             return Ok(());
         }
+
         let types: Vec<_> = types.iter().map(ValueType::to_string).collect();
         let types = if types.is_empty() {
             "no argument".to_owned()
@@ -354,6 +359,7 @@ impl<'a> Parser<'a> {
         if name.is_some() && matchers.iter().any(|matcher| matcher.name == NAME) {
             return self.fail(pos, "the name of the metric is given twice");
         }
+
         matchers.extend(name.and_then(|name| Matcher::new(NAME, "=", name, self.budget).ok()));
         if matchers.iter().all(|matcher| matcher.accepts("")) {
             return self.fail(
@@ -372,6 +378,7 @@ impl<'a> Parser<'a> {
                 &format!("a query must have at most {MATCHERS_MAX} label matchers"),
             );
         }
+
         let is_quoted = matches!(self.peek(), Token::Text(_));
         let name = self.parse_label()?;
         if is_quoted && (self.is_next(",") || self.is_next("}")) {
@@ -387,6 +394,7 @@ impl<'a> Parser<'a> {
         let Token::Text(value) = self.peek() else {
             return self.expected("a value in quotes");
         };
+
         let matcher = Matcher::new(&name, symbol, value, self.budget)
             .or_else(|error| self.fail(self.next, &error.to_string()))?;
         self.next += 1;
@@ -411,6 +419,7 @@ impl<'a> Parser<'a> {
             else {
                 return self.fail(pos, "offset and @ must follow a selector or a range");
             };
+
             let is_repeated = match is_offset {
                 true => modifiers
                     .offset
@@ -433,6 +442,7 @@ impl<'a> Parser<'a> {
                     .map(|()| time);
             }
         }
+
         let sign = if !self.eat("+") && self.eat("-") {
             -1000.0
         } else {
@@ -455,6 +465,7 @@ impl<'a> Parser<'a> {
             false => None,
         };
         self.expect("]")?;
+
         match (expr, step) {
             (
                 Expr::Selector(
@@ -508,6 +519,7 @@ impl<'a> Parser<'a> {
             self.next += 1;
             return Ok(DurationExpr::Seconds(seconds));
         }
+
         self.count_operand()?;
         if let Some((_, sign)) = [("+", 1.0), ("-", -1.0)]
             .into_iter()
@@ -523,6 +535,7 @@ impl<'a> Parser<'a> {
                 Box::new([DurationExpr::Seconds(sign), operand?]),
             ));
         }
+
         let pos = self.next;
         let name = ["step", "range", "min_of", "max_of"]
             .into_iter()
@@ -530,6 +543,7 @@ impl<'a> Parser<'a> {
         if !self.is_next("(") {
             return self.expected("a duration such as 5m");
         }
+
         let mut args = self
             .parse_list(["(", ")"], |parser| parser.parse_duration(SUM_PRECEDENCE))?
             .into_iter();

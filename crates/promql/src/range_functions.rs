@@ -134,6 +134,7 @@ impl RangeFunction {
         if ignores_histograms && is_mixed(samples) {
             annotations.info(IGNORED_HISTOGRAMS);
         }
+
         match self {
             Self::Statistic(statistic) => statistic.evaluate(
                 samples.iter().map(|it| &it.value),
@@ -210,6 +211,7 @@ fn delta(
         annotations.warn(MIXED_TYPES);
         return None;
     }
+
     if let (Value::Float(first), Value::Float(last)) = (&first.value, &last.value) {
         let mut delta = last - first;
         let mut previous = *first;
@@ -223,6 +225,7 @@ fn delta(
         }
         return Some((delta.into(), is_counter.then_some((*first, delta))));
     }
+
     let histograms: Vec<_> = samples
         .iter()
         .filter_map(|it| it.value.histogram())
@@ -245,6 +248,7 @@ fn histogram_delta(
     } else if !is_counter && ![first, last].iter().all(is_gauge) {
         annotations.warn("a function for gauges was applied to a counter histogram");
     }
+
     // A first sample that precedes a reset contributes nothing, so its buckets must not coarsen the result.
     let skips_first = is_counter && histograms[1].is_reset(first);
     let mut delta = if skips_first {
@@ -265,6 +269,7 @@ fn histogram_delta(
             delta = add(&delta, previous, 1.0, annotations)?;
         }
     }
+
     Some(Histogram {
         reset_hint: ResetHint::Gauge,
         ..delta

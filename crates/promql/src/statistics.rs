@@ -139,6 +139,7 @@ fn sum_histograms<'a>(
         .clone()
         .skip(1)
         .try_fold(first, |sum, it| add(&sum, it, 1.0, annotations))?;
+
     // Each count is added again with compensation, now that the buckets of the result are known.
     let mut result = layout.map(|_| 0.0);
     let mut columns = vec![Vec::new(); result.amounts_mut().count()];
@@ -149,6 +150,7 @@ fn sum_histograms<'a>(
             .zip(aligned.amounts_mut())
             .for_each(|(column, amount)| column.push(*amount));
     }
+
     for (amount, column) in result.amounts_mut().zip(&columns) {
         *amount = if divisor == 1.0 {
             sum(column.iter().copied())

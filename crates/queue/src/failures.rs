@@ -29,6 +29,7 @@ impl FailureLog {
             if lines.lines().count() == LINES_MAX {
                 lines.drain(..lines.find('\n').map_or(0, |end| end + 1));
             }
+
             // Writing to a `String` does not fail.
             let _ = writeln!(lines, "{attempt} {time_ms} {reason}");
             self.bytes += lines.len();

@@ -83,6 +83,7 @@ impl Queue {
             moves: 0,
             dead_lettered: 0,
         };
+
         let (ranges, failures) = Default::default();
         let mut queue = Self {
             name,
@@ -125,6 +126,7 @@ impl Queue {
             purged: 0,
             grace_until_ms: None,
         };
+
         ranges
             .iter_mut()
             .for_each(|(_, range)| range.meta.start_timer(now));
@@ -384,6 +386,7 @@ impl Queue {
             if meta.attempts == 0 {
                 meta.first_delivered_ms = time_ms;
             }
+
             meta.state = MessageState::InFlight {
                 visibility_timeout_ms,
             };
@@ -408,6 +411,7 @@ impl Queue {
             if meta.is_in_flight() {
                 this.failures.add(ids, meta.attempts, ms, TIMEOUT_REASON);
             }
+
             let moving = MessageMove {
                 first_id,
                 first_sequence,

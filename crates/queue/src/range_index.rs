@@ -113,6 +113,7 @@ impl RangeIndex {
                 self.insert(id, std::mem::replace(&mut range, rest));
                 id = ids.start;
             }
+
             if id + u64::from(range.count) > ids.end {
                 let rest = range.split((ids.end - id) as u32);
                 self.insert(ids.end, rest);
@@ -134,6 +135,7 @@ impl RangeIndex {
             previous.bytes = previous.bytes.saturating_add(range.bytes);
             return;
         }
+
         self.update_indexes(id, &range.meta, true);
         let group = range.meta.group;
         let mut is_first = true;
@@ -145,6 +147,7 @@ impl RangeIndex {
             }
             self.groups.insert((group, id));
         }
+
         if is_first && self.limits.is_ready(&range.meta) {
             self.ready.insert(id);
         }
@@ -176,6 +179,7 @@ impl RangeIndex {
                 index.remove(&key)
             };
         }
+
         if let Visibility::DelayedUntil(until) | Visibility::InFlightUntil(until) = meta.visibility
         {
             set(&mut self.timers, (until, id), is_added);

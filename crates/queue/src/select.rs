@@ -47,6 +47,7 @@ impl MessageSelection {
             count = count.min(self.receipts.is_empty().into());
             self.count_left = count.into();
         }
+
         if count > 0 {
             Receipt { id, count, attempt }.add_to(&mut self.receipts);
             self.count_left -= u64::from(count);
@@ -97,6 +98,7 @@ impl<'a> MessageSelector<'a> {
                 break;
             }
         }
+
         self.capacity -= selection
             .receipts
             .iter()

@@ -41,6 +41,7 @@ impl QueueTable {
         else {
             return;
         };
+
         self.end = offset + 1;
         let time_ms = record.time_us / 1000;
         self.dedup.evict_expired(time_ms);

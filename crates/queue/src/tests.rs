@@ -201,11 +201,13 @@ fn a_visibility_timeout_never_expires_early_and_restarts_with_a_new_leader() {
     assert_eq!(partition.receive(1), "0.1");
     partition.advance(100);
     assert_eq!(partition.receive(1), "");
+
     partition.table.restart_timeouts(partition.now());
     partition.advance(100);
     assert_eq!(partition.change_visibility("0.1", 500), [true]);
     partition.advance(500);
     assert_eq!(partition.receive(1), "");
+
     partition.advance(1);
     assert_eq!(partition.receive(1), "0.2");
     assert_eq!(partition.change_visibility("0.1", 9), [false]);
@@ -222,12 +224,14 @@ fn a_stale_receipt_can_extend_a_timeout_but_not_shorten_it() {
         any_attempt: true,
     };
     assert_eq!(partition.receive(1), "0.1");
+
     partition.advance(101);
     assert_eq!(partition.receive(1), "0.2");
     assert_eq!(partition.write(&change_visibility("0.1", 99)), [false]);
     assert_eq!(partition.write(&change_visibility("0.3", 900)), [false]);
     assert_eq!(partition.change_visibility("0.1", 900), [false]);
     assert_eq!(partition.write(&change_visibility("0.1", 500)), [true]);
+
     partition.advance(500);
     assert_eq!(partition.receive(1), "");
     partition.advance(1);
@@ -241,10 +245,12 @@ fn a_group_is_delivered_in_order_and_blocks_no_other_group() {
     partition.nack("0.1", 50, "");
     partition.ack("2.1");
     assert_eq!(partition.receive(9), "5.1");
+
     partition.advance(51);
     assert_eq!(partition.receive(9), "0.2");
     partition.ack("0.2");
     assert_eq!(partition.pick(9, true), receipts("1.1 3.1"));
+
     partition.nack("1.1", 0, "");
     assert_eq!(
         partition.receive(9),
@@ -260,6 +266,7 @@ fn a_failing_message_is_isolated_and_then_dead_lettered() {
         assert_eq!(partition.receive(2), attempt);
         partition.advance(101);
     }
+
     for attempt in ["0.3", "0.4", "0.5"] {
         assert_eq!(partition.receive(9), attempt);
         partition.nack(attempt, 0, "exit\n1");
@@ -269,6 +276,7 @@ fn a_failing_message_is_isolated_and_then_dead_lettered() {
         (partition.receive(9).as_str(), partition.ack("0.5")),
         ("1.3", vec![false])
     );
+
     let [
         MessageSlice {
             moving: Some(moving),
@@ -278,10 +286,12 @@ fn a_failing_message_is_isolated_and_then_dead_lettered() {
     else {
         panic!()
     };
+
     assert_eq!(
         (moving.sequence(0), moving.to.clone()),
         (1, jobs().dead_letter_queue())
     );
+
     let (lines, reason) = partition.queue().history(0).expect("a history");
     assert!(
         lines.starts_with("1 1000101 the visibility timeout passed\n2 "),
@@ -301,10 +311,12 @@ fn delay_expiry_and_deduplication_follow_the_headers() {
     ] {
         partition.send("", &[pair]);
     }
+
     assert_eq!(partition.counts(), [2, 1, 0, 0, 0]);
     assert_eq!(partition.table.dedup_original_id(&jobs(), b"k"), Some(2));
     partition.advance(51);
     assert_eq!(partition.counts(), [2, 0, 0, 0, 1]);
+
     partition.advance(300_000);
     partition.send("", &[("$dedup", "k")]);
     assert_eq!(partition.receive(9), "0.1 2.1 5.1");
@@ -405,11 +417,13 @@ fn new_messages_are_assigned_in_their_batch_unless_older_ones_are_ready() {
     ] {
         batch.push(&Record::new(topic, key.as_bytes(), b""));
     }
+
     batch.push(&Record {
         attributes: delayed.get(),
         ..Record::new(&topic, b"", b"")
     });
     batch.push(&Record::new(&topic, b"", b""));
+
     let batch = batch.finish();
     assert!(EarlyAssigner::new(&partition.table, &jobs(), &batch, 9).is_empty());
     partition.receive(1);
@@ -465,6 +479,7 @@ fn run_steps(steps: &[(u8, u8)], apply_twice: bool) -> TestPartition {
                 });
             }
         }
+
         let written = if apply_twice {
             partition.log[before..].to_vec()
         } else {
@@ -494,6 +509,7 @@ fn describe(table: &QueueTable) -> Vec<String> {
             "{:?} {} {:?}",
             view.settings, view.counts.sent, queue.failures
         ));
+
         for (first, range) in &queue.ranges.by_id {
             for id in IdRange(*first, range.count).range() {
                 let mut meta = range::MessageMeta {

@@ -83,6 +83,7 @@ pub(crate) fn has_kafka_members(state: &ClientState, now_ms: u64) -> Result<bool
     struct KafkaMember {
         session_ms: u64,
     }
+
     let session_ms = parse::<KafkaGroup>(state)?
         .members
         .iter()

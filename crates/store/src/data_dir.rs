@@ -283,6 +283,7 @@ impl DataDir {
         };
         disk.create_dir_all(dir)
             .map_err(failed("it cannot be created"))?;
+
         let lock = lock(&*disk, dir)?;
         let path = dir.join(IDENTITY_FILE);
         let new = BrokerIdentity {
@@ -314,6 +315,7 @@ impl DataDir {
                         given: broker,
                     });
                 }
+
                 if stored.is_removed {
                     let cluster = stored.cluster;
                     return Err(DataDirError::Removed {
@@ -322,6 +324,7 @@ impl DataDir {
                         cluster,
                     });
                 }
+
                 // A file that a user has written to replace a corrupt one has no incarnation.
                 let is_new = stored.incarnation.is_empty();
                 if is_new {
@@ -332,6 +335,7 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => (new, true),
             Err(error) => return Err(failed("broker.json cannot be read")(error)),
         };
+
         let state = Mutex::new(IdentityFileState {
             identity,
             is_persisted: !is_new,
@@ -420,6 +424,7 @@ impl DataDir {
         if state.is_persisted && identity == state.identity {
             return Ok(());
         }
+
         let written = serde_json::to_vec(&identity)
             .map_err(io::Error::from)
             .and_then(|bytes| replace_file(&*self.disk, &self.dir, IDENTITY_FILE, &[&bytes]));
@@ -523,6 +528,7 @@ impl DataDir {
             self.disk.remove(&accepted)?;
             self.disk.sync_dir(&self.dir)
         };
+
         let what = "a lost partition cannot be replaced";
         replace().map(|()| true).map_err(|cause| DataDirError::Io {
             dir: self.dir.clone(),

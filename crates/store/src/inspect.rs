@@ -117,6 +117,7 @@ pub fn verify_files(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<FileReport> 
     {
         return Ok(report);
     }
+
     let read_manifests = || match read_checkpoint(&**disk, dir) {
         Ok(Some((_, checkpoint))) => {
             let state = state_of_checkpoint(&checkpoint)?;
@@ -130,6 +131,7 @@ pub fn verify_files(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<FileReport> 
         Ok(false) => Err("is corrupt".to_owned()),
         Err(error) => Err(format!("cannot be read ({error})")),
     };
+
     // A file is reported only if the checkpoint still names it, because compaction may have replaced it in the meantime.
     for file in &PartitionBase::open(&BaseDir::local(disk.clone(), dir.to_owned()), base).files {
         let stored = file.stored;
@@ -152,6 +154,7 @@ pub fn verify_files(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<FileReport> 
             Err(_) => {}
         }
     }
+
     for block in blocks.iter().filter(|block| !block.is_remote) {
         match check(&block_file(block)) {
             Ok(bytes) => {

@@ -265,6 +265,7 @@ impl Node {
         let peers = Peers::new(config.broker, Arc::new(transport));
         let peers = Arc::new(peers.with_election_timeout(config.election_timeout));
         peers.set_transfer_rate(config.placement.transfer_bytes_per_second);
+
         let timestamps = Arc::new(TimestampGenerator::new(clock));
         let remote_storage = environment
             .object_storage
@@ -288,6 +289,7 @@ impl Node {
             actors: TaskTracker::new(),
             stop_actors: CancellationToken::new(),
         });
+
         let StartedGroups {
             metadata,
             partitions,
@@ -301,6 +303,7 @@ impl Node {
             stats.clone(),
         );
         context.start_serving_peers(&store);
+
         let reconciler = control::run_reconciler(store.clone(), data_dir.clone(), own_info);
         store.spawn_until_stopped(reconciler);
         store.spawn_until_stopped(control::run_placement(store.clone()));
@@ -309,6 +312,7 @@ impl Node {
         store.spawn_until_stopped(control::finish_transactions(store.clone()));
         store.spawn_until_stopped(control::run_audit_writer(store.clone()));
         control::spawn_queue_tasks(&store);
+
         let file_tasks = context.spawn_log_maintenance(&store, stats);
         store.spawn_until_stopped(control::write_fences(store.clone()));
 
@@ -374,11 +378,13 @@ impl Node {
         if let Err(error) = self.commit_task.await {
             tracing::error!(%error, "the task that stores acknowledged offsets failed");
         }
+
         self.stop_actors.cancel();
         self.actors.close();
         if timeout(DRAIN_TIMEOUT, self.actors.wait()).await.is_err() {
             tracing::warn!("stopping with unacknowledged records: the log does not accept them");
         }
+
         if timeout(DRAIN_TIMEOUT, join_all(self.file_tasks))
             .await
             .is_err()
@@ -387,6 +393,7 @@ impl Node {
                 "stopping while a log is compressed, compacted or created: the next start continues"
             );
         }
+
         let stopping = stream::iter(self.store.groups()).for_each_concurrent(GROUPS_AT_ONCE, |group| async {
             if let Err(error) = group.shutdown().await {
                 tracing::warn!(%error, "cannot write a checkpoint: the next start reads more of the log");
@@ -411,6 +418,7 @@ impl NodeContext {
             ..
         } = self;
         rpc_handler.set_peers(peers.clone());
+
         let BrokerIdentity {
             peers: peer_addresses,
             initial_members,
@@ -419,6 +427,7 @@ impl NodeContext {
         peer_addresses
             .iter()
             .for_each(|(id, address)| peers.set_address(BrokerId(*id), address));
+
         let has_peers = config.peers.len() > 1 || !peers.others().is_empty();
         data_dir.check_log_exists(&data_dir.metadata(), has_peers)?;
         let logs = self.open_logs(has_peers).await?;
@@ -433,6 +442,7 @@ impl NodeContext {
             .map(|(id, _)| BrokerId(id))
             .collect();
         require_peers(config, known_ids)?;
+
         let has_entries = metadata_log.bounds().last.is_some();
         let bootstrap = cluster::join(
             rpc_handler,
@@ -447,6 +457,7 @@ impl NodeContext {
             .start_metadata((metadata_log, report), &bootstrap)
             .await?;
         require_peers(config, metadata.group().voters())?;
+
         let own_peer = config.peers.iter().find(|peer| peer.id == config.broker);
         let own_info = BrokerInfo {
             incarnation: data_dir.identity().incarnation,
@@ -460,6 +471,7 @@ impl NodeContext {
         };
         let count = self.wait_for_partition_count(&metadata, &own_info, existing_partitions);
         let count = self.unless_removed(count).await?;
+
         // All partitions start in parallel, so that a partition that waits for a repair does not delay the others.
         if let Some(saved) = &self.saved_streams {
             metadata.state().publish_streams(saved.clone());
@@ -470,6 +482,7 @@ impl NodeContext {
             .wait_for(|streams| streams.next_partition().0 >= count)
             .await;
         let (streams, mut opened_logs) = (changes.borrow().clone(), opened_logs.into_iter());
+
         // The logs that may not exist yet are created later, because that can fail on a full disk.
         let is_saved = |id| {
             let since = streams.held_since(id, config.broker);
@@ -487,6 +500,7 @@ impl NodeContext {
             } else {
                 data_dir.check_log_exists(&data_dir.partition(id), !peers.others().is_empty())?;
             }
+
             let (opened, bootstrap) = match id.0 < count {
                 true => (
                     opened_logs.next(),
@@ -496,6 +510,7 @@ impl NodeContext {
             };
             starting.push(self.start_partition(id, opened, bootstrap, changes.clone()));
         }
+
         opened_logs.for_each(|(log, _)| log.close());
         let partitions = futures_util::future::try_join_all(starting)
             .await?
@@ -503,6 +518,7 @@ impl NodeContext {
             .flatten()
             .collect();
         logs::mark_complete(data_dir, !peers.others().is_empty())?;
+
         let StoreConfig {
             retention,
             disk_bytes,
@@ -532,6 +548,7 @@ impl NodeContext {
             (defaults, metadata.state().watch_retention()),
             self.shared_quota_bytes.clone(),
         );
+
         // A first start may have been interrupted.
         let is_incomplete = !has_entries || streams.by_id(SERIES_STREAM_ID).is_none();
         let is_new_cluster = is_incomplete && matches!(bootstrap, BootstrapMode::Members(_));
@@ -601,6 +618,7 @@ impl NodeContext {
             let dir = self.data_dir.metadata();
             return self.repair_log(GroupId::Metadata, &dir, log, report).await;
         }
+
         let checkpoint = log
             .read_checkpoint()
             .ok()
@@ -630,11 +648,13 @@ impl NodeContext {
             return Ok(log);
         }
         log.close();
+
         // Registering the inactive replica lets the other brokers read the intact, committed entries of this log. They
         // may need these entries to repair their own logs.
         let committed = committed_hint(&log);
         self.rpc_handler
             .register_inactive(id, log.clone(), committed);
+
         let repairer = ReplicaRepair {
             log: &log,
             peers: &self.peers,
@@ -662,10 +682,12 @@ impl NodeContext {
                 Ok(all && BaseFile::is_intact(&checked_dir, file)?)
             })
         });
+
         // An unreadable checkpoint is reported when the group starts.
         if is_intact.await.unwrap_or(true) {
             return Ok(false);
         }
+
         drop(permit);
         log.close();
         let committed = RaftIndex(committed_hint(log));
@@ -731,10 +753,12 @@ impl NodeContext {
             {
                 break (state_machine, group);
             }
+
             opened = self
                 .open(GroupId::Metadata, &self.data_dir.metadata())
                 .await?;
         };
+
         let expiry = ConsumerExpiry(self.config.consumer_expiry);
         let metadata = Arc::new(MetadataStore::new(
             group,
@@ -770,6 +794,7 @@ impl NodeContext {
                         .await?;
                     continue;
                 }
+
                 let name = format!("{}-{:016x}", self.peers.cluster(), rand::random::<u64>());
                 if let Err(error) = metadata
                     .write(&MetadataCommand::NameObjectDirectory(name))
@@ -787,6 +812,7 @@ impl NodeContext {
             }
             sleep(POLL_INTERVAL).await;
         };
+
         match self.config.partitions {
             Some(given) if given != stored => {
                 Err(NodeError::PartitionCountMismatch { stored, given })
@@ -820,6 +846,7 @@ impl NodeContext {
             // away. Keep that number of partitions.
             (stored, _) => stored,
         };
+
         let members = metadata.group().voters();
         match cluster::fetch_initial_members(&self.peers, own_info.clone(), &members).await {
             // If another broker has become the leader, it creates the cluster instead, and this broker
@@ -873,6 +900,7 @@ impl NodeContext {
                     (!self.repair_base(group_id, &base_dir, &log).await?).then_some(log),
                 )
             };
+
             let is_deleted = async {
                 streams
                     .clone()
@@ -889,6 +917,7 @@ impl NodeContext {
                 }
             };
             let Some(log) = repaired else { continue };
+
             log.share_reserve(self.series.unflushed_bytes.clone());
             let state_machine = Arc::new(PartitionStateMachine::new(PartitionContext {
                 id,
@@ -938,6 +967,7 @@ impl NodeContext {
             heartbeats: parking_lot::Mutex::default(),
             first_missed: parking_lot::Mutex::default(),
         };
+
         let inflight_bytes_max = self.config.inflight_bytes_max;
         Arc::new(Store {
             watches: WatchRegistry::new(partitions.clone()),
@@ -986,6 +1016,7 @@ impl NodeContext {
                 partition.group().allow_campaign_later();
             }
         }
+
         let peers = self.peers.clone();
         let partitions = store.partitions.clone();
         let monitor = QuiescenceMonitor::new(peers, partitions, store.stats.clone());
@@ -1019,6 +1050,7 @@ impl NodeContext {
                 stopping.clone(),
             )));
         }
+
         let scrub = Scrubber {
             partitions: partitions.clone(),
             clock,
@@ -1026,6 +1058,7 @@ impl NodeContext {
             stats: stats.clone(),
         };
         store.spawn_until_stopped(scrub.run());
+
         let series = SeriesTasks {
             partitions: partitions.clone(),
             shared: self.series.clone(),
@@ -1036,6 +1069,7 @@ impl NodeContext {
             stats: stats.clone(),
         };
         tasks.push(tokio::spawn(series.run(stopping.clone())));
+
         if let Some(storage) = self.remote_storage.clone() {
             let tiering = TieringTask {
                 partitions: partitions.clone(),
@@ -1049,6 +1083,7 @@ impl NodeContext {
             };
             tasks.push(tokio::spawn(tiering.run(stopping.clone())));
         }
+
         let reserve_bytes = self.config.log.reserve_bytes;
         let retention = RetentionTask {
             partitions: partitions.clone(),

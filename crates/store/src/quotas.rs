@@ -77,6 +77,7 @@ impl RecentAmounts {
                 elapsed == 1 && it[0] > 0
             });
         }
+
         if !self.amounts.contains_key(account) {
             self.amounts.insert(account.to_owned(), [0; 2]);
         }
@@ -115,6 +116,7 @@ impl WriteQuotas {
         let own = topics.entry(principal.name().to_owned()).or_default();
         // Retention deletes topics without regard to accounts, but none can hold more than all do.
         *own = used.min(*own);
+
         let usage = QuotaUsage {
             own: *own,
             used,
@@ -152,6 +154,7 @@ impl WriteQuotas {
         if added > usage(own).remaining() {
             own.recount(now_ms, stored_bytes);
         }
+
         principal
             .check_quota(SharedResource::RetainedBytes, usage(own), added)
             .map_err(StoreError::Refused)?;
@@ -184,6 +187,7 @@ impl WriteQuotas {
         if bytes.amounts.len() == 1 {
             return Ok(());
         }
+
         let usage = QuotaUsage {
             own,
             used: own,
@@ -220,12 +224,14 @@ impl WriteQuotas {
         if queue_senders.len() >= 2 * QUEUES_MAX {
             queue_senders.retain(|name, _| table.get(name).is_some());
         }
+
         if queue_senders
             .get(name)
             .is_none_or(|sender| sender != account)
         {
             queue_senders.insert(name.to_owned(), account.to_owned());
         }
+
         let is_own = |queue: &Queue| {
             queue_senders
                 .get(queue.name().as_str())
@@ -241,6 +247,7 @@ impl WriteQuotas {
             used: 0,
             limit,
         });
+
         for queue in table.iter() {
             let is_own = is_own(queue);
             let amounts = [1, queue.bytes(), queue.checkpoint_bytes() as u64];
@@ -252,12 +259,14 @@ impl WriteQuotas {
                 usage.own += if is_own { amount } else { 0 };
             }
         }
+
         bytes.used += pending_bytes;
         bytes.own += pending_bytes;
         let all_ids = table.dedup_count(now) as u64;
         let own_ids = all_ids.min(dedup_ids.of(account, now.monotonic_ms).iter().sum());
         entries.used += all_ids * DEDUP_BYTES as u64;
         entries.own += own_ids * DEDUP_BYTES as u64;
+
         let check = |resource, usage, added| {
             principal
                 .check_quota(resource, usage, added)

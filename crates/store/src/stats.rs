@@ -100,6 +100,7 @@ impl IrregularSamples {
             Irregularity::Invalid => "invalid",
             Irregularity::ReplacedTime => "replaced_time",
         };
+
         // One wrong clock affects all topics of a host.
         let host = topic
             .strip_prefix("metrics/docker/")
@@ -115,6 +116,7 @@ impl IrregularSamples {
         } else if !topics.contains(&source) {
             "other topics".clone_into(&mut source);
         }
+
         self.counters
             .get_or_create(&[("source", source), ("reason", reason.to_owned())])
             .inc_by(count);
@@ -153,6 +155,7 @@ impl SeriesStats {
         ] {
             registry.register(name, help, gauge.clone());
         }
+
         registry.register(
             "refused_samples",
             "Samples of OTLP and remote write that were refused",

@@ -164,6 +164,7 @@ impl TimestampGenerator {
         let local = offset(self.local_clocks_us());
         let mut offsets: Vec<_> = peers.iter().copied().map(offset).chain([local]).collect();
         offsets.sort_unstable();
+
         // An even number of clocks has two middle values, and any time between them counts as the median. Of these
         // times, the one closest to this broker's clock is used. So in a cluster of two brokers, each broker keeps its
         // own time.
@@ -221,11 +222,13 @@ mod tests {
         let timestamps = TimestampGenerator::new(ManualClock::at(now));
         timestamps.observe(now + DAY_US);
         assert_eq!(timestamps.next_us(timestamps.now_us()), now + 1);
+
         // A time that is a day ahead is also rejected when it comes from another broker (the first argument) or from a
         // stored record (the second).
         assert_eq!(timestamps.next_batch_us(now + DAY_US, now), now + 1);
         assert_eq!(timestamps.next_batch_us(now, now + DAY_US), now);
         assert_eq!(timestamps.next_batch_us(now - DAY_US, now + DAY_US), now);
+
         // The second argument is the time of the partition's newest record. If it is only a minute ahead of the clock,
         // the next timestamp comes right after it. If it is days behind, the next timestamp is `now`.
         assert_eq!(
@@ -251,6 +254,7 @@ mod tests {
             assert!(skew.abs_diff(offset as i64) <= 5, "{skew}");
             assert!(timestamps.now_us().abs_diff(9 * DAY_US) <= 5);
         }
+
         let timestamps = TimestampGenerator::new(ManualClock::at(DAY_US));
         assert_eq!(
             timestamps.sync_with_peers(&[(5 * DAY_US, DAY_US)]),

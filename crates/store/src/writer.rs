@@ -181,6 +181,7 @@ impl BatchWriter {
             Some(partition) => self.add_to_partition(partition, &record)?,
             None => self.add(&record)?,
         };
+
         let unknown = || StoreError::Unknown("the partition gave the record no offset".to_owned());
         let append = self.submit().await.pop().ok_or_else(unknown)?;
         match append.wait().await?.get(0) {
@@ -398,6 +399,7 @@ impl BatchWriter {
             self.authorize(record)?;
             self.queue = Some(self.destination(record.topic, pending_bytes)?);
         }
+
         let mut queue = self.queue.take().expect("it was cached or looked up");
         let added = if self.principal.is_some()
             && let Err(error) = SendOptions::check(record.attributes)
@@ -511,6 +513,7 @@ impl BatchWriter {
         {
             self.check_size_and_headers(record)?;
         }
+
         let has_samples =
             may_have_samples(record.payload) && is_sample_topic(record.topic.as_bytes());
         let index = self.batch_index(partition);
@@ -520,6 +523,7 @@ impl BatchWriter {
         if self.batches[index].new_topics.is_some() {
             self.check_new_topic(index, record.topic)?;
         }
+
         // This check is the last, because it keeps a reservation.
         if has_samples {
             self.check_series(partition, record)?;
@@ -533,6 +537,7 @@ impl BatchWriter {
             batch.last_sequence = sequence;
             batch.sequenced += 1;
         }
+
         let time_us = match self.last_us {
             Some(last_us) => last_us + 1,
             None => self
@@ -561,6 +566,7 @@ impl BatchWriter {
                 .write_quotas
                 .check_stored_bytes(principal, partition)?;
         }
+
         // A client that sent many records to a partition usually continues to do so. The size of the new batch is
         // therefore estimated from the size of the partition's previous batch.
         let share = if is_default {
@@ -570,6 +576,7 @@ impl BatchWriter {
         };
         let size_hint = batch.size_hint.min(self.expected_bytes).max(share);
         batch.body.reserve(size_hint + size_hint / 8);
+
         let has_many_topics = partition.is_some_and(|it| {
             it.topics.is_full()
                 || principal.is_some() && it.topics.total() >= quotas::COUNTED_TOPICS_MIN
@@ -601,6 +608,7 @@ impl BatchWriter {
                 partition.topics.total()
             )));
         }
+
         if let Some(principal) = &self.principal {
             self.store
                 .write_quotas
@@ -625,6 +633,7 @@ impl BatchWriter {
         if record.topic.starts_with("alerts/") {
             return Ok(());
         }
+
         let record = Record {
             time_us: store.timestamps.now_us(),
             ..*record
@@ -676,6 +685,7 @@ impl BatchWriter {
                 .write_quotas
                 .add_retained(principal, record, usage, now_ms, stored_bytes)?;
         }
+
         *left = left.checked_sub(added).ok_or_else(|| {
             StoreError::Refused(format!(
                 "retained messages have used up their quota of {} MiB: clear some with an empty retained message, or publish without the retain flag",
@@ -693,12 +703,14 @@ impl BatchWriter {
         if self.last_us.is_none() {
             self.acl = principal.acl()?;
         }
+
         // The checks that explain and record a refusal are slow, so they run only if the quick ones fail.
         let is_allowed = self.acl.can_write(record.topic.as_bytes())
             || self.acl.can_write_series(record.topic, record.payload);
         if !is_allowed || is_reserved(record.topic) {
             authorize_record(principal, record)?;
         }
+
         match record.sequence {
             Some(sequence) if !self.acl.can_produce_as(sequence.producer) => {
                 authorize_producer(principal, sequence.producer)
@@ -732,12 +744,14 @@ impl BatchWriter {
         self.retained_bytes_left = None;
         self.batches
             .retain(|batch| !batch.body.is_empty() || store.partitions.is_default(batch.partition));
+
         let deadline = Instant::now() + self.timeout;
         let unroutable = if self.router.has_new_routings() {
             self.router.commit_routings(store).await
         } else {
             Vec::new()
         };
+
         let mut appends = Vec::new();
         for batch in self
             .batches
@@ -760,6 +774,7 @@ impl BatchWriter {
                 dedup_ids,
                 ..
             } = std::mem::replace(batch, next);
+
             let body = body.finish();
             inspect(&body);
             let order = match &mut self.order {
@@ -776,6 +791,7 @@ impl BatchWriter {
                 ));
                 continue;
             }
+
             let is_fenced = self
                 .router
                 .streams
@@ -799,6 +815,7 @@ impl BatchWriter {
                 ));
                 continue;
             };
+
             if let Some(account) = self.principal.as_ref().and_then(Principal::quota_account)
                 && store.partitions.is_default(id)
             {
@@ -809,6 +826,7 @@ impl BatchWriter {
                     dedup_ids,
                 );
             }
+
             if has_samples
                 && let Some(local) = partition.local()
                 && local.series().is_lagging()
@@ -823,6 +841,7 @@ impl BatchWriter {
                 ));
                 continue;
             }
+
             let Ok(permit) = timeout_at(deadline, acquire_memory(store, body.bytes.len())).await
             else {
                 appends.push(AppendHandle::refused(
@@ -832,6 +851,7 @@ impl BatchWriter {
                 ));
                 continue;
             };
+
             let (pending, receiver) = PendingBatch::new(body, sequenced, permit);
             let pending = pending
                 .with_messages(has_messages)
@@ -911,6 +931,7 @@ pub fn authorize_producer(principal: &Principal, id: &str) -> Result<(), StoreEr
         let text = format!("ids that begin with {MOVE_PRODUCER_PREFIX} are reserved for brokers");
         return Err(principal.deny(&action, AuthError::Forbidden(text)).into());
     }
+
     if let Ok(acl) = principal.acl()
         && let Some(host) = acl.host().filter(|_| !acl.can_produce_as(id))
     {

@@ -53,6 +53,7 @@ pub fn due_blocks(day: &[Arc<Block>], now_ms: i64) -> Option<&[Arc<Block>]> {
     let has_grown = bytes(&day[1..]) >= first.meta.bytes / GROWTH_DIVISOR;
     let is_complete = first.meta.day() < now_ms.div_euclid(DAY_MS)
         && quiet_ms >= if has_grown { COMPLETE_AFTER_MS } else { DAY_MS };
+
     // A large block is left out until the later ones are as large, so a sample is rewritten only a few times.
     let start = || {
         (0..day.len() - 2)
@@ -155,6 +156,7 @@ impl Compaction {
                     *next = read(input, id + 1)?;
                 }
             }
+
             if self.removed_topics.contains(series.labels.get(TOPIC)) {
                 continue;
             }
@@ -171,6 +173,7 @@ impl Compaction {
             }
             writer.finish_series(series.labels.encoded())?;
         }
+
         writer.finish()?;
         drop(cursors);
         Ok(CompactedBlock {

@@ -78,6 +78,7 @@ impl SeriesExporter {
                         if !range.overlaps(chunk.info.first_ms, chunk.info.last_ms) {
                             continue;
                         }
+
                         for frame in chunk.frames_mut() {
                             let key = (block.meta.day(), block.meta.crc, frame.position);
                             if !self.copied.contains_key(&key) {
@@ -100,11 +101,13 @@ impl SeriesExporter {
                 SeriesPart::Imported(_) => return Err(invalid()),
             }
         }
+
         if range.is_last_only {
             samples = series.last(&range.times)?;
         }
         samples.normalize();
         samples.retain(&range.times);
+
         let out = &mut self.series;
         put_length_prefixed(out, series.labels.encoded().as_bytes());
         put_varint(out, chunks.len() as u64);
@@ -112,6 +115,7 @@ impl SeriesExporter {
             put_signed(out, chunk.info.first_ms.div_euclid(DAY_MS));
             chunk.encode(out);
         }
+
         put_varint(out, samples.times.len() as u64);
         let mut previous_ms = 0;
         for (ms, value) in samples.iter() {
@@ -147,6 +151,7 @@ fn read_series<'a>(reader: &mut VarintReader<'a>) -> Option<(&'a str, Vec<ChunkM
         let day = reader.signed()?;
         chunks.push(ChunkMeta::decode(reader, day)?);
     }
+
     for _ in 0..reader.unsigned()? {
         ms = ms.wrapping_add(reader.signed()?);
         match reader.unsigned()? {
@@ -181,6 +186,7 @@ impl SeriesSet {
                     })),
                 )?;
             }
+
             if head.count > 0 {
                 self.add(labels, SeriesPart::Head(Arc::new(head)))?;
             }

@@ -281,6 +281,7 @@ impl Head {
                 .entry(labels::value(encoded, TOPIC).into())
                 .or_default() += size;
         }
+
         // Searching for older samples would slow down every backfill. The flush finds those conflicts.
         if series.open.count > 0 && ms == series.open.max_ms && series.open.newest() != value {
             return false;
@@ -303,6 +304,7 @@ impl Head {
             SampleValue::Number(bits) => series.open.push(ms, f64::from_bits(bits)),
             SampleValue::Object(object) => bytes = series.open.push_object(ms, object),
         }
+
         bytes += series.open.len() - length;
         self.new.memory_bytes += bytes;
         self.new.disk_bytes += bytes;
@@ -391,6 +393,7 @@ impl Head {
         if count as usize == new_ids.len() {
             return;
         }
+
         let renumber = |id: &mut u32| new_ids[*id as usize].map(|new| *id = new).is_some();
         self.series.shrink_to(2 * self.series.len());
         self.ids.retain(renumber);

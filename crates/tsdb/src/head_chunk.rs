@@ -51,6 +51,7 @@ impl HeadChunk {
             self.bytes
                 .reserve_exact(2 * SAMPLE_BYTES_MAX + self.bytes.len() / 4);
         }
+
         let interval_ms = ms.wrapping_sub(self.previous_ms);
         let xor = value.to_bits() ^ self.previous_bits;
         let trailing = (xor.trailing_zeros() / 8 % 8) as u8;
@@ -61,6 +62,7 @@ impl HeadChunk {
         if has_changed {
             put_signed(&mut self.bytes, interval_ms.wrapping_sub(self.interval_ms));
         }
+
         let end = self.bytes.len() + usize::from(length);
         self.bytes.extend((xor >> (8 * trailing)).to_le_bytes());
         self.bytes.truncate(end);
@@ -68,6 +70,7 @@ impl HeadChunk {
             self.max_ms = ms;
             self.newest = value;
         }
+
         self.min_ms = if self.count == 0 {
             ms
         } else {
@@ -141,6 +144,7 @@ impl HeadChunk {
         let mut bits = 0_u64;
         out.times.reserve(self.count as usize);
         out.values.reserve(self.count as usize);
+
         while let Some(&[header]) = reader.take(1) {
             if header & INTERVAL_CHANGED != 0 {
                 interval_ms = interval_ms.wrapping_add(reader.signed().unwrap_or_default());

@@ -130,6 +130,7 @@ impl<'a> CandidateSeries<'a> {
             found.sort_unstable();
             ids = Some(found);
         }
+
         Ok(Self {
             ids: ids.unwrap_or_else(|| (0..count).collect()),
             untested,

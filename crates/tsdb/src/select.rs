@@ -196,6 +196,7 @@ impl SelectedSeries {
                 _ => {}
             }
         }
+
         head.retain_unordered(&range.times);
         head.normalize();
         // The head is divided into days. Otherwise one late sample would make it overlap every chunk since then.
@@ -207,6 +208,7 @@ impl SelectedSeries {
             };
             sources.push((sources.len(), info, ChunkSource::Head(indexes)));
         }
+
         sources.sort_by_key(|(_, info, _)| info.first_ms);
         let mut infos = Vec::<ChunkInfo>::new();
         let mut ends = Vec::new();
@@ -228,6 +230,7 @@ impl SelectedSeries {
             ends.truncate(infos.len() - 1);
             ends.push(index + 1);
         }
+
         Ok(SeriesChunks {
             infos,
             sources,
@@ -399,6 +402,7 @@ impl SeriesChunks<'_> {
                 }
             }
         }
+
         if sources.len() > 1 {
             out.normalize();
         }

@@ -361,6 +361,7 @@ impl Tsdb {
                 .map(|meta| Block::new(&self.dir, *meta))
                 .collect(),
         );
+
         let generation = state.head.generation + 1;
         (state.head, state.first_unflushed, state.first_unfrozen) = Default::default();
         state.head.generation = generation;
@@ -577,6 +578,7 @@ impl Tsdb {
         if blocks.is_empty() {
             return None;
         }
+
         let lookup = SeriesLookup {
             blocks,
             chunks: Vec::new(),
@@ -622,6 +624,7 @@ impl Tsdb {
             if state.head.generation != generation {
                 continue;
             }
+
             let mut bytes = 0;
             for series in ids.iter().map(|id| &state.head.series[*id as usize]) {
                 for chunk in series.chunks(&range) {
@@ -800,6 +803,7 @@ impl Tsdb {
             state.head.freeze()
         };
         series.sort_unstable_by(|one, other| one.0.encoded().cmp(other.0.encoded()));
+
         let first_ms = series
             .iter()
             .flat_map(|it| &it.1)
@@ -810,6 +814,7 @@ impl Tsdb {
         while let Some(first_day) = next_day {
             next_day = self.write_days(&series, first_day, now_ms, &mut blocks, is_cancelled)?;
         }
+
         self.dir.disk.sync_dir(&self.dir.path)?;
         let mut state = self.state.write();
         let blocks = [state.blocks.clone(), blocks].concat();
@@ -841,6 +846,7 @@ impl Tsdb {
                 .clone()
                 .filter(|chunk| chunk.min_ms < end_ms)
                 .for_each(|chunk| chunk.decode(&mut samples));
+
             let later = chunks
                 .map(|chunk| chunk.min_ms)
                 .chain(samples.times.iter().copied());
@@ -849,6 +855,7 @@ impl Tsdb {
             samples.retain(&(start_ms..=end_ms - 1));
             self.conflicts
                 .add(labels.encoded(), samples.conflicts.len());
+
             for indexes in days(&samples.times) {
                 let day = samples.times[indexes.start].div_euclid(DAY_MS);
                 let writer = match writers.entry(day) {
@@ -864,6 +871,7 @@ impl Tsdb {
                 writer.finish_series(labels.encoded())?;
             }
         }
+
         for mut writer in writers.into_values() {
             writer.finish()?;
             blocks.push(Block::new(&self.dir, writer.rename()?));
@@ -910,6 +918,7 @@ impl Tsdb {
         let Some(start) = blocks.windows(inputs.len()).position(is_inputs) else {
             return Ok(());
         };
+
         self.state.write().may_have_unused_files = true;
         let merged = Block::new(&self.dir, writer.rename()?);
         self.dir.disk.sync_dir(&self.dir.path)?;
@@ -979,6 +988,7 @@ impl Tsdb {
                     .map(|block| block.meta.file_name()),
             )
             .collect();
+
         let has_pinned = !state.removed.is_empty();
         drop(state);
         for name in self.dir.disk.list(&self.dir.path)? {

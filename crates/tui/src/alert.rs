@@ -48,6 +48,7 @@ impl Alert {
             }
             explicit => explicit,
         };
+
         let limit = payload.text("limit");
         let value = payload
             .number("value")

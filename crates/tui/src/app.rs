@@ -279,6 +279,7 @@ impl App {
             self.page_requested_ms = now_ms;
             return Some(request);
         }
+
         if self.pending_request.is_none()
             && now_ms.abs_diff(self.time_requested_ms) >= CLOCK_SYNC_MS
         {
@@ -330,6 +331,7 @@ impl App {
             self.move_selection(steps);
             return None;
         }
+
         match (self.page, &mut self.detail) {
             (Page::Containers, Some(detail)) => match code {
                 KeyCode::Esc | KeyCode::Backspace | KeyCode::Left => self.detail = None,
@@ -512,6 +514,7 @@ impl App {
             self.show_message("there is no alert in the list".to_owned(), true);
             return None;
         };
+
         let label = format!("{} of {}", alert.rule, alert.subject_label());
         let record = action.to_record(alert, &self.user, self.now_ms);
         self.selected_alert = Some((*topic).clone());

@@ -211,6 +211,7 @@ impl ResourceUsage {
             0 => INTERVAL_MS_DEFAULT,
             interval_ms => interval_ms,
         };
+
         // The most frequently measured metric determines the staleness timeout. If its samples stop, another
         // metric replaces it.
         let ts = payload.ts();
@@ -262,6 +263,7 @@ impl MonitoredHost {
             );
             return;
         }
+
         self.usage.apply(metric, payload);
         let mount = match metric {
             "disk" => "/".to_owned(),
@@ -383,11 +385,13 @@ impl ContainerEvent {
         if oom_killed {
             details.push("OOM-killed".to_owned());
         }
+
         match kind.as_str() {
             "health" => details.push(payload.text("health")),
             "restart" => details.push(format!("restart {}", payload.count("restarts"))),
             _ => {}
         }
+
         let unhealthy = payload.text("health") == "unhealthy";
         Self {
             ts_ms: payload.ts(),

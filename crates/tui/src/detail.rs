@@ -102,6 +102,7 @@ impl ContainerCharts {
                 .as_array()?
                 .iter()
                 .filter_map(|point| point[0].as_u64().zip(point[3].as_f64()));
+
             // The first step may begin before the range.
             points.for_each(|(ts_ms, peak)| peaks.insert(ts_ms.max(from_ms + REFRESH_MS), peak));
             Some((
@@ -113,6 +114,7 @@ impl ContainerCharts {
                 peaks,
             ))
         };
+
         let lines = response["series"]
             .as_array()
             .into_iter()

@@ -70,12 +70,14 @@ pub async fn run(
     let mut keys = spawn_input_thread()?;
     let mut ticks = interval(TICK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     let mut frames = FrameScheduler {
         interval_ms: u64::try_from(refresh_interval.as_millis())?,
         drawn_ms: 0,
         next_frame_ms: None,
     };
     frames.schedule(FRAME_INTERVAL_MS);
+
     loop {
         app.set_clock(clock.wall_ms());
         let wait = frames.wait(clock.monotonic_ms());

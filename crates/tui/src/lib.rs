@@ -115,6 +115,7 @@ pub fn run(args: &TopArgs) -> anyhow::Result<ExitCode> {
         );
         return Ok(ExitCode::from(EXIT_USAGE));
     }
+
     screen::block_sigtstp()?;
     let exit_code = block_on(async {
         // A plain connection is opened first, because it fails at once if the address is wrong. The subscription

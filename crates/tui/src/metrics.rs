@@ -141,6 +141,7 @@ impl MetricList {
                 interval_ms: payload["interval_ms"].as_u64().unwrap_or(CHART_RANGE_MS),
             })
         };
+
         let rows = response["records"]
             .as_array()
             .into_iter()
@@ -208,6 +209,7 @@ impl MetricsPage {
             (Some(InputMode::Search), _) => &mut self.query.search,
             (Some(InputMode::Limit(text)), _) => text,
         };
+
         match code {
             KeyCode::Backspace => _ = text.pop(),
             KeyCode::Char(c) if text.len() < INPUT_BYTES_MAX => text.push(c),
@@ -234,6 +236,7 @@ impl MetricsPage {
         let (Some(InputMode::Limit(text)), Some(row)) = (self.typing.take(), row) else {
             return MetricsEffect::ShowError("no metric is selected");
         };
+
         let limit = [(">", "above"), ("<", "below")]
             .into_iter()
             .find_map(|(sign, direction)| {
@@ -243,6 +246,7 @@ impl MetricsPage {
         let Some((sign, direction, number)) = limit else {
             return MetricsEffect::ShowError("write a limit as in > 90 or < 0.5");
         };
+
         let rule = format!("{}-{direction}", row.rule_prefix());
         let fire = format!("{sign} {number}");
         let record =

@@ -76,6 +76,7 @@ impl MonitoredState {
                 Some(TopicSubject::Container { key, .. }) => Some((key, false)),
                 _ => None,
             };
+
         let mut removed = BTreeMap::new();
         for message in messages {
             if let (Some((key, true)), Some(info)) =
@@ -85,6 +86,7 @@ impl MonitoredState {
                 removed.insert(key, info.ts());
             }
         }
+
         let (infos, samples): (Vec<_>, Vec<_>) = messages
             .iter()
             .filter(|message| {
@@ -114,6 +116,7 @@ impl MonitoredState {
             }
             return true;
         }
+
         let Some(subject) = TopicSubject::from_topic(message.topic.as_str()) else {
             return false;
         };
@@ -128,12 +131,14 @@ impl MonitoredState {
             if source == RecordSource::Live && is_sample && !payload.flag("late") {
                 self.update_clock_skew(producer, payload.ts(), now_ms);
             }
+
             let ts_ms = payload
                 .ts()
                 .saturating_add_signed(self.clock_lag_ms(producer));
             let is_ahead = ts_ms > now_ms.saturating_add(CLOCK_TOLERANCE_MS);
             payload.set_ts(if is_ahead { now_ms } else { ts_ms });
         }
+
         let arrival_ms = match source {
             RecordSource::Live => now_ms,
             RecordSource::Stored => payload.ts().min(now_ms),
@@ -148,6 +153,7 @@ impl MonitoredState {
             }
             self.forgotten.remove(producer);
         }
+
         match subject {
             TopicSubject::HostInfo(producer) if !payload.flag("value") => self.forget(producer),
             TopicSubject::HostInfo(_) => return false,
@@ -256,6 +262,7 @@ impl MonitoredState {
         {
             return;
         }
+
         self.alerts.insert(topic.to_owned(), alert);
         if self.alerts.len() > ALERTS_MAX {
             // Drop the oldest alert that has ended. If none has ended, drop the oldest alert.
@@ -286,6 +293,7 @@ fn evict<K: Clone + Ord, V>(
         .map(|(key, entry)| (rank(entry), key.clone()))
         .collect();
     ranked.sort_unstable_by(|a, b| b.cmp(a));
+
     let evicted = ranked.split_off(capacity);
     evicted
         .iter()

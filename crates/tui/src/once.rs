@@ -61,6 +61,7 @@ pub async fn print(
         // `listen` never ends by itself, so the timeout always ends it.
         let _ = timeout(LISTEN_DURATION, listen).await;
     }
+
     app.sort = SortOrder {
         column: SortColumn::Name,
         reversed: false,
@@ -98,6 +99,7 @@ fn row_cells(row: &ContainerRow<'_>, clock_lag_ms: i64) -> Vec<String> {
             bytes(throughput.outbound)
         )
     };
+
     let memory = usage.memory.get();
     vec![
         row.name.clone(),
@@ -139,6 +141,7 @@ fn row_json(row: &ContainerRow<'_>, clock_lag_ms: i64) -> Value {
     let memory = usage.memory.get().filter(|_| row.is_running());
     let network = usage.network.get().filter(|_| row.is_running());
     let disk = usage.disk.get().filter(|_| row.is_running());
+
     let mut value = json!({
         "name": row.name,
         "host": row.key.producer,

@@ -147,6 +147,7 @@ impl RequestSender {
                 BrokerResponse::ActionStored(*action, label.clone())
             }
         };
+
         // The reply has arrived, so an error while closing the connection does not matter.
         let _ = client.quit().await;
         Ok(response)
@@ -204,6 +205,7 @@ pub async fn latest_records(client: &mut Client) -> Result<Vec<Message>, ClientE
             records.extend(client.last(&pattern).await?);
         }
     }
+
     let forgotten = RemovedHosts::from_records(records.iter());
     records.retain(|message| {
         let topic = message.topic.as_str();

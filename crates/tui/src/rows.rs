@@ -88,6 +88,7 @@ pub fn status(container: &Container, now_ms: u64) -> (String, StatusLevel) {
     let Some(state) = container.state.get() else {
         return ("?".to_owned(), StatusLevel::Neutral);
     };
+
     let (label, level) = match (state.name.as_str(), state.health.as_str()) {
         ("running", "unhealthy") => ("unhealthy", StatusLevel::Bad),
         ("running", "healthy") => ("healthy", StatusLevel::Good),
@@ -196,6 +197,7 @@ impl SortOrder {
             }
             SortColumn::Uptime => by(|row| row.uptime_ms.map_or(-1.0, |ms| ms as f64)),
         };
+
         // Ties are broken by name, and this order is the same whether the list is sorted ascending or
         // descending.
         let by_name = || (&a.name, a.key).cmp(&(&b.name, b.key));

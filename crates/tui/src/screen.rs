@@ -150,6 +150,7 @@ mod tests {
     #[allow(clippy::disallowed_methods, reason = "a test reads its own settings")]
     fn a_panic_restores_the_terminal_before_printing() {
         const IS_CHILD: &str = "TEST_IS_CHILD";
+
         if std::env::var_os(IS_CHILD).is_some() {
             let mut screen = Screen::enter().expect("a terminal");
             screen
@@ -186,6 +187,7 @@ mod tests {
             "{text}"
         );
         assert_eq!(text.matches("\x1b[?1049l").count(), 1, "{text}");
+
         let modes: Vec<&str> = text
             .lines()
             .filter(|line| line.matches(':').count() > 20)

@@ -29,6 +29,7 @@ impl Series {
                 .samples
                 .insert(index.map_or(0, |index| index + 1), (ts_ms, value)),
         }
+
         if self.samples.len() > SAMPLES_MAX {
             self.samples.pop_front();
         }

@@ -54,6 +54,7 @@ impl QueuesSnapshot {
                 report,
             })
         };
+
         let records = reports.and_then(|reports| reports["records"].as_array());
         let workers = records.map(|records| records.iter().filter_map(worker).collect());
         Ok(Self {

@@ -265,12 +265,14 @@ fn a_host_with_clock_skew_is_not_stale() {
             app.on_event(ConsumerEvent::Message(message(&topic, &cpu)));
         }
     }
+
     let shown = screen(&mut app, 140, 24).join("\n");
     assert!(
         shown.contains("clock 3m slow") && shown.contains("clock 2h00m fast"),
         "{shown}"
     );
     assert!(!shown.contains("stale"), "{shown}");
+
     // A sample that is marked as `late` has an old timestamp. The app must not conclude that the producer's
     // clock is wrong.
     let late = json!({ "ts": NOW_MS - 600_000, "value": 42, "cpus": 4, "late": true });
@@ -316,6 +318,7 @@ fn a_container_is_shown_with_its_charts_and_its_last_minute() {
         effect,
         Some(KeyEffect::Request(BrokerRequest::ContainerHistory(_)))
     ));
+
     let key = app.detail.as_ref().expect("open").key.clone();
     let samples = (1..=60_u64).map(|second| {
         let percent = if second > 30 { 40 } else { 10 };
@@ -347,6 +350,7 @@ fn longer_charts_show_the_peak_of_each_step() {
     else {
         panic!("no request")
     };
+
     let points: Vec<_> = (1..60_u64)
         .map(|minute| json!([NOW_MS - minute * 60_000, 1, 0, minute]))
         .collect();
@@ -357,6 +361,7 @@ fn longer_charts_show_the_peak_of_each_step() {
         crate::detail::ContainerCharts::new(&response, NOW_MS - range.ms),
     ));
     assert_shows(&mut app, 80, &["-1h", "60%"]);
+
     press(&mut app, "T");
     let shown = screen(&mut app, 80, 24).join("\n");
     assert!(shown.contains("-5m") && !shown.contains("60%"), "{shown}");
@@ -376,11 +381,13 @@ fn alerts_show_acknowledgements_and_mutes() {
     );
     press(&mut app, "2");
     assert_screen(&mut app, include_str!("tests/alerts.txt"));
+
     store(
         &mut app,
         vec![alert("firing", &json!({ "acknowledged_by": "bob@laptop" }))],
     );
     assert_shows(&mut app, 80, &["● acked", "acknowledged by bob@laptop"]);
+
     store(
         &mut app,
         vec![alert(
@@ -398,6 +405,7 @@ fn inactive_alerting_and_mutes_are_shown() {
                        "reason": "deploy" });
     app.on_event(ConsumerEvent::Message(consumer("working", &[mute])));
     press(&mut app, "2");
+
     let shown = screen(&mut app, 140, 24).join("\n");
     assert!(
         shown.contains("Alerting active: c, 3 containers on 1 host, 12 rules"),
@@ -407,11 +415,13 @@ fn inactive_alerting_and_mutes_are_shown() {
         shown.contains("by ada: every rule for metrics/# (deploy)"),
         "{shown}"
     );
+
     app.on_event(ConsumerEvent::Message(consumer("ended", &[])));
     assert_shows(&mut app, 140, &["No consumer is running", "c has not run"]);
     press(&mut app, "1");
     assert!(screen(&mut app, 140, 24)[0].contains("alerting is down"));
     assert!(screen(&mut app, 80, 24)[0].contains("alerting is down"));
+
     app.on_event(ConsumerEvent::Message(consumer("forgotten", &[])));
     assert!(
         !screen(&mut app, 140, 24)
@@ -443,6 +453,7 @@ fn an_alert_action_produces_a_record() {
             serde_json::from_str::<Value>(&record).expect("json"),
             expected
         );
+
         app.on_response(BrokerResponse::ActionStored(action, label));
         let shown = screen(&mut app, 80, 24);
         assert!(
@@ -476,11 +487,13 @@ fn the_cluster_page_works_without_http() {
             at_ms,
         }))
     };
+
     let mut app = sample_app();
     assert!(matches!(
         press(&mut app, "3"),
         Some(KeyEffect::Request(BrokerRequest::Cluster))
     ));
+
     app.on_response(members(1_000, NOW_MS));
     app.on_response(members(1_900, NOW_MS + 2_000));
     assert_screen(&mut app, include_str!("tests/cluster.txt"));
@@ -514,12 +527,14 @@ fn queues_are_shown_with_their_workers() {
         press(&mut app, "4"),
         Some(KeyEffect::Request(BrokerRequest::Queues))
     ));
+
     show_queues(&mut app, &[], &[]);
     assert!(
         screen(&mut app, 80, 24)
             .join("\n")
             .contains("aklight queue send")
     );
+
     let queues = [
         queue("jobs", [1200, 3, 4, 1834]),
         queue("jobs.dead", [2, 0, 0, 0]),
@@ -547,16 +562,19 @@ fn a_metric_is_searched_and_gets_a_rule() {
         panic!("no request")
     };
     assert!(query.path().ends_with("&search=town%20q"));
+
     let series = json!({ "metric": "wait_seconds", "value": 0.0123, "labels": { "town": "Ipoh" } });
     let records = json!([{ "topic": "metrics/shop/orders", "payload": 12345 },
                          { "topic": "metrics/series/a/b/wait_seconds/0123456789abcdef", "payload": series }]);
     let listing = MetricList::new(&json!({ "records": records, "omitted": 3 }));
     app.on_response(BrokerResponse::Metrics(query.search, listing));
+
     let late = MetricList::new(&json!({}));
     app.on_response(BrokerResponse::Metrics(
         "an earlier search".to_owned(),
         late,
     ));
+
     let parts = [
         "Metrics 2 of 5 town q",
         "shop/orders    12.3k",
@@ -564,6 +582,7 @@ fn a_metric_is_searched_and_gets_a_rule() {
     ];
     assert_shows(&mut app, 80, &parts);
     assert!(press(&mut app, "↓ax⏎").is_none() && app.status_message.is_some());
+
     let Some(KeyEffect::Request(BrokerRequest::AlertAction(_, _, record))) =
         press(&mut app, "a.5⏎")
     else {
@@ -609,6 +628,7 @@ fn jobs_are_shown_with_their_server_or_without_one() {
         press(&mut app, "5"),
         Some(KeyEffect::Request(BrokerRequest::Jobs))
     ));
+
     let mut shows = |jobs, texts: &[&str]| {
         app.on_response(BrokerResponse::Jobs(jobs));
         let shown = screen(&mut app, 80, 24).join(" ");
@@ -620,6 +640,7 @@ fn jobs_are_shown_with_their_server_or_without_one() {
         JobsSnapshot::new(&[], Some(&[]), NOW_MS),
         &["aklight job run"],
     );
+
     let row = "words ● running 5/6 7 1200 3 2 5s ago";
     let parts = [
         "Jobs 1",
@@ -710,6 +731,7 @@ fn the_selection_survives_resorting() {
         app.selected.as_ref().map(|key| key.container.as_str()),
         Some("db")
     );
+
     press(&mut app, "r⏎");
     assert_eq!(
         app.detail
@@ -728,6 +750,7 @@ fn a_late_sample_does_not_change_the_current_value() {
         90,
         &late,
     )));
+
     let rows = app.rows();
     let db = rows.iter().find(|row| row.name == "db").expect("there");
     assert_eq!(
@@ -746,6 +769,7 @@ fn late_samples_do_not_resurrect_a_removed_container() {
     let tombstone = record("info/docker/web/db", 0, &json!({ "value": 0 }));
     app.on_event(ConsumerEvent::Message(tombstone));
     assert_eq!(names(&app), ["api", "batch"]);
+
     let late_sample = record("metrics/docker/web/db/cpu", 1, &json!({ "value": 5 }));
     app.on_event(ConsumerEvent::Message(late_sample));
     assert_eq!(names(&app), ["api", "batch"]);
@@ -788,6 +812,7 @@ fn names_cannot_break_the_layout_or_inject_escapes() {
         .flat_map(|name| running(name, 10.0, 1 << 20))
         .collect();
     store(&mut app, messages);
+
     let shown = screen(&mut app, 80, 24);
     for (line, name) in shown[3..].iter().zip(["aaaaa", "x\\u{1b}[2J/y", "数据库"]) {
         let width = ratatui::text::Span::raw(line.as_str()).width();
@@ -834,17 +859,20 @@ fn disconnects_and_reconnects_are_shown() {
         reason: "connection refused".to_owned(),
         retry_in: Duration::from_millis(2_300),
     });
+
     let shown = screen(&mut app, 100, 24);
     assert!(
         shown[0].contains("○ lost, trying again in 3s: connection refused"),
         "{}",
         shown[0]
     );
+
     let connected = ConsumerEvent::Connected {
         broker: "b2:7000".to_owned(),
         positions: Vec::new(),
     };
     app.on_event(connected);
+
     let shown = screen(&mut app, 100, 24);
     assert!(shown[0].contains("● b2:7000") && shown[23].contains("connected to b2:7000 again"));
     app.tick(NOW_MS + 7_000);
@@ -903,6 +931,7 @@ fn the_model_size_is_bounded() {
         let sample = record(&format!("metrics/docker/web/c{n}/cpu"), 1, &json!({}));
         app.on_event(ConsumerEvent::Message(sample));
     }
+
     for n in 0..1_100 {
         let topic = format!("alerts/r{n}/metrics/docker/web/db/cpu");
         app.on_event(ConsumerEvent::Message(record(
@@ -911,6 +940,7 @@ fn the_model_size_is_bounded() {
             &json!({ "state": "firing" }),
         )));
     }
+
     for n in 0..600 {
         let sample = record(&format!("metrics/docker/h{n}/cpu"), 1, &json!({}));
         app.on_event(ConsumerEvent::Message(sample));
@@ -945,11 +975,13 @@ fn running_containers_are_listed_despite_churn() {
             &json!({ "value": 0 }),
         )
     };
+
     // The test stores the records in the order in which `requests::latest_records` returns them: first the `info`
     // records, sorted by name, and then the samples, sorted by name.
     let jobs: Vec<String> = (0..9000).map(|n| format!("job-{n}")).collect();
     let mut stored: Vec<Message> = jobs.iter().map(|name| removed(name)).collect();
     stored.extend(jobs.iter().map(|name| state(name, 100)));
+
     // The `lost-` containers have old samples but were never reported as removed, as happens when a producer stops
     // while they run. They must not crowd the running container `web` out of the list.
     stored.extend((0..9000).map(|n| state(&format!("lost-{n}"), 600)));
@@ -993,6 +1025,7 @@ fn long_names_stay_distinguishable_at_any_width() {
         &mut app,
         [running(&name(1), 1.0, 1), running(&name(2), 2.0, 1)].concat(),
     );
+
     let host = |n| format!("metrics/docker/a-machine-in-a-rack-of-a-data-center-{n}/cpu");
     store(
         &mut app,
@@ -1000,6 +1033,7 @@ fn long_names_stay_distinguishable_at_any_width() {
             .map(|n| record(&host(n), 1, &json!({ "cpus": 4 })))
             .to_vec(),
     );
+
     for columns in [80, 100, 120, 200] {
         let lines = screen(&mut app, columns, 24);
         let ends = |end| lines.iter().any(|line| line.contains(end));

@@ -100,6 +100,7 @@ impl ScrapeClient {
                 false => attempt.stop(),
             }
         });
+
         let mut builder =
             http_client(&settings.tls, settings.timeout, settings.timeout)?.redirect(redirects);
         builder = match &settings.proxy {
@@ -113,6 +114,7 @@ impl ScrapeClient {
             anyhow::ensure!(url.domain().is_some(), "server_name must be a DNS name");
             builder = builder.dns_resolver(ServerNameResolver { server_name, host });
         }
+
         Ok(Self {
             client: builder.build()?,
             url,
@@ -134,6 +136,7 @@ impl ScrapeClient {
                 "X-Prometheus-Scrape-Timeout-Seconds",
                 timeout.as_secs_f64().to_string(),
             );
+
         if self.url != target.url {
             request = request.header(HOST, target.url.authority());
         }
@@ -146,10 +149,12 @@ impl ScrapeClient {
             }
             None => request,
         };
+
         let mut response = request.send().await.map_err(describe_error)?;
         if !response.status().is_success() {
             return Err(format!("server returned HTTP status {}", response.status()));
         }
+
         let is_gzip = response
             .headers()
             .get(CONTENT_ENCODING)
@@ -157,6 +162,7 @@ impl ScrapeClient {
         let ends_at_close = response.version() < Version::HTTP_2
             && response.content_length().is_none()
             && !response.headers().contains_key(TRANSFER_ENCODING);
+
         let mut body = Vec::new();
         while body.len() <= RESPONSE_BYTES_MAX {
             match response.chunk().await {
@@ -167,6 +173,7 @@ impl ScrapeClient {
                 Err(error) => return Err(describe_error(error)),
             }
         }
+
         // Some exporters compress although they were not asked to.
         if is_gzip && body.len() <= RESPONSE_BYTES_MAX {
             let compressed = std::mem::take(&mut body);
@@ -175,6 +182,7 @@ impl ScrapeClient {
                 .read_to_end(&mut body)
                 .map_err(|error| format!("the response is not valid gzip: {error}"))?;
         }
+
         if body.len() > RESPONSE_BYTES_MAX {
             return Err(format!(
                 "the response is longer than {RESPONSE_BYTES_MAX} bytes"

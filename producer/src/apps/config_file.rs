@@ -115,6 +115,7 @@ pub fn load(path: &Path, producer: &str, interval: Duration) -> anyhow::Result<V
             path.display()
         );
     }
+
     let mut targets = Vec::new();
     for mut config in file.scrape_configs {
         let job = config.job_name.clone();
@@ -142,6 +143,7 @@ impl ScrapeConfig {
             rules.all(RelabelRule::is_complete),
             "a relabeling rule needs a target_label"
         );
+
         let parse = |text: Option<&String>| {
             let parse = |it: &String| {
                 crate::args::parse_interval(it).map_err(|error| anyhow!("'{it}': {error}"))
@@ -163,6 +165,7 @@ impl ScrapeConfig {
         } else if let Some(timeout) = parse(global.scrape_timeout.as_ref())? {
             settings.timeout = timeout.min(settings.interval);
         }
+
         let mut tls = std::mem::take(&mut self.tls_config);
         for path in [&mut tls.ca_file, &mut tls.cert_file, &mut tls.key_file]
             .into_iter()
@@ -170,6 +173,7 @@ impl ScrapeConfig {
         {
             *path = dir.join(&path);
         }
+
         let proxy = self
             .proxy_url
             .as_deref()
@@ -212,6 +216,7 @@ impl ScrapeConfig {
                 secret(password, password_file)?,
             ));
         }
+
         if let Some(it) = self.authorization.take() {
             let scheme = it.r#type.unwrap_or_else(|| "Bearer".to_owned());
             given.push(ScrapeCredentials::Token(
@@ -219,6 +224,7 @@ impl ScrapeConfig {
                 secret(it.credentials, it.credentials_file)?,
             ));
         }
+
         if self.bearer_token.is_some() || self.bearer_token_file.is_some() {
             let token = secret(self.bearer_token.take(), self.bearer_token_file.take())?;
             given.push(ScrapeCredentials::Token("Bearer".to_owned(), token));
@@ -251,6 +257,7 @@ impl ScrapeConfig {
                         self.metrics_path.as_deref().unwrap_or("/metrics"),
                     ),
                 ];
+
                 let mut all =
                     LabelMap::from(defaults.map(|(name, value)| (name.into(), value.into())));
                 for (name, value) in self
@@ -260,6 +267,7 @@ impl ScrapeConfig {
                 {
                     all.insert(format!("__param_{name}").into(), value.into());
                 }
+
                 all.extend(
                     labels
                         .iter()
@@ -289,18 +297,21 @@ impl ScrapeConfig {
                 "the label {name} is not supported: use another job"
             );
         }
+
         let scheme = get("__scheme__");
         let address = get("__address__");
         ensure!(
             matches!(scheme, "http" | "https"),
             "scheme must be http or https"
         );
+
         let url = Url::parse(&format!("{scheme}://{address}"))
             .ok()
             .filter(|_| !address.contains(['/', '@']));
         let mut url =
             url.context("a target is HOST:PORT, without a scheme, a password or a path")?;
         url.set_path(get("__metrics_path__"));
+
         for (name, value) in labels
             .iter()
             .filter_map(|it| Some((it.0.strip_prefix("__param_")?, it.1)))
@@ -315,6 +326,7 @@ impl ScrapeConfig {
             url.query_pairs_mut()
                 .extend_pairs([&**value].into_iter().chain(further).map(|it| (name, it)));
         }
+
         let is_own = |name: &str| name.starts_with("__") || matches!(name, "job" | "instance");
         let own = labels
             .iter()
@@ -362,6 +374,7 @@ mod tests {
         let [target] = &targets.expect("valid")[..] else {
             panic!("one target")
         };
+
         assert_eq!(
             target.url.as_str(),
             "http://127.0.0.1:9116/snmp?module=a&module=b&target=switch"

@@ -70,6 +70,7 @@ pub fn parse(response: &[u8]) -> impl Iterator<Item = Result<SampleLine<'_>, usi
                         .ok_or(number),
                 );
             }
+
             let (keyword, rest) = text?[1..].trim_start().split_once([' ', '\t'])?;
             let (name, text) = rest.trim_start().split_once([' ', '\t'])?;
             let name = name.trim_matches('"');

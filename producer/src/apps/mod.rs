@@ -155,6 +155,7 @@ pub(crate) fn run(
         if let Some(address) = config.statsd {
             tokio::spawn(statsd::run(address, config.producer.clone(), apps.sink.clone()));
         }
+
         let (targets_tx, mut targets) = watch::channel(Vec::new());
         tokio::spawn(stored_targets::poll(config.clone(), targets_tx));
         loop {

@@ -117,6 +117,7 @@ impl RelabelRule {
                 })
                 .collect(),
         };
+
         for (name, value) in changes {
             match value.is_empty() {
                 true => labels.remove(name.as_str()),

@@ -65,6 +65,7 @@ pub async fn run(target: ScrapeTarget, sink: SampleSink, cancel: CancellationTok
     let mut ticks = interval(scrape_interval);
     let mut aligner = TimestampAligner::new(scrape_interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
     while cancel.run_until_cancelled(ticks.tick()).await.is_some() {
         let ts_ms = aligner.align(sink.clock.wall_ms());
         let start_us = sink.clock.monotonic_us();
@@ -78,6 +79,7 @@ pub async fn run(target: ScrapeTarget, sink: SampleSink, cancel: CancellationTok
             sink.send(writer).await;
         }
     }
+
     for writer in scraper.take_samples(sink.clock.wall_ms(), None, sink.clock.monotonic_ms()) {
         sink.send(writer).await;
     }
@@ -141,10 +143,12 @@ impl Scraper {
                 Ok(()) => scraped += 1,
                 Err(reason) => (rejected, last_error) = (rejected + 1, last_error.or(Some(reason))),
             }
+
             if count == LINES_MAX {
                 break;
             }
         }
+
         let mut is_up = response.is_ok() && (scraped > 0 || rejected == 0);
         let states = self.sources.values_mut().flat_map(SeriesTable::states);
         let kept: Vec<_> = states.filter(|state| state.value.is_some()).collect();
@@ -162,6 +166,7 @@ impl Scraper {
             is_up = false;
             last_error = Some(error);
         }
+
         let ScrapeTarget {
             job,
             instance,
@@ -172,6 +177,7 @@ impl Scraper {
             .sources
             .get_mut(&(job.clone(), instance.clone()))
             .expect("it is never removed");
+
         for (name, value) in [
             ("up", is_up.into()),
             ("scrape_duration_seconds", seconds),
@@ -183,6 +189,7 @@ impl Scraper {
             put_field(&mut field, Labels::new(labels.chain([(NAME, name)])).iter());
             own.get_or_insert_unlimited(field).value = Some(value);
         }
+
         match (&self.last_error, &last_error) {
             (None, Some(reason)) if is_up => {
                 warn!("samples of {job} at {instance} are dropped: {reason}")
@@ -208,6 +215,7 @@ impl Scraper {
         if labels.len() < count {
             return Err(format!("a series has a label twice: {name:.100}"));
         }
+
         let ScrapeTarget {
             job,
             instance,
@@ -234,6 +242,7 @@ impl Scraper {
                 labels.insert(name.into(), exported);
             }
         }
+
         if !settings
             .metric_relabel_rules
             .iter()
@@ -241,6 +250,7 @@ impl Scraper {
         {
             return Ok(());
         }
+
         let source = ["job", "instance"]
             .map(|name| labels.remove(name).unwrap_or_default().into_owned())
             .into();
@@ -249,6 +259,7 @@ impl Scraper {
                 "the target has more than {SOURCES_MAX} pairs of job and instance"
             ));
         }
+
         let series = self
             .sources
             .entry(source)
@@ -259,6 +270,7 @@ impl Scraper {
         if state.value.is_some() {
             return Err(format!("the response has a series twice: {name:.100}"));
         }
+
         state.value = Some(line.value);
         if let Some((family, comments)) = line.family.filter(|it| !self.described.contains(it.0)) {
             self.described.insert(family.to_owned());
@@ -291,6 +303,7 @@ impl Scraper {
                 },
                 ..RecordHeader::default()
             });
+
             let mut has_samples = false;
             series.retain(|field, state| {
                 let value = state.value.take();
@@ -352,6 +365,7 @@ mod tests {
             scrape(scraper, Ok("a 3"), 1),
             json!({"a": 3, "b": "stale", "up": 1})
         );
+
         let failed = json!({"a": "stale", "up": 0, "error": "refused"});
         assert_eq!(scrape(scraper, Err("refused"), 2), failed);
         let error = "line 1 is not in the Prometheus text format";
@@ -384,6 +398,7 @@ mod tests {
         let stored = scrape(scraper, Ok(&many), 0);
         assert_eq!(stored.as_object().map(Map::len), Some(PER_SOURCE_MAX + 1));
         assert_eq!(scrape(scraper, Ok("b 1"), 1).get("b"), None);
+
         scrape(scraper, Ok("b 1"), 1 + SERIES_TTL_MS);
         assert_eq!(
             scrape(scraper, Ok("b 1"), 2 + SERIES_TTL_MS),

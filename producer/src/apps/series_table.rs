@@ -56,11 +56,13 @@ impl<T: Default> SeriesTable<T> {
         labels.push(("job".into(), self.job.as_str().into()));
         labels.push(("instance".into(), self.instance.as_str().into()));
         normalize(&mut labels)?;
+
         let mut field = String::new();
         put_field(
             &mut field,
             labels.iter().map(|(name, value)| (&**name, &**value)),
         );
+
         let is_full =
             self.states.len() >= PER_SOURCE_MAX || self.field_bytes + field.len() > FIELD_BYTES_MAX;
         if is_full && !self.states.contains_key(&field) {

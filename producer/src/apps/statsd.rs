@@ -97,6 +97,7 @@ pub async fn run(address: SocketAddr, producer: String, sink: SampleSink) {
         "receiving StatsD on {}",
         socket.local_addr().unwrap_or(address)
     );
+
     // A separate task sends the samples, because sending is rate-limited and UDP packets must be read meanwhile.
     let (flushed, mut to_send) = mpsc::channel::<[RecordWriter; 3]>(1);
     let clock = sink.clock.clone();
@@ -107,6 +108,7 @@ pub async fn run(address: SocketAddr, producer: String, sink: SampleSink) {
             }
         }
     });
+
     let mut aggregator = StatsdAggregator::new(producer);
     let mut packet = vec![0; 1 << 16];
     let mut ticks = interval(FLUSH_INTERVAL);
@@ -156,6 +158,7 @@ impl StatsdAggregator {
                     "StatsD line is invalid or exceeds the limit of {PER_SOURCE_MAX} series ({count} so far): {line:?}"
                 );
             }
+
             let state = self
                 .series
                 .get_or_insert_unlimited("statsd_refused_lines_total".to_owned());
@@ -181,6 +184,7 @@ impl StatsdAggregator {
                     .filter(|rate| (1e-9..=1.0).contains(rate));
                 weight = 1.0 / rate.unwrap_or(f64::NAN);
             }
+
             has_tags |= part.starts_with('#');
             let pairs = part
                 .strip_prefix('#')
@@ -194,6 +198,7 @@ impl StatsdAggregator {
                 });
             tags.extend(pairs.map(|(name, text)| (sanitized(name), text)));
         }
+
         let tags: Vec<_> = tags.iter().map(|(name, text)| (&**name, *text)).collect();
         if name.is_empty() || tags.len() > TAGS_MAX || weight.is_nan() {
             return None;
@@ -256,6 +261,7 @@ impl StatsdAggregator {
         if !sum.is_finite() {
             return None;
         }
+
         let mut add = |suffix: &str, kind, tags: &[(&str, &str)], amount: f64| {
             let name = [name.strip_suffix(suffix).unwrap_or(name), suffix].concat();
             self.series_mut(&name, kind, tags)
@@ -341,6 +347,7 @@ impl StatsdAggregator {
             }
             true
         });
+
         let [mut zeros, mut changed, mut repeated] = headers.map(RecordWriter::new);
         let is_full_flush = self.flushes.is_multiple_of(FULL_FLUSH_EVERY);
         self.series.retain(|field, state| {
@@ -356,6 +363,7 @@ impl StatsdAggregator {
                 };
                 writer.push(field, &if is_active { state.value } else { STALE }.into());
             }
+
             state.idle_flushes += 1;
             state.value = if state.is_set { 0.0 } else { state.value };
             is_active
@@ -411,6 +419,7 @@ mod tests {
             flushed(aggregator, "a.b:1:2|c|#t:x"),
             [r#"a_b_total{t="x"} 8"#, "u 0 repeated"]
         );
+
         let timer = flushed(aggregator, "t:300|ms");
         for line in [
             r#"t_seconds_bucket{le="0.25"} 0"#,
@@ -419,6 +428,7 @@ mod tests {
         ] {
             assert!(timer.contains(&line.to_owned()), "{timer:?}");
         }
+
         let invalid = "x\n:1|c\nx:y|c\nx:1|q\nx:1|c|@0\nx:-1|c\nx:inf|g";
         assert_eq!(
             flushed(aggregator, invalid),

@@ -97,6 +97,7 @@ fn to_target(config: &AppsConfig, view: &SettingView) -> Result<ScrapeTarget, St
         ..arg
     }
     .into_target(&config.producer, config.interval);
+
     // The key of a host may write only series whose instance names that host.
     if let Some((host, port)) = target
         .instance
@@ -105,6 +106,7 @@ fn to_target(config: &AppsConfig, view: &SettingView) -> Result<ScrapeTarget, St
     {
         target.instance = format!("{host}@{}:{port}", config.producer);
     }
+
     // The setters leave a percent sign as it is, and the client decodes both values. They fail only without a host.
     let [username, password] =
         [setting.username, setting.password].map(|it| it.map(|it| it.replace('%', "%25")));

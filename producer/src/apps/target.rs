@@ -103,6 +103,7 @@ impl FromStr for ScrapeArg {
         if url.path() == "/" {
             url.set_path("/metrics");
         }
+
         Ok(Self {
             job: job.to_owned(),
             url,
@@ -207,6 +208,7 @@ mod tests {
         );
         assert!(arg("http://host.docker.internal:1").is_ok_and(|it| it.ends_with(" nas:1")));
         assert!(arg("localhost:9100").is_err());
+
         let labelled = |label| {
             ScrapeTarget::from_container(
                 label,

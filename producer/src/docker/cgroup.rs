@@ -68,6 +68,7 @@ impl CgroupHierarchies {
                 host_network,
             };
         }
+
         for name in root.subdirs(cgroup_root) {
             let dir = cgroup_root.join(&name);
             if root.exists(&dir.join("cgroup.controllers")) {
@@ -76,6 +77,7 @@ impl CgroupHierarchies {
                 v1.push((name, dir));
             }
         }
+
         Self {
             root,
             v1,
@@ -117,6 +119,7 @@ impl CgroupHierarchies {
         let v2 = matches!(memory, Cgroup::V2(_));
         let open = |path: PathBuf| KernelFile::open(&self.root, path);
         let in_group = |group: &Cgroup, file: &str| open(group.dir().join(file));
+
         // With cgroup v1, the CPU throttling counters are read from the `cpu` cgroup. With v2, they are in the same
         // file as the CPU time.
         let quota = find("cpu");
@@ -125,6 +128,7 @@ impl CgroupHierarchies {
             Some((group, file))
         });
         let pids = find("pids");
+
         // Pressure files exist only in cgroup v2. So a cgroup v1 host has them only if it also mounts a v2
         // hierarchy, which then has no controllers.
         let unified = self
@@ -186,6 +190,7 @@ impl CgroupHierarchies {
             // `None`.
             pids: pids.and_then(|text| text.trim().parse().ok()),
         };
+
         let ContainerLimits { cpus, bytes, .. } = files.limits;
         (
             cpus.unwrap_or(0.0),
@@ -308,6 +313,7 @@ impl ContainerFiles {
         if let Some(file) = self.throttling.as_ref().filter(|_| include_slow) {
             throttled = ThrottlingCounters::parse(file.read(buffer)?);
         }
+
         let usage = self.memory_usage.read(buffer)?.trim().parse();
         let usage = usage.map_err(|_| self.memory_usage.invalid_content("number of bytes"))?;
         let stat = self.memory_stat.read(buffer)?;
@@ -319,6 +325,7 @@ impl ContainerFiles {
                 .ok()
                 .and_then(|text| text.trim().parse().ok());
         }
+
         let oom_kills = self.oom.as_ref();
         let oom_kills = oom_kills.and_then(|file| parse_value(file.read(buffer).ok()?, "oom_kill"));
         let pids = self.pids.as_ref().filter(|_| include_slow);

@@ -100,6 +100,7 @@ impl FromStr for EngineAddress {
         {
             return Ok(Self::Unix(PathBuf::from(path)));
         }
+
         let host_port = text
             .strip_prefix("tcp://")
             .ok_or_else(invalid)?
@@ -239,6 +240,7 @@ impl DockerClient {
             .and_then(ApiVersion::parse)
             .unwrap_or(newest);
         client.version = newest.min(API_VERSION_MAX).max(oldest);
+
         // Docker names its component "Engine", Podman "Podman Engine".
         client.is_podman = info
             .components
@@ -310,6 +312,7 @@ impl DockerClient {
         let ApiVersion(major, minor) = self.version;
         let path = format!("/containers/{id}/logs");
         let uri = format!("/v{major}.{minor}{path}?stdout=true&stderr=true{range}&tail={tail}");
+
         // bollard's `logs` is not used. It offers only whole seconds, which would include the runs before and after a
         // restart. With Podman, it also inspects the container again, and discards the output if that fails.
         let transport = EngineTransport::new(&self.address, RESPONSE_BYTES_MAX);
@@ -418,6 +421,7 @@ impl DockerClient {
                 minor_version,
             },
         );
+
         let to_engine_error = |error| EngineError::new(error, path, transport);
         // bollard's own timeout ends when the header of the response has arrived.
         let response = timeout(
@@ -528,6 +532,7 @@ mod tests {
             "tcp://[::1]:1/".parse(),
             Ok(EngineAddress::Tcp("[::1]:1".to_owned()))
         );
+
         for text in [
             "ssh://host",
             "/run/docker.sock",
@@ -572,6 +577,7 @@ mod tests {
             .expect_err("a POST request")
             .to_string();
         assert!(error.contains("only GET requests are allowed"), "{error}");
+
         let error = client.list().await.expect_err("no socket").to_string();
         assert!(
             error.starts_with("unix:///nonexistent cannot be reached"),

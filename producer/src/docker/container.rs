@@ -166,6 +166,7 @@ impl Container {
         if self.details.is_running() {
             self.exited_by_oom = false;
         }
+
         // Until the container starts again, keep some of its old details (`before`), such as whether a stop was
         // requested (`stop_requested`).
         let is_started = cause.is_some_and(|cause| cause.action == EngineEventKind::Start)
@@ -214,6 +215,7 @@ impl Container {
             }
             return;
         }
+
         let health;
         let kind = match &event.action {
             EngineEventKind::Start => self.start_event_kind(),
@@ -320,6 +322,7 @@ impl Container {
         };
         let finished_ms = details.finished_ms.unwrap_or(now.wall_ms);
         self.write_event(ReportedEvent::Die, finished_ms, &exited, out);
+
         // The sample has the current time, because readers mistake an old timestamp for clock skew.
         self.state_ms = now.wall_ms.max(self.state_ms + 1);
         out.push_retained(
@@ -388,6 +391,7 @@ impl Container {
         let oom_killed = stop_requested != Some(true)
             && (by_engine || (self.oom_detected && code == EXIT_CODE_SIGKILL));
         self.oom_detected = false;
+
         let exited = self.details.as_exited(code, oom_killed, stop_requested);
         if has_exited {
             self.exited_by_oom = oom_killed;
@@ -418,6 +422,7 @@ impl Container {
             self.source = MetricSource::Engine;
             return;
         };
+
         self.source_name = files.source();
         let root = hierarchies.root();
         if let Ok(host_cpu) = HostCpuTimes::read(root)
@@ -533,6 +538,7 @@ impl Container {
         if let (Some(cpu), Some(memory)) = (find(Metric::Cpu), find(Metric::Memory)) {
             self.recent.push(ts_ms, cpu, memory);
         }
+
         for (metric, sample) in samples {
             let sample = match slow_interval_us.filter(|_| metric.descriptor().is_low_frequency) {
                 Some(interval_us) => sample.with_interval(interval_us),
@@ -553,6 +559,7 @@ impl Container {
             &self.topics.metric(Metric::State),
             &self.details.state_sample(ts_ms),
         );
+
         let restarts = self.details.restarts;
         let is_new = self.restarts_measured.replace(restarts) != Some(restarts);
         if is_new || tick.is_slow_tick {

@@ -213,6 +213,7 @@ impl ContainerRegistry {
             }
             _ => *status = EngineStatus::Connected,
         }
+
         self.changed |= !matches!(update, DockerUpdate::Stats(..));
         match update {
             DockerUpdate::Inspected(details, _) if !self.claim(engine, &details.id) => {}
@@ -234,6 +235,7 @@ impl ContainerRegistry {
                     };
                     self.on_event(&id, &destroyed, now, out);
                 }
+
                 // An engine's address may have changed since the last run, so any engine may have its containers.
                 let all_responded = self
                     .engines
@@ -294,6 +296,7 @@ impl ContainerRegistry {
         {
             return former.clone();
         }
+
         let is_free = |name: &String| {
             !known
                 .clone()
@@ -312,6 +315,7 @@ impl ContainerRegistry {
         let host_cpu = HostCpuTimes::read(self.hierarchies.root()).ok();
         let is_slow_tick = self.ticks.is_multiple_of(self.slow_ticks);
         self.ticks += 1;
+
         let has_swap = is_slow_tick && memory::has_swap(self.hierarchies.root());
         let tick = TickContext {
             now,
@@ -328,6 +332,7 @@ impl ContainerRegistry {
                 }
             }
         }
+
         for container in self.containers.values_mut() {
             let alive = container.read(&self.hierarchies, &mut self.buffer, &tick, out);
             if alive {
@@ -367,6 +372,7 @@ impl ContainerRegistry {
             }
             return;
         }
+
         details.name = self.unique_name(engine, &details);
         let topics = ContainerTopics::new(&self.producer, &details.name, &id);
         if let Some(container) = self.containers.get_mut(&id) {
@@ -379,6 +385,7 @@ impl ContainerRegistry {
                 }
                 None => container.report_missed_events(&before, now, out),
             }
+
             let renamed = container.topics != topics;
             if renamed {
                 container.rename(topics, now, out);
@@ -389,12 +396,14 @@ impl ContainerRegistry {
             {
                 container.open(&self.hierarchies, now, &mut self.buffer);
             }
+
             container.read_limits(&self.hierarchies);
             if renamed || container.details.info_differs_from(&before) {
                 container.report_info(now, true, out);
             }
             return;
         }
+
         if self.containers.len() >= CONTAINERS_MAX {
             if !std::mem::replace(&mut self.overflowed, true) {
                 warn!(
@@ -406,12 +415,14 @@ impl ContainerRegistry {
                 return;
             }
         }
+
         let has_missed_exit = cause.is_none() && self.state_file.has_missed_exit(&details);
         let mut before = topics.clone();
         if let Some(saved) = self.state_file.take(&id) {
             before = ContainerTopics::new(&self.producer, &saved.name, &id);
             saved.apply_to(&mut details);
         }
+
         let mut container = Container::new(
             engine.into(),
             details,
@@ -422,12 +433,14 @@ impl ContainerRegistry {
         if container.topics != topics {
             container.rename(topics, now, out);
         }
+
         if let Some(event) = cause {
             container.detect_early_exit(&event, false, now);
             container.report_event(&event, now, out);
         } else if has_missed_exit {
             container.report_missed_exit(now, out);
         }
+
         container.open(&self.hierarchies, now, &mut self.buffer);
         container.report_info(now, true, out);
         let ContainerDetails { name, labels, .. } = &container.details;
@@ -464,6 +477,7 @@ impl ContainerRegistry {
         let Some(id) = first.map(|(id, _)| id.clone()) else {
             return false;
         };
+
         if let Some(mut container) = self.containers.remove(&id) {
             container.report_info(now, false, out);
         }
@@ -487,6 +501,7 @@ impl ContainerRegistry {
             *details = details.as_exited(code, false, details.stop_requested);
             container.source = MetricSource::Stopped;
         }
+
         container.report_event(event, now, out);
         if event.action == EngineEventKind::Destroy {
             container.report_info(now, false, out);

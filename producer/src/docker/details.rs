@@ -119,6 +119,7 @@ impl ContainerDetails {
                     .collect(),
             ),
         };
+
         let status = state_name(state.status);
         // Docker reports a paused or stopped container as unhealthy, although its health is not checked.
         let checked = state
@@ -395,6 +396,7 @@ pub(super) mod tests {
         );
         assert_eq!(docker.started_ms, Some(1_795_656_036_466));
         assert_eq!(docker.pid, Some(42));
+
         let podman = parse(json!({
             "Id": "cd", "Name": "db", "Created": "2026-11-26T02:20:36.1+01:00",
             "State": {"Status": "exited", "Pid": 0, "ExitCode": 137, "OOMKilled": true,
@@ -447,12 +449,14 @@ pub(super) mod tests {
                 "{code} {oom_killed} {stop_requested:?}"
             );
         }
+
         let mut details = details;
         details.is_interactive = true;
         for (code, expect) in [(1, false), (127, false), (137, true)] {
             let exited = details.as_exited(code, false, Some(false));
             assert_eq!(exited.is_failed(), expect, "a shell: {code}");
         }
+
         details.is_interactive = false;
         for (state, expect) in [("created", false), ("paused", false), ("restarting", true)] {
             state.clone_into(&mut details.state);
@@ -490,6 +494,7 @@ pub(super) mod tests {
         ] {
             details.labels.insert(name.to_owned(), value.to_owned());
         }
+
         let read: serde_json::Value =
             serde_json::from_str(&details.info(5, true).to_json()).expect("JSON");
         assert_eq!(
@@ -499,6 +504,7 @@ pub(super) mod tests {
                 "limit_cpus":0,"limit_bytes":0,
                 "aklight.alert.memory":"> 90 for 2m","com.docker.compose.service":"web"})
         );
+
         for n in 0..100 {
             details
                 .labels

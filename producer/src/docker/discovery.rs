@@ -23,6 +23,7 @@ pub fn find_sockets(host: &FsRoot) -> Vec<EngineAddress> {
             paths.extend(SOCKETS.map(|socket| root.path(&dir.join(socket))));
         }
     }
+
     let mut seen = HashSet::new();
     paths.retain(|path| {
         path.metadata()
@@ -67,6 +68,7 @@ mod tests {
         std::fs::create_dir(path("/run/user/1002")).expect("a directory");
         std::os::unix::fs::symlink(&sockets[0], path("/run/user/1002/docker.sock"))
             .expect("a link");
+
         let found = find_sockets(&tree.root())
             .into_iter()
             .map(|it| it.to_string());

@@ -261,10 +261,12 @@ mod tests {
                 ts_ms: 5000
             }
         );
+
         let action = |status: &str| event(serde_json::json!({"Action": status, "time": 7})).action;
         assert_eq!(action("died"), EngineEventKind::Die(None));
         assert_eq!(action("remove"), EngineEventKind::Destroy);
         assert_eq!(action("kill"), EngineEventKind::Kill(None));
+
         let kill = serde_json::json!({"Action": "kill", "Actor": {"Attributes": {"signal": "1"}}});
         assert_eq!(event(kill).action, EngineEventKind::Kill(Some(1)));
         assert_eq!(
@@ -272,6 +274,7 @@ mod tests {
             EngineEventKind::Health(Some("unhealthy".to_owned()))
         );
         assert_eq!(action("health_status"), EngineEventKind::Health(None));
+
         let podman = serde_json::json!({"Action": "health_status", "time": 7,
             "Actor": {"Attributes": {"health_status": "healthy"}}});
         assert_eq!(
@@ -297,6 +300,7 @@ mod tests {
             let memory = Sample::new(0, 2_u64, "percent").with("bytes", 7_u64);
             recent.push(second * 1000, &cpu, &memory);
         }
+
         let die = |ts_ms| -> serde_json::Value {
             let record = ReportedEvent::Die.to_sample(ts_ms, &killed(), &recent);
             serde_json::from_str(&record.to_json()).expect("JSON")
@@ -308,11 +312,13 @@ mod tests {
             (full["oom_killed"].as_u64(), full["failed"].as_u64()),
             (Some(1), Some(1))
         );
+
         let cpu: Vec<u64> = serde_json::from_value(full["last_cpu"].clone()).expect("numbers");
         assert_eq!(cpu, (40..100).collect::<Vec<u64>>());
         assert_eq!(full["last_ts"], 99_000);
         let later = die(150_000);
         assert_eq!(later["last_cpu"].as_array().map(Vec::len), Some(10));
+
         let long_after = die(1_000_000);
         assert_eq!(long_after["last_cpu"], serde_json::json!([]));
         assert_eq!(long_after.get("last_ts"), None);

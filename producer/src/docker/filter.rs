@@ -70,6 +70,7 @@ impl ContainerFilter {
                         .is_none_or(|glob| glob_matches(glob, label_value))
             }),
         };
+
         let opted_out = labels
             .get(ENABLE_LABEL)
             .is_some_and(|label_value| label_value.trim().eq_ignore_ascii_case("false"));
@@ -87,6 +88,7 @@ pub fn glob_matches(glob: &str, text: &str) -> bool {
     let Some(mut text) = text.strip_prefix(first) else {
         return false;
     };
+
     let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
     for part in middle.split('*') {
         let Some((_, remainder)) = text.split_once(part) else {

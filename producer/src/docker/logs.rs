@@ -42,6 +42,7 @@ pub fn join_frames(body: &[u8]) -> Vec<u8> {
         output.extend_from_slice(&after[..length]);
         rest = &after[length..];
     }
+
     if output.is_empty() {
         body.to_vec()
     } else {

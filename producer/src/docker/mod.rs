@@ -145,6 +145,7 @@ async fn collect(
              (set DOCKER_HOST, or use --docker=off)"
         );
     }
+
     let mut ticker = Ticker::new(clock.monotonic_us() + interval_us, interval_us);
     let mut aligner = TimestampAligner::new(interval);
     let mut stats_ticker = Ticker::new(clock.monotonic_us(), STATS_INTERVAL_US);
@@ -165,6 +166,7 @@ async fn collect(
                 }
             }
         }
+
         let wait = Duration::from_millis(ticker.wait_ms(clock.monotonic_us()));
         tokio::select! {
             biased;
@@ -180,6 +182,7 @@ async fn collect(
             () = apps.collect(&mut lines) => {}
             () = sleep(wait) => {}
         }
+
         if ticker.try_tick(clock.monotonic_us()) {
             let now = ClockReading::now(clock);
             containers.tick(
@@ -190,6 +193,7 @@ async fn collect(
                 &mut lines,
             );
         }
+
         if stats_ticker.try_tick(clock.monotonic_us()) {
             let stats = CollectorStats {
                 containers: containers.count() as u64,

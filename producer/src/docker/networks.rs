@@ -27,6 +27,7 @@ pub fn resolve_networks(containers: &BTreeMap<String, Container>) -> HashMap<Str
             .iter()
             .filter(|(_, container)| container.details.is_running())
     };
+
     // One container is chosen as the owner of each network, and the network's traffic is counted only for
     // the owner. Containers that were not configured to join another container's network are preferred.
     // Among equal candidates, the container that started first is the owner.
@@ -43,6 +44,7 @@ pub fn resolve_networks(containers: &BTreeMap<String, Container>) -> HashMap<Str
             *owner = candidate.min(*owner);
         }
     }
+
     let network = |id: &String, container: &Container| {
         let Some(ns) = namespace(containers, id, container) else {
             return NetworkMode::Host;

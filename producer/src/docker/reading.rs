@@ -100,6 +100,7 @@ impl ContainerReading {
             limit_bytes,
             rss_bytes: stat("total_rss").or_else(|| stat("anon")),
         });
+
         let mut devices = DeviceBytes::new();
         for entry in stats
             .blkio_stats
@@ -115,6 +116,7 @@ impl ContainerReading {
             let total = &mut devices.entry(device).or_default()[counter];
             *total = total.wrapping_add(entry.value.unwrap_or(0));
         }
+
         let cpu_usage = cpu_stats.cpu_usage.unwrap_or_default();
         // Container engines from before 2017 do not give the number of CPUs, but they list the use of each one.
         let listed =
@@ -123,6 +125,7 @@ impl ContainerReading {
             .online_cpus
             .filter(|cpus| *cpus > 0)
             .unwrap_or(listed.max(1));
+
         // The container engine's `system_cpu_usage` is not used as the elapsed time, because Podman sets it to the CPU
         // time of all cgroups.
         let elapsed_ns = time.monotonic_us * 1000;
@@ -131,6 +134,7 @@ impl ContainerReading {
             total: elapsed_ns.wrapping_mul(u64::from(cpus)),
             cpus,
         };
+
         // Podman sets the throttling counters to 0, whether or not the container has a CPU quota. So counters with 0
         // periods are treated as missing.
         let throttling_data = cpu_stats
@@ -368,6 +372,7 @@ mod tests {
                 .iter()
                 .all(|(metric, _)| !matches!(metric, Metric::Cpu | Metric::Throttling))
         );
+
         let next = sampler.samples(ContainerReading::from_stats(stats(true, 2), at(3), None));
         assert!(
             next.iter()

@@ -115,6 +115,7 @@ async fn inspect(
             }
             _ => {}
         }
+
         // Without an event, the container may have exited while it was not watched.
         if let (None, Some(finished_ms)) = (cause, details.finished_ms) {
             let mut output_until_ms = finished_ms.saturating_add(EVENTS_AFTER_EXIT_MS);
@@ -127,6 +128,7 @@ async fn inspect(
                     details.previous_exit = Some(exit);
                 }
             }
+
             let has_failed =
                 details.is_failed() || details.previous_exit.is_some_and(|(code, _)| code != 0);
             if with_logs && has_failed {

@@ -183,6 +183,7 @@ mod tests {
             ),
             ("podman stop", &[(0, START), (15, die(137)), (15, STOP)]),
         ];
+
         for (case, events) in cases {
             assert_eq!(is_exit_requested(SIGTERM, events), Some(true), "{case}");
         }
@@ -226,6 +227,7 @@ mod tests {
                 ],
             ),
         ];
+
         for (case, events) in cases {
             assert_eq!(is_exit_requested(SIGTERM, events), Some(false), "{case}");
         }

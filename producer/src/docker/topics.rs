@@ -67,6 +67,7 @@ pub fn encode_level(name: &str, overhead: usize, id: &str) -> String {
             truncated_len = level.len();
         }
     }
+
     if level.len() > capacity || level.is_empty() {
         level.truncate(truncated_len);
         let _ = write!(level, "-{}", id.get(..ID_DIGITS).unwrap_or(id));

@@ -121,12 +121,14 @@ impl EngineTransport {
             writer,
         );
         let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await?;
+
         // This task ends with the response. Its result is ignored, because the reader of the response gets the same errors.
         tokio::spawn(connection);
         // hyper sends the URI as it is, and only a proxy expects the scheme and the host in it.
         if let Some(path) = request.uri().path_and_query().cloned() {
             *request.uri_mut() = path.into();
         }
+
         request
             .headers_mut()
             .insert(HOST, HeaderValue::from_static("engine"));

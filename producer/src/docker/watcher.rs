@@ -162,6 +162,7 @@ impl<'a> EngineWatcher<'a> {
                         .await;
                 }
             }
+
             // The error text is shortened because it is sent to the parent process in a line of limited length.
             let reason = error.to_string().chars().take(ERROR_CHARS_MAX).collect();
             self.send_update(DockerUpdate::Disconnected(reason)).await;
@@ -183,11 +184,13 @@ impl<'a> EngineWatcher<'a> {
         if self.newest_event.is_some() {
             self.replay_missed_events(&client, &mut events).await?;
         }
+
         self.states.clear();
         self.timeouts = 0;
         let listed = self.list(&client).await?;
         info!("watching {listed} containers of {}", client.description());
         self.logged_state = ConnectionState::Connected;
+
         let mut list_ticks = interval(if client.is_podman {
             LIST_INTERVAL_PODMAN
         } else {
@@ -196,6 +199,7 @@ impl<'a> EngineWatcher<'a> {
         let mut stats_ticks = interval(self.stats_interval);
         stats_ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         list_ticks.tick().await;
+
         loop {
             tokio::select! {
                 event = events.next() => self.on_message(&client, &event?).await?,
@@ -249,6 +253,7 @@ impl<'a> EngineWatcher<'a> {
             events.push(event);
             return Ok(());
         }
+
         match event.action {
             // The container no longer exists, so its details cannot be requested.
             EngineEventKind::Destroy => self.forward_event(id, event).await,
@@ -290,6 +295,7 @@ impl<'a> EngineWatcher<'a> {
             true => Duration::ZERO,
             false => INLINE_TIMEOUT,
         };
+
         let count = self.response_count;
         let with_logs = self.config.send_logs;
         let mut pending = Box::pin(request.send(client.clone(), id.to_owned(), count, with_logs));
@@ -389,15 +395,19 @@ impl<'a> EngineWatcher<'a> {
                 listed.push((id, state));
             }
         }
+
         let mut ids: HashSet<String> = listed.iter().map(|(id, _)| id.clone()).collect();
         self.states.retain(|id, _| ids.contains(id));
         self.skipped.retain(|id| ids.contains(id));
+
         // `deferred` holds the containers for which a request to the container engine is still pending. They are added
         // to `ids`, so that they are not treated as removed.
         ids.extend(self.deferred.keys().cloned());
+
         // `ids` shows the receiver which containers were removed. It is sent before the details of new containers,
         // because a new container may reuse the name of a removed one.
         self.send_update(DockerUpdate::Listed(ids)).await;
+
         // If there are too many containers, running ones have priority over those that have exited but were not
         // removed.
         let running = listed.iter().filter(|(_, state)| state == RUNNING).count();
@@ -408,6 +418,7 @@ impl<'a> EngineWatcher<'a> {
             fits
         });
         listed.truncate(CONTAINERS_MAX + 1);
+
         // `listed` begins with the newest container. It is reversed, so that the oldest container is described first.
         // An older container may have been renamed, and the producer must learn this before it can report a newer
         // container under the old name.

@@ -222,6 +222,7 @@ impl CgroupResolver<'_> {
             .strip_prefix(&mount.root)
             .unwrap_or(Path::new(""));
         let dir = mount.mount_point.join(relative);
+
         // The path contains `..` if the group lies outside this process's cgroup namespace. Its directory is then not
         // visible, so the mount point is used.
         let outside = path.split('/').any(|level| level == "..");
@@ -286,6 +287,7 @@ mod tests {
         let groups = ProcessCgroups::find(&tree.root());
         assert!(groups.is_container);
         assert_eq!(groups.layout, CgroupLayout::V2);
+
         for group in [groups.cpu, groups.cpuacct, groups.memory, groups.blkio] {
             assert_eq!(group, v2("/sys/fs/cgroup"));
         }
@@ -309,6 +311,7 @@ mod tests {
                 "",
             ),
         ]);
+
         let groups = ProcessCgroups::find(&tree.root());
         assert!(!groups.is_container);
         assert_eq!(

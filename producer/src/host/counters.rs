@@ -39,6 +39,7 @@ impl<const N: usize> DeviceCounters<N> {
                 increase[n] += counters[n].saturating_sub(before);
             }
         }
+
         let (previous, _) = self.last.replace((now, devices))?;
         let elapsed_us = now.monotonic_us.saturating_sub(previous.monotonic_us);
         (elapsed_us > 0).then(|| CounterRates {
@@ -71,6 +72,7 @@ mod tests {
             counters.update(at(0), devices(&[("a", 100), ("b", 5)])),
             None
         );
+
         let rates = counters.update(at(2), devices(&[("a", 300), ("b", 5)]));
         assert_eq!(
             rates,

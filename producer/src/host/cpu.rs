@@ -170,6 +170,7 @@ fn quota_cpus(root: &FsRoot, group: &Cgroup) -> Option<f64> {
             Cgroup::V2(_) => root.read(dir.join("cpu.max")).ok()?,
         };
         let mut numbers = text.split_ascii_whitespace().map(str::parse::<f64>);
+
         // A value that is not a number means that there is no quota: cgroup v2 writes "max" in that case. (cgroup v1
         // writes -1, which is handled below.)
         let (Some(Ok(quota)), Some(Ok(period))) = (numbers.next(), numbers.next()) else {
@@ -236,6 +237,7 @@ impl HostCpuTimes {
         const FIELDS: usize = 7;
         const IDLE: usize = 3;
         const IO_WAIT: usize = 4;
+
         let sum = stat.lines().find_map(|line| line.strip_prefix("cpu "))?;
         let ticks: Vec<u64> = sum
             .split_ascii_whitespace()
@@ -245,6 +247,7 @@ impl HostCpuTimes {
         if ticks.len() < FIELDS {
             return None;
         }
+
         // The sums are allowed to wrap around. On a host with 256 CPUs, the total time in nanoseconds overflows
         // after two years. Only differences between readings are used, so an overflow loses only one sample.
         let sum = |ticks: &[u64]| ticks.iter().fold(0, |sum: u64, one| sum.wrapping_add(*one));
@@ -343,6 +346,7 @@ mod tests {
         let group = Cgroup::V2(PathBuf::from("/sys/fs/cgroup"));
         let mut reader = CpuReader::new(tree.root(), &in_group(group));
         assert_eq!(reader.read(1).expect("read"), None);
+
         // One second has passed (200 ticks of two CPUs), and the group has used 0.25 s.
         tree.put("/proc/stat", &stat(100, 1100));
         tree.put("/sys/fs/cgroup/cpu.stat", "usage_usec 750000\n");
@@ -388,6 +392,7 @@ mod tests {
         reader.read(1).expect("read");
         tree.put("/proc/stat", &stat(200, 1000));
         tree.put("/v1/cpuacct.usage", "2500000000\n");
+
         let sample = reader.read(2).expect("read").expect("a sample");
         assert_eq!(sample.field("usage_us"), Some(2_500_000.0));
         assert_eq!(sample.value(), 150.0);
@@ -405,6 +410,7 @@ mod tests {
         tree.put("/proc/stat", &stat(0, 1200));
         tree.put("/v1/cpuacct.usage", "10\n");
         assert_eq!(reader.read(2).expect("read"), None);
+
         tree.put("/proc/stat", &stat(0, 1400));
         tree.put("/v1/cpuacct.usage", "1000000010\n");
         let sample = reader.read(3).expect("read").expect("a sample");

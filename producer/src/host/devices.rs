@@ -59,9 +59,11 @@ pub fn block_device_rank(root: &FsRoot, device: &str) -> DeviceRank {
         name.strip_prefix(kind)
             .is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_digit()))
     };
+
     // A partition has no directory here. The directory of `cciss/c0d0` is named `cciss!c0d0`.
     let dir = Path::new("/sys/block").join(name.replace('/', "!"));
     let is_stacked = entries(root, &dir.join("slaves")).next().is_some();
+
     // One path to an NVMe namespace, such as `nvme0c0n1`.
     let is_hidden = root
         .read(dir.join("hidden"))
@@ -128,6 +130,7 @@ mod tests {
             std::os::unix::fs::symlink(format!("../../devices/block/{name}"), link)
                 .expect("a link");
         }
+
         let counted = |names| counted(names, |name| block_device_rank(&tree.root(), name));
         assert_eq!(
             counted("sda sda1 dm-0 zd16 drbd0 nvme0n1 nvme0c0n1"),

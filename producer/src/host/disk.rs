@@ -82,12 +82,14 @@ impl DiskReader {
                 sample(now, rates)
             }
         };
+
         if now.monotonic_us >= self.primary_usage.1 {
             self.primary_usage = (
                 self.file_systems.read_primary(),
                 now.monotonic_us + FILE_SYSTEMS_INTERVAL_US,
             );
         }
+
         Ok(Some(match self.primary_usage.0 {
             Some(usage) => usage
                 .add_to(sample)
@@ -151,6 +153,7 @@ fn parse_blkio(text: &str) -> DeviceBytes {
         ) else {
             continue;
         };
+
         let counter = match operation {
             "Read" => READ,
             "Write" => WRITTEN,
@@ -238,6 +241,7 @@ mod tests {
         )]);
         let mut reader = reader(tree.root(), true, Some(Cgroup::V2(PathBuf::from("/g"))));
         assert_eq!(reader.read(at(0)).expect("read"), None);
+
         tree.put(
             "/g/io.stat",
             "8:0 rbytes=3000 wbytes=0\n254:0 rbytes=1 wbytes=402\n",
@@ -313,9 +317,11 @@ mod tests {
             ("/sys/block/zram0/size", ""),
             ("/sys/block/sr0/size", ""),
         ]);
+
         let mut reader = reader(tree.root(), false, None);
         assert_eq!(reader.read(at(0)).expect("read"), None);
         tree.put("/proc/diskstats", &stats(10));
+
         // Only sda and nvme0n1 must be counted, because the other devices are not whole disks. Each has read 10
         // sectors of 512 bytes.
         check(

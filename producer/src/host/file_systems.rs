@@ -200,6 +200,7 @@ impl DiskConfig {
                 available: it.total - it.used,
             })
             .collect();
+
         for mount in mounts.iter_mut().filter(|it| it.kind == "zfs") {
             let Some(dataset) = datasets.iter().find(|it| it.name == mount.source) else {
                 mount.has_writers = false;
@@ -207,6 +208,7 @@ impl DiskConfig {
             };
             let (limit, used) = dataset.shared_usage(&datasets);
             let total = used.saturating_add(dataset.available);
+
             // ZFS allocates inodes from the free space.
             let usage = FsUsage {
                 used,
@@ -215,6 +217,7 @@ impl DiskConfig {
                 ..usages[dataset.name]
             };
             mount.shared_usage = Some(usage);
+
             // A dataset becomes read-only by itself. In its group, another mount would hide that.
             if !mount.became_read_only {
                 limit.clone_into(&mut mount.fs_id);
@@ -321,6 +324,7 @@ impl FileSystemReader {
         if mount.is_on_disk() {
             return usage_if_mounted(&path);
         }
+
         let previous = match self.pending.get(&mount.point).map(Receiver::try_recv) {
             Some(Err(TryRecvError::Empty)) => return None,
             Some(Ok(usage)) => usage,
@@ -367,6 +371,7 @@ impl Mount {
         let source = system.next()?;
         let options = system.next()?;
         let has_writers = can_write(options);
+
         // After an error, ext4 adds one of these options since Linux 6.15. Otherwise the kernel makes the file system
         // read-only, and leaves its mounts writable.
         let has_failed = options
@@ -429,6 +434,7 @@ fn select_mounts(mounts: Vec<Mount>, primary: Option<&str>, filter: &MountFilter
             filter.selects(mount, mount.is_on_disk() && is_or_was_writable)
         })
         .collect();
+
     // Only one mount of each file system is kept. Writable mounts are preferred, then mounts that show the whole file
     // system, then the earliest mount. A file system therefore keeps its topic when it is mounted a second time.
     selected.sort_by_key(|mount| {
@@ -506,6 +512,7 @@ mod tests {
             selected_points(HOST_MOUNTS, Some("/"), &["/home/a b/*"], &[]),
             ["/home/a b/projects"]
         );
+
         for invalid in ["", "type=", "data", "size=5"] {
             let error = invalid.parse::<MountPattern>().expect_err(invalid);
             assert!(error.contains("type=nfs4"), "{error}");
@@ -539,6 +546,7 @@ mod tests {
             host: tree.root(),
             filter: MountFilter::default(),
         };
+
         let mut reader = FileSystemReader::new(disks);
         for (line, expected) in [
             ("8:1 / /a ro - ext4 /dev/sda1 ro", None),
@@ -585,6 +593,7 @@ mod tests {
         let (sender, receiver) = channel();
         reader.pending.insert("/nas".to_owned(), receiver);
         assert_eq!(reader.measure(&mount), None);
+
         let usage = FsUsage::from_path(dir.path()).expect("a file system");
         sender.send(Some(usage)).expect("waited for");
         assert_eq!(reader.measure(&mount), Some(usage));

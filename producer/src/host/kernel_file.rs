@@ -95,6 +95,7 @@ mod tests {
         let file = KernelFile::open(&tree.root(), "/f").expect("a file");
         let mut buffer = Vec::new();
         assert_eq!(file.read(&mut buffer).expect("read"), "1\n");
+
         for length in [0, 1, SHORT_READ_BYTES, CHUNK_BYTES, 3 * CHUNK_BYTES + 7] {
             let text = "x".repeat(length);
             tree.put("/f", &text);

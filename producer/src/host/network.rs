@@ -132,6 +132,7 @@ mod tests {
         tree.put("/proc/self/net/dev", &dev((3000, 500), (100, 0)));
         let sample = reader.read(at(1)).expect("read").expect("a sample");
         assert_eq!(sample.value(), 2600.0);
+
         for (name, expect) in [
             ("rx_bytes_s", 2100.0),
             ("tx_bytes_s", 500.0),
@@ -158,6 +159,7 @@ mod tests {
         ]);
         let mut reader = NetworkReader::new(tree.root(), &ProcessCgroups::find(&tree.root()));
         assert_eq!(reader.read(at(0)).expect("read"), None);
+
         tree.put("/proc/1/net/dev", &dev((3000, 500), (9000, 500)));
         assert_eq!(
             reader.read(at(1)).expect("read").expect("a sample").value(),

@@ -51,6 +51,7 @@ impl SelfUsageReader {
         let Some((last_us, last_ticks)) = self.last.replace((now.monotonic_us, ticks)) else {
             return Ok(None);
         };
+
         let elapsed_us = now.monotonic_us.saturating_sub(last_us);
         let used_us = ticks.saturating_sub(last_ticks) * (1_000_000 / TICKS_PER_SECOND);
         let value = super::percent(used_us, elapsed_us);
@@ -113,12 +114,14 @@ mod tests {
         ]);
         let mut reader = SelfUsageReader::new(tree.root());
         assert_eq!(reader.read(at(0), [8, 9]).expect("read"), None);
+
         // Process 8 has ended after 110 ticks of CPU time, which now appear in its parent's `stat` (60 + 50). Process 9
         // was started.
         tree.remove("/proc/8/stat");
         tree.put("/proc/self/stat", &stat([20, 10, 60, 50]));
         tree.put("/proc/9/stat", &stat([4, 1, 0, 0]));
         tree.put("/proc/9/status", "Name:\tx\nVmRSS:\t 500 kB\n");
+
         let sample = reader.read(at(10), [9]).expect("read").expect("a sample");
         // The total grew from 120 to 145 ticks in 10 s. A tick is 10 ms, so the CPU use is 2.5 percent.
         assert_eq!(sample.value(), 2.5);

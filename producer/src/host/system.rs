@@ -100,12 +100,14 @@ impl SystemReader {
             .without_tasks();
         let system = self.system.as_mut()?;
         system.refresh_processes_specifics(ProcessesToUpdate::All, true, figures);
+
         let mut all: Vec<_> = system.processes().values().collect();
         let count = all.len() as u64;
         all.sort_by(|a, b| b.cpu_usage().total_cmp(&a.cpu_usage()));
         all.get_mut(TOP_PROCESSES..)
             .unwrap_or_default()
             .sort_by_key(|it| Reverse(it.memory()));
+
         let rows = all.iter().take(2 * TOP_PROCESSES).map(|process| {
             FieldValue::List(vec![
                 u64::from(process.pid().as_u32()).into(),
@@ -141,6 +143,7 @@ fn temperatures<'a>(ts_ms: u64, sensors: impl Iterator<Item = (&'a str, f32)>) -
             format!("{name}_{}", word.to_lowercase())
         });
         stem.truncate(TEXT_CHARS_MAX);
+
         let mut names = (1..).map(|n| {
             if n == 1 {
                 stem.clone()
@@ -151,6 +154,7 @@ fn temperatures<'a>(ts_ms: u64, sensors: impl Iterator<Item = (&'a str, f32)>) -
         let name = names.find(|name| fields.iter().all(|(used, _)| used != name))?;
         fields.push((name, celsius.into()));
     }
+
     let highest = fields
         .iter()
         .map(|(_, celsius)| *celsius)
@@ -181,6 +185,7 @@ mod tests {
             r#"{"ts":1,"value":61,"unit":"°C","sensor_coretemp_package_id_0":61,"sensor_nvme_composite":38.5,"sensor_nvme_composite_2":40}"#
         );
         assert_eq!(temperatures(1, std::iter::empty()), None);
+
         let label = "long ".repeat(40);
         let many =
             temperatures(u64::MAX, std::iter::repeat_n((&*label, -100.25), 500)).expect("a sample");

@@ -43,6 +43,7 @@ impl<'a> ZfsDataset<'a> {
         if has_same_limit(pool_available) {
             return (pool, used(pool));
         }
+
         let ancestors = mounted
             .iter()
             .filter(|it| self.is_within(it.name) && has_same_limit(it.available));
@@ -94,6 +95,7 @@ mod tests {
             used,
             available,
         });
+
         let (tank, home) = (("tank", 9_614), ("tank/home", 610));
         assert_eq!(
             mounted.map(|it| it.shared_usage(&mounted)),

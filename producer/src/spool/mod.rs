@@ -147,6 +147,7 @@ impl Spool {
             source,
         };
         fs::create_dir_all(dir).map_err(unusable)?;
+
         let lock = File::create(dir.join(LOCK_FILE)).map_err(unusable)?;
         let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock)
             .map_err(|_| SpoolError::Locked(dir.to_owned()))?;
@@ -174,6 +175,7 @@ impl Spool {
                 found.push(segment);
             }
         }
+
         found.sort_by_key(|segment| segment.first);
         self.segments = found.into();
         Ok(())
@@ -215,12 +217,14 @@ impl Spool {
             let index = self.segments.len();
             self.writer = Some(self.create_segment(index, record)?);
         }
+
         if let Some(writer) = &mut self.writer
             && let Err(error) = writer.append(&frame)
         {
             self.close_writer();
             return Err(error);
         }
+
         if let Some(newest) = self.segments.back_mut() {
             newest.last = record.sequence;
             newest.unacked += 1;
@@ -240,19 +244,23 @@ impl Spool {
         };
         let frames: Vec<u8> = records.iter().flat_map(encode_frame).collect();
         self.evict_for(frames.len() as u64);
+
         let index = self
             .segments
             .partition_point(|segment| segment.first < first.sequence);
+
         // `self.writer` must always belong to the newest segment. If the new segment will be the newest, that writer is
         // closed first.
         if index == self.segments.len() {
             self.close_writer();
         }
+
         let mut writer = self.create_segment(index, first)?;
         if let Err(error) = writer.append(&frames) {
             self.remove(index);
             return Err(error);
         }
+
         let segment = &mut self.segments[index];
         segment.last = last.sequence;
         segment.unacked = records.len() as u64;
@@ -286,6 +294,7 @@ impl Spool {
                     Vec::new()
                 }
             };
+
             segment.loaded = true;
             segment.unacked = records.len() as u64;
             if !records.is_empty() {
@@ -421,6 +430,7 @@ fn recover_segment(path: PathBuf) -> io::Result<Option<Segment>> {
             content.corrupt_bytes
         );
     }
+
     let (Some(first), Some(last)) = (content.records.first(), content.records.last()) else {
         if content.corrupt_bytes == 0 {
             fs::remove_file(&path)?;
@@ -430,6 +440,7 @@ fn recover_segment(path: PathBuf) -> io::Result<Option<Segment>> {
         }
         return Ok(None);
     };
+
     let bytes = fs::metadata(&path)?.len();
     let unacked = content.records.len() as u64;
     let first = first.sequence;

@@ -38,6 +38,7 @@ impl SegmentWriter {
             let _ = std::fs::remove_file(path);
             return Err(error);
         }
+
         Ok(Self {
             file,
             bytes: MAGIC.len() as u64,
@@ -71,6 +72,7 @@ pub(super) fn encode_frame(record: &OutgoingRecord) -> Vec<u8> {
         body.extend_from_slice(&length.to_be_bytes());
         body.extend_from_slice(&text.as_bytes()[..usize::from(length)]);
     }
+
     body.extend_from_slice(&record.payload);
     let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
     let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + body.len());
@@ -99,6 +101,7 @@ pub(super) fn read(path: &Path, producer_id: &Arc<str>) -> io::Result<SegmentCon
             corrupt_bytes: bytes.len(),
         });
     };
+
     while let Some((record, remainder)) = decode_record(rest, producer_id) {
         records.push(record);
         rest = remainder;
@@ -119,6 +122,7 @@ fn decode_record<'b>(
     if crc32c::crc32c(body) != u32::from_be_bytes(*crc) {
         return None;
     }
+
     let (sequence, rest) = body.split_first_chunk::<8>()?;
     let (topic, rest) = decode_text(rest)?;
     let (key, payload) = decode_text(rest)?;

@@ -57,10 +57,12 @@ fn a_segment_is_deleted_only_when_fully_acknowledged() {
     let mut spool = open(&dir);
     append(&mut spool, 1..=3);
     assert_eq!(load_all(&mut spool), [1, 2, 3]);
+
     append(&mut spool, [4]);
     spool.ack(1);
     spool.ack(3);
     assert_eq!(count_segments(&dir), 2);
+
     spool.ack(2);
     assert_eq!(
         count_segments(&dir),
@@ -78,6 +80,7 @@ fn a_full_spool_evicts_and_counts_its_oldest_records() {
     let lost = append(&mut spool, 1..=5000);
     assert!(lost > 0);
     assert!(spool.bytes() <= SPOOL_BYTES_MIN, "{}", spool.bytes());
+
     let remaining = load_all(&mut spool);
     assert_eq!(remaining, (lost + 1..=5000).collect::<Vec<_>>());
     assert!(
@@ -93,6 +96,7 @@ fn evicting_a_loaded_segment_reports_its_last_sequence() {
     let mut spool = open(&dir);
     append(&mut spool, 1..=10);
     assert_eq!(spool.load_next().len(), 10);
+
     for n in 11..=2000 {
         spool.append(&OutgoingRecord::example(n)).expect("written");
     }
@@ -123,6 +127,7 @@ fn in_flight_records_are_loaded_only_after_a_restart() {
         .expect("written");
     append(&mut spool, [22]);
     assert_eq!(load_all(&mut spool), [20, 21, 22]);
+
     drop(spool);
     let mut spool = open(&dir);
     assert_eq!(load_all(&mut spool), [7, 9, 20, 21, 22]);
@@ -180,6 +185,7 @@ fn segments_keep_their_producer_id() {
             .append(&record_from(producer_id, sequence))
             .expect("written");
     }
+
     drop(spool);
     let mut spool = open(&dir);
     spool.reassign_producer_id("p.2", &"p.9".into());

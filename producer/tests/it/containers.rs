@@ -97,11 +97,13 @@ fn the_samples_of_a_busy_container_agree_with_docker_stats() {
     let _producer = start_producer(&broker, dir.path());
     let cpu = busy.topic("metrics", "/cpu");
     wait_until("samples", || samples(&broker, &cpu).len() >= 3);
+
     let engine_values: Vec<f64> = (0..3).map(|_| docker_stats(&busy.name)).collect();
     let producer_values: Vec<f64> = samples(&broker, &cpu)
         .iter()
         .filter_map(|sample| sample["value"].as_f64())
         .collect();
+
     // The producer and the container engine measure during different seconds. The results are still
     // comparable, because the CPU quota keeps the container's use near 10 % in every second. Even a
     // busy host gives the container these 10 %.
@@ -111,6 +113,7 @@ fn the_samples_of_a_busy_container_agree_with_docker_stats() {
         difference < 4.0,
         "producer {producer_values:?}, engine {engine_values:?}"
     );
+
     let last = |metric: &str| {
         samples(&broker, &busy.topic("metrics", metric))
             .pop()
@@ -122,6 +125,7 @@ fn the_samples_of_a_busy_container_agree_with_docker_stats() {
         (&last("/pids")["value"], &last("/pids")["limit"]),
         (&1.into(), &50.into())
     );
+
     wait_for(&broker, &busy.topic("metrics", "/throttling"), |sample| {
         sample["value"].as_f64().is_some_and(|value| value > 0.0)
             && sample["throttled_us"].as_u64().is_some_and(|us| us > 0)
@@ -131,6 +135,7 @@ fn the_samples_of_a_busy_container_agree_with_docker_stats() {
         (&last("/state")["value"], &last("/restarts")["value"]),
         (&1.into(), &0.into())
     );
+
     let info = samples(&broker, &busy.topic("info", ""))
         .pop()
         .expect("info");
@@ -158,6 +163,7 @@ fn an_oom_kill_is_reported_with_the_last_minute() {
     wait_until("samples", || {
         samples(&broker, &killed.topic("metrics", "/cpu")).len() >= 3
     });
+
     // The command fails if the container exits before the engine has collected its result.
     let _ = docker(&["exec", &killed.name, "touch", "/fail"]);
 
@@ -168,11 +174,13 @@ fn an_oom_kill_is_reported_with_the_last_minute() {
         (&137.into(), &1.into())
     );
     assert_eq!(die["failed"], 1);
+
     for list in ["last_cpu", "last_memory", "last_memory_bytes"] {
         let list = die[list].as_array().expect(list);
         assert!(list.len() >= 2, "{die}");
     }
     assert!(die["last_ts"].as_u64() <= die["ts"].as_u64(), "{die}");
+
     wait_for(&broker, &events, |event| event["event"] == "oom");
     let state = killed.topic("metrics", "/state");
     let state = wait_for(&broker, &state, |state| state["state"] == "exited");
@@ -181,6 +189,7 @@ fn an_oom_kill_is_reported_with_the_last_minute() {
         (&state["exit_code"], &state["oom_killed"]),
         (&137.into(), &1.into())
     );
+
     // The producer must send the `die` event before the sample that shows the container as exited.
     let records = broker.records();
     let position = |topic: &str, field: &str, value: &Value| {
@@ -206,6 +215,7 @@ fn a_removed_container_has_no_more_samples() {
     let out = Container::run("out", &["--label=aklight.enable=false"], "sleep 600");
     let _producer = start_producer(&broker, dir.path());
     wait_for(&broker, &before.topic("metrics", "/memory"), |_| true);
+
     let later = Container::run("later", &[], "sleep 600");
     wait_for(&broker, &later.topic("metrics", "/memory"), |_| true);
     before.remove();
@@ -213,11 +223,13 @@ fn a_removed_container_has_no_more_samples() {
         info["value"] == 0
     });
     assert!(info["ts"].is_u64());
+
     let events: Vec<String> = samples(&broker, &before.topic("events", ""))
         .iter()
         .filter_map(|event| event["event"].as_str().map(str::to_owned))
         .collect();
     assert_eq!(events, ["die", "destroy"]);
+
     let samples_at_removal = samples(&broker, &before.topic("metrics", "/state")).len();
     let count_before = samples(&broker, &later.topic("metrics", "/state")).len();
     wait_until("further samples of the other container", || {
@@ -247,6 +259,7 @@ fn a_crash_looping_container_is_restarting_and_counted() {
         (&die["exit_code"], &die["oom_killed"]),
         (&3.into(), &0.into())
     );
+
     let restart = wait_for(&broker, &events, |event| event["event"] == "restart");
     assert!(
         restart["restarts"]
@@ -254,6 +267,7 @@ fn a_crash_looping_container_is_restarting_and_counted() {
             .is_some_and(|restarts| restarts > 0),
         "{restart}"
     );
+
     let restarts = failing.topic("metrics", "/restarts");
     wait_for(&broker, &restarts, |sample| {
         sample["value"].as_u64().is_some_and(|n| n >= 2)
@@ -294,6 +308,7 @@ fn a_requested_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
     ];
     let crash = Container::run("crash", &[], "trap '' HUP; sleep 6; exit 5");
     docker(&["kill", "--signal=HUP", &crash.name]).expect("a signal");
+
     let failure = |container: &Container, exit_code: i64| {
         let topic = container.topic("events", "");
         let die = wait_for(&broker, &topic, |event| event["event"] == "die");
@@ -304,6 +319,7 @@ fn a_requested_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
             states.iter().any(|state| state["failed"] == 1),
         )
     };
+
     for (container, command) in &requested {
         wait_for(&broker, &container.topic("metrics", "/state"), |_| true);
         docker(&[command, &[container.name.as_str()][..]].concat()).expect("done");
@@ -326,6 +342,7 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
             &format!("{wait}; seq 2000; echo fatal error; {fail}"),
         )
     };
+
     let output: String = (1992..=2000).map(|number| format!("{number}\n")).collect();
     let limited = ["--restart=always", "--memory=32m", "--memory-swap=32m"];
     let cases = [
@@ -341,12 +358,14 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
         ),
         (run("missed-exit", &[], "exit 5"), 5, "exited 0"),
     ];
+
     let mut producer = start_producer(&broker, dir.path());
     for (container, ..) in &cases {
         wait_for(&broker, &container.topic("metrics", "/state"), |_| true);
     }
     producer.signal(nix::sys::signal::Signal::SIGTERM);
     producer.wait();
+
     for (container, _, status) in &cases {
         // The command fails if the container exits before the engine has collected its result.
         let _ = docker(&["exec", &container.name, "touch", "/fail"]);
@@ -357,6 +376,7 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
         ];
         wait_until("the failure", || docker(&inspect).as_deref() == Ok(*status));
     }
+
     let _producer = start_producer(&broker, dir.path());
     for (container, code, _) in &cases {
         let die = wait_for(&broker, &container.topic("events", ""), |it| {

@@ -75,16 +75,19 @@ fn check_exactly_once(records: &[StoredRecord], processes: usize) {
             .or_default()
             .push(record.sequence);
     }
+
     assert_eq!(
         sequences.len(),
         processes,
         "each process has its own producer id"
     );
+
     for sequences in sequences.values_mut() {
         sequences.sort_unstable();
         let is_consecutive = sequences.windows(2).all(|pair| pair[1] == pair[0] + 1);
         assert!(is_consecutive, "a sequence is missing: {sequences:?}");
     }
+
     let samples = || {
         records
             .iter()
@@ -120,6 +123,7 @@ fn check_no_gap(broker: &FakeBroker, until: u64) {
                 pair[1] - pair[0]
             );
         }
+
         let last = times
             .iter()
             .filter(|ts| **ts <= until)
@@ -177,6 +181,7 @@ fn samples_of_all_metrics_arrive_with_their_fields() {
             assert_eq!(record.key, b"p1");
             assert_eq!(record.sample["unit"], unit);
             assert!((started..=now_ms()).contains(&record.ts()), "{record:?}");
+
             let value = record.sample["value"].as_f64().expect("a number");
             assert!(value >= 0.0, "{record:?}");
             for name in names {
@@ -187,6 +192,7 @@ fn samples_of_all_metrics_arrive_with_their_fields() {
             }
         }
     }
+
     let cpus = std::thread::available_parallelism()
         .expect("processors")
         .get();
@@ -195,6 +201,7 @@ fn samples_of_all_metrics_arrive_with_their_fields() {
         cpu["cpus"].as_u64().is_some_and(|n| n >= cpus as u64),
         "{cpu}"
     );
+
     let memory = broker.records_of("memory").pop().expect("a sample").sample;
     let share =
         memory["bytes"].as_f64().expect("bytes") / memory["limit_bytes"].as_f64().expect("limit");
@@ -212,6 +219,7 @@ fn self_usage_is_sent_too() {
     wait_until("a cost sample", || broker.records_of("cost").pop());
     producer.signal(Signal::SIGTERM);
     producer.wait();
+
     let cost = broker
         .records_of("cost")
         .pop()
@@ -247,6 +255,7 @@ fn a_busy_cpu_is_measured() {
     while used_ms() < before_ms + 500 {
         std::hint::spin_loop();
     }
+
     wait_for_after(&broker, now_ms());
 
     let mut measured_ms = 0.0;
@@ -254,6 +263,7 @@ fn a_busy_cpu_is_measured() {
         let percent = pair[1].sample["value"].as_f64().expect("a number");
         measured_ms += percent / 100.0 * (pair[1].ts() - pair[0].ts()) as f64;
     }
+
     assert!(
         measured_ms > 250.0,
         "500 ms of CPU time were used, {measured_ms} were measured"
@@ -274,11 +284,13 @@ fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
             .iter()
             .all(|record| record.ts() <= connected || !record.is_late())
     );
+
     broker.stop();
     let gap_from = now_ms();
     wait_for_spooled(dir.path(), 20);
     let gap_until = now_ms();
     broker.restart();
+
     let caught_up = wait_until("a sample that is not late", || {
         broker
             .records_of("cpu")
@@ -289,6 +301,7 @@ fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
     wait_for_after(&broker, caught_up + 5 * INTERVAL_MS);
     check_exactly_once(&broker.records(), 1);
     check_no_gap(&broker, caught_up + 5 * INTERVAL_MS);
+
     // The first samples after the broker stopped are not checked. They may have been sent before the producer noticed
     // that the connection was lost, and are then not marked as late.
     let gap = gap_from + INTERVAL_MS..gap_until;
@@ -303,6 +316,7 @@ fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
         outage_records.len()
     );
     assert!(outage_records.iter().all(StoredRecord::is_late));
+
     let after: Vec<_> = broker
         .records()
         .into_iter()
@@ -312,6 +326,7 @@ fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
         after.iter().all(|record| !record.is_late()),
         "no longer late"
     );
+
     let log = producer.log();
     for line in [
         "connected to",
@@ -321,6 +336,7 @@ fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
     ] {
         assert_eq!(log.matches(line).count(), 1, "{line}: {log}");
     }
+
     let spooled = std::fs::read_dir(dir.path()).expect("listed");
     let names: Vec<_> = spooled
         .map(|entry| entry.expect("an entry").file_name())
@@ -342,6 +358,7 @@ fn a_producer_killed_in_an_outage_loses_nothing_it_had_spooled() {
     let mut first = ProducerProcess::start(&broker.name(), dir.path());
     first.collectors();
     wait_for_spooled(dir.path(), 8);
+
     let killed = now_ms();
     first.kill();
     let mut second = ProducerProcess::start(&broker.name(), dir.path());
@@ -350,18 +367,21 @@ fn a_producer_killed_in_an_outage_loses_nothing_it_had_spooled() {
     wait_for_spooled(dir.path(), 8);
     second.signal(Signal::SIGTERM);
     assert_eq!(second.wait().code(), Some(0));
+
     let _third = ProducerProcess::start(&broker.name(), dir.path());
     let third_from = now_ms();
     broker.restart();
     wait_for_after(&broker, third_from + 2000);
     check_exactly_once(&broker.records(), 3);
     check_no_gap(&broker, killed);
+
     for metric in METRICS {
         let records = broker.records_of(metric);
         assert!(
             records.iter().filter(|r| r.ts() < killed).count() >= 7,
             "{metric}: {records:?}"
         );
+
         let second = records
             .iter()
             .filter(|r| (restarted..third_from).contains(&r.ts()))
@@ -393,16 +413,19 @@ fn lost_acks_cause_no_duplicates_across_a_restart() {
         first.log().contains("no broker is available")
     });
     wait_for_spooled(dir.path(), 5);
+
     let killed = now_ms();
     first.kill();
     broker.restart();
     let _second = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_after(&broker, killed + 2000);
+
     let duplicates = broker.lock().duplicates;
     assert!(
         duplicates >= 16,
         "unacknowledged records are sent again: {duplicates}"
     );
+
     check_exactly_once(&broker.records(), 2);
     check_no_gap(&broker, killed);
     assert_eq!(broker.lock().below_window, 0);
@@ -420,6 +443,7 @@ fn the_last_samples_are_sent_or_spooled_at_shutdown() {
     });
     first.signal(Signal::SIGTERM);
     assert_eq!(first.wait().code(), Some(0));
+
     let ended = broker
         .records()
         .iter()
@@ -428,6 +452,7 @@ fn the_last_samples_are_sent_or_spooled_at_shutdown() {
         .expect("samples");
     broker.stop();
     broker.restart();
+
     let _second = ProducerProcess::start(&broker.name(), dir.path());
     wait_for_after(&broker, ended + 1000);
     let duplicates = broker.lock().duplicates;
@@ -450,6 +475,7 @@ fn without_a_spool_a_short_outage_is_buffered_in_memory() {
             .count(),
         1
     );
+
     broker.stop();
     let gap_from = now_ms();
     wait_until("the end of the gap", || now_ms() >= gap_from + 1000);
@@ -463,6 +489,7 @@ fn without_a_spool_a_short_outage_is_buffered_in_memory() {
 #[test]
 fn a_long_backlog_is_sent_once_in_order_despite_crashes() {
     const SPOOLED: usize = 20_000;
+
     let dir = tempfile::tempdir().expect("a directory");
     write_spool(dir.path(), SPOOLED);
     let broker = FakeBroker::start_ordered();
@@ -476,6 +503,7 @@ fn a_long_backlog_is_sent_once_in_order_despite_crashes() {
         broker.stop();
         broker.restart();
     }
+
     let _producer = ProducerProcess::start(&broker.name(), dir.path());
     let started = now_ms();
     wait_for_after(&broker, started);
@@ -562,6 +590,7 @@ fn producers_with_the_same_name_lose_no_records() {
 #[test]
 fn a_cloned_spool_is_stored_once_and_both_hosts_continue() {
     const SPOOLED: usize = 5_000;
+
     let (dir, broker) = dir_and_broker();
     let producers: Vec<_> = ["1", "2"]
         .into_iter()
@@ -572,6 +601,7 @@ fn a_cloned_spool_is_stored_once_and_both_hosts_continue() {
             ProducerProcess::start(&broker.name(), &dir)
         })
         .collect();
+
     wait_until("both", || {
         let names: HashSet<_> = broker.records().into_iter().map(|r| r.producer).collect();
         names.len() == 3
@@ -585,6 +615,7 @@ fn a_cloned_spool_is_stored_once_and_both_hosts_continue() {
 #[test]
 fn records_rejected_for_a_duplicate_id_are_resent_under_a_new_one() {
     const SPOOLED: usize = 5_000;
+
     let dir = tempfile::tempdir().expect("a directory");
     write_spool(dir.path(), SPOOLED);
     let broker = FakeBroker::start_ordered();

@@ -147,6 +147,7 @@ fn a_podman_exit_is_reported_and_its_nulls_are_parsed() {
     fixture
         .engine
         .put(ID, "web", json!({"Config": config, "HostConfig": null}));
+
     let _producer = fixture.watch(&[]);
     fixture.wait_for("metrics/docker/p1/web/state", |state| {
         state["health"] == "none"
@@ -160,6 +161,7 @@ fn a_podman_exit_is_reported_and_its_nulls_are_parsed() {
     fixture
         .engine
         .emit("died", ID, NANOS, json!({"containerExitCode": "3"}));
+
     let die = fixture.wait_for_event("die");
     assert_eq!((&die["exit_code"], &die["failed"]), (&3.into(), &1.into()));
     assert_eq!(die["last_output"], "no such file");
@@ -199,9 +201,11 @@ fn the_last_output_of_a_run_is_read_with_and_without_frames() {
         fixture
             .engine
             .emit("die", ID, NANOS + 250_000_000, json!({"exitCode": "3"}));
+
         let die = fixture.wait_for_event("die");
         assert_eq!(die["last_output"], expected);
         let requests = fixture.engine.requests();
+
         // The range begins a second before the start of the container.
         let range = "&since=1795656035.466&until=4000000000.250999999&";
         assert!(
@@ -219,6 +223,7 @@ fn the_last_output_is_read_although_the_container_has_an_unknown_state() {
     fixture
         .engine
         .set_body(&format!("/containers/{ID}/logs"), frames(&["no such file"]));
+
     // The list is left as it is, so that only the event makes the producer inspect the container.
     let restarting = json!({"Id": ID, "Name": "/web", "State": {"Status": "initialized"}});
     fixture
@@ -263,6 +268,7 @@ fn values_outside_the_api_specification_do_not_hide_containers() {
     fixture
         .engine
         .put("aaaa", "odd", json!({"State": {"Status": "initialized"}}));
+
     let list = json!([{"Id": ID, "Names": null, "Labels": null, "Health": {"Status": "reset"}},
         {"Id": "aaaa", "State": "initialized", "Ports": [{"PrivatePort": 80, "Type": "0"}, {}]}]);
     fixture.engine.set_response("/containers/json", list);
@@ -283,17 +289,20 @@ fn the_size_of_a_response_and_of_each_event_is_limited() {
     fixture
         .engine
         .set_body("/containers/aaaa/json", vec![b' '; 17 << 20]);
+
     let producer = fixture.watch(&[]);
     let wait_for_log = |text| wait_until(text, || producer.log().contains(text));
     wait_for_log("invalid response to /containers/aaaa/json: it is too long");
     fixture.engine.remove("aaaa");
     fixture.wait_for("metrics/docker/p1/web/state", |_| true);
+
     let emit_oom = |seconds: u64, bytes| {
         let attributes = json!({"label": "x".repeat(bytes)});
         fixture
             .engine
             .emit("oom", ID, NANOS + seconds * 1_000_000_000, attributes);
     };
+
     // Together these events exceed the limit, which applies to each one.
     for seconds in 0..4 {
         emit_oom(seconds, 400 << 10);
@@ -301,6 +310,7 @@ fn the_size_of_a_response_and_of_each_event_is_limited() {
             event["ts"] == (4_000_000_000 + seconds) * 1000
         });
     }
+
     assert!(
         !producer
             .log()
@@ -338,11 +348,13 @@ fn a_docker_29_stop_is_no_failure_but_a_crash_after_a_harmless_signal_is() {
     emit("stop", json!({}));
     emit("die", json!({"exitCode": "137"}));
     assert_eq!(failure(&fixture, 137), (0.into(), 0.into()));
+
     fixture.engine.put(ID, "web", json!({}));
     emit("start", json!({}));
     emit("kill", json!({"signal": "1"}));
     fixture.engine.put(ID, "web", json!({"State": exited(2)}));
     emit("die", json!({"exitCode": "2"}));
+
     // Wait for `failed` to be 1. A state sample that was measured before the `die` event arrived
     // does not show the failure yet.
     let failed = |record: &Value| record["exit_code"] == 2 && record["failed"] == 1;
@@ -402,12 +414,14 @@ fn health_is_reported_when_it_changes() {
     fixture.wait_for("metrics/docker/p1/web/state", |state| {
         state["health"] == "none"
     });
+
     let state = json!({"Status": "running", "Pid": 0, "StartedAt": "2026-11-26T01:20:36.466780314Z",
         "Health": {"Status": "unhealthy"}});
     fixture.engine.put(ID, "web", json!({"State": state}));
     fixture
         .engine
         .emit("health_status: unhealthy", ID, NANOS, json!({}));
+
     let health = fixture.wait_for_event("health");
     assert_eq!(health["health"], "unhealthy");
     assert!(health["last_cpu"].is_array(), "{health}");
@@ -425,6 +439,7 @@ fn a_remote_engine_is_queried_for_stats() {
         json!({"cpu_stats": {"cpu_usage": {"total_usage": 5}, "system_cpu_usage": 9},
             "memory_stats": {"usage": 300, "limit": 1000, "stats": {"inactive_file": 100}}}),
     );
+
     let _producer = fixture.watch(&[]);
     let memory = fixture.wait_for("metrics/docker/p1/far/memory", |_| true);
     assert_eq!(
@@ -449,11 +464,13 @@ fn after_an_engine_restart_the_watcher_reconnects_and_lists_again() {
     fixture.engine.restart();
     fixture.wait_for("metrics/docker/p1/new/state", |_| true);
     fixture.wait_for("info/docker/p1/web", |info| info["value"] == 0);
+
     let last = fixture
         .broker
         .records_in("metrics/docker/p1/web/state")
         .len();
     fixture.wait_for_more("metrics/docker/p1/new/state", 3);
+
     let count = fixture
         .broker
         .records_in("metrics/docker/p1/web/state")
@@ -482,6 +499,7 @@ fn events_during_a_disconnect_are_reported_once() {
     fixture.engine.stop();
     wait_for_disconnect(&producer);
     fixture.engine.put(ID, "web", json!({"State": exited(137)}));
+
     let die = event("die", ID, NANOS + 5, &json!({"exitCode": "137"}));
     fixture.engine.replay(&[&oom, &die]);
     fixture.engine.restart();
@@ -490,6 +508,7 @@ fn events_during_a_disconnect_are_reported_once() {
         (&die["exit_code"], &die["oom_killed"]),
         (&137.into(), &1.into())
     );
+
     fixture.wait_for("metrics/docker/p1/web/state", |state| {
         state["state"] == "exited"
     });
@@ -499,6 +518,7 @@ fn events_during_a_disconnect_are_reported_once() {
         .into_iter()
         .filter(|r| r.contains("since=4000000000.000000000"));
     assert_eq!(since.count(), 1);
+
     let records = fixture.broker.records_in("events/docker/p1/web");
     let events: Vec<Value> = records
         .iter()
@@ -537,6 +557,7 @@ fn include_and_exclude_select_containers() {
     fixture
         .engine
         .put("dddd", "web-3", labels(json!({"aklight.enable": "false"})));
+
     let flags = ["--include=web-*", "--exclude=label=tier=test"];
     let producer = fixture.watch(&flags);
     wait_until("samples", || {
@@ -546,6 +567,7 @@ fn include_and_exclude_select_containers() {
             .len()
             > 3
     });
+
     let records = fixture.broker.records();
     for name in ["db", "web-2", "web-3"] {
         let level = format!("/{name}");
@@ -554,6 +576,7 @@ fn include_and_exclude_select_containers() {
             "{name}"
         );
     }
+
     assert!(
         producer.log().contains("watching 1 containers"),
         "{}",
@@ -572,6 +595,7 @@ fn a_killed_docker_collector_is_restarted() {
             .filter(|pid| *pid != before)
     });
     assert!(crate::support::is_alive(after));
+
     let threads = std::fs::read_to_string(format!("/proc/{after}/status")).expect("status");
     assert!(threads.contains("Threads:\t1\n"), "{threads}");
     fixture.wait_for_more("metrics/docker/p1/web/state", 2);
@@ -604,6 +628,7 @@ fn a_container_that_cannot_be_inspected_is_skipped() {
         &format!("/containers/{ID}/stats"),
         json!({"memory_stats": {"usage": 3}}),
     );
+
     let producer = fixture.watch(&[]);
     wait_until("samples", || {
         fixture
@@ -613,6 +638,7 @@ fn a_container_that_cannot_be_inspected_is_skipped() {
             > 3
     });
     fixture.wait_for("metrics/docker/p1/odd/state", |_| true);
+
     // Although requests about one container fail, the events of the other containers are reported.
     fixture
         .engine
@@ -622,6 +648,7 @@ fn a_container_that_cannot_be_inspected_is_skipped() {
         .engine
         .emit("die", ID, NANOS + 1, json!({"exitCode": "3"}));
     fixture.wait_for_event("die");
+
     let log = producer.log();
     assert!(
         !log.contains("the container engine is unavailable"),
@@ -646,6 +673,7 @@ fn a_hanging_container_request_blocks_no_other() {
         &format!("/containers/{ID}/stats"),
         json!({"memory_stats": {"usage": 3}}),
     );
+
     let producer = fixture.watch(&[]);
     let topic = "metrics/docker/p1/web/memory";
     let first = fixture.wait_for(topic, |_| true);
@@ -655,6 +683,7 @@ fn a_hanging_container_request_blocks_no_other() {
         "other containers had to wait: {}",
         producer.log()
     );
+
     // The test has made the request for the measurements of container `bbbb` (named `half`) hang. This container's
     // event is therefore delayed until the request times out. The events of other containers must not wait.
     engine.emit("die", "bbbb", NANOS, json!({"exitCode": "9"}));
@@ -664,6 +693,7 @@ fn a_hanging_container_request_blocks_no_other() {
         both_skipped(&producer.log())
     });
     fixture.wait_for("events/docker/p1/half", |event| event["exit_code"] == 9);
+
     let times: Vec<u64> = broker
         .records_in(topic)
         .iter()
@@ -673,6 +703,7 @@ fn a_hanging_container_request_blocks_no_other() {
         times.last() > first["ts"].as_u64().map(|ts| ts + 5000).as_ref(),
         "{times:?}"
     );
+
     let longest = times
         .windows(2)
         .map(|pair| pair[1].saturating_sub(pair[0]))
@@ -694,11 +725,13 @@ fn a_container_whose_image_lost_its_tag_is_still_watched() {
     fixture
         .engine
         .put("dddd", "db", json!({"Config": {"Image": "postgres:1"}}));
+
     let flags = ["--include=image=nginx*", "--exclude=name=tmp*"];
     let producer = fixture.watch(&flags);
     fixture.wait_for("metrics/docker/p1/web/state", |_| true);
     fixture.engine.stop();
     wait_for_disconnect(&producer);
+
     // After its restart, the container engine lists the container differently. The image is shown as a hash, because
     // its tag has moved to another image. And a link alias, `/tmp/alias`, comes before the container's real name.
     // Either change could make the filters in `flags` reject `web`, but the producer must keep watching it.
@@ -734,6 +767,7 @@ fn a_container_recreated_during_a_disconnect_has_the_last_info_record() {
     fixture.engine.restart();
     fixture.wait_for("info/docker/p1/web", |info| info["id"] == "ffff");
     fixture.wait_for("info/docker/p1/web", |info| info["value"] == 0);
+
     let last = fixture
         .broker
         .records_in("info/docker/p1/web")
@@ -751,6 +785,7 @@ fn an_out_of_order_event_is_reported() {
     let _producer = fixture.watch(&[]);
     fixture.wait_for("metrics/docker/p1/web/state", |_| true);
     fixture.wait_for("metrics/docker/p1/db/state", |_| true);
+
     // The producer must report every event, even one that is not newer than the previous event. The first two events
     // have the same time. The third is half a second older, and the fourth comes from a clock that was set back by an
     // hour.

@@ -110,6 +110,7 @@ fn collectors_ignore_sigint() {
             broker.records_of(metric).len() > count_before + 2
         });
     }
+
     assert_eq!(producer.collectors(), collectors);
     producer.signal(Signal::SIGINT);
     assert_eq!(producer.wait().code(), Some(130));

@@ -120,6 +120,7 @@ impl EventHistory {
                     record.resent = true;
                     return;
                 }
+
                 debug_assert_eq!(
                     position,
                     self.records.len(),
@@ -169,6 +170,7 @@ impl EventHistory {
             ProduceOutcome::Refused => self.counts.refused += 1,
             ProduceOutcome::Unknown => self.counts.unknown += 1,
         }
+
         let Some(record) = usize::try_from(id.0)
             .ok()
             .and_then(|i| self.records.get_mut(i))
@@ -176,6 +178,7 @@ impl EventHistory {
             return;
         };
         record.refused = outcome == ProduceOutcome::Refused;
+
         let ProduceOutcome::Acked(partition, offset) = outcome else {
             return;
         };
@@ -184,6 +187,7 @@ impl EventHistory {
             record.acked_offset = offset.0;
             record.acked_partition = u16::try_from(partition.0).unwrap_or(u16::MAX);
         }
+
         self.partitions
             .entry(partition)
             .or_default()

@@ -93,6 +93,7 @@ mod tests {
             records.insert(Offset(offset), RecordId(offset));
             records.insert(Offset(offset), RecordId(7));
         }
+
         let actual: Vec<_> = records
             .iter()
             .map(|(offset, record)| (offset.0, record.0))

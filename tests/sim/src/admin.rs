@@ -82,6 +82,7 @@ impl ClusterAdmin {
         let Some(mut target) = self.rng.pick(&ids).copied() else {
             return;
         };
+
         // The last broker that remains must serve Kafka clients.
         if matches!(change, AdminOp::Remove | AdminOp::Decommission) {
             target = hosts
@@ -89,6 +90,7 @@ impl ClusterAdmin {
                 .find(|it| !it.serves_kafka())
                 .map_or(target, |it| it.id);
         }
+
         if let Some(corruptible) = corruptible {
             let views = hosts.iter().filter_map(SimHost::cluster);
             let members = views
@@ -103,12 +105,14 @@ impl ClusterAdmin {
                 target = corruptible;
             }
         }
+
         if change == AdminOp::Replace
             && let Some(host) = hosts.iter_mut().find(|host| host.id == target)
         {
             host.crash(CrashKind::PowerLoss);
             host.is_decommissioned = true;
         }
+
         let is_single = hosts.len() == 1;
         let may_serve = |host: &&SimHost| (is_single || host.id != target) && !host.is_paused;
         let serving: Vec<_> = hosts.iter().filter(may_serve).collect();
@@ -122,6 +126,7 @@ impl ClusterAdmin {
         let Some(group) = self.rng.pick(&groups).map(|view| view.group.clone()) else {
             return;
         };
+
         let outcome = OutcomeSlot::default();
         let slot = outcome.clone();
         let spawned = target_host.spawn(move |store| async move {
@@ -144,6 +149,7 @@ impl ClusterAdmin {
             };
             *slot.lock() = Some(store.change_cluster(command).await.is_ok());
         });
+
         if spawned {
             self.has_decommissioned |= change == AdminOp::Decommission;
             self.last_id = new_broker.unwrap_or(self.last_id);
@@ -192,6 +198,7 @@ impl ClusterAdmin {
             .map(|host| host.id)
             .collect();
         let is_removed = |host: &SimHost| removed.contains(&host.id);
+
         // A broker learns of its removal from a member. If all members that it knows have left since, nobody can tell
         // it, and the operator has to stop it.
         let is_member = |id| hosts.iter().any(|host| host.id == id && !is_removed(host));
@@ -205,6 +212,7 @@ impl ClusterAdmin {
             .iter()
             .filter(|it| is_removed(it) && (!it.is_up() || knows_no_member(it)));
         let ended: Vec<_> = ended.map(|host| host.id).collect();
+
         // The brokers' views of the cluster are built only when they are needed. Building them in every tick took a
         // fifth of the simulation's running time.
         if !ended.is_empty() {
@@ -214,6 +222,7 @@ impl ClusterAdmin {
         if self.is_pending() {
             return Ok(Some("responses to requested changes".to_owned()));
         }
+
         for host in hosts
             .iter_mut()
             .filter(|host| host.is_decommissioned && !is_removed(host))
@@ -221,6 +230,7 @@ impl ClusterAdmin {
             host.is_decommissioned = false;
             host.start()?;
         }
+
         if let Some(view) = hosts
             .iter()
             .filter(|_| self.has_decommissioned)
@@ -229,6 +239,7 @@ impl ClusterAdmin {
         {
             return Ok(Some(format!("broker {} to be decommissioned", broker.id)));
         }
+
         let remaining = hosts.iter().find(|host| is_removed(host));
         Ok(remaining.map(|host| {
             format!(

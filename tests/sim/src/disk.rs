@@ -114,6 +114,7 @@ impl SimDisk {
             log.purge(covered, Box::new(drop));
             driver.run_once();
         }
+
         let change_checkpoint = match self.bug {
             Some(InjectedBug::SkippedCompaction) => Some(with_skipped_compaction as fn(&[u8]) -> _),
             Some(InjectedBug::ForgottenAborts) => Some(without_aborted_offsets as _),
@@ -126,6 +127,7 @@ impl SimDisk {
             // If the disk is full, this start has no bug.
             let _ = log.save_checkpoint(covered, changed);
         }
+
         let latency = latency.clone();
         tokio::spawn(async move {
             loop {
@@ -267,6 +269,7 @@ impl DiskFile for SimFile {
             self.inner.sync()?;
             self.has_assign.store(false, Ordering::Relaxed);
         }
+
         if self.disk.bug == Some(InjectedBug::DeliveryBeforeSync)
             && parts.iter().any(|part| has_assign(part))
         {

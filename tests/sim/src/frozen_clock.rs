@@ -40,6 +40,7 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::
         };
         return 0;
     }
+
     // SAFETY: the system call needs a writable `timespec`, which the caller of this function guarantees.
     let outcome = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };
     c_int::try_from(outcome).unwrap_or(-1)

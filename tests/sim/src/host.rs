@@ -235,6 +235,7 @@ impl SimHost {
         if self.is_up() || self.is_decommissioned {
             return Ok(());
         }
+
         let sim = &self.sim;
         sim.trace.record("start", &[self.id]);
         let runtime = crate::paused_runtime()?;
@@ -254,6 +255,7 @@ impl SimHost {
             transport: sim.net.transport(self.id),
             authenticator: Authenticator::new(AuthConfig::DISABLED, clock.clone()),
         };
+
         let peer_handler = Arc::new(PeerRpcHandler::new(
             BrokerId(self.id),
             Arc::new(FaultInjector::new(false)),
@@ -279,6 +281,7 @@ impl SimHost {
         });
         self.is_paused = false;
         self.write_paths.push(WritePathCounts::default());
+
         let started_us = sim.trace.now_us();
         self.running = Some(BrokerProcess {
             runtime,
@@ -357,11 +360,13 @@ impl SimHost {
         if self.is_paused {
             return;
         }
+
         let now_us = self.sim.trace.now_us();
         let until = running.started + Duration::from_micros(now_us - running.started_us);
         running
             .runtime
             .block_on(async { tokio::time::sleep_until(until).await });
+
         let state = running.node.lock();
         if let (BrokerState::Serving(node), Some(counts)) = (&*state, self.write_paths.last_mut()) {
             *counts = node.store().write_paths();
@@ -450,11 +455,13 @@ impl SimHost {
         };
         self.restart_at_us = None;
         self.crashes += 1;
+
         let mut kind = if self.sim.fsync == Fsync::Always {
             kind
         } else {
             CrashKind::Kill
         };
+
         // These bugs show only if every replica loses the same write, which happens in one of several hundred runs.
         if matches!(
             self.sim.bug,
@@ -467,6 +474,7 @@ impl SimHost {
             self.disk.discard_unsynced_writes();
             kind = CrashKind::PowerLoss;
         }
+
         self.has_stale_hint |= kind == CrashKind::PowerLoss;
         self.sim
             .trace
@@ -486,6 +494,7 @@ impl SimHost {
             .for_each(SimObjectStorage::lose_volatile);
         self.sim.listeners.close(self.id);
         self.sim.net.leave(self.id);
+
         let BrokerProcess { runtime, node, .. } = running;
         drop(runtime);
         drop(node);
@@ -638,6 +647,7 @@ impl SimHost {
         let Some((path, bytes)) = rng.pick(&segments) else {
             return;
         };
+
         let position = usize::try_from(rng.below(*bytes)).unwrap_or(0);
         self.sim
             .trace

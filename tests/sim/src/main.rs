@@ -167,6 +167,7 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
         bugs.len() <= 1,
         "--seed runs one bug; use --seeds with --inject-bug all"
     );
+
     if args.logs {
         tracing_subscriber::fmt()
             .with_writer(std::io::stderr)
@@ -175,6 +176,7 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
             .with_ansi(false)
             .init();
     }
+
     let panics = record_panics();
     watchdog::start();
     entropy::seed(seed);
@@ -185,6 +187,7 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
         bug: bugs.first().copied(),
     };
     let verbose = args.trace;
+
     // The simulation runs in a new thread, because a thread draws the random keys of its hash maps only once. The
     // current thread may have drawn them while it parsed the command line, before the seed was set.
     let thread = std::thread::Builder::new()
@@ -193,6 +196,7 @@ fn run_one(seed: u64, args: &Args) -> anyhow::Result<ExitCode> {
     let Ok(report) = thread.join() else {
         return Ok(ExitCode::from(2));
     };
+
     let mut report = report?;
     report.violations.extend(panics.try_iter());
     runner::print(&report);
@@ -230,6 +234,7 @@ fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
         println!("{summary}");
         !summary.failed.is_empty()
     };
+
     if args.inject_bug.is_none() {
         let runs = if args.regressions {
             regressions()?
@@ -242,6 +247,7 @@ fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
             ExitCode::SUCCESS
         });
     }
+
     let mut missed = Vec::new();
     for bug in args.bugs() {
         println!("injected bug {bug}:");
@@ -249,6 +255,7 @@ fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
             missed.push(bug.to_string());
         }
     }
+
     ensure!(
         missed.is_empty(),
         "no seed found these injected bugs: {}",

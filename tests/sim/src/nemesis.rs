@@ -152,6 +152,7 @@ impl Nemesis {
                 FaultKind::ResetClients,
             ]);
         }
+
         if has_long_outages && brokers > 1 {
             enabled.push(FaultKind::LongOutage);
         }
@@ -165,6 +166,7 @@ impl Nemesis {
                 FaultKind::CrashOne
             });
         }
+
         let interval_us_max = rng.between(1_000_000, 6_000_000);
         let corruptible = rng.between(1, brokers);
         let faults = FaultCounts::default();
@@ -242,6 +244,7 @@ impl Nemesis {
         };
         sim.trace.log(format_args!("FAULT {kind:?}"));
         self.faults.total += 1;
+
         let until_us = now_us + self.rng.between(100_000, 8_000_000);
         let corruptible = self
             .enabled
@@ -325,6 +328,7 @@ impl Nemesis {
             .into_iter()
             .partition(|(at_us, _)| *at_us <= now_us);
         self.recoveries = active;
+
         for (_, recovery) in expired {
             let (id, recovery) = match recovery {
                 FaultRecovery::Host(id, recovery) => (id, recovery),
@@ -340,6 +344,7 @@ impl Nemesis {
             let Some(host) = hosts.iter_mut().find(|host| host.id == id) else {
                 continue;
             };
+
             match recovery {
                 HostRecovery::Start => host.start()?,
                 HostRecovery::Resume if host.is_paused => host.resume(),
@@ -397,6 +402,7 @@ impl Nemesis {
         } else {
             rest
         };
+
         for one in minority {
             for other in rest {
                 if outbound {
@@ -434,6 +440,7 @@ impl Nemesis {
             lost_one_in: rng.below(10),
             duplicated_one_in: rng.below(10),
         };
+
         for from in hosts {
             for to in hosts {
                 net.set_link(from.id, to.id, link.clone());
@@ -455,6 +462,7 @@ impl Nemesis {
             let Some(host) = self.random_host(hosts, is_eligible) else {
                 return;
             };
+
             let crash_kind = if self.rng.one_in(3) {
                 CrashKind::Kill
             } else {
@@ -462,6 +470,7 @@ impl Nemesis {
             };
             host.crash(crash_kind);
             self.faults.crashes += 1;
+
             // The crashed broker often restarts so soon that no other leader has been elected yet. This tests that the
             // loss of the crashed broker's unsynced data does no harm even in that case.
             let later_us = if self.rng.one_in(3) {
@@ -525,11 +534,13 @@ impl Nemesis {
         let Some(host) = hosts.iter_mut().find(|host| host.id == self.corruptible) else {
             return;
         };
+
         // Do not corrupt the disk of a host that has just lost power (`has_stale_hint`). Its commit hint may be stale,
         // and the broker needs the hint to notice that its log has lost its last entries.
         if host.is_decommissioned || host.has_stale_hint {
             return;
         }
+
         host.crash(CrashKind::Kill);
         host.corrupt_disk(&mut self.rng);
         self.faults.corruptions += 1;

@@ -87,6 +87,7 @@ impl ObjectStorage for SimObjectStorage {
         if !state.objects.contains_key(key) && state.check().is_err() {
             bytes[0] ^= 1;
         }
+
         self.trace
             .record("upload", &[u64::from(crc32c::crc32c(&bytes))]);
         self.trace.log(format_args!("upload of {key}"));

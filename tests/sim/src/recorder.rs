@@ -128,6 +128,7 @@ impl HistoryRecorder {
             }
             _ => self.trace.record(&format!("{event:?}"), &[]),
         }
+
         let mut inner = self.inner.lock();
         let violations = inner.streams.violations().len();
         inner.streams.observe(self.trace.now_us(), event);

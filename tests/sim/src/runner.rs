@@ -56,6 +56,7 @@ impl fmt::Display for BatchSummary {
             self.seeds as f64 / minutes.max(0.001),
             self.failed.len()
         )?;
+
         let counts: Vec<_> = self
             .counts
             .iter()
@@ -99,6 +100,7 @@ pub fn run(batch: &SeedBatch) -> BatchSummary {
                     let Some(spec) = batch.runs.get(i).copied() else {
                         return;
                     };
+
                     let has_failed = run_seed(batch, spec, &summary);
                     if has_failed && spec.bug.is_some() {
                         stop.store(true, Ordering::Relaxed);
@@ -126,6 +128,7 @@ fn run_args(RunSpec { seed, mode, bug }: RunSpec) -> Vec<String> {
         all_features,
         scenario,
     } = mode;
+
     let mut args = vec!["--seed".to_owned(), seed.to_string()];
     args.extend(
         bug.into_iter()
@@ -165,6 +168,7 @@ fn run_seed(batch: &SeedBatch, spec: RunSpec, summary: &Mutex<BatchSummary>) -> 
     if done.is_some() {
         errors.clear();
     }
+
     let has_failed = match spec.bug {
         None => !violations.is_empty() || done.is_none(),
         Some(bug) => violations
@@ -173,6 +177,7 @@ fn run_seed(batch: &SeedBatch, spec: RunSpec, summary: &Mutex<BatchSummary>) -> 
     };
     let mut summary = summary.lock();
     summary.seeds += 1;
+
     for (name, value) in done
         .into_iter()
         .flat_map(|done| done.split(' '))
@@ -191,6 +196,7 @@ fn run_seed(batch: &SeedBatch, spec: RunSpec, summary: &Mutex<BatchSummary>) -> 
             _ => summary.counts.push((name.to_owned(), value)),
         }
     }
+
     if has_failed {
         summary.failed.push(spec.seed);
         println!("seed {}:", spec.seed);

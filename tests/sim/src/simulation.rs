@@ -232,11 +232,13 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
     let net = SimNetwork::new(seed, trace.clone(), bug);
     let features = Features::select(seed, mode, bug);
     trace.log(format_args!("{features:?}"));
+
     let retention_us = if features.has_short_retention() {
         SHORT_RETENTION_US
     } else {
         RETENTION_US
     };
+
     // Small segments let retention delete records after about a second, and give a base several files.
     let segment_bytes = if features.queues || features.has_own_streams() {
         8 << 10
@@ -265,6 +267,7 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         broker_without_kafka: (features.transactions && !mode.single_replica && seed % 3 == 0)
             .then_some(1),
     };
+
     let mut rng = SimRng::for_component(seed, "world");
     let cluster_size = match features.moves {
         true => rng.between(3, 7),
@@ -284,6 +287,7 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
         .collect();
     let mut nemesis = Nemesis::new(seed, brokers, bug, features.has_own_streams());
     nemesis.apply(features);
+
     let mut simulation = Simulation {
         recorder: HistoryRecorder::new(trace, retention_us),
         nemesis,
@@ -308,6 +312,7 @@ impl Simulation {
                 self.sim.net.set_link(from, to, Link::default());
             }
         }
+
         for host in &mut self.hosts {
             host.start()?;
         }
@@ -317,11 +322,13 @@ impl Simulation {
             }
             self.tick()?;
         }
+
         if !self.set_up()? {
             return Ok(self.report(vec![
                 "the queues and streams were not created in time".to_owned(),
             ]));
         }
+
         self.start_clients();
         if let Some(scenario) = scenario {
             if let Err(error) = scenario.run(self) {
@@ -330,11 +337,13 @@ impl Simulation {
         } else {
             self.inject_random_faults()?;
         }
+
         self.sim.trace.log(format_args!("HEAL"));
         self.nemesis.heal(&mut self.hosts, &self.sim)?;
         self.recorder.observe(&Event::Healed {
             at_us: self.now_us(),
         });
+
         let healed_us = self.now_us();
         let mut pending_cleanup = None;
         while self.now_us() < healed_us + POST_HEAL_US
@@ -344,12 +353,14 @@ impl Simulation {
             pending_cleanup = self.nemesis.admin.clean_up(&mut self.hosts)?;
             self.tick()?;
         }
+
         self.phase.send_replace(RunPhase::Drain);
         let mut extra = Vec::new();
         if self.sim.features.queues {
             extra.extend(self.drain_queues()?);
             self.phase.send_replace(RunPhase::Audit);
         }
+
         if let Some(pending) = self.audit(healed_us)? {
             extra.push(format!(
                 "the cluster did not converge; the simulation still waits for: {}",
@@ -424,6 +435,7 @@ impl Simulation {
                 host.step()?;
             }
         }
+
         self.restored_hosts.iter_mut().try_for_each(SimHost::step)?;
         let until = self.clients_started + Duration::from_micros(now_us);
         self.clients
@@ -432,6 +444,7 @@ impl Simulation {
             self.report_leaders();
             self.observe_reassignments()?;
         }
+
         if self.sim.bug == Some(InjectedBug::RestoredBackup)
             && now_us.is_multiple_of(BACKUP_INTERVAL_US)
         {
@@ -493,6 +506,7 @@ impl Simulation {
                         host.clock.jump(CLOCK_JUMP_US);
                     }
                 }
+
                 let term = Term(group.term);
                 let broker = BrokerId(host.id);
                 self.recorder.observe(&Event::LeaderObserved {
@@ -564,6 +578,7 @@ impl Simulation {
             self.clients
                 .spawn(client::mqtt::run(ctx("mqtt".to_owned())));
         }
+
         for number in 0..producers {
             self.progress.producing.fetch_add(1, Ordering::Relaxed);
             let producer = ProducerSpec {
@@ -573,6 +588,7 @@ impl Simulation {
             self.clients
                 .spawn(client::produce(producer, ctx(format!("producer {number}"))));
         }
+
         let subscriptions = [None, Some(vec![1]), Some(vec![0, 2]), None];
         for (number, topics) in (0..consumers).zip(subscriptions) {
             let consumer = ConsumerSpec {
@@ -583,6 +599,7 @@ impl Simulation {
             self.clients
                 .spawn(client::consume(consumer, ctx(format!("consumer {number}"))));
         }
+
         for number in 0..readers {
             self.clients
                 .spawn(client::read(ctx(format!("reader {number}"))));
@@ -598,12 +615,14 @@ impl Simulation {
         if omitted > 0 {
             texts.push(format!("and {omitted} more"));
         }
+
         texts.extend(extra);
         for host in &self.hosts {
             if let Some(reason) = host.start_error.as_ref().filter(|_| !texts.is_empty()) {
                 texts.push(format!("broker {} once failed to start: {reason}", host.id));
             }
         }
+
         if !texts.is_empty() {
             texts.extend(self.recorder.request_log());
         }
@@ -671,6 +690,7 @@ impl Simulation {
             ("log_inline", write_paths.log_inline),
             ("log_queued", write_paths.log_queued),
         ];
+
         RunReport {
             violations: texts,
             digest: self.sim.trace.digest(),
@@ -718,6 +738,7 @@ impl Simulation {
                 self.client_context(&format!("{name} of {}", queue.name))
             };
             self.clients.spawn(client::send(queue, ctx("sender")));
+
             for (number, is_dead_letter) in [false, false, false, true].into_iter().enumerate() {
                 let ctx = ctx(&format!("worker {number}"));
                 self.clients.spawn(client::work(
@@ -747,6 +768,7 @@ impl Simulation {
             before.clone_from(&views);
             (0..POLL_US / TICK_US).try_for_each(|_| self.tick())?;
         }
+
         let counts: Vec<_> = views
             .iter()
             .flatten()
@@ -782,6 +804,7 @@ impl Simulation {
             self.tick()?;
             return Ok(None);
         };
+
         for _ in 0..REQUEST_US_MAX / TICK_US {
             self.tick()?;
             match receiver.try_recv() {

@@ -19,6 +19,7 @@ fn frozen_clocks_do_not_advance() {
     std::thread::sleep(Duration::from_millis(2));
     assert_eq!(instant.elapsed(), Duration::ZERO);
     assert_eq!(SystemTime::now(), time);
+
     let since = time.duration_since(UNIX_EPOCH).expect("after 1970");
     assert_eq!(since, Duration::from_secs(frozen_clock::START_S.into()));
     // The simulation still needs time to pass inside a paused tokio runtime. The runtime's own clock must start at the

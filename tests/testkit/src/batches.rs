@@ -29,6 +29,7 @@ pub fn batch(index: u64, term: u64, base: u64, records: &[(String, Vec<u8>, Vec<
             ..Record::new(topic, key, payload)
         });
     }
+
     let body = builder.finish();
     let header = BatchHeader {
         index: RaftIndex(index),

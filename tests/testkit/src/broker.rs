@@ -106,6 +106,7 @@ pub fn broker_command(data_dir: &Path, flags: &[&str]) -> Command {
     if !flags.contains(&"--listen") {
         command.args(["--listen", "127.0.0.1:0"]);
     }
+
     // Its own metrics would keep a broker from being idle. A flag overrides the variable.
     command.env("AKLIGHT_SELF_SCRAPE_INTERVAL", "0");
     command

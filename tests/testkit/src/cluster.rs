@@ -361,6 +361,7 @@ pub fn read_records(client: &mut LineClient, from: u64) -> Vec<(u32, u64, String
         let has_leader = |line: &String| line.split('|').nth(2).is_some_and(|id| id != "-");
         partitions.all(has_leader).then_some(cluster)
     });
+
     let mut records = Vec::new();
     for line in cluster
         .iter()
@@ -384,6 +385,7 @@ pub fn read_records(client: &mut LineClient, from: u64) -> Vec<(u32, u64, String
             records.push((partition, offset, format!("{topic}|{key}|{payload}")));
             next += 1;
         }
+
         assert!(
             next >= end,
             "partition {partition} ends at {end}, but was read only up to {next}"

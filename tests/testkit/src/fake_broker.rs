@@ -364,12 +364,14 @@ impl FakeBroker {
             );
             assert!(is_expected, "{line}");
         }
+
         assert!(
             state.partitions[0]
                 .iter()
                 .all(|record| !record.sample.is_null()),
             "not JSON"
         );
+
         state.partitions[0]
             .iter()
             .filter(|record| is_wanted(record))

@@ -49,6 +49,7 @@ pub fn try_http_within(
         socket,
         "{head}{host}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}"
     )?;
+
     let mut response = String::new();
     socket.read_to_string(&mut response)?;
     let status = response

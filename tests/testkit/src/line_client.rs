@@ -130,11 +130,13 @@ impl LineClient {
                     payload,
                 });
             }
+
             let resume: u64 = end
                 .rsplit(':')
                 .next()
                 .and_then(|it| it.parse().ok())
                 .expect(end);
+
             // A response without records is not the end if the broker has skipped records of other topics.
             if messages.is_empty() && resume <= next {
                 return records;

@@ -120,6 +120,7 @@ impl MonitoringAgent {
                 AgentOutput::Scraped(Scraper::start(address))
             }
         };
+
         let log = File::create(dir.path().join("agent.log"))?;
         let child = spawn(command, log).with_context(|| format!("starting {}", self.name()))?;
         Ok(RunningAgent {
@@ -175,6 +176,7 @@ impl RunningAgent<'_> {
             "it ended with {status:?}; its log:\n{}",
             log()
         );
+
         let has_output = match &self.output {
             AgentOutput::Broker(broker) => {
                 let mut is_empty = true;

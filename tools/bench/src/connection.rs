@@ -104,6 +104,7 @@ impl Connection {
                 Err(error) => return Err(error).context("writing to the peer"),
             }
         }
+
         if wrote {
             self.reset_out();
         }
@@ -135,6 +136,7 @@ impl Connection {
             }
             Err(error) => return Err(error).context("reading from the peer"),
         };
+
         let unparsed = self.read_at - self.partial_len..self.read_at + received;
         let consumed = parse(&self.input[unparsed.clone()], &mut self.out)?;
         let partial = unparsed.start + consumed..unparsed.end;

@@ -66,6 +66,7 @@ impl SseParser {
             self.chunked.drain(..head.len());
             self.has_head = true;
         }
+
         while let Some(end) = memmem::find(&self.chunked, b"\r\n") {
             let length = usize::from_str_radix(str::from_utf8(&self.chunked[..end])?, 16)?;
             ensure!(length > 0, "the stream has ended");
@@ -75,6 +76,7 @@ impl SseParser {
             self.text.extend_from_slice(&chunk[..length]);
             self.chunked.drain(..end + length + 4);
         }
+
         let mut consumed = 0;
         while let Some(length) = memmem::find(&self.text[consumed..], b"\n\n") {
             let event = &self.text[consumed..][..length];
@@ -121,6 +123,7 @@ mod tests {
                 .iter()
                 .map(|chunk| format!("{:x}\r\n{chunk}\r\n", chunk.len())),
         );
+
         let mut events = SseParser::default();
         let mut found = Vec::new();
         for chunk in input.as_bytes().chunks(step) {

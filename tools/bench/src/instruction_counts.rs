@@ -121,6 +121,7 @@ pub fn measure(
         records,
         dir: &dir.canonicalize()?,
     };
+
     let mut costs = Vec::new();
     for workload in &WORKLOADS {
         let server = runner.cost_per_record(workload, MeasuredSide::Server)?;
@@ -183,6 +184,7 @@ impl CountRunner<'_> {
         client
             .args(["load", "--broker", &servers.address(0).to_string()])
             .args(workload.flags);
+
         let (sends, reads) = if workload.is_reading {
             (1, times)
         } else {
@@ -193,6 +195,7 @@ impl CountRunner<'_> {
         if side == MeasuredSide::Client {
             client = tool.wrap(&client, &log)?;
         }
+
         let status = client
             .stdout(Stdio::null())
             .status()

@@ -250,6 +250,7 @@ fn run_tail(args: &TailArgs) -> Result<()> {
         seconds >= 10,
         "the run must last at least ten seconds: --minutes 0.2"
     );
+
     let config = TailConfig {
         seconds,
         rate: args.rate,
@@ -263,6 +264,7 @@ fn run_tail(args: &TailArgs) -> Result<()> {
         payload_bytes: WorkloadSizes::QUICK.payload_bytes,
         window: WorkloadSizes::QUICK.window,
     };
+
     let sync = sync_latency::measure()?;
     let tail = tail_latency::run(&program, config)?;
     report::write_tail(&args.out, &tail, sync)?;
@@ -304,6 +306,7 @@ fn run_load(args: &LoadArgs) -> Result<()> {
             sent.client_cpu_seconds * 1e6 / records,
         );
     }
+
     for _ in 0..args.read {
         reader(Box::new(AklightFetcher::new(b"metrics/#".to_vec())))?.read_until(args.records)?;
     }
@@ -350,6 +353,7 @@ fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> Res
             keys.join(", ")
         );
     }
+
     let sync = sync_latency::measure()?;
     let mut outcomes = Vec::new();
     let is_selected = |row: &&ReportRow| match args.only.as_slice() {
@@ -371,6 +375,7 @@ fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> Res
         // The report is written after every row, so that an interrupted run keeps its results.
         report::write(&args.out, &systems, sizes, sync, &outcomes, &[])?;
     }
+
     if args.instructions {
         let dir = args.out.join("counts");
         let costs = measure_costs(Some(&program), COUNTED_RECORDS, &dir)?;

@@ -44,6 +44,7 @@ impl OrderChecker {
             "record {number} came with topic {}",
             topic.escape_ascii()
         );
+
         let partition = usize::try_from(position.partition)?;
         ensure!(
             partition < PARTITIONS_MAX,
@@ -52,6 +53,7 @@ impl OrderChecker {
         if self.last.len() <= partition {
             self.last.resize(partition + 1, None);
         }
+
         if let Some((offset, previous_number)) = self.last[partition] {
             let is_next = position.offset == offset + 1 && number > previous_number;
             ensure!(

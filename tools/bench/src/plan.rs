@@ -48,6 +48,7 @@ impl fmt::Display for RoundResult {
             let digits = if *value < 100.0 { 2 } else { 0 };
             write!(f, " {name} {value:.digits$} {},", unit.symbol())?;
         }
+
         match &self.error {
             Some(error) => write!(f, " failed: {error}"),
             None => Ok(()),

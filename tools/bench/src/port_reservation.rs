@@ -33,6 +33,7 @@ impl ReservedPort {
         )?;
         bind(fd.as_raw_fd(), &SockaddrIn::new(127, 0, 0, 1, 0)).context("reserving a port")?;
         setsockopt(&fd, ReuseAddr, &true)?;
+
         let address: SockaddrIn = getsockname(fd.as_raw_fd())?;
         Ok(Self {
             address: SocketAddr::V4(address.into()),

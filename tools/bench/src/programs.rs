@@ -28,6 +28,7 @@ pub fn version(program: &Path) -> Option<String> {
                 .into_owned(),
         );
     }
+
     // Mosquitto and collectd print their version only in their help. Mosquitto prints it first and exits with an error;
     // collectd prints it near the end.
     let version_in_help = program.ends_with("mosquitto") || program.ends_with("collectd");
@@ -55,6 +56,7 @@ pub fn aklight(path: Option<&Path>) -> Result<PathBuf> {
             .canonicalize()
             .with_context(|| format!("looking for {}", path.display()));
     }
+
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let target = var_os("CARGO_TARGET_DIR")
         .map_or_else(|| workspace.join("target"), |target| workspace.join(target));
@@ -67,6 +69,7 @@ pub fn aklight(path: Option<&Path>) -> Result<PathBuf> {
             .context("starting cargo to build aklight (or give a program: --aklight PATH)")?;
         ensure!(built.success(), "aklight does not build");
     }
+
     program
         .canonicalize()
         .with_context(|| format!("looking for {}", program.display()))

@@ -93,6 +93,7 @@ impl QueueConsumer {
             received,
         } = self;
         conn.flush()?;
+
         while !codec.is_idle() {
             conn.wait()
                 .with_context(|| format!("received {received} messages"))?;

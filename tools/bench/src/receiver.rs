@@ -77,6 +77,7 @@ impl RecordReceiver {
                 },
             )
         })?;
+
         let result = unknown_payload.map_or(Ok(()), Err);
         result
             .map_err(anyhow::Error::msg)

@@ -72,6 +72,7 @@ impl RecordGenerator {
             payload_bytes >= NUMBER_BYTES,
             "a payload contains its record's number: use at least {NUMBER_BYTES} bytes"
         );
+
         let names = PackedStrings::new((0..topics).map(|topic| {
             format!(
                 "metrics/docker/web{}/{}",
@@ -194,6 +195,7 @@ fn put_number(n: u64, out: &mut Vec<u8>) {
 /// Generates text that looks like metrics, without bytes that any of the protocols would have to escape.
 fn generate_text(bytes: usize) -> Vec<u8> {
     const NAMES: [&str; 6] = ["usage", "limit", "throttled", "rss_bytes", "rx", "tx"];
+
     let mut out = Vec::with_capacity(bytes + 32);
     // The generator is xorshift64. Its seed is fixed, so that every run has the same text. The seed must not
     // be 0.

@@ -67,6 +67,7 @@ pub fn write(
         },
         version: version(driver.program()),
     });
+
     let agents = measured.agents.iter().map(|agent| SystemInfo {
         name: agent.name(),
         description: "measures the host",
@@ -74,6 +75,7 @@ pub fn write(
     });
     let systems: Vec<_> = drivers.chain(agents).collect();
     let results = ResultSet::new(outcomes);
+
     let mut charts = Vec::new();
     for row in rows::all().filter(|row| results.has_row(row.key)) {
         let is_line = row.key.starts_with("scale-");
@@ -87,11 +89,13 @@ pub fn write(
         save(&dir.join(&name), svg.as_bytes())?;
         charts.push((row.title, name));
     }
+
     let mut text = table::write(&host, &systems, sizes, &results, &charts);
     if !costs.is_empty() {
         text += "\n## Instructions and allocations of AKLight\n\n";
         text += &costs::table(costs);
     }
+
     save(&dir.join("report.md"), text.as_bytes())?;
     let raw = RawResults {
         host: &host,

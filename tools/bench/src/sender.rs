@@ -54,6 +54,7 @@ impl RecordSender {
             conn.flush()?;
             conn.receive(|bytes, out| publisher.parse(bytes, out, &mut 0))?;
         }
+
         Ok(Self {
             conn,
             publisher,
@@ -170,6 +171,7 @@ impl RecordSender {
         if !self.filling {
             return;
         }
+
         for _ in 0..capacity.min(remaining) {
             if self.is_buffer_full() {
                 return;
@@ -200,6 +202,7 @@ pub fn send_pipelined(
     for (index, sender) in (0..).zip(senders.iter_mut()) {
         sender.set_remaining(records / count + u64::from(index < records % count));
     }
+
     let begin_ns = now_ns();
     let cpu_before = own_cpu_seconds();
     let mut timed_out = false;
@@ -210,12 +213,14 @@ pub fn send_pipelined(
                 .iter_mut()
                 .for_each(|sender| sender.set_remaining(0));
         }
+
         let mut progress = false;
         let mut done = true;
         for sender in senders.iter_mut() {
             progress |= sender.pump(window)?;
             done &= sender.acknowledged == sender.target;
         }
+
         if done {
             break;
         }
@@ -224,6 +229,7 @@ pub fn send_pipelined(
             wait(&mut fds)?;
         }
     }
+
     let seconds = seconds_since(begin_ns);
     let records = senders
         .iter()
@@ -259,6 +265,7 @@ pub fn send_sequentially(
         sender.send_one()?;
         latencies.saturating_record(now_ns() - sent_ns);
     }
+
     let sent = SendStats {
         records: latencies.len(),
         seconds: seconds_since(begin_ns),

@@ -89,6 +89,7 @@ impl<'a> ServerGroup<'a> {
             sidecars: Vec::new(),
             _ports: ports,
         };
+
         let begin_ns = now_ns();
         for number in 0..count {
             if let Some(command) = driver.sidecar(servers.members[number]) {
@@ -99,6 +100,7 @@ impl<'a> ServerGroup<'a> {
             }
             servers.spawn(number)?;
         }
+
         for number in 0..count {
             servers.await_ready(number)?;
         }
@@ -218,6 +220,7 @@ impl<'a> ServerGroup<'a> {
         let mut command = self.driver.command(&self.program, &config)?;
         let log = File::create(self.log_path(number))?;
         command.current_dir(&dir);
+
         let child =
             spawn(command, log).with_context(|| format!("starting {}", self.program.display()))?;
         self.children[number] = Some(child);

@@ -42,6 +42,7 @@ pub fn measure() -> Result<SyncLatency> {
         "the temporary directory is in memory, where a sync costs nothing: set TMPDIR to a directory on \
          a disk"
     );
+
     let mut latencies = new_histogram();
     for _ in 0..APPENDS {
         file.write_all(&APPEND)?;
@@ -49,6 +50,7 @@ pub fn measure() -> Result<SyncLatency> {
         file.sync_data()?;
         latencies.saturating_record(now_ns() - begin_ns);
     }
+
     let quantile_us = |quantile| to_f64(latencies.value_at_quantile(quantile)) / 1e3;
     Ok(SyncLatency {
         p50_us: quantile_us(0.5),

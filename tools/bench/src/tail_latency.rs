@@ -121,12 +121,14 @@ pub fn run(program: &Path, config: TailConfig) -> Result<TailResults> {
         .unwrap_or_else(|| (max_rate.unwrap_or_default() / 2.0) as u64)
         .max(1);
     eprintln!("{} s at {rate} records/s", config.seconds);
+
     let record_bytes = config.payload_bytes as u64 + RECORD_BYTES_MAX;
     let pause_bytes = rate * record_bytes * pause_seconds / PARTITIONS;
     let retention_bytes = config
         .retention_bytes
         .unwrap_or(pause_bytes + pause_bytes / 2)
         .max(1);
+
     // The broker must not disconnect the subscriber that pauses.
     let slow_client_seconds = pause_seconds + PAUSE_SECONDS_MAX;
     let flags = vec![
@@ -252,12 +254,14 @@ impl<'a> TailRun<'a> {
             } else {
                 received |= self.receive_late_deliveries(now)?;
             }
+
             self.sampler.sample(now, servers);
             if received {
                 progress_ns = now;
             } else {
                 self.wait_for_io(now)?;
             }
+
             ensure!(
                 now < progress_ns || seconds_since(progress_ns) < STALL_TIMEOUT_SECONDS,
                 "{} of {} records were received, and then none",
@@ -313,6 +317,7 @@ impl<'a> TailRun<'a> {
             rate,
             ..
         } = self;
+
         let mut received_ns = None;
         let mut error = None;
         let received = steady.receive(&mut |number, record| {
@@ -341,11 +346,13 @@ impl<'a> TailRun<'a> {
                 .take()
                 .or(checkers[1].check(*driver, load, number, record).err());
         })?;
+
         // The subscriber that paused has caught up when it has as many records as the one that never pauses.
         let is_caught_up = self.pausing.records >= self.steady.records;
         if now >= self.pause_ns.1 && self.caught_up_ns.is_none() && is_caught_up {
             self.caught_up_ns = Some(now - self.pause_ns.1);
         }
+
         error
             .map_or(Ok(received), Err)
             .context("the subscriber that had paused")
@@ -457,6 +464,7 @@ impl StatsSampler {
             self.disk_bytes = disk_bytes(&dir);
             self.segments.scan(&dir);
         }
+
         let us = |latencies: &Histogram<u64>| {
             (
                 to_f64(latencies.value_at_quantile(0.99)) / 1e3,

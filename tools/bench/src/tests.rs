@@ -93,6 +93,7 @@ fn run_once(key: &str) -> Vec<RoundResult> {
     })
     .expect("it runs");
     assert!(!outcomes.is_empty(), "{key} does not measure AKLight");
+
     for outcome in &outcomes {
         assert_eq!(outcome.error, None, "{key}, {}", outcome.system);
     }
@@ -120,6 +121,7 @@ fn sent_records_are_acknowledged_and_read_back() {
         let sent =
             send_pipelined(&mut [sender], RECORDS, 256, f64::INFINITY).expect("acknowledged");
         assert_eq!(sent.records, RECORDS);
+
         let codec = driver
             .read_codec(&load, ReadSelection::All)
             .expect("a codec");
@@ -161,6 +163,7 @@ fn no_acknowledged_record_is_lost_after_sigkill() {
                 outcome.system,
                 value_of("lost")
             );
+
             // The server is killed three times, and at least 750 more records (a quarter of 3,000) are acknowledged
             // before each kill.
             assert!(

@@ -150,6 +150,7 @@ fn first_number(text: &str) -> Option<u64> {
 /// Returns the disk usage of the files in a directory, as `du` counts it, including preallocated space.
 pub fn disk_bytes(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt as _;
+
     let Ok(entries) = fs::read_dir(dir) else {
         return 0;
     };

@@ -45,6 +45,7 @@ impl ValgrindTool {
                 ]);
             }
         }
+
         wrapped.arg(format!("--log-file={}", log.display()));
         wrapped.arg(command.get_program()).args(command.get_args());
         for (name, value) in command.get_envs() {

@@ -44,6 +44,7 @@ pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<TestBroker>> {
         .zip(&peer_addresses)
         .map(|(id, peer)| format!("{id}@{peer}"))
         .collect();
+
     let mut brokers = Vec::new();
     for (id, peer) in (1_u64..).zip(&peer_addresses) {
         let broker_dir = dir.join(format!("broker{id}"));
@@ -63,11 +64,13 @@ pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<TestBroker>> {
             format!("--listen-http={http}"),
             format!("--segment-size={SEGMENT_BYTES}"),
         ];
+
         if count > 1 {
             args.push(format!("--listen-peer={peer}"));
             args.push(format!("--peers={}", peers.join(",")));
             args.push("--allow-faults".to_owned());
         }
+
         let process = ChildProcess::new(dir, format!("broker{id}"), None, args);
         brokers.push(TestBroker {
             id: BrokerId(id),

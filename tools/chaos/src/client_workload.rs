@@ -39,6 +39,7 @@ pub async fn run(context: ChaosContext, number: u32, records_per_second: f64) {
         &format!("chaos-{}-{number}", context.run_id),
     );
     config.request_timeout = REPLY_TIMEOUT;
+
     let producer = Producer::open(config, 1, Arc::clone(&context.clock));
     let mut in_flight = JoinSet::new();
     let mut stage_watch = context.clone();

@@ -118,6 +118,7 @@ impl ConsumerTask {
         let address = self.context.addresses[self.broker].clone();
         let mut conn = LineConnection::open(&address, timeout, &self.context.clock).await?;
         self.register(&mut conn).await?;
+
         let pattern = self
             .context
             .recorder
@@ -126,6 +127,7 @@ impl ConsumerTask {
         conn.enqueue(&Command::Subscribe {
             pattern: pattern.as_str(),
         });
+
         let mut session = ConsumerSession::default();
         let mut tick = interval(TICK);
         let mut next_ack_ms = 0;
@@ -192,6 +194,7 @@ impl ConsumerTask {
             });
             return Ok(());
         }
+
         match reply {
             Reply::Ok if !session.subscribed => session.subscribed = true,
             Reply::Pong(TOKEN) => {
@@ -234,6 +237,7 @@ impl ConsumerTask {
             });
             acks_in_flight.push((partition, offset));
         }
+
         conn.enqueue(&Command::Ping { token: TOKEN });
         conn.start_reply_timer();
         session.acks_in_flight = Some(acks_in_flight);

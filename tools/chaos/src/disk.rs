@@ -37,6 +37,7 @@ impl SmallDisk {
         unshare(CloneFlags::CLONE_NEWNS).map_err(failed(
             "a mount namespace cannot be created (only root may do this)",
         ))?;
+
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)
             .map_err(failed("mounts cannot be made private"))?;

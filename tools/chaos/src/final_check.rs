@@ -61,6 +61,7 @@ pub async fn wait_for_convergence(
         for (topics, progress) in consumers {
             wait_for_catch_up(*topics, progress.clone(), &probes).await;
         }
+
         "all brokers to report the same end offsets".clone_into(&mut waiting_for);
         while !end_offsets_agree(context).await {
             sleep(POLL_INTERVAL).await;
@@ -69,6 +70,7 @@ pub async fn wait_for_convergence(
             at_us: context.clock.monotonic_us(),
         });
     };
+
     let converged = timeout(Duration::from_secs(CONVERGENCE_TIMEOUT_S), steps).await;
     if converged.is_err() {
         let text =
@@ -110,6 +112,7 @@ async fn write_probes_at(
     let mode = ProducerMode::PerRecord;
     conn.call(&Command::RegisterProducer { id: &id, mode }, parse_ok)
         .await?;
+
     for topic in [0_u16, 1] {
         // `key: 0` means that the record has no key. Its sequence number then selects the partition, so this loop
         // reaches every one.
@@ -227,6 +230,7 @@ async fn read_replica(
             );
             fetched.sort_by_key(|observed| observed.offset);
         }
+
         *records += fetched.len() as u64;
         context.recorder.observe(&Event::ReplicaStart {
             broker,

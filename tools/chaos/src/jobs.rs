@@ -72,6 +72,7 @@ pub async fn run(
         .wait_until_serving(&addresses, STARTUP_TIMEOUT)
         .await
         .map_err(|it| anyhow!(it))?;
+
     let run = JobsTest {
         chaos,
         dir,
@@ -86,6 +87,7 @@ pub async fn run(
         results: Cell::default(),
         longest_ms: Cell::default(),
     };
+
     processes.extend(services(dir, program, &list));
     let mut problems = Vec::new();
     let exit = run.test(&mut processes, rng).await.unwrap_or_else(|error| {
@@ -93,6 +95,7 @@ pub async fn run(
         EXIT_SUCCESS
     });
     problems.extend(processes.iter().flat_map(ChildProcess::panics));
+
     let timeline = &chaos.timeline;
     let longest_s = run.longest_ms.get() as f64 / 1000.0;
     timeline.line(&format!("\nkills        {}", run.kills.get()));
@@ -146,6 +149,7 @@ impl JobsTest<'_> {
             "{} sales are stored; the clients begin",
             payloads.len()
         ));
+
         let clients = CLIENTS.map(|name| self.client(name, SmallRng::from_rng(&mut rng)));
         let killer = async {
             let exit = tokio::select! {
@@ -184,6 +188,7 @@ impl JobsTest<'_> {
                 .iter_mut()
                 .try_for_each(ChildProcess::check)
                 .map_err(|reason| anyhow!(reason))?;
+
             let count = rng.random_range(1..=2);
             for victim in index::sample(rng, processes.len(), count) {
                 self.chaos
@@ -223,6 +228,7 @@ impl JobsTest<'_> {
                     .await?;
                 published.extend(query.expected);
             }
+
             self.results.update(|results| results + 1);
             self.longest_ms
                 .update(|ms| ms.max(self.chaos.clock.monotonic_ms() - start_ms));
@@ -260,6 +266,7 @@ impl JobsTest<'_> {
         let mut process = ChildProcess::new(self.dir, name.to_owned(), None, full_args);
         fs::write(&process.log_path, "")?;
         process.start()?;
+
         let ended = async {
             loop {
                 match process.try_exit_status() {

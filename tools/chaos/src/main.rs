@@ -180,6 +180,7 @@ fn run(args: &ChaosArgs) -> anyhow::Result<ExitCode> {
         timeline: Timeline::new(clock.clone()),
         clock,
     };
+
     match &args.against {
         Some(BrokerAddresses(addresses)) => {
             chaos
@@ -202,6 +203,7 @@ fn run_local_cluster(chaos: &ChaosRun, args: &ChaosArgs) -> anyhow::Result<ExitC
             dir.display()
         );
     }
+
     let jobs_program = args.jobs.then(|| args.program.find()).transpose()?;
     file_mode::set_private_umask();
     fs::create_dir_all(&dir).with_context(|| format!("{} cannot be created", dir.display()))?;
@@ -212,6 +214,7 @@ fn run_local_cluster(chaos: &ChaosRun, args: &ChaosArgs) -> anyhow::Result<ExitC
         "{count} brokers, seed {seed}, data in {}",
         dir.display()
     ));
+
     let rng = SmallRng::seed_from_u64(seed);
     let brokers = brokers::prepare(&dir, count)?;
     let (exit, is_clean) = match jobs_program {
@@ -308,6 +311,7 @@ impl ChaosRun {
                 .event(&format!("the cluster did not start: {reason}"));
             return Ok((ExitCode::FAILURE, false));
         }
+
         self.timeline
             .event("the cluster is ready; starting the load");
         let addresses = nemesis
@@ -318,6 +322,7 @@ impl ChaosRun {
         let http = ChaosHttpClient::new()?;
         let mut workload = self.start_workload(addresses, http.clone());
         queue::start(&workload.context, &mut workload.producers);
+
         let recorder = Arc::clone(&workload.context.recorder);
         let context = workload.context.clone();
         let timeline = self.timeline.clone();
@@ -330,6 +335,7 @@ impl ChaosRun {
             Ok(()) => drop(workload.producers.spawn(streams.run())),
             Err(reason) => recorder.record_error(reason),
         }
+
         let mut exit = EXIT_SUCCESS;
         let until_ms = self.clock.monotonic_ms() + self.duration_ms;
         tokio::select! {
@@ -339,6 +345,7 @@ impl ChaosRun {
             }),
             result = signals.next() => exit = result,
         }
+
         self.timeline.event("repairing all faults");
         let result = async {
             if let Err(reason) = nemesis.heal_and_wait(STARTUP_TIMEOUT).await {
@@ -352,6 +359,7 @@ impl ChaosRun {
             // A signal at this point ends the run without the final checks of the records.
             exit = signals.next() => return Ok((ExitCode::from(exit), true)),
         };
+
         for broker in &mut nemesis.brokers {
             if let Err(reason) = broker.process.terminate().await {
                 recorder.record_error(reason);
@@ -362,6 +370,7 @@ impl ChaosRun {
                 .into_iter()
                 .for_each(|line| recorder.record_error(line));
         }
+
         self.check_data_dirs(nemesis, &recorder);
         let disk_bytes = nemesis.brokers.iter().map(TestBroker::disk_bytes).collect();
         let report = ChaosReport {
@@ -386,6 +395,7 @@ impl ChaosRun {
             )),
             Err(error) => recorder.record_error(format!("the data directories cannot be checked: {error:#}")),
         }
+
         findings
             .lines()
             .for_each(|line| recorder.record_error(line));
@@ -397,6 +407,7 @@ impl ChaosRun {
         if let Err(reason) = self.wait_until_serving(&addresses, STARTUP_TIMEOUT).await {
             bail!("{reason}: every broker must serve before the load begins");
         }
+
         self.timeline
             .event("the cluster is ready; starting the load");
         let mut workload = self.start_workload(addresses.clone(), ChaosHttpClient::new()?);
@@ -406,6 +417,7 @@ impl ChaosRun {
             () = sleep(Duration::from_millis(self.duration_ms)) => {}
             result = signals.next() => exit = result,
         }
+
         self.timeline.event("waiting for every broker to serve");
         let result = async {
             if let Err(reason) = self.wait_until_serving(&addresses, RECOVERY_TIMEOUT).await {
@@ -461,9 +473,11 @@ impl ChaosRun {
             let idempotent = number >= PLAIN_PRODUCERS;
             producers.spawn(ProducerTask::new(context.clone(), number, idempotent, rate).run());
         }
+
         let number = PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS;
         producers.spawn(client_workload::run(context.clone(), number, rate));
         let mut consumers = Vec::new();
+
         // One consumer acknowledges records soon after it receives them, and the other two wait longer.
         let profiles = [
             (TopicSubset::All, 200..800),
@@ -476,6 +490,7 @@ impl ChaosRun {
             background.spawn(task.run());
             consumers.push((topics, progress));
         }
+
         for number in 0..count {
             background.spawn(cluster_poller::poll_end_offsets(context.clone(), number));
         }

@@ -286,6 +286,7 @@ impl Nemesis {
             self.brokers[n].process.signal(Signal::SIGCONT);
             self.start(n)?;
         }
+
         let Some(simulating) = self.simulating else {
             return Ok(());
         };
@@ -341,6 +342,7 @@ impl Nemesis {
                     "broker{name} does not serve after {waited_ms} ms: {reason}"
                 ));
             }
+
             let address = self.brokers[index].line_address.to_string();
             match timeout(CHECK_TIMEOUT, check_serving(&address, &self.clock)).await {
                 Ok(Ok(())) => {

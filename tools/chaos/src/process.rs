@@ -59,12 +59,14 @@ impl ChildProcess {
         if self.child.is_some() {
             return Ok(());
         }
+
         let log = OpenOptions::new()
             .create(true)
             .append(true)
             .open(&self.log_path);
         let log: File =
             log.with_context(|| format!("{} cannot be opened", self.log_path.display()))?;
+
         // If this process dies, the kernel sends the child SIGKILL, because a paused child reacts to no other signal.
         let program = self.program.clone().or_else(|| child::find_program("aklight")).context(
             "the program aklight is neither next to aklight-chaos nor in PATH: run `cargo build -p aklight`")?;
@@ -139,6 +141,7 @@ impl ChildProcess {
         };
         let ended = timeout(SHUTDOWN_TIMEOUT, ended).await;
         self.kill();
+
         match ended {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => Err(format!("{} ended with {status} after SIGTERM", self.name)),

@@ -106,6 +106,7 @@ impl ProducerTask {
             () = self.run_connections() => {}
             () = context.wait_for(RunStage::Finished) => {}
         }
+
         let unacked_count = self.unacked.len();
         if unacked_count > 0 {
             let text = format!(
@@ -142,11 +143,13 @@ impl ProducerTask {
             conn.call(&command, |reply| matches!(reply, Reply::Ok).then_some(()))
                 .await?;
         }
+
         let connection = self.context.recorder.next_connection_id();
         let mut in_flight = VecDeque::new();
         let ended = self
             .run_connection(&mut conn, connection, &mut in_flight)
             .await;
+
         // The connection has ended, so the outcome of the in-flight records is unknown for now. An idempotent producer
         // retries them and learns their outcome later.
         in_flight.iter().for_each(|in_flight: &InFlightRequest| {
@@ -167,6 +170,7 @@ impl ProducerTask {
         }
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         let mut send_budget = 0.0;
         let mut disconnecting = false;
         loop {
@@ -174,12 +178,14 @@ impl ProducerTask {
                 let reply = Reply::decode(&line).map_err(|error| error.to_string())?;
                 disconnecting |= self.handle_reply(&reply, in_flight)?;
             }
+
             // Before disconnecting, the producer waits for the outstanding replies, so that fewer records have an
             // unknown outcome.
             disconnecting |= self.context.has_reached(RunStage::Draining);
             if disconnecting && in_flight.is_empty() {
                 return Ok(());
             }
+
             tokio::select! {
                 done = conn.drive_io() => done?,
                 _ = tick.tick() => {
@@ -241,6 +247,7 @@ impl ProducerTask {
             }
             record
         };
+
         let topic = &recorder.topic(record.topic);
         let (key, payload) = encode_fields(record.key, record.id);
         let key = key.into();
@@ -289,6 +296,7 @@ impl ProducerTask {
                 if error.code.is_retryable() {
                     return Ok(true);
                 }
+
                 let text = format!("producer {} got a permanent error: {error}", self.number);
                 self.context.recorder.record_error(text.clone());
                 if let Some(sequence) = oldest.sequence {

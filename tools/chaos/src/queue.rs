@@ -68,6 +68,7 @@ pub fn start(context: &ChaosContext, tasks: &mut JoinSet<()>) {
         }
         .run(),
     );
+
     for number in 0..=WORKERS {
         let is_dead_letter = number == WORKERS;
         let client = client(number + 1, if is_dead_letter { ".dead" } else { "" });
@@ -164,6 +165,7 @@ impl QueueSender {
         if client.context.has_reached(RunStage::Draining) {
             return None;
         }
+
         let message = client.context.recorder.queue_counts().sent;
         let group = client
             .rng
@@ -200,6 +202,7 @@ impl QueueWorker {
                 }
             }
         };
+
         let deadline = async {
             context.wait_for(RunStage::Draining).await;
             sleep(DRAIN_TIMEOUT).await;
@@ -222,6 +225,7 @@ impl QueueWorker {
                 });
                 self.tasks.pop();
             }
+
             let is_draining = self.client.context.has_reached(RunStage::Draining);
             let counts = self.client.context.recorder.queue_counts();
             self.receive(conn, connection).await?;
@@ -274,6 +278,7 @@ impl QueueWorker {
                     id,
                     attempt,
                 };
+
                 let at_us = client.now_us();
                 client.record(QueueClientEvent::Received {
                     received,

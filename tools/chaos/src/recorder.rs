@@ -211,6 +211,7 @@ impl HistoryRecorder {
             outcome,
             at_us,
         });
+
         if let ProduceOutcome::Acked(partition, _) = outcome {
             state.partitions.insert(partition);
             let since_us = state
@@ -247,11 +248,13 @@ impl HistoryRecorder {
             term,
             broker,
         });
+
         let before = state.terms.get(&group).copied();
         let is_new = before < Some(term);
         if is_new {
             state.terms.insert(group, term);
         }
+
         // The first leader of a group is not counted, because it was elected before the first fault.
         state.elections += u64::from(is_new && before.is_some());
         is_new
@@ -304,6 +307,7 @@ impl HistoryRecorder {
         else {
             return None;
         };
+
         let partition = *partition;
         let offset = *offset;
         let numbers = self
@@ -424,6 +428,7 @@ mod tests {
             (observed.partition, observed.offset),
             (PartitionId(1), Offset(4))
         );
+
         let keyless = recorder
             .parse_record(&message(&topic, b"", b"1"))
             .expect("a record");
@@ -470,6 +475,7 @@ mod tests {
             topic: 0,
             sequence: None,
         };
+
         for (offset, later_us) in [(0, 5_000), (1, 20), (2, 700), (3, 9_000)] {
             let record = recorder.record_send(attempt);
             clock.advance_us(later_us);
@@ -481,6 +487,7 @@ mod tests {
                 ProduceOutcome::Acked(PartitionId(0), Offset(offset)),
             );
         }
+
         let (counts, ack_gap) = recorder.counts();
         assert_eq!((counts.sent, counts.acked, counts.unknown), (8, 4, 4));
         assert_eq!((ack_gap.longest_us, ack_gap.ended_us), (9_000, 15_720));

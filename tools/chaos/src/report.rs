@@ -29,6 +29,7 @@ impl ChaosReport {
         let in_streams = recorder.with_streams(StreamOracle::counts);
         let (errors, violations, omitted) = recorder.finish();
         timeline.line("");
+
         let sent = counts.sent;
         timeline.line(&format!(
             "records      {sent} sent, {} acknowledged, {} with an unknown result, {} refused",
@@ -40,11 +41,13 @@ impl ChaosReport {
         ));
         print_queue(timeline, messages);
         print_streams(timeline, in_streams);
+
         let replica_records: Vec<_> = self.replica_records.iter().map(u64::to_string).collect();
         timeline.line(&format!(
             "replicas     {} records, read at the end",
             replica_records.join(", ")
         ));
+
         if let Some(fault_counts) = &self.fault_counts {
             timeline.line(&format!(
                 "faults       {} kills, {} kills of all at once, {} restarts, {} pauses, \
@@ -58,6 +61,7 @@ impl ChaosReport {
                 fault_counts.full_disks
             ));
         }
+
         timeline.line(&format!(
             "elections    {elections} observed after the first ones"
         ));
@@ -71,6 +75,7 @@ impl ChaosReport {
             seconds(longest_us),
             seconds(ended_us)
         ));
+
         let disk_bytes: u64 = self.disk_bytes.iter().sum();
         if disk_bytes > 0 && sent > 0 {
             timeline.line(&format!(
@@ -79,6 +84,7 @@ impl ChaosReport {
                 disk_bytes / sent / self.disk_bytes.len().max(1) as u64
             ));
         }
+
         // If there are very many violations, only the first ones are listed, so the counts below may be too low.
         let at_least = if omitted > 0 { "at least " } else { "" };
         let count_violations = |rules: &[Rule]| {
@@ -96,12 +102,14 @@ impl ChaosReport {
         for text in &errors {
             timeline.line(&format!("ERROR        {text}"));
         }
+
         for violation in &violations {
             timeline.line(&format!("VIOLATION    {violation}"));
         }
         if omitted > 0 {
             timeline.line(&format!("VIOLATION    and {omitted} more"));
         }
+
         let total = (errors.len() + violations.len()) as u64 + omitted;
         match total {
             0 => timeline.line("no violations found"),

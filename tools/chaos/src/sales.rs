@@ -84,6 +84,7 @@ impl Sales {
                 )
             }
         };
+
         let mut expected: Vec<_> = rows.iter().map(|row| format!("{tag},{row}")).collect();
         expected.sort();
         TestQuery {

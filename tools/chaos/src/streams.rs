@@ -103,6 +103,7 @@ impl StreamWorkload {
             attempts += 1;
             sleep(Duration::from_secs(1)).await;
         }
+
         register_consumer(&mut self.open(0).await?).await?;
         let pattern = Pattern::new(CLAIMS[0]).map_err(|error| error.to_string())?;
         self.record(&StreamEvent::Subscribed {
@@ -126,6 +127,7 @@ impl StreamWorkload {
             while recorder.with_streams(StreamOracle::undelivered).is_some() {
                 sleep(PAUSE).await;
             }
+
             for broker in 0..self.context.addresses.len() {
                 while let Err(reason) = self.read_broker(broker).await {
                     self.timeline
@@ -134,6 +136,7 @@ impl StreamWorkload {
                 }
             }
         };
+
         let deadline = async {
             context.wait_for(RunStage::Draining).await;
             sleep(DRAIN_TIMEOUT).await;
@@ -227,6 +230,7 @@ impl StreamWorkload {
                     Err(reason) => self.record(&StreamEvent::Failed { record, reason }),
                 }
             }
+
             if acked.back().is_none_or(|newest| newest.record < record) {
                 acked.push_back(pending);
             }
@@ -261,6 +265,7 @@ impl StreamWorkload {
                 RecordKind::Plain,
             )
         };
+
         self.record(&StreamEvent::Sent {
             record,
             topic: topic.to_owned(),
@@ -391,6 +396,7 @@ impl StreamWorkload {
                 (Method::DELETE, format!("/{}", view.name), None)
             }
         };
+
         let shown = body.as_ref().map(Value::to_string).unwrap_or_default();
         self.timeline
             .event(&format!("           {method} /streams{path} {shown}"));
@@ -409,6 +415,7 @@ impl StreamWorkload {
         self.check_fresh(started_us)?;
         let mut conn = self.open(broker).await?;
         conn.call(&Command::Headers, parse_ok).await?;
+
         for view in &views {
             for partition in &view.partitions {
                 // The first read may begin before the replica has caught up. It could then get a value, and rightly
@@ -417,6 +424,7 @@ impl StreamWorkload {
                 records.extend(self.read_partition(&mut conn, partition).await?);
             }
         }
+
         let broker = BrokerId(broker as u64 + 1);
         self.record(&StreamEvent::Read {
             broker,
@@ -522,6 +530,7 @@ async fn send(
         conn.call(&Command::RegisterProducer { id, mode }, parse_ok)
             .await?;
     }
+
     let (payload, attributes) = pending.kind.encode(pending.record);
     let sequence = pending.record.0 + 1;
     let topic = pending.topic;

@@ -45,6 +45,7 @@ fn a_run_with_faults_loses_no_data_and_cleans_up() {
     chaos.wait_for(&["starting the load"]);
     let processes = children(chaos.child.id());
     assert_eq!(processes.len(), 1, "{processes:?}");
+
     let status = chaos.wait();
     let output = chaos.stdout_lines.join("\n");
     assert_eq!(status.code(), Some(0), "{output}");
@@ -56,6 +57,7 @@ fn a_run_with_faults_loses_no_data_and_cleans_up() {
         output.contains("lost         0\nduplicated   0"),
         "{output}"
     );
+
     let acked = parse_count(&chaos.stdout_lines, "records", "acknowledged");
     assert!(acked > 100, "{output}");
     let messages = parse_count(&chaos.stdout_lines, "queue", "messages");
@@ -64,6 +66,7 @@ fn a_run_with_faults_loses_no_data_and_cleans_up() {
         messages,
         "{output}"
     );
+
     let in_streams = |word: &str| parse_count(&chaos.stdout_lines, "streams", word);
     assert_eq!(
         in_streams("acknowledged"),
@@ -91,6 +94,7 @@ fn sigint_ends_the_faults_verifies_and_cleans_up() {
     chaos.wait_for(&["starting the load"]);
     chaos.wait_for(&["broker1"]);
     chaos.signal(Signal::SIGINT);
+
     let status = chaos.wait();
     let output = chaos.stdout_lines.join("\n");
     assert_eq!(status.code(), Some(130), "{output}");
@@ -125,6 +129,7 @@ fn data_loss_is_detected() {
     let brokers = format!("--brokers={address}");
     let mut chaos = RunningProcess::start(command(&["--against", &address, "--duration=1h"]));
     chaos.wait_for(&["starting the load"]);
+
     let has_records = || {
         let stored = program("aklight")
             .args(["fetch", "chaos/#", "--max=200", "--output=json", &brokers])

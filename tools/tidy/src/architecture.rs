@@ -158,6 +158,7 @@ fn client_operations_require_a_principal() {
         .filter_map(|(_, rest)| rest.split(['(', '<']).next())
         .collect();
     assert!(methods.contains(&"handle"), "{methods:?}");
+
     methods.retain(|method| !allowed.split(' ').any(|name| name == *method));
     assert!(
         methods.is_empty(),

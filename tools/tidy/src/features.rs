@@ -122,6 +122,7 @@ fn resolve(arguments: &[&str]) -> BTreeMap<String, BTreeSet<String>> {
             .filter(|feature| *feature != "default");
         packages.insert(package.to_owned(), features.map(str::to_owned).collect());
     }
+
     assert!(
         !packages.is_empty(),
         "with no packages, every check would pass"

@@ -177,11 +177,13 @@ fn serialized_names_match_the_snapshot() {
         collector.path.clone_from(&file.path);
         collector.visit_file(&file.parse());
     }
+
     let mut formats = collector.formats;
     if std::env::var_os("UPDATE_SNAPSHOTS").is_some() {
         let lines: String = formats.keys().map(|line| format!("{line}\n")).collect();
         fs::write(root().join(SNAPSHOT), lines).expect("a writable snapshot");
     }
+
     let snapshot = read(SNAPSHOT);
     let removed = snapshot
         .lines()

@@ -73,6 +73,7 @@ pub fn files_with_extensions(extensions: &[&str]) -> Vec<SourceFile> {
             }
         }
     }
+
     assert!(!files.is_empty(), "with no files, every check would pass");
     files.sort_by(|a, b| a.path.cmp(&b.path));
     files

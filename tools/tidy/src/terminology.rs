@@ -63,6 +63,7 @@ fn names_and_texts_use_standard_terms() {
             if line.starts_with("#[") {
                 continue;
             }
+
             let unquoted = line
                 .split(['"', '`'])
                 .step_by(2)

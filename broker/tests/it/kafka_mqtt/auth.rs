@@ -93,6 +93,7 @@ fn no_kafka_request_is_served_without_a_login() {
             .expect("closed");
         assert_eq!(length, 0, "request {key:?}");
     }
+
     let count = requests.count();
     wait_until("each is recorded", || {
         server.audit_count("send a Kafka request without SASL", false) == count
@@ -118,6 +119,7 @@ fn invalid_credentials_are_refused_and_recorded_without_their_secrets() {
             MqttTestClient::try_connect(server.mqtt, options).1[1],
         )
     };
+
     valid
         .iter()
         .for_each(|credential| assert_eq!(login_codes(credential), (0, 0)));
@@ -129,6 +131,7 @@ fn invalid_credentials_are_refused_and_recorded_without_their_secrets() {
             server.audit_count(action, false) == invalid.len()
         });
     }
+
     let logs = [AUDIT_PATH, "/debug/events"]
         .map(|path| server.http("GET", path, ""))
         .concat();
@@ -147,6 +150,7 @@ fn only_unauthenticated_connections_count_towards_the_pre_auth_limit() {
         hard >= 2000,
         "this test needs 2,000 file handles, the system allows {hard}"
     );
+
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("raised");
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let root = server.root();
@@ -164,6 +168,7 @@ fn only_unauthenticated_connections_count_towards_the_pre_auth_limit() {
         unauthenticated
             .iter()
             .for_each(|socket| socket.set_nonblocking(true).expect("set"));
+
         let open = wait_until("an unauthenticated client is disconnected", || {
             unauthenticated.retain_mut(|socket| socket.read(&mut [0]).is_err());
             (unauthenticated.len() < MANY_CONNECTIONS).then_some(unauthenticated.len())
@@ -245,6 +250,7 @@ fn check_will_authorization(will_properties: &[u8]) {
             key,
         })
     });
+
     server.http(
         "PATCH",
         "/auth/keys/limited",
@@ -252,6 +258,7 @@ fn check_will_authorization(will_properties: &[u8]) {
     );
     server.http("DELETE", "/auth/keys/deleted", "");
     drop(clients);
+
     let is_done = |id: &&str| {
         let events = server.http("GET", "/debug/events", "");
         events
@@ -273,6 +280,7 @@ fn no_port_executes_the_body_of_an_http_request() {
         } else {
             "a.b".to_owned()
         };
+
         // A web page chooses the path, and can make the first line longer than the limit of a line.
         for path in [String::new(), "a".repeat(5000)] {
             let body = format!("\nAUTH|{key}\nPRODUCE|attack||from a web page\nQUIT\n");
@@ -292,6 +300,7 @@ fn no_port_executes_the_body_of_an_http_request() {
                 assert!(response.lines().count() <= 1, "{response}");
             }
         }
+
         let mut client = server.broker.connect();
         assert_eq!(client.request(&format!("AUTH|{key}")), "OK");
         assert_eq!(client.listing("TOPICS|attack"), ["END|0"]);
@@ -301,6 +310,7 @@ fn no_port_executes_the_body_of_an_http_request() {
 #[test]
 fn an_action_over_mqtt_is_audited_and_cannot_be_a_will() {
     const NOT_AUTHORIZED: u8 = 0x87;
+
     let server = KafkaMqttBroker::start(&["--require-auth"]);
     let key = server.key(r#"{"id": "oncall", "permissions": ["write actions/alerts"]}"#);
     let options = with_key(&key);
@@ -308,11 +318,13 @@ fn an_action_over_mqtt_is_audited_and_cannot_be_a_will() {
     server
         .mqtt_client(options)
         .publish(0, "actions/alerts", action);
+
     let stored = server.http("GET", "/api/last?match=actions/alerts", "");
     assert!(stored.contains(r#""by":"oncall""#), "{stored}");
     wait_until("it is recorded", || {
         server.audit_count("act on alerts: test + for #", true) == 1
     });
+
     let with_will = ConnectOptions {
         will: Some("actions/alerts"),
         ..options

@@ -37,6 +37,7 @@ pub fn batch(sequence: Option<i32>, count: u64) -> Vec<u8> {
         epoch: 0,
         sequence,
     });
+
     let record = RawRecord {
         time_us: 0,
         topic: &b""[..],
@@ -161,6 +162,7 @@ pub fn connect(options: ConnectOptions<'_>) -> Vec<u8> {
         ]
         .concat()
     });
+
     let head = [5, flags, 0, 0, properties.len() as u8];
     let key = key.map(text).unwrap_or_default();
     frame(
@@ -199,6 +201,7 @@ pub fn kafka_frame(rng: &mut SmallRng) -> Vec<u8> {
         }
         return produce(&[("metrics.t", &batch)]);
     }
+
     if rng.random_ratio(1, 5) {
         let mut body = if rng.random() {
             admin_frame(rng)
@@ -209,6 +212,7 @@ pub fn kafka_frame(rng: &mut SmallRng) -> Vec<u8> {
         corrupt(&mut body, rng);
         return [&(body.len() as u32).to_be_bytes()[..], &body[..]].concat();
     }
+
     let api = SUPPORTED_APIS.choose(rng).expect("some");
     let numbers = [
         0,
@@ -256,6 +260,7 @@ fn admin_frame(rng: &mut SmallRng) -> Vec<u8> {
         "1",
         "9223372036854775807",
     ];
+
     let name = *names.choose(rng).expect("some");
     let value = *values.choose(rng).expect("some");
     let topic = *["t", "g", "_all_", "a..b"].choose(rng).expect("some");

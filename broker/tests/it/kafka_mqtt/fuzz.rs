@@ -54,6 +54,7 @@ fn no_frame_makes_the_broker_panic() {
             let _ = socket.read_to_end(&mut Vec::new());
         }
     }
+
     assert_eq!(server.kafka_client().produce("metrics.t", None, 1).0, 0);
     server.broker.signal(Signal::SIGTERM);
     let (status, log) = server.broker.wait_for_exit();

@@ -192,6 +192,7 @@ fn a_batch_is_stored_once_and_never_after_a_gap() {
         (0, 2),
         "each topic has its own sequence"
     );
+
     let server = server.kill_and_restart(&[]);
     let mut kafka = server.kafka_client();
     assert_eq!(kafka.produce("metrics.a", Some(0), 2), (0, 0));
@@ -220,6 +221,7 @@ fn evicted_producers_continue_in_order() {
         .collect();
     kafka.send(&produce(&batches));
     assert!(kafka.produced().iter().all(|(code, _)| *code == 0));
+
     let mut other = server.kafka_client();
     assert_eq!(
         other.produce("metrics.new", Some(1), 1),
@@ -231,6 +233,7 @@ fn evicted_producers_continue_in_order() {
         (56, -1),
         "it may have overtaken one"
     );
+
     // Both batches are in one request, so the first cannot be stored yet when the second is checked.
     kafka.send(&produce(&[
         ("metrics.idle", &batch(Some(1), 1)),
@@ -255,6 +258,7 @@ fn large_requests_that_wait_do_not_block_producers() {
             .count(0)
             .bytes(&padding)
     });
+
     let mut waiting = [(); 8].map(|()| server.kafka_client());
     // The broker closes the connections for which it has no memory.
     waiting
@@ -279,6 +283,7 @@ fn large_responses_that_are_not_read_share_a_memory_limit() {
             .string(&"x".repeat(4096))
     });
     server.kafka_client().call(&commit, |r| r.i32());
+
     let fetch = request(ApiKey::OffsetFetch, 1, |out| {
         (0..16_000).fold(
             out.string("g").count(1).string("metrics.a").count(16_000),
@@ -310,6 +315,7 @@ fn a_request_cannot_start_many_large_decoders() {
 #[test]
 fn decompression_does_not_delay_other_clients() {
     const REQUESTS: usize = 100;
+
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
     encoder.write_all(&vec![0; 1 << 20]).expect("compressed");
     let zeros = compressed_batch(1, &encoder.finish().expect("compressed").repeat(25));
@@ -322,6 +328,7 @@ fn decompression_does_not_delay_other_clients() {
         // The write fails when the test stops the broker.
         std::thread::spawn(move || socket.write_all(&requests));
     }
+
     let before = server.broker.cpu_ticks();
     wait_until("the broker decompresses", || {
         server.broker.cpu_ticks() > before + 20
@@ -329,6 +336,7 @@ fn decompression_does_not_delay_other_clients() {
     let mut other = server.kafka_client();
     (0..20).for_each(|offset| assert_eq!(other.produce("metrics.b", None, 1), (0, offset)));
     assert_eq!(flooding[0].produced(), [(10, -1)]);
+
     // A response has 53 bytes.
     flooding[0].0.set_nonblocking(true).expect("set");
     let responded = flooding[0]
@@ -345,6 +353,7 @@ fn decompression_does_not_delay_other_clients() {
 #[test]
 fn the_offsets_of_a_large_group_do_not_delay_other_clients() {
     const REQUESTS: usize = 100;
+
     let server = KafkaMqttBroker::start(&[]);
     let commit = request(ApiKey::OffsetCommit, 2, |out| {
         out.string("g").i32(-1).string("").i64(-1).count(20_000);
@@ -355,12 +364,14 @@ fn the_offsets_of_a_large_group_do_not_delay_other_clients() {
     });
     let mut flooding = [(); 8].map(|()| server.kafka_client());
     flooding[0].call(&commit, |_| Some(()));
+
     let requests = request(ApiKey::OffsetFetch, 1, |out| out.string("g").count(0)).repeat(REQUESTS);
     let before = server.broker.cpu_ticks();
     flooding.iter_mut().for_each(|kafka| kafka.send(&requests));
     wait_until("the broker parses the offsets", || {
         server.broker.cpu_ticks() > before + 20
     });
+
     let mut other = server.kafka_client();
     (0..20).for_each(|offset| assert_eq!(other.produce("metrics.b", None, 1), (0, offset)));
     // A response has 12 bytes.
@@ -395,6 +406,7 @@ fn members_cannot_grow_beyond_the_memory_of_the_coordinator() {
             Some((code, r.string()?.to_owned()))
         })
     };
+
     let ids: Vec<_> = (0..140).map(|group| join(group, "", 0).1).collect();
     let codes: Vec<_> = (0..140)
         .map(|group| join(group, &ids[group], 1_000_000).0)
@@ -430,6 +442,7 @@ fn an_old_offset_is_out_of_range_only_if_its_topic_has_lost_a_record() {
     let mut kafka = server.kafka_client();
     let mut client = server.broker.connect();
     assert_eq!(kafka.produce("metrics.quiet", None, 1), (0, 0));
+
     outlive_retention(&mut client);
     let (_, later) = kafka.produce("metrics.quiet", None, 1);
     kafka.produce("filler", None, 1);
@@ -442,6 +455,7 @@ fn an_old_offset_is_out_of_range_only_if_its_topic_has_lost_a_record() {
             "beyond the end of the partition"
         );
     }
+
     assert_eq!(
         (kafka.fetch("filler", 1).0, kafka.fetch("_all_", 1).0),
         (1, 1)
@@ -492,6 +506,7 @@ fn each_listener_advertises_its_own_address() {
             .expect("it runs");
         assert!(String::from_utf8_lossy(&output.stderr).contains("error: --kafka-advertise"));
     }
+
     let _broker = BrokerProcess::start_with(
         dir.path(),
         &[&listen, "--kafka-advertise=inside:1,outside:2"],
@@ -519,6 +534,7 @@ fn a_topic_exists_once_it_is_created_or_has_records() {
         (3, 3)
     );
     assert_eq!(kafka.commit("a", 0, 1), 3);
+
     for name in ["metrics.a", "a._all_"] {
         assert_eq!(kafka.metadata(4, name), (0, 3));
     }
@@ -564,6 +580,7 @@ fn a_topic_is_created_as_requested_or_not_at_all() {
     ] {
         assert_eq!(kafka.change(&create), code);
     }
+
     for config in [
         ("retention.mss", "1"),
         ("retention.ms", "-2"),
@@ -575,6 +592,7 @@ fn a_topic_is_created_as_requested_or_not_at_all() {
     ] {
         assert_eq!(kafka.create("a", 1, &[config]), 40, "{config:?}");
     }
+
     assert_eq!(kafka.metadata(4, "a").0, 3);
     assert_eq!(
         (kafka.change(&assigned(0, 1)), kafka.metadata(4, "a")),
@@ -596,6 +614,7 @@ fn the_settings_of_a_topic_are_described_and_changed() {
     const SET: i8 = 0;
     const DELETE: i8 = 1;
     const APPEND: i8 = 2;
+
     let server = KafkaMqttBroker::start(&["--retention=1h"]);
     let mut kafka = server.kafka_client();
     // These are the settings that Kafka Streams sends for its internal topics.
@@ -607,6 +626,7 @@ fn the_settings_of_a_topic_are_described_and_changed() {
         ("segment.bytes", "52428800"),
     ];
     assert_eq!(kafka.create("a", 1, &configs), 0);
+
     for (name, value) in configs {
         assert_eq!(kafka.config("a", name), (value.to_owned(), false));
     }
@@ -622,6 +642,7 @@ fn the_settings_of_a_topic_are_described_and_changed() {
         kafka.config("a", "retention.ms"),
         ("3600000".to_owned(), true)
     );
+
     let replace = request(ApiKey::AlterConfigs, 0, |out| {
         out.count(1)
             .i8(2)
@@ -665,6 +686,7 @@ fn a_topic_without_limits_outlives_the_retention_of_other_topics() {
         ),
         ((0, 0), (0, 0))
     );
+
     outlive_retention(&mut server.broker.connect());
     assert_eq!(
         (kafka.fetch("metrics.a", 0).0, kafka.fetch("a", 0)),
@@ -735,6 +757,7 @@ fn a_pattern_keeps_its_partition_numbers_when_a_topic_is_deleted() {
             (0, 0)
         );
     }
+
     assert_eq!(
         (
             kafka.commit("shop._all_", 1, 2),
@@ -751,6 +774,7 @@ fn a_pattern_keeps_its_partition_numbers_when_a_topic_is_deleted() {
         ),
         (0, 1)
     );
+
     for (index, expected) in [(1, (0, 1, None)), (2, (0, 2, Some(1)))] {
         kafka.send_fetch(("shop._all_", index), 1, 0);
         assert_eq!(kafka.fetched(), expected);
@@ -761,14 +785,17 @@ fn a_pattern_keeps_its_partition_numbers_when_a_topic_is_deleted() {
 fn a_waiting_fetch_ends_with_a_record_or_with_the_deletion_of_its_topic() {
     // The wait is longer than the timeout of the socket.
     const WAIT_MS: i32 = 300_000;
+
     let server = KafkaMqttBroker::start(&[]);
     let mut reader = server.kafka_client();
     let mut writer = server.kafka_client();
     assert_eq!(writer.create("a", 1, &[]), 0);
+
     reader.send_fetch(("a", 0), 0, WAIT_MS);
     writer.produce("metrics.a", None, 1);
     writer.produce("a", None, 1);
     assert_eq!(reader.fetched(), (0, 1, Some(0)));
+
     reader.send_fetch(("a", 0), 1, WAIT_MS);
     writer.produce("metrics.a", None, 1);
     assert_eq!(writer.change(&delete_topic("a")), 0);

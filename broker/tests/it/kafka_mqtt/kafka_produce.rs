@@ -91,6 +91,7 @@ fn requests_that_arrive_together_get_their_own_results() {
     let mut expected = Vec::new();
     let mut corrupt = batch(None, 1);
     *corrupt.last_mut().expect("bytes") ^= 1;
+
     for first in (0..300).step_by(3) {
         let stored = batch(Some(first), 2);
         let offset = i64::from(first);
@@ -102,6 +103,7 @@ fn requests_that_arrive_together_get_their_own_results() {
         ]);
         expected.extend([(0, offset), (2, -1), (0, offset + 2), (0, offset)]);
     }
+
     batches.extend([batch(Some(301), 1), batch(None, 1)]);
     expected.extend([(45, -1), (0, 300)]);
     assert_eq!(produce_all(&mut socket, TOPIC, &batches), expected);
@@ -122,6 +124,7 @@ fn responses_keep_their_order_until_a_request_without_acks_fails() {
     socket
         .write_all(&[round.repeat(50), failing].concat())
         .expect("sent");
+
     for first in (0..150).step_by(3) {
         assert_eq!(produced(&mut socket), (0, first));
         assert_eq!(
@@ -154,11 +157,13 @@ fn a_compacted_topic_refuses_a_batch_with_a_null_key() {
         post(server.broker.http, "/streams", &stream.to_string()).0,
         201
     );
+
     let batches = [batch_of(&[("a", "1"), ("", "2")]), batch_of(&[("b", "3")])];
     assert_eq!(
         produce_all(&mut open_socket(server.kafka), "t", &batches),
         [(87, -1), (0, 0)]
     );
+
     let partition = PartitionProduceData::default().with_records(Some(batches[0].clone().into()));
     let topic = TopicProduceData::default()
         .with_name(text("t"))
@@ -188,6 +193,7 @@ fn a_batch_is_not_stored_if_the_store_refuses_its_last_record() {
         socket.write_all(&login).expect("sent");
         assert_eq!(read_response(&mut socket)[4..6], [0, 0]);
     }
+
     // The store accepts only JSON objects as actions.
     let valid = batch_of(&[("", "{}")]);
     let invalid = batch_of(&[("", "{}"), ("", "text")]);

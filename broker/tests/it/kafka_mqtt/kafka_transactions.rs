@@ -58,6 +58,7 @@ fn only_uncommitted_readers_see_open_and_aborted_transactions() {
     client.send(&mut second, "t", &["kept"]);
     client.send(&mut first, "t", &["aborted", "aborted"]);
     assert_eq!(client.end(&second, true), 0);
+
     // The open transaction holds back the committed one that began after it.
     assert_eq!(client.fetch(TOPIC, COMMITTED, 0), fetched(1, 5, "0=plain"));
     assert_eq!(
@@ -84,6 +85,7 @@ fn only_uncommitted_readers_see_open_and_aborted_transactions() {
         client.fetch(TOPIC, UNCOMMITTED, 4),
         fetched(5, 5, "4=aborted")
     );
+
     // The pattern has the partitions of the streams `default` and `state` first.
     assert_eq!(
         client.fetch(("_any_", 3), UNCOMMITTED, 0).records,
@@ -112,6 +114,7 @@ fn an_entry_with_committed_and_aborted_records_is_split() {
         .iter()
         .zip([true, false, true, false])
         .for_each(|(producer, commits)| assert_eq!(client.end(producer, commits), 0));
+
     let all = client.fetch(TOPIC, UNCOMMITTED, 0).records;
     let committed = |from| {
         all.split(' ')
@@ -141,6 +144,7 @@ fn a_batch_outside_its_transaction_is_refused_and_not_stored() {
         InvalidTxnState.code(),
         "before the partition is added"
     );
+
     client.send(&mut old, "t", &["a"]);
     assert_eq!(client.end(&old, true), 0);
     assert_eq!(
@@ -165,6 +169,7 @@ fn a_batch_outside_its_transaction_is_refused_and_not_stored() {
         client.try_init("p", 1000, Some(&old)).err(),
         Some(ProducerFenced.code())
     );
+
     let mut other = TestProducer {
         id: new.id ^ 1,
         ..new.clone()
@@ -173,6 +178,7 @@ fn a_batch_outside_its_transaction_is_refused_and_not_stored() {
         client.produce(&mut other, "t", &record),
         InvalidProducerIdMapping.code()
     );
+
     client.send(&mut new, "t", &["b"]);
     assert_eq!(client.end(&new, true), 0);
     assert_eq!(
@@ -203,6 +209,7 @@ fn a_transaction_cannot_write_where_it_would_delay_other_topics_or_metrics() {
             "{topic}"
         );
     }
+
     assert_eq!(
         client.produce(&mut producer, "shared", &[("k", "v")]),
         PolicyViolation.code()
@@ -226,6 +233,7 @@ fn a_transaction_that_times_out_is_aborted_and_only_its_own_producer_may_continu
             Some(InvalidTransactionTimeout.code())
         );
     }
+
     let mut producer = client.try_init("p", 3000, None).expect("initialized");
     client.send(&mut producer, "t", &["late"]);
     server.broker.connect().acked("PRODUCE|t||after");
@@ -233,6 +241,7 @@ fn a_transaction_that_times_out_is_aborted_and_only_its_own_producer_may_continu
         client.fetch(TOPIC, COMMITTED, 0).records == "1=after"
     });
     assert_eq!(client.end(&producer, true), ProducerFenced.code());
+
     let renewed = client
         .try_init("p", 3000, Some(&producer))
         .expect("a new epoch");
@@ -243,6 +252,7 @@ fn a_transaction_that_times_out_is_aborted_and_only_its_own_producer_may_continu
         Ok(renewed.epoch),
         "a repeat"
     );
+
     client.init("p");
     assert_eq!(
         client.try_init("p", 3000, Some(&producer)).err(),
@@ -273,6 +283,7 @@ fn offsets_are_stored_only_by_a_commit_and_only_for_a_current_member() {
         ),
         UnknownMemberId.code()
     );
+
     for (offset, commits, expected) in [(2, false, -1), (3, true, 3), (4, false, 3)] {
         assert_eq!(client.add_group(&producer, "g"), 0);
         assert_eq!(
@@ -288,6 +299,7 @@ fn offsets_are_stored_only_by_a_commit_and_only_for_a_current_member() {
         assert_eq!(client.end(&producer, commits), 0);
         assert_eq!(client.committed("g", "t"), (0, expected));
     }
+
     // The next coordinator knows the generation.
     let server = server.kill_and_restart(&[]);
     let mut client = ReferenceClient::connect(server.kafka);
@@ -316,6 +328,7 @@ fn a_request_that_was_repeated_on_a_newer_connection_does_not_reach_the_next_tra
                 .expect("a response"),
             0
         );
+
         if offset == 2 {
             assert!(abandoned.try_end(&producer, true).is_err());
             assert!(
@@ -343,6 +356,7 @@ fn compaction_stops_at_an_open_transaction_and_drops_aborted_records() {
         client.send(&mut producer, "t", values);
         assert_eq!(client.end(&producer, commits), 0);
     }
+
     client.send(&mut open, "t", &["open"]);
     wait_until("the topic is compacted", || {
         client.fetch(TOPIC, UNCOMMITTED, 0).records == "1=kept 3=open"
@@ -370,6 +384,7 @@ fn requests_of_unknown_producers_do_not_let_a_delayed_commit_through() {
     abandoned.send(&mut producer, "t", &["first"]);
     let mut client = ReferenceClient::connect(server.kafka);
     assert_eq!(client.end(&producer, true), 0);
+
     client.send(&mut producer, "t", &["second"]);
 
     let mut other = ReferenceClient::connect(server.kafka);

@@ -56,6 +56,7 @@ fn every_version_of_every_request_agrees_with_the_reference_codec() {
         delete_topic(&mut client, &name);
         sent.extend(client.sent);
     }
+
     // The crate follows Kafka 4, which has removed some old versions. The clients in `tests/e2e` use those.
     for api in SUPPORTED_APIS {
         let known = ApiKey::try_from(api.key as i16)
@@ -81,6 +82,7 @@ fn log_in(client: &mut ReferenceClient) {
             .iter()
             .map(|api| (api.key as i16, api.versions.clone())))
     );
+
     let refused = client.call(&SaslHandshakeRequest::default().with_mechanism(text("GSSAPI")));
     assert_eq!(
         (refused.error_code, refused.mechanisms),
@@ -106,6 +108,7 @@ fn create_topic(client: &mut ReferenceClient, name: &str, port: u16) {
             .error_code,
         0
     );
+
     let topic = CreatePartitionsTopic::default()
         .with_name(text(name))
         .with_count(2)
@@ -117,6 +120,7 @@ fn create_topic(client: &mut ReferenceClient, name: &str, port: u16) {
             .error_code,
         0
     );
+
     let metadata = client.call(&MetadataRequest::default().with_topics(Some(vec![
         MetadataRequestTopic::default().with_name(Some(text(name))),
     ])));
@@ -129,6 +133,7 @@ fn create_topic(client: &mut ReferenceClient, name: &str, port: u16) {
         (metadata.brokers[0].port, leaders),
         (port.into(), vec![metadata.brokers[0].node_id; 2])
     );
+
     let coordinator = client.call(&FindCoordinatorRequest::default().with_key(text(name)));
     assert_eq!((coordinator.error_code, coordinator.port), (0, port.into()));
 
@@ -148,6 +153,7 @@ fn create_topic(client: &mut ReferenceClient, name: &str, port: u16) {
             .error_code,
         0
     );
+
     let config = incremental::AlterableConfig::default()
         .with_name(text("retention.bytes"))
         .with_value(Some(text("9000000")));
@@ -157,6 +163,7 @@ fn create_topic(client: &mut ReferenceClient, name: &str, port: u16) {
     let request = IncrementalAlterConfigsRequest::default()
         .with_resources(vec![resource.with_configs(vec![config])]);
     assert_eq!(client.call(&request).responses[0].error_code, 0);
+
     let resource = DescribeConfigsResource::default()
         .with_resource_type(TOPIC_RESOURCE)
         .with_resource_name(text(name));
@@ -184,6 +191,7 @@ fn run_transaction(client: &mut ReferenceClient, name: &str) -> TestMember {
             .expect("a response"),
         0
     );
+
     let unstable = if client.version::<OffsetFetchRequest>() >= 7 {
         88
     } else {
@@ -191,6 +199,7 @@ fn run_transaction(client: &mut ReferenceClient, name: &str) -> TestMember {
     };
     assert_eq!(client.committed(name, name), (unstable, -1));
     assert_eq!(client.list_offset(name, UNCOMMITTED, -1), 2);
+
     let open = client.fetch((name, 0), COMMITTED, 0);
     assert_eq!(
         (open.last_stable, open.high_watermark, open.records.as_str()),
@@ -212,6 +221,7 @@ fn use_group(
         .with_generation_id(generation)
         .with_member_id(id.clone());
     assert_eq!(client.call(&heartbeat).error_code, 0);
+
     let partition = OffsetCommitRequestPartition::default()
         .with_committed_offset(6)
         .with_committed_metadata(Some(text("note")));
@@ -229,6 +239,7 @@ fn use_group(
             .error_code,
         0
     );
+
     let all = client.call(
         &OffsetFetchRequest::default()
             .with_group_id(text(name))
@@ -239,6 +250,7 @@ fn use_group(
         (partition.committed_offset, &partition.metadata),
         (6, &Some(text("note")))
     );
+
     let group = client
         .call(&DescribeGroupsRequest::default().with_groups(vec![text(name)]))
         .groups
@@ -256,6 +268,7 @@ fn use_group(
             .as_str(),
         name
     );
+
     let leave = LeaveGroupRequest::default().with_group_id(text(name));
     let leave = match client.version::<LeaveGroupRequest>() {
         ..3 => leave.with_member_id(id),
@@ -283,6 +296,7 @@ fn delete_topic(client: &mut ReferenceClient, name: &str) {
             .end_offset,
         2
     );
+
     let topic = DeleteRecordsTopic::default()
         .with_name(text(name))
         .with_partitions(vec![DeleteRecordsPartition::default().with_offset(1)]);

@@ -142,12 +142,14 @@ fn retained_messages_outlive_retention_and_a_kill() {
     ] {
         writer.publish(flags, topic, payload);
     }
+
     // These messages are too large for one read, so retention passes them before the slow client has got them all.
     let large = "x".repeat(150_000);
     (0..4).for_each(|n| writer.publish(RETAIN, &format!("large/{n}"), &large));
     let mut slow = server.mqtt_client(session("", ONE_IN_FLIGHT));
     slow.subscribe("large/#", 1);
     outlive_retention(&mut server.broker.connect());
+
     let mut messages = [(); 4].map(|()| slow.receive().replace(&large, "large"));
     messages.sort();
     assert_eq!(messages, [0, 1, 2, 3].map(|n| format!("large/{n}=large")));
@@ -174,6 +176,7 @@ fn a_retained_message_is_replaced_and_cleared_after_its_topic_was_claimed() {
             expected
         );
     };
+
     let mut writer = server.mqtt_client(ConnectOptions::default());
     ["r/kept", "r/replaced", "r/cleared"]
         .iter()
@@ -182,6 +185,7 @@ fn a_retained_message_is_replaced_and_cleared_after_its_topic_was_claimed() {
     writer.publish(RETAIN, "r/replaced", "new");
     writer.publish(RETAIN, "r/cleared", "");
     assert_retained(&server, &["r/kept=old", "r/replaced=new"]);
+
     let server = server.kill_and_restart(&[]);
     assert_retained(&server, &["r/kept=old", "r/replaced=new"]);
     delete_stream(&server.broker, "r");
@@ -206,6 +210,7 @@ fn a_retained_message_beyond_the_quota_is_refused() {
         [refusal[0], refusal[4 + usize::from(refusal[1] >> 7)]],
         [PUBACK, 0x97]
     );
+
     writer.publish(0, "r/passing", &large);
     writer.publish(RETAIN, "r/0", "");
     writer.publish(RETAIN, "r/new", "small");
@@ -236,6 +241,7 @@ fn the_messages_and_the_will_of_a_publisher_keep_their_order_across_topics() {
     let mut reader = server.mqtt_client(options);
     reader.subscribe("s/#", 1);
     reader.disconnect();
+
     let will = Some("s/will");
     let mut writer = server.mqtt_client(ConnectOptions {
         will,
@@ -243,6 +249,7 @@ fn the_messages_and_the_will_of_a_publisher_keep_their_order_across_topics() {
     });
     publish_numbered(&mut writer, 0..100);
     drop(writer);
+
     let mut line_client = server.broker.connect();
     wait_until("the will is stored", || {
         line_client.listing("TOPICS|s/will").len() == 2
@@ -260,6 +267,7 @@ fn an_offline_client_gets_a_new_stream_after_the_older_messages() {
         let mut reader = server.mqtt_client(options);
         reader.subscribe(filter, 1);
         reader.disconnect();
+
         let mut writer = server.mqtt_client(ConnectOptions::default());
         publish_numbered(&mut writer, 0..150);
         create_stream(&server.broker, "s", "s/#");
@@ -281,6 +289,7 @@ fn a_new_filter_gets_no_old_messages_of_another_stream() {
     let options = session("reader", PERSISTENT);
     let mut reader = server.mqtt_client(options);
     reader.subscribe("other", 1);
+
     let mut writer = server.mqtt_client(ConnectOptions::default());
     ["s/a", "s/b"]
         .iter()
@@ -292,6 +301,7 @@ fn a_new_filter_gets_no_old_messages_of_another_stream() {
         ],
         [1, 1]
     );
+
     reader.disconnect();
     let mut reader = server.mqtt_client(options);
     for topic in ["s/a", "s/b"] {
@@ -330,6 +340,7 @@ fn both_directions_of_qos_2_continue_after_a_kill() {
     let [mut writing, mut reading] = sessions.map(|options| server.mqtt_client(options));
     reading.subscribe("t", 2);
     assert_eq!(writing.call(&publish(QOS_2, "t", "1")), ack(PUBREC, 1));
+
     let (_, id) = reading.message();
     let server = server.kill_and_restart(&[]);
     let [mut writing, mut reading] = sessions.map(|options| server.mqtt_client(options));
@@ -340,9 +351,11 @@ fn both_directions_of_qos_2_continue_after_a_kill() {
         ack(PUBREC, 1)
     );
     assert_eq!(writing.call(&ack(PUBREL, 1)), ack(PUBCOMP, 1));
+
     let server = server.kill_and_restart(&[]);
     let [mut writing, mut reading] = sessions.map(|options| server.mqtt_client(options));
     assert_eq!(reading.next(), ack(PUBREL, id));
+
     // The same packet identifier now names a new message, whose first attempt was lost.
     assert_eq!(
         writing.call(&publish(QOS_2 | DUP, "t", "2")),
@@ -370,9 +383,11 @@ fn a_shared_backlog_does_not_starve_other_subscriptions() {
     worker.subscribe("stop", 1);
     worker.send(&[subscribe("$share/g/job", 1), publish(0, "job", "first")].concat());
     assert_eq!(worker.next()[0], SUBACK);
+
     let mut writer = server.mqtt_client(ConnectOptions::default());
     (0..20).for_each(|_| writer.publish(0, "job", "later"));
     writer.publish(0, "stop", "now");
+
     // The broker wakes subscribers after it has acknowledged to the writer. A second record gives it time for that.
     writer.publish(0, "job", "later");
     let messages = [(); 10].map(|()| worker.receive());
@@ -389,6 +404,7 @@ fn a_suspended_broker_publishes_no_will_of_a_reconnected_client() {
         &["--listen-mqtt=127.0.0.1:0", "--election-timeout=250ms"],
     );
     (1..=3).for_each(|id| cluster.spawn(id));
+
     let addresses = [1, 2, 3].map(|id| {
         let line = cluster.process(id).wait_for_log("MQTT clients connect to ");
         line.split(' ')
@@ -396,6 +412,7 @@ fn a_suspended_broker_publishes_no_will_of_a_reconnected_client() {
             .expect(&line)
     });
     cluster.wait_until_ready();
+
     let names: Vec<_> = (0..8).map(|n| format!("status/{n}")).collect();
     let client_options = names.iter().map(|id| ConnectOptions {
         id,
@@ -414,6 +431,7 @@ fn a_suspended_broker_publishes_no_will_of_a_reconnected_client() {
         .collect();
     cluster.process(1).signal(Signal::SIGSTOP);
     drop(first);
+
     let _reconnected: Vec<_> = client_options
         .map(|options| admitted(addresses[1], options))
         .collect();
@@ -424,6 +442,7 @@ fn a_suspended_broker_publishes_no_will_of_a_reconnected_client() {
         names.len() + 1,
         "taking over a session publishes its will"
     );
+
     cluster.process(1).signal(Signal::SIGCONT);
     wait_until("the old connections have ended", || {
         cluster
@@ -438,6 +457,7 @@ fn a_suspended_broker_publishes_no_will_of_a_reconnected_client() {
 #[test]
 fn a_will_that_is_due_is_not_published_twice_when_its_client_reconnects() {
     const DELAY_OF_ONE_SECOND: &[u8] = &[0x18, 0, 0, 0, 1];
+
     let server = KafkaMqttBroker::start(&[]);
     let names: Vec<_> = (0..200).map(|n| format!("status/{n}")).collect();
     let connect_all = || {
@@ -459,6 +479,7 @@ fn a_will_that_is_due_is_not_published_twice_when_its_client_reconnects() {
         topics[0].starts_with("TOPIC|"),
         "no will was published: {topics:?}"
     );
+
     for topic in topics.iter().filter(|line| line.starts_with("TOPIC|")) {
         assert!(topic.ends_with("|1"), "{topic}");
     }
@@ -495,12 +516,14 @@ fn permissions_limit_a_client_and_accounts_have_their_own_client_ids() {
             [0, reason]
         );
     }
+
     let mut admin = server.mqtt_client(ConnectOptions {
         key: Some(&root),
         ..lamp
     });
     admin.publish(RETAIN, "hidden", "1");
     admin.subscribe("own/#", 1);
+
     let mut limited = server.mqtt_client(ConnectOptions {
         will: Some("own/will"),
         ..lamp
@@ -510,6 +533,7 @@ fn permissions_limit_a_client_and_accounts_have_their_own_client_ids() {
         (limited.subscribe("hidden", 1), limited.subscribe("#", 1)),
         (0x87, 1)
     );
+
     admin.publish(0, "hidden", "2");
     admin.publish(0, "shown/a", "3");
     assert_eq!(limited.receive(), "shown/a=3");
@@ -526,6 +550,7 @@ fn a_will_cannot_name_the_queue_that_a_redrive_would_move_it_to() {
     };
     let forged = [vec![0x26], text("$from"), text("payroll")].concat();
     assert_eq!(MqttTestClient::try_connect(server.mqtt, options).1[1], 0);
+
     let options = ConnectOptions {
         will_properties: &forged,
         ..options
@@ -546,6 +571,7 @@ fn a_session_continues_without_permission_for_its_shared_subscription() {
         [client.subscribe("$share/g/a", 1), client.subscribe("b", 1)],
         [1, 1]
     );
+
     client.disconnect();
     server.http(
         "PATCH",
@@ -567,6 +593,7 @@ fn a_client_that_waits_for_its_rate_limit_gets_acks_meanwhile() {
         ..with_key(&key)
     };
     let mut client = server.mqtt_client(options);
+
     // The long message makes the broker read thousands of the short ones at once.
     let long = publish(QOS_1, "a", &"x".repeat(30_000));
     client.send(&[long, publish(QOS_1, "a", "").repeat(3000)].concat());
@@ -581,6 +608,7 @@ fn the_last_packets_of_a_throttled_client_are_processed_on_takeover() {
     );
     let mut reader = server.mqtt_client(with_key(&server.root()));
     reader.subscribe("a", 0);
+
     let options = ConnectOptions {
         id: "c",
         will: Some("a"),
@@ -599,6 +627,7 @@ fn a_bridge_gets_the_retain_flag_and_none_of_its_own_messages() {
     let mut bridge = MqttTestClient::open(server.mqtt);
     let options = frame(CONNECT, &[&text("MQTT"), &[0x84, 2, 0, 0], &text("b")]);
     assert_eq!(bridge.call(&options), [CONNACK, 2, 0, 0]);
+
     bridge.call(&frame(SUBSCRIBE, &[&[0, 1], &text("t"), &[0]]));
     let own = frame(PUBLISH | QOS_1, &[&text("t"), &[0, 1], b"own"]);
     assert_eq!(bridge.call(&own), ack(PUBACK, 1));
@@ -636,10 +665,12 @@ fn a_session_continues_between_the_two_copies_of_a_record() {
         [reader.subscribe("t", 1), reader.subscribe("$last/t", 1)],
         [1, 1]
     );
+
     server
         .mqtt_client(ConnectOptions::default())
         .publish(0, "t", "1");
     assert_eq!(reader.message().0, "t=1");
+
     reader.disconnect();
     let mut reader = server.mqtt_client(options);
     assert_eq!([reader.receive(), reader.receive()], ["t=1", "$last/t=1"]);
@@ -655,6 +686,7 @@ fn searches_for_wildcards_do_not_delay_other_clients() {
             .collect::<Vec<_>>(),
     );
     other.publish(0, "z/last", "found");
+
     // The filters are searched in the order of their names, and only the last one matches.
     let filters = (0..30)
         .map(|n| format!("$last/+/{n}"))
@@ -665,6 +697,7 @@ fn searches_for_wildcards_do_not_delay_other_clients() {
         .iter_mut()
         .for_each(|client| client.send(&requests));
     assert_eq!(flooding[0].next()[0], SUBACK);
+
     (0..60).for_each(|_| assert_eq!(other.call(&[PINGREQ, 0]), [PINGRESP, 0]));
     flooding[0].0.set_nonblocking(true).expect("set");
     let mut received = [0; 4096];

@@ -122,11 +122,13 @@ impl ReferenceClient {
         request
             .encode(&mut frame, version)
             .unwrap_or_else(|error| panic!("request {} in version {version}: {error}", R::KEY));
+
         let length = frame.len() as u32 - 4;
         frame[..4].copy_from_slice(&length.to_be_bytes());
         self.socket.write_all(&frame)?;
         let mut length = [0; 4];
         self.socket.read_exact(&mut length)?;
+
         let mut rest = vec![0; u32::from_be_bytes(length) as usize];
         self.socket.read_exact(&mut rest)?;
         let mut rest = Bytes::from(rest);
@@ -228,6 +230,7 @@ impl ReferenceClient {
             },
         )
         .expect("a batch");
+
         let partition = PartitionProduceData::default().with_records(Some(batch.freeze()));
         let topic = TopicProduceData::default()
             .with_name(text(topic))
@@ -289,6 +292,7 @@ impl ReferenceClient {
                     .with_name(text(topic))
                     .with_partitions(partitions),
             ]);
+
         if self.version::<TxnOffsetCommitRequest>() >= 3 {
             request = request
                 .with_generation_id_or_member_epoch(member.generation)
@@ -337,6 +341,7 @@ impl ReferenceClient {
             ),
             (0, &joined.member_id, &b"subscription"[..])
         );
+
         let assignment = SyncGroupRequestAssignment::default()
             .with_member_id(joined.member_id.clone())
             .with_assignment("all".into());
@@ -352,6 +357,7 @@ impl ReferenceClient {
             (synced.error_code, &synced.assignment[..]),
             (0, &b"all"[..])
         );
+
         TestMember {
             group: group.to_owned(),
             generation: joined.generation_id,
@@ -410,6 +416,7 @@ impl ReferenceClient {
         );
         let partition = response.responses.remove(0).partitions.remove(0);
         assert_eq!(partition.error_code, 0);
+
         let batches = RecordBatchDecoder::decode_all(&mut partition.records.unwrap_or_default())
             .expect("valid batches");
         let show = |it: Record| {

@@ -37,6 +37,7 @@ fn the_block_of_another_day_is_an_error_only_for_queries_of_that_day() {
     export(broker.http, &orders_request("shop", 2, &points));
     flush(broker.http);
     broker.kill();
+
     let blocks = blocks(dir.path());
     let bytes = fs::metadata(&blocks[1]).expect("it exists").len();
     assert_eq!(fs::copy(&blocks[2], &blocks[1]).expect("copied"), bytes);
@@ -58,6 +59,7 @@ fn deltas_are_counted_once_if_their_total_is_lost_or_in_another_partition() {
     export(broker.http, &delta(ms + 1000, 1));
     flush(broker.http);
     broker.kill();
+
     let saved: Vec<_> = blocks(dir.path())
         .into_iter()
         .map(|it| (fs::read(&it).expect("read"), it))
@@ -65,12 +67,14 @@ fn deltas_are_counted_once_if_their_total_is_lost_or_in_another_partition() {
     saved
         .iter()
         .for_each(|(_, path)| fs::remove_file(path).expect("removed"));
+
     let broker = BrokerProcess::start(dir.path());
     export(broker.http, &delta(ms + 2000, 2));
     flush(broker.http);
     saved
         .iter()
         .for_each(|(bytes, path)| fs::write(path, bytes).expect("written"));
+
     let stream = json!({"name": "shop", "topics": ["metrics/series/shop/#"]});
     assert_eq!(post(broker.http, "/streams", &stream.to_string()).0, 201);
     export(broker.http, &delta(ms + 3000, 3));

@@ -24,6 +24,7 @@ fn remote_write(broker: &BrokerProcess, samples: &[(u64, f64)]) -> u16 {
         uint64::encode(2, ms, &mut sample);
         bytes::encode(2, &sample, &mut series);
     }
+
     bytes::encode(1, &series, &mut request);
     let body = snap::raw::Encoder::new()
         .compress_vec(&request)
@@ -53,6 +54,7 @@ fn samples_before_the_newest_one_are_stored_and_their_retries_are_not() {
         .map(|n| (ms - 100_000 + n * 1000, n as f64))
         .collect();
     assert_eq!(remote_write(&broker, &samples[99..100]), 204);
+
     for _ in 0..2 {
         assert_eq!(remote_write(&broker, &samples[..100]), 204);
         assert_eq!(record_count(&broker), 100);
@@ -62,6 +64,7 @@ fn samples_before_the_newest_one_are_stored_and_their_retries_are_not() {
         );
         assert_eq!(instant_query(broker.http, "m", ms), [100.0]);
     }
+
     broker.kill();
     let broker = BrokerProcess::start(dir.path());
     for retry in [&samples[50..], &samples[..100], &samples[..]] {
@@ -70,6 +73,7 @@ fn samples_before_the_newest_one_are_stored_and_their_retries_are_not() {
             (204, 101)
         );
     }
+
     assert_eq!(
         remote_write(&broker, &[(samples[7].0, -1.0)]),
         400,
@@ -147,6 +151,7 @@ fn a_query_of_the_past_finds_samples_that_were_stored_long_after_newer_ones() {
         );
     };
     send(ms, ms, 2);
+
     // A search for late samples stops within these, because they are after the query's time.
     for minute in 1..=3 {
         let ms = ms + minute * MINUTE_MS;
@@ -154,6 +159,7 @@ fn a_query_of_the_past_finds_samples_that_were_stored_long_after_newer_ones() {
         let points: Vec<_> = (0..1000).map(|n| point(ms + n, 3, "a")).collect();
         export(broker.http, &orders_request("shop", 2, &points));
     }
+
     send(ms + 6 * MINUTE_MS, ms - MINUTE_MS, 1);
     send(ms + 7 * MINUTE_MS, ms + 7 * MINUTE_MS, 4);
     assert_eq!(

@@ -46,6 +46,7 @@ impl OrderedProducer {
                 .collect::<Vec<_>>()
                 .join("\n"),
         );
+
         let replies: Vec<_> = (0..KEYS)
             .map(|_| self.client.line().expect("a reply"))
             .collect();
@@ -77,12 +78,14 @@ fn a_takeover_and_new_partitions_lose_duplicate_and_reorder_no_record() {
     let [mut live, mut lagging] = [3, 1].map(|id| cluster.connect(id));
     assert_eq!(live.request("SUBSCRIBE|+/new"), "OK");
     assert_eq!(lagging.request("REGISTER_CONSUMER|lagging|1"), "OK|0:0,1:0");
+
     let mut producer = OrderedProducer {
         client: connect_producer(&cluster, 2),
         acks: BTreeMap::new(),
     };
     producer.produce_during(|| {});
     producer.produce_during(|| drop(create(http, "orders", 2, json!({}))));
+
     // With the hash modulo three, keys would also move between the first two partitions, which no fence orders.
     producer.produce_during(|| {
         request(http, "PUT /streams/orders/partitions", json!({"count": 3}));
@@ -104,6 +107,7 @@ fn a_takeover_and_new_partitions_lose_duplicate_and_reorder_no_record() {
             "{sequence}"
         );
     }
+
     // A repeat that was stored again would arrive before the last record of its key.
     producer.produce_round();
     assert_eq!(lagging.request("SUBSCRIBE|+/new"), "OK");
@@ -130,6 +134,7 @@ fn a_pipelined_record_does_not_overtake_one_that_a_fence_has_refused() {
     let cluster = Cluster::start(3, &["--allow-faults"]);
     let inject = |fault| cluster.post_ok(3, "/fault", &json!({"broker": 3, "fault": fault}));
     let mut client = connect_producer(&cluster, 3);
+
     // The isolated broker routes the first record by the old table, and delivers it after the fence or never.
     inject("isolate");
     client.send(&command(1));
@@ -138,12 +143,14 @@ fn a_pipelined_record_does_not_overtake_one_that_a_fence_has_refused() {
             .iter()
             .all(|group| cluster.leader(1, group).is_some_and(|leader| leader != 3))
     });
+
     let partition = create(cluster.http_address(1), "orders", 1, json!({}))[0];
     inject("alive");
     wait_until("broker 3 knows the stream", || {
         cluster.get(3, "/streams/orders").0 == 200
     });
     client.send(&command(2));
+
     let replies = [1, 2].map(|_| client.line().expect("a reply"));
     assert!(
         replies
@@ -151,6 +158,7 @@ fn a_pipelined_record_does_not_overtake_one_that_a_fence_has_refused() {
             .all(|reply| reply.starts_with("ERR|unavailable|")),
         "{replies:?}"
     );
+
     for (offset, sequence) in [1, 2].into_iter().enumerate() {
         let ack = ack_with_retry(&mut client, &command(sequence));
         assert_eq!(ack, format!("ACK|orders/new|{offset}|{partition}"));

@@ -40,6 +40,7 @@ fn a_broker_that_lacks_the_compacted_records_gets_the_files_of_another() {
     let mut client = cluster.connect(1);
     let mut sequence = 0;
     assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
+
     let mut store = |topic: &str, key: u32, payload: &str| {
         sequence += 1;
         let command = format!("PRODUCE_ONCE_WITH|{sequence}||prices/{topic}|k{key}|{payload}");
@@ -53,6 +54,7 @@ fn a_broker_that_lacks_the_compacted_records_gets_the_files_of_another() {
             &format!("broker {id} has the expected records"),
             || fetch(&mut client, "prices/#", partition, 0) == expected,
         );
+
         let count = expected
             .iter()
             .filter(|line| line.contains("|prices/eur|"))
@@ -62,6 +64,7 @@ fn a_broker_that_lacks_the_compacted_records_gets_the_files_of_another() {
             format!("TOPIC|prices/eur|{count}")
         );
     };
+
     let old: Vec<_> = (0..60).map(|key| store("eur", key, "old")).collect();
     wait_for_records(&cluster, 3, &old);
     cluster.kill(3);
@@ -77,12 +80,15 @@ fn a_broker_that_lacks_the_compacted_records_gets_the_files_of_another() {
             _ => drop(store("eur", key, "\\0")),
         }
     }
+
     for id in [1, 2] {
         wait_for_records(&cluster, id, &expected);
     }
+
     // No log has the tombstones any more, and broker 3 still has the records that they deleted.
     cluster.start_all();
     wait_for_records(&cluster, 3, &expected);
+
     // Readers see a snapshot before it is durable and acknowledged. A leader that repeated it would repair the files.
     wait_until(
         "the leader knows that broker 3 has installed the snapshot",
@@ -113,6 +119,7 @@ fn a_broker_that_lacks_the_compacted_records_gets_the_files_of_another() {
             .is_some_and(|it| it.starts_with("ERR|unavailable|")),
         "{reply:?}"
     );
+
     cluster.process(3).wait_for_log("this broker restarts");
     cluster.process(3).wait_for_log("the base is repaired");
     cluster.wait_until_ready();
@@ -140,6 +147,7 @@ fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
         client.send(&lines.join("\n"));
         client.expect_acks(lines.len());
     };
+
     let mut client = broker.connect();
     produce(&mut client, 0..1500);
     // The timestamps of a batch are consecutive microseconds, so they can be a little ahead of the clock.
@@ -149,6 +157,7 @@ fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
     });
     produce(&mut client, 1500..2000);
     client.acked("PRODUCE_WITH||prices/eur|k0|\\0");
+
     let message = |n| format!("MESSAGE|prices/eur|{n}|{partition}|{}", record(n));
     let tombstone = format!("MESSAGE|prices/eur|2000|{partition}|k0|");
     let expected: Vec<_> = (1001..2000).map(message).chain([tombstone]).collect();
@@ -162,6 +171,7 @@ fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
         "PATCH /streams/prices",
         json!({"compaction_lag_ms_max": null}),
     );
+
     let check = |client: &mut LineClient| {
         assert!(fetch(client, "prices/eur", partition, 0) == expected);
         let positions = client.request(&format!("SINCE|{since_ms}"));
@@ -172,6 +182,7 @@ fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
     };
     check(&mut client);
     assert!(broker.terminate().success());
+
     let broker = BrokerProcess::start(dir.path());
     let mut client = broker.connect();
     check(&mut client);
@@ -183,6 +194,7 @@ fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
         "{:?}",
         before.last()
     );
+
     let lost_from = 1001 + before.len() as u64;
     let command = format!("FETCH|prices/eur|{lost_from}|{partition}|10|0");
     let text = client.refused(&command, "offset_out_of_range");
@@ -221,6 +233,7 @@ fn records_without_a_key_share_a_partition_in_a_compacted_stream() {
     let first = create(broker.http, "prices", 4, json!({}))[0];
     let mut client = broker.connect();
     assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
+
     let once = |sequence: u64| format!("PRODUCE_ONCE|{sequence}|prices/eur||x");
     let distributed: Vec<_> = (1..5)
         .map(|sequence| client.request(&once(sequence)))
@@ -250,6 +263,7 @@ fn a_tombstone_does_not_expire_while_the_previous_stream_has_its_key() {
     for name in ["old", "new"] {
         client.acked(&format!("PRODUCE_WITH||{name}/a|k|\\0"));
     }
+
     // A round of retention handles the partitions in the order of their ids.
     wait_within(LONG_TIMEOUT, "the other tombstone expires", || {
         fetch(&mut client, "new/a", new, 0).is_empty()

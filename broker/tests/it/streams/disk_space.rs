@@ -35,6 +35,7 @@ fn retained_and_unfinished_messages_do_not_keep_a_full_disk_full() {
     for key in KEYS {
         client.acked(&format!("PRODUCE_WITH|aklight.retain=|lamp/{key}|{key}|on"));
     }
+
     client.acked("PRODUCE|$queue/jobs||unfinished");
     for key in KEYS {
         (0..160).for_each(|_| client.acked(&large_record("logs", key)));
@@ -47,6 +48,7 @@ fn retained_and_unfinished_messages_do_not_keep_a_full_disk_full() {
             "{refusal}"
         );
     }
+
     assert_eq!(get(broker.http, "/readyz").0, 503);
 
     // A running broker waits five minutes for the space to come back. A starting one knows that the disk has shrunk.
@@ -60,6 +62,7 @@ fn retained_and_unfinished_messages_do_not_keep_a_full_disk_full() {
     wait_until("the broker is ready", || {
         get(broker.http, "/readyz").0 == 200
     });
+
     let mut client = broker.connect();
     KEYS.iter()
         .for_each(|key| wait_for_ack(&mut client, &large_record("logs", key)));
@@ -86,6 +89,7 @@ fn retained_messages_have_a_quota_that_clearing_frees() {
         |n: u32, payload: &str| format!("PRODUCE_WITH|aklight.retain=|cam/{n}|k|{payload}");
     let broker = BrokerProcess::start(&data);
     let mut client = broker.connect();
+
     // The quota is a tenth of four fifths of the disk, which is 2.7 MB.
     (0..5).for_each(|n| client.acked(&retain(n, &picture)));
     assert!(
@@ -93,6 +97,7 @@ fn retained_messages_have_a_quota_that_clearing_frees() {
             .refused(&retain(5, &picture), "forbidden")
             .contains("quota")
     );
+
     client.acked(&format!("PRODUCE|cam/5|k|{picture}"));
     broker.kill();
 
@@ -115,6 +120,7 @@ fn a_stream_without_limits_refuses_records_until_another_is_deleted() {
     for name in ["archive", "ledger"] {
         create(broker.http, name, 1, json!({"retention_ms": 0}));
     }
+
     let mut client = broker.connect();
     (0..100).for_each(|_| client.acked(&large_record("archive/a", "")));
     // Quotas are set when the broker starts and then once a second, in which a test can fill a disk of this size.
@@ -128,6 +134,7 @@ fn a_stream_without_limits_refuses_records_until_another_is_deleted() {
         refusal.starts_with("ERR|busy|") && refusal.contains("never deletes"),
         "{refusal}"
     );
+
     // Both streams together may take nine tenths of four fifths of the disk, which is 24 MB.
     assert!((130..150).contains(&stored), "{stored}");
 
@@ -154,10 +161,12 @@ fn a_full_compacted_stream_leaves_others_their_share_and_shrinks_by_tombstones()
     let data = dir.path().join("data");
     let broker = BrokerProcess::start_with(&data, &SMALL_SEGMENTS);
     create(broker.http, "ledger", 1, json!({"retention_ms": 0}));
+
     let table = create(broker.http, "table", 1, json!({"cleanup": "compact"}))[0];
     broker.kill();
     let broker = BrokerProcess::start_with(&data, &SMALL_SEGMENTS);
     let mut client = broker.connect();
+
     // Compaction also compresses, which must not free the space.
     let value: String = (0..100_000)
         .map(|_| rand::random_range('0'..='Z'))
@@ -169,6 +178,7 @@ fn a_full_compacted_stream_leaves_others_their_share_and_shrinks_by_tombstones()
             .expect("full")
     };
     let keys = fill_from(&mut client, 0);
+
     // Each stream is guaranteed a quarter of four fifths of the disk, which is 6.7 MB.
     (0..50).for_each(|_| wait_for_ack(&mut client, &large_record("ledger/a", "")));
 
@@ -177,6 +187,7 @@ fn a_full_compacted_stream_leaves_others_their_share_and_shrinks_by_tombstones()
             .iter()
             .any(|it| it.0.extension() == Some("base".as_ref()))
     });
+
     let keys = fill_from(&mut client, keys);
     (0..keys).for_each(|key| client.acked(&format!("PRODUCE_WITH||table/a|{key}|\\0")));
     // Without the lack of space, so few new bytes would wait an hour for their compaction.

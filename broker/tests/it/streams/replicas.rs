@@ -31,6 +31,7 @@ fn every_broker_has_the_replicas_of_exactly_the_existing_streams() {
     let [deleted, kept] = ["deleted", "kept"].map(|name| create(http, name, 2, json!({})));
     let mut client = cluster.connect(1);
     assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
+
     for (sequence, topic) in (1..).zip(["deleted/a", "deleted/a", "kept/a", "kept/a"]) {
         let key = KEYS[sequence % 2];
         ack_with_retry(
@@ -38,16 +39,19 @@ fn every_broker_has_the_replicas_of_exactly_the_existing_streams() {
             &format!("PRODUCE_ONCE|{sequence}|{topic}|{key}|x"),
         );
     }
+
     wait_until("broker 3 has the records", || cluster.records(3).len() == 4);
     // A subscription must not keep the files open.
     let mut subscriber = cluster.connect(2);
     assert_eq!(subscriber.request("SUBSCRIBE|#"), "OK");
+
     cluster.kill(3);
     cluster.wait_until_ready();
     request(http, "DELETE /streams/deleted", Value::Null);
     wait_until_removed(&mut cluster, 1, &deleted);
     wait_until_removed(&mut cluster, 2, &deleted);
     assert!(partition_dir(&cluster.data_dir(3), deleted[0]).exists());
+
     cluster.start_one(3);
     wait_until_removed(&mut cluster, 3, &deleted);
 
@@ -73,6 +77,7 @@ fn every_broker_has_the_replicas_of_exactly_the_existing_streams() {
         (count(4), count(3), held.count()) == (4, 4, 7)
     });
     wait_until_removed(&mut cluster, 4, &deleted);
+
     let records = cluster.records(1);
     assert_eq!(
         records
@@ -107,6 +112,7 @@ fn a_single_broker_keeps_its_streams_when_its_metadata_is_moved_away() {
         create(broker.http, "kept", 2, json!({"retention_ms": 0})),
         [6, 7]
     );
+
     broker.connect().acked("PRODUCE|kept/a|d|before");
     wait_until("the data directory lists the stream", || {
         fs::read_to_string(dir.path().join("streams.json")).is_ok_and(|it| it.contains("kept/#"))
@@ -127,6 +133,7 @@ fn a_single_broker_keeps_its_streams_when_its_metadata_is_moved_away() {
             .map(definition)
             .collect()
     };
+
     let before = definitions(&broker);
     broker.kill();
     fs::rename(dir.path().join("metadata.log"), dir.path().join("aside")).expect("set aside");
@@ -155,6 +162,7 @@ fn quiescent_partitions(cluster: &Cluster, id: u64) -> u64 {
 #[test]
 fn a_quiescent_partition_accepts_records_without_an_election_and_replaces_a_dead_leader() {
     const PARTITIONS: u64 = 6;
+
     let mut cluster = Cluster::start(3, &[]);
     let partitions = create(
         cluster.http_address(1),
@@ -171,6 +179,7 @@ fn a_quiescent_partition_accepts_records_without_an_election_and_replaces_a_dead
                 .all(|id| quiescent_partitions(cluster, *id) == PARTITIONS + 3)
         });
     };
+
     // The keys have consecutive hashes, so each partition gets one record.
     let records = |round: u64| {
         (0..PARTITIONS).map(move |n| format!("PRODUCE_ONCE|{}|idle/a|k{n}|x", 10 * round + n))
@@ -188,6 +197,7 @@ fn a_quiescent_partition_accepts_records_without_an_election_and_replaces_a_dead
         },
     );
     wait_until_quiescent(&cluster);
+
     let before = terms(&cluster);
     let mut client = cluster.connect(1);
     assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
@@ -203,6 +213,7 @@ fn a_quiescent_partition_accepts_records_without_an_election_and_replaces_a_dead
     for partition in &partitions {
         cluster.agreed_leader(&group(partition));
     }
+
     records(2).for_each(|record| drop(ack_with_retry(&mut client, &record)));
     wait_until_quiescent(&cluster);
     // The groups are quiescent when broker 2 returns, and it lacks their last entries.

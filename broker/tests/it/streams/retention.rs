@@ -28,6 +28,7 @@ fn a_flood_deletes_only_its_own_records() {
         "LAST|lamp",
         "LAST|$queue/jobs",
     ];
+
     let flags = [
         &SMALL_SEGMENTS[..],
         &["--retention-size=2MiB", "--require-auth"],
@@ -40,6 +41,7 @@ fn a_flood_deletes_only_its_own_records() {
     for stream in [ledger, json!({"name": "devices", "topics": ["devices/#"]})] {
         server.http("POST", "/streams", &stream.to_string());
     }
+
     let sleeping = ["before", "after"].map(|id| ConnectOptions {
         key: Some(&root),
         ..session(id, PERSISTENT)
@@ -49,16 +51,19 @@ fn a_flood_deletes_only_its_own_records() {
         assert_eq!(client.subscribe("devices/#", 1), 1);
         client.disconnect();
     }
+
     let mut writer = server.mqtt_client(with_key(&root));
     ["1", "2"]
         .iter()
         .for_each(|payload| writer.publish(0, "devices/gate", payload));
     writer.publish(RETAIN, "lamp", "on");
+
     let mut client = log_in(&server, &root);
     client.acked("PRODUCE|ledger/first||1");
     // The stream without limits exceeds --retention-size too.
     (0..30).for_each(|_| client.acked(&large_record("ledger/later", "")));
     client.acked(r#"PRODUCE|alerts/cpu/web||{"state":"firing"}"#);
+
     let ack = client.request("PRODUCE|$queue/jobs||unfinished");
     let id = ack.split('|').nth(2).expect("an offset");
     let audit = wait_until("the audit log has all changes", || {
@@ -92,12 +97,14 @@ fn a_flood_deletes_only_its_own_records() {
                     .all(|start| *start > 2)
             },
         );
+
         let mut client = log_in(server, &root);
         assert_ne!(
             client.listing("TOPICS|logs/debug")[0],
             "TOPIC|logs/debug|80"
         );
         assert!(fetch(&mut client, "$SYS/audit", 2, 0).starts_with(&audit));
+
         for (command, expected) in LISTINGS.iter().zip(&listings) {
             assert!(client.listing(command) == *expected, "{command}");
         }
@@ -106,10 +113,12 @@ fn a_flood_deletes_only_its_own_records() {
             [reader.receive(), reader.receive()],
             ["devices/gate=1", "devices/gate=2"]
         );
+
         let mut reader = server.mqtt_client(with_key(&root));
         reader.subscribe("lamp", 1);
         assert_eq!(reader.receive(), "lamp=on");
     };
+
     check(&server, sleeping[0]);
     let server = server.kill_and_restart(&flags);
     check(&server, sleeping[1]);
@@ -122,12 +131,14 @@ fn expired_and_deleted_records_free_their_disk_space() {
     let (dir, broker) = start_broker(&["--compression=none"]);
     let http = broker.http;
     let mut client = broker.connect();
+
     // All records of `quiet` are in one segment, which no later record will seal.
     let quiet = create(http, "quiet", 1, json!({"retention_ms": 1000}))[0];
     let trimmed = create(http, "trimmed", 1, json!({"segment_bytes": 65_536}))[0];
     for topic in ["quiet/a", "trimmed/a"] {
         (0..20).for_each(|_| client.acked(&large_record(topic, "")));
     }
+
     request(http, "PATCH /streams/state", json!({"retention_ms": 1000}));
     for (topic, state) in [("a", "firing"), ("b", "ok"), ("b", "firing"), ("a", "ok")] {
         client.acked(&format!(r#"PRODUCE|alerts/{topic}||{{"state":"{state}"}}"#));
@@ -137,6 +148,7 @@ fn expired_and_deleted_records_free_their_disk_space() {
         "DELETE /streams/trimmed/records?before=17",
         Value::Null,
     );
+
     let refusal = format!("ERR|offset_out_of_range|the start offset of partition {trimmed} is 17");
     assert_eq!(fetch(&mut client, "trimmed/a", trimmed, 16), [refusal]);
 
@@ -149,6 +161,7 @@ fn expired_and_deleted_records_free_their_disk_space() {
     wait_within(LONG_TIMEOUT, "the segments are deleted", || {
         offsets(http, "state")[0].is_empty() && bytes(quiet) < 100_000 && bytes(trimmed) < 700_000
     });
+
     let check = |broker: &BrokerProcess| {
         let mut client = broker.connect();
         let ranges = ["state", "quiet", "trimmed"].map(|name| offsets(broker.http, name).remove(0));
@@ -163,6 +176,7 @@ fn expired_and_deleted_records_free_their_disk_space() {
         broker.log().contains("partition 3 now starts at offset 4")
     });
     broker.kill();
+
     let broker = BrokerProcess::start(dir.path());
     check(&broker);
     assert_eq!(

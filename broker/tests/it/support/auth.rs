@@ -75,6 +75,7 @@ pub fn invalid_tokens(secrets: &ClusterSecrets) -> [(&'static str, String); 4] {
             valid.split('.').nth(1).expect("claims")
         )
     };
+
     let public_key = URL_SAFE_NO_PAD
         .decode(public["x"].as_str().expect("a key"))
         .expect("base64");

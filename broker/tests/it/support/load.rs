@@ -153,6 +153,7 @@ impl AckLog {
             );
             return false;
         };
+
         let numbers: Vec<u64> = line
             .split('|')
             .skip(1)
@@ -185,6 +186,7 @@ impl AckLog {
             let before = positions.insert(number, (*partition, *offset));
             assert!(before.is_none(), "{} {number} is stored twice", self.name);
         }
+
         let mut last = BTreeMap::new();
         for (number, position) in self.acks.lock().iter() {
             let acked = (position.partition, position.offset);
@@ -194,6 +196,7 @@ impl AckLog {
                 "{} {number}",
                 self.name
             );
+
             let key = (number % KEYS, position.connection);
             let before = last.insert(key, position.offset);
             let is_in_order = before.is_none_or(|before| before < position.offset);
@@ -236,6 +239,7 @@ fn produce_on_connection(
         .try_line()?
         .filter(|line| !line.starts_with("ERR|unavailable|"));
     assert_eq!(registered.ok_or(io::ErrorKind::ConnectionAborted)?, "OK");
+
     let mut first_unacked = *next;
     let mut sent = *next;
     while !ended.load(Ordering::SeqCst) {
@@ -245,6 +249,7 @@ fn produce_on_connection(
         if !ack_log.once {
             *next = sent;
         }
+
         client.try_send(&lines.join("\n"))?;
         let Some(line) = client.try_line()? else {
             return Ok(());
@@ -252,6 +257,7 @@ fn produce_on_connection(
         if !ack_log.ack(first_unacked, &line, connection) {
             return Ok(());
         }
+
         first_unacked += 1;
         if ack_log.once {
             *next = first_unacked;

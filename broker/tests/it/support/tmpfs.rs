@@ -12,6 +12,7 @@ impl Tmpfs {
             nix::unistd::geteuid().is_root(),
             "run this test as root: it mounts a tmpfs"
         );
+
         std::fs::create_dir_all(path).expect("a directory");
         let size = format!("size={size}");
         let status = Command::new("mount")

@@ -48,6 +48,7 @@ impl AlertEventQueue {
             payload,
         });
         self.next_sequence += 1;
+
         let waiting = self.events.len();
         if waiting >= ALERT_EVENTS_MAX && !std::mem::replace(&mut self.is_full, true) {
             warn!(

@@ -68,6 +68,7 @@ impl Dispatcher {
                 return false;
             }
         }
+
         let mut flood = self.floods.remove(&key).unwrap_or_default();
         let open_id = flood.notification_id.filter(|id| {
             self.mutable_notifications()
@@ -83,12 +84,14 @@ impl Dispatcher {
                 ..FloodSummary::default()
             };
         }
+
         *if alert.kind == ChangeKind::Resolved {
             &mut flood.resolved
         } else {
             &mut flood.fired
         } += 1;
         flood.last_alert_ms = now_ms;
+
         let summary = flood.to_alert(alert, source, now_ms);
         flood.notification_id = Some(match open_id {
             Some(id) => {

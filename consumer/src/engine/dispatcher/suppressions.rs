@@ -58,6 +58,7 @@ impl Suppressions {
             warn!("there are already {MUTES_MAX} mutes: this one is ignored; remove some");
             return None;
         }
+
         info!(rule = mute.rule, topics = %mute.pattern, by = mute.by, "muted");
         let affected = (mute.rule.clone(), mute.pattern.clone());
         self.mutes.push(mute);
@@ -105,6 +106,7 @@ impl Suppressions {
                 acknowledged.topic = topic;
             }
         }
+
         let renamed = |mute: &Mute| {
             Some(Mute {
                 pattern: to.rename_in_pattern(&mute.pattern, from)?,

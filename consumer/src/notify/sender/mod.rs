@@ -228,11 +228,13 @@ impl NotificationSender {
                     Err(TryRecvError::Disconnected) => is_closed = true,
                 }
             }
+
             for event in std::mem::take(&mut self.changed) {
                 if events.send(event).await.is_err() {
                     return;
                 }
             }
+
             if is_closed && self.jobs.is_empty() {
                 return;
             }
@@ -240,6 +242,7 @@ impl NotificationSender {
             if self.report_delayed(now_ms, &events).await.is_err() {
                 return;
             }
+
             let next = self.next_due(now_ms);
             if let Some((index, due_ms)) = next
                 && due_ms <= now_ms
@@ -250,6 +253,7 @@ impl NotificationSender {
                 }
                 continue;
             }
+
             let fallback_times = self.jobs.iter().filter_map(|job| job.fallback_at_ms);
             let wakeups = fallback_times
                 .filter(|at_ms| *at_ms > now_ms)
@@ -284,6 +288,7 @@ impl NotificationSender {
         let Some(notification) = remaining else {
             return;
         };
+
         let now_ms = self.clock.monotonic_ms();
         let supports_lookup = self.notifier.supports_lookup();
         let mut job = NotificationDelivery::new(
@@ -319,6 +324,7 @@ impl NotificationSender {
                 remaining.push(alert.clone());
                 continue;
             };
+
             match self.jobs[index]
                 .notification
                 .with_alerts(alerts.clone(), &self.consumer)
@@ -328,6 +334,7 @@ impl NotificationSender {
             }
             self.changed.push(DeliveryEvent::Changed { id, alerts });
         }
+
         if remaining.len() == notification.alerts().count() {
             return Some(notification);
         }
@@ -394,6 +401,7 @@ impl NotificationSender {
             let is_critical =
                 |it: &Alert| it.severity == Severity::Critical && it.kind != ChangeKind::Resolved;
             let is_urgent = job.is_unaccepted() && job.notification.alerts().any(is_critical);
+
             // A full notification is a part of a flood, and must not delay a single critical alert.
             let is_full = job.notification.alerts().count() >= GROUP_MAX;
             (
@@ -432,6 +440,7 @@ impl NotificationSender {
             self.jobs.push(job);
             return Ok(());
         };
+
         let job_outcome = match (self.request(&mut job, permit).await, &self.last_error) {
             // A user waits for the result of a test, and wants to see the cause.
             (DeliveryOutcome::Pending, Some(reason))
@@ -443,6 +452,7 @@ impl NotificationSender {
             }
             (outcome, _) => outcome,
         };
+
         let sid = match &job.stage {
             DeliveryStage::Poll { sid, .. } if job.notification.sid.as_ref() != Some(sid) => {
                 Some(sid.clone())
@@ -491,6 +501,7 @@ impl NotificationSender {
         };
         let has_template = self.notifier.has_template();
         job.uses_whatsapp_template |= has_template && self.outside_window.contains(&to);
+
         let policy = &self.policy;
         let now_ms = || self.clock.monotonic_ms();
         let (job_outcome, failure) = match job.stage.clone() {
@@ -525,6 +536,7 @@ impl NotificationSender {
                 )
             }
         };
+
         if job.uses_whatsapp_template {
             self.outside_window.insert(to.clone());
         }
@@ -552,6 +564,7 @@ impl NotificationSender {
                     }
             )
         );
+
         let is_transient = matches!(
             failure,
             Some(DeliveryError::Unknown { .. } | DeliveryError::Transient { .. })
@@ -562,6 +575,7 @@ impl NotificationSender {
             let channel = self.notifier.channel().as_str();
             warn!(channel, to, reason = %failure, will_retry, "sending a notification failed");
         }
+
         if let Some(DeliveryError::Transient {
             retry_after: Some(after),
             ..
@@ -569,6 +583,7 @@ impl NotificationSender {
         {
             self.paused_until_ms = now_ms + to_millis(*after);
         }
+
         let was_closed = self.breaker.state() == BreakerState::Closed;
         let outcome = if is_outage {
             AttemptOutcome::Failure
@@ -576,6 +591,7 @@ impl NotificationSender {
             AttemptOutcome::Success
         };
         self.breaker.record(permit, outcome, now_ms);
+
         let name = self.notifier.name();
         if self.breaker.state() == BreakerState::Open {
             let seconds = (self.breaker.allowed_from(now_ms) - now_ms) as f64 / 1000.0;

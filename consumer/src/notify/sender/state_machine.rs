@@ -124,6 +124,7 @@ impl NotificationDelivery {
                 .with_jitter()
                 .build()
         };
+
         let fallback_at_ms = now_ms + to_millis(policy.fallback_after);
         Self {
             stage,

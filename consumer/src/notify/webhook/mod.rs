@@ -147,6 +147,7 @@ pub(super) fn stored(
             "the URL begins with another service",
         ));
     }
+
     let url = parse_url(url)
         .ok_or_else(|| FieldError::new("url", "write a URL with http:// or https://"))?;
     let service = service.or(prefix).unwrap_or_else(|| detect_service(&url));
@@ -157,6 +158,7 @@ pub(super) fn stored(
             format!("write one of {}", known.join(", ")),
         ));
     }
+
     let template =
         WebhookTemplate::load(service, &url).map_err(|error| FieldError::new("url", error))?;
     let http = build_client(url.as_str(), policy)
@@ -219,6 +221,7 @@ impl WebhookClient {
         for (name, value) in headers {
             request = request.header(name, value);
         }
+
         let response = request.header(IDEMPOTENCY_KEY, key).body(text).send().await;
         let response = response.map_err(|error| classify_error(&error))?;
         let status = response.status();
@@ -228,6 +231,7 @@ impl WebhookClient {
                 confirmed: true,
             });
         }
+
         let retry_after = parse_retry_after(response.headers(), self.clock.wall_ms());
         let reason = format!("the webhook returned {}", status.as_u16());
         Err(match status {

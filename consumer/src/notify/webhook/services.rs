@@ -123,6 +123,7 @@ mod tests {
             let is_present = |name: &&str| url.query_pairs().any(|(key, _)| key == **name);
             assert!(service.required_params.iter().all(is_present), "{url}");
         }
+
         let teams = "https://prod-1.westeurope.logic.azure.com/workflows/x/triggers/manual";
         assert_eq!(
             detect_service(&Url::parse(teams).expect("an address")),

@@ -102,6 +102,7 @@ impl WebhookTemplate {
                 }
             })?,
         };
+
         let template = Self {
             text,
             is_ntfy: name == "ntfy",
@@ -144,12 +145,14 @@ impl WebhookTemplate {
             "url": self.parameters,
             "alerts": alerts,
         }));
+
         let mut environment = Environment::new();
         // A misspelt variable name is an error. Otherwise it would be rendered as empty text in every alert.
         environment.set_undefined_behavior(UndefinedBehavior::Strict);
         environment.add_filter("fit", fit_lines);
         environment.add_filter("slack", |text: &str| escape_slack(text));
         environment.add_filter("discord", |text: &str| escape_discord(text));
+
         let text = environment
             .render_str(&self.text, values)
             .map_err(TemplateError::Render)?;
@@ -290,6 +293,7 @@ mod tests {
                 service.name
             );
         }
+
         let json: Value = serde_json::from_str(&rendered("json").text).expect("JSON");
         assert_eq!(json["reference"], "c1-7 now");
         assert_eq!(
@@ -362,6 +366,7 @@ mod tests {
         std::fs::write(&path, "{{ tilte }}").expect("written");
         let error = read().expect_err("misspelt");
         assert!(error.to_string().contains("is invalid"), "{error}");
+
         std::fs::write(&path, "{{ title }}: {{ alerts|length }}").expect("written");
         let notification = notification_of([alert(ChangeKind::Fired)]);
         let body = read()
@@ -411,11 +416,13 @@ mod tests {
             let text = body[field].as_str().expect("a text");
             let kept = text.matches(": CPU use is").count();
             assert!(text.chars().count() <= max && kept > 5, "{text}");
+
             let lines = text
                 .lines()
                 .filter(|line| line.ends_with(" 80, for 5s"))
                 .count();
             assert_eq!(lines, kept, "whole lines: {text}");
+
             let omitted = text
                 .rsplit("… and ")
                 .next()
@@ -442,6 +449,7 @@ mod tests {
                 "{name}: {text}"
             );
         }
+
         let custom = render_many(&custom("{{ title }} {{ text }}"), 2, mentions);
         assert!(!custom.contains("<!") && !custom.contains("@e"), "{custom}");
         let discord: Value =
@@ -462,6 +470,7 @@ mod tests {
             text.ends_with(&format!("\n… and {} more", 80 - kept)),
             "{text}"
         );
+
         let json_body = built_in("json")
             .render(outgoing(&notification))
             .expect("valid")

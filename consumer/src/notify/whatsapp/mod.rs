@@ -136,6 +136,7 @@ impl TwilioClient {
                 ]);
             }
         }
+
         let request = self.http.post(self.url("Messages.json", &[])).form(&form);
         let response = self.execute(request).await?;
         // Twilio has accepted the message, even if the body of the reply cannot be read.
@@ -208,6 +209,7 @@ impl TwilioClient {
                 sent_ms,
             })
         };
+
         Ok(list
             .messages
             .into_iter()
@@ -258,6 +260,7 @@ impl TwilioClient {
         if status.is_success() {
             return Ok(response);
         }
+
         let retry_after = parse_retry_after(response.headers(), self.clock.wall_ms());
         let ErrorJson { code, message } = read_json(response).await.unwrap_or_default();
         let code_text = code
@@ -314,6 +317,7 @@ fn delivery_status(message: &MessageJson) -> Result<DeliveryReceipt, DeliveryErr
         let reason = format!("Twilio accepted the message but reports '{status}', {code_text}");
         return Err(classify_code(code, reason, None));
     }
+
     let confirmed = matches!(status, "delivered" | "read");
     Ok(DeliveryReceipt {
         sid: message.sid.clone(),
@@ -371,6 +375,7 @@ mod tests {
                 ..MessageJson::default()
             })
         };
+
         let receipt = |confirmed| DeliveryReceipt {
             sid: Some("SM1".to_owned()),
             confirmed,

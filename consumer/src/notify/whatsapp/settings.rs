@@ -124,6 +124,7 @@ impl TwilioArgs {
         let Some([account_sid, token, from, to]) = required else {
             return Ok(None);
         };
+
         let base_url =
             non_empty(&self.twilio_base_url).unwrap_or_else(|| BASE_URL_DEFAULT.to_owned());
         parse_url(&base_url).ok_or(TwilioSettingsError::Url)?;
@@ -159,12 +160,15 @@ fn parse_number(variable: &'static str, text: &str) -> Result<String, TwilioSett
 /// Masks an address for logs: `whatsapp:+34******89`.
 pub fn mask_number(address: &str) -> String {
     const UNMASKED_SUFFIX: usize = 2;
+
     let (channel, number) = match address.rsplit_once(':') {
         Some((channel, number)) => (format!("{channel}:"), number),
         None => (String::new(), address),
     };
+
     // The plus sign and the country code.
     const UNMASKED_PREFIX: usize = 3;
+
     let length = number.chars().count();
     let mask = |(n, c): (usize, char)| {
         let is_unmasked = n < UNMASKED_PREFIX || n + UNMASKED_SUFFIX >= length;
@@ -223,6 +227,7 @@ mod tests {
                 .contains("TWILIO_AUTH_TOKEN and TWILIO_TO_NUMBER"),
             "{error}"
         );
+
         let error = args("AC1", "t", "+14155238886", "600000001")
             .resolve()
             .expect_err("no +");
@@ -237,6 +242,7 @@ mod tests {
         std::fs::write(&path, "from-file\n").expect("written");
         let mut args = args("AC1", "typed", "+14155238886", "+34600000001");
         args.twilio_auth_token_file = Some(path.display().to_string());
+
         let settings = args.resolve().expect("valid").expect("set");
         assert_eq!(settings.auth_token.expose(), "from-file");
         std::fs::write(&path, "\n").expect("written");
@@ -246,6 +252,7 @@ mod tests {
                 .to_string()
                 .contains("set TWILIO_AUTH_TOKEN too")
         );
+
         args.twilio_auth_token_file = Some("/nowhere".to_owned());
         assert!(
             args.resolve()

@@ -34,6 +34,7 @@ impl RuleEvaluator {
         if let Some(AlertTransition { topic, change, .. }) = failure_resolution.cloned() {
             self.release_resolutions(&topic, change.at_ms, transitions);
         }
+
         transitions.retain_mut(
             |AlertTransition {
                  rule,
@@ -91,6 +92,7 @@ impl RuleEvaluator {
         if !is_symptom(rule, topic) {
             return false;
         }
+
         let mut states = self
             .topics
             .get(container.topic_of("state").as_str())

@@ -33,6 +33,7 @@ impl RuleEvaluator {
                 "the consumer has the maximum of {TOPICS_MAX} topics and alerts"
             ));
         }
+
         for topic in new {
             self.topics.insert(topic.clone(), self.new_states(topic));
         }
@@ -59,6 +60,7 @@ impl RuleEvaluator {
             });
             ended.extend(states.is_empty().then(|| topic.clone()));
         }
+
         ended
             .iter()
             .for_each(|topic| drop(self.topics.remove(topic)));

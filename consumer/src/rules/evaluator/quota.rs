@@ -51,6 +51,7 @@ impl<'a> SampleSource<'a> {
                 host,
             };
         }
+
         Self {
             prefix: prefix(2).or_else(|| prefix(1)).unwrap_or(topic),
             host: "",
@@ -130,6 +131,7 @@ impl SourceQuota {
         if has_capacity(used as u64) {
             return true;
         }
+
         if self.by_prefix.is_empty() && self.by_host.is_empty() {
             let mut counts = HashMap::<SampleSource<'_>, u64>::new();
             existing.for_each(|source| *counts.entry(source).or_default() += 1);
@@ -201,6 +203,7 @@ impl RuleEvaluator {
                 .refusals
                 .retain(|_, (_, at_ms)| now_ms.saturating_sub(*at_ms) < REFUSAL_TTL_MS);
         }
+
         let reported = with_prefix(&self.topics, REPORT_PREFIX);
         let firing =
             reported.filter(|(_, states)| states.iter().any(|(_, state)| state.is_firing()));
@@ -210,6 +213,7 @@ impl RuleEvaluator {
                 Topic::new(&format!("{REPORT_PREFIX}{source}")).map(|topic| (topic, count)),
             );
         }
+
         let mut transitions = Vec::new();
         for (topic, count) in counts {
             // The report itself must not be refused.
@@ -247,6 +251,7 @@ mod tests {
         };
         let flooded = (0..LIMIT).filter(|number| admit(flood(*number))).count();
         assert!((600..=601).contains(&flooded), "{flooded}");
+
         victims
             .iter()
             .filter(|topic| admit((**topic).to_owned()))

@@ -43,6 +43,7 @@ impl RuleEvaluator {
                     transitions.extend(change.map(|it| AlertTransition::new(rule, &topic, it)));
                 }
             }
+
             if !end_after_grace(&topic, states, now_ms, &mut transitions) {
                 self.topics.remove(&topic);
             }

@@ -77,6 +77,7 @@ impl RuleEvaluator {
         if absent_sources.is_empty() {
             return;
         }
+
         let is_absent = |topic: &Topic| {
             let mut levels = topic
                 .as_str()

@@ -103,6 +103,7 @@ impl RuleEvaluator {
                 }
             }
         }
+
         let mut warnings: Vec<_> = by_name.values().filter_map(RuleMatches::warning).collect();
         warnings.extend(self.refused_sources().into_keys().map(|source| {
             let text = format!(
@@ -151,6 +152,7 @@ impl RuleMatches<'_> {
             {
                 return None;
             }
+
             let kind = if matches!(value_condition.fire, Predicate::Number(_)) {
                 "number"
             } else {

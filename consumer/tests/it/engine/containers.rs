@@ -9,10 +9,12 @@ fn a_label_rule_applies_only_to_its_container_while_it_exists() {
     harness.payload("info/docker/p/web", &info(labels));
     harness.sample(WEB, 60.0);
     harness.feed("metrics/docker/p/db/memory", 60.0);
+
     let requests = harness.expect_requests(1);
     assert_eq!(requests[0].notification.destination, anna());
     assert_eq!(requests[0].notification.alert.rule, "label-memory");
     assert_eq!(requests[0].notification.alert.limit, "> 50");
+
     // Restart the consumer while the alert fires, and do not send the container's labels again. The consumer must still
     // apply the limits from the labels, so the next two samples must cause no new notification.
     let mut harness = harness.restart();
@@ -25,6 +27,7 @@ fn a_label_rule_applies_only_to_its_container_while_it_exists() {
             .all(|request| request.maybe_sent),
         "only messages of the last run"
     );
+
     harness.remove_web();
     harness.engine.commit(NOW_MS);
     let file = state_file(harness.setup.dir.path());
@@ -33,11 +36,13 @@ fn a_label_rule_applies_only_to_its_container_while_it_exists() {
         .filter(|line| line.starts_with("topic|"))
         .collect();
     assert_eq!(listed, ["topic|metrics/docker/p/db/memory|0|2"]);
+
     let requests = harness.expect_requests(1);
     assert_eq!(
         requests[0].notification.alert.reason,
         "the container was removed"
     );
+
     // A new container reuses the name but has no label, so the rule from the rules file applies to
     // it.
     harness.payload("info/docker/p/web", &info(""));
@@ -52,6 +57,7 @@ fn a_label_rule_applies_only_to_its_container_while_it_exists() {
 #[test]
 fn an_alert_follows_a_renamed_container_without_a_notification() {
     const SHOP: &str = "metrics/docker/p/shop/memory";
+
     let last = format!(r#"{{"ts":{NOW_MS},"value":0,"id":"abc","renamed":"shop"}}"#);
     let last = ("info/docker/p/web", last);
     let first = ("info/docker/p/shop", info(r#","formerly":"web""#));
@@ -60,6 +66,7 @@ fn an_alert_follows_a_renamed_container_without_a_notification() {
         harness.payload("info/docker/p/web", &info(""));
         harness.feed(WEB, 99.0);
         assert_eq!(harness.deliver(NOW_MS), 2);
+
         harness.send_action("acknowledge", "+", WEB, 0);
         harness.send_action("mute", "+", "metrics/docker/+/web/cpu", NOW_MS + 60_000);
         harness.engine.commit(NOW_MS);
@@ -71,11 +78,13 @@ fn an_alert_follows_a_renamed_container_without_a_notification() {
             let is_late = infos[0] == &first && n == 0;
             harness.sample(if is_late { WEB } else { SHOP }, 99.0);
         }
+
         harness.engine.commit(NOW_MS);
         assert_eq!(harness.deliver(NOW_MS), 0);
         let records = harness.take_events("alerts/container-memory/");
         let last = |topic: &str| records.iter().rfind(|record| record["topic"] == topic);
         assert_eq!(last(WEB).expect("its end")["state"], "ok");
+
         let renamed = last(SHOP).expect("its new topic");
         assert_eq!(
             (&renamed["state"], &renamed["firing_notified"]),
@@ -83,6 +92,7 @@ fn an_alert_follows_a_renamed_container_without_a_notification() {
         );
         assert_eq!(renamed["acknowledged_by"], "anna");
         harness.assert_line_count(1);
+
         // When the renamed container's alert ends, users are notified as for any other alert.
         harness.feed(SHOP, 5.0);
         assert_eq!(harness.deliver(NOW_MS), 2);
@@ -104,6 +114,7 @@ fn severity_and_channel_labels_apply_to_general_rules() {
     for container in ["web", "db", "other"] {
         harness.sample(&format!("metrics/docker/p/{container}/memory"), 99.0);
     }
+
     harness.engine.commit(NOW_MS);
     let notified: Vec<_> = harness
         .take_requests()
@@ -117,6 +128,7 @@ fn severity_and_channel_labels_apply_to_general_rules() {
             )
         })
         .collect();
+
     let topic = |container: &str| format!("metrics/docker/p/{container}/memory");
     let expect = [
         (topic("web"), "critical", Channel::Email),
@@ -125,6 +137,7 @@ fn severity_and_channel_labels_apply_to_general_rules() {
         (topic("other"), "info", Channel::Email),
     ];
     assert_eq!(notified, expect);
+
     // The labels of `web`, which chose e-mail only, are removed while its alert fires. The alert continues, and its end
     // is reported on both channels of the rule.
     harness.payload("info/docker/p/web", &info(""));
@@ -142,6 +155,7 @@ fn an_off_label_disables_the_general_rule_and_an_invalid_one_does_not() {
     harness.payload("info/docker/p/db", &info(r#","aklight.alert.memory":"90""#));
     harness.sample(WEB, 99.0);
     harness.feed("metrics/docker/p/db/memory", 99.0);
+
     let topics = harness.take_alerts(|alert| alert.topic);
     assert_eq!(topics, ["metrics/docker/p/db/memory"; 2]);
     // The new `info` record lacks the label that had disabled the memory rule for this container. So the rule applies
@@ -162,6 +176,7 @@ fn an_oom_kill_fires_with_restarts_and_recent_usage() {
     let die = r#"{"ts":1795229527000,"value":1,"unit":"event","event":"die","image":"x","restarts":2,
         "exit_code":137,"oom_killed":1,"failed":1,"last_cpu":[1,50,99],"last_memory":[20,60,99.6],"last_ts":1795229526000}"#;
     harness.payload("events/docker/p/web", die);
+
     let state = r#"{"ts":1795229527000,"value":0,"unit":"state","state":"exited","health":"none","exit_code":137,"oom_killed":1,"failed":1}"#;
     harness.payload("metrics/docker/p/web/state", state);
     harness.engine.commit(NOW_MS);
@@ -209,6 +224,7 @@ fn a_container_that_failed_earlier_fires_with_its_exit_reason() {
     harness.payload("metrics/docker/p/web/state", state);
     harness.send_action("acknowledge", "+", "#", 0);
     harness.engine.commit(NOW_MS);
+
     let expect = "web on p was OOM-killed";
     harness.assert_printed(expect);
     let records = harness.take_events("alerts/");
@@ -236,6 +252,7 @@ fn a_hosts_alerts_resolve_when_its_absence_alert_fires() {
         6,
         "three alerts by WhatsApp and e-mail"
     );
+
     // Another host still sends samples, so its alert does not end.
     harness.sample_at("metrics/docker/other/cpu", NOW_MS + 29_000, 95.0);
     harness.tick(NOW_MS + 30_000);
@@ -251,11 +268,13 @@ fn a_hosts_alerts_resolve_when_its_absence_alert_fires() {
     ];
     let expect = expect.map(|(rule, text)| (rule.to_owned(), text));
     assert_eq!(harness.take_emails(), expect);
+
     harness.tick(NOW_MS + 31_000);
     harness.assert_sent(0, "sent once");
     // The absent host sends samples again, and its CPU use is as high as before. So the alert `hot` must fire again,
     // and the alert `silent` must end.
     harness.feed_at(CPU, NOW_MS + 40_000, 95.0);
+
     let rules: Vec<_> = harness
         .take_emails()
         .into_iter()
@@ -287,17 +306,20 @@ fn alerts_of_stale_containers_and_file_systems_resolve() {
     send(&mut harness, dependents, 0, 95.0);
     send(&mut harness, others, 0, 95.0);
     assert_eq!(harness.deliver(NOW_MS), 8);
+
     // After a minute without any samples, the test resumes the topics in `reporting` one second before those in
     // `dependents`. Such a short delay does not mean that `dependents` have become stale, so their alerts must not end
     // yet.
     for second in [60, 61] {
         send(&mut harness, reporting, second, 0.0);
     }
+
     send(&mut harness, dependents, 61, 95.0);
     for second in 62..=90 {
         send(&mut harness, reporting, second, 0.0);
     }
     harness.assert_sent(0, "the topics are not stale yet");
+
     send(&mut harness, reporting, 91, 0.0);
     let stale_reason =
         "it sends no more samples, so it is not known whether this still holds, after 1m 31s";
@@ -309,12 +331,14 @@ fn alerts_of_stale_containers_and_file_systems_resolve() {
 #[test]
 fn the_alert_of_a_time_series_ends_five_minutes_after_its_last_sample() {
     const RULES: &str = "[[rule]]\nname = 'high'\nmatch = 'metrics/#'\nfire = '> 80'";
+
     let mut harness = TestEngine::new(RULES).connected();
     // Users' own numbers may be rare, so the alert of the second topic must stay.
     let scrape = format!(r#"{{"ts":{NOW_MS},"interval_ms":15000,"orders":95,"visits":5}}"#);
     harness.payload_at("metrics/series/shop/web1", &scrape, NOW_MS);
     harness.feed("metrics/shop/orders", 95.0);
     assert_eq!(harness.deliver(NOW_MS), 4);
+
     for (seconds, resolved) in [(299, 0), (300, 1), (301, 0)] {
         harness.tick(NOW_MS + seconds * 1000);
         let texts = harness.take_emails();
@@ -338,11 +362,13 @@ fn a_removed_host_has_no_alerts_until_it_reports_again() {
     ] {
         harness.sample(topic, 95.0);
     }
+
     harness.engine.commit(NOW_MS);
     harness.deliver(NOW_MS);
     let removal = format!("{{\"ts\":{NOW_MS},\"value\":0,\"unit\":\"present\"}}");
     harness.payload("info/docker/web", &removal);
     harness.engine.commit(NOW_MS);
+
     let notified = harness.take_emails();
     assert!(
         notified.len() == 2
@@ -351,6 +377,7 @@ fn a_removed_host_has_no_alerts_until_it_reports_again() {
                 .all(|(_, text)| text.contains("the host was removed")),
         "{notified:?}"
     );
+
     // A host that a user has removed from monitoring causes no alert about missing samples, not even after the consumer
     // is restarted.
     for restarted in [false, true] {
@@ -359,6 +386,7 @@ fn a_removed_host_has_no_alerts_until_it_reports_again() {
             harness.take_requests();
             harness.engine.set_receiving_since(Some(NOW_MS));
         }
+
         harness.tick(NOW_MS + 60_000);
         assert!(
             harness

@@ -23,6 +23,7 @@ fn a_successor_detects_absence_of_topics_seen_by_its_predecessor() {
         "metrics/docker/host2/old/state",
         "metrics/docker/host2/db/state",
     ];
+
     let predecessor = PredecessorState {
         infos: vec![
             message("info/docker/host2/web", &info(absent)),
@@ -39,6 +40,7 @@ fn a_successor_detects_absence_of_topics_seen_by_its_predecessor() {
     harness.engine.set_receiving_since(Some(NOW_MS));
     harness.tick(NOW_MS + 9_000);
     assert_eq!(harness.take_statuses("alerts/"), [""; 0]);
+
     harness.tick(NOW_MS + 31_000);
     let recorded = harness.take_events("alerts/");
     let absent_topics: Vec<_> = recorded
@@ -77,6 +79,7 @@ fn a_successor_sends_only_suppressed_notifications() {
         notifies_after_takeover(&mut harness, &quiet, later_ms),
         "nobody was notified in the quiet hours"
     );
+
     harness.feed_at(CPU, later_ms, 90.0);
     assert_eq!(harness.deliver(later_ms), 2, "sent after the quiet hours");
     assert!(
@@ -107,6 +110,7 @@ fn a_successor_resends_unconfirmed_notifications() {
     let lost = first.take_requests();
     let whatsapp = &lost[0].notification;
     let mail = &lost[1].notification;
+
     // The two alerts have caused an e-mail and a WhatsApp message. Mark only the e-mail as sent, and then end the first
     // alert. The consumer that takes over must repeat the WhatsApp message but not the e-mail.
     first.accept(mail.id, NOW_MS);
@@ -133,6 +137,7 @@ fn a_successor_resends_unconfirmed_notifications() {
             },
         )
         .collect();
+
     let resolved = (CPU, "ok");
     let firing = ("metrics/docker/db/cpu", "firing");
     let expect = [
@@ -141,17 +146,20 @@ fn a_successor_resends_unconfirmed_notifications() {
         (Channel::Email, true, vec![resolved]),
     ];
     assert_eq!(notified, expect, "the e-mail about `db` was already sent");
+
     let resent = &requests[0].notification;
     assert_eq!(
         (resent.id, resent.reference("c1")),
         (whatsapp.id, whatsapp.reference("c1"))
     );
+
     let text = describe(&resent.alert);
     assert_eq!(text, "db: CPU use is 90.0 %, limit > 80");
     // The ids of new notifications continue after those of the first consumer, so that a new notification is not
     // mistaken for one that was already sent.
     second.sample_at("metrics/docker/new/cpu", NOW_MS + 30_000, 90.0);
     second.engine.commit(NOW_MS + 35_000);
+
     let used_ids: Vec<_> = lost
         .iter()
         .chain(&requests)
@@ -165,11 +173,13 @@ fn a_successor_resends_unconfirmed_notifications() {
                 .all(|request| !used_ids.contains(&request.notification.id)),
         "{new:?}"
     );
+
     // A third consumer, which takes over from the second, finds that all notifications were sent.
     for request in requests.iter().chain(&new) {
         second.confirm(request.notification.id, NOW_MS);
     }
     second.engine.commit(NOW_MS + 35_000);
+
     let mut combined = second.take_records();
     combined.alerts.extend(predecessor.alerts);
     combined.deliveries.extend(predecessor.deliveries);
@@ -188,6 +198,7 @@ fn a_successor_resolves_without_the_value_of_the_next_alert() {
     for (offset_ms, value) in [(0, 90.0), (10_000, 91.0), (11_000, 10.0), (12_000, 93.0)] {
         first.feed_at(CPU, NOW_MS + offset_ms, value);
     }
+
     let mut second = TestEngine::new(&rules);
     second.take_over(&first.take_records(), NOW_MS + 30_000);
     let notified = second.take_alerts(|alert| describe(&alert));
@@ -210,11 +221,13 @@ fn a_returning_consumer_does_not_repeat_its_successors_notifications() {
     first.sample(CPU, 90.0);
     first.feed("metrics/docker/db/cpu", 90.0);
     assert_eq!(first.take_requests().len(), 2);
+
     let mut predecessor = first.take_records();
     // Drop the records about the second alert, as if they had never reached the broker. Only the first consumer then
     // knows of that alert.
     predecessor.alerts.pop();
     predecessor.deliveries.pop();
+
     let stopped = first.stop();
     let mut second = TestEngine::new(EMAIL_RULE);
     second.engine.take_over(&predecessor, NOW_MS + 30_000);
@@ -225,6 +238,7 @@ fn a_returning_consumer_does_not_repeat_its_successors_notifications() {
             second.accept(id, NOW_MS + 30_000);
         }
     }
+
     let second_records = second.take_records();
     predecessor.alerts = second_records.alerts;
     predecessor.deliveries.extend(second_records.deliveries);
@@ -245,10 +259,12 @@ fn a_returning_consumer_does_not_repeat_its_successors_notifications() {
         (0, 0),
         "it is the standby"
     );
+
     returned.engine.take_over(&predecessor, NOW_MS + 60_000);
     returned.engine.activate(NOW_MS + 60_000);
     returned.engine.commit(NOW_MS + 60_000);
     assert_eq!(returned.take_requests().len(), 0);
+
     // `returned` is the first consumer after its restart. Its state file still holds records that are queued for the
     // broker. `returned` sends these records under their old sequence numbers, but updates them to the current status
     // of each alert and e-mail.
@@ -264,11 +280,13 @@ fn samples_redelivered_after_a_takeover_do_not_notify_again() {
         first.feed(CPU, value);
         assert_eq!(first.deliver(NOW_MS), 2);
     }
+
     let mut second = TestEngine::new(RULES);
     second.engine.take_over(&first.take_records(), NOW_MS);
     for value in [90.0, 50.0] {
         second.sample(CPU, value);
     }
+
     second.engine.commit(NOW_MS);
     assert_eq!(
         (
@@ -306,16 +324,19 @@ fn a_successor_retries_a_delayed_notification_without_a_second_fallback() {
     let late = first.take_ids()[0];
     first.delay(late, "429", NOW_MS);
     first.engine.commit(NOW_MS + 1);
+
     let by_mail = first.take_ids()[0];
     first.confirm(by_mail, NOW_MS + 1);
     first.engine.commit(NOW_MS + 1);
     let mut second = TestEngine::new(&rules);
     second.take_over(&first.take_records(), NOW_MS + 30_000);
+
     let requests = second.expect_requests(1);
     assert_eq!(
         requests[0].notification.destination.channel(),
         Channel::WhatsApp
     );
+
     second.delay(requests[0].notification.id, "429", NOW_MS + 90_000);
     second.engine.commit(NOW_MS + 90_001);
     assert_eq!(second.take_requests().len(), 0);
@@ -328,11 +349,13 @@ fn a_successor_sends_the_resolution_to_the_fallback_channel() {
     let mail = first.take_ids()[0];
     first.delay(mail, "refused", NOW_MS);
     first.flush_fallbacks();
+
     let whatsapp = first.take_ids()[0];
     for id in [whatsapp, mail] {
         first.confirm(id, NOW_MS + 1);
     }
     first.engine.commit(NOW_MS + 1);
+
     let stored = first.take_records();
     let predecessor = PredecessorState {
         alerts: stored.alerts,
@@ -356,6 +379,7 @@ fn a_successor_continues_pending_durations_by_the_source_clock() {
         let mut first = TestEngine::new(&rules);
         first.payload(CPU, &sample(NOW_MS));
         first.engine.commit(NOW_MS);
+
         let mut second = TestEngine::new(&rules);
         second.engine.take_over(&first.take_records(), NOW_MS);
         for after_ms in [30_000, 59_000, 60_000] {
@@ -401,6 +425,7 @@ fn a_successor_restores_rules_and_mutes_from_the_status_and_repeats_no_notificat
     first.send_action("mute", "+", "shop/#", NOW_MS + HOUR_MS);
     first.feed(CPU, 90.0);
     assert_eq!(first.deliver(NOW_MS), 2);
+
     first.feed("metrics/docker/db/cpu", 90.0);
     let before = first.engine.status();
     assert_eq!((before.runtime_rules.len(), before.mutes.len()), (1, 1));

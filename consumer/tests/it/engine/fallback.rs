@@ -10,6 +10,7 @@ fn an_undeliverable_notification_is_dead_lettered_and_falls_back() {
     let id = harness.take_ids()[0];
     harness.fail(id, "code 63016");
     harness.engine.commit(NOW_MS);
+
     let printed = harness.printed();
     assert!(
         printed.contains("63016") && printed.contains("aklight alerts retry"),
@@ -17,6 +18,7 @@ fn an_undeliverable_notification_is_dead_lettered_and_falls_back() {
     );
     assert!(printed.contains("whatsapp:+34*******89"), "{printed}");
     assert_eq!(printed.matches(FIRED).count(), 1, "{printed}");
+
     let dead_letters = DeadLetterFile::new(harness.setup.dir.path())
         .take()
         .expect("dead letters");
@@ -39,6 +41,7 @@ fn a_channel_that_fails_falls_back_to_the_next_that_is_set_up() {
     );
     let mut harness = TestEngine::new(rules);
     harness.feed(CPU, 90.0);
+
     let id = harness.take_ids()[0];
     harness.fail(id, "code 63016");
     harness.flush_fallbacks();
@@ -46,6 +49,7 @@ fn a_channel_that_fails_falls_back_to_the_next_that_is_set_up() {
     assert_eq!(requests.len(), 1, "the webhook is not set up: {requests:?}");
     assert_eq!(requests[0].notification.destination, anna());
     assert_eq!(harness.count_printed(FIRED), 0);
+
     let records = harness.take_events("deliveries/c1/whatsapp");
     assert_eq!(records.last().expect("one")["reason"], "code 63016");
     // The e-mail, which was the fallback, fails as well, so the alert is printed on the console.
@@ -64,6 +68,7 @@ fn a_delayed_channel_falls_back_once_and_is_retried() {
     harness.feed(CPU, 90.0);
     let email_ids = harness.take_ids();
     assert_eq!(email_ids.len(), 2);
+
     harness.delay(email_ids[0], "refused", NOW_MS);
     harness.flush_fallbacks();
     let requests = harness.expect_requests(1);
@@ -72,18 +77,21 @@ fn a_delayed_channel_falls_back_once_and_is_retried() {
         requests[0].notification.destination.channel(),
         Channel::WhatsApp
     );
+
     harness.confirm(whatsapp, NOW_MS);
     // After a restart, the consumer still knows that WhatsApp reported the alert in place of the delayed e-mail.
     harness.engine.commit(NOW_MS + 2);
     let records = harness.take_events("deliveries/c1/email");
     let mut harness = harness.restart();
     harness.assert_sent(2, "the e-mails are still tried");
+
     harness.delay(email_ids[1], "refused", NOW_MS);
     harness.fail(email_ids[0], "too old");
     harness.accept(email_ids[1], NOW_MS);
     harness.flush_fallbacks();
     harness.assert_sent(0, "WhatsApp has already reported the alert");
     assert_eq!(harness.count_printed(FIRED), 0);
+
     let records = [records, harness.take_events("deliveries/c1/email")].concat();
     let statuses_to = |to: &str| statuses(records.iter().filter(|record| record["to"] == to));
     // After the restart, the consumer resends all records that the broker had not confirmed. So
@@ -114,11 +122,13 @@ fn a_fallback_channel_also_gets_the_resolution() {
     let mail = harness.take_ids()[0];
     harness.delay(mail, "refused", NOW_MS);
     harness.flush_fallbacks();
+
     let whatsapp = harness.take_ids()[0];
     for id in [whatsapp, mail] {
         harness.confirm(id, NOW_MS);
     }
     harness.engine.commit(NOW_MS + 2);
+
     // The test restarts the consumer, which must remember that the fallback channel reported the alert.
     let mut harness = harness.restart();
     harness.feed(CPU, 10.0);
@@ -134,10 +144,12 @@ fn a_fallback_channel_also_gets_the_resolution() {
             (Channel::WhatsApp, ChangeKind::Resolved)
         ]
     );
+
     harness.confirm(requests[1].notification.id, NOW_MS);
     harness.delay(requests[0].notification.id, "refused", NOW_MS);
     harness.flush_fallbacks();
     harness.assert_sent(0, "WhatsApp has already reported the resolution");
+
     // The e-mails about the next alert are delivered without delay, so the fallback channel
     // WhatsApp is not used.
     harness.feed(CPU, 90.0);
@@ -177,6 +189,7 @@ fn a_fallback_channel_gets_the_resolution_after_a_mute() {
     harness.delay(id, "refused", NOW_MS);
     harness.flush_fallbacks();
     assert_eq!(harness.take_whatsapp_kinds(), [ChangeKind::Fired]);
+
     let action_json = |action: &str, until: u64| {
         format!(
             r#"{{"ts":{NOW_MS},"action":"{action}","rule":"+","match":"metrics/#","by":"b","until":{until}}}"#
@@ -187,6 +200,7 @@ fn a_fallback_channel_gets_the_resolution_after_a_mute() {
         harness.sample(CPU, value);
         harness.engine.commit(NOW_MS + 2);
     }
+
     harness.payload("actions/alerts", &action_json("unmute", 0));
     for value in [90.0, 10.0] {
         harness.sample(CPU, value);
@@ -224,6 +238,7 @@ fn a_fallback_notifies_no_channel_twice() {
     harness.flush_fallbacks();
     harness.assert_sent(0, "WhatsApp has already reported the alert");
     assert_eq!(harness.count_printed(FIRED), 1);
+
     // In the second case, both channels of a rule fail, and no other channel is left as a fallback. The console must
     // show the alert only once.
     let both = EMAIL_RULE.replace("[\"email\"]", "[\"email\", \"whatsapp\"]");
@@ -233,6 +248,7 @@ fn a_fallback_notifies_no_channel_twice() {
         harness.fail(id, "refused");
         harness.engine.commit(NOW_MS);
     }
+
     harness.engine.commit(NOW_MS + 1);
     assert!(harness.take_requests().is_empty());
     assert_eq!(harness.count_printed(FIRED), 1);
@@ -245,11 +261,13 @@ fn a_full_channel_queue_does_not_block_other_channels() {
         ..EngineSetup::new(EMAIL_RULE)
     }
     .start(NOW_MS);
+
     // Fill the queue of the e-mail channel to its limit, with one notification for each alert. The full queue must not
     // block the notification that the fallback channel, WhatsApp, sends below.
     for n in 0..256 {
         harness.feed(&format!("metrics/docker/m{n}/cpu"), 90.0);
     }
+
     let requests = harness.take_requests();
     assert_eq!(requests.len(), 256);
     let id = requests[0].notification.id;

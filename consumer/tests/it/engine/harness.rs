@@ -106,6 +106,7 @@ impl EngineSetup {
             notifiers: notifiers.into(),
             alert_events: alert_events_tx,
         };
+
         TestEngine {
             engine: Engine::new(parts, now_ms),
             setup: self,

@@ -10,10 +10,12 @@ fn an_acknowledged_alert_sends_no_reminders() {
     let ack = r#"{"ts":1,"action":"acknowledge","rule":"hot","match":"metrics/docker/web/#","by":"anna"}"#;
     harness.payload("actions/alerts", ack);
     harness.engine.commit(NOW_MS);
+
     let records = harness.take_events("alerts/");
     assert_eq!(records.last().expect("one")["acknowledged_by"], "anna");
     harness.tick(NOW_MS + 40_000);
     harness.assert_sent(0, "no reminder");
+
     // There is no reminder of an acknowledged alert after a restart either. The resolution of the alert is reported,
     // and the next alert causes reminders again.
     let mut harness = harness.restart().connected();
@@ -25,6 +27,7 @@ fn an_acknowledged_alert_sends_no_reminders() {
             .all(|request| request.maybe_sent),
         "no reminder"
     );
+
     for value in [10.0, 90.0] {
         harness.sample(CPU, value);
         harness.engine.commit(NOW_MS + 80_000);
@@ -53,6 +56,7 @@ fn a_muted_alert_notifies_after_the_mute_if_still_firing() {
         "the console shows muted alerts too"
     );
     assert_eq!(harness.take_events("alerts/")[0]["muted_until"], until);
+
     harness.sample("metrics/docker/other/cpu", 10.0);
     let mut harness = harness.restart();
     harness.engine.on_tick(until);
@@ -73,6 +77,7 @@ fn a_resolution_without_further_samples_is_sent_after_the_mute() {
     harness.engine.commit(NOW_MS);
     harness.assert_sent(0, "muted");
     assert_eq!(harness.count_printed(RESOLVED), 1);
+
     harness.tick(until);
     let notified = harness.take_alerts(|alert| alert.reason);
     assert_eq!(notified, ["the container was removed"; 2]);
@@ -86,9 +91,11 @@ fn an_unmute_releases_a_deferred_resolution_and_reminder() {
     harness.sample(CPU, 90.0);
     harness.feed(WEB, 99.0);
     assert_eq!(harness.deliver(NOW_MS), 4);
+
     let until = NOW_MS + 3_600_000;
     harness.send_action("mute", "+", "#", until);
     harness.remove_web();
+
     // A reminder is due every 30 s. The console shows it despite the mute, and only once.
     for second in [30, 31, 32] {
         harness.tick(NOW_MS + second * 1000);
@@ -100,6 +107,7 @@ fn an_unmute_releases_a_deferred_resolution_and_reminder() {
         "{}",
         harness.printed()
     );
+
     // The notifications that wait for the end of the mute survive a restart.
     let now_ms = NOW_MS + 33_000;
     let mut harness = harness.stop().start(now_ms);
@@ -109,6 +117,7 @@ fn an_unmute_releases_a_deferred_resolution_and_reminder() {
     for second in 33..60 {
         harness.tick(NOW_MS + second * 1000);
     }
+
     let requests = harness.take_alerts(|alert| (alert.topic, alert.at_ms));
     let resolution = (WEB.to_owned(), NOW_MS);
     let reminder = (CPU.to_owned(), now_ms);
@@ -117,6 +126,7 @@ fn an_unmute_releases_a_deferred_resolution_and_reminder() {
         [resolution.clone(), resolution, reminder.clone(), reminder],
         "each once, without delay"
     );
+
     // The next reminder comes at the same time as if there had been no mute.
     harness.tick(NOW_MS + 60_000);
     assert_eq!(harness.take_requests().len(), 2);
@@ -152,11 +162,13 @@ fn quiet_hours_defer_and_group_all_but_exempt_severities() {
     harness.sample("metrics/docker/b/cpu", 90.0);
     harness.feed("metrics/docker/a/memory", 90.0);
     harness.engine.commit(NOW_MS + 5_000);
+
     let requests = harness.take_requests();
     assert_eq!(
         (requests.len(), requests[0].notification.alert.rule.as_str()),
         (1, "worst")
     );
+
     let morning = NOW_MS + 60_000;
     harness.sample_at("metrics/docker/a/cpu", morning, 91.0);
     harness.feed_at("metrics/docker/b/cpu", morning, 91.0);
@@ -177,6 +189,7 @@ fn a_test_notification_uses_every_channel_at_once_despite_mutes() {
     harness.send_action("mute", "+", "#", until);
     harness.send_action("test", "+", "#", 0);
     harness.engine.commit(NOW_MS);
+
     let requests = harness.take_requests();
     assert_eq!(requests.len(), 2, "by WhatsApp and e-mail");
     let mut texts = requests
@@ -230,16 +243,19 @@ fn a_pending_notification_is_withdrawn_when_suppressed() {
         if let Some(action) = action {
             harness.send_action(action, "+", "#", NOW_MS + 60_000);
         }
+
         harness.engine.replace_rules(parse_rules(rules));
         harness.engine.on_tick(NOW_MS + 1_000);
         harness.engine.commit(NOW_MS + 5_000);
         assert!(harness.take_requests().is_empty(), "{what}");
+
         let later_ms = NOW_MS + 60_000;
         harness.engine.on_tick(later_ms);
         harness.feed_at(CPU, later_ms, 91.0);
         harness.engine.commit(later_ms + 5_000);
         let notified = harness.take_alerts(|alert| alert.kind);
         assert_eq!(notified, later, "{what}");
+
         // If users were not notified that the alert fires, they are not notified of its resolution.
         harness.sample_at(CPU, later_ms + 6_000, 10.0);
         harness.engine.commit(later_ms + 12_000);

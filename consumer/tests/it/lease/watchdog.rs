@@ -59,6 +59,7 @@ impl WatchdogFixture {
             .respond_with(respond)
             .mount(&server)
             .await;
+
         // On a busy disk, one fsync of the state file can take as long as the watchdog's timeout.
         let directory = tempfile::tempdir_in("/dev/shm")
             .or_else(|_| tempfile::tempdir())
@@ -155,6 +156,7 @@ async fn fault_from_the_start(fault: Fault, cause: &str) {
     fixture.until_firing(cause).await;
     consumer.until_line(cause).await;
     assert_eq!(fixture.heartbeats(), 0, "{fault:?}");
+
     fixture.broker.set_fault(None);
     fixture.until_resolved(cause).await;
     until("a heartbeat", || fixture.heartbeats() > 0).await;
@@ -174,6 +176,7 @@ async fn fault_while_muted(fault: Fault, cause: &str) {
         .append("actions/alerts", &mute.to_string(), 0);
     until("the first heartbeat", || fixture.heartbeats() > 0).await;
     fixture.broker.set_fault(Some(fault));
+
     let renewals = fixture.broker.lock().leases().len();
     fixture.until_firing(cause).await;
     assert!(
@@ -197,6 +200,7 @@ async fn blocked_main_loop() {
             .unwrap()
             .success()
     );
+
     consumer.signal(Signal::SIGHUP);
     fixture.until_firing("is blocked").await;
     std::fs::write(&rules, RULES).unwrap();
@@ -234,6 +238,7 @@ async fn invalid_settings_and_a_restart() {
     .await;
     first.signal(Signal::SIGTERM);
     assert_eq!(first.wait().0.code(), Some(0));
+
     let _second = fixture.start();
     fixture.until_resolved("a restart").await;
     until("the file is removed", || saved().is_err()).await;
@@ -252,6 +257,7 @@ async fn files_of_another_version() {
             r#"{"firing":null,"pending":[],"last_id":1}"#,
         ),
     ];
+
     std::fs::create_dir(fixture.path("offsets")).unwrap();
     for (name, content) in files {
         std::fs::write(fixture.path(name), content).unwrap();
@@ -298,6 +304,7 @@ async fn idle_system() {
         "none",
         &[LONG_WATCHDOG_TIMEOUT, ("AKLIGHT_PERSISTENT", "false")],
     );
+
     // Five renewals take longer than the timeout.
     let renewals = fixture.broker.lock().leases().len();
     until("five renewals", || {
@@ -370,6 +377,7 @@ async fn each_failure_of_alerting_sends_one_notification_and_one_on_recovery() {
         dead_broker().boxed_local(),
         lost_majority().boxed_local(),
     ];
+
     // A scenario that fails does not stop the others, so that one run shows all failures.
     let results =
         join_all(scenarios.map(|it| std::panic::AssertUnwindSafe(it).catch_unwind())).await;

@@ -68,6 +68,7 @@ fn tbs_certificate(public_key: &[u8]) -> Vec<u8> {
         ]);
         sequence(&[&[0x06, 3, 0x55, 0x1d, 17], &encode_der(0x04, &names)])
     };
+
     sequence(&[
         // The X.509 version (3, which is encoded as 2), and the certificate's serial number.
         &encode_der(0xa0, &[0x02, 1, 2]),

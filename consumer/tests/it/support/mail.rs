@@ -46,6 +46,7 @@ impl MailServer {
             mails: Arc::default(),
         };
         behavior.responses.reverse();
+
         let responses = Arc::new(Mutex::new(std::mem::take(&mut behavior.responses)));
         let behavior = Arc::new(behavior);
         let mails = Arc::clone(&server.mails);
@@ -95,6 +96,7 @@ fn serve_connection(
     let mut session = SmtpSession(BufReader::new(stream));
     let mut requires_tls = matches!(behavior.tls_mode, TlsMode::StartTls(_));
     session.reply("220 mail.test ESMTP")?;
+
     let mut envelope = String::new();
     loop {
         let line = session.read_line()?;

@@ -64,6 +64,7 @@ pub async fn send_all(
             .await
             .expect("taken");
     }
+
     drop(requests_tx);
     let mut received = Vec::new();
     let collect_events = async {

@@ -65,6 +65,7 @@ pub async fn twilio(first_delay: Duration, other_delay: Duration) -> (MockServer
             .set_body_json(message)
             .set_delay(delay)
     };
+
     let list = move |_: &Request| {
         let message = |body: String| json!({"sid": "SM1", "status": "sent", "body": body});
         let messages: Vec<_> = listed.all().into_iter().map(message).collect();
@@ -80,6 +81,7 @@ pub async fn twilio(first_delay: Duration, other_delay: Duration) -> (MockServer
         .respond_with(list)
         .mount(&server)
         .await;
+
     let delivered =
         ResponseTemplate::new(200).set_body_json(json!({"sid": "SM1", "status": "delivered"}));
     let status = Mock::given(method("GET")).and(path_regex("Messages/SM"));

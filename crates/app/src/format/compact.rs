@@ -29,6 +29,7 @@ pub fn bytes(value: f64) -> String {
         value /= UNIT_FACTOR;
         unit = next;
     }
+
     if unit == 'B' || value >= 99.95 {
         format!("{value:.0}{unit}")
     } else {
@@ -87,6 +88,7 @@ pub fn si_prefixed(value: f64) -> String {
     if value != 0.0 && !(1e-4..1e16).contains(&value.abs()) {
         return format!("{value:.1e}");
     }
+
     let decimals = (2.0 - (value / factor).abs().log10().floor()).clamp(0.0, 6.0) as usize;
     let text = format!("{:.decimals$}", value / factor);
     let text = if decimals > 0 {
@@ -121,6 +123,7 @@ mod tests {
             ),
             "0B 999B 1.0K 1.5K 384M 15.6G"
         );
+
         let times = [
             900,
             45_000,

@@ -67,6 +67,7 @@ impl RepeatLimiter {
                 self.0.insert(ended_key, entry);
             }
         }
+
         if is_counted {
             return out;
         }
@@ -115,6 +116,7 @@ mod tests {
             "64Z WARN full repeated=4\n65Z INFO free\n"
         );
         assert_eq!(log("WARN full", 66), "66Z WARN full\n");
+
         let ports: String = (0..50)
             .map(|port| log(&format!("WARN port {port}"), 67))
             .collect();

@@ -46,6 +46,7 @@ fn with_file(content: &str, extra_args: &[&str]) -> Result<BrokerFlags, String> 
         .tempfile()
         .expect("a file");
     file.write_all(content.as_bytes()).expect("written");
+
     let path = file.path().to_str().expect("a name").to_owned();
     let mut args = vec!["ak", "broker", "--config", &path];
     args.extend(extra_args);
@@ -104,6 +105,7 @@ fn run_with_env(test: &str, variables: &[(&str, &str)]) {
 #[test]
 fn a_variable_overrides_the_file_but_not_a_flag() {
     const VARIABLE: &str = "AKLIGHT_TEST_SETTINGS_PORT";
+
     if env::var_os(VARIABLE).is_none() {
         return run_with_env(
             "a_variable_overrides_the_file_but_not_a_flag",

@@ -118,6 +118,7 @@ impl PermissionArgs {
                 None => {}
             }
         }
+
         let mut fields = json!({ "limits": limits });
         let permissions = [&self.role[..], &self.permission, &self.host].concat();
         if !permissions.is_empty() {

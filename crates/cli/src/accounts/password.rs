@@ -24,6 +24,7 @@ pub fn read(name: &str) -> anyhow::Result<String> {
         );
         return Ok(password);
     }
+
     let line = io::stdin().lock().take(INPUT_BYTES_MAX).lines().next();
     let line =
         line.context("standard input is empty: write the password there, or use a terminal")?;

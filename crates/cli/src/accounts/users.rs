@@ -121,6 +121,7 @@ async fn add(
     if *with_password {
         fields["password"] = password::read(name)?.into();
     }
+
     let http = common.http.any_broker();
     let mut account = http
         .mutate(Method::POST, "/auth/register", Some(&fields))
@@ -132,6 +133,7 @@ async fn add(
     if *with_password {
         return common.output.print(&account, &added);
     }
+
     anstream::eprintln!("{added}");
     let link = login_link::from_broker(&http, name, link).await?;
     anstream::eprintln!(
@@ -187,6 +189,7 @@ async fn logout(
         }
         None => {}
     }
+
     for id in ids {
         http.mutate(Method::DELETE, &format!("{SESSIONS_PATH}/{id}"), None)
             .await?;

@@ -101,6 +101,7 @@ async fn submit(
         "unmute" => check_mute(&consumers, &args.rule, &pattern)?,
         _ => check_rule(&mut client, &consumers, &args.rule).await?,
     }
+
     if action == "acknowledge" && !is_firing(&mut client, &args.rule, &pattern).await? {
         bail!("no matching alert is firing: `aklight alerts list` shows the alerts that are");
     }
@@ -111,6 +112,7 @@ async fn submit(
         "match": pattern.as_str(),
         "by": args.by,
     });
+
     for (name, value) in extra.as_object().into_iter().flatten() {
         record[name] = value.clone();
     }
@@ -118,6 +120,7 @@ async fn submit(
         .produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes())
         .await?;
     client.quit().await?;
+
     let rule = match args.rule.as_str() {
         ALL_RULES => "every rule".to_owned(),
         rule => format!("the rule {rule}"),
@@ -156,6 +159,7 @@ async fn fetch_topics(client: &mut Client, pattern: &Pattern) -> anyhow::Result<
         .into_iter()
         .map(|it| it.topic)
         .collect();
+
     // If this pattern is too long, so is the topic of every such alert.
     if let Ok(alerts) = Pattern::new(&format!("alerts/+/{pattern}")) {
         let alerts = match client.topics(&alerts).await {
@@ -195,6 +199,7 @@ async fn check_rule(
     for info in client.topics(&Pattern::new("alerts/#")?).await? {
         rules.extend(info.topic.as_str().split('/').nth(1).map(str::to_owned));
     }
+
     if rules.contains(rule) {
         return Ok(());
     }
@@ -243,6 +248,7 @@ fn check_mute(consumers: &[ConsumerStatus], rule: &str, pattern: &Pattern) -> an
     {
         return Ok(());
     }
+
     let commands = |mute: &&Value| {
         let rule = printable_str(&mute["rule"]);
         let pattern = printable_str(&mute["match"]);

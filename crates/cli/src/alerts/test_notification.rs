@@ -78,6 +78,7 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
                 "reason": error,
             })
         });
+
     results.extend(local_json);
     let fields = ["consumer", "channel", "to", "status", "reason"];
     let row = |result: &Value| fields.map(|field| printable_str(&result[field])).to_vec();
@@ -91,6 +92,7 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
     if !rows.is_empty() {
         Output::new(&args.output).table(&header, &rows, &results.into())?;
     }
+
     if consumers.is_empty() {
         anstream::eprintln!("{NO_CONSUMER_MESSAGE}");
     } else if !channels_without_consumer.is_empty() {
@@ -112,6 +114,7 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
             "The consumer only prints alerts: to get notifications, add a channel in the web UI or with `aklight channels add`"
         );
     }
+
     Ok(if is_success {
         ExitCode::SUCCESS
     } else {
@@ -133,6 +136,7 @@ async fn wait_for_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerS
         {
             return Ok(consumers);
         }
+
         if !std::mem::replace(&mut has_logged, true) {
             anstream::eprintln!("waiting for a consumer to start");
         }
@@ -162,6 +166,7 @@ async fn request_tests(
     client
         .produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes())
         .await?;
+
     let expected: usize = consumers.iter().map(external_channels).sum();
     let start_ms = clock.monotonic_ms();
     loop {

@@ -82,6 +82,7 @@ pub fn pack<W: Write>(http: &HttpArgs, writer: W) -> anyhow::Result<(BackupSumma
         };
         Ok(copy_cluster(fetch, write, SystemClock::shared().wall_us()).await?)
     })?;
+
     let mut writer = archive.into_inner().and_then(GzEncoder::finish)?;
     writer.flush()?;
     Ok((
@@ -114,6 +115,7 @@ pub fn unpack<'a, R: Read + 'a>(
         entry.read_to_end(&mut bytes)?;
         restore.add(&entry.path()?.to_string_lossy(), &bytes)?;
     }
+
     if !restore.is_complete {
         bail!("it is incomplete");
     }

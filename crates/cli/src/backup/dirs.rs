@@ -51,6 +51,7 @@ fn find_brokers(
     if depth == 0 {
         return Ok(());
     }
+
     for name in names {
         let is_candidate = name == "data" || name.starts_with("broker");
         if is_candidate && current.join(&name).is_dir() {

@@ -29,6 +29,7 @@ pub struct IntegrityReport {
 /// Reads all logs of the brokers, whose directories are relative to `dir`. The brokers may be running.
 pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<IntegrityReport> {
     use LogProblemKind::{Corrupt, Missing, MissingTail};
+
     let mut report = IntegrityReport::default();
     for broker in brokers {
         let broker_dir = dir.join(broker);
@@ -52,6 +53,7 @@ pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<IntegrityRepor
                     .corruption
                     .add(format!("{} {problem}", file.display()));
             }
+
             for mut problem in verified.problems {
                 problem.file = problem
                     .file

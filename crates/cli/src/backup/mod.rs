@@ -171,6 +171,7 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     } else {
         write_to_file(args, &progress)?
     };
+
     progress.finish_and_clear();
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
     let BackupSummary {
@@ -178,6 +179,7 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
         bytes,
         missing,
     } = summary;
+
     // Printed to standard error, because the backup may go to standard output.
     let source = if args.source.is_cluster {
         "the cluster".to_owned()
@@ -188,6 +190,7 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     anstream::eprintln!(
         "The backup holds no secret and no key. If the broker has a {SECRET_FILE}, keep a copy of it in a safe place."
     );
+
     // The parts of a cluster are checked while they are read.
     let brokers = if args.source.is_cluster {
         Vec::new()
@@ -199,6 +202,7 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     missing
         .into_iter()
         .for_each(|partition| report.corruption.add(partition));
+
     if args.output.output == Format::Json {
         let json = json!({ "logs": logs, "bytes": bytes, "seconds": seconds, "corruption": report.corruption.json() });
         if is_stdout {
@@ -207,6 +211,7 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
             args.output.print(&json, "")?
         }
     }
+
     let heading = match report.has_corrupt_state {
         _ if args.source.is_cluster => {
             "The backup was written, but it lacks these partitions. A restore brings back everything else:"
@@ -242,6 +247,7 @@ fn write_to_file(args: &BackupArgs, progress: &ProgressBar) -> anyhow::Result<Ba
             path.display()
         );
     }
+
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".unfinished");
     let write_error = || format!("{} cannot be written", path.display());
@@ -282,6 +288,7 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
             ))
         }))?;
     }
+
     let progress = progress::start("{spinner} {bytes} read  {elapsed}", 0)?;
     let RestoreSummary {
         report,
@@ -294,6 +301,7 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
             "The stream {name} had more replicas than there are brokers now, and gets the default number."
         );
     }
+
     let records = report.records;
     let logs = report.logs;
     let mut out: Box<dyn Write> = Box::new(anstream::stdout());
@@ -302,11 +310,13 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
         args.output.print(&json, "")?;
         out = Box::new(anstream::stderr());
     }
+
     writeln!(
         out,
         "restored {records} records in {logs} logs to {}: start AKLight again",
         dir.display()
     )?;
+
     let has_secret = |broker: &PathBuf| dir.join(broker).join(SECRET_FILE).exists();
     if !dirs::broker_dirs(dir)?.iter().all(has_secret) {
         writeln!(
@@ -316,6 +326,7 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
              certificate (`aklight secret ca`) again, and the secrets of stored channels must be entered again."
         )?;
     }
+
     if !restored_access.is_empty() {
         writeln!(
             out,
@@ -326,6 +337,7 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
             .iter()
             .try_for_each(|line| writeln!(out, "  {line}"))?;
     }
+
     let heading = match report.has_corrupt_state {
         true => {
             "This data is corrupt in the backup. If the broker does not start, its error says what to do:"

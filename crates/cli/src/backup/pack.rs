@@ -68,6 +68,7 @@ pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(BackupSummary, W
             dir.display()
         );
     }
+
     for broker in &brokers {
         let broker_dir = dir.join(broker);
         data_dir::check_format(&RealDisk, &broker_dir)?;
@@ -79,9 +80,11 @@ pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(BackupSummary, W
             );
         }
     }
+
     // All files of a broker are open at the same time. If the limit stays too low, opening them reports that.
     let _ = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
+
     // Fast compression is enough: sealed segments are already compressed, and the rest is mostly preallocated space.
     let archive = Builder::new(GzEncoder::new(writer, Compression::fast()));
     let mut backup = BackupWriter {
@@ -89,6 +92,7 @@ pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(BackupSummary, W
         archive,
         summary: BackupSummary::default(),
     };
+
     // Consumer offsets are copied before the logs, so that no offset lies past the end of a log.
     backup.add_dir(Path::new(OFFSETS_DIR), |name| {
         !name.contains(aklight_consumer::CHANNELS_SUFFIX)
@@ -96,6 +100,7 @@ pub fn pack<W: Write>(dir: &Path, writer: W) -> anyhow::Result<(BackupSummary, W
     for broker in brokers {
         backup.add_broker(&broker)?;
     }
+
     let BackupWriter {
         archive, summary, ..
     } = backup;
@@ -163,6 +168,7 @@ impl<W: Write> BackupWriter<'_, W> {
         let mut header = Header::new_gnu();
         header.set_metadata(&metadata);
         header.set_size(metadata.len());
+
         let bytes = file
             .take(data_len)
             .chain(io::repeat(0))
@@ -212,6 +218,7 @@ fn data_end(file: &File, size: u64) -> io::Result<u64> {
                 read => filled += read,
             }
         }
+
         if let Some(last) = chunk.iter().rposition(|byte| *byte != 0) {
             return Ok(start + last as u64 + 1);
         }
@@ -246,10 +253,12 @@ fn take_broker_snapshot(dir: &Path) -> anyhow::Result<BrokerSnapshot> {
                 logs.push((name, take_snapshot(&log).with_context(|| read_error(&log))?));
             }
         }
+
         if read_inventory(dir) == inventory && lock.is_some() == lock_path.exists() {
             return Ok(BrokerSnapshot { streams, logs });
         }
     }
+
     bail!(
         "the streams in {} changed during each attempt to copy them: run the command again",
         dir.display()
@@ -281,6 +290,7 @@ fn take_snapshot(log: &Path) -> io::Result<LogSnapshot> {
         let Some(files) = open_segments(log)? else {
             continue;
         };
+
         let mut is_stable = true;
         for (name, bytes) in state_files
             .iter()
@@ -288,6 +298,7 @@ fn take_snapshot(log: &Path) -> io::Result<LogSnapshot> {
         {
             is_stable &= read(log, name)? == *bytes;
         }
+
         if is_stable {
             return Ok(LogSnapshot { state_files, files });
         }

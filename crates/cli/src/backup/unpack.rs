@@ -61,6 +61,7 @@ pub fn unpack(file: impl Read, args: &RestoreArgs) -> anyhow::Result<RestoreSumm
             replaced.display()
         );
     }
+
     let old = broker_dirs(dir).with_context(write_error)?;
     // The locks are held until the restore is complete, so that no broker can start in the meantime.
     let mut locks = Vec::new();
@@ -74,6 +75,7 @@ pub fn unpack(file: impl Read, args: &RestoreArgs) -> anyhow::Result<RestoreSumm
         };
         locks.push(lock);
     }
+
     let is_empty = old.is_empty()
         && entry_names(&dir.join(OFFSETS_DIR))
             .with_context(write_error)?
@@ -84,6 +86,7 @@ pub fn unpack(file: impl Read, args: &RestoreArgs) -> anyhow::Result<RestoreSumm
             dir.display()
         );
     }
+
     let summary = unpack_to_staging(file, dir, &staging, args).and_then(|summary| {
         let new = broker_dirs(&staging)?;
         if !old.is_empty() && summary.report.has_corrupt_state {
@@ -93,6 +96,7 @@ pub fn unpack(file: impl Read, args: &RestoreArgs) -> anyhow::Result<RestoreSumm
                 summary.report.corruption.lines().collect::<Vec<_>>().join("\n")
             );
         }
+
         if !old.is_empty() && old != new {
             bail!(
                 "the backup was made of a directory with another layout: {} holds {}, and the backup holds {}. Name a \
@@ -105,6 +109,7 @@ pub fn unpack(file: impl Read, args: &RestoreArgs) -> anyhow::Result<RestoreSumm
         swap_in(dir, &staging, &replaced, &new)?;
         Ok(summary)
     });
+
     // A failure to remove the staging directory is ignored, so that it cannot hide an error of the restore itself.
     let _ = fs::remove_dir_all(&staging);
     summary
@@ -128,12 +133,14 @@ fn unpack_to_staging(
             .with_context(|| format!("{} cannot be removed", staging.display()))?;
     }
     fs::create_dir(staging).with_context(|| format!("{} cannot be created", staging.display()))?;
+
     let cluster = extract(file, dir, staging, &args.target)
         .context("the backup cannot be unpacked; nothing was changed")?;
     let brokers = broker_dirs(staging)?;
     if brokers.is_empty() {
         bail!("the file holds no records of a broker: name a file that `aklight backup` wrote");
     }
+
     for broker in &brokers {
         // The error's own message would name the staging directory.
         if let Err(DataDirError::Format { cause, .. }) =
@@ -156,6 +163,7 @@ fn unpack_to_staging(
                 dir.display()
             );
         }
+
         for partition in cluster.missing {
             summary.report.corruption.add(format!(
                 "{partition} is not in the backup, and its readers get an error"
@@ -166,6 +174,7 @@ fn unpack_to_staging(
             data_dir::set_restored(&RealDisk, &staging.join(broker), !args.take_over_objects)?;
         }
     }
+
     for broker in &brokers {
         let broker_dir = staging.join(broker);
         ensure_no_live_peers(&broker_dir)?;
@@ -179,6 +188,7 @@ fn unpack_to_staging(
             }
         }
     }
+
     chown_like(dir, staging)?;
     sync_dir_all(staging).context("the backup cannot be written to the disk")?;
     Ok(summary)
@@ -222,6 +232,7 @@ fn extract(
     } else {
         entries.try_for_each(|entry| entry?.unpack_in(staging).map(drop))?;
     }
+
     // The checksum of gzip follows the end of the tar archive. It distinguishes a corrupt archive from an intact copy of a
     // corrupt log.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
@@ -256,6 +267,7 @@ fn swap_in(dir: &Path, staging: &Path, replaced: &Path, brokers: &[PathBuf]) -> 
         // An error is ignored here, because the next restore reports any files that remain in this directory.
         let _ = fs::remove_dir_all(replaced);
     }
+
     result.with_context(|| match unmoved {
         0 => format!("{} cannot be replaced; nothing was changed", dir.display()),
         _ => format!(
@@ -323,12 +335,14 @@ fn move_all(
                             | aklight_auth::SETTINGS_SECRET_FILE
                     )
         };
+
         for name in entry_names(&target)?
             .into_iter()
             .filter(|name| is_replaced(name))
         {
             move_file(target.join(&name), old_dir.join(&name))?;
         }
+
         let new = staging.join(broker_dir);
         for name in entry_names(&new)?
             .into_iter()
@@ -353,6 +367,7 @@ fn chown_like(dir: &Path, path: &Path) -> anyhow::Result<()> {
     if !is_ours(path) && chown(path, Some(owner.uid()), Some(owner.gid())).is_err() {
         return Ok(());
     }
+
     for name in entry_names(path)? {
         let inner = path.join(name);
         if inner.is_dir() {

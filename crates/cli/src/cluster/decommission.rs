@@ -55,6 +55,7 @@ pub async fn run(args: &DecommissionArgs) -> anyhow::Result<()> {
             format!("Move the replicas of broker {broker} away, and remove it permanently?");
         confirmation.ask(async { Ok(prompt) }).await?;
     }
+
     let mut http = common.http.any_broker();
     let (_, before) = fetch_status(&mut http).await?;
     let started = http
@@ -66,6 +67,7 @@ pub async fn run(args: &DecommissionArgs) -> anyhow::Result<()> {
     if *no_wait || *cancel {
         return common.output.done(&started);
     }
+
     // The removed broker stops by itself, and may be the only one that the user has named.
     let others = before
         .brokers
@@ -109,6 +111,7 @@ async fn wait_until_removed(
                 describe_progress(&view, broker)
             }
         };
+
         if progress != shown {
             anstream::eprintln!("{progress}");
             shown = progress;
@@ -169,6 +172,7 @@ fn describe_progress(view: &ClusterView, broker: u64) -> String {
     if !moving.is_empty() {
         text += &format!("; being copied: {}", moving.join(", "));
     }
+
     match held.iter().filter(|group| group.leader.is_none()).count() {
         0 => text,
         count => format!("{text}; {count} wait for a leader"),

@@ -141,6 +141,7 @@ fn parse_new_member(text: &str) -> Result<NewMember, String> {
     if host.is_empty() || port == 0 {
         return Err(invalid());
     }
+
     Ok(NewMember {
         id: parse_broker_id(id)?,
         peer: peer.to_owned(),
@@ -191,6 +192,7 @@ mod tests {
             parse_new_member("broker4@[::1]:7090"),
             member(4, "[::1]:7090")
         );
+
         for invalid in [
             "4",
             "4@",

@@ -70,6 +70,7 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
         };
         printable(format!("{label:<8} {subject:<10} {text}").as_bytes())
     };
+
     let lines: Vec<_> = findings.iter().map(line).collect();
     args.output.print(&json!(findings), &lines.join("\n"))?;
     Ok(if is_success {
@@ -89,6 +90,7 @@ async fn collect(http: &mut HttpSession) -> anyhow::Result<Vec<Finding>> {
         tokio::time::sleep(Duration::from_secs(1)).await;
         view = fetch_diagnostics(http).await?;
     }
+
     Ok([
         readiness::check_other_brokers(&cluster).await,
         view.findings,

@@ -51,11 +51,13 @@ async fn fetch_reasons(address: &str) -> reqwest::Result<Vec<String>> {
     if response.status() != StatusCode::SERVICE_UNAVAILABLE {
         return response.error_for_status().map(|_| Vec::new());
     }
+
     let text = response.text().await?;
     let reasons: Vec<_> = text
         .lines()
         .filter(|line| !line.starts_with("insecure:") && !line.starts_with("warning:"))
         .collect();
+
     // A reason is repeated for each partition, with details in parentheses.
     let similar = reasons.chunk_by(|one, next| one.split('(').next() == next.split('(').next());
     let describe = |lines: &[&str]| match lines.len() - 1 {

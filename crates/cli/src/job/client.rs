@@ -73,6 +73,7 @@ impl<'a> JobsClient<'a> {
             );
             self.program.find()?;
         }
+
         let bar = ProgressBar::new(0).with_style(ProgressStyle::with_template(
             "{spinner} {bar:30} {pos}/{len} tasks  {elapsed}  {wide_msg}",
         )?);
@@ -126,6 +127,7 @@ impl<'a> JobsClient<'a> {
             {
                 bail!("aklight-jobs exited before the end of the job: {exit_status}");
             }
+
             if runner.is_none() && self.journal.active_lease().await?.is_none() {
                 runner = self.fall_back_to_local(job, (command_offset, action), bar)?;
             }
@@ -138,6 +140,7 @@ impl<'a> JobsClient<'a> {
                 if status.job.id != job.id {
                     bail!("another job of the same name has replaced this one");
                 }
+
                 let status = self.journal.with_error(status).await;
                 let has_result = !status.is_retrying && status.result_ts >= Some(submitted_ms);
                 let continues_on_server = job.every_ms.is_some() && runner.is_none() && has_result;
@@ -162,6 +165,7 @@ impl<'a> JobsClient<'a> {
             bar.set_message("waiting for a jobs server");
             return Ok(None);
         }
+
         if job.every_ms.is_some() {
             bar.suspend(|| {
                 anstream::eprintln!(

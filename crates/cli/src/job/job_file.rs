@@ -49,6 +49,7 @@ fn parse(text: &str, path: &Path) -> anyhow::Result<Job> {
     };
     let name = file.name.clone().unwrap_or_else(stem);
     check_name(&name).map_err(|rule| anyhow!("{rule}; set it with name = \"…\""))?;
+
     let every = file
         .every
         .as_deref()
@@ -58,6 +59,7 @@ fn parse(text: &str, path: &Path) -> anyhow::Result<Job> {
         every.is_none_or(|it| it >= INTERVAL_MIN),
         "every must be at least {INTERVAL_MIN:?}"
     );
+
     let into = file
         .into
         .as_deref()
@@ -73,6 +75,7 @@ fn parse(text: &str, path: &Path) -> anyhow::Result<Job> {
             "into: the topics below jobs/ are reserved"
         );
     }
+
     Ok(Job {
         id: Job::new_id(Some(&name)),
         name: Some(name),
@@ -101,6 +104,7 @@ impl JobFile {
                     self.every.is_some() || (from.is_none() && last.is_none()),
                     "with sql, from and last need every"
                 );
+
                 let is_file = sql.ends_with(".sql") && !sql.contains('\n');
                 let sql = match is_file {
                     true => std::fs::read_to_string(dir.join(sql)).context(sql.clone())?,
@@ -124,6 +128,7 @@ impl JobFile {
                     is_topic || self.every.is_none(),
                     "with every, from must name topics"
                 );
+
                 let timeout = self
                     .timeout
                     .as_deref()

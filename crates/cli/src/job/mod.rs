@@ -89,6 +89,7 @@ struct CommonArgs {
 
 pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
     use JobSubcommand::{DeadLetters, Retry, Run, Status, Stop};
+
     let (Run { common, .. }
     | Status { common, .. }
     | DeadLetters { common, .. }
@@ -155,6 +156,7 @@ async fn prepare(jobs: &JobsClient<'_>, job: Job) -> anyhow::Result<Job> {
             );
         }
     }
+
     let old = old.filter(|old| old.job.owner == job.owner && has_same_definition(&old.job, &job));
     let ends = journal.end_offsets().await?;
     if let Some(old) = old
@@ -205,6 +207,7 @@ async fn status_from_file(jobs: &JobsClient<'_>, path: &Path) -> anyhow::Result<
         "the job in the log differs from {0}: start it again with `aklight job run {0}`",
         path.display()
     );
+
     let job = Job {
         id: status.job.id.clone(),
         ends: status.job.ends.clone(),
@@ -243,6 +246,7 @@ async fn submit(
             ))?;
         }
     }
+
     if status.dead > 0 {
         anstream::eprintln!(
             "Dead letters: {}. `aklight job dead-letters {name}` lists them.",
@@ -289,6 +293,7 @@ async fn print_status(
             .is_some_and(|it| it.starts_with(JobStatus::SERVERS_DIED));
         query.state == JobState::Running || has_crashed
     });
+
     let row = |status: &JobStatus| {
         let (done, tasks) = status.progress();
         let completed_at = status.result_ts.and_then(format_local_time);
@@ -307,6 +312,7 @@ async fn print_status(
             .map(|it| printable(it.as_bytes()))
             .collect()
     };
+
     let header = [
         "JOB",
         "STATE",
@@ -318,6 +324,7 @@ async fn print_status(
         "COMPLETED",
         "ERROR",
     ];
+
     let json = json!({"jobs": statuses, "queries": queries, "server": server});
     output.table(
         &header,
@@ -330,6 +337,7 @@ async fn print_status(
     let Some(server) = server else {
         return Ok(output.line("\nNo jobs server is running. `aklight-jobs server` starts one.")?);
     };
+
     let name = printable(server.server.as_bytes());
     let workers = server.workers;
     output.line(&format!("\nServer: {name}. Workers: {}.", workers.len()))?;
@@ -344,6 +352,7 @@ async fn print_status(
             it.failed.to_string(),
         ]
     });
+
     if !workers.is_empty() {
         let header = ["WORKER", "SCORE", "BUSY", "DONE", "FAILED"];
         output.table(&header, &rows.collect::<Vec<_>>(), &json)?;
@@ -396,6 +405,7 @@ async fn list_dead_letters(
             dead_letters.push(dead_letter);
         }
     }
+
     Ok(output.table(
         &["JOB", "COMMAND", "EXIT", "LOCATION", "ERROR", "RECORD"],
         &rows,

@@ -76,6 +76,7 @@ pub fn run(args: &SqlArgs) -> anyhow::Result<ExitCode> {
         dir: current_dir()?,
         owner: None,
     };
+
     let code = match &args.parquet {
         Some(path) => write_to_file(path, |file| block_on(execute(args, job, Some(file))))?,
         None => block_on(execute(args, job, None))?,
@@ -122,6 +123,7 @@ async fn execute(args: &SqlArgs, mut job: Job, file: Option<File>) -> anyhow::Re
             Err(error) => return Err(error),
         }
     }
+
     let to_output = || {
         if std::io::stdout().is_terminal() {
             Stdio::piped()
@@ -133,6 +135,7 @@ async fn execute(args: &SqlArgs, mut job: Job, file: Option<File>) -> anyhow::Re
     if let Some(rows) = child.0.stdout.take() {
         print_rows(std::io::BufReader::new(rows))?;
     }
+
     let exit_status = child.0.wait()?;
     // If the child process failed, it has printed its own error. Only its death by a signal must be reported here.
     ensure!(
@@ -159,6 +162,7 @@ impl SqlArgs {
         if let Some(file) = &self.file {
             return std::fs::read_to_string(file).with_context(|| file.display().to_string());
         }
+
         let mut input = std::io::stdin();
         let mut sql = String::new();
         ensure!(

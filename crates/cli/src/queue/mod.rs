@@ -221,6 +221,7 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
             dead_letter_queue.as_ref().map(|queue| json!(queue)),
         ),
     ];
+
     let fields: Map<_, _> = fields
         .into_iter()
         .filter_map(|(field, value)| Some((field.to_owned(), value?)))
@@ -240,10 +241,12 @@ async fn redrive(RedriveArgs { name, to, id }: &RedriveArgs) -> anyhow::Result<(
     if let Some(id) = id {
         request["id"] = (*id).into();
     }
+
     let response = name
         .request(Method::POST, "/redrive", Some(&request))
         .await?;
     let mut text = format!("Messages moved from {queue}: {}", response["moved"]);
+
     // An error in reading the counts is ignored, because the redrive has already succeeded.
     let view = name
         .http
@@ -287,6 +290,7 @@ async fn peek(PeekArgs { name, max, from }: &PeekArgs) -> anyhow::Result<()> {
             printable_str(&message["data"]),
         ]
     };
+
     let rows: Vec<_> = elements(&page["messages"]).iter().map(row).collect();
     Output::new(&name.output).table(
         &["ID", "SENT", "ATTEMPTS", "REASON", "DATA"],
@@ -309,6 +313,7 @@ async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
             bail!("there is no queue {queue}: `aklight queue list` shows all queues");
         }
     }
+
     let row = |view: &QueueView| {
         let QueueCounts {
             sent,
@@ -331,6 +336,7 @@ async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
         .map(|count| count.to_string());
         [view.name.to_string()].into_iter().chain(counts).collect()
     };
+
     let rows: Vec<_> = views.iter().map(row).collect();
     let header = [
         "QUEUE",

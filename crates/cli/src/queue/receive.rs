@@ -63,10 +63,12 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
         if messages.is_empty() {
             check_exists(args).await?;
         }
+
         return messages
             .iter()
             .try_for_each(|message| print(&mut output, message));
     }
+
     let connect =
         || async { Ok(QueueClient::connect(args.http.brokers.config().await?, queue).await?) };
     let mut client = wait_for_broker(connect).await?;
@@ -74,6 +76,7 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
     if messages.is_empty() {
         return check_exists(args).await;
     }
+
     messages
         .iter()
         .try_for_each(|message| print(&mut output, &message_json(message)))?;
@@ -135,6 +138,7 @@ fn print(output: &mut Output, message: &Value) -> anyhow::Result<()> {
             .get("encoding")
             .map(|encoding| format!("({})", text(encoding))),
     );
+
     // The history attribute is left out, because it is too long for one line. The JSON output includes it.
     let attributes = message["attributes"].as_object().into_iter().flatten();
     let attributes = attributes.filter(|(name, _)| *name != header::HISTORY);

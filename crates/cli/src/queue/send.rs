@@ -61,6 +61,7 @@ impl SendArgs {
                 attributes.push(name, value.as_bytes());
             }
         }
+
         self.header
             .iter()
             .for_each(|(name, value)| attributes.push(name, value.as_bytes()));
@@ -74,6 +75,7 @@ pub(super) async fn run(args: &SendArgs) -> anyhow::Result<()> {
     if message.is_none() && args.dedup.is_some() {
         bail!("--dedup would drop every line but the first: give the message as an argument");
     }
+
     let producer = Producer::connect(args.brokers.config().await?).await?;
     let mut sender = MessageSender {
         args,
@@ -92,6 +94,7 @@ pub(super) async fn run(args: &SendArgs) -> anyhow::Result<()> {
                 .await?;
         }
     }
+
     let refused = sender.refused;
     let sent = sender.producer.next_sequence() - 1;
     ensure!(refused == 0, "{refused} of {sent} messages were refused");
@@ -117,6 +120,7 @@ impl MessageSender<'_> {
                 "no broker has stored message {number} within {SEND_TIMEOUT:?}, and it is not known whether it and later ones are stored: is the queue full (`aklight queue stats`), or does the cluster lack a majority (`aklight cluster status`)?"
             )
         };
+
         let mut receipts = Vec::new();
         for message in messages {
             let receipt =
@@ -128,6 +132,7 @@ impl MessageSender<'_> {
                     .map_err(|_| timeout_error(first))?,
             );
         }
+
         for (number, receipt) in (first..).zip(receipts) {
             match timeout(SEND_TIMEOUT, receipt.wait())
                 .await

@@ -170,6 +170,7 @@ fn run_backtest(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
     for error in report.label_errors.iter().chain(&report.rule_errors) {
         anstream::eprintln!("{}", printable(error.as_bytes()));
     }
+
     if output.format() == Format::Table {
         let resolved = report
             .alerts
@@ -180,6 +181,7 @@ fn run_backtest(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
         let fired = report.alerts.len() - resolved;
         anstream::eprintln!("{records} records: {fired} alerts fired and {resolved} ended");
     }
+
     Ok(if report.rule_errors.is_empty() {
         ExitCode::SUCCESS
     } else {

@@ -63,6 +63,7 @@ pub async fn replay(
     let mut report = ReplayReport::default();
     let mut backtest = Backtest::new(rules.clone());
     let patterns = row_patterns(&rules, scope)?;
+
     // Users' topics may have texts and nested fields that only the log keeps, so rows are used only before its records.
     let mut first_in_log = HashMap::<Topic, u64>::new();
     let windows: Vec<_> = days
@@ -73,6 +74,7 @@ pub async fn replay(
     let length = windows.len() + 1 + rules.groups.iter().map(|it| it.rules.len()).sum::<usize>();
     let progress =
         crate::progress::start("{spinner} {bar:30} {percent}%  {elapsed}", length as u64)?;
+
     for window in windows.into_iter().chain([None]) {
         progress.inc(1);
         let mut records = Vec::new();
@@ -88,6 +90,7 @@ pub async fn replay(
             }
             next = log.next().await?;
         }
+
         let mut rows = BTreeMap::new();
         for (pattern, window) in patterns.iter().zip(window.iter().cycle()) {
             let request = HistoryRequest::new(
@@ -102,6 +105,7 @@ pub async fn replay(
                     .map(|(topic, ms, payload)| ((ms, topic), payload)),
             );
         }
+
         rows.retain(|(ms, topic), _| first_in_log.get(topic).is_none_or(|first_ms| ms < first_ms));
         records.extend(
             rows.into_iter()
@@ -115,6 +119,7 @@ pub async fn replay(
                 .flat_map(|(ms, topic, payload)| backtest.process_record(topic, payload, *ms)),
         );
     }
+
     report.label_errors = backtest.label_errors().to_vec();
 
     let times = days.first().map_or(now_ms, |day| *day.start())..=now_ms;
@@ -191,12 +196,14 @@ async fn replay_query(
             );
         }
     }
+
     let mut backtest = Backtest::new(RuleSet {
         list: vec![own.clone()],
         quiet_hours: rules.quiet_hours.clone(),
         ..RuleSet::default()
     });
     let step_ms = group.interval_ms;
+
     let mut alerts = Vec::new();
     for part in split(
         &(times.start().next_multiple_of(step_ms)..=*times.end()),

@@ -74,6 +74,7 @@ async fn set(args: &SetArgs) -> anyhow::Result<()> {
     {
         fields[name] = value;
     }
+
     args.confirmation
         .ask(async { Ok("Data beyond the new limits will be deleted. Continue?".to_owned()) })
         .await?;

@@ -48,6 +48,7 @@ impl PrefixedOutput {
         let style = Style::new().fg_color(Some(colour));
         let prefix = format!("{style}{name:<width$} | {style:#}", width = self.width);
         let bytes = [prefix.as_bytes(), line, b"\n"].concat();
+
         // A closed terminal or pipe stays closed, but a full disk may get space again.
         let written = self
             .stream

@@ -76,6 +76,7 @@ impl ClusterLayout {
                 data.display()
             );
         }
+
         let broker_dir = |id: usize| data.join(format!("broker{id}"));
         let highest_id = (1..=BROKERS_MAX)
             .rev()
@@ -155,11 +156,13 @@ impl ClusterLayout {
             ));
             return;
         }
+
         for (broker, address) in self.brokers.iter_mut().zip(&addresses) {
             broker
                 .listener_flags
                 .push(format!("--listen-{flag}={address}"));
         }
+
         let addresses = join(addresses.iter().map(ToString::to_string));
         self.listener_notes
             .push(format!("{protocol} clients: {addresses}"));
@@ -190,6 +193,7 @@ impl ClusterLayout {
             format!("--listen-http={}", broker.http),
         ];
         command.extend(broker.listener_flags.iter().cloned());
+
         if !self.is_single_broker() {
             let peers = self
                 .brokers
@@ -317,6 +321,7 @@ mod tests {
             layout.client_addresses(),
             "127.0.0.1:7000,127.0.0.1:7001,127.0.0.1:7002"
         );
+
         let command = layout.command_for(&layout.brokers[1]).join(" ");
         assert_eq!(
             command,
@@ -324,6 +329,7 @@ mod tests {
              --listen-http=127.0.0.1:7071 --listen-peer=127.0.0.1:7091 \
              --peers=1@127.0.0.1:7090,2@127.0.0.1:7091,3@127.0.0.1:7092"
         );
+
         let single = ClusterLayout::new(Path::new("/x"), 7000, Some(1)).expect("a layout");
         let command = single.command_for(&single.brokers[0]).join(" ");
         assert!(!command.contains("peer"), "{command}");

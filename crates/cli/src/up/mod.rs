@@ -103,6 +103,7 @@ pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     crate::backup::dirs::check_formats(&args.dir)?;
     let mut layout = ClusterLayout::new(&args.dir, args.port, args.brokers)?;
     layout.check_ports_are_free()?;
+
     // Kafka and MQTT get their standard ports only if `--port` has its default value. So a second cluster on this
     // host, which needs another `--port`, does not take these ports from the first.
     let default_port = |port| (args.port == PORT_DEFAULT).then_some(port);
@@ -112,15 +113,18 @@ pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     file_mode::restrict(&args.dir, |name| {
         matches!(name, "data" | "spool" | "offsets" | "jobs" | "demo.toml")
     });
+
     let rules = match &args.rules {
         Some(rules) => rules.clone(),
         None => demo_rules(&args.dir)?,
     };
+
     // The rules are checked now, because a consumer that cannot start would be restarted indefinitely.
     aklight_consumer::load_rules(&rules)?;
     let mut services = core_services(args, &layout, &rules);
     services.extend(job_services(args, &layout)?);
     add_log_flags(&mut services, log);
+
     let settings_secret = path_arg(&args.dir.join(aklight_auth::SETTINGS_SECRET_FILE));
     for broker in services
         .iter_mut()
@@ -128,6 +132,7 @@ pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     {
         broker.add_args([format!("--settings-secret-file={settings_secret}")]);
     }
+
     let secret_file = args.dir.join(SECRET_FILE);
     if args.require_auth {
         ClusterSecrets::read_or_create(&secret_file)?;
@@ -167,6 +172,7 @@ fn core_services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Chi
             command,
         ));
     }
+
     for id in ["producer1", "producer2"] {
         let mut command = vec!["producer".to_owned(), format!("--id={id}")];
         command.push(format!("--spool-dir={}", in_dir(&format!("spool/{id}"))));
@@ -175,6 +181,7 @@ fn core_services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Chi
         let is_first = id == "producer1";
         command.extend((!is_first).then(|| "--docker=off".to_owned()));
         command.extend(brokers.clone());
+
         let mut service = ChildService::new(id, STAGE_PRODUCERS, command);
         // A URL may contain a password, so it is not put on the command line.
         let scrape = (is_first && !args.scrape.is_empty()).then(|| args.scrape.join(","));
@@ -184,6 +191,7 @@ fn core_services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Chi
             .extend((!is_first).then_some(("AKLIGHT_STATSD", None)));
         services.push(service);
     }
+
     let mut command = vec!["consumer".to_owned(), "--id=consumer1".to_owned()];
     command.push(format!("--offsets-dir={}", in_dir("offsets")));
     command.push(format!("--rules={}", path_arg(rules)));
@@ -203,11 +211,13 @@ fn job_services(args: &UpArgs, layout: &ClusterLayout) -> anyhow::Result<Vec<Chi
     for dir in args.programs.iter().chain(&args.files) {
         anyhow::ensure!(dir.is_dir(), "{} is not a directory", dir.display());
     }
+
     common_args.extend(
         args.programs
             .iter()
             .map(|dir| format!("--programs={}", path_arg(dir))),
     );
+
     let service = |role: &str, name: &str| {
         let command = vec![role.to_owned(), format!("--id={name}")];
         let mut service = ChildService::new(name, STAGE_CONSUMERS, command);
@@ -222,6 +232,7 @@ fn job_services(args: &UpArgs, layout: &ClusterLayout) -> anyhow::Result<Vec<Chi
             .iter()
             .map(|dir| format!("--files={}", path_arg(dir))),
     );
+
     let workers = (1..=workers).map(|number| {
         let mut worker = service("worker", &format!("worker{number}"));
         worker.add_args([format!("--work-dir={}", path_arg(&args.dir.join("jobs")))]);

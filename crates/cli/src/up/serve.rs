@@ -127,6 +127,7 @@ impl ServeArgs {
             max_logins,
             settings_secret_file: _,
         } = &self.security;
+
         let file =
             |flag: &str, path: Option<&PathBuf>| Some(format!("--{flag}={}", path_arg(path?)));
         let tls = if *tls == TlsMode::Required {
@@ -165,6 +166,7 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
         ..layout
     };
     file_mode::set_private_umask();
+
     let brokers = format!("--brokers={}", layout.client_addresses());
     let broker = vec![
         "broker".to_owned(),
@@ -182,6 +184,7 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     ];
     let mut consumer = vec!["consumer".to_owned(), "--id=consumer1".to_owned()];
     consumer.extend([format!("--offsets-dir={offsets}"), brokers]);
+
     let mut services = vec![
         ChildService::new("broker", STAGE_BROKERS, broker),
         ChildService::new("producer", STAGE_PRODUCERS, producer),
@@ -190,6 +193,7 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     let mut errors = Vec::new();
     let listeners = args.listeners.resolve(&mut errors);
     anyhow::ensure!(errors.is_empty(), "{}", errors.join("\n"));
+
     let keys = args.key_provisioner(&[listeners.kafka, listeners.mqtt].concat());
     services[0].add_args(args.listener_flags());
     services[0].add_args(args.security_flags(keys.is_some()));
@@ -202,6 +206,7 @@ pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     services.retain(|service| service.stage != STAGE_PRODUCERS || !args.without_producer);
     add_auth_flags(&mut services, keys.as_ref());
     add_log_flags(&mut services, log);
+
     let mut supervisor = Supervisor::new(services, layout, keys, &args.dir)?;
     supervisor.keeps_consumer =
         has_channel() || aklight_consumer::has_stored_channel(offsets.as_ref(), "consumer1");

@@ -121,6 +121,7 @@ impl ChildService {
                 None => command.env_remove(name),
             };
         }
+
         if let Some(stdin) = &self.stdin {
             command.stdin(stdin.try_clone()?);
         }

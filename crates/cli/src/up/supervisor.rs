@@ -130,6 +130,7 @@ impl Supervisor {
         ];
         let mask: SigSet = handled.into_iter().collect();
         mask.thread_block().context("signals cannot be blocked")?;
+
         let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
             .context("signals cannot be waited for")?;
         // Its threads must inherit the blocked signals.
@@ -207,6 +208,7 @@ impl Supervisor {
                 // children.
                 _ => continue,
             };
+
             if self.is_stopping() && now_ms < self.force_kill_from_ms {
                 continue;
             }
@@ -281,6 +283,7 @@ impl Supervisor {
                 );
                 watchdog.set_dependency_error(Some(error));
             }
+
             let wait = self.services[n].schedule_restart(exit_reason, now_ms);
             let text = format!("{name} {exit_reason}; it is started again in {wait:?}");
             self.report_failure(n, &text);
@@ -427,6 +430,7 @@ impl Supervisor {
             for note in std::mem::take(&mut self.layout.listener_notes) {
                 self.log(&note);
             }
+
             self.refresh_keys();
             self.services
                 .iter_mut()
@@ -434,6 +438,7 @@ impl Supervisor {
                 .for_each(|service| service.schedule_start(now_ms));
             return;
         }
+
         if now_ms >= next_log_ms {
             self.log("still waiting for the brokers");
             next_log_ms = now_ms + WAIT_LOG_INTERVAL_MS;
@@ -443,6 +448,7 @@ impl Supervisor {
                 stopped.for_each(|consumer| consumer.schedule_start(now_ms));
             }
         }
+
         self.phase = SupervisorPhase::Starting {
             next_probe_ms: now_ms + PROBE_INTERVAL_MS,
             next_log_ms,
@@ -503,6 +509,7 @@ fn start_watchdog(
     let Some((n, args)) = consumer else {
         return Ok(None);
     };
+
     let watchdog = SupervisorWatchdog::start(&args)?;
     services[n].stdin = Some(watchdog.consumer_stdin()?);
     services[n].add_args(["--supervised".to_owned()]);

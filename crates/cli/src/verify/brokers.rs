@@ -85,6 +85,7 @@ async fn compare(config: &ClientConfig, findings: &mut Findings) -> anyhow::Resu
         let cluster = client.cluster().await.with_context(|| broker.clone())?;
         clients.push((client, cluster));
     }
+
     let mut stats = CompareStats::default();
     let mut missing = MissingRecords::new();
     let mut partitions: Vec<PartitionId> = clients
@@ -94,6 +95,7 @@ async fn compare(config: &ClientConfig, findings: &mut Findings) -> anyhow::Resu
         .collect();
     partitions.sort_unstable();
     partitions.dedup();
+
     for partition in partitions {
         let mut readers = Vec::new();
         for (client, cluster) in &mut clients {
@@ -105,6 +107,7 @@ async fn compare(config: &ClientConfig, findings: &mut Findings) -> anyhow::Resu
         stats.partitions += 1;
         compare_partition(readers, findings, &mut missing, &mut stats).await?;
     }
+
     report_missing(config, missing, findings).await;
     let mut clients: Vec<_> = clients.into_iter().map(|(client, _)| client).collect();
     stats.samples = compare_samples(&mut clients, findings).await?;
@@ -131,6 +134,7 @@ async fn compare_samples(clients: &mut [Client], findings: &mut Findings) -> any
         );
         until_ms = until_ms.min(client.time_ms().await?.saturating_sub(SAMPLE_AGE_MS_MIN));
     }
+
     for (first_ms, last_ms) in days.into_iter().filter(|day| day.0 <= until_ms) {
         let mut digests = Vec::new();
         for _ in 0..DIGEST_ATTEMPTS {
@@ -143,16 +147,19 @@ async fn compare_samples(clients: &mut [Client], findings: &mut Findings) -> any
                     },
                 );
             }
+
             if digests.iter().all(|it| *it == digests[0]) {
                 break;
             }
         }
+
         samples += digests
             .iter()
             .flatten()
             .map(|digest| digest.0)
             .max()
             .unwrap_or_default();
+
         if digests.iter().any(|it| it.is_err() || *it != digests[0]) {
             let describe = |(client, digest): (&Client, &Result<(u64, u64), String>)| match digest {
                 Ok((count, checksum)) => {
@@ -184,6 +191,7 @@ async fn report_missing(
     if missing.is_empty() {
         return;
     }
+
     // The line protocol does not say which partitions are compacted.
     match AdminClient::new(config.clone()).streams().await {
         Ok(streams) => {
@@ -197,6 +205,7 @@ async fn report_missing(
             "missing records are normal in compacted streams, but the streams cannot be listed: {error}"
         )),
     }
+
     for (first, others) in missing.into_values() {
         findings.add(format!(
             "{first}; {others} more records are missing in this partition"
@@ -226,6 +235,7 @@ async fn compare_partition(
         .map(|(info, _)| info.end)
         .min()
         .unwrap_or(from);
+
     let mut readers: Vec<_> = readers.into_iter().map(|(_, reader)| reader).collect();
     while from < until {
         let before = from;
@@ -236,6 +246,7 @@ async fn compare_partition(
             // Retention deleted records during the comparison. All readers continue after the deleted records.
             continue;
         }
+
         let lowest = readers
             .iter()
             .filter_map(PartitionReader::first)
@@ -268,6 +279,7 @@ fn compare_at(
     else {
         return;
     };
+
     stats.records += 1;
     stats.bytes += (first.key.len() + first.payload.len()) as u64;
     for (other, message) in &records {
@@ -375,6 +387,7 @@ impl<'a> PartitionReader<'a> {
                 }
                 Err(error) => return Err(error).context(self.name().to_owned()),
             };
+
             self.page.extend(response.messages);
             let next = response
                 .next
@@ -407,6 +420,7 @@ impl<'a> PartitionReader<'a> {
             self.name(),
             self.partition
         ));
+
         let last = text
             .rsplit(|c: char| !c.is_ascii_digit())
             .next()

@@ -42,6 +42,7 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
         None => verify_dirs(&args.dirs, &mut findings)?,
     };
     drop(progress);
+
     let seconds = clock.monotonic_ms() as f64 / 1000.0;
     let mut report = findings.json();
     report["checked"] = counts;

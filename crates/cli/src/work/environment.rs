@@ -67,6 +67,7 @@ impl MessageEnv {
             receipt.attempt.to_string().as_bytes(),
         );
         variables.set("AKLIGHT_GROUP".to_owned(), group);
+
         for (name, value) in attributes.headers() {
             match name.strip_prefix('$') {
                 None => variables.set(format!("AKLIGHT_ATTR_{}", to_variable_name(name)), value),
@@ -131,6 +132,7 @@ pub fn check_program(program: &OsStr) -> anyhow::Result<()> {
         );
         return Ok(());
     }
+
     let search_path = env::var_os("PATH").unwrap_or_else(|| PATH_DEFAULT.into());
     ensure!(
         env::split_paths(&search_path).any(|dir| is_executable(&dir.join(program))),
@@ -155,6 +157,7 @@ mod tests {
         attributes.push("large", &[b'x'; ENV_BYTES_MAX]);
         attributes.push("$delay", b"5");
         attributes.push("$reason", b"no disk");
+
         let queue = "jobs".parse().expect("a name");
         let variables = MessageEnv::new(&queue, Receipt::new(17, 2), b"ada", attributes.get());
         let set = variables
@@ -171,6 +174,7 @@ mod tests {
             "AKLIGHT_QUEUE=jobs",
         ];
         assert_eq!(set.collect::<Vec<_>>(), expected);
+
         let omitted = [
             "AKLIGHT_ATTR_TRACE_ID",
             "AKLIGHT_ATTR_BINARY",

@@ -72,6 +72,7 @@ pub fn run() -> nix::Result<()> {
             Err(_) => false,
         };
     }
+
     for group in groups {
         // An error means that the group has ended by itself.
         let _ = killpg(Pid::from_raw(group), Signal::SIGKILL);

@@ -44,6 +44,7 @@ pub fn run(args: &WorkArgs) -> anyhow::Result<ExitCode> {
         guard::run()?;
         return Ok(ExitCode::from(EXIT_SUCCESS));
     }
+
     environment::check_program(args.command.first().context("name a command after --")?)?;
     let name = match &args.name {
         Some(name) => name.clone(),
@@ -90,6 +91,7 @@ async fn work(
     let failure = RefCell::new(None);
     let signals = handle_signals(&state, &code)?;
     tracing::info!(queue = %args.queue, jobs = args.jobs, reports = %reports.topic, "waiting for messages");
+
     let loops = (0..args.jobs).map(|_| async {
         if let Err(error) = worker_loop
             .work(QueueClient::new(config.clone(), args.queue.clone()))
@@ -106,6 +108,7 @@ async fn work(
             failure.borrow_mut().get_or_insert(error);
         }
     });
+
     let working = async {
         tokio::select! {
             _ = join_all(loops) => {}
@@ -117,6 +120,7 @@ async fn work(
         working,
         reports.send(FailoverConnection::new(config.clone()), &state)
     );
+
     let report = state.report();
     tracing::info!(
         done = report.done,
@@ -143,6 +147,7 @@ fn handle_signals(
         };
         code.set(next().await);
         state.enter(WorkerPhase::Finishing);
+
         let running = state.report().running;
         tracing::info!(
             running,

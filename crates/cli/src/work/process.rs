@@ -53,6 +53,7 @@ impl<'a> CommandProcess<'a> {
         for name in withheld_variables() {
             command.env_remove(name);
         }
+
         command.args(args).envs(&variables.values).process_group(0);
         command.stdin(Stdio::piped()).stderr(Stdio::piped());
         child::set_parent_death_signal(&mut command, Signal::SIGKILL);
@@ -79,6 +80,7 @@ impl<'a> CommandProcess<'a> {
         };
         let mut input = pipe::Sender::from_owned_fd(input.into())?;
         let mut stderr = pipe::Receiver::from_owned_fd(stderr.into())?;
+
         // An error means that the command does not read all its input, which is allowed.
         let writing = async move { input.write_all(payload).await.is_ok() };
         tokio::pin!(writing);
@@ -96,6 +98,7 @@ impl<'a> CommandProcess<'a> {
                 },
             }
         };
+
         drop(self);
         // Read what is left of standard error, but do not wait for end-of-file. A process that has left the command's
         // process group may keep the pipe open.
@@ -105,6 +108,7 @@ impl<'a> CommandProcess<'a> {
             };
             forward_stderr(&chunk[..count], &mut last_line).await;
         }
+
         Ok(match (exit, last_line.text()) {
             (ExitKind::Code(0), _) => None,
             (ExitKind::Code(_), Some(line)) => Some(line),

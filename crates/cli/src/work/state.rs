@@ -59,6 +59,7 @@ impl WorkerState {
             reason: None,
             ended: false,
         };
+
         Self {
             clock,
             breaker: RefCell::new(breaker),
@@ -142,6 +143,7 @@ impl WorkerState {
         if state == self.report.borrow().breaker {
             return;
         }
+
         self.update_report(|report| report.breaker = state);
         match state {
             BreakerState::Open => tracing::warn!(

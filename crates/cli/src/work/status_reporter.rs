@@ -47,6 +47,7 @@ impl StatusReporter {
             };
             let topic = Topic::new(&format!("{WORKERS_PREFIX}{queue}/{name}{suffix}"))
                 .context("the worker's name does not fit into a topic: give another --name")?;
+
             // The address contains a checksum of the topic, because the topic itself may be too long for a socket
             // address.
             let address = format!(

@@ -87,6 +87,7 @@ impl WorkerLoop<'_> {
                 .await;
                 continue;
             };
+
             self.state.update_report(|report| report.running += 1);
             let outcome = self.run_with_extension(&message, &mut conn).await;
             self.state.update_report(|report| report.running -= 1);
@@ -128,6 +129,7 @@ impl WorkerLoop<'_> {
             ended.notify_one();
             outcome
         };
+
         let extending = async {
             let interval = self.visibility_timeout() / EXTENSIONS_PER_TIMEOUT;
             let mut pause = interval;
@@ -167,6 +169,7 @@ impl WorkerLoop<'_> {
                 "variables are not set: they have a NUL byte, are too large, or have the same name"
             );
         }
+
         let process = match CommandProcess::start(command, &variables, self.guard) {
             Ok(process) => process,
             Err(error) if is_permanent(&error) => return CommandResult::Unstartable(error),
@@ -177,6 +180,7 @@ impl WorkerLoop<'_> {
         let group = process.id();
         let finishing = process.finish(&message.payload);
         tokio::pin!(finishing);
+
         let limit = self.args.timeout.unwrap_or(Duration::MAX);
         match timeout(limit, &mut finishing).await {
             Ok(Ok(None)) => CommandResult::Succeeded,

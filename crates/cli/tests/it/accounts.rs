@@ -157,6 +157,7 @@ fn a_reachable_service_requires_authentication_and_prints_a_login_link() {
         (server.open_link(printed), server.open_link(printed)),
         (200, 401)
     );
+
     let link = server.stdout(&["users", "login-link", "--wait"]);
     assert!(link.starts_with("http://mon.lan:8080/#login="), "{link}");
     assert_eq!(server.open_link(&link), 200);
@@ -175,6 +176,7 @@ fn a_reachable_service_requires_authentication_and_prints_a_login_link() {
     let backup = server.file("backup.tar.gz");
     let backup = backup.to_str().expect("text");
     server.stdout(&["backup", backup]);
+
     let mut content = Vec::new();
     let mut unpacked = flate2::read::GzDecoder::new(fs::File::open(backup).expect("a backup"));
     unpacked.read_to_end(&mut content).expect("unpacked");
@@ -191,6 +193,7 @@ fn a_reachable_service_requires_authentication_and_prints_a_login_link() {
             .contains("cluster.secret")
     );
     assert_eq!(read(&secret_file), secret);
+
     let elsewhere = format!("--dir={}", server.file("elsewhere").display());
     assert!(
         server
@@ -226,6 +229,7 @@ fn keys_are_added_changed_renewed_and_removed() {
         "{key}"
     );
     assert!(server.may_write(&key, "shop/a") && !server.may_write(&key, "other/a"));
+
     let listed = server.stdout(&["keys"]);
     assert!(listed.contains("write shop/#") && listed.contains("5 connections"));
     assert!(!listed.contains(&key));
@@ -236,6 +240,7 @@ fn keys_are_added_changed_renewed_and_removed() {
         json!({ "connections": 5, "requests_per_second": 100 })
     );
     assert_eq!(changed["permissions"], json!(["write shop/#"]));
+
     let changed = server.json(&[
         "keys",
         "set",
@@ -302,6 +307,7 @@ fn users_log_in_with_a_link_or_a_password_and_are_logged_out() {
         of_ada["id"].as_str().expect("an id"),
     ]);
     assert_eq!(sessions().len(), 2);
+
     server.stdout(&["users", "logout", "ada"]);
     assert!(server.stdout(&["users", "sessions"]).contains(" root "));
     server.stdout(&["users", "logout", "root"]);
@@ -312,6 +318,7 @@ fn users_log_in_with_a_link_or_a_password_and_are_logged_out() {
         "first password\n",
     );
     assert_eq!(server.log_in("bob", "first password"), 200);
+
     server.with_input(&["users", "password", "bob"], "second password");
     assert_eq!(server.log_in("bob", "first password"), 401);
     assert_eq!(server.log_in("bob", "second password"), 200);
@@ -333,6 +340,7 @@ fn the_secret_of_a_service_is_replaced_while_it_runs() {
     wait_until("both certificates are written", || {
         read(&ca_file).matches("BEGIN").count() == 2
     });
+
     let used = server.stdout(&next_step(&added));
     wait_until("the new key is written", || read(&key_file) != old_key);
     server.stdout(&next_step(&used));
@@ -343,6 +351,7 @@ fn the_secret_of_a_service_is_replaced_while_it_runs() {
             .env("AKLIGHT_CA", &ca_file);
         String::from_utf8_lossy(&topics.output().expect("ran").stderr).contains("unauthorized")
     });
+
     // The producer and the consumer have lost their connections, because these were made with the old keys.
     server.stdout(&[
         "produce",
@@ -366,6 +375,7 @@ fn a_repeated_or_skipped_rotation_step_loses_no_secret() {
     let flag = format!("--cluster-secret-file={}", file.display());
     let fails = |line: &[&str]| run(line).status.code() == Some(1);
     stdout_of(&["secret", "new", name]);
+
     let old = read(&file);
     let root = stdout_of(&["secret", "root-key", &flag]);
     assert!(fails(&["secret", "new", name]) && root.starts_with("root."));
@@ -382,10 +392,12 @@ fn a_repeated_or_skipped_rotation_step_loses_no_secret() {
             .count(),
         2
     );
+
     let used = stdout_of(&next_step(&added));
     assert_eq!(stdout_of(&next_step(&added)), used);
     assert_eq!(read(&file), format!("{new}\n{old}"));
     assert!(fails(&["secret", "remove", next_step(&added)[2], &flag]));
+
     let removed = stdout_of(&next_step(&used));
     assert!(fails(&next_step(&used)));
     assert_eq!((read(&file), mode(&file)), (new.clone(), 0o600));
@@ -410,6 +422,7 @@ fn client_keys_are_rederived_unless_modified_externally() {
             &flag,
         ])
     };
+
     let files = ["producer/producer.key", "consumer/consumer.key"];
     let texts = || files.map(|name| read(&path("keys").join(name)));
     write();
@@ -447,6 +460,7 @@ fn up_can_require_authentication() {
         &format!("--port={port}"),
     ]);
     command.env("AKLIGHT_UP_DIR", dir.path());
+
     let mut up = RunningProcess::start(command);
     up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);
     let mut topics = aklight(&["topics", &format!("--brokers=127.0.0.1:{port}")]);
@@ -467,6 +481,7 @@ fn a_restore_names_the_credentials_that_it_makes_valid_again() {
             "the first password\n",
         );
     }
+
     assert_eq!(server.log_in("bob", "the first password"), 200);
     let file = server.file("backup.tar.gz").display().to_string();
     server.stdout(&["backup", &file]);
@@ -494,6 +509,7 @@ fn a_restore_names_the_credentials_that_it_makes_valid_again() {
         "users remove eve",
     ];
     assert_eq!(commands, expected, "{restored}");
+
     // A new host knows nothing about revocations.
     let elsewhere = format!("--dir={}", server.file("new").display());
     assert!(

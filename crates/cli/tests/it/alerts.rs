@@ -82,6 +82,7 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
     let mut consumer = RunningProcess::start(consumer);
     broker.wait_until_registered(&mut consumer);
     assert!(broker.list().is_empty());
+
     broker.produce_sample("web", now_ms(), 90.0);
     wait_until("it is listed", || broker.list().len() == 1);
     let table = broker.cli(&["alerts", "list"]);
@@ -95,6 +96,7 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
     ] {
         assert!(table.contains(part), "{part}: {table}");
     }
+
     broker.cli(&[
         "alerts",
         "ack",
@@ -111,6 +113,7 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
     wait_until("it is unmuted", || {
         broker.list()[0]["muted_until"].is_null()
     });
+
     let refused = |args: &[&str]| error_of(&[&["alerts"], args, &[&*broker.brokers]].concat());
     for (args, text) in [
         (&["mute", "web"][..], "write --container web"),
@@ -126,6 +129,7 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
         let error = refused(args);
         assert!(error.contains(text), "{args:?}: {error}");
     }
+
     broker.cli(&["alerts", "mute", "--container=web", "--reason=deploy"]);
     wait_until("it is muted again", || {
         broker.list()[0]["muted_until"].is_u64()
@@ -139,17 +143,20 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
         "{}",
         listed()
     );
+
     let error = refused(&["unmute", "hot"]);
     assert!(
         error.contains("aklight alerts unmute + 'metrics/docker/+/web/#'"),
         "{error}"
     );
+
     broker.cli(&["alerts", "unmute", "--container=web"]);
     let tested = broker.cli(&["alerts", "test", "--by=anna"]);
     assert!(
         tested.contains("webhook") && tested.contains("delivered"),
         "{tested}"
     );
+
     let deliveries = || broker.cli(&["alerts", "deliveries"]);
     wait_until("the message is delivered", || {
         deliveries().contains("delivered")
@@ -159,6 +166,7 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
         lines.contains("queued") && lines.contains("c1        webhook"),
         "{lines}"
     );
+
     let mail =
         r#"{"ts":1,"id":"c1-0","status":"failed","to":"ben@example.org","reason":"unknown"}"#;
     broker.cli(&[
@@ -167,11 +175,13 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
         "deliveries/c1/email",
         mail,
     ]);
+
     let lines = deliveries();
     assert!(
         lines.contains("email    ben@example.org  c1-0     failed"),
         "{lines}"
     );
+
     broker.produce_sample("web", now_ms(), 50.0);
     wait_until("it is resolved", || broker.list().is_empty());
     assert!(broker.cli(&["alerts", "list", "--all"]).contains("ok"));
@@ -189,6 +199,7 @@ fn inactive_alerting_is_reported_and_a_stopped_consumer_can_be_forgotten() {
     broker.wait_until_registered(&mut consumer);
     broker.produce_sample("web", now_ms(), 90.0);
     wait_until("it fires", || broker.list().len() == 1);
+
     // The webhook is deliberately configured only for the command `aklight alerts test`, and not for the consumer. The
     // command must fail and report that no consumer has this channel.
     let url = http_server("").0;
@@ -202,6 +213,7 @@ fn inactive_alerting_is_reported_and_a_stopped_consumer_can_be_forgotten() {
     );
     assert!(String::from_utf8_lossy(&output.stdout).contains("sent"));
     assert!(error_of(&["forget", "c1", &broker.brokers]).contains("stop it first"));
+
     consumer.signal(Signal::SIGTERM);
     consumer.wait();
     let listed = list();
@@ -211,12 +223,14 @@ fn inactive_alerting_is_reported_and_a_stopped_consumer_can_be_forgotten() {
         listed.contains("c1 is down: this may be out of date"),
         "{listed}"
     );
+
     broker.cli(&["forget", "c1"]);
     assert!(
         !list().contains("c1") && broker.list().is_empty(),
         "{}",
         list()
     );
+
     // Otherwise the alert would come back when retention deletes the record that hides the consumer.
     let alerts = broker.process.connect().listing("LAST|alerts/#");
     assert!(
@@ -296,6 +310,7 @@ fn wait_until_recorded(broker: &TestBroker, alerts: usize, records: u64) {
 #[tokio::test]
 async fn a_burst_of_alerts_is_recorded_exactly_once_and_in_order() {
     const CONTAINERS: usize = 5_000;
+
     let mut broker = start_with_rules(RULES);
     let mut consumer = RunningProcess::start(broker.consumer());
     broker.wait_until_registered(&mut consumer);
@@ -348,6 +363,7 @@ fn a_stopped_host_fires_an_absence_alert_until_it_is_forgotten() {
         ];
         RunningProcess::start(aklight(&[&args[..], &[&broker.brokers]].concat()))
     };
+
     let firing = || -> Vec<String> {
         let rule = |alert: &Value| alert["rule"].as_str().expect("a rule").to_owned();
         broker.list().iter().map(rule).collect()
@@ -366,12 +382,14 @@ fn a_stopped_host_fires_an_absence_alert_until_it_is_forgotten() {
             >= 5
     });
     assert_eq!(firing(), ["used"]);
+
     running.kill();
     // The producer was killed, so the host's memory use is unknown. This ends the alert of the rule `used`, which
     // watches memory use. Only the rule `silent`, which detects missing samples, then fires.
     wait_until("the absence alert fires", || firing() == ["silent"]);
     let text = error_of(&["forget", "older", &broker.brokers]);
     assert!(text.contains("known hosts: old"), "{text}");
+
     broker.cli(&["forget", "old"]);
     assert_eq!(firing(), [""; 0], "no alerts of a forgotten host");
     let _running = producer();
@@ -385,6 +403,7 @@ fn a_forgotten_host_reappears_with_any_record_key() {
     let broker = start_with_rules(HOST_RULES);
     let mut consumer = RunningProcess::start(broker.consumer());
     broker.wait_until_registered(&mut consumer);
+
     // `aklight forget` must write its record to the partition that holds the samples (key `k`). If it wrongly used the
     // host's name as the key, at least one of these six names would select another partition.
     let hosts = ["a", "b", "c", "d", "e", "f"];
@@ -399,6 +418,7 @@ fn a_forgotten_host_reappears_with_any_record_key() {
     for host in hosts {
         broker.cli(&["forget", host]);
     }
+
     assert!(broker.list().is_empty());
     send(r#"{"value":1}"#);
     wait_until("all fire again", || broker.list().len() == hosts.len());
@@ -411,6 +431,7 @@ fn rules_are_replayed_from_an_offset_or_a_time() {
     for (second, value) in [(0, 90.0), (1, 50.0), (300, 95.0), (301, 96.0), (302, 10.0)] {
         broker.produce_sample("web", t0 + second * 1000, value);
     }
+
     let rules = broker.path("rules.toml").display().to_string();
     let test = |from: &str| broker.cli(&["rules", "test", &rules, "--from", from]);
     let all = test("0");

@@ -70,6 +70,7 @@ fn an_online_backup_restores_all_earlier_records() {
     let broker = ServeBroker::start(from.path());
     let lines: String = (0..2_000).map(|n| format!("record {n}\n")).collect();
     broker.produce(&lines);
+
     let before = broker.fetch_all();
     assert_eq!(before.len(), 2_000);
 
@@ -97,10 +98,12 @@ fn an_online_backup_restores_all_earlier_records() {
     assert!(restored.contains("records in 6 logs"), "{restored}");
     let offsets = fs::read_to_string(target.join("offsets/consumer1.offsets")).expect("back");
     assert_eq!(offsets, "as it was");
+
     broker.stop();
     let broker = ServeBroker::start(&target);
     let after = broker.fetch_all();
     assert_eq!(after[..2_000], before[..]);
+
     broker.produce("one more");
     assert_eq!(broker.fetch_all().len(), after.len() + 1);
     let in_use = [
@@ -124,11 +127,13 @@ fn a_refused_restore_changes_nothing() {
     assert!(
         stderr_of(&["backup", &name, &dir_flag(&one)]).contains("name with --dir the directory")
     );
+
     for (dir, line) in [(&one, "first"), (&other, "second")] {
         let broker = ServeBroker::start(dir);
         broker.produce(line);
         broker.stop();
     }
+
     stdout_of(&["backup", &name, &dir_flag(&one)]);
     assert!(stderr_of(&["restore", &name, &flag]).contains("--replace"));
 
@@ -137,6 +142,7 @@ fn a_refused_restore_changes_nothing() {
     assert!(stderr_of(&["restore", &name, &flag, "--replace"]).contains("nothing was changed"));
     fs::write(&file, "no archive").expect("written");
     assert!(stderr_of(&["restore", &name, &flag, "--replace"]).contains("nothing was changed"));
+
     let broker = ServeBroker::start(&other);
     assert!(broker.fetch_all()[0].contains("second"));
     broker.stop();
@@ -148,6 +154,7 @@ fn a_refused_restore_changes_nothing() {
     let deeper = dir_flag(&other.join("data"));
     let refused = stderr_of(&["restore", &name, &deeper, "--replace"]);
     assert!(refused.contains("another layout"), "{refused}");
+
     fs::write(other.join("data/unrelated"), "somebody else's").expect("written");
     let broker = ServeBroker::start(&other);
     assert!(broker.fetch_all()[0].contains("second"));
@@ -159,6 +166,7 @@ fn a_refused_restore_changes_nothing() {
         b"somebody else's"
     );
     assert!(!other.join("replaced").exists() && !other.join("restoring").exists());
+
     let broker = ServeBroker::start(&other);
     assert!(broker.fetch_all()[0].contains("first"));
     broker.stop();
@@ -196,6 +204,7 @@ fn a_corrupt_record_is_reported_and_all_others_are_restored() {
             flip_bit(&segment, position);
         }
     }
+
     for command in [
         &["backup", &name, &flag][..],
         &["restore", &name, &flag, "--replace"],
@@ -208,11 +217,13 @@ fn a_corrupt_record_is_reported_and_all_others_are_restored() {
             "{errors}"
         );
     }
+
     let broker = ServeBroker::start(&dir);
     for (offset, value) in [("--offset=0", "first"), ("--offset=2", "third")] {
         let output = stdout_of(&["fetch", "a/b", "--partition=0", offset, &broker.brokers]);
         assert!(output.contains(value), "{output}");
     }
+
     broker.stop();
 
     // A corrupt archive is still refused. The checksum of gzip begins eight bytes before its end.

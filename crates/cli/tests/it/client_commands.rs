@@ -23,6 +23,7 @@ fn produced_records_can_be_fetched_and_listed() {
         stdout_of(&["produce", "a/b", "key", "one|1", &flag]).trim_end(),
         "p0@0  a/b"
     );
+
     let stored = produce_lines(&broker, "a/c", "two\nthree");
     assert_eq!(stored.lines().count(), 2, "{stored}");
 
@@ -30,6 +31,7 @@ fn produced_records_can_be_fetched_and_listed() {
     let payload = |line: &str| serde_json::from_str::<Value>(line).expect("json")["payload"].take();
     let payloads: Vec<_> = output.lines().map(payload).collect();
     assert_eq!(payloads.len(), 3, "{output}");
+
     for payload in ["one|1", "two", "three"] {
         assert!(payloads.iter().any(|p| p == payload), "{output}");
     }
@@ -44,6 +46,7 @@ fn produced_records_can_be_fetched_and_listed() {
         topics.starts_with("TOPIC  RECORDS\n") && topics.contains("a/c    2"),
         "{topics}"
     );
+
     let status = stdout_of(&["cluster", "status", &flag]);
     assert!(status.contains("alive"), "{status}");
     let http = format!("--http=127.0.0.1:{}", broker.port + 70);
@@ -74,6 +77,7 @@ fn time_ranges_and_the_newest_records_are_merged_in_timestamp_order() {
             flag,
         ]);
     }
+
     let printed = |args: &[&str]| {
         let output = aklight(&[args, &["--output=table", flag]].concat())
             .env("TZ", "CET-1")
@@ -88,6 +92,7 @@ fn time_ranges_and_the_newest_records_are_merged_in_timestamp_order() {
             .map(|value| value.trim_end_matches('}').parse().expect("a number"))
             .collect::<Vec<u32>>()
     };
+
     let range = [
         "fetch",
         "shop/#",
@@ -127,6 +132,7 @@ fn tail_joins_stored_and_live_records_without_gaps() {
         "a/b",
         &(0..1500).map(|n| format!("{n}\n")).collect::<String>(),
     );
+
     let mut tail = RunningProcess::start(aklight(&[
         "tail",
         "a/#",
@@ -161,6 +167,7 @@ fn tail_starts_at_the_end_and_exits_with_its_reader() {
         "{:?}",
         tail.stdout_lines
     );
+
     drop(tail);
 
     let mut child = aklight(&["tail", "a/b", flag])
@@ -195,6 +202,7 @@ fn headers_are_shown_in_their_order_and_names_may_repeat() {
         "--header=b=2",
         flag,
     ]);
+
     let output = stdout_of(&["fetch", "t", "--output=json", flag]);
     let record: Value = serde_json::from_str(&output).expect("json");
     assert_eq!(
@@ -216,6 +224,7 @@ fn messages_are_sent_received_counted_and_moved() {
         run(&["queue", "create", "jobs", flag]).status.code(),
         Some(1)
     );
+
     let first = [
         "send",
         "jobs",
@@ -235,6 +244,7 @@ fn messages_are_sent_received_counted_and_moved() {
         json(&["receive", "jobs", "--no-ack", "--visibility-timeout=1ms"])["data"],
         "a|b"
     );
+
     let dead = json(&[
         "receive",
         "jobs.dead",
@@ -243,11 +253,13 @@ fn messages_are_sent_received_counted_and_moved() {
         "--wait=60s",
     ]);
     assert_eq!(dead["attributes"]["$from"], "jobs");
+
     let received = queue(&["receive", "jobs", "--max=10"]);
     assert!(
         received.contains(".1  one\n") && received.ends_with(".1  two\n"),
         "{received}"
     );
+
     wait_until("the dead letter is moved", || {
         json(&["redrive", "jobs.dead"])["moved"] == 1
     });
@@ -268,6 +280,7 @@ fn messages_are_sent_received_counted_and_moved() {
     });
     assert_eq!(queue(&["purge", "jobs"]), "Messages deleted from jobs: 1\n");
     assert_eq!(counts(), "jobs 0 0 0 0 4 1 5");
+
     queue(&["delete", "jobs"]);
     assert_eq!(
         run(&["queue", "stats", "jobs", flag]).status.code(),

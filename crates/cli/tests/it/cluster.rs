@@ -125,12 +125,14 @@ fn the_status_is_shown_as_tables_and_as_json() {
             ["metadata", "-", "3", "7", "93", "2", "1", "leader"],
             "{shown}"
         );
+
         let json_output = stdout_of(&[args, &[&flag, "--output=json"]].concat());
         assert_eq!(
             serde_json::from_str::<Value>(&json_output).expect("json"),
             view(Some(3), 7)
         );
     }
+
     assert!(
         http.requests()
             .iter()
@@ -149,12 +151,14 @@ fn a_query_fails_over_to_a_broker_that_responds() {
     let unreachable = unused_address();
     let all_brokers = format!("--http={unreachable},{},{}", first.address, second.address);
     assert!(stdout_of(&["cluster", &all_brokers]).contains("broker2:7000"));
+
     let failing_brokers = format!("--http={unreachable},{}", first.address);
     let text = error_of(&["cluster", &failing_brokers]);
     assert!(
         text.contains("refuses: not formed yet: broker 3 is missing"),
         "{text}"
     );
+
     let text = error_of(&["cluster", &format!("--http={unreachable}")]);
     assert!(
         text.contains("no broker responds") && text.contains("connection refused"),
@@ -175,6 +179,7 @@ fn mutations_are_posted_with_the_right_body() {
             "{args:?}"
         );
     };
+
     let member = json!({ "id": 4, "peer": "broker4:7090" });
     check(
         &["cluster", "add", "4@broker4:7090"],
@@ -186,12 +191,14 @@ fn mutations_are_posted_with_the_right_body() {
         "/cluster/remove",
         json!({ "id": 2 }),
     );
+
     let replacement = json!({ "dead": 2, "id": 4, "peer": "broker4:7090" });
     check(
         &["cluster", "replace", "2", "4@broker4:7090"],
         "/cluster/replace",
         replacement,
     );
+
     for (group, name) in [
         ("metadata", "metadata"),
         ("1", "partition 1"),
@@ -204,6 +211,7 @@ fn mutations_are_posted_with_the_right_body() {
             body,
         );
     }
+
     for fault in ["dead", "alive", "isolate"] {
         let body = json!({ "broker": 2, "fault": fault });
         check(&["debug", "fault", "broker2", fault], "/fault", body);
@@ -222,6 +230,7 @@ fn the_brokers_error_message_is_shown() {
         text.contains("refuses: start broker 2 with --allow-faults"),
         "{text}"
     );
+
     let text = error_of(&["debug", "fault", "2", "dead", &flag]);
     assert!(
         text.contains("is this the HTTP port of a broker?"),
@@ -240,6 +249,7 @@ fn a_mutation_that_may_have_arrived_is_not_retried() {
         "{text}"
     );
     assert_eq!((first.requests().len(), second.requests().len()), (1, 0));
+
     let flag = format!("--http={},{}", unused_address(), second.address);
     let result = stdout_of(&["cluster", "remove", "2", &flag]);
     assert_eq!(result, "twice\n", "the first got no request");

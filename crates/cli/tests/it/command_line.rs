@@ -69,6 +69,7 @@ fn every_command_has_help_with_the_common_flags() {
         .lines()
         .filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     assert_eq!(listed.collect::<Vec<_>>(), COMMANDS);
+
     check(
         &["--help"],
         0,
@@ -245,11 +246,13 @@ fn the_sample_config_files_are_valid_and_complete() {
         let mut file = tempfile::NamedTempFile::new().expect("a file");
         file.write_all(settings.join("\n").as_bytes())
             .expect("written");
+
         let path = file.path().to_str().expect("text");
         let output = run(&[command, "--config", path, "--help"]);
         let help = String::from_utf8_lossy(&output.stdout);
         let errors = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(0), "{command}: {errors}");
+
         // Flags are indented by six blanks, and their explanations by more.
         let flags = help
             .lines()
@@ -275,6 +278,7 @@ fn completions_and_manual_pages_cover_every_command() {
             &["aklight", "login-link", "from-start"],
         );
     }
+
     check(&["man"], 0, &[".TH aklight", "aklight\\-up"]);
     let temp = temp_dir();
     let dir = temp.path().to_str().expect("text");
@@ -285,6 +289,7 @@ fn completions_and_manual_pages_cover_every_command() {
             "{command}"
         );
     }
+
     for command in [
         "users-login-link",
         "debug-fault",
@@ -296,6 +301,7 @@ fn completions_and_manual_pages_cover_every_command() {
             "{command}"
         );
     }
+
     check(
         &["man", "/no/such/directory"],
         1,

@@ -56,6 +56,7 @@ fn every_link_resolves() {
             if link.starts_with("http") || link.contains(' ') {
                 continue;
             }
+
             let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
             let target = match path {
                 "" => page.clone(),
@@ -118,9 +119,11 @@ fn every_documented_command_is_valid() {
             let Some(command) = inner.or_else(|| line.strip_prefix("aklight ")) else {
                 continue;
             };
+
             let words = words(command);
             let plain = words.iter().take_while(|word| !word.starts_with('-'));
             let flags = words.iter().filter(|word| word.starts_with("--"));
+
             // The first words are subcommands, and the rest are arguments. To find the innermost subcommand, `--help`
             // is run with one more word each time, until it prints nothing.
             let help = plain
@@ -147,6 +150,7 @@ fn every_documented_command_is_valid() {
             }
         }
     }
+
     assert!(count > 60, "{count} commands");
     assert!(
         invalid.is_empty(),

@@ -216,6 +216,7 @@ fn a_sample_becomes_an_alert_over_tls_when_the_keys_appear_late() {
         fixture.wait_until_logged(id, &format!("{id}.key cannot be read"));
         fixture.write(&format!("{id}.key"), &(fixture.secrets.key(id, 0) + "\n"));
     }
+
     fixture.wait_until_stored("alerts/any/metrics/docker/web1/memory");
     // A consumer with a channel records each message under `deliveries/`. Its role must allow that.
     let mut delivery = aklight(&["produce", "deliveries/c/email", "k", "{}", &fixture.brokers]);
@@ -228,6 +229,7 @@ fn a_sample_becomes_an_alert_over_tls_when_the_keys_appear_late() {
             .success()
     );
     assert_eq!(fixture.log("producer").matches("cannot be read").count(), 1);
+
     for id in ["producer", "consumer"] {
         let log = fixture.log(id);
         assert!(
@@ -245,6 +247,7 @@ fn services_continue_with_a_renewed_key() {
         .for_each(|id| fixture.write(&format!("{id}.key"), &fixture.secrets.key(id, 0)));
     let _running = (fixture.producer("producer"), fixture.consumer("consumer"));
     fixture.wait_until_stored("alerts/any/metrics/docker/web1/memory");
+
     let keys = ids.map(|id| fixture.renew(id));
     ids.iter().for_each(|id| {
         fixture.wait_until_logged(id, "cannot log in: the broker responds with unauthorized")
@@ -264,6 +267,7 @@ fn services_continue_with_a_renewed_key() {
         .for_each(|(id, key)| fixture.write(&format!("{id}.key"), &key));
     fixture.wait_until_stored("alerts/any/metrics/docker/web2/memory");
     fixture.wait_until_logged("producer", "connected again");
+
     let log = fixture.log("producer");
     assert!(
         !log.contains("permanently rejected") && !log.contains("lost"),
@@ -281,6 +285,7 @@ fn services_wait_for_a_missing_permission() {
         "watch",
         &[&others[..], &["read consumers/#", "read metrics/#"]].concat(),
     );
+
     let _running = (fixture.producer("web1"), fixture.consumer("watch"));
     // The producer may be refused before it has measured anything. The permission is granted only after the first
     // sample.
@@ -295,6 +300,7 @@ fn services_wait_for_a_missing_permission() {
                 .is_some_and(|extension| extension == "spool")
         })
     });
+
     for (id, permissions) in [
         ("web1", [&writes[..], &["producer web1.*"]].concat()),
         ("watch", [&others[..], &["viewer"]].concat()),
@@ -306,6 +312,7 @@ fn services_wait_for_a_missing_permission() {
             &json!({ "permissions": permissions }),
         );
     }
+
     fixture.wait_until_stored("alerts/any/#");
     let log = fixture.log("web1");
     assert!(
@@ -317,6 +324,7 @@ fn services_wait_for_a_missing_permission() {
 #[test]
 fn a_key_that_is_revoked_and_replaced_loses_no_record() {
     const RECORDS: usize = 3000;
+
     let fixture = SecuredBroker::start_broker();
     fixture.add_key("shop", &["write shop/#", "read shop/#", "producer test"]);
     let mut link = ProducerLink::new(fixture.config("shop"), 1, SystemClock::shared());
@@ -329,6 +337,7 @@ fn a_key_that_is_revoked_and_replaced_loses_no_record() {
     };
     send(&mut link, 0..RECORDS / 2);
     drive(&mut link, &mut events, |events| stored(events) > 0);
+
     let mut tail = fixture.start("shop", &["tail", "shop/#", "--last=1"]);
     tail.wait_for(&["shop/a"]);
 
@@ -342,6 +351,7 @@ fn a_key_that_is_revoked_and_replaced_loses_no_record() {
         events.iter().filter(is_refusal).count() >= 2
     });
     assert_eq!(tail.wait().code(), Some(1));
+
     fixture.wait_until_logged("shop", "unauthorized");
     assert!(link.unacked() >= RECORDS / 2);
 
@@ -364,17 +374,20 @@ fn a_key_that_is_revoked_and_replaced_loses_no_record() {
 #[test]
 fn large_records_do_not_stall_in_tls() {
     const RECORDS: usize = 24;
+
     let fixture = SecuredBroker::start_broker();
     fixture.write("root.key", &fixture.secrets.key("root", 0));
     let payload = vec![b'x'; 500_000];
     let mut link = ProducerLink::new(fixture.config("root"), 1, SystemClock::shared());
     let mut events = Vec::new();
     drive(&mut link, &mut events, |events| !events.is_empty());
+
     // The stopped broker reads nothing, so the buffers of the socket and of TLS fill up.
     fixture.broker.signal(Signal::SIGSTOP);
     for _ in 0..RECORDS {
         link.send("large/a", b"k", &payload).expect("capacity");
     }
+
     events.extend(link.drive());
     assert!(link.wants_write());
     fixture.broker.signal(Signal::SIGCONT);
@@ -417,6 +430,7 @@ fn a_broker_of_another_cluster_gets_no_key() {
         );
         assert!(text.contains("another cluster"), "{text}");
     }
+
     fixture.wait_until_logged("root", "another cluster");
     fixture.write("ca.pem", &fixture.secrets.ca_certificates_pem());
     fixture.wait_until_stored("metrics/docker/web1/cpu");
@@ -430,9 +444,11 @@ fn a_key_is_not_sent_in_clear_text_beyond_loopback() {
     socket
         .connect("192.0.2.1:9")
         .expect("this host has a default route");
+
     let external = socket.local_addr().expect("an address");
     let dir = temp_dir();
     let spool = format!("--spool-dir={}", dir.path().display());
+
     // Returns the first bytes that a command sends.
     let sent = |args: &[&str], flag: &str| {
         let listener = TcpListener::bind((external.ip(), 0)).expect("a port");
@@ -442,21 +458,25 @@ fn a_key_is_not_sent_in_clear_text_beyond_loopback() {
             listener.local_addr().expect("an address")
         ));
         command.env("AKLIGHT_KEY", "shop.canary");
+
         let _running = RunningProcess::start(command);
         let (mut stream, _) = listener.accept().expect("a connection");
         let mut bytes = [0; 1024];
         let count = stream.read(&mut bytes).expect("read");
         String::from_utf8_lossy(&bytes[..count]).into_owned()
     };
+
     for command in [&["topics", "#"][..], &["producer", "--docker=off", &spool]] {
         assert_eq!(sent(command, "brokers"), "");
         let allowed = sent(&[command, &["--allow-plaintext-auth"]].concat(), "brokers");
         assert!(allowed.starts_with("AUTH|shop.canary\n"), "{allowed}");
     }
+
     assert!(
         sent(&["cluster", "status", "--allow-plaintext-auth"], "http")
             .contains("Bearer shop.canary")
     );
+
     let http = format!("--http={}:9", external.ip());
     let text =
         failure_output(aklight(&["cluster", "status", &http]).env("AKLIGHT_KEY", "shop.canary"));
@@ -464,6 +484,7 @@ fn a_key_is_not_sent_in_clear_text_beyond_loopback() {
         text.contains("--ca") && text.contains("--allow-plaintext-auth"),
         "{text}"
     );
+
     let help = aklight(&["topics", "--help"])
         .env("AKLIGHT_KEY", "shop.canary")
         .output()
@@ -503,6 +524,7 @@ fn every_command_explains_how_to_give_a_key() {
             "{command}: {text}"
         );
     }
+
     let text = failure_output(
         aklight(&["topics", "#", &fixture.brokers]).env("AKLIGHT_KEY", "root.wrong"),
     );
@@ -546,6 +568,7 @@ fn a_host_key_serves_its_producer_and_a_wrong_id_is_reported() {
         &fixture.secret_flag(),
     ];
     fixture.write("machine2.key", &stdout_of(&add));
+
     let spool = fixture.flag("spool-dir", "spool");
     let statsd = format!("127.0.0.1:{}", free_port());
     let scrape = format!("--scrape=http://127.0.0.1:{}/livez", fixture.port + 70);

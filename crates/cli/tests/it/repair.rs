@@ -46,6 +46,7 @@ fn a_missing_replica_is_reported_whether_or_not_its_broker_is_named() {
     wait_until("a finding", || {
         verify(&["--brokers", &live]).1.contains("under-replicated")
     });
+
     let error = error_of(&["debug", "verify", "--brokers", &all]);
     assert!(
         error.contains("under-replicated") && error.contains("connection refused"),
@@ -64,6 +65,7 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_and_repaired() {
         .or(find_payload(&data, 0, "payload 5.1"))
         .expect("stored");
     flip_bit(&flipped, position);
+
     let (truncated, position) = find_payload(&data, 1, "payload 9.0")
         .or(find_payload(&data, 1, "payload 9.1"))
         .expect("stored");
@@ -73,6 +75,7 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_and_repaired() {
         .expect("open")
         .set_len(position as u64)
         .expect("cut");
+
     let (code, output) = verify(&[data.to_str().expect("text")]);
     assert_eq!(code, Some(1), "both are found on the disk: {output}");
 
@@ -81,6 +84,7 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_and_repaired() {
     wait_until("it serves", || {
         run(&["topics", "#", &restarted]).status.success()
     });
+
     let output = cluster.process(2).log();
     for segment in [&flipped, &truncated] {
         let name = segment.display().to_string();
@@ -95,6 +99,7 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_and_repaired() {
         );
         assert!(is_logged("is repaired"), "{name} is repaired: {output}");
     }
+
     let siblings = fs::read_dir(flipped.parent().expect("a directory")).expect("listed");
     let is_quarantined = |name: String| name.contains(".log.damaged-");
     let mut names = siblings.map(|entry| entry.expect("listed").file_name().into_string());
@@ -109,6 +114,7 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_and_repaired() {
         code == Some(0) && output.contains(" 200 records") && output.contains(": 0 findings")
     });
     (1..=3).for_each(|id| assert_eq!(cluster.stop(id).code(), Some(0)));
+
     let dirs = [1, 2, 3].map(|id| cluster.data_dir(id).display().to_string());
     let (code, output) = verify(&dirs.each_ref().map(String::as_str));
     assert_eq!(code, Some(0), "{output}");

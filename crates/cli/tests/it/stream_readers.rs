@@ -41,6 +41,7 @@ fn fetch_and_tail_begin_at_the_first_stored_offset_of_each_partition() {
     for payload in ["deleted", "newer"] {
         broker.cli(&["produce", "logs/a", "k", payload]);
     }
+
     delete(
         &broker,
         &format!("/streams/logs/records?partition={partition}&before=1"),
@@ -50,6 +51,7 @@ fn fetch_and_tail_begin_at_the_first_stored_offset_of_each_partition() {
     assert_eq!(fetch("--max=1"), ["older"]);
     assert_eq!(fetch("--last=1"), ["newer"]);
     assert_eq!(fetch(&format!("--partition={partition}")), ["newer"]);
+
     let error = error_of(&["fetch", "logs/#", "--offset=0", &broker.brokers]);
     assert!(error.contains("offset_out_of_range"), "{error}");
 
@@ -91,10 +93,12 @@ async fn records_arrive_once_and_in_order_while_their_topic_moves_to_a_new_strea
             moved += usize::from(stored.expect("stored").partition != first.partition);
             count += 1;
         }
+
         (0..count)
             .map(|number: u32| number.to_string())
             .collect::<Vec<_>>()
     });
+
     wait_for_first.await.expect("a record");
     create_stream(&broker);
     let sent = timeout(TEST_TIMEOUT, sender)
@@ -110,6 +114,7 @@ async fn records_arrive_once_and_in_order_while_their_topic_moves_to_a_new_strea
             assert_eq!(&message.expect("a record").payload[..], payload.as_bytes());
         }
     }
+
     let mut client = Client::connect(broker.config()).await.expect("a broker");
     let stored = client
         .fetch_all(&Pattern::new("logs/#").expect("a pattern"))

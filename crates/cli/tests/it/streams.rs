@@ -138,6 +138,7 @@ fn a_stream_is_added_changed_emptied_and_removed() {
         cli.stream_names(),
         ["default", "audit", "state", "series", "logs"]
     );
+
     let listed = cli.text("streams");
     assert!(
         listed.contains("\ndefault # 0-1 delete 7 days 4.0 GiB "),
@@ -147,6 +148,7 @@ fn a_stream_is_added_changed_emptied_and_removed() {
         listed.contains("\nlogs logs/# traces/+ 5 delete 1 day 2.0 GiB "),
         "{listed}"
     );
+
     let status = cli.text("cluster");
     assert!(status.contains("\npartition 5 logs "), "{status}");
 
@@ -155,6 +157,7 @@ fn a_stream_is_added_changed_emptied_and_removed() {
         changed["settings"],
         json!({ "cleanup": "compact,delete", "replicas": 1, "retention_bytes": 2_u64 << 30 })
     );
+
     let shown = cli.text("stream show logs");
     assert!(
         shown.contains("\nretention 7 days (default)\nretention-size 2.0 GiB\n"),
@@ -214,6 +217,7 @@ fn a_refused_change_names_its_cause_and_changes_nothing() {
     ] {
         cli.assert_refused(&format!("stream {line}"), reason);
     }
+
     assert_eq!(
         cli.stream_names(),
         ["default", "audit", "state", "series", "web"]
@@ -269,6 +273,7 @@ fn a_compacted_stream_is_backed_up_restored_and_verified() {
     cli.text("stream add gone gone");
     cli.text("stream add prices prices --cleanup=compact --max-compaction-lag=1ms");
     cli.text("stream remove gone");
+
     let lines: String = (0..100).map(|n| format!("price {n}\n")).collect();
     for key in ["apples", "pears"] {
         stdout_with_input(cli.command(&format!("produce prices {key} -")), &lines);
@@ -280,6 +285,7 @@ fn a_compacted_stream_is_backed_up_restored_and_verified() {
         };
         !files_with_extension(&log, "log").iter().any(has_records)
     });
+
     let survivors = ["p6@99 price 99", "p6@199 price 99"];
     assert_eq!(cli.fetch("prices"), survivors);
     fs::write(log.join("unfinished.partial"), "not a part of the base").expect("written");
@@ -334,6 +340,7 @@ fn a_backup_is_consistent_while_streams_are_created_and_deleted() {
             cli.text("stream remove brief");
         }
     });
+
     for file in &files {
         let new = temp_dir();
         stdout_of(&["restore", path_text(file), "--dir", path_text(new.path())]);
@@ -345,6 +352,7 @@ fn a_backup_is_consistent_while_streams_are_created_and_deleted() {
                 produce.output().expect("ran").status.success()
             });
         }
+
         assert_eq!(
             restored.json("stream add next next")["partitions"][0]["end"],
             0

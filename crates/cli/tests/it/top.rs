@@ -120,6 +120,7 @@ fn it_shows_sorts_filters_opens_and_acknowledges() {
     let mut terminal = top(&broker);
     let text = terminal.wait_for(&["db", "api", "49.9", "12.5", "▲1", "Containers 2"]);
     assert!(line_of(&text, "49.9") < line_of(&text, "12.5"), "{text}");
+
     // The cursor is hidden at the end of the first frame.
     wait_until("the alternate screen is active", || {
         terminal.screen().is_alternate && terminal.screen().is_cursor_hidden
@@ -197,6 +198,7 @@ fn it_survives_a_broker_that_is_killed_and_started_again() {
     broker.restart();
     terminal.wait_for(&[&format!("● 127.0.0.1:{}", broker.port)]);
     broker.store(&container("db", 77.7, 1));
+
     let text = terminal.wait_for(&["77.7"]);
     assert!(!text.contains("WARN"), "log lines on the screen:\n{text}");
     terminal.press("q");
@@ -217,6 +219,7 @@ fn it_restores_the_terminal_when_a_signal_terminates_it() {
         send(terminal.process("aklight"), signal);
         assert_exit(&broker, &terminal, code);
     }
+
     let mut terminal = top(&broker);
     terminal.wait_for(&["Containers 2"]);
     terminal.press("\x03");
@@ -230,6 +233,7 @@ fn it_suspends_and_resumes() {
     let program = assert_cmd::cargo::cargo_bin("aklight");
     terminal.press(&format!("{} top {}\r", program.display(), broker.brokers));
     terminal.wait_for(&["Containers 2"]);
+
     let process = terminal.process("aklight");
     for by_key in [true, false] {
         if by_key {
@@ -244,6 +248,7 @@ fn it_suspends_and_resumes() {
         terminal.wait_for(&["Containers 2", "49.9"]);
         assert!(terminal.screen().is_alternate);
     }
+
     terminal.press("q");
     wait_for_prompt(&terminal);
     terminal.press("echo ended with $?\r");
@@ -316,12 +321,14 @@ fn without_a_terminal_it_prints_once_or_suggests_alternatives() {
         .map(|line| line.split("  ").filter(|cell| !cell.is_empty()).collect())
         .collect();
     assert_eq!(lines.len(), 3, "{text}");
+
     let start: Vec<&str> = lines[2][..6].iter().map(|cell| cell.trim()).collect();
     assert_eq!(
         start,
         ["db", "web", "healthy", "12.5%", "200M / 256M", "78.0%"],
         "{text}"
     );
+
     broker.seed();
     let one = [
         "top",

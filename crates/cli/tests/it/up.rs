@@ -91,6 +91,7 @@ fn all_services_run_and_sigint_stops_them_in_order() {
             }
         }
     }
+
     let processes = children(up.child.id());
     assert_eq!(processes.len(), 6, "{processes:?}");
     up.signal(Signal::SIGINT);
@@ -99,6 +100,7 @@ fn all_services_run_and_sigint_stops_them_in_order() {
         processes.iter().all(|(pid, _)| !is_alive(*pid)),
         "{processes:?}"
     );
+
     let ended = |name: &str| {
         let text = format!("{name} ended with exit code 0");
         let found = up
@@ -108,6 +110,7 @@ fn all_services_run_and_sigint_stops_them_in_order() {
         found.unwrap_or_else(|| panic!("no {text:?} in:\n{}", up.stdout_lines.join("\n")))
     };
     assert!(ended("consumer1") < ended("producer1").min(ended("producer2")));
+
     let first_broker = (1..=3)
         .map(|n| ended(&format!("broker{n}")))
         .min()
@@ -129,6 +132,7 @@ fn the_consumer_resumes_after_a_restart() {
         assert_eq!(up.wait().code(), Some(0), "SIGTERM is a clean shutdown");
         printed.extend(positions(&up.stdout_lines));
     }
+
     let distinct: BTreeSet<_> = printed.iter().cloned().collect();
     assert_eq!(distinct.len(), printed.len(), "printed twice: {printed:?}");
 
@@ -145,6 +149,7 @@ fn the_consumer_resumes_after_a_restart() {
         "--output=json",
         &brokers,
     ]);
+
     let mut compared = 0;
     for line in stored.lines() {
         let record: serde_json::Value = serde_json::from_str(line).expect("json");
@@ -174,6 +179,7 @@ fn a_dead_process_is_reported_and_restarted() {
     let producer = child_of(&up, "--id=producer1");
     send(producer, Signal::SIGKILL);
     up.wait_for(&["up ", "producer1 was killed by SIGKILL", "started again"]);
+
     // A sample that is printed now may still be one of the killed process.
     wait_until("the producer runs again", || {
         let all = children(up.child.id());
@@ -193,6 +199,7 @@ fn a_dead_process_is_reported_and_restarted() {
         up.wait_for(&["consumer1 | ", "metrics/docker/producer1/cpu"]);
         up.wait_for(&["consumer1 | ", "metrics/docker/producer2/cpu"]);
     }
+
     let printed = positions(&up.stdout_lines);
     let distinct: BTreeSet<_> = printed.iter().collect();
     assert_eq!(
@@ -214,6 +221,7 @@ fn a_cluster_keeps_its_broker_count_across_restarts() {
             let mode = if path.is_dir() { 0o755 } else { 0o644 };
             std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("opened");
         }
+
         let mut up = up(port, dir.path(), extra_args);
         up.wait_for(&["up ", "ready", &format!("http://127.0.0.1:{}/", port + 70)]);
         let processes = children(up.child.id());
@@ -224,6 +232,7 @@ fn a_cluster_keeps_its_broker_count_across_restarts() {
                 .count(),
             3
         );
+
         up.signal(Signal::SIGTERM);
         assert_eq!(up.wait().code(), Some(0));
         let paths = walk_dir(dir.path());
@@ -237,6 +246,7 @@ fn a_cluster_keeps_its_broker_count_across_restarts() {
             "others can read {open:?}"
         );
     }
+
     let text = error_of(&[
         "up",
         "--brokers=5",
@@ -262,6 +272,7 @@ fn serve_monitors_a_host_and_resumes_after_a_kill() {
     let brokers = format!("--brokers=127.0.0.1:{port}");
     let mut first = serve();
     first.wait_for(&["consumer ", "alerting active: ", ", 1 host, "]);
+
     let processes = children(first.child.id());
     assert_eq!(processes.len(), 3, "{processes:?}");
     let name = |pid: u32| std::fs::read_to_string(format!("/proc/{pid}/comm")).expect("a name");
@@ -269,6 +280,7 @@ fn serve_monitors_a_host_and_resumes_after_a_kill() {
         processes.iter().all(|(pid, _)| name(*pid) != "exe\n"),
         "{processes:?}"
     );
+
     first.kill();
     wait_until("all children have exited", || {
         processes.iter().all(|(pid, _)| !is_alive(*pid))
@@ -276,6 +288,7 @@ fn serve_monitors_a_host_and_resumes_after_a_kill() {
     let mut second = serve();
     second.wait_for(&["up ", "ready"]);
     assert!(stdout_of(&["topics", "metrics/docker/+/cpu", &brokers]).contains("/cpu"));
+
     second.wait_for(&["consumer ", "alerting active: "]);
     second.signal(Signal::SIGHUP);
     second.wait_for(&["consumer ", "no rules file to reload"]);
@@ -310,6 +323,7 @@ fn a_service_reports_a_process_that_is_suspended_or_killed_repeatedly() {
         command
             .env("AKLIGHT_DOCKER", "off")
             .env("AKLIGHT_WATCHDOG_TIMEOUT", "20s");
+
         let mut serve = RunningProcess::start(command);
         serve.wait_for(&["consumer ", "subscribing to"]);
         let count = |serve: &RunningProcess, mark: &str| {
@@ -326,6 +340,7 @@ fn a_service_reports_a_process_that_is_suspended_or_killed_repeatedly() {
                 }
             }
         };
+
         wait_until("the failure is reported", || {
             signal_role(&serve, signal);
             serve.poll();
@@ -372,6 +387,7 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
         format!("[[rule]]{}", rule.replace("\nfor = ", "\n#")),
     )
     .expect("written");
+
     let port = free_ports(3);
     let mut command = aklight(&["up", "--allow-faults", &format!("--port={port}")]);
     command
@@ -379,6 +395,7 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
         .arg(dir.path())
         .arg("--rules")
         .arg(&rules);
+
     // The consumer must know the cause by then. A leader takes seconds to step down, and the probes to time out.
     command.env("AKLIGHT_WATCHDOG_TIMEOUT", "35s");
     let mut up = RunningProcess::start(command);
@@ -395,6 +412,7 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
             signal,
         );
     };
+
     signal(port + 2, Signal::SIGSTOP);
     up.wait_for(&["THRESHOLD", "broker-down: broker 3 is dead"]);
     let list = ["alerts", "list", &format!("--brokers=127.0.0.1:{port}")];
@@ -403,12 +421,14 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
     });
     signal(port + 1, Signal::SIGSTOP);
     up.wait_for(&["THRESHOLD", "majority-lost", "dead: broker 2, broker 3"]);
+
     let doctor = run(&["doctor", &format!("--brokers=127.0.0.1:{port}")]);
     let findings = String::from_utf8_lossy(&doctor.stdout);
     assert!(
         findings.contains("no majority of the brokers is alive"),
         "{findings}"
     );
+
     [port + 1, port + 2]
         .into_iter()
         .for_each(|port| signal(port, Signal::SIGCONT));
@@ -442,6 +462,7 @@ fn no_process_outlives_up() {
         .flat_map(|pid| children(*pid))
         .map(|(pid, _)| pid)
         .collect();
+
     // Each producer has five child processes that take measurements. The first producer has a sixth one,
     // which watches containers.
     assert_eq!((processes.len(), collectors.len()), (6, 11));
@@ -491,6 +512,7 @@ fn invalid_rules_are_reported_before_anything_starts() {
     let port = free_ports(3).to_string();
     let output = run(&["up", "--port", &port, "--dir", "/nonexistent", &rules]);
     assert_eq!(output.status.code(), Some(1));
+
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(
         text.contains("rules.toml:2") && output.stdout.is_empty(),

@@ -35,6 +35,7 @@ fn equal_brokers_pass_and_the_first_difference_is_reported() {
             produce(broker, &format!("payload {n}"));
         }
     }
+
     let (code, text) = verify(&[&one, &other]);
     assert_eq!(code, Some(0), "{text}");
     assert!(
@@ -50,6 +51,7 @@ fn equal_brokers_pass_and_the_first_difference_is_reported() {
     produce(&other, "and more");
     let (code, text) = verify(&[&one, &other]);
     assert_eq!(code, Some(1), "{text}");
+
     let line = text.lines().next().expect("a finding");
     assert!(line.starts_with("offset 20 of partition "), "{text}");
     assert!(
@@ -153,6 +155,7 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_with_file_and_position() {
     let truncated = parent.path().join("cut");
     copy(intact.path(), &flipped);
     copy(intact.path(), &truncated);
+
     let (code, text) = verify_dirs(&[intact.path(), &flipped, &truncated]);
     assert_eq!(code, Some(0), "{text}");
     assert!(
@@ -184,6 +187,7 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_with_file_and_position() {
         .expect("open")
         .set_len(position as u64)
         .expect("cut");
+
     let (code, text) = verify_dirs(&[&truncated]);
     assert_eq!(code, Some(1), "{text}");
     assert!(
@@ -201,6 +205,7 @@ fn a_lost_log_is_reported_but_not_one_that_is_being_created_or_deleted() {
         !broker.path("data/partition_5.log").exists()
     });
     assert_eq!(broker.process.terminate().code(), Some(0));
+
     let intact = broker.dir;
     let other = temp_dir();
     copy(intact.path(), other.path());
@@ -209,6 +214,7 @@ fn a_lost_log_is_reported_but_not_one_that_is_being_created_or_deleted() {
         fs::create_dir(&log).expect("a directory");
         fs::write(log.join(file), "").expect("written");
     }
+
     let (code, text) = verify_dirs(&[intact.path(), other.path()]);
     assert_eq!(code, Some(0), "{text}");
 
@@ -238,9 +244,11 @@ fn only_a_compacted_stream_may_lack_a_record_on_one_broker() {
             .iter()
             .for_each(|payload| produce(broker, payload));
     }
+
     wait_until("it is compacted", || {
         !compacted.cli(&["fetch", "a/b"]).contains("two")
     });
+
     // The first broker says which streams are compacted.
     let (code, text) = verify(&[&compacted, &complete]);
     assert_eq!(code, Some(0), "{text}");
@@ -272,12 +280,14 @@ fn diverging_intact_directories_are_detected() {
         assert_eq!(broker.terminate().code(), Some(0));
         dir
     });
+
     for single in [&one, &other] {
         let (code, text) = verify_dirs(&[single.path()]);
         assert_eq!(code, Some(0), "{text}");
     }
     let (code, text) = verify_dirs(&[one.path(), other.path()]);
     assert_eq!(code, Some(1), "{text}");
+
     let line = text
         .lines()
         .find(|line| line.contains("partition_"))
@@ -286,6 +296,7 @@ fn diverging_intact_directories_are_detected() {
         line.starts_with("entry ") && line.contains("offsets 1 to 2"),
         "{text}"
     );
+
     for dir in [one, other] {
         assert!(line.contains(dir.path().to_str().expect("text")), "{text}");
     }

@@ -90,6 +90,7 @@ fn a_command_gets_its_message_and_not_the_key() {
     let mut command = broker.worker(&[], &["sh", "-c", script]);
     // This broker requires no key, and an empty `AKLIGHT_KEY` counts as unset.
     command.env("AKLIGHT_KEY", "");
+
     let mut worker = RunningProcess::start(command);
     broker.cli(&[
         "produce",
@@ -128,6 +129,7 @@ fn the_breaker_opens_and_closes_and_is_reported() {
         let labels = format!(r#"queue="jobs",worker="{name}",state="{state}""#);
         broker.wait_for_metric(&format!("aklight_worker_breaker{{{labels}}} 1"));
     };
+
     // Worker names are unique on a host, and other test runs may share this host.
     let name = format!("w{}", broker.port);
     let named = format!("--name={name}");
@@ -135,6 +137,7 @@ fn the_breaker_opens_and_closes_and_is_reported() {
     breaker(&name, "open");
     broker.wait_for_metric(r#"aklight_queue_messages{queue="jobs",state="delayed"} 5"#);
     broker.wait_for_metric(r#"aklight_queue_messages{queue="jobs",state="ready"} 3"#);
+
     let flags = [
         &named,
         "--backoff=0s",
@@ -148,6 +151,7 @@ fn the_breaker_opens_and_closes_and_is_reported() {
     breaker(&format!("{name}-2"), "closed");
     broken.signal(Signal::SIGTERM);
     assert_eq!(broken.wait().code(), Some(0));
+
     wait_until("the worker is not shown", || {
         !broker.metrics().contains(&format!(r#"worker="{name}","#))
     });
@@ -166,6 +170,7 @@ fn a_command_that_cannot_be_started_costs_one_attempt_at_most() {
         broker.wait_for_log(text);
     };
     fails("no-such-program", "is not in PATH");
+
     let script = broker.path("script");
     // If this process wrote the script, a child of another test could inherit the open file (ETXTBSY).
     let written = Command::new("sh")
@@ -173,6 +178,7 @@ fn a_command_that_cannot_be_started_costs_one_attempt_at_most() {
         .current_dir(broker.dir.path())
         .status();
     assert!(written.expect("a shell").success());
+
     fails("./script", "chmod +x");
     assert_eq!(broker.queue_events().matches("\"assign").count(), 0);
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).expect("changed");
@@ -203,6 +209,7 @@ fn no_process_outlives_a_second_signal_or_a_killed_worker_or_a_timeout() {
     broker.wait_for_log("stopping");
     worker.signal(Signal::SIGINT);
     assert_eq!(worker.wait().code(), Some(130));
+
     wait_until("the process ends after a second signal", || {
         !is_alive(process)
     });
@@ -231,11 +238,13 @@ fn the_visibility_timeout_is_extended_and_the_command_is_killed_on_redelivery() 
             >= 2
     });
     worker.signal(Signal::SIGSTOP);
+
     let mut other_worker = broker.process.connect();
     other_worker
         .socket
         .set_read_timeout(Some(TEST_TIMEOUT))
         .expect("set");
+
     let task = other_worker.request("RECEIVE|jobs|1|90000|3600000");
     assert!(task.starts_with("TASK|"), "{task}");
     worker.signal(Signal::SIGCONT);

@@ -125,15 +125,18 @@ mod tests {
         assert_eq!(offsets(&acks.take()), [5]);
         assert!(acks.ack(&topic, Offset(9), P));
         assert!(acks.take().is_empty(), "one batch at a time");
+
         acks.confirm();
         assert_eq!(acks.durable().get(&P), Some(&Offset(5)));
         assert_eq!(offsets(&acks.take()), [9]);
         acks.requeue();
         assert_eq!(offsets(&acks.take()), [9], "again after a loss");
+
         acks.requeue();
         assert!(acks.ack(&topic, Offset(10), P));
         assert_eq!(offsets(&acks.take()), [10]);
         assert!(!acks.is_drained());
+
         acks.confirm();
         assert!(acks.is_drained());
         assert!(!acks.ack(&topic, Offset(10), P), "durable already");

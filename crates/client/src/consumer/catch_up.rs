@@ -45,6 +45,7 @@ impl ConsumerTask {
                 .await
                 .map_err(|error| error.to_string())?;
         }
+
         for pattern in &self.patterns {
             connection.subscribe(pattern.as_str());
         }
@@ -67,11 +68,13 @@ impl ConsumerTask {
                 other => return Err(format!("the broker replied to SUBSCRIBE with {other:?}")),
             }
         }
+
         if self.connected_before {
             self.catch_up(broker)
                 .await
                 .map_err(|error| error.to_string())?;
         }
+
         self.pending.push_back(connected);
         for message in buffered {
             self.accept_record(message);
@@ -92,6 +95,7 @@ impl ConsumerTask {
                     .await?;
             }
         }
+
         // An error does not matter here, because all records have been fetched.
         let _ = client.quit().await;
         Ok(())
@@ -123,6 +127,7 @@ impl ConsumerTask {
                     self.pending.push_back(ConsumerEvent::Message(message));
                 }
             }
+
             live.advance_to(pattern_index, partition, next);
             self.deliver_pending().await;
             if !is_full_page || next <= from {

@@ -136,6 +136,7 @@ impl Consumer {
             let text = "a consumer needs at least one pattern";
             return Err(ClientError::InvalidInput(text.to_owned()));
         }
+
         // The background task would retry a wrong address or key forever.
         Client::connect(config.clone()).await?.quit().await?;
         let brokers = config.brokers.len();
@@ -152,6 +153,7 @@ impl Consumer {
                 None => return Err(ClientError::Closed),
             }
         }
+
         Err(ClientError::NoBroker {
             tried: format!("any address ({})", failures.join("; ")),
         })

@@ -183,16 +183,19 @@ mod tests {
         positions.on_registered(&[(P, Offset(10))], true);
         assert!(positions.mark_pushed(&message("a/x", 10)));
         assert!(!positions.mark_pushed(&message("a/x", 10)));
+
         // The client fetches three records that the broker did not push: offset 11 (`b/x`), 12 (`a/x`) and 13 (`a/y`).
         // It fetches first for pattern 0 (`a/#`), and then for pattern 1 (`+/x`).
         assert!(positions.mark_fetched(0, &message("a/x", 12)));
         assert!(positions.mark_fetched(0, &message("a/y", 13)));
+
         positions.advance_to(0, P, Offset(14));
         assert!(
             positions.mark_fetched(1, &message("b/x", 11)),
             "12 must not hide it"
         );
         assert!(!positions.mark_fetched(1, &message("a/x", 12)));
+
         positions.advance_to(1, P, Offset(14));
         assert_eq!(
             [0, 1].map(|pattern| positions.position(pattern, P)),

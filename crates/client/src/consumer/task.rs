@@ -84,6 +84,7 @@ impl ConsumerTask {
                 Err(reason) => reason,
             };
             self.shared.acks.lock().requeue();
+
             let retry_in = Duration::from_millis(self.dialer.on_failure(&reason));
             self.pending
                 .push_back(ConsumerEvent::Disconnected { reason, retry_in });
@@ -124,11 +125,13 @@ impl ConsumerTask {
         let (stream, handshake) = dial(&self.config, &broker).await?;
         let id = prefixed(&handshake.id_prefix, &self.config.id);
         check_client_id(id.as_bytes())?;
+
         let mut connection = ConsumerConnection::new(stream, self.config.handshake_timeout);
         connection.log_in(&handshake.auth);
         if self.config.include_headers {
             connection.request_headers();
         }
+
         connection.register(&id, self.persistent);
         let positions = self.await_registration(&mut connection).await?;
         connection.set_reply_timeout(self.config.request_timeout);
@@ -185,6 +188,7 @@ impl ConsumerTask {
                 self.handle_server_message(server_message)?;
             }
         }
+
         // All SUBSCRIBEs are sent in one packet, so that the broker usually knows every pattern before it pushes a
         // record.
         for pattern in &self.patterns {
@@ -206,6 +210,7 @@ impl ConsumerTask {
                 }
                 self.handle_server_message(server_message)?;
             }
+
             if !connection.awaits_barrier() {
                 let batch = self.next_batch();
                 if !batch.is_empty() {
@@ -214,11 +219,13 @@ impl ConsumerTask {
                     connection.quit();
                 }
             }
+
             let may_acknowledge = !connection.awaits_barrier() && !is_closing;
             if is_closing {
                 // The caller reads no more events. The task now only waits for the replies to its last requests.
                 self.pending.clear();
             }
+
             self.try_deliver_pending();
             let reads = self.pending.is_empty();
             tokio::select! {

@@ -65,6 +65,7 @@ async fn every_request_returns_owned_values() {
         .await
         .expect("connected");
     assert_eq!(client.broker(), broker.name());
+
     let stored = client
         .produce("metrics/a", b"k", b"one|\n")
         .await
@@ -73,6 +74,7 @@ async fn every_request_returns_owned_values() {
         (stored.partition, stored.offset),
         (PartitionId(0), Offset(0))
     );
+
     let records: Vec<(&str, &[u8], &[u8])> = (0..500)
         .map(|_| ("metrics/a", &b""[..], &b"x"[..]))
         .collect();
@@ -82,6 +84,7 @@ async fn every_request_returns_owned_values() {
         .map(|a| a.as_ref().expect("stored").offset.0)
         .collect();
     assert_eq!(offsets, (1..=500).collect::<Vec<_>>());
+
     let request = FetchRequest {
         pattern: pattern("metrics/+"),
         offset: Offset(0),
@@ -98,11 +101,13 @@ async fn every_request_returns_owned_values() {
         client.last(&pattern("#")).await.expect("last")[0].offset,
         Offset(500)
     );
+
     let topics = client.topics(&pattern("#")).await.expect("topics");
     assert_eq!(
         (topics[0].topic.as_str(), topics[0].records),
         ("metrics/a", 3)
     );
+
     let cluster = client.cluster().await.expect("cluster");
     assert_eq!((cluster.brokers.len(), cluster.partitions.len()), (1, 2));
     assert_eq!(cluster.partitions[0].end, Offset(501));
@@ -137,6 +142,7 @@ async fn without_a_broker_the_error_suggests_a_remedy() {
             "no broker responds at {name} (connection refused): is one running, and is this its address?"
         )
     );
+
     let second = FakeBroker::start(vec![]);
     let client = Client::connect(config(&[name, second.name()]))
         .await
@@ -169,6 +175,7 @@ async fn a_producer_loses_and_duplicates_nothing_over_many_connections() {
         };
         let broker = FakeBroker::start([1, 30, 400, 2, 999].map(faults).to_vec());
         let producer = Producer::open(config(&[broker.name()]), 1, SystemClock::shared());
+
         let mut handles = Vec::new();
         // The test sends more records than may be unacknowledged at a time (`SEQUENCE_WINDOW`), to check that `enqueue`
         // waits instead of exceeding this limit.
@@ -180,6 +187,7 @@ async fn a_producer_loses_and_duplicates_nothing_over_many_connections() {
             assert!(producer.unacked() as u64 <= SEQUENCE_WINDOW);
             handles.push(handle);
         }
+
         for (n, handle) in handles.into_iter().enumerate() {
             let result = timeout(TIMEOUT, handle.wait()).await;
             let stored = result.expect("in time").expect("stored");
@@ -187,6 +195,7 @@ async fn a_producer_loses_and_duplicates_nothing_over_many_connections() {
             let record = broker.lock().partitions[stored.partition.0 as usize][index].clone();
             assert_eq!(record.payload, (n + 1).to_string().as_bytes());
         }
+
         let state = broker.lock();
         let total: usize = state.partitions.iter().map(Vec::len).sum();
         assert_eq!(total as u64, SEQUENCE_WINDOW + 1000);
@@ -209,16 +218,19 @@ async fn a_producer_reports_rejections_and_its_shutdown() {
         .send("a", b"", b"busy, then stored")
         .await
         .expect("stored");
+
     let error = producer.send("a", b"", b"x").await.expect_err("refused");
     assert_eq!(
         (error.code(), error.is_retryable()),
         (Some(ErrorCode::Forbidden), false)
     );
+
     let error = producer.send("a/+", b"", b"x").await.expect_err("no topic");
     assert_eq!(error.code(), Some(ErrorCode::BadTopic));
     broker.stop();
     let handle = producer.enqueue("a", b"", b"x").await;
     drop(producer);
+
     let error = handle.wait().await.expect_err("closed");
     assert!(
         matches!(error, ClientError::Closed) && error.is_retryable(),
@@ -236,10 +248,12 @@ async fn a_persistent_consumer_resumes_after_its_last_ack() {
         broker.append("metrics/a", &format!("r{n}"), 0);
         broker.append("other", "unmatched", 0);
     }
+
     assert_eq!(
         next_payloads(&mut first, 5).await,
         ["r0", "r1", "r2", "r3", "r4"]
     );
+
     let topic = Topic::new("metrics/a").expect("a topic");
     first.ack(&topic, Offset(4), PartitionId(0));
     first.ack(&topic, Offset(8), PartitionId(0));
@@ -247,12 +261,14 @@ async fn a_persistent_consumer_resumes_after_its_last_ack() {
         first.acknowledged().get(&PartitionId(0)) == Some(&Offset(8))
     })
     .await;
+
     // This record is acknowledged just before closing, and `close` must still send the
     // acknowledgement.
     first.ack(&topic, Offset(10), PartitionId(0));
     assert!(first.close().await, "everything acknowledged is durable");
     assert_eq!(broker.lock().positions["client1"][&0], 11);
     assert_eq!(broker.lock().lines.last().map(String::as_str), Some("QUIT"));
+
     let mut second = open();
     let (_, positions) = wait_connected(&mut second).await;
     assert_eq!(positions[0], (PartitionId(0), Offset(11)));
@@ -271,6 +287,7 @@ async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
     let patterns = vec![pattern("metrics/a"), pattern("metrics/#")];
     let mut consumer = Consumer::open(config(&[broker.name()]), true, patterns);
     wait_connected(&mut consumer).await;
+
     let topic = Topic::new("metrics/a").expect("a topic");
     let mut expected = Vec::new();
     let mut actual = Vec::new();
@@ -288,6 +305,7 @@ async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
             );
             expected.push(payload);
         }
+
         broker.disconnect_all(false);
         actual.extend(next_payloads(&mut consumer, 20).await);
         // The subscription must not deliver a record twice after a reconnection, even if the record was not
@@ -297,12 +315,14 @@ async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
             consumer.ack(&topic, Offset(10 * round), PartitionId(0));
         }
     }
+
     broker.append("metrics/a", "last", 0);
     assert_eq!(
         next_payloads(&mut consumer, 1).await,
         ["last"],
         "no duplicates"
     );
+
     actual.sort_unstable();
     expected.sort_unstable();
     assert_eq!(actual, expected);
@@ -319,11 +339,13 @@ async fn an_acknowledgement_lost_with_its_connection_is_sent_again_before_anythi
     wait_connected(&mut consumer).await;
     broker.append("a", "0", 0);
     broker.append("a", "1", 0);
+
     let first = next_message(&mut consumer).await;
     assert_eq!(next_message(&mut consumer).await.offset, Offset(1));
     consumer.ack(&first.topic, first.offset, first.partition);
     wait_connected(&mut consumer).await;
     broker.append("a", "2", 0);
+
     // The broker sends record "1" again, because it is not acknowledged. The subscription drops it,
     // because the caller already has it.
     assert_eq!(next_payloads(&mut consumer, 1).await, ["2"]);
@@ -331,6 +353,7 @@ async fn an_acknowledgement_lost_with_its_connection_is_sent_again_before_anythi
         consumer.acknowledged().get(&PartitionId(0)),
         Some(&Offset(0))
     );
+
     let state = broker.lock();
     let position_of = |start: &str| state.lines.iter().rposition(|line| line.starts_with(start));
     assert!(
@@ -348,6 +371,7 @@ async fn an_early_record_does_not_acknowledge_another_pattern() {
         .insert("client1".to_owned(), [(0, 0), (1, 0)].into());
     broker.append("b", "older", 0);
     broker.append("a", "early", 0);
+
     let patterns = vec![pattern("a"), pattern("b")];
     let mut consumer = Consumer::open(config(&[broker.name()]), true, patterns);
     let first = next_message(&mut consumer).await;
@@ -355,6 +379,7 @@ async fn an_early_record_does_not_acknowledge_another_pattern() {
         &*first.payload, b"early",
         "the patterns are subscribed in order"
     );
+
     consumer.ack(&first.topic, first.offset, first.partition);
     // Wait until the fake broker has received the subscription to `b`. Otherwise it would send the
     // record "later" before the record "older".
@@ -364,10 +389,12 @@ async fn an_early_record_does_not_acknowledge_another_pattern() {
     .await;
     broker.append("a", "later", 0);
     assert_eq!(next_payloads(&mut consumer, 1).await, ["older"]);
+
     let last = next_message(&mut consumer).await;
     assert_eq!(&*last.payload, b"later");
     consumer.ack(&last.topic, last.offset, last.partition);
     assert!(consumer.close().await);
+
     let state = broker.lock();
     let acks: Vec<&String> = state
         .lines
@@ -385,6 +412,7 @@ async fn a_live_subscription_fetches_what_it_missed() {
     wait_connected(&mut live).await;
     broker.append("metrics/a", "pushed", 0);
     assert_eq!(next_payloads(&mut live, 1).await, ["pushed"]);
+
     broker.disconnect_all(true);
     // While the client is disconnected, the test stores more records than one FETCH returns, in both partitions. This
     // forces the client to fetch several times to catch up.
@@ -392,12 +420,14 @@ async fn a_live_subscription_fetches_what_it_missed() {
         broker.append("metrics/a", &format!("gap {n}"), 0);
         broker.append("other", "unmatched", 1);
     }
+
     broker.append("metrics/b", "in the other partition", 1);
     broker.lock().closed = false;
     let missed = next_payloads(&mut live, 701).await;
     let expected: Vec<String> = (0..700).map(|n| format!("gap {n}")).collect();
     assert_eq!(missed[..700], expected);
     assert_eq!(missed[700], "in the other partition");
+
     broker.append("metrics/a", "pushed again", 0);
     assert_eq!(next_payloads(&mut live, 1).await, ["pushed again"]);
     // After reconnecting, the client fetches the missed records before it sends SUBSCRIBE. It then fetches again, to
@@ -428,6 +458,7 @@ async fn a_live_subscription_follows_the_streams_that_changed_while_it_was_disco
         next_payloads(&mut live, 2).await,
         ["in a known partition", "in a new partition"]
     );
+
     broker.append("a", "pushed", 9);
     assert_eq!(next_payloads(&mut live, 1).await, ["pushed"]);
 
@@ -450,6 +481,7 @@ async fn a_live_subscription_under_load_misses_and_duplicates_nothing() {
     let mut live = Consumer::open(config(&[broker.name()]), false, patterns);
     wait_connected(&mut live).await;
     const RECORDS: usize = 4000;
+
     let writer = {
         let broker = std::sync::Arc::clone(&broker);
         std::thread::spawn(move || {
@@ -466,6 +498,7 @@ async fn a_live_subscription_under_load_misses_and_duplicates_nothing() {
             }
         })
     };
+
     let received = next_payloads(&mut live, RECORDS).await;
     let mut actual: Vec<usize> = received
         .iter()
@@ -485,6 +518,7 @@ async fn a_subscription_fails_over_and_reports_it() {
     let brokers = [first.name(), second.name()];
     let mut live = Consumer::open(config(&brokers), false, vec![Pattern::all()]);
     assert_eq!(wait_connected(&mut live).await.0, first.name());
+
     first.stop();
     match live.next().await {
         Some(ConsumerEvent::Disconnected { reason, .. }) => {
@@ -512,6 +546,7 @@ async fn a_rejected_ack_is_reported_and_is_not_durable() {
         Some(ConsumerEvent::Rejected(error)) => assert_eq!(error.code, ErrorCode::BadNumber),
         other => panic!("{other:?}"),
     }
+
     assert!(consumer.acknowledged().is_empty());
     broker.append("a", "after the rejection", 0);
     assert_eq!(
@@ -530,6 +565,7 @@ async fn an_idle_connection_is_kept_while_health_checks_succeed() {
     let mut config = config(&[unresponsive.name(), broker.name()]);
     config.handshake_timeout = SHORT_TIMEOUT;
     config.request_timeout = SHORT_TIMEOUT;
+
     let mut live = Consumer::open(config, false, vec![Pattern::all()]);
     assert_eq!(wait_connected(&mut live).await.0, broker.name());
     // On an idle connection, the client sends CLUSTER to check that the broker is alive. This broker responds, so the
@@ -598,6 +634,7 @@ async fn a_slow_consumer_applies_backpressure_and_still_acknowledges() {
     for n in 0..300 {
         broker.append("a", &format!("{n} {payload}"), 0);
     }
+
     let first = next_message(&mut consumer).await;
     assert_eq!(first.offset, Offset(0));
     // The queue of events is full and the caller does not read it. The acknowledgement must still
@@ -607,6 +644,7 @@ async fn a_slow_consumer_applies_backpressure_and_still_acknowledges() {
         broker.lock().positions["client1"].get(&0) == Some(&1)
     })
     .await;
+
     let rest = next_payloads(&mut consumer, 299).await;
     assert!(
         rest.iter()

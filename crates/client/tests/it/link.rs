@@ -73,6 +73,7 @@ fn send_all(broker: &FakeBroker, link: &mut ProducerLink, count: u64) -> Vec<Pro
             Ok(n)
         );
     }
+
     drive_until(link, &mut events, |_, link| link.unacked() == 0);
     let payloads = broker.payloads();
     for (sequence, (partition, offset)) in stored(&events) {
@@ -133,11 +134,13 @@ fn unacked_sequences_are_resent_in_order_after_a_disconnect() {
         .filter(|(conn, _)| *conn == 2)
         .map(|(_, s)| *s)
         .collect();
+
     // The third record was stored but not acknowledged, so the client normally resends from that record on. Resending
     // may start earlier if the connection was reset, because a reset discards replies that were not read yet.
     let first = resent.first().copied().expect("a record was resent");
     assert!(first <= 3, "{resent:?}");
     assert_eq!(resent, (first..=10).collect::<Vec<_>>());
+
     let connections = |e: &&ProducerEvent| matches!(e, ProducerEvent::Connected { .. });
     assert_eq!(events.iter().filter(connections).count(), 2);
     assert_stored_once_in_order(&broker, 10);
@@ -203,6 +206,7 @@ fn an_invalid_record_is_rejected_locally() {
     link.send("a|b\nQUIT", b"", b"x").expect("capacity");
     link.send("a", b"", &vec![b'|'; 600_000]).expect("capacity");
     link.send("a", b"k|\n", b"y\r\n|\\").expect("capacity");
+
     let mut events = Vec::new();
     drive_until(&mut link, &mut events, |events, link| {
         link.unacked() == 0 && !stored(events).is_empty()
@@ -211,6 +215,7 @@ fn an_invalid_record_is_rejected_locally() {
         rejected(&events),
         [(1, ErrorCode::BadTopic), (2, ErrorCode::TooLarge)]
     );
+
     let state = broker.lock();
     let record = state.partitions.iter().flatten().next().expect("the third");
     assert_eq!(
@@ -230,6 +235,7 @@ fn the_link_fails_over_when_a_broker_stops() {
     first.stop();
     link.send("a", b"", b"2").expect("capacity");
     drive_until(&mut link, &mut events, |_, link| link.unacked() == 0);
+
     let brokers: Vec<_> = events
         .iter()
         .filter_map(|event| match event {
@@ -254,6 +260,7 @@ fn the_link_fails_over_after_the_request_timeout() {
     let other = FakeBroker::start(vec![]);
     let mut config = config(&[unresponsive.name(), other.name()]);
     config.request_timeout = SHORT_TIMEOUT;
+
     let clock = SystemClock::shared();
     let mut link = ProducerLink::new(config, 1, clock);
     link.send("a", b"", b"1").expect("capacity");
@@ -261,6 +268,7 @@ fn the_link_fails_over_after_the_request_timeout() {
     let started = Instant::now();
     drive_until(&mut link, &mut events, |_, link| link.unacked() == 0);
     assert!(started.elapsed() >= SHORT_TIMEOUT);
+
     let timed_out = |event: &ProducerEvent| matches!(event, ProducerEvent::Disconnected { reason, .. } if reason.contains("did not respond"));
     assert!(events.iter().any(timed_out), "{events:?}");
     assert_eq!(other.lock().received_sequences.len(), 1);
@@ -276,6 +284,7 @@ fn the_link_fails_over_after_the_handshake_timeout() {
     let mut config = config(&[unresponsive.name(), other.name()]);
     config.handshake_timeout = SHORT_TIMEOUT;
     config.request_timeout = Duration::from_secs(3600);
+
     let mut link = ProducerLink::new(config, 1, SystemClock::shared());
     link.send("a", b"", b"1").expect("capacity");
     drive_until(&mut link, &mut Vec::new(), |_, link| link.unacked() == 0);
@@ -316,6 +325,7 @@ fn a_leaderless_broker_is_retried_before_failover() {
     for _ in 0..20 {
         link.send("a", b"", b"x").expect("capacity");
     }
+
     let events = advance_until(&mut link, &clock, |link| link.unacked() == 0);
     let reason = events.iter().find_map(|event| match event {
         ProducerEvent::Disconnected { reason, .. } => Some(reason.clone()),
@@ -323,6 +333,7 @@ fn a_leaderless_broker_is_retried_before_failover() {
     });
     let reason = reason.expect("a disconnect");
     assert!(reason.contains("unavailable: no leader"), "{reason}");
+
     let first = partitioned
         .lock()
         .received_sequences
@@ -347,6 +358,7 @@ fn capture_logs(f: impl FnOnce()) -> Vec<String> {
             Ok(())
         }
     }
+
     let written = LogBuffer::default();
     let writer = written.clone();
     let subscriber = tracing_subscriber::fmt()
@@ -356,6 +368,7 @@ fn capture_logs(f: impl FnOnce()) -> Vec<String> {
         .with_max_level(tracing::Level::INFO)
         .with_writer(move || writer.clone())
         .finish();
+
     // A second `tracing` subscriber is created, so that other tests cannot disable log statements.
     // With only one subscriber, the first thread that reaches a log statement decides for all
     // threads whether it is enabled. That thread may run another test and have no subscriber. With
@@ -384,6 +397,7 @@ fn failover_outage_and_recovery_log_one_line_each() {
         for broker in &brokers {
             broker.lock().isolated = true;
         }
+
         brokers[2].stop();
         link.send("a", b"", b"x").expect("capacity");
         let until_ms = clock.monotonic_ms() + 60_000;
@@ -391,6 +405,7 @@ fn failover_outage_and_recovery_log_one_line_each() {
         brokers[1].lock().isolated = false;
         send(&mut link);
     });
+
     brokers.clear();
     let [a, b, c] = names.as_slice() else {
         panic!("three")
@@ -400,6 +415,7 @@ fn failover_outage_and_recovery_log_one_line_each() {
         lines[1].starts_with(&format!("WARN connected to {b}, because {a} failed: ")),
         "{lines:?}"
     );
+
     let outage = &lines[2];
     assert!(
         outage.starts_with("WARN no broker is available (") && outage.contains("no leader"),
@@ -430,6 +446,7 @@ fn unacked_records_never_exceed_the_window() {
     );
     assert_eq!(link.unacked() as u64, SEQUENCE_WINDOW);
     assert_eq!(link.next_sequence(), SEQUENCE_WINDOW + 1);
+
     // Unacknowledged records are limited both in total size and in number. With long records, the size
     // limit is reached first.
     let mut link = self::link(&["127.0.0.1:1".to_owned()]);
@@ -460,6 +477,7 @@ fn spooled_records_go_first_and_keep_their_sequences() {
         link.send_with_sequence(sequence, "a", b"", b"old")
             .expect("capacity");
     }
+
     let mut events = Vec::new();
     drive_until(&mut link, &mut events, |_, link| link.unacked() == 0);
     assert_eq!(stored(&events).into_keys().collect::<Vec<_>>(), [5, 7, 8]);
@@ -474,6 +492,7 @@ fn reconnect_backoff_grows_and_uses_the_injected_clock() {
     let clock = ManualClock::at(0);
     let mut config = ClientConfig::new(vec![address.to_string()], "p");
     config.backoff.initial = Duration::from_millis(100);
+
     let mut link = ProducerLink::new(config, 1, clock.clone());
     let mut waits = Vec::new();
     while waits.len() < 40 {
@@ -486,6 +505,7 @@ fn reconnect_backoff_grows_and_uses_the_injected_clock() {
             clock.monotonic_ms() >= wake_ms || link.drive().is_empty(),
             "no attempt during the backoff"
         );
+
         clock.advance_us(wake_ms.saturating_sub(clock.monotonic_ms()) * 1000);
         // The test waits in real time, because the manual clock does not control when the kernel
         // reports the rejected connection.
@@ -498,6 +518,7 @@ fn reconnect_backoff_grows_and_uses_the_injected_clock() {
             rejected.is_some()
         });
     }
+
     assert!(waits[0] <= 100, "{waits:?}");
     assert!(waits.iter().all(|w| *w <= 5000), "{waits:?}");
     let late: Vec<u64> = waits[10..].to_vec();
@@ -519,6 +540,7 @@ fn a_server_of_another_protocol_is_recognized() {
     let mut link = link(&[address]);
     let mut events = Vec::new();
     drive_until(&mut link, &mut events, |events, _| !events.is_empty());
+
     let ProducerEvent::Disconnected { reason, .. } = &events[0] else {
         panic!("{events:?}")
     };

@@ -80,6 +80,7 @@ impl Action {
         {
             return Err("rule must be the name of a rule, or + for all rules".into());
         }
+
         Pattern::new(&self.r#match).map_err(|error| format!("match is not a pattern: {error}"))?;
         let reason = match (self.action, self.until) {
             (AlertAction::Mute, None) => "a mute needs an end: set until, in Unix milliseconds",
@@ -110,6 +111,7 @@ impl Action {
                 _ => Err("for and severity are only for rules that are added".into()),
             };
         };
+
         if *action != AlertAction::AddRule {
             return Err("fire is only for rules that are added".into());
         }
@@ -121,6 +123,7 @@ impl Action {
         if rule == "+" {
             return Err("a rule that is added needs a name, not +".into());
         }
+
         let mut operators = [">=", "<=", "==", "!=", ">", "<"].into_iter();
         let number = operators.find_map(|operator| fire.trim_start().strip_prefix(operator));
         if !number.is_some_and(|number| number.trim().parse().is_ok_and(f64::is_finite)) {

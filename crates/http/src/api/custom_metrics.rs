@@ -39,9 +39,11 @@ pub(crate) async fn handler(
     if let Some(ms) = stated_ms {
         store.check_sample_conflict(&topic, ms, value).await?;
     }
+
     store
         .write(&topic, topic.as_bytes(), payload.as_bytes())
         .await?;
+
     // The response ends with a line break, because users read it in a terminal.
     let done = json!(*DoneResponse::json(format!("stored: {topic} is {value}")));
     Ok(([(CONTENT_TYPE, "application/json")], format!("{done}\n")).into_response())
@@ -86,6 +88,7 @@ fn parse_time(json: &str, now_ms: i64) -> Option<i64> {
             .map(jiff::Timestamp::as_millisecond)
             .filter(is_storable);
     };
+
     [number, number * 1e3, number / 1e3, number / 1e6]
         .map(|ms| ms as i64)
         .into_iter()
@@ -103,6 +106,7 @@ mod tests {
             serde_json::from_str::<serde_json::Value>(&payload).ok()
         };
         assert_eq!(read(" 42\n"), Some(json!({ "ts": 7, "value": 42 })));
+
         let input = r#"{"value":1.5,"unit":"orders","ts":3}"#;
         assert_eq!(
             read(input),
@@ -112,6 +116,7 @@ mod tests {
             read(r#"{"value":1,"ts":"1970-01-01T00:00:02Z"}"#),
             Some(json!({ "ts": 2000, "value": 1 }))
         );
+
         for invalid in [
             r#"{"value":1,"ts":"noon"}"#,
             r#"{"value":1,"ts":1e30}"#,

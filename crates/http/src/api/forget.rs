@@ -55,6 +55,7 @@ pub(crate) async fn handler(
             format!("consumers/{name}"),
         ),
     };
+
     // Write permission is checked first. Otherwise a consumer could lose its positions and still be shown.
     store.authorize_write(&topic)?;
     if let ForgetRequest::Consumer(name) = &forget {
@@ -67,6 +68,7 @@ pub(crate) async fn handler(
             Err(error) => return Err(error.into()),
         }
     }
+
     // The tombstone must come after the sender's last record.
     // Records are ordered only within a partition, so `write_after` puts it in the same partition as that record.
     let pattern = Pattern::new(&pattern).map_err(Problem::bad_request)?;
@@ -90,6 +92,7 @@ async fn clear_alerts(store: &StoreHandle, consumer: &str) -> Result<(), Problem
     if !store.may_read_any(&alerts) {
         return Ok(());
     }
+
     store
         .read_barrier(ReadScope::Patterns(std::slice::from_ref(&alerts)))
         .await?;

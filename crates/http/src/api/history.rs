@@ -85,6 +85,7 @@ pub(crate) async fn handler(
             "points must be a number from 1 to {POINTS_MAX}"
         )));
     }
+
     let fields = query.fields.as_deref().unwrap_or("value");
     let fields: Vec<_> = fields.split(',').map(str::to_owned).collect();
     if fields.len() > FIELDS_MAX {
@@ -92,6 +93,7 @@ pub(crate) async fn handler(
             "fields must list at most {FIELDS_MAX} fields"
         )));
     }
+
     let Patterns(patterns) = query.r#match;
     let metrics = Pattern::new("metrics/+/#").map_err(Problem::internal)?;
     if let Some(pattern) = patterns
@@ -102,6 +104,7 @@ pub(crate) async fn handler(
             "{pattern} has no history: only topics below metrics/ do; /api/records returns records"
         )));
     }
+
     context.authorize_series(&patterns)?;
     let range = from.cast_signed()..to.cast_signed();
     let points = points as usize;

@@ -115,11 +115,13 @@ pub(crate) async fn handler(
         let mut latest = store.blocking_latest(&patterns)?;
         let is_included = |topic: &str| except.as_ref().is_none_or(|except| !except.matches(topic));
         latest.retain(|newest| newest.time_us >= from_us && is_included(&newest.topic));
+
         // The records are sorted newest first. So if the response cannot hold them all, it omits the topics that have
         // been idle for longest.
         if search.is_none() {
             latest.sort_unstable_by_key(|newest| Reverse(newest.time_us));
         }
+
         let is_filtered = r#where.is_some() || !words.is_empty();
         // The key of a record is the index of its topic in `latest`.
         let mut page = RecordPage::new(limit.unwrap_or(usize::MAX));
@@ -132,6 +134,7 @@ pub(crate) async fn handler(
                 matching += chunk.len();
                 continue;
             }
+
             let indexes: HashMap<_, usize> = chunk
                 .iter()
                 .map(|it| it.topic.as_str())
@@ -149,6 +152,7 @@ pub(crate) async fn handler(
             };
             store.blocking_read_latest(chunk, &mut add)?;
         }
+
         let mut list = RecordList::default();
         let mut records = page.into_json(matching, PayloadFormat::Json);
         list.omitted += matching - records.len();

@@ -85,6 +85,7 @@ pub(crate) async fn handler(
                 "{STREAMS_MAX} streams are open already: try again later"
             ))
         })?;
+
     conn.move_to_stream_pool();
     store.read_barrier(ReadScope::Patterns(&patterns)).await?;
     let ends = store.ends(&patterns);
@@ -172,6 +173,7 @@ impl SseSession {
                 "the stream is {lag} records behind: the client reads too slowly"
             ));
         }
+
         let mut records = RecordList::default();
         let mut add = |partition, offset, record: &Record<'_>| {
             records.push(Some((partition, offset)), record, self.format)
@@ -188,6 +190,7 @@ impl SseSession {
         if let Some(gap) = pushed.gaps.first() {
             return Some(status_event("gap", &json!({ "error": gap.text })));
         }
+
         if records.omitted > 0 {
             let error = "the new records are too large for one event";
             return Some(status_event("gap", &json!({ "error": error })));
@@ -195,6 +198,7 @@ impl SseSession {
         if records.is_empty() {
             return None;
         }
+
         // The records' JSON is valid UTF-8, so the conversion loses nothing. It has no line breaks, so it fits on one
         // `data` line of the event.
         let list = String::from_utf8_lossy(&records.into_list()).into_owned();

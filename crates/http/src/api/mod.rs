@@ -126,6 +126,7 @@ impl ReadContext {
         let store = self.store.clone();
         store.read_barrier(ReadScope::Patterns(&topics)).await?;
         let permit = state.api.acquire_read(&store).await;
+
         // This future is dropped when the connection ends.
         let cancelled = CancellationToken::new();
         let _cancel_on_drop = cancelled.clone().drop_guard();

@@ -182,6 +182,7 @@ impl<K: Ord> RecordPage<K> {
                 },
                 format,
             );
+
             // A comma follows each record.
             bytes += json.len() + 1;
             if bytes > RESPONSE_BYTES_MAX && !encoded.is_empty() {
@@ -208,6 +209,7 @@ fn put_record(
         PayloadFormat::Json => put_payload(out, record.payload),
         PayloadFormat::Text => put_json(out, &text(record.payload)),
     }
+
     if let Some((partition, offset)) = location {
         out.extend_from_slice(
             format!(",\"partition\":{partition},\"offset\":{offset},\"key\":").as_bytes(),
@@ -223,6 +225,7 @@ fn put_record(
             );
         }
     }
+
     let headers: Vec<_> = record
         .attributes
         .headers()

@@ -118,6 +118,7 @@ pub(crate) async fn handler(
             "limit must be a number from 1 to {LIMIT_MAX}"
         )));
     }
+
     let topics = query.r#match.0.clone();
     let has_times = query.from.is_some() || query.to.is_some() || query.before.is_some();
     match (query.partition, query.offset) {
@@ -162,6 +163,7 @@ fn read_from(
             left > 0 && bytes < RESPONSE_BYTES_MAX / 2
         },
     )?;
+
     let next = Some(next).filter(|next| store.partition(start.0).is_some_and(|it| *next < it.end));
     let mut response = list.into_response_body(store.now_us() / 1000);
     response.pop();
@@ -211,6 +213,7 @@ fn read(
                 );
             }
         };
+
         is_complete &= reader.read(&(start..end), &mut add)?;
         if !is_complete && record_count > 0 {
             break;
@@ -219,11 +222,13 @@ fn read(
         end = start;
         window_us = window_us.saturating_mul(WINDOW_GROWTH);
     }
+
     // The records of an incomplete window are the oldest ones, and `record_count` does not count them.
     let mut list = RecordList::default();
     let records = page.into_json(record_count, query.payload);
     records.iter().for_each(|(_, json)| list.push_json(json));
     list.omitted += record_count - records.len();
+
     let has_more = !is_complete || record_count == limit || list.omitted > 0;
     let mut response = list.into_response_body(now_us / 1000);
     response.pop();

@@ -58,6 +58,7 @@ pub(crate) async fn list(
     let pattern = Pattern::new(&r#match)
         .map_err(|error| Problem::bad_request(format!("'{match}' is not a pattern: {error}")))?;
     context.authorize_series(std::slice::from_ref(&pattern))?;
+
     let now_ms = context.store.now_us() / 1000;
     let words = super::search_words(search.as_deref())?;
     let from_ms = from.map_or(now_ms.saturating_sub(DEFAULT_RANGE_MS), |UnixMillis(ms)| ms);
@@ -76,6 +77,7 @@ pub(crate) async fn list(
         except.as_ref().is_none_or(|except| !except.matches(topic))
             && (words.is_empty() || has_words())
     };
+
     let read = context.query(move |reader| {
         let mut rows =
             reader.last_rows(&pattern, from_ms.cast_signed()..=i64::MAX / 2, &is_listed)?;

@@ -58,6 +58,7 @@ pub(crate) async fn create(
     if !brokers.split(',').all(is_address) {
         return Err(FieldError::new("brokers", "write host:port, as in 192.168.1.10:7000").into());
     }
+
     let secret = store.join_token(&host).await.map_err(|error| match error {
         StoreError::Denied(AuthError::Invalid(_) | AuthError::Conflict(_)) => {
             Problem::from(error).with_field("host")

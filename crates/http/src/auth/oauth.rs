@@ -82,6 +82,7 @@ pub(crate) async fn token(
         Some(_) => return error_response("unsupported_grant_type", &invalid),
         None => return error_response("invalid_request", &invalid),
     }
+
     match principal
         .try_request(body.len() as u64)
         .and_then(|()| token_for(&principal))

@@ -71,6 +71,7 @@ pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
         let text = format!("broker {id} ({address}) does not respond: restart it");
         findings.push(Finding::problem("broker", text));
     }
+
     let leaderless: Vec<_> = cluster
         .groups
         .iter()
@@ -89,6 +90,7 @@ pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
         let text = format!("{name} {problem}: start the brokers that do not respond");
         findings.push(Finding::problem("broker", text));
     }
+
     if findings.is_empty() {
         let count = brokers.len();
         let text = if count == 1 {
@@ -98,6 +100,7 @@ pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
         };
         findings.push(Finding::ok("broker", text));
     }
+
     findings.extend(cluster.describe_under_replicated().map(|text| {
         let advice = match cluster
             .under_replicated()
@@ -108,6 +111,7 @@ pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
         };
         Finding::problem("replicas", format!("{text}: {advice}"))
     }));
+
     for group in &cluster.groups {
         if aklight_store::replaces_lost_partition(group.start, group.end) {
             let text = format!(
@@ -118,11 +122,13 @@ pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
             findings.push(Finding::note("history", text));
         }
     }
+
     if let count @ 1.. = cluster.reassigning().count() {
         let text =
             format!("partitions are being moved: {count}; `aklight cluster` shows the progress");
         findings.push(Finding::note("replicas", text));
     }
+
     let remote = cluster.version.clone();
     findings.push(if remote == version {
         Finding::ok("version", remote)
@@ -175,6 +181,7 @@ fn check_hosts(usage: &Value, host_infos: &Value) -> Vec<Finding> {
             "no host is reporting: start `aklight producer` on each (`aklight serve` has one)";
         return vec![Finding::problem("hosts", text.to_owned())];
     }
+
     let mut findings = Vec::new();
     for record in &records {
         let name = topic_level(record, 2);
@@ -196,11 +203,13 @@ fn check_hosts(usage: &Value, host_infos: &Value) -> Vec<Finding> {
             );
             findings.push(Finding::note("clock", text));
         }
+
         if let (false, Some(error)) = (is_stale, sample["engine_error"].as_str()) {
             let text = format!("{name} reports no containers: {error}");
             findings.push(Finding::problem("containers", text));
         }
     }
+
     if !findings
         .iter()
         .any(|finding| finding.level == FindingLevel::Problem)
@@ -236,6 +245,7 @@ fn check_disks(disks: &Value) -> Vec<Finding> {
         };
         Some(Finding::problem("disk", text))
     });
+
     let full: Vec<_> = full.collect();
     if full.is_empty() && !records.is_empty() {
         return vec![Finding::ok("disk", "all have free space".to_owned())];
@@ -267,6 +277,7 @@ fn check_consumers(consumers: &Value) -> Vec<Finding> {
         };
         return vec![Finding::problem("alerts", text)];
     }
+
     let finding = |record: &Value| {
         let name = topic_level(record, 1);
         let channels = elements(&record["payload"]["channels"]);
@@ -277,6 +288,7 @@ fn check_consumers(consumers: &Value) -> Vec<Finding> {
             );
             return Finding::note("alerts", text);
         }
+
         Finding::ok(
             "alerts",
             format!("{name} sends alerts to: {}", channels.join(", ")),
@@ -406,6 +418,7 @@ mod tests {
     #[test]
     fn each_problem_is_reported_with_a_fix() {
         type Change = fn(&mut Diagnostics);
+
         let cases: [(Change, &str); 16] = [
             (
                 |it| it.cluster.brokers[0].state = BrokerState::Dead,
@@ -478,6 +491,7 @@ mod tests {
                 "did not arrive",
             ),
         ];
+
         for (change, expected) in cases {
             let mut diagnostics = diagnostics();
             change(&mut diagnostics);

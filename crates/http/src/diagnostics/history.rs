@@ -23,6 +23,7 @@ pub(super) fn check_stores(metrics: &[(String, String, f64)]) -> Vec<Finding> {
             .or_default()
             .insert(name.replace("aklight_series_", ""), *value);
     }
+
     let finding = |(broker, values): (String, BTreeMap<String, f64>)| {
         let names = [
             "active",
@@ -40,12 +41,14 @@ pub(super) fn check_stores(metrics: &[(String, String, f64)]) -> Vec<Finding> {
             );
             return Finding::problem("history", text);
         }
+
         if values.get("aklight_object_store_failing") == Some(&1.0) {
             let text = format!(
                 "broker {broker} cannot use the object store, so its disk fills up and old data cannot be read: its log says why"
             );
             return Finding::problem("history", text);
         }
+
         let mut text = format!(
             "broker {broker} has {active} active series, and {:.1} MiB of blocks for {days} days",
             bytes / f64::from(1 << 20)

@@ -84,6 +84,7 @@ pub(crate) async fn handler(
         consumers: last(&["consumers/+"]).await?,
         deliveries: last(&["deliveries/+/+"]).await?,
     };
+
     findings.extend(examine(&diagnostics, &version));
     let is_consumer_starting = is_consumer_starting(&diagnostics.consumers);
     drop(diagnostics);
@@ -100,6 +101,7 @@ pub(crate) async fn handler(
     findings.extend(history::check_stores(&metrics));
     findings.extend(irregular_samples(&store).await.unwrap_or_default());
     findings.extend(check_transactions(&store.transactions()?));
+
     if store
         .principal()
         .acl()?
@@ -113,6 +115,7 @@ pub(crate) async fn handler(
             findings.extend(history::check_permissions(&accounts.collect()));
         }
     }
+
     Ok(Json(DiagnosticsView {
         is_consumer_starting,
         findings,

@@ -65,6 +65,7 @@ async fn store(
     .await;
     let permit = permit
         .map_err(|_| Problem::unavailable("too many concurrent ingest requests: try again"))?;
+
     // The decoder notices only after a moment that the client has left, so it holds the permit too.
     let permit = Arc::new(permit);
     let decoder_permit = permit.clone();

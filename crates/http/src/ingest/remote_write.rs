@@ -96,6 +96,7 @@ pub(crate) async fn write(
             return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
         }
     };
+
     let written = Arc::new(Mutex::default());
     let counts = written.clone();
     let add = move |batch: &mut SampleBatch| {
@@ -127,6 +128,7 @@ fn add_samples(
     if snap::raw::decompress_len(body).map_err(invalid)? > DECODED_BYTES_MAX {
         return Err(too_large());
     }
+
     let request = snap::raw::Decoder::new()
         .decompress_vec(body)
         .map_err(invalid)?;
@@ -140,6 +142,7 @@ fn add_samples(
         count: 0,
         histograms: Vec::new(),
     };
+
     let mut symbols = Vec::new();
     for_each_field(&request, |number, content| match (number, is_version_2) {
         (1, false) => decoder.add_series_1(content),
@@ -153,6 +156,7 @@ fn add_samples(
         )),
         _ => Ok(()),
     })?;
+
     if is_version_2 {
         for_each_field(&request, |number, content| {
             if number == 5 {
@@ -162,6 +166,7 @@ fn add_samples(
             }
         })?;
     }
+
     let rejections = &decoder.batch.rejections;
     let histograms = decoder
         .histograms
@@ -213,6 +218,7 @@ impl<'a> RequestDecoder<'a, '_> {
                 "a series has an odd number of label references",
             ));
         };
+
         let symbol = |index: u32| {
             symbols
                 .get(index as usize)
@@ -222,6 +228,7 @@ impl<'a> RequestDecoder<'a, '_> {
         for &[name, value] in pairs {
             self.push_label([symbol(name)?, symbol(value)?]);
         }
+
         for_each_field(series, |number, content| {
             if matches!(number, 2 | 3) {
                 self.push_point(content, number == 3)
@@ -229,6 +236,7 @@ impl<'a> RequestDecoder<'a, '_> {
                 Ok(())
             }
         })?;
+
         let Some((name, metadata)) = self.finish_series()?.zip(metadata) else {
             return Ok(());
         };
@@ -239,6 +247,7 @@ impl<'a> RequestDecoder<'a, '_> {
             5 => MetricType::Summary,
             _ => MetricType::Unknown,
         };
+
         let [unit, help] =
             [symbol(metadata.unit)?, symbol(metadata.help)?].map(Option::unwrap_or_default);
         let family = family_names(name).nth(1).filter(|_| {
@@ -311,6 +320,7 @@ impl<'a> RequestDecoder<'a, '_> {
             ),
             None => super::add(self.batch, &mut self.labels, &self.points)?,
         }
+
         let is_accepted = self.batch.rejections.count() - rejected < self.points.len();
         self.labels.clear();
         self.points.clear();

@@ -111,6 +111,7 @@ pub(crate) async fn reset(
         ),
         _ => return Err(Problem::bad_request("give either 'to' or 'offsets'")),
     };
+
     let pattern = pattern
         .as_deref()
         .map(Pattern::new)

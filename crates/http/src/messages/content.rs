@@ -103,12 +103,14 @@ impl MessageContent {
             bytes += name.len() + value.len();
             attributes.push(&name, &value);
         }
+
         // Clients of the line protocol could not read a longer message.
         if bytes > LINE_BYTES_MAX {
             return Err(Problem::bad_request(format!(
                 "the message has {bytes} bytes, but the limit is {LINE_BYTES_MAX}"
             )));
         }
+
         Ok(Self {
             key,
             payload,
@@ -143,6 +145,7 @@ pub(super) fn one_or_many<T: DeserializeOwned>(
             "send 1 to {MESSAGES_MAX} messages at once"
         )));
     }
+
     let read = |(index, item): (usize, &&RawValue)| {
         parse_object(item.get().as_bytes())
             .and_then(&convert)

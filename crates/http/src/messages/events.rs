@@ -82,6 +82,7 @@ fn put_data<T>(
             .collect(),
         encoding,
     };
+
     let start = out.len();
     out.extend_from_slice(b"data: ");
     // Writing into memory cannot fail. The JSON is one line, because it escapes all line breaks.
@@ -220,6 +221,7 @@ impl SseBuffer {
             let from = subscribed.map(|name| store.deleted_before(name, partition));
             Some(from.map(|from| (topic, from.max(pending.from))))
         };
+
         // `lines` is filled only when the first subscribed record is found. So a batch that no stream subscribes to is
         // never encoded.
         let mut records = batch.stored_records();
@@ -235,6 +237,7 @@ impl SseBuffer {
             let Some((topic, _)) = record.topic.filter(|(_, from)| offset >= *from) else {
                 continue;
             };
+
             if lines.is_none() {
                 lines = Some(
                     fanout.sse_lines(pending, batch, |out, offset, topic, record| {
@@ -242,6 +245,7 @@ impl SseBuffer {
                     })?,
                 );
             }
+
             self.positions.set(partition, next);
             let mut bytes = self.put_id();
             bytes += match lines.as_ref().and_then(Option::as_ref) {

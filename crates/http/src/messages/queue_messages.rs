@@ -89,6 +89,7 @@ impl NewMessage {
                 "a message must have at most {ATTRIBUTES_MAX} attributes, and their names must not begin with '$'"
             )));
         }
+
         let mut content = MessageContent::read(encoding, group, &data, attributes)?;
         let [delay, ttl] =
             [delay, ttl].map(|duration| duration.map(|DurationMillis(ms)| ms.to_string()));
@@ -241,12 +242,14 @@ pub(crate) async fn receive(
         );
         return Ok(([(ALLOW, "GET,POST")], rejection).into_response());
     }
+
     csrf::check_receive(&headers).map_err(|text| {
         store.principal().deny(
             "take a message in a browser",
             AuthError::Forbidden(text.to_owned()),
         )
     })?;
+
     let request = ReceiveRequest {
         max: params.max.unwrap_or(1),
         wait_ms: params.wait.map_or(0, DurationMillis::saturating_ms),
@@ -265,6 +268,7 @@ pub(crate) async fn receive(
             .for_each(|delivery| delivery.receipt.add_to(&mut receipts));
         queue.ack(&receipts).await?;
     }
+
     let response = ReceiveResponse {
         messages: deliveries.iter().map(Into::into).collect(),
     };

@@ -71,6 +71,7 @@ impl QueueChange {
         if let Some(queue) = &self.dead_letter_queue {
             settings.dead_letter_queue.clone_from(queue);
         }
+
         settings
             .check(name)
             .map_err(|error| StoreError::Invalid(error.0))
@@ -268,6 +269,7 @@ pub(crate) async fn peek(
     let mut page = PeekedMessages::default();
     let mut bytes = 0;
     let queue = store.queue(name);
+
     // One more message is read, to learn whether there is a next page.
     let peek = queue.peek(
         (from.unwrap_or_default(), limit + 1),
@@ -276,6 +278,7 @@ pub(crate) async fn peek(
                 page.next.get_or_insert(receipt.id);
                 return;
             }
+
             bytes += record.payload.len() + record.attributes.size();
             let encoding = Encoding::for_message(record.key, record.payload, record.attributes);
             let text = |bytes| encoding.encode(bytes).into_owned();

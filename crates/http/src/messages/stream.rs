@@ -106,6 +106,7 @@ fn parse_start(
                 "a subscription to more than {ID_PARTITIONS_MAX} partitions with records cannot be resumed: use narrower patterns, or begin at a time with from"
             )));
         }
+
         let invalid =
             || Problem::bad_request("Last-Event-ID must be the id of an event, as in 0:46,1:49");
         return id
@@ -155,6 +156,7 @@ pub(crate) async fn subscribe(
     store.authorize_read(&patterns)?;
     let start = parse_start(&params, &headers, store.now_us())?;
     let mut positions = store.positions(&patterns, start).await?;
+
     // Ids do not name the partitions in which the principal may read nothing, so these begin at their end.
     let mut hidden = store.ends(&patterns);
     hidden.retain(|id, _| !store.is_visible(id));
@@ -170,9 +172,11 @@ pub(crate) async fn subscribe(
     });
     session.push_time_event("hello");
     conn.begin_stream();
+
     let chunks = stream::unfold(session, |mut session| async {
         Some((Ok::<_, Infallible>(session.next().await?), session))
     });
+
     // `x-accel-buffering` tells nginx not to buffer the response. The connection is not reused, because it now has the
     // time limit of a stream.
     let response_headers = [
@@ -205,6 +209,7 @@ impl SseSession {
             if self.has_ended {
                 return None;
             }
+
             let ready = async {
                 if !self.has_more {
                     self.watch.changed().await;
@@ -239,6 +244,7 @@ impl SseSession {
             ..
         } = self;
         events.begin_read();
+
         let fanout = &state.streams.fanout;
         let mut deliver = |pending: &PendingRecords<'_>, batch: &Batch| {
             events.push_batch(pending, batch, store, fanout)

@@ -61,6 +61,7 @@ pub(crate) async fn handler(
     if prefix.contains('+') {
         return Err(Problem::bad_request("parent must have no wildcard"));
     }
+
     let words = search_words(search.as_deref())?;
 
     let permit = state.api.acquire_read(&store).await;
@@ -74,6 +75,7 @@ pub(crate) async fn handler(
             let topic = topic.to_lowercase();
             words.iter().all(|word| topic.contains(word))
         };
+
         let mut nodes = BTreeMap::<&str, TopicNode>::new();
         for (topic, records) in &topics {
             let Some(rest) = topic.strip_prefix(&prefix) else {
@@ -89,6 +91,7 @@ pub(crate) async fn handler(
             node.descendants += u64::from(name != topic);
             node.records += records;
         }
+
         let omitted = nodes.len().saturating_sub(NODES_MAX);
         let nodes = nodes
             .into_iter()

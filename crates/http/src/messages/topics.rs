@@ -180,6 +180,7 @@ impl NewRecord {
                 "a record must have at most {HEADERS_MAX} headers"
             )));
         }
+
         let has_key = self.key.is_some();
         let content = MessageContent::read(self.encoding, self.key, &self.data, self.headers)?;
         Ok(if has_key {

@@ -41,6 +41,7 @@ pub(super) fn collect(consumers: &[ConsumerView], snapshot: &mut ScrapeSnapshot)
             &labels,
             consumer.connected.map(|it| f64::from(u8::from(it))),
         );
+
         if consumer.subscriptions.len() <= PATTERNS_MAX {
             for subscription in &consumer.subscriptions {
                 let labels = names

@@ -52,6 +52,7 @@ pub(super) fn collect(
         Some(pattern) => store.blocking_latest(&[pattern]),
         None => Ok(Vec::new()),
     };
+
     // A topic exists as long as the log holds any of its records. So `find` also returns topics of containers that were
     // removed days ago. Topics whose newest record is older than `MAX_AGE_US` are therefore skipped.
     let mut selected = find(SAMPLES_PATTERN)?;
@@ -65,6 +66,7 @@ pub(super) fn collect(
     infos.retain(|info| key_of(&info.topic).is_some_and(|key| active.contains(&key)));
     selected.append(&mut infos);
     selected.append(&mut find("info/docker/+")?);
+
     let mut containers: BTreeMap<ContainerKey, LatestRecords> = BTreeMap::new();
     let mut forgotten: BTreeMap<String, u64> = BTreeMap::new();
     let mut bytes = 0;
@@ -85,6 +87,7 @@ pub(super) fn collect(
             forgotten.insert(producer.to_owned(), record.time_us);
         }
     };
+
     store.blocking_read_latest(&selected, &mut visit)?;
     if bytes > PAYLOADS_BYTES_MAX {
         return Err(StoreError::Unavailable(format!(
@@ -92,6 +95,7 @@ pub(super) fn collect(
             PAYLOADS_BYTES_MAX >> 20
         )));
     }
+
     for (key, container) in &containers {
         let samples = container.iter().filter(|(source, _)| *source != INFO);
         let last_sample_us = samples.map(|(_, (time_us, _))| time_us).max();
@@ -120,6 +124,7 @@ fn add_container(
     if number(info, "value") == Some(0.0) {
         return;
     }
+
     let info: ContainerInfo = serde_json::from_slice(info).unwrap_or_default();
     let labels = Labels::new(labels(scheme, key, &info));
     for metric in CONTAINER_METRICS

@@ -80,6 +80,7 @@ pub(super) fn collect(
             add_job(snapshot, record)
         })?;
     }
+
     if let Some(pattern) = readable_pattern(&acl, SERVER) {
         let mut lease = None;
         store.blocking_read_latest(
@@ -88,6 +89,7 @@ pub(super) fn collect(
                 lease = serde_json::from_slice::<JobsServerLease>(record.payload).ok();
             },
         )?;
+
         // The metrics of the jobs server are left out if jobs were never used. Otherwise it would be reported as down.
         if has_jobs || lease.is_some() {
             add_server(
@@ -110,6 +112,7 @@ fn add_job(snapshot: &mut ScrapeSnapshot, record: &Record<'_>) {
         let value = f64::from(u8::from(state == status.state));
         snapshot.add(STATE, &labels.with(("state", state.as_str())), Some(value));
     }
+
     // The counts are added as floats, because huge counts in a record could overflow an integer sum.
     let sum = |count: fn(&StageProgress) -> u64| {
         status
@@ -119,6 +122,7 @@ fn add_job(snapshot: &mut ScrapeSnapshot, record: &Record<'_>) {
     };
     snapshot.add(TASKS, &labels, Some(sum(|stage| stage.tasks)));
     snapshot.add(FINISHED, &labels, Some(sum(|stage| stage.done)));
+
     let JobStatus {
         runs,
         rows,
@@ -129,6 +133,7 @@ fn add_job(snapshot: &mut ScrapeSnapshot, record: &Record<'_>) {
     for (family, count) in [(RUNS, runs), (ROWS, rows), (RETRIES, retries), (DEAD, dead)] {
         snapshot.add(family, &labels, Some(count as f64));
     }
+
     snapshot.add(
         RESULT_TIMESTAMP,
         &labels,
@@ -142,6 +147,7 @@ fn add_server(snapshot: &mut ScrapeSnapshot, lease: Option<JobsServerLease>) {
         &Labels::default(),
         Some(f64::from(u8::from(lease.is_some()))),
     );
+
     let Some(lease) = lease else { return };
     snapshot.add(QUERIES, &Labels::default(), Some(lease.queries as f64));
     // A series must not appear twice, so only the last worker is reported if several have the same name.

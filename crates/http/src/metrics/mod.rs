@@ -212,6 +212,7 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected}\n{text}");
         }
+
         assert!(
             !text.contains("# EOF") && !text.contains("# UNIT"),
             "{text}"

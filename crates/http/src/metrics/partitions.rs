@@ -66,6 +66,7 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
         &Labels::default(),
         Some(cluster.reassigning().count() as f64),
     );
+
     for group in cluster
         .groups
         .iter()
@@ -77,6 +78,7 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
             .filter(|it| it.broker != me)
             .for_each(|it| *lags.entry(it.broker).or_default() += it.lag);
     }
+
     for (account, resource) in store.exceeded_quotas() {
         snapshot.add(
             QUOTA,
@@ -84,6 +86,7 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
             Some(1.0),
         );
     }
+
     for (follower, lag) in lags {
         snapshot.add(
             LAG,
@@ -91,6 +94,7 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
             Some(lag as f64),
         );
     }
+
     let partitions = store.local_partitions();
     let bytes: u64 = partitions.iter().map(|it| it.bytes).sum();
     snapshot.add(BYTES, &Labels::default(), Some(bytes as f64));
@@ -99,6 +103,7 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
         let Some(stream) = store.stream_name(partition.id) else {
             continue;
         };
+
         let id = ("partition", partition.id.to_string());
         let labels = Labels::new([id.clone()]);
         snapshot.add(END, &labels, Some(partition.high_watermark.0 as f64));

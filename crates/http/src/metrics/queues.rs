@@ -83,6 +83,7 @@ pub(super) fn collect(
             Some(count as f64),
         );
     }
+
     if let Some(pattern) = readable_pattern(&store.principal().acl()?, REPORTS_PATTERN) {
         let mut reports = store.blocking_latest(&[pattern])?;
         reports.retain(|newest| newest.time_us / 1000 + REPORT_TTL_MS > now_ms);
@@ -113,6 +114,7 @@ fn add_queue(snapshot: &mut ScrapeSnapshot, queue: &QueueView, now_ms: u64) {
     for (state, count) in states {
         snapshot.add(MESSAGES, &labels.with(("state", state)), Some(count as f64));
     }
+
     for (family, count) in [(SENT, sent), (DONE, done), (SIZE, queue.bytes)] {
         snapshot.add(family, &labels, Some(count as f64));
     }
@@ -136,6 +138,7 @@ fn add_worker(snapshot: &mut ScrapeSnapshot, record: &Record<'_>) {
             Some(value),
         );
     }
+
     snapshot.add(JOBS, &labels, Some(report.jobs.into()));
     snapshot.add(RUNNING, &labels, Some(report.running.into()));
     snapshot.add(SUCCEEDED, &labels, Some(report.done as f64));

@@ -89,6 +89,7 @@ impl ScrapeState {
                 _ => {}
             }
         }
+
         let ended = self
             .fields
             .iter()
@@ -105,6 +106,7 @@ impl ScrapeState {
             .iter()
             .chain(ended)
             .for_each(|(field, value)| _ = writer.push(field, &(*value).into()));
+
         let next = Self {
             fields: samples.into_keys().collect(),
             described: (hour, described),
@@ -144,6 +146,7 @@ impl HttpServer {
                     cluster.fields.clear();
                     return Ok(());
                 }
+
                 let text = metrics
                     .collect(handle.clone(), handle.consumers().await?, |_, _, _| Ok(()))
                     .await?;
@@ -151,6 +154,7 @@ impl HttpServer {
                     .store(&store, "cluster", &text, ms, interval_ms)
                     .await
             };
+
             // The usual causes, such as a lost majority or a full disk, are reported elsewhere.
             if let Err(problem) = scrape.await {
                 tracing::debug!(

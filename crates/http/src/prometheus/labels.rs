@@ -53,6 +53,7 @@ fn put_union<T: Ord + serde::Serialize, I: IntoIterator<Item = T>>(
     for matchers in &selectors {
         found.extend(find(matchers, range.clone())?);
     }
+
     let mut annotations = Annotations::default();
     put(
         out,

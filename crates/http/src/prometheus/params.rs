@@ -77,6 +77,7 @@ impl QueryParams {
                 "a request must have at most {SELECTORS_MAX} match[] parameters"
             )));
         }
+
         let invalid =
             || Error::Invalid("match[] must be a selector, as in up{job=\"web\"}".to_owned());
         self.get_all("match[]")

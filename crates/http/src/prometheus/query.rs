@@ -189,6 +189,7 @@ fn put_point(out: &mut Vec<u8>, ms: i64, value: &Value) {
     } else {
         put(out, &(ms as f64 / 1000.0))
     }
+
     out.push(b',');
     match value {
         Value::Float(value) if value.is_finite() => {
@@ -223,6 +224,7 @@ fn put_histogram(out: &mut Vec<u8>, histogram: &Histogram) {
                 format_float(bucket.count),
             )
         });
+
     let count = format_float(histogram.count);
     let sum = format_float(histogram.sum);
     put(

@@ -88,6 +88,7 @@ fn latest<T: DeserializeOwned>(
             }
         })?;
     }
+
     if bytes > BYTES_MAX {
         return Err(Error::Failed(format!(
             "there are too many records for {pattern}: query ALERTS instead"
@@ -146,6 +147,7 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
             "the parameter type must be alert or record".to_owned(),
         ));
     }
+
     let is_selected = |name, text: &str| {
         params.get_all(name).next().is_none() || params.get_all(name).any(|it| it == text)
     };
@@ -157,6 +159,7 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
     )?;
     let alerts = active_alerts(store)?;
     let statuses = latest::<GroupStatus>(store, "consumers/+/rules/+/status", 0, |_| true)?;
+
     // The alerts by the id of a PromQL rule and its consumer, or else by the name of their rule.
     let mut by_rule = BTreeMap::<_, Vec<_>>::new();
     for alert in &alerts {
@@ -169,6 +172,7 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
             .or_default()
             .push(alert);
     }
+
     let mut groups = Vec::new();
     let unknown = GroupStatus::default();
     for (topic, group) in latest::<GroupDefinition>(store, "consumers/+/rules/+", 0, |_| true)? {
@@ -184,6 +188,7 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
             groups.push((consumer, group, status));
         }
     }
+
     let with_promql: Vec<_> = groups
         .iter()
         .flat_map(|(_, group, _)| &group.rules)
@@ -202,6 +207,7 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
                 .map(|key| key.0),
         )
         .collect();
+
     let rules = names.into_iter().map(|name| RuleDefinition {
         name: name.to_owned(),
         alert_id: Some(name.to_owned()),
@@ -217,6 +223,7 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
         rules: rules.collect(),
         ..GroupDefinition::default()
     };
+
     let status = GroupStatus {
         ts: store.now_us() / 1000,
         ..GroupStatus::default()
@@ -262,6 +269,7 @@ fn rule_json(
         "evaluationTime": status.seconds.get(index).unwrap_or(&0.0), "lastEvaluation": format_time(status.ts.cast_signed()),
     });
     error.inspect(|error| json["lastError"] = json!(error));
+
     if rule.alert_id.is_some() {
         let state = ["firing", "pending"]
             .into_iter()

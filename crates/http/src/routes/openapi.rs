@@ -78,6 +78,7 @@ fn build_document() -> Value {
             operation.is_object(),
             "the handler of {method} {path} names another route"
         );
+
         complete_operation(&mut operation, &route);
         paths[path][method] = operation;
         for (name, schema) in route_doc["components"]["schemas"]
@@ -93,6 +94,7 @@ fn build_document() -> Value {
             *existing = schema.clone();
         }
     }
+
     let schemes = security_schemes();
     let names = schemes
         .as_object()
@@ -121,11 +123,13 @@ fn complete_operation(operation: &mut Value, route: &Route) {
         .filter(|word| !word.is_empty());
     let id = words.fold(route.method.to_lowercase(), |id, word| id + "_" + word);
     operation["operationId"] = id.into();
+
     let segment = route.path.split('/').nth(1).unwrap_or_default();
     let section = SECTIONS
         .iter()
         .find(|(_, segments)| segments.contains(&segment));
     operation["tags"] = json!([section.map_or(OTHER_SECTION, |(heading, _)| heading)]);
+
     // A summary is plain text, but a doc comment is Markdown.
     operation["summary"] = operation["summary"]
         .as_str()
@@ -134,6 +138,7 @@ fn complete_operation(operation: &mut Value, route: &Route) {
     if matches!(route.policy, RoutePolicy::Public | RoutePolicy::Login) {
         operation["security"] = json!([]);
     }
+
     let problem = json!({ "schema": { "$ref": "#/components/schemas/Problem" } });
     for (status, description) in common_errors(operation, route) {
         let response = &mut operation["responses"][status];
@@ -142,6 +147,7 @@ fn complete_operation(operation: &mut Value, route: &Route) {
         }
         response["content"][problem::PROBLEM_JSON] = problem.clone();
     }
+
     for (status, response) in operation["responses"].as_object_mut().into_iter().flatten() {
         if status.starts_with(['4', '5']) && response["content"].is_null() {
             response["content"][problem::PROBLEM_JSON] = problem.clone();
@@ -170,6 +176,7 @@ fn common_errors(operation: &Value, route: &Route) -> Vec<(&'static str, String)
             Some(requires(format!("`{permission} {topics}`")))
         }
     };
+
     let is_protected = forbidden.is_some();
     let has_path_param = route.path.contains('{');
     // The routes for topics and queues read JSON whatever the body's type is.
@@ -204,6 +211,7 @@ fn common_errors(operation: &Value, route: &Route) -> Vec<(&'static str, String)
             "The request cannot be served now: try again",
         ),
     ];
+
     let errors = errors.into_iter().filter(|(_, can_occur, _)| *can_occur);
     let errors = errors.map(|(status, _, description)| (status, description.to_owned()));
     errors

@@ -73,6 +73,7 @@ async fn wait_until_applied(store: &StoreHandle, name: &str) -> Result<usize, Pr
         if !channel.applied_by.is_empty() {
             return Ok(channel.applied_by.len());
         }
+
         if channel.error.is_some() || Instant::now() >= deadline {
             let reason = channel.error.unwrap_or_else(|| {
                 "check that a consumer of this release runs, with the role consumer".to_owned()
@@ -105,6 +106,7 @@ pub(crate) async fn handler(
         json!({ "action": "test", "rule": "+", "channel": channel }),
     )
     .await?;
+
     let deadline = Instant::now() + DELIVERY_TIMEOUT;
     let mut deliveries = BTreeMap::<String, TestDelivery>::new();
     let is_accepted = |it: &TestDelivery| matches!(it.status.as_str(), "sent" | "delivered");
@@ -125,6 +127,7 @@ pub(crate) async fn handler(
             tokio::task::yield_now().await;
         }
     }
+
     let is_success = !deliveries.is_empty() && deliveries.values().all(is_accepted);
     Ok(Json(ChannelTestResponse {
         is_success,

@@ -87,6 +87,7 @@ async fn reported(
     if !matches!(kind, SettingKind::Channels | SettingKind::Rules) || !is_readable {
         return Ok(Vec::new());
     }
+
     let patterns = ["consumers/+", "consumers/+/settings"];
     let records = latest_json(store, &patterns, &store.request_budget()).await?;
     let now_ms = store.now_us() / 1000;
@@ -115,6 +116,7 @@ async fn reported(
                 .collect(),
             ..SettingView::default()
         });
+
         views.extend(
             listed
                 .into_iter()
@@ -233,6 +235,7 @@ pub(crate) async fn put(
         read_secret_json(&headers, &body, "the fields of the setting")?;
     let replaces = check_revision(kind, &name, old.as_ref(), revision)?;
     validate::complete(kind, &mut fields, old.as_ref());
+
     let checked_name = name.clone();
     let checked = Value::from(fields.clone());
     // Compiling a rule is as expensive as a query.
@@ -241,6 +244,7 @@ pub(crate) async fn put(
         validate::check(kind, &checked_name, &checked, &clock).map_err(Problem::from)
     });
     check.await?;
+
     if kind == SettingKind::Targets {
         let host = fields
             .get("host")
@@ -257,6 +261,7 @@ pub(crate) async fn put(
         }
         validate::check_target_is_unique(&name, &fields, &store.settings(kind).await?)?;
     }
+
     store
         .change_setting((kind, &name), replaces, Some(fields))
         .await?;
@@ -286,12 +291,14 @@ pub(crate) async fn delete(
             )
             .await?;
     }
+
     if !remove_added_rule(&store, kind, &name).await? && old.is_none() {
         return Err(Problem::new(
             StatusCode::NOT_FOUND,
             format!("there is no stored {} {name}", kind.noun()),
         ));
     }
+
     Ok(DoneResponse::json(format!(
         "the {} {name} is deleted",
         kind.noun()

@@ -97,12 +97,14 @@ pub(crate) async fn handler(
             deadline: Instant::now() + TIME_BUDGET,
         };
         run.replay(&handle, reader, &rules)?;
+
         let PreviewRun {
             preview: RulePreview { mut periods, .. },
             response,
             ..
         } = run;
         periods.sort_by_key(|period| std::cmp::Reverse(period.start_ms));
+
         let total = periods.len();
         periods.truncate(PERIODS_MAX);
         Ok::<_, Problem>(PreviewResponse {
@@ -137,6 +139,7 @@ impl PreviewRun {
         let Some(pattern) = rules.list.first().map(|rule| &rule.pattern) else {
             return Ok(());
         };
+
         // The series store has only the top-level fields of the topics below metrics/.
         let has_history = pattern.as_str().starts_with("metrics/")
             && !self.preview.field().is_some_and(|it| it.contains('.'));
@@ -159,6 +162,7 @@ impl PreviewRun {
             .days()?
             .first()
             .map_or(to, |day| day.max(&0).cast_unsigned() * 86_400_000);
+
         let mut start_ms = self
             .response
             .from
@@ -172,6 +176,7 @@ impl PreviewRun {
                 ));
                 break;
             }
+
             let end_ms =
                 to.min(start_ms.saturating_add(step_ms.saturating_mul(STEPS_PER_QUERY - 1)));
             let steps = EvalSteps::new(
@@ -181,6 +186,7 @@ impl PreviewRun {
             )?;
             let mut samples = Vec::new();
             let step_budget = reader.budget().child(usize::MAX);
+
             for series in query.range_query(steps, reader, &mut Annotations::default())? {
                 let bytes = series.values.iter().flatten().count() * 2 * size_of::<QuerySample>();
                 step_budget
@@ -196,6 +202,7 @@ impl PreviewRun {
                     value,
                 }));
             }
+
             let processed = self
                 .preview
                 .process_results(steps.times().map(i64::cast_unsigned), samples);
@@ -220,6 +227,7 @@ impl PreviewRun {
                 topics.push((topic.to_owned(), has_field));
                 true
             })?;
+
         let request = ChartRequest {
             patterns: vec![pattern.clone()],
             fields: Vec::from_iter(field),
@@ -227,6 +235,7 @@ impl PreviewRun {
             points: STEPS,
             clock_offset_ms: 0,
         };
+
         // Without a chart, as for a text or too many lines, every topic is replayed.
         let lines = reader
             .chart(&request)
@@ -242,6 +251,7 @@ impl PreviewRun {
                 .filter(|(topic, has_field)| *has_field || starts.contains_key(topic))
                 .count(),
         );
+
         let mut skipped = 0;
         for (name, _) in &topics {
             let Some(start_ms) = starts.get(name).copied().unwrap_or(Some(from)) else {
@@ -255,6 +265,7 @@ impl PreviewRun {
                 skipped += 1;
                 continue;
             };
+
             reader
                 .rows(
                     &pattern,
@@ -297,6 +308,7 @@ impl PreviewRun {
                 "the log is large, so only its oldest records of the week were examined".to_owned(),
             );
         }
+
         self.response.topics = Some(by_topic.len());
         for (name, mut records) in by_topic {
             let topic = Topic::new(&name).map_err(|error| FieldError::new("match", error))?;

@@ -175,6 +175,7 @@ pub(super) fn check_target_is_unique(
             } else {
                 80
             });
+
         let job = fields["job"].as_str().unwrap_or(name).to_owned();
         Some((
             job,
@@ -183,6 +184,7 @@ pub(super) fn check_target_is_unique(
             port,
         ))
     };
+
     let own = labels(name, &Value::from(fields.clone()));
     match stored
         .iter()

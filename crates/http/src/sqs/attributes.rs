@@ -114,6 +114,7 @@ impl<'a> Attributes<'a> {
                 types.insert((*name).to_owned(), kind.as_ref().into());
             }
         }
+
         if !types.is_empty() {
             record_attributes.push(
                 TYPES_HEADER,
@@ -230,6 +231,7 @@ impl MessageAttributeValue {
                 "has an invalid message attribute type, the set of supported type prefixes is Binary, Number, and String",
             ),
         };
+
         let value = value
             .filter(|value| !value.is_empty())
             .ok_or_else(|| invalid(requirement))?;
@@ -346,6 +348,7 @@ mod tests {
         record_attributes.push("text", b"a");
         record_attributes.push("bytes", b"\xff");
         record_attributes.push(TYPES_HEADER, br#"{"bytes": "Number"}"#);
+
         let expected = json!({
             "text": {"DataType": "String", "StringValue": "a"},
             "bytes": {"DataType": "Binary", "BinaryValue": "/w=="},

@@ -58,6 +58,7 @@ impl<T> BatchRequest<T> {
             let text = format!("There should be at least one {action}RequestEntry in the request.");
             return Err(SqsError::new(SqsErrorCode::EmptyBatchRequest, text));
         }
+
         if count > ENTRIES_MAX as usize {
             let text = format!(
                 "Maximum number of entries per request are {ENTRIES_MAX}. You have sent {count}."
@@ -67,6 +68,7 @@ impl<T> BatchRequest<T> {
                 text,
             ));
         }
+
         for (index, entry_id) in self.entries.iter().map(&id).enumerate() {
             if !names::is_identifier(entry_id) {
                 let text = "A batch entry id can only contain alphanumeric characters, hyphens and underscores. It can be at most 80 letters long.";

@@ -101,6 +101,7 @@ pub(super) async fn handler(
                 (action, json.into())
             }
         };
+
         let request = SqsRequest {
             store,
             headers: &parts.headers,
@@ -120,11 +121,13 @@ pub(super) async fn handler(
                 "A ReceiveMessage request must have at most {SHORT_BODY_BYTES} bytes."
             )));
         }
+
         if request.body.len() as u64 <= SHORT_BODY_BYTES {
             // A short body may hold a permit for long bodies too, if its length was not declared. That permit is
             // released here.
             conn.release_body();
         }
+
         let json = dispatch(&state.sqs, &action, &request).await?;
         Ok(if is_query {
             let xml = query_protocol::to_xml(&action, &json, request_id);
@@ -133,6 +136,7 @@ pub(super) async fn handler(
             (error::JSON, json)
         })
     };
+
     let mut response = match response.await {
         Ok((content_type, body)) => ([(header::CONTENT_TYPE, content_type)], body).into_response(),
         Err(error) if is_query => error.into_xml_response(),

@@ -63,6 +63,7 @@ pub(super) async fn start(request: &SqsRequest<'_>) -> SqsResult {
         Ok(())
     };
     let mut saved = source.configure(save).await;
+
     // Saving the task is retried once if the leader of the queue's partition was unavailable or did not respond in
     // time.
     if matches!(
@@ -71,6 +72,7 @@ pub(super) async fn start(request: &SqsRequest<'_>) -> SqsResult {
     ) {
         saved = source.configure(save).await;
     }
+
     // The failure is only logged. The messages move anyway, so an error response would mislead the client.
     if let Err(error) = saved {
         tracing::info!(queue = %source.name(), %error, "a move task has started, but will not be listed");

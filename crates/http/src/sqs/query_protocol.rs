@@ -44,6 +44,7 @@ pub(super) fn to_json(form: &[u8], queue: Option<&str>) -> Result<(String, Vec<u
         });
         node.value = value.into_owned();
     }
+
     // The parser has replaced invalid UTF-8, which would change a message.
     if percent_encoding::percent_decode(form)
         .decode_utf8()
@@ -51,6 +52,7 @@ pub(super) fn to_json(form: &[u8], queue: Option<&str>) -> Result<(String, Vec<u
     {
         return Err(SqsError::invalid("The parameters must be UTF-8."));
     }
+
     let action = root
         .children
         .remove("Action")
@@ -79,6 +81,7 @@ impl ParameterTree {
                 .filter(|_| NUMBERS.contains(&name));
             return number.map_or(self.value.into(), Value::from);
         }
+
         let field = |(name, node): (String, Self)| match &*name {
             "Attribute" | "MessageAttribute" | "MessageSystemAttribute" | "Tag" => {
                 let entry = |mut it: Self| {
@@ -92,6 +95,7 @@ impl ParameterTree {
                         value.into_json("Value", action),
                     )
                 };
+
                 let is_lower_case = name == "Tag" && action == "CreateQueue";
                 let name = if is_lower_case {
                     "tags".to_owned()

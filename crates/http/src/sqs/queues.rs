@@ -62,6 +62,7 @@ pub(super) async fn create(request: &SqsRequest<'_>) -> SqsResult {
             "A FIFO queue needs both a name that ends with .fifo and the attribute FifoQueue=true.",
         ));
     }
+
     let mut new = validated_settings(request, name, &attributes).await?;
     apply_tags(name, &tags, &mut new)?;
     if !queue.create(new).await? {
@@ -71,6 +72,7 @@ pub(super) async fn create(request: &SqsRequest<'_>) -> SqsResult {
         })?;
         let current = settings::describe(&view, str::to_owned);
         settings::apply(name, &attributes, &mut view.settings)?;
+
         let requested = settings::describe(&view, str::to_owned);
         if let Some(differing) = attributes
             .keys()
@@ -121,6 +123,7 @@ pub(super) async fn set_attributes(request: &SqsRequest<'_>) -> SqsResult {
     } = request.read()?;
     let (queue, _) = request.existing_queue(&queue_url).await?;
     validated_settings(request, queue.name(), &attributes).await?;
+
     let change = |settings: &mut QueueSettings| {
         let applied = settings::apply(queue.name(), &attributes, settings);
         applied.map_err(|error| StoreError::Invalid(error.text))
@@ -152,6 +155,7 @@ pub(super) async fn get_attributes(request: &SqsRequest<'_>) -> SqsResult {
     if let Some(unknown) = requested.iter().find(|name| !is_known(name)) {
         return Err(settings::unknown_attribute(unknown));
     }
+
     attributes.retain(|name, _| {
         requested
             .iter()
@@ -257,6 +261,7 @@ async fn list_page(
         let name = view.name.as_str();
         name.starts_with(&prefix) && name > next_token.as_str() && include(view)
     });
+
     let (page, rest) = views.split_at(views.len().min(max as usize));
     let last = page
         .last()
@@ -316,6 +321,7 @@ pub(super) async fn untag(request: &SqsRequest<'_>) -> SqsResult {
     if tag_keys.is_empty() {
         return Err(invalid_key().into());
     }
+
     let change = |settings: &mut QueueSettings| {
         for key in &tag_keys {
             settings.labels.remove(&format!("{TAG_PREFIX}{key}"));
@@ -358,6 +364,7 @@ fn apply_tags(
         to.labels
             .insert(format!("{TAG_PREFIX}{key}"), value.clone());
     }
+
     if tags_of(to).count() > TAGS_MAX {
         return Err(StoreError::Invalid(format!(
             "Too many tags added for queue {queue}."

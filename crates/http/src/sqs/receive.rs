@@ -77,6 +77,7 @@ pub(super) async fn handler(request: &SqsRequest<'_>) -> SqsResult {
             "Name at most {NAMES_MAX} attributes, or All."
         )));
     }
+
     let (queue, settings) = request.existing_queue(&params.queue_url).await?;
     let max = params.max_number_of_messages.unwrap_or(1);
     let wait = params
@@ -98,6 +99,7 @@ pub(super) async fn handler(request: &SqsRequest<'_>) -> SqsResult {
     if deliveries.is_empty() {
         return empty_response();
     }
+
     let messages = deliveries
         .iter()
         .map(|delivery| params.to_message(request, queue.name(), &delivery))
@@ -135,6 +137,7 @@ impl ReceiveMessageRequest<'_> {
                     .any(|selector| selector_matches(selector, name))
             });
         }
+
         let origin = delivery
             .attributes
             .header(header::ORIGIN)
@@ -185,6 +188,7 @@ fn system_attributes<'a>(
             names::sequence_number(delivery.receipt.id).into(),
         );
     }
+
     let text = String::from_utf8_lossy;
     if !delivery.group.is_empty() {
         values.insert("MessageGroupId", text(delivery.group));

@@ -103,12 +103,14 @@ pub(super) async fn send_batch(request: &SqsRequest<'_>) -> SqsResult {
             Err(error) => results.fail(&entry.id, error),
         }
     }
+
     if bytes > MESSAGE_BYTES_MAX as usize {
         let text = format!(
             "Batch requests cannot be longer than {MESSAGE_BYTES_MAX} bytes. You have sent {bytes} bytes."
         );
         return Err(SqsError::new(SqsErrorCode::BatchRequestTooLong, text));
     }
+
     if !valid.is_empty() {
         enqueue(&queue, &valid)
             .await?
@@ -184,11 +186,13 @@ impl SendEntry<'_> {
             user_attributes.bytes(),
             settings::message_bytes_max(settings),
         )?;
+
         let mut record_attributes = RecordAttributesBuf::default();
         user_attributes.write(&mut record_attributes);
         let system_md5 = self.write_trace(&mut record_attributes)?;
         let is_fifo = names::is_fifo(queue);
         self.write_delay(is_fifo, &mut record_attributes)?;
+
         let group = checked_id("MessageGroupId", self.message_group_id.as_deref())?;
         if let Some(group) = group.filter(|_| !is_fifo) {
             record_attributes.push(attributes::GROUP_HEADER, group.as_bytes());
@@ -321,6 +325,7 @@ mod tests {
             .map(|(name, value)| (name.into(), value.into()))
             .collect();
         settings::apply(&queue, &explicit, &mut settings).expect("valid");
+
         let entry: SendEntry<'_> = serde_json::from_str(json).expect("a message");
         let validated = entry.prepare(&queue, &settings, &mut 0).expect("valid");
         let headers = validated.record_attributes.get().headers();
@@ -350,6 +355,7 @@ mod tests {
             .1,
             ["$dedup=ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"]
         );
+
         let named = r#"{"MessageBody": "a", "MessageGroupId": "g", "MessageDeduplicationId": "1"}"#;
         assert_eq!(encode("jobs.fifo", by_content, named).1, ["$dedup=1"]);
         let by_group = Some(("DeduplicationScope", "messageGroup"));

@@ -126,6 +126,7 @@ fn apply_one(
             .map(str::to_owned)
             .ok_or_else(|| invalid(&allowed.join(" or ")))
     };
+
     let mut set_label = |value: String| {
         match value.as_str() {
             "" => settings.labels.remove(&format!("{LABEL_PREFIX}{name}")),
@@ -188,6 +189,7 @@ fn parse_redrive_policy(
     if text.is_empty() || policy == json!({}) {
         return Ok(None);
     }
+
     let dead = policy["deadLetterTargetArn"]
         .as_str()
         .and_then(names::parse_queue_arn);
@@ -241,6 +243,7 @@ pub(super) fn describe(view: &QueueView, arn: impl Fn(&str) -> String) -> String
         ("MaximumMessageSize", MESSAGE_BYTES_MAX.into()),
         ("ReceiveMessageWaitTimeSeconds", 0),
     ];
+
     let mut attributes =
         StringMap::from(numbers.map(|(name, value)| (name.to_owned(), value.to_string())));
     let mut set = |name: &str, value: &str| attributes.insert(name.to_owned(), value.to_owned());
@@ -252,6 +255,7 @@ pub(super) fn describe(view: &QueueView, arn: impl Fn(&str) -> String) -> String
         set("DeduplicationScope", "queue");
         set("FifoThroughputLimit", "perQueue");
     }
+
     if let (Some(dead), Some(count)) = (settings.dead_letter_queue_for(name), settings.max_attempts)
     {
         let dead = json!(arn(dead.as_str()));
@@ -260,6 +264,7 @@ pub(super) fn describe(view: &QueueView, arn: impl Fn(&str) -> String) -> String
             &format!(r#"{{"deadLetterTargetArn": {dead}, "maxReceiveCount": {count}}}"#),
         );
     }
+
     for (label, value) in &settings.labels {
         if let Some(name) = label.strip_prefix(LABEL_PREFIX) {
             set(name, value);

@@ -164,6 +164,7 @@ impl CsvRecordDecoder {
             lines.extend_from_slice(payload);
             lines.push(self.terminator);
         }
+
         let builder = ReaderBuilder::new(self.texts.clone()).with_format(self.format.clone());
         let reader = builder
             .with_projection(self.columns.clone())
@@ -251,6 +252,7 @@ fn convert_column(texts: &ArrayRef, column: &Field) -> Result<ArrayRef> {
         cast_with_options(texts, column.data_type(), &strict)
             .map_err(|it| type_mismatch(column, it))
     };
+
     match *column.data_type() {
         DataType::Utf8 | DataType::Utf8View => cast(texts),
         DataType::Timestamp(..) if lacks(b'.') => cast(texts),

@@ -180,21 +180,25 @@ impl JsonReader {
         let mut rows = Vec::new();
         self.input
             .extend_from_slice(chunk.as_deref().unwrap_or_default());
+
         // A large value is parsed again only when it has doubled, so that the time stays linear.
         if chunk.is_some() && self.input.len() < 2 * self.incomplete_bytes {
             return Ok(batches);
         }
+
         let JsonColumns {
             all_columns,
             schema,
             ..
         } = &self.columns;
+
         // Only whole lines are parsed, because the first part of a number would be a syntax error.
         let end = match chunk {
             Some(_) => memchr::memrchr(b'\n', &self.input).unwrap_or(0),
             None => self.input.len(),
         };
         let lines = &self.input[..end];
+
         let mut rest = lines
             .strip_prefix(BYTE_ORDER_MARK)
             .unwrap_or(lines)
@@ -213,6 +217,7 @@ impl JsonReader {
             }
             rest = after.trim_ascii_start();
         }
+
         let parsed_bytes = end - rest.len();
         self.input.drain(..parsed_bytes);
         self.incomplete_bytes = self.input.len();
@@ -284,6 +289,7 @@ fn field_of<'a>(
 
 fn write_value(out: &mut Vec<u8>, json: &str, column: &Field) -> Result<()> {
     use DataType::{FixedSizeList, LargeList, LargeUtf8, List, Struct, Utf8, Utf8View};
+
     match (json.bytes().next().unwrap_or_default(), column.data_type()) {
         (b'n', _) | (b'"', Utf8 | LargeUtf8 | Utf8View) => out.extend_from_slice(json.as_bytes()),
         (_, Utf8 | LargeUtf8 | Utf8View) => write_string(out, json)?,

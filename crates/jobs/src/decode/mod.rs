@@ -63,6 +63,7 @@ pub fn with_exact_scans(
         let Some(mut config) = config.filter(|config| needs_exact_reader(config)).cloned() else {
             return Ok(Transformed::no(node));
         };
+
         // DataFusion's encoding of a plan omits the compression, so a worker derives it from the name of a file.
         let file = config
             .file_groups
@@ -75,6 +76,7 @@ pub fn with_exact_scans(
         {
             config.file_compression_type = kind.parse()?;
         }
+
         config.file_source = Arc::new(CustomDecoderSource {
             inner: config.file_source,
             batch_rows: 1,

@@ -22,6 +22,7 @@ pub fn to_lossless<'a>(text: &'a str, column: &Field) -> Result<Cow<'a, str>> {
         Date32, Decimal32, Decimal64, Decimal128, Decimal256, Float32, Float64, Int64, Time32,
         Time64, Timestamp,
     };
+
     let unchanged = |fits: bool| fits.then_some(Cow::Borrowed(text));
     let lossless = match column.data_type() {
         // Arrow would round a number just below the range to the smallest one.
@@ -121,6 +122,7 @@ fn without_exponent(text: &str) -> Option<String> {
     let digits = [integer, fraction].concat();
     let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
     (is_number && exponent.unsigned_abs() <= EXPONENT_MAX).then_some(())?;
+
     let zeros = "0".repeat(exponent.unsigned_abs());
     let padded = format!("{zeros}{digits}{zeros}");
     let (integer, fraction) =
@@ -146,6 +148,7 @@ fn fits_float<F: FromStr + Display + Into<f64> + Copy>(text: &str) -> bool {
         // Overflow gives an infinity, and underflow gives zero.
         return (number.is_finite() && number != 0.0) || !mantissa.contains(is_nonzero);
     }
+
     // Six digits fit every type. A larger number is written by its exact digits, or by the shortest that identify it.
     let is_written_as = |written: String| written.trim_start_matches('-') == digits;
     digits.len() <= 6 || is_written_as(number.to_string()) || is_written_as(format!("{number:.0}"))

@@ -151,6 +151,7 @@ impl Session {
         if columns.iter().all(|(_, kind)| *kind != integer) {
             return Ok(());
         }
+
         let objects = self.sample_objects(pattern).await?;
         for (name, kind) in columns.iter_mut().filter(|(_, kind)| *kind == integer) {
             let mut numbers = objects
@@ -188,6 +189,7 @@ impl Session {
                 .table_partition_cols
                 .clone_from(&definition.partitioned_by);
             command.options.extend(definition.options.clone());
+
             let context = &self.context;
             let format = definition.format.as_str();
             dialect::complete_options(context, &location, format, &mut command.options).await?;
@@ -212,6 +214,7 @@ impl Session {
                 _ => Ok(table),
             };
         };
+
         let mut given = definition.options.clone();
         let skips_invalid = given
             .remove("format.skip_invalid")
@@ -234,6 +237,7 @@ impl Session {
                 "a table over topics is STORED AS CSV, or STORED AS JSON with no option but format.skip_invalid"
             ),
         };
+
         let patterns = vec![pattern?];
         let schema = schema.into();
         let snapshot = self.snapshot.clone();
@@ -254,6 +258,7 @@ impl Session {
         let is_taken =
             ["new", "last"].contains(&&*name) || builtin::names().any(|(it, _)| it == name);
         ensure!(!is_taken, "the name {name} is reserved");
+
         let [location] = &command.locations[..] else {
             bail!("a table must have exactly one location")
         };
@@ -263,6 +268,7 @@ impl Session {
                 "the option {key} is not stored in the log: give S3's settings in the environment"
             );
         }
+
         let is_topic = location.starts_with("aklight:///");
         let mut definition = TableDefinition {
             location: if is_topic {
@@ -287,6 +293,7 @@ impl Session {
             definition.columns = self.infer_columns(pattern?).await?;
             definition.is_inferred = true;
         }
+
         self.provider(&definition).await?;
         if matches!(definition.format.as_str(), "PARQUET" | "ARROW")
             && !definition.columns.is_empty()
@@ -300,6 +307,7 @@ impl Session {
                 inference::check_declared(&definition.schema()?, &files.schema())?;
             }
         }
+
         match self.definition(&name).await? {
             Some(existing) if existing == definition || command.if_not_exists => return Ok(()),
             Some(_) if !command.or_replace => {
@@ -307,6 +315,7 @@ impl Session {
             }
             _ => {}
         }
+
         self.engine
             .journal
             .write(&format!("{TABLES}/{name}"), &definition)
@@ -381,6 +390,7 @@ impl Session {
                 rows.push([name.into(), format, location]);
             }
         }
+
         let column = |index: usize| -> ArrayRef {
             Arc::new(StringArray::from_iter_values(
                 rows.iter().map(|row| &row[index]),

@@ -36,6 +36,7 @@ impl ConfinedFiles {
         if resolve_path(&path).starts_with(&self.root) {
             return Ok(());
         }
+
         let reason = format!(
             "it leads outside the directory of the jobs server (--files {})",
             self.root.display()

@@ -37,6 +37,7 @@ pub async fn complete_options(
         "JSON" => "format.newline_delimited",
         _ => return Ok(()),
     };
+
     let url = ListingTableUrl::parse(location)?;
     let state = context.state();
     let store = state.runtime_env().object_store(&url)?;
@@ -47,12 +48,14 @@ pub async fn complete_options(
     let Some(file) = files.first() else {
         return Ok(());
     };
+
     check_same_compression(&files)?;
     if let (_, Some(kind)) = split_compression(file.location.as_ref()) {
         options
             .entry("format.compression".to_owned())
             .or_insert(kind.to_owned());
     }
+
     if options.contains_key(key) {
         return Ok(());
     }
@@ -73,6 +76,7 @@ pub async fn complete_options(
     {
         sample.extend(chunk.iter().take(SAMPLE_BYTES - sample.len()));
     }
+
     let value = match format {
         "CSV" => detect_delimiter(&sample).map(|delimiter| char::from(delimiter).into()),
         _ => sample

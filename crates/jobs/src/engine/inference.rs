@@ -42,6 +42,7 @@ pub async fn with_csv_columns(
         .with_header(false)
         .build(Vec::new());
     batches.iter().try_for_each(|batch| writer.write(batch))?;
+
     let (sample, _) = Format::default().infer_schema(&writer.into_inner()[..], None)?;
     let kinds = (0..names.len()).map(|index| {
         let mut texts = batches
@@ -111,6 +112,7 @@ async fn column_names(context: &SessionContext, table: &ListingTable) -> Result<
         .boxed();
     let chunks = format.read_to_delimited_chunks_from_stream(bytes);
     let (header, _) = format.infer_schema_from_stream(&state, 0, chunks).await?;
+
     let mut names = Vec::new();
     for (index, field) in header.fields().iter().enumerate() {
         let stem = match field.name().trim() {

@@ -60,6 +60,7 @@ fn count_nested_types(tokens: &[Token]) -> usize {
         .iter()
         .filter(|it| !matches!(it, Token::Whitespace(_)))
         .collect();
+
     // Functions such as `arrow_cast` parse a type from a string.
     let parses_strings = tokens.iter().any(
         |it| matches!(it, Token::Word(word) if word.value.to_lowercase().starts_with("arrow_")),
@@ -93,6 +94,7 @@ pub fn check_statement(statement: &Statement) -> Result<()> {
         },
         Statement::Reset(_) => return Ok(()),
     };
+
     ensure!(
         size.depth <= DEPTH_MAX,
         "the query is too complex: an expression is over {DEPTH_MAX} operators deep. Use IN (…) in place of many OR"
@@ -172,6 +174,7 @@ impl Visitor for StatementSize {
             self.names
                 .insert(&raw const *cte.query, cte.alias.name.value.to_lowercase());
         }
+
         self.relations += query.pipe_operators.len();
         let mut parts = vec![&*query.body];
         while let Some(part) = parts.pop() {

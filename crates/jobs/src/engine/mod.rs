@@ -154,6 +154,7 @@ impl Engine {
                 ))
                 .with_optimizer_rules(ballista_default_optimizer_rules()),
         };
+
         let context = SessionContext::new_with_state(state.build());
         context.register_udf(now_udf(input.now_ms));
         for catalog in context
@@ -163,6 +164,7 @@ impl Engine {
         {
             catalog.register_schema(builtin::METRICS, Arc::new(MemorySchemaProvider::new()))?;
         }
+
         let snapshot = LogSnapshot::new(pool.clone(), input.window.clone(), input.progress.clone());
         let snapshot = Arc::new(snapshot);
         let dir = input.dir.to_owned();
@@ -186,6 +188,7 @@ impl Engine {
             !query.verify || session::is_query(&statement),
             "--verify needs a SELECT"
         );
+
         // Workers are not used after a COPY. A worker failure retries all statements, and a COPY is not idempotent.
         let has_copied = preceding
             .iter()
@@ -197,6 +200,7 @@ impl Engine {
             )
             .await?;
         }
+
         // A job that builds on its previous result (`last`) has little to do in each run. Workers would only delay it.
         let is_distributable = query.last.is_none()
             && self
@@ -217,6 +221,7 @@ impl Engine {
             }
             rows => rows?,
         };
+
         if !query.verify {
             return Ok(rows);
         }
@@ -247,6 +252,7 @@ impl Engine {
                 .context
                 .register_table("last", Arc::new(MemTable::try_new(schema, vec![rows])?))?;
         }
+
         let plan = session.plan(statement).await?;
         self.execute(&session, SubmitPlan::Logical(plan), target)
             .await
@@ -264,6 +270,7 @@ impl Engine {
                 .run(&session.context, plan, &session.snapshot.progress)
                 .await;
         }
+
         let plan = match plan {
             SubmitPlan::Logical(plan) => {
                 session.context.state().create_physical_plan(&plan).await?

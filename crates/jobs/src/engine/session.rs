@@ -62,12 +62,14 @@ impl Session {
                 .read_batch(self.list_tables().await?)?
                 .into_unoptimized_plan());
         }
+
         if !is_definition {
             names = self.context.state().resolve_table_references(&statement)?;
         }
         if let Statement::CopyTo(copy) = &statement {
             self.check_is_empty(&copy.target).await?;
         }
+
         for name in names {
             if !self.is_table_function(&name)
                 && !self.context.table_exist(name.clone()).unwrap_or(false)
@@ -77,6 +79,7 @@ impl Session {
                     .register_table(name, self.table(&qualified).await?)?;
             }
         }
+
         let plan = self.context.state().statement_to_plan(statement).await?;
         match &plan {
             LogicalPlan::Ddl(DdlStatement::CreateExternalTable(it)) => {
@@ -93,6 +96,7 @@ impl Session {
                 return Ok(plan);
             }
         }
+
         Ok(self
             .context
             .read_empty()?
@@ -105,6 +109,7 @@ impl Session {
     fn prepare(&self, statement: &mut Statement) -> Result<bool> {
         const UNSUPPORTED_STATEMENT: &str = "the supported statements are SELECT, COPY, CREATE EXTERNAL TABLE, DROP TABLE, \
                              SHOW TABLES, DESCRIBE and EXPLAIN";
+
         match statement {
             Statement::CopyTo(copy) => copy.target = self.locate(&copy.target)?,
             Statement::Explain(explain) => {

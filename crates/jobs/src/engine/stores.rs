@@ -108,6 +108,7 @@ impl FileAccess {
             !path.contains("://"),
             "{location} is not a path, and does not begin with s3://"
         );
+
         let path = resolve_path(&dir.join(path));
         match self {
             Self::Within(root) if !path.starts_with(root) => bail!(
@@ -126,6 +127,7 @@ impl FileAccess {
             }
             Self::Within(_) => {}
         }
+
         let path = path.to_str().context("a path must be UTF-8")?;
         // A trailing slash is kept, because it signals to DataFusion that the path is a directory.
         let slash = if location.ends_with('/') { "/" } else { "" };
@@ -158,6 +160,7 @@ mod tests {
         let files = FileAccess::Within(dir.clone());
         let inside = files.locate(&dir, "new/../out/").expect("inside");
         assert_eq!(inside, format!("{}/out/", dir.display()));
+
         for outside in [
             "..",
             "new/../../x",

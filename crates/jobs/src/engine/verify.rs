@@ -19,6 +19,7 @@ type Row = (Vec<String>, Vec<f64>);
 pub fn compare(first: &[RecordBatch], second: &[RecordBatch]) -> Result<()> {
     const HINT: &str =
         "this is expected only of a nondeterministic query, such as LIMIT without a full ORDER BY";
+
     let first = sorted_rows(first)?;
     let second = sorted_rows(second)?;
     let first_count = first.len();
@@ -27,6 +28,7 @@ pub fn compare(first: &[RecordBatch], second: &[RecordBatch]) -> Result<()> {
         first_count == second_count,
         "not verified: {first_count} rows at first, {second_count} in one process; {HINT}"
     );
+
     for (one, other) in first.iter().zip(&second) {
         let is_near = |(a, b): (&f64, &f64)| {
             a.total_cmp(b).is_eq() || (a - b).abs() <= TOLERANCE * a.abs().max(b.abs())
@@ -60,6 +62,7 @@ fn sorted_rows(batches: &[RecordBatch]) -> Result<Vec<Row>> {
         }
         sorted.extend(rows);
     }
+
     sorted.sort_by(|a, b| {
         let numbers = a.1.iter().zip(&b.1).map(|(a, b)| a.total_cmp(b));
         numbers.fold(a.0.cmp(&b.0), std::cmp::Ordering::then)

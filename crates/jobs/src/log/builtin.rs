@@ -90,6 +90,7 @@ pub async fn table(name: &str, snapshot: &Arc<LogSnapshot>) -> Result<Option<Top
         if newest.is_empty() {
             return Ok(None);
         }
+
         (
             vec![pattern],
             newest
@@ -100,6 +101,7 @@ pub async fn table(name: &str, snapshot: &Arc<LogSnapshot>) -> Result<Option<Top
     } else {
         return Ok(None);
     };
+
     let mut columns = Vec::from(["time", "producer", "container", "value", "unit"].map(column));
     for column in extra.into_iter().chain([column("topic")]) {
         if columns
@@ -109,6 +111,7 @@ pub async fn table(name: &str, snapshot: &Arc<LogSnapshot>) -> Result<Option<Top
             columns.push(column);
         }
     }
+
     Ok(Some(TopicTable {
         patterns: patterns
             .iter()

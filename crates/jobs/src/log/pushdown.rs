@@ -70,6 +70,7 @@ pub fn select_topics(
     ) else {
         return Ok(vec![true; candidates.len()]);
     };
+
     let fields: Vec<_> = schema
         .fields()
         .iter()
@@ -81,6 +82,7 @@ pub fn select_topics(
         })
         .cloned()
         .collect();
+
     let column = |name: &str| -> ArrayRef {
         let value = |(topic, row): &(Topic, Vec<u8>)| {
             let TopicColumns {
@@ -100,6 +102,7 @@ pub fn select_topics(
         };
         Arc::new(candidates.iter().map(value).collect::<StringArray>())
     };
+
     let columns = fields.iter().map(|field| column(field.name())).collect();
     let options = RecordBatchOptions::new().with_row_count(Some(candidates.len()));
     let batch =
@@ -125,6 +128,7 @@ pub fn narrow<'a>(
             .map(Pattern::new)
             .collect::<Result<_, _>>()?);
     }
+
     let mut common: Vec<_> = topics[0].split('/').collect();
     for topic in &topics {
         if topic.split('/').count() != common.len() {
@@ -136,6 +140,7 @@ pub fn narrow<'a>(
             .filter(|(common, level)| *common != level)
             .for_each(|(common, _)| *common = "+");
     }
+
     Ok(Vec::from_iter(
         pattern.intersection(&Pattern::new(&common.join("/"))?),
     ))
@@ -165,6 +170,7 @@ pub async fn prune_offsets(
     }) {
         return Ok(offsets);
     }
+
     let (earliest, latest) = time_range(filters).into_inner();
     let earliest = Some(earliest).filter(|ms| *ms > 0);
     let latest = Some(latest).filter(|ms| *ms < u64::MAX);
@@ -176,6 +182,7 @@ pub async fn prune_offsets(
             range.start = range.start.max(starts.get(*partition).0);
         }
     }
+
     if let Some(ms) = latest.filter(|_| topics.len() <= CHECKED_TOPICS_MAX) {
         let ends = pool
             .offsets_for_time(ms.saturating_add(INGEST_DELAY_MS))
@@ -212,6 +219,7 @@ async fn has_late_samples(
                 wait_ms: 0,
             })
             .await?;
+
         let is_after =
             |payload| Sample::from_payload(payload).and_then(|it| it.ts) > i64::try_from(ms).ok();
         if next
@@ -228,6 +236,7 @@ async fn has_late_samples(
 /// If `filter` compares the column `time` with a constant, returns the operator and the constant in Unix milliseconds.
 fn time_bound(filter: &Expr) -> Option<(Operator, u64)> {
     use Operator::{Eq, Gt, GtEq, Lt, LtEq};
+
     let Expr::BinaryExpr(BinaryExpr {
         left,
         op: op @ (Eq | Gt | GtEq | Lt | LtEq),
@@ -236,6 +245,7 @@ fn time_bound(filter: &Expr) -> Option<(Operator, u64)> {
     else {
         return None;
     };
+
     let (op, constant) = match (is_time(left), is_time(right)) {
         (true, false) => (*op, right.as_literal()?),
         (false, true) => (op.swap()?, left.as_literal()?),

@@ -221,6 +221,7 @@ mod tests {
             start: Offset(start),
             end: Offset(9),
         };
+
         // Partition 4 was deleted, 6 is newer than the previous run, and 8 is newer than this one.
         let from = positions(r#"{"0":5,"4":7}"#);
         let to = positions(r#"{"0":8,"4":9,"6":3}"#);
@@ -233,6 +234,7 @@ mod tests {
             read.expect("ranges"),
             [(PartitionId(0), 5..8), (PartitionId(6), 0..3)]
         );
+
         let error = ranges(&[partition(6, 1)], Some(&from), &to).expect_err("a record is gone");
         assert!(
             error.to_string().contains("offsets 0 to 1 of partition 6"),

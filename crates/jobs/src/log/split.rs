@@ -60,6 +60,7 @@ impl LogSplit {
             } => "valid",
             LineFormat::Labelled => "labelled",
         };
+
         let encode = |text| {
             utf8_percent_encode(text, NON_ALPHANUMERIC)
                 .to_string()
@@ -77,6 +78,7 @@ impl LogSplit {
                 (format!("series{ends}"), *times.start(), *times.end())
             }
         };
+
         let account = self
             .account
             .as_deref()
@@ -94,6 +96,7 @@ impl LogSplit {
         let [format, pattern, source, range, ref account @ ..] = levels[..] else {
             return None;
         };
+
         let decode = |text: &str| {
             percent_decode_str(&text.replace('_', "%"))
                 .decode_utf8_lossy()
@@ -168,11 +171,13 @@ impl LineFormat {
             out.extend_from_slice(line);
             return out.push(b'\n');
         }
+
         out.extend(
             [offset.0, topic.len() as u64, 0]
                 .map(u64::to_le_bytes)
                 .as_flattened(),
         );
+
         let header_end = out.len();
         out.extend_from_slice(topic.as_bytes());
         match self {
@@ -241,6 +246,7 @@ fn write_last_columns(out: &mut Vec<u8>, topic: &str, ts: Option<i64>) {
         producer,
         container,
     } = TopicColumns::from_topic(topic);
+
     // Writing to a vector cannot fail.
     for (name, column) in [
         ("topic", Some(topic)),
@@ -251,6 +257,7 @@ fn write_last_columns(out: &mut Vec<u8>, topic: &str, ts: Option<i64>) {
         let _ = serde_json::to_writer(&mut *out, &column);
         out.push(b',');
     }
+
     out.extend_from_slice(b"\"time\":");
     let _ = serde_json::to_writer(&mut *out, &ts);
     out.extend_from_slice(b"}\n");
@@ -260,6 +267,7 @@ fn write_last_columns(out: &mut Vec<u8>, topic: &str, ts: Option<i64>) {
 /// name is reserved for another column. A native histogram is JSON text in the field `histogram`, and has no `value`.
 pub fn flatten_series_sample(payload: &[u8]) -> Map<String, Value> {
     const RESERVED: &str = "ts time value unit topic producer container metric type interval_ms labels late deltas histogram";
+
     let mut fields: Map<String, Value> = serde_json::from_slice(payload).unwrap_or_default();
     if let Some(histogram) = fields
         .get_mut("value")
@@ -268,6 +276,7 @@ pub fn flatten_series_sample(payload: &[u8]) -> Map<String, Value> {
     {
         fields.insert("histogram".to_owned(), histogram.to_string().into());
     }
+
     if let Some(Value::Object(labels)) = fields.remove("labels") {
         let column = |name: String| {
             if RESERVED.split(' ').any(|it| it == name) {
@@ -334,6 +343,7 @@ impl<'a> TopicColumns<'a> {
             [_, Some("docker"), producer, ..] => (producer, None),
             _ => (None, None),
         };
+
         Self {
             topic,
             producer,
@@ -409,6 +419,7 @@ mod tests {
         ] {
             LineFormat::Labelled.write(&mut out, Offset(0), "metrics/a\"b", payload.as_bytes());
         }
+
         let labels = r#""topic":"metrics/a\"b","producer":null,"container":null"#;
         let expected = format!("{{{labels},\"time\":null}}\n{{\"ts\":5,{labels},\"time\":5}}\n");
         let lines: Vec<_> = FramedRecord::parse_all(&out)

@@ -70,6 +70,7 @@ impl LogStore {
                 account: None,
             });
         }
+
         match range {
             SplitRange::Offsets(partition, offsets) => self
                 .read_records(format, pattern, partition, offsets)
@@ -137,6 +138,7 @@ impl LogStore {
                     progress.finish_split();
                     return Ok(None);
                 }
+
                 request.max = request.max.min(end.0 - request.offset.0);
                 let write = |out: &mut _, offset, topic: &str, payload: &[u8]| {
                     format.write(out, offset, topic, payload)

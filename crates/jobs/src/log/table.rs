@@ -68,6 +68,7 @@ impl TopicTable {
         if matches!(self.encoding, PayloadFormat::Samples) && is_metrics && !self.only_new {
             return self.plan_series_tasks(state, filters).await;
         }
+
         let pool = &self.snapshot.pool;
         let mut ranges = Vec::new();
         let mut records = 0;
@@ -75,6 +76,7 @@ impl TopicTable {
             let offsets = self.snapshot.offsets(pattern, self.only_new).await?;
             let mut topics = pool.topics(pattern).await?;
             let mut patterns = vec![pattern.clone()];
+
             // The rows of a scrape have other topics than its record.
             if topics
                 .iter()
@@ -89,6 +91,7 @@ impl TopicTable {
                 topics.retain(|_| mask.next() == Some(true));
                 patterns = pushdown::narrow(pattern, topics.iter().map(|it| &it.topic))?;
             }
+
             records += topics.iter().map(|topic| topic.records).sum::<u64>();
             let offsets = pushdown::prune_offsets(pool, filters, &topics, offsets).await?;
             for pattern in patterns {
@@ -99,6 +102,7 @@ impl TopicTable {
                 );
             }
         }
+
         let offsets = ranges
             .iter()
             .map(|(.., it)| it.end.saturating_sub(it.start))
@@ -129,6 +133,7 @@ impl TopicTable {
             .iter()
             .flat_map(Expr::column_refs)
             .any(|it| it.name != "time" && it.name != "value");
+
         for pattern in self.patterns.iter().filter(|_| !ranges.is_empty()) {
             let mut patterns = vec![pattern.clone()];
             if has_other_filters {
@@ -143,6 +148,7 @@ impl TopicTable {
                         .map(|it| &it.0.0),
                 )?;
             }
+
             for range in &ranges {
                 let split = |pattern: &Pattern| LogSplit {
                     format: LineFormat::Labelled,
@@ -198,6 +204,7 @@ impl TableProvider for TopicTable {
                 Arc::new(JsonSource::new(self.schema()))
             }
         };
+
         let group = |splits: &Vec<_>| FileGroup::new(splits.iter().map(LogStore::file).collect());
         let bytes = records as usize * self.schema.fields().len() * VALUE_BYTES;
         let statistics = Statistics::new_unknown(&self.schema)

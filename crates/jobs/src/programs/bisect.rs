@@ -39,10 +39,12 @@ pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Resu
             });
         }
     }
+
     let command = &program.command;
     if let Err(ProcessFailure { error, .. }) = program.run(b"").await? {
         bail!("{command} fails even without input: {error}");
     }
+
     let bounds = split_points(role, input);
     let mut outcome = ProgramOutput {
         was_retried: true,
@@ -56,12 +58,14 @@ pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Resu
             .into_iter()
             .filter(|half| !half.is_empty()),
     );
+
     while let Some(units) = pending.pop() {
         let lines = &input[bounds[units.start]..bounds[units.end]];
         let mut result = program.run(lines).await?;
         if result.is_err() && units.len() == 1 {
             result = program.run(lines).await?;
         }
+
         match result {
             Ok(output) => {
                 has_succeeded = true;
@@ -81,6 +85,7 @@ pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Resu
                     outcome.dead_letters.len() < limit,
                     "{command} fails for over {limit} records: {error}"
                 );
+
                 let line = lines
                     .split(|byte| *byte == b'\n')
                     .next()
@@ -175,6 +180,7 @@ mod tests {
         .await
         .expect("it runs");
         assert_eq!(String::from_utf8_lossy(&outcome.output), "a\nb\nc\nd\ne\n");
+
         let dead_letters: Vec<_> = outcome
             .dead_letters
             .iter()
@@ -220,6 +226,7 @@ mod tests {
                 .ends_with("fails even without input: oops"),
             "{error}"
         );
+
         let error = run_script(REJECT_BAD_LINES, ProgramRole::Map, &"bad\n".repeat(1000))
             .await
             .expect_err("broken");

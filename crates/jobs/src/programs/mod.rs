@@ -98,6 +98,7 @@ impl MapReduce<'_> {
                 engine.programs.find(command, Duration::ZERO)?;
             }
         }
+
         let session = engine.session(input, target)?;
         let plan = self.plan(&session, &engine.programs).await?;
         let mut rows = engine
@@ -122,11 +123,13 @@ impl MapReduce<'_> {
                 }
             }
         }
+
         if let Some(JobDeadLetter { command, error, .. }) =
             output.dead_letters.get(DEAD_LETTERS_MAX)
         {
             anyhow::bail!("{command} fails for over {DEAD_LETTERS_MAX} records: {error}");
         }
+
         if self.reduce.is_some() {
             output.lines.sort_unstable();
         }
@@ -160,6 +163,7 @@ impl MapReduce<'_> {
         let Some(reduce) = self.reduce else {
             return Ok(mapped);
         };
+
         let key = col("key", &mapped.schema())?;
         let line = col("line", &mapped.schema())?;
         let by_key =
@@ -202,6 +206,7 @@ impl MapReduce<'_> {
                     .try_collect()
                     .await?;
                 ensure!(!files.is_empty(), "{location} has no files");
+
                 let mut assigned = vec![Vec::new(); tasks.min(files.len())];
                 for (task, file) in (0..assigned.len()).cycle().zip(files) {
                     let mut url = url::Url::parse(dir.object_store().as_str())?;

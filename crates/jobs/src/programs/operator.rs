@@ -133,6 +133,7 @@ impl ProgramTask {
                             .await?;
                     }
                 }
+
                 if self.lines.last().is_some_and(|last| *last != b'\n') {
                     self.lines.push(b'\n');
                 }
@@ -168,6 +169,7 @@ impl ProgramTask {
         }
         let outcome = bisect::process(&self.program, self.role, &self.lines[..bytes]).await?;
         self.lines.drain(..bytes);
+
         let mut batch = Vec::new();
         let mut start = 0;
         let mut batch_start = 0;
@@ -182,6 +184,7 @@ impl ProgramTask {
                 batch_start = start;
             }
         }
+
         let events = outcome.dead_letters.into_iter().map(TaskEvent::Dead);
         for event in events.chain(outcome.was_retried.then_some(TaskEvent::Retried)) {
             self.send(&[None], Some(&serde_json::to_string(&event)?))
@@ -331,6 +334,7 @@ impl PhysicalExtensionCodec for ProgramCodec {
                 .collect::<PlanResult<Vec<_>>>()?;
             return self.fallback.try_decode(bytes, &inputs, context, converter);
         };
+
         let step = serde_json::from_slice(step).map_err(|error| execution_error(error.into()))?;
         Ok(ProgramExec::new_exec(
             input.clone(),

@@ -80,6 +80,7 @@ impl Program {
         ] {
             command.env_remove(secret);
         }
+
         let mut child = command.process_group(0).spawn().with_context(|| {
             format!(
                 "{} cannot be started; it must be executable",
@@ -103,6 +104,7 @@ impl Program {
             )?;
             anyhow::Ok((child.wait().await?, output, error))
         };
+
         let Ok(result) = tokio::time::timeout(self.timeout, communicate).await else {
             let error = format!(
                 "not finished after {}",
@@ -113,6 +115,7 @@ impl Program {
                 error,
             }));
         };
+
         let (status, output, error) = result?;
         // Dropping `group` must no longer kill the process group. The process has ended, so its id may be reused.
         group.0 = None;

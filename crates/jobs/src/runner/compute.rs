@@ -93,6 +93,7 @@ pub async fn compute(
                 timeout_ms: *timeout_ms,
             };
             let result = pipeline.run(engine, input, OUTPUT_BYTES_MAX).await?;
+
             // A repeated run leaves out the lines that the original run has already published to the topic.
             let published = carried_state(
                 prior
@@ -156,6 +157,7 @@ async fn run_query(
         }
         Ok(batch)
     });
+
     let has_header = !matches!(job.into, OutputTarget::Topic(_));
     let rows = output::write((schema, rows), (job.format, has_header), &mut bytes).await?;
     let carried_state = last
@@ -185,6 +187,7 @@ fn cast_to_last(batch: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> 
         actual == expected,
         "the query has {actual} columns, but last has {expected}"
     );
+
     let strict = CastOptions {
         safe: false,
         ..CastOptions::default()

@@ -99,6 +99,7 @@ impl JobRunner {
         if let Some(owner) = &job.owner {
             engine.journal.pool = journal.pool.restricted_to(owner);
         }
+
         Self {
             engine,
             journal,
@@ -135,6 +136,7 @@ impl JobRunner {
             } else {
                 failures + 1
             };
+
             let should_retry = error.as_deref().is_some_and(failure::is_temporary)
                 && (failures < FAILURES_MAX || self.job.every_ms.is_some());
             self.update_status(|status| {
@@ -157,6 +159,7 @@ impl JobRunner {
                 sleep(RETRY_BACKOFF.delay(failures - 1)).await;
             }
         }
+
         let JobStatus { state, error, .. } = self.status();
         if self.job.name.is_some() {
             tracing::info!(
@@ -166,6 +169,7 @@ impl JobRunner {
                 "a job has ended"
             );
         }
+
         let reported = loop {
             match self.write_status().await {
                 Err(error) if failure::is_temporary(&failure::error_text(&error)) => {
@@ -197,6 +201,7 @@ impl JobRunner {
             "{}, so it is not repeated. The run may need too much memory: see the server's log",
             JobStatus::SERVERS_DIED
         );
+
         let _isolated = match crashes {
             0 => None,
             _ => timeout(ISOLATION_TIMEOUT, server.isolation.lock())
@@ -225,6 +230,7 @@ impl JobRunner {
         if self.job.name.is_some() || status.error.is_some() {
             self.write_status().await?;
         }
+
         match &last {
             Some(commit) if commit.run > status.runs => {
                 self.run_guarded(self.publish(commit)).await?;
@@ -235,9 +241,11 @@ impl JobRunner {
             }
             _ => {}
         }
+
         if status.is_retrying && matches!(self.job.work, Computation::Programs { .. }) {
             last = self.retry_dead_letters(last).await?;
         }
+
         // If a client has just started or retried the job, the first run starts at once, because the client is waiting
         // for the result.
         let mut is_requested = status.is_retrying
@@ -253,6 +261,7 @@ impl JobRunner {
                 }
                 _ => is_requested = false,
             }
+
             let prior = PriorCommits {
                 previous: last.as_ref(),
                 repeated: None,
@@ -281,6 +290,7 @@ impl JobRunner {
                 );
                 continue;
             }
+
             let prior = PriorCommits {
                 previous: last.as_ref(),
                 repeated: Some(&repeated),
@@ -322,6 +332,7 @@ impl JobRunner {
             }
             OutputTarget::Client => {}
         }
+
         let ts = journal.pool.time_ms().await?;
         let window = self.freeze_window(prior).await?;
         // The commit names only the partitions of the input, so that other streams cannot prevent a repeat.
@@ -344,6 +355,7 @@ impl JobRunner {
             progress: progress.clone(),
             invalid,
         };
+
         let output = tokio::select! {
             output = compute(&self.engine, &self.job, &input, prior) => output?,
             error = self.report_progress(&progress) => return Err(error),
@@ -351,6 +363,7 @@ impl JobRunner {
         let mut stages = progress.stages();
         stages.iter_mut().for_each(|stage| stage.done = stage.tasks);
         self.update_status(|it| (it.stages, it.retries) = (stages, it.retries + output.retries));
+
         if matches!(self.job.into, OutputTarget::Topic(_)) {
             let longest = self
                 .split_records(&output.bytes)
@@ -363,6 +376,7 @@ impl JobRunner {
                 "a row has {longest} bytes, but the limit for a record is {ROW_BYTES_MAX}"
             );
         }
+
         let to = input.window.to;
         let previous = prior.previous.cloned().unwrap_or_default();
         let resolved = prior.repeated.map_or(0, |it| it.dead.len() as u64);
@@ -412,6 +426,7 @@ impl JobRunner {
                 to: self.job.ends.clone(),
             },
         };
+
         // A retry skips the records that retention has deleted. The user has already been notified of the loss.
         if self.status().is_retrying && !window.from.is_empty() {
             for partition in journal.pool.partitions().await? {
@@ -476,6 +491,7 @@ impl JobRunner {
                     !url.is_collection(),
                     "into must name a file, and {location} is a directory"
                 );
+
                 let runtime = engine::runtime(
                     journal.pool.clone(),
                     self.engine.files.clone(),
@@ -491,6 +507,7 @@ impl JobRunner {
                     .await?;
             }
         }
+
         self.update_status(|status| {
             status.runs = commit.run;
             status.rows = commit.rows_before + commit.rows;

@@ -35,6 +35,7 @@ pub fn apply(
     {
         return None;
     }
+
     // One account must not replace or stop the job of another.
     if stored
         .as_ref()
@@ -42,6 +43,7 @@ pub fn apply(
     {
         return None;
     }
+
     let stored = stored
         .filter(|stored| stored.job.id == job.id && stored.job.owner == job.owner)
         .map(|it| JobStatus {
@@ -100,9 +102,11 @@ pub async fn serve(
         let old = stored.get(&job_key(&job)).map(|(it, _)| it.clone());
         stored.extend(apply(old, offset, action, job).map(|status| (key, (status, true))));
     }
+
     let had_workers = previous
         .as_ref()
         .is_some_and(|lease| !lease.workers.is_empty());
+
     // This process and one that released its lease do not count as crashed.
     let released = previous
         .filter(|lease| lease.valid_ms == 0)
@@ -112,6 +116,7 @@ pub async fn serve(
             .attempted_by
             .retain(|it| *it != server.instance && Some(it) != released.as_ref());
     }
+
     let mut running = RunningJobs {
         engine,
         activity,
@@ -128,6 +133,7 @@ pub async fn serve(
             running.start(status, worker_timeout);
         }
     }
+
     loop {
         let commands = commands.next().await?;
         running.jobs.retain(|_, (runner, _)| !runner.has_ended());
@@ -172,6 +178,7 @@ impl RunningJobs<'_> {
             Some(self.server.clone()),
         ));
         self.jobs.remove(&key);
+
         let task_runner = runner.clone();
         let activity = self.activity.clone();
         let task = SpawnedTask::spawn(async move {
@@ -239,6 +246,7 @@ mod tests {
             after(11, JobAction::Run, "b"),
             Some(JobStatus::new(job("b"), 11))
         );
+
         let other = Job {
             owner: Some("eve".into()),
             ..job("a")
@@ -254,11 +262,13 @@ mod tests {
                 None
             );
         }
+
         let retried = after(11, JobAction::Retry, "a").expect("the command applies");
         assert_eq!(
             (retried.state, retried.is_retrying, retried.runs),
             (JobState::Running, true, 1)
         );
+
         let stopped =
             apply(Some(retried), 12, JobAction::Stop, job("a")).expect("the command applies");
         assert_eq!(

@@ -50,12 +50,14 @@ impl LeaseManager {
             else {
                 break None;
             };
+
             // The wait restarts after a renewal. It also restarts after a slow response, because slow brokers delay the
             // active server's renewals too.
             if last_offset != Some(offset) || requested_at.elapsed() > LEASE_MARGIN / 2 {
                 last_offset = Some(offset);
                 unchanged_since = Instant::now();
             }
+
             let is_own = lease.instance == self.instance || (is_new && lease.server == self.name);
             let is_expired = unchanged_since.elapsed() >= Duration::from_millis(lease.valid_ms);
             if is_own || is_expired || !lease.is_live(self.journal.pool.time_ms().await?) {
@@ -83,6 +85,7 @@ impl LeaseManager {
             if let Some(successor) = self.successor().await? {
                 return Ok(successor);
             }
+
             let renew_within = interval();
             self.write(renew_within + LEASE_MARGIN).await?;
             while renewed_at.elapsed() < interval().min(renew_within) {

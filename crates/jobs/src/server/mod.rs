@@ -114,6 +114,7 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
         .await?;
         engine.scheduler = Some(Arc::new(scheduler));
     }
+
     let run_permits = Arc::new(Semaphore::new(RUNS_MAX));
     let running = Arc::default();
     let lease_manager = LeaseManager {
@@ -132,6 +133,7 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
         name = lease_manager.name,
         "jobs server started; waiting for the lease"
     );
+
     let terms = async {
         check_permissions(&engine.journal.pool).await?;
         let mut is_new = true;
@@ -146,12 +148,14 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
                     if error != last_error {
                         tracing::warn!(error, "cannot serve jobs: trying again");
                     }
+
                     // After a permanent error, such as a missing permission, the lease is released so that another
                     // server can take over.
                     let is_permanent = !failure::is_temporary(&error);
                     if is_permanent {
                         let _ = lease_manager.release().await;
                     }
+
                     last_error = error;
                     sleep(Duration::from_millis(if is_permanent {
                         10_000
@@ -163,10 +167,12 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
             }
         }
     };
+
     tokio::select! {
         result = shutdown_signal() => result?,
         result = terms => return result,
     }
+
     // A failure is ignored: if no broker responds, the lease simply expires.
     let _ = timeout(Duration::from_secs(2), lease_manager.release()).await;
     Ok(())

@@ -148,6 +148,7 @@ impl Balancer {
             ..
         } = &mut *self.state.lock();
         worker_stats.retain(|id, _| connected.iter().any(|worker| worker.id == *id));
+
         let describe = |metadata: ExecutorMetadata| {
             let heartbeat_s = self.cluster.get_executor_heartbeat(&metadata.id)?.timestamp;
             let stats = worker_stats
@@ -170,6 +171,7 @@ impl Balancer {
                 failed: stats.failed,
                 score,
             };
+
             let health_percent =
                 (100.0 * heartbeat_health(now_s, heartbeat_s) * stats.reliability).round() as u8;
             Some((
@@ -214,6 +216,7 @@ impl Balancer {
             running,
             ..
         } = &mut *self.state.lock();
+
         for task in tasks
             .iter()
             .filter(|task| !matches!(task.task_status, Status::Running(_)))
@@ -303,11 +306,13 @@ impl DistributionPolicy for Balancer {
             let Some((_, worker)) = free.min_by_key(|(rank, ..)| *rank) else {
                 break;
             };
+
             let task = bind_one(worker, jobs.clone())
                 .await
                 .map_err(|error| error.into_datafusion())?;
             let Some((id, task)) = task else { break };
             busy.push(id.clone());
+
             let BalancerState {
                 worker_stats,
                 running,

@@ -99,6 +99,7 @@ impl WorkerIdentity {
                 PrivateKeyDer::from_pem_slice(self.key.as_bytes())?,
             )?;
         config.alpn_protocols = vec![b"h2".to_vec()];
+
         let acceptor = TlsAcceptor::from(Arc::new(config));
         loop {
             let Ok((client, _)) = listener.accept().await else {
@@ -106,6 +107,7 @@ impl WorkerIdentity {
                 sleep(Duration::from_millis(100)).await;
                 continue;
             };
+
             let acceptor = acceptor.clone();
             // An error ends only this connection. Its client reports it.
             tokio::spawn(async move {

@@ -103,6 +103,7 @@ impl Scheduler {
             )),
             ..SchedulerConfig::default()
         };
+
         let cluster = BallistaCluster::new_from_config(&config).await?;
         let balancer = Arc::new(Balancer::new(balance, cluster.cluster_state()));
         config.task_distribution = TaskDistributionPolicy::Custom(balancer.clone());
@@ -189,11 +190,13 @@ impl Scheduler {
             let is_first_attempt = self.poll_progress(&running.id, progress).await?;
             let connected = self.balancer.ids().await;
             workers.extend(connected.iter().cloned());
+
             let has_lost_worker = connected.is_empty() || connected.len() < workers.len();
             ensure!(
                 !has_lost_worker && is_first_attempt != Some(false),
                 "a worker has failed ({TEMPORARY})"
             );
+
             let jobs = self.server.state.task_manager.get_running_job_cache();
             let is_idle = running_tasks(&jobs).await.is_empty();
             idle = if is_idle {
@@ -201,6 +204,7 @@ impl Scheduler {
             } else {
                 Duration::ZERO
             };
+
             let idle_timeout = if is_first_attempt.is_some() {
                 IDLE_TIMEOUT
             } else {
@@ -218,6 +222,7 @@ impl Scheduler {
                 _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
         };
+
         running.has_ended = true;
         let tls = Arc::new(BallistaConfigGrpcEndpoint::new(
             self.identity.client_override(),
@@ -237,6 +242,7 @@ impl Scheduler {
     /// Cancels a plan, and waits until it has ended. Ballista ignores a cancellation while it is still planning.
     async fn cancel(&self, id: &JobId) -> Result<()> {
         use job_status::Status::{Failed, Successful};
+
         for _ in 0..PLANNING_TIMEOUT.as_secs() {
             self.server.cancel_job(id.clone()).await?;
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -261,6 +267,7 @@ impl Scheduler {
                 let tasks = stage.task_infos().unwrap_or_default();
                 self.balancer.record_finished_tasks(id, **number, tasks);
             }
+
             progress.set_stages(stages.iter().map(|(_, it)| progress_of(it)).collect());
             // The result is also true for a failed plan. `run` then reports the plan's own error, which is more
             // precise than "a worker has failed".

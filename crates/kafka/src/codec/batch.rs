@@ -118,6 +118,7 @@ impl<'a> ProducedBatch<'a> {
             let text = "these records have the format of Kafka 0.10 or older: set the client's Kafka version to 0.11 or later";
             return Err(KafkaError::new(UNSUPPORTED_FOR_MESSAGE_FORMAT, text));
         }
+
         let mut r = Decoder::new(bytes);
         let mut parse_header = || {
             let _offset = r.i64()?;
@@ -143,6 +144,7 @@ impl<'a> ProducedBatch<'a> {
                 count,
             ))
         };
+
         let (crc, attributes, base_time_ms, producer, count) =
             parse_header().ok_or_else(malformed)?;
         if crc32c::crc32c(&bytes[CRC_START..]) != crc.cast_unsigned() {
@@ -160,6 +162,7 @@ impl<'a> ProducedBatch<'a> {
                 "the batch of a transaction must have a producer id and a sequence number",
             ));
         }
+
         let codec = attributes & CODEC_MASK;
         let records = decompress(codec, r.rest, bytes_max)?;
         let decompress_cost = decompress_cost(codec, r.rest);
@@ -197,6 +200,7 @@ impl<'a> ProducedBatch<'a> {
             let record = parse_record(record, self.base_time_ms, &mut attributes);
             visit(&record.ok_or_else(malformed)??)?;
         }
+
         if r.rest.is_empty() {
             Ok(())
         } else {
@@ -218,6 +222,7 @@ fn parse_record<'a>(
     let payload = r.var_bytes()?;
     let headers = r.varint()?;
     attributes.clear();
+
     let has_empty_key = key.is_some_and(<[u8]>::is_empty);
     if has_empty_key {
         attributes.push(EMPTY_KEY, b"");
@@ -227,6 +232,7 @@ fn parse_record<'a>(
             "a record must have at most {HEADERS_MAX} headers"
         ))));
     }
+
     for _ in 0..headers {
         let name = r.var_bytes()??;
         let value = r.var_bytes()?;
@@ -244,6 +250,7 @@ fn parse_record<'a>(
             }
         }
     }
+
     attributes.set_nulls(false, payload.is_none());
     // A client's subtraction of the base timestamp wraps around in the same way.
     let timestamp_ms = Some(base_time_ms.wrapping_add(delta_ms)).filter(|it| *it != NO_TIMESTAMP);
@@ -300,6 +307,7 @@ pub(crate) fn put_gap_batch(out: &mut Vec<u8>, offset: u64, is_control: bool) {
     // Version 0 of a COMMIT marker, for which clients do not consult their list of aborted transactions.
     const KEY: [u8; 4] = [0, 0, 0, 1];
     const VALUE: [u8; 6] = [0; 6];
+
     let mut header = Encoder::new(0);
     let mut body = Encoder::new(0);
     // The attributes and the last offset delta, no timestamps, no producer, and the number of records.
@@ -312,6 +320,7 @@ pub(crate) fn put_gap_batch(out: &mut Vec<u8>, offset: u64, is_control: bool) {
     .i64(-1)
     .i64(-1);
     body.i64(-1).i16(-1).i32(-1).count(is_control.into());
+
     if is_control {
         // The attributes, and the deltas of the timestamp and the offset.
         let mut record = vec![0; 3];
@@ -320,6 +329,7 @@ pub(crate) fn put_gap_batch(out: &mut Vec<u8>, offset: u64, is_control: bool) {
         put_length(&mut record, 0);
         put_nullable(&mut body.bytes, Some(&record));
     }
+
     let body = &body.bytes[4..];
     // The length includes the three fields after it: the leader epoch, the magic byte and the checksum.
     header.i64(offset.cast_signed()).count(9 + body.len());
@@ -351,6 +361,7 @@ impl BatchEncoder {
         let is_log_append_time =
             self.uses_log_append_time && record.attributes.timestamp_ms().is_none();
         let time_ms = record.create_time_ms();
+
         // A delta is limited to 32 bits, so that no client overflows when it converts the delta to a smaller unit.
         let delta_ms_max = if is_log_append_time {
             0
@@ -365,6 +376,7 @@ impl BatchEncoder {
         if !self.open.as_ref().is_some_and(fits) {
             self.close(out);
         }
+
         let open = self.open.get_or_insert_with(|| {
             let position = out.len();
             out.resize(position + HEADER_BYTES, 0);
@@ -382,6 +394,7 @@ impl BatchEncoder {
         });
         (open.last, open.count) = (offset, open.count + 1);
         open.time_ms_max = open.time_ms_max.max(time_ms);
+
         let bytes = &mut self.record;
         let attributes = record.attributes;
         bytes.clear();
@@ -389,12 +402,14 @@ impl BatchEncoder {
         let delta_ms = time_ms - open.base_time_ms;
         put_varint(bytes, ((delta_ms << 1) ^ (delta_ms >> 63)).cast_unsigned());
         put_varint(bytes, 2 * (offset - open.first));
+
         let has_key = !record.key.is_empty() || attributes.header(EMPTY_KEY).is_some();
         put_nullable(bytes, has_key.then_some(record.key));
         put_nullable(
             bytes,
             (!attributes.has_null_payload()).then_some(record.payload),
         );
+
         // A stored `TOPIC_HEADER` is dropped if a new one is added. A record can have one if a client read it through a
         // pattern and then wrote it to this topic.
         let is_visible =
@@ -424,6 +439,7 @@ impl BatchEncoder {
             count,
             ..
         } = open;
+
         let attributes = if open.is_log_append_time {
             LOG_APPEND_TIME
         } else {
@@ -456,6 +472,7 @@ impl BatchEncoder {
             &producer.sequence.to_be_bytes(),
             &count.to_be_bytes(),
         ];
+
         let mut filled = 0;
         for field in fields {
             batch[filled..filled + field.len()].copy_from_slice(field);
@@ -495,6 +512,7 @@ mod tests {
             };
             encoder.push(&mut bytes, offset, &record, false);
         }
+
         encoder.close(&mut bytes);
         let mut rest = &bytes[..];
         let mut batches = Vec::new();
@@ -508,6 +526,7 @@ mod tests {
                 Ok(())
             });
             assert_eq!(visited, Ok(()));
+
             let is_log_append_time = field(CRC_START).i16() == Some(LOG_APPEND_TIME);
             batches.push((
                 is_log_append_time,

@@ -38,6 +38,7 @@ pub(super) fn decompress(
             return Err(KafkaError::new(UNSUPPORTED_COMPRESSION_TYPE, text));
         }
     };
+
     let bytes = result.map_err(|error| {
         KafkaError::new(
             INVALID_RECORD,
@@ -86,6 +87,7 @@ fn decompress_snappy(
         let block = block.ok_or(io::ErrorKind::UnexpectedEof)?;
         let start = decompressed.len();
         let length = snap::raw::decompress_len(block)?;
+
         // An impossible length is refused before memory is allocated for it. Three bytes of snappy expand to at most
         // 64, which is a factor of less than 22.
         if length / 22 > block.len() {

@@ -295,6 +295,7 @@ pub fn decode(frame: &[u8]) -> Result<(RequestHeader<'_>, Request<'_>), RequestE
     header.is_flexible = api.is_some_and(|api| api.key.is_flexible(version));
     r.version = version;
     r.is_flexible = header.is_flexible;
+
     let request = match api {
         Some(api) => r
             .tagged_fields()
@@ -477,6 +478,7 @@ fn decode_transactional_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
         };
         r.tagged_fields().map(|()| partition)
     }
+
     let id = r.string()?;
     let group = r.string()?;
     let transaction = TransactionIdentity {
@@ -493,6 +495,7 @@ fn decode_transactional_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
         (member.generation, member.member, member.instance) =
             (r.i32()?, r.string()?, r.nullable_string()?);
     }
+
     Some(Request::TxnOffsetCommit(
         transaction,
         member,
@@ -512,6 +515,7 @@ fn decode_fetch<'a>(r: &mut Decoder<'a>) -> Option<FetchRequest<'a>> {
             bytes_max: r.i32()?,
         })
     }
+
     let _replica = r.i32()?;
     let wait_ms = r.i32()?;
     let bytes_min = r.i32()?;
@@ -600,6 +604,7 @@ fn decode_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
             metadata: r.string()?,
         })
     }
+
     let identity = match r.version {
         0 => MemberIdentity {
             group: r.string()?,
@@ -704,6 +709,7 @@ fn decode_alter_configs<'a>(r: &mut Decoder<'a>, is_incremental: bool) -> Option
             changes: r.list(change)?,
         })
     }
+
     let resources = match is_incremental {
         true => r.list(|r| resource(r, config_change))?,
         false => r.list(|r| resource(r, config_value))?,

@@ -170,6 +170,7 @@ fn write(
             flush(&mut out)?;
         }
     }
+
     out.extend_from_slice(&table);
     out.extend_from_slice(&header.encode());
     flush(&mut out)?;
@@ -202,6 +203,7 @@ impl BlockEncoder {
             BLOCK_HEADER_BYTES + lz4_flex::block::get_maximum_output_size(len),
             0,
         );
+
         let (block_header, body) = self.stored.split_at_mut(BLOCK_HEADER_BYTES);
         let compressed_len = lz4_flex::block::compress_into(&self.raw, body).unwrap_or(len);
         let stored = if compressed_len < len {

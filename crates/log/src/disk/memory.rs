@@ -272,6 +272,7 @@ impl MemoryDisk {
                 change.apply(&mut names);
             }
         }
+
         let mut files = BTreeMap::new();
         for id in names.values() {
             let Some(file) = inner.files.get(id) else {
@@ -281,6 +282,7 @@ impl MemoryDisk {
             for change in &file.pending {
                 change.apply_torn(&mut bytes, &mut rng);
             }
+
             let persisted_file = FileState {
                 path: file.path.clone(),
                 visible: bytes.clone(),
@@ -289,6 +291,7 @@ impl MemoryDisk {
             };
             files.insert(*id, persisted_file);
         }
+
         let after = DiskState {
             files,
             next_id: inner.next_id,
@@ -395,6 +398,7 @@ impl Disk for MemoryDisk {
         let mut names: Vec<_> = children
             .map(|name| name.as_os_str().to_string_lossy().into_owned())
             .collect();
+
         // Paths are sorted by their components, so equal names are next to one another.
         names.dedup();
         Ok(names)
@@ -515,11 +519,13 @@ impl MemoryFile {
         let path = file.path.clone();
         let size = file.visible.len();
         inner.check_and_trace(op(name_of(&path)), &path)?;
+
         let size_after = match &change {
             FileChange::Write(position, bytes) => position + bytes.len(),
             FileChange::Size(size) => *size,
         };
         inner.check_capacity(size_after.saturating_sub(size))?;
+
         let file = inner.file(self.id)?;
         change.apply(&mut file.visible);
         file.pending.push(change);
@@ -565,6 +571,7 @@ impl DiskFile for MemoryFile {
         let file = inner.file(self.id)?;
         let end = file.synced_changes + file.pending.len();
         self.shared.wait_while_blocked(&mut inner);
+
         let path = inner.file(self.id)?.path.clone();
         let allowed = inner.check_and_trace(DiskOp::Sync(name_of(&path)), &path);
         let file = inner.file(self.id)?;
@@ -581,6 +588,7 @@ impl DiskFile for MemoryFile {
             file.pending = pending;
             return Err(error);
         }
+
         for change in pending {
             change.apply(&mut file.durable);
         }
@@ -703,6 +711,7 @@ impl InjectedFaults {
                 .checked_sub(1)
                 .ok_or_else(|| io::Error::other("injected fault: power loss"))?;
         }
+
         if self.one_shot.is_empty() && self.permanent.is_empty() {
             return Ok(());
         }
@@ -719,6 +728,7 @@ impl InjectedFaults {
             }
             fault.operations_before -= 1;
         }
+
         if let Some(position) = triggered {
             return failed(self.one_shot.remove(position).error);
         }
@@ -812,6 +822,7 @@ mod tests {
             }
             disk
         };
+
         let snapshot = |disk: &MemoryDisk| -> Vec<_> {
             let files = disk.files().into_iter();
             files
@@ -861,6 +872,7 @@ mod tests {
             disk.clear_faults();
             write_and_sync(&disk, "/d/p_0/x", b"x").expect("fault cleared");
         }
+
         disk.fail_always(&[], "", io::ErrorKind::Other);
         assert!(disk.create(Path::new("/d/z")).is_err() && disk.sync_dir(Path::new("/d")).is_err());
         assert_eq!(
@@ -879,6 +891,7 @@ mod tests {
         let disk = disk.crash(1);
         let full = write_and_sync(&disk, "/d/b", &[1; 21]).expect_err("full");
         assert_eq!(full.kind(), io::ErrorKind::StorageFull);
+
         write_and_sync(&disk, "/d/b", &[1; 20]).expect("what fits");
         disk.set_capacity(200);
         write_and_sync(&disk, "/d/c", &[1; 80]).expect("space again");

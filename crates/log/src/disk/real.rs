@@ -197,6 +197,7 @@ mod tests {
     #[test]
     fn seek_data_skips_preallocated_space_but_not_written_data() {
         const MIB: u64 = 1 << 20;
+
         let dir = tempfile::tempdir().expect("a directory");
         let file = RealDisk.create(&dir.path().join("file")).expect("created");
         file.write_at(&[IoSlice::new(b"begin")], 0)
@@ -204,6 +205,7 @@ mod tests {
         if file.preallocate(5, 4 * MIB).is_err() {
             file.set_size(4 * MIB + 5).expect("longer");
         }
+
         let page = |position: Option<u64>| position.map(|position| position / 4096);
         assert_eq!(page(file.seek_data(0).expect("seek")), Some(0));
         // On a file system without sparse files, `seek_data` returns the position that was passed in.
@@ -212,6 +214,7 @@ mod tests {
             next_data.is_none_or(|position| position == MIB),
             "{next_data:?}"
         );
+
         file.write_at(&[IoSlice::new(b"x")], 3 * MIB)
             .expect("written");
         let found = file

@@ -34,6 +34,7 @@ impl SparseIndex {
             base_offset,
             time_us_max,
         };
+
         let blocks = index.blocks.iter().filter(|block| block.begins_batch());
         Self {
             summary: index.summary,

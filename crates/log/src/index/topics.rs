@@ -157,6 +157,7 @@ impl TopicIndex {
                 deltas,
             });
         }
+
         Some(Self::Stored(EncodedTopics {
             bytes: bytes.clone(),
             entries,

@@ -70,6 +70,7 @@ impl LogRecovery<'_> {
                 .map_err(io_error("rewrite", &path))?,
             _ => opened,
         };
+
         if !is_last
             && self.trusts_index_files
             && let Some(index) = self
@@ -92,6 +93,7 @@ impl LogRecovery<'_> {
                 synced_upto: summary.size,
             });
         }
+
         let mut loaded = self
             .scan(name, &path, file, start, is_last)
             .map_err(io_error("read", &path))?;
@@ -124,6 +126,7 @@ impl LogRecovery<'_> {
         if summary.size != file.size()? {
             return Ok(None);
         }
+
         let mut first_cursor = BatchCursor::new(file, 0, summary.size, Some(summary.start()), 0);
         let mut end = BatchCursor::new(file, summary.last_position, summary.size, None, 0);
         let is_consistent = matches!(first_cursor.step()?, ScanStep::Batch(..))
@@ -156,10 +159,12 @@ impl LogRecovery<'_> {
                 ScanStep::End => break,
                 ScanStep::Invalid => {}
             }
+
             let position = cursor.position();
             if is_zeroed(&*file, position, size)? {
                 break;
             }
+
             let rest = read_rest(&*file, position, size)?;
             let data_len = rest
                 .iter()
@@ -191,6 +196,7 @@ impl LogRecovery<'_> {
                 }
             }
         }
+
         self.report.scanned_bytes += cursor.position();
         let synced_upto = cursor.synced_upto();
         self.report

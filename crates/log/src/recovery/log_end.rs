@@ -48,6 +48,7 @@ impl LogRecovery<'_> {
                 self.report.corruptions.push(corruption);
             }
         }
+
         for position in 1..loaded_segments.len() {
             let (before, after) = loaded_segments.split_at_mut(position);
             let before = &mut before[position - 1];
@@ -117,6 +118,7 @@ impl LogRecovery<'_> {
         let stored = loaded_segments
             .last()
             .map_or(start, |tail| tail.summary.end());
+
         // A purge may have reached past the end of the last segment (`stored`). The log then continues after the last
         // purged entry (`start`). That needs a new segment, because the old one would have a gap.
         let ends_before_purge = stored.index < start.index;
@@ -160,6 +162,7 @@ impl LogRecovery<'_> {
                     file,
                 });
             }
+
             tail.file
                 .set_size(position)
                 .map_err(io_error("truncate", &tail.path))?;
@@ -171,15 +174,18 @@ impl LogRecovery<'_> {
                 .corruptions
                 .push(Corruption::missing(self.dir, next, resume));
         }
+
         if let Some(lost) = lost {
             return Ok(Self::end_after_loss(lost, next));
         }
+
         // If the segments end before the last purged entry (`ends_before_purge`), they are removed. Otherwise a later
         // truncation would wrongly expect to find that entry in the last segment. The removal destroys no evidence of
         // corruption, because any corrupt bytes worth examining are already quarantined.
         if ends_before_purge {
             self.remove(loaded_segments.drain(..))?;
         }
+
         Ok(LogEnd {
             next,
             last,
@@ -221,6 +227,7 @@ impl LogRecovery<'_> {
                 synced = size;
             }
         }
+
         for (file, name) in [(&mut files.vote, "vote"), (&mut files.purge, "purged")] {
             file.rewrite()
                 .map_err(io_error("sync", &self.dir.join(name)))?;
@@ -232,6 +239,7 @@ impl LogRecovery<'_> {
         } else {
             loaded_segments.pop()
         };
+
         let mut segments = Vec::new();
         for loaded in loaded_segments {
             if end.new_segment && Some(loaded.name) == before {
@@ -258,6 +266,7 @@ impl LogRecovery<'_> {
                 corruptions,
             )));
         }
+
         segments.push(match open_segment {
             Some(LoadedSegment {
                 name,
@@ -282,6 +291,7 @@ impl LogRecovery<'_> {
         });
         self.report.segments = segments.len();
         self.report.missing_tail = self.missing_tail(end.next);
+
         let MetadataFiles {
             lock,
             vote,

@@ -40,11 +40,13 @@ pub fn advance_start(
     if !is_start && !contains_entry(&recovered, purged)? {
         remove_through(disk, dir, &mut recovered, purged)?;
     }
+
     checkpoint::write(disk, dir, purged.index, state)
         .map_err(io_error("write", &checkpoint::path(dir)))?;
     if is_start {
         return Ok(());
     }
+
     // The segments before the purge mark are removed when the log is next opened.
     let mark = &mut recovered.purge;
     let written = mark
@@ -70,6 +72,7 @@ fn remove_through(
         index,
         end_offset: recovered.end_offset,
     });
+
     // The entries up to `end` may have been acknowledged, so the broker must not vote until they are restored.
     record_end(dir, recovered, end.unwrap_or(purged))?;
     for old in &recovered.segments {

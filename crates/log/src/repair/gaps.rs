@@ -23,6 +23,7 @@ pub(super) fn find_gaps(recovered: &RecoveredLog) -> Vec<MissingEntries> {
         corruptions
             .retain(|d| d.resume_index > purged.index.next() || d.resume > purged.end_offset);
     }
+
     corruptions.sort_by_key(|corruption| {
         (
             corruption.from_index,
@@ -30,6 +31,7 @@ pub(super) fn find_gaps(recovered: &RecoveredLog) -> Vec<MissingEntries> {
             corruption.resume_index,
         )
     });
+
     let mut gaps: Vec<MissingEntries> = Vec::new();
     for corruption in corruptions {
         match gaps.last_mut() {
@@ -41,6 +43,7 @@ pub(super) fn find_gaps(recovered: &RecoveredLog) -> Vec<MissingEntries> {
             }),
         }
     }
+
     if let Some(missing_tail) = recovered.report.missing_tail
         && let Some(end) = gaps
             .iter_mut()

@@ -93,12 +93,14 @@ pub(super) fn match_entries<'a>(
         if header.index < committed {
             return mismatch(header, "it conflicts with a committed entry");
         }
+
         // This log differs from the other broker's log here. The difference may begin earlier if this is the first
         // supplied entry (`position == 0`) and this log has uncommitted entries before it. In that case, `Diverged`
         // asks the caller to supply earlier entries.
         if position == 0 && header.index > committed.max(first_index(recovered)) {
             return Err(RepairError::Diverged(header.index));
         }
+
         let replaces = Some(header.index);
         return Ok(vec![GapReplacement::ending(
             local.as_corruption(),
@@ -106,6 +108,7 @@ pub(super) fn match_entries<'a>(
             replaces,
         )]);
     }
+
     let fills = &run[overlap..];
     let Some(first) = fills.first().map(|batch| batch.header) else {
         return Err(RepairError::NoGap(run[0].header.index));
@@ -123,12 +126,14 @@ pub(super) fn match_entries<'a>(
     {
         return mismatch(&first, "the preceding entry must be supplied too");
     }
+
     if let Some(purged) = recovered
         .purged
         .filter(|purged| purged.index.next() == first.index)
     {
         check_term(&first, purged.term)?;
     }
+
     if gap.missing_tail.is_some() {
         check_end(gap, fills)?;
         return Ok(vec![GapReplacement::ending(
@@ -137,6 +142,7 @@ pub(super) fn match_entries<'a>(
             None,
         )]);
     }
+
     let count = fills.partition_point(|batch| batch.header.index < resume_index);
     let (fills, trailing) = fills.split_at(count);
     let last = fills.last().map(|batch| batch.header);
@@ -161,6 +167,7 @@ pub(super) fn match_entries<'a>(
         // the replacement entries end at the same offset as the lost range (`resume`).
         None => end != resume,
     };
+
     if !differs {
         return Ok(split_by_segment(recovered, gap, fills));
     }
@@ -170,6 +177,7 @@ pub(super) fn match_entries<'a>(
             "it conflicts with the next entry, which is committed",
         );
     }
+
     Ok(vec![GapReplacement::ending(
         gap.ranges[0].clone(),
         fills,
@@ -222,6 +230,7 @@ fn check_run(run: &[Batch]) -> Result<(), RepairError> {
             }
             check_term(header, before.term)?;
         }
+
         if header.body_len as usize != body.len() || body.len() > BODY_BYTES_MAX {
             let reason = format!("its body has {} bytes, not {}", body.len(), header.body_len);
             return mismatch(header, reason);
@@ -261,6 +270,7 @@ fn check_end(gap: &MissingEntries, run: &[Batch]) -> Result<(), RepairError> {
             lost,
         });
     }
+
     let resume = gap.corruption.resume;
     let acknowledged = run.iter().map(|batch| batch.header);
     let mut acknowledged =
@@ -322,6 +332,7 @@ fn read_entries(
         if summary.first_index > upto || summary.next_index <= from {
             continue;
         }
+
         let mut cursor = BatchCursor::new(&**file, 0, summary.size, None, READ_CHUNK_BYTES);
         loop {
             match cursor.step().map_err(io_error("read", &segment.path))? {

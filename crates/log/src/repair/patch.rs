@@ -91,6 +91,7 @@ pub(super) fn write_staged(
         end: 0,
     };
     let source = patches.first().and_then(|patch| patch.source.clone());
+
     let mut read = 0;
     for patch in patches {
         if let Some((source, _)) = &source {
@@ -99,6 +100,7 @@ pub(super) fn write_staged(
         copier.write_batches(patch.run)?;
         read = patch.position + patch.bytes;
     }
+
     let truncates_after = patches.iter().any(|patch| patch.truncates_after);
     if let Some((source, size)) = source.as_ref().filter(|_| !truncates_after) {
         copier.copy_range(&**source, read, *size)?;

@@ -50,6 +50,7 @@ impl LogWriter {
         let Some(_guard) = INLINE_WRITE_LOCK.try_lock() else {
             return Some(op);
         };
+
         let _on_panic = FailOnPanic::new(&self.shared);
         let was_dirty = self.is_dirty;
         // `is_hint_stale` means that the previous append deferred the write of the commit hint. By now that append is
@@ -57,6 +58,7 @@ impl LogWriter {
         if self.is_hint_stale || matches!(op, WriterOp::Wake) {
             self.flush_hint();
         }
+
         self.handle_op(op);
         self.flush();
         let elapsed_us = self.shared.clock.monotonic_us().saturating_sub(now);
@@ -145,6 +147,7 @@ mod tests {
         while !is_written_inline(&log) {
             assert!(started.monotonic_us() < 20_000_000, "no append runs inline");
         }
+
         let other_writer = INLINE_WRITE_LOCK.lock();
         assert!((0..100).all(|_| !is_written_inline(&log)));
         drop(other_writer);

@@ -57,6 +57,7 @@ impl PoolTask for SyncTask {
         else {
             return false;
         };
+
         let result = catch_unwind(AssertUnwindSafe(|| file.sync()));
         let result = result.unwrap_or_else(|_| Err(io::Error::other("the sync panicked")));
         // `send` fails only if the log's writer, which requested the sync, no longer waits for the result.
@@ -89,10 +90,12 @@ impl LogWriter {
         let Fsync::Interval(interval) = self.shared.options.fsync else {
             return None;
         };
+
         // After a failure no more syncs are made.
         if !self.is_dirty || self.shared.health() != LogHealth::Writable {
             return None;
         }
+
         let since = self
             .shared
             .clock
@@ -118,17 +121,20 @@ impl LogWriter {
         if !self.is_dirty {
             return Ok(());
         }
+
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?.clone();
         rewrite_range(
             &*file,
             self.synced,
             std::mem::take(&mut self.recovered_bytes),
         )?;
+
         let start_us = self.shared.clock.monotonic_us();
         file.sync()?;
         self.is_dirty = false;
         self.synced = self.open.summary().size;
         self.last_sync_us = self.shared.clock.monotonic_us();
+
         let elapsed_us = self.last_sync_us.saturating_sub(start_us);
         self.avg_sync_us = Some(
             self.avg_sync_us
@@ -145,6 +151,7 @@ impl LogWriter {
         if !self.time_until_sync().is_some_and(|wait| wait.is_zero()) {
             return;
         }
+
         let started = self.try_or_fail("sync", Self::begin_sync);
         let waiters = std::mem::take(&mut self.sync_waiters);
         match &mut self.sync_in_flight {
@@ -167,6 +174,7 @@ impl LogWriter {
             self.synced,
             std::mem::take(&mut self.recovered_bytes),
         )?;
+
         // The start time is taken before the sync is requested, because this thread may be scheduled again only after
         // the sync has run for a long time.
         let start_us = self.shared.clock.monotonic_us();
@@ -177,6 +185,7 @@ impl LogWriter {
             wake,
         }))));
         SYNCERS.submit(task.clone());
+
         let size = self.open.summary().size;
         self.sync_in_flight = Some(InFlightSync {
             size,

@@ -91,6 +91,7 @@ impl LogWriter {
             self.shared.indexes.evict(segment);
             remove_segment(&*disk, &segment.path)?;
         }
+
         self.shared.indexes.evict(&retained);
         remove_if_exists(&*disk, &index_path(&retained.path))?;
         disk.sync_dir(&self.shared.dir)?;
@@ -123,6 +124,7 @@ impl LogWriter {
         while state.segments.back().is_some_and(|last| last.name >= name) {
             state.segments.pop_back();
         }
+
         let last = if is_empty {
             let before = state.segments.back().map(|segment| segment.summary());
             before.map(|before| (before.last_term, RaftIndex(before.next_index.0 - 1)))
@@ -146,6 +148,7 @@ impl LogWriter {
         state.recount_stored_bytes();
         drop(state);
         self.shared.indexes.set_last_read(Vec::new());
+
         let mut status = self.shared.status.lock();
         status.flushed = status.flushed.min(last.map(|last| last.1));
         drop(status);
@@ -172,6 +175,7 @@ impl LogWriter {
         if Some(upto) <= purged {
             return Ok(());
         }
+
         let is_past_end = last.is_none_or(|last| upto > last.1);
         let position = if is_past_end {
             let end_offset = self.prepare_purge_past_end(requested)?;
@@ -188,12 +192,14 @@ impl LogWriter {
                      not {requested}"
                 )));
             }
+
             LogPosition {
                 term: term.or(local_term).unwrap_or_default(),
                 index: upto,
                 end_offset,
             }
         };
+
         self.try_or_fail("purge", |writer| {
             writer.sync()?;
             writer
@@ -226,6 +232,7 @@ impl LogWriter {
                 "cannot purge up to offset {requested}: the log was already purged up to {start}"
             )));
         }
+
         if requested < end {
             self.truncate(purged)?;
         }
@@ -267,6 +274,7 @@ impl LogWriter {
         ));
         self.seal()?;
         self.create_segment(&segment)?;
+
         let mut state = self.shared.state.write();
         state.segments.push_back(segment);
         state.planned_bytes = 0;
@@ -295,11 +303,13 @@ impl LogWriter {
             }
             state.recount_stored_bytes();
         }
+
         // The log is correct even if a removal fails, because the next start removes the remaining segments.
         for segment in &obsolete {
             self.shared.indexes.evict(segment);
             remove_segment(&*self.shared.disk, &segment.path)?;
         }
+
         if obsolete.is_empty() {
             Ok(())
         } else {

@@ -65,6 +65,7 @@ impl PooledWriter {
         if let Fsync::Interval(_) = fsync {
             timer::start()?;
         }
+
         // Recovery may have left data unsynced.
         let first_sync = writer.time_until_sync();
         let pooled = Arc::new_cyclic(|this: &Weak<Self>| {
@@ -126,6 +127,7 @@ impl PooledWriter {
             }
             waits_for.insert(current, self.id());
         }
+
         while self.run_once() {}
         if let Some(current) = current {
             WAITS_FOR.lock().remove(&current);

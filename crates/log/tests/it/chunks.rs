@@ -22,6 +22,7 @@ fn large_batch(index: u64, records: u32) -> Batch {
         };
         builder.push(&record);
     }
+
     let index = RaftIndex(index);
     let term = Term(1);
     Batch::new(index, term, BatchKind::Records, builder.finish())
@@ -105,6 +106,7 @@ fn check(log: &Log) -> (usize, usize) {
                 .collect();
             assert_eq!(chunk.base_offset, pos);
             assert_eq!(chunk_records(&chunk), decoded);
+
             let last = Offset(chunk.end_offset.0 - 1);
             let again = log
                 .read_chunk(last, end, Absolute)
@@ -114,11 +116,13 @@ fn check(log: &Log) -> (usize, usize) {
                 log.read_chunk(pos, last, Absolute).is_none(),
                 "the chunk ends after the limit"
             );
+
             chunks = chunks + 1;
             longest = longest.max(chunk.bytes.len());
             pos = chunk.end_offset;
         }
     }
+
     assert!(
         log.read_chunk(bounds.end_offset, Offset(u64::MAX), Absolute)
             .is_none()
@@ -134,11 +138,13 @@ fn a_chunk_matches_its_range_of_the_batch() {
         (20..40).contains(&chunks) && longest < 17 << 10,
         "{chunks} {longest}"
     );
+
     log.close();
     // First the stored index files are used. Then they are removed, and the indexes are built
     // again.
     let (log, _) = open(&disk, options());
     assert_eq!(check(&log), (chunks, longest));
+
     log.close();
     for path in paths_with(&disk, "index") {
         disk.shared().remove(&path).expect("removed");
@@ -148,11 +154,13 @@ fn a_chunk_matches_its_range_of_the_batch() {
     assert_eq!(check(&log), (chunks, longest));
     assert!(compress(&log).expect("compressed") > 0);
     assert_eq!(check(&log), (chunks, longest));
+
     truncate(&log, Some(5)).expect("truncated");
     let (fewer, _) = check(&log);
     assert!((1..chunks).contains(&fewer));
     append(&log, vec![large_batch(6, 1200)]).expect("appended");
     assert_eq!(check(&log).0, chunks);
+
     purge(&log, 2).expect("purged");
     assert!(
         log.read_chunk(Offset(5), Offset(u64::MAX), Absolute)
@@ -197,6 +205,7 @@ fn a_topic_search_skips_chunks() {
         );
         next = search.next(chunk.end_offset, end);
     }
+
     let batches = log.read_offsets(Offset(0), end, usize::MAX).expect("read");
     let expected: Vec<_> = batches
         .iter()
@@ -223,6 +232,7 @@ fn a_corrupt_chunk_is_not_returned_and_its_batch_read_fails() {
     let (disk, log) = filled_log(&options());
     log.close();
     let path = dir().join(SEGMENT);
+
     // The segment begins with a small batch (`first` bytes), followed by a large one. The test corrupts only one chunk
     // of the large batch, to check that its other chunks can still be read separately.
     let first = records(0, 1, 3, 50).body.len() + HEADER_BYTES;
@@ -238,6 +248,7 @@ fn a_corrupt_chunk_is_not_returned_and_its_batch_read_fails() {
             None => (bad, pos) = (bad + 1, pos + 1),
         }
     }
+
     assert!(good >= 5 && (50..300).contains(&bad), "{good} {bad}");
     // When the whole batch is read, the log notices that the batch is corrupt. From then on, the log must refuse to
     // read even the intact chunks of this batch.

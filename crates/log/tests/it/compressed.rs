@@ -64,6 +64,7 @@ fn compressed_data_reads_the_same_by_index_offset_and_topic() {
             "{round}: {report:?}"
         );
         assert_eq!(read_intact(&log), stored);
+
         let end = log.bounds().end_offset;
         for batch in &stored {
             let index = batch.header.index;
@@ -74,6 +75,7 @@ fn compressed_data_reads_the_same_by_index_offset_and_topic() {
             assert_eq!(one, std::slice::from_ref(batch));
             assert_eq!(log.offset_of(index), Some(offset));
         }
+
         let is_web3 = |topic: &str| topic.ends_with("web3/cpu");
         let mut next_offset = Offset(0);
         let mut found = 0;
@@ -86,10 +88,12 @@ fn compressed_data_reads_the_same_by_index_offset_and_topic() {
                 found += 1;
             }
         }
+
         assert!(found > 900 / 7, "{found}");
         let counts = log.topic_counts_before(RaftIndex(899)).expect("counted");
         assert_eq!(counts.values().sum::<u64>(), 3600);
         log.close();
+
         // The index files are removed before the second round, so that opening the log must scan the segments
         // and rebuild the indexes.
         if round == 0 {
@@ -102,6 +106,7 @@ fn compressed_data_reads_the_same_by_index_offset_and_topic() {
                         .is_empty()
                 );
             }
+
             let (log, report) = open(&disk, multi_block_opts());
             assert!(
                 report.is_clean() && report.indexes_rebuilt.len() >= 3,
@@ -125,12 +130,14 @@ fn an_incompressible_segment_is_skipped_and_not_retried() {
         };
         (0..len).map(|_| next()).collect()
     };
+
     for index in 0..100 {
         let kind = aklight_log::BatchKind::Command;
         let body = RecordBatch::opaque(noise(2000));
         let batch = Batch::new(RaftIndex(index), aklight_common::Term(1), kind, body);
         append(&log, vec![batch]).expect("appended");
     }
+
     let before = disk.files();
     disk.take_trace();
     assert_eq!(compress(&log).expect("tried"), 0);
@@ -155,11 +162,13 @@ fn a_compressed_segment_can_be_truncated_and_appended_to_again() {
             truncate(&log, Some(last)).expect("truncated");
             stored.truncate(last as usize + 1);
             assert_eq!(read_intact(&log), stored, "{last}");
+
             append(&log, vec![records(last + 1, 9, 3, 40)]).expect("appended");
             log.close();
             let disk = crash.map_or(disk.kill(), |seed| disk.crash(seed));
             let (log, report) = open(&disk, multi_block_opts());
             assert!(report.is_clean(), "{last}: {report:?}");
+
             let read = read_intact(&log);
             assert_eq!(read[..stored.len()], stored, "{last}");
             assert_eq!(read.len(), stored.len() + 1, "{last}");
@@ -180,6 +189,7 @@ fn retention_counts_compressed_sizes() {
         bytes <= on_disk && on_disk <= bytes + 1024,
         "{bytes} of {on_disk}"
     );
+
     let expired_at = |bytes| {
         log.expired(&Retention {
             bytes: Some(bytes),
@@ -187,6 +197,7 @@ fn retention_counts_compressed_sizes() {
         })
     };
     assert_eq!(expired_at(bytes), None);
+
     // Retention selects the smallest number of segments whose deletion brings the log within the size limit.
     let paths = segment_paths(&disk);
     let mut retained_bytes = bytes;
@@ -200,6 +211,7 @@ fn retention_counts_compressed_sizes() {
         assert_eq!(next.parse(), Ok(next_offset.0), "{removed}");
         retained_bytes -= file_size(&disk, path);
     }
+
     let first = expired_at(bytes - 1).expect("over the limit");
     purge(&log, first.0).expect("purged");
     assert!(log.bounds().bytes < bytes);
@@ -230,12 +242,14 @@ fn corruption_loses_at_most_its_block_and_is_reported() {
                 .all(|batch| stored[batch.header.index.0 as usize] == *batch),
             "{bit}"
         );
+
         let lost = stored.len() - read.len();
         let reported: u64 = corruptions
             .iter()
             .map(|(from, resume)| resume.0 - from.0)
             .sum();
         assert_eq!(reported, lost as u64 * 4, "{bit}");
+
         let is_outside_blocks = bit < 24 * 8 || bit >= bits - 24 * 8 - 4 * 8 * 8;
         assert!(
             !is_outside_blocks || lost == 0,
@@ -244,6 +258,7 @@ fn corruption_loses_at_most_its_block_and_is_reported() {
         lost_max = lost_max.max(lost);
         log.close();
     }
+
     // If a block of 16 KiB is corrupt, only the batches that overlap the block may be lost. A batch takes about 250
     // bytes, and the block's first batch may begin in the previous block.
     assert!(lost_max > 0 && lost_max <= 16_384 / 250 + 2, "{lost_max}");
@@ -287,6 +302,7 @@ fn a_corrupt_compressed_segment_is_repaired_from_a_replica() {
     disk.flip_bit(&path, file_size(&disk, &path) as usize * 4);
     let gaps_report = repair(&*disk.shared(), dir(), &[], RaftIndex(0)).expect("scanned");
     assert!(!gaps_report.remaining.is_empty());
+
     let runs = runs_for(&gaps_report, &stored);
     repair(&*disk.shared(), dir(), &runs, RaftIndex(0)).expect("repaired");
     let log = open_clean(&disk, multi_block_opts());
@@ -307,12 +323,14 @@ fn a_log_continues_after_a_compressed_segment_whose_successors_are_lost() {
     removed.iter().for_each(|path| remove_file(&disk, path));
     let (log, report) = open(&disk, multi_block_opts());
     assert!(!report.is_clean(), "acknowledged entries are missing");
+
     let (read, _) = read_all(&log);
     assert!(
         read.len() > 100 && stored.starts_with(&read),
         "{}",
         read.len()
     );
+
     let next = next_index(&log);
     append(&log, vec![records(next, 9, 3, 40)]).expect("appended");
     log.close();
@@ -332,12 +350,14 @@ fn a_disk_failure_during_compression_leaves_the_log_unchanged() {
             disk.fail(kind, "", 0, io::ErrorKind::Other);
             compress(&log).expect_err(kind);
             assert!(paths_with(&disk, "new").is_empty(), "{kind}");
+
             // A segment whose compression failed is left as it is, and the others are compressed.
             assert!(compress(&log).expect("the others") >= 1, "{kind}");
             assert_eq!(read_intact(&log), stored, "{kind}");
             append(&log, vec![records(900, 9, 3, 40)]).expect("the log still accepts records");
             let disk = if crash { disk.crash(7) } else { disk.clone() };
             log.close();
+
             let (log, report) = open(&disk, multi_block_opts());
             assert!(report.is_clean(), "{kind}: {report:?}");
             assert_eq!(read_intact(&log)[..900], stored, "{kind}");
@@ -406,12 +426,14 @@ fn compression_frees_space_on_a_nearly_full_disk() {
     };
     let (disk, log) = new_log(options.clone());
     append(&log, samples(900)).expect("appended");
+
     // The limit is chosen so that another uncompressed segment does not fit on the disk, but a compressed segment does.
     disk.set_capacity(used_bytes(&disk) + 50_000);
     assert!(log.can_compress(RaftIndex(900)) && log.is_low_on_space());
     let stored = read_intact(&log);
     assert!(compress(&log).expect("no failure") >= 3);
     assert_eq!(read_intact(&log), stored);
+
     log.check_space(options.segment_bytes)
         .expect("there is space again");
     assert!(!log.can_compress(RaftIndex(900)) && !log.is_low_on_space());

@@ -61,6 +61,7 @@ fn counts_are_exact_for_purged_compressed_open_and_unwritten_ranges() {
         .expect("a sealed segment");
     log.append(entries[42..].to_vec(), Box::new(drop))
         .expect("accepted");
+
     let start = log.bounds().start_offset.0;
     let end = log.bounds().end_offset.0;
     assert!(start > 0 && log.bounds().written == Some(RaftIndex(41)));

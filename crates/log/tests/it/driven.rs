@@ -94,6 +94,7 @@ fn operations_complete_only_when_the_driver_runs() {
         driven.append(vec![records(index, 1, 2, 10)]);
         assert!(driven.was_woken());
     }
+
     driven.log.save_vote(vec![7], driven.completions.done(100));
     driven.append(vec![records(3, 1, 2, 10)]);
     assert_eq!(
@@ -109,6 +110,7 @@ fn operations_complete_only_when_the_driver_runs() {
         [(0, true), (1, true), (2, true), (100, true), (3, true)]
     );
     assert_eq!(driven.log.bounds().flushed, Some(RaftIndex(3)));
+
     let trace = driven.disk.take_trace();
     let syncs = trace.iter().filter(|op| op.to_string().contains("sync 0"));
     assert_eq!(syncs.count(), 2, "the appends before the vote share a sync");
@@ -139,6 +141,7 @@ fn blocking_calls_run_the_writer_themselves() {
         .log
         .truncate_after(Some(RaftIndex(2)), driven.completions.done(200));
     assert_eq!(driven.completions.take(), [(5, true), (200, true)]);
+
     driven.append(batches[3..8].to_vec());
     driven
         .log
@@ -149,6 +152,7 @@ fn blocking_calls_run_the_writer_themselves() {
         [(7, true)],
         "no checkpoint is ahead of the log"
     );
+
     driven.append(batches[8..].to_vec());
     assert!(
         driven
@@ -157,11 +161,13 @@ fn blocking_calls_run_the_writer_themselves() {
             .expect("no failure")
     );
     assert_eq!(driven.completions.take(), [(9, true)]);
+
     let end = Some(Offset(77));
     driven
         .log
         .purge_to(Term(1), RaftIndex(20), end, driven.completions.done(201));
     assert_eq!(driven.completions.take(), [(201, true)]);
+
     driven.append(vec![records(21, 1, 1, 10)]);
     driven.log.close();
     driven.log.close();
@@ -182,6 +188,7 @@ fn an_append_drains_a_full_queue() {
         assert_eq!(driven.completions.take(), [], "the queue is not full yet");
         driven.append(vec![records(index, 1, 1, 10)]);
     }
+
     assert_eq!(driven.completions.take().len(), 5);
     driven.append(vec![records(5, 1, 1, 10)]);
     assert_eq!(driven.completions.take(), []);
@@ -199,10 +206,12 @@ fn work_beyond_one_group_wakes_the_driver_again() {
     for index in 0..3 {
         driven.append(vec![records(index, 1, 1, 5 << 20)]);
     }
+
     driven.was_woken();
     driven.driver.run_once();
     assert_eq!(driven.completions.take(), [(0, true), (1, true)]);
     assert!(driven.was_woken());
+
     driven.driver.run_once();
     assert_eq!(driven.completions.take(), [(2, true)]);
     assert!(!driven.was_woken());
@@ -250,6 +259,7 @@ fn interval_syncs_happen_when_the_driver_runs() {
         [(0, true)],
         "acknowledged once written"
     );
+
     was_synced(&driven.disk);
     driven.driver.run_once();
     assert!(!was_synced(&driven.disk));
@@ -267,6 +277,7 @@ fn a_crash_before_the_driver_runs_loses_only_unacknowledged_entries() {
         driven.driver.run_once();
         driven.append(batches[5..].to_vec());
         assert_eq!(driven.completions.take(), [(4, true)]);
+
         let crashed = driven.disk.crash(seed);
         driven.disk.take_trace();
         let DrivenLog {
@@ -276,6 +287,7 @@ fn a_crash_before_the_driver_runs_loses_only_unacknowledged_entries() {
             completions,
             ..
         } = driven;
+
         // The test drops the log and its driver in both orders. Neither order may write to the disk or call a callback.
         if seed % 2 == 0 {
             drop(driver);
@@ -284,6 +296,7 @@ fn a_crash_before_the_driver_runs_loses_only_unacknowledged_entries() {
             drop(log);
             drop(driver);
         }
+
         assert_eq!((disk.take_trace(), completions.take()), (vec![], vec![]));
         let (driven, report) = DrivenLog::open(&crashed, small_opts());
         assert!(report.is_clean() && report.torn.is_none(), "{report:?}");
@@ -304,6 +317,7 @@ fn without_its_driver_a_log_is_read_only() {
     driven.driver.run_once();
     driven.append(vec![records(1, 1, 1, 10)]);
     driven.completions.take();
+
     let DrivenLog {
         disk,
         log,
@@ -318,6 +332,7 @@ fn without_its_driver_a_log_is_read_only() {
             .len(),
         1
     );
+
     let refused = log.append(vec![records(2, 1, 1, 10)], completions.done(2));
     assert!(matches!(refused, Err(LogError::Closed)));
     log.truncate_after(None, completions.done(3));
@@ -329,6 +344,7 @@ fn without_its_driver_a_log_is_read_only() {
         !log.wait_flushed(RaftIndex(1), Duration::ZERO)
             .expect("no failure")
     );
+
     log.close();
     let (log, _) = open(&disk, small_opts());
     assert_eq!(read_intact(&log).len(), 1, "the directory is unlocked");
@@ -351,6 +367,7 @@ fn the_driver_closes_the_log_cleanly_after_the_last_handle_is_dropped() {
     drop(log);
     assert!(woken.load(Ordering::SeqCst) > 0, "the driver is woken");
     assert!(matches!(reopen(), Err(OpenError::InUse { .. })));
+
     while driver.run_once() {}
     assert!(!driver.run_once(), "the log stays closed");
     assert_eq!(completions.take(), [(0, true)]);

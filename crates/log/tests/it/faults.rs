@@ -44,6 +44,7 @@ fn after_a_failed_write_or_sync_the_log_is_read_only() {
         append(&log, vec![records(0, 1, 1, 10)]).expect("appended");
         disk.fail(kind, SEGMENT, 0, io::ErrorKind::Other);
         assert!(append(&log, vec![records(1, 1, 1, 10)]).is_err(), "{kind}");
+
         let refused = log.append(
             vec![records(2, 1, 1, 10)],
             Box::new(|_| panic!("not called")),
@@ -63,6 +64,7 @@ fn after_a_failed_write_or_sync_the_log_is_read_only() {
                 .len(),
             1
         );
+
         log.close();
         let (log, _) = open(&disk.crash(3), small_opts());
         assert_eq!(log.health(), LogHealth::Writable);
@@ -77,6 +79,7 @@ fn a_log_that_is_reopened_after_a_failed_sync_leaves_no_gap_before_later_batches
     append(&log, vec![records(0, 1, 1, 10)]).expect("appended");
     disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
     assert!(append(&log, vec![records(1, 1, 1, 10)]).is_err());
+
     log.close();
     let (log, _) = open(&disk, small_opts());
     append(&log, vec![records(2, 1, 1, 10)]).expect("appended");
@@ -103,6 +106,7 @@ fn every_queued_append_gets_the_error() {
             disk.wait_for_blocked_sync();
         }
     }
+
     disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
     disk.unblock_syncs();
     for _ in 0..10 {
@@ -119,6 +123,7 @@ fn short_writes_are_continued() {
         let batches = batches(20);
         append(&log, batches.clone()).expect("appended");
         log.close();
+
         let (log, report) = open(&disk, small_segments());
         assert!(report.is_clean() && report.torn.is_none());
         assert!(
@@ -148,6 +153,7 @@ fn a_full_disk_refuses_appends_until_there_is_space_again() {
         reserve_bytes: 100,
         ..small_opts()
     });
+
     // The log is empty, but its metadata files (such as the vote) take about 12 KiB. The disk gets 1500 bytes more than
     // that, which is enough for a few batches.
     let used = used_bytes(&disk);
@@ -156,6 +162,7 @@ fn a_full_disk_refuses_appends_until_there_is_space_again() {
     while append(&log, vec![records(index, 1, 1, 200)]).is_ok() {
         index += 1;
     }
+
     assert!(index >= 3, "appends succeed while they fit: {index}");
     assert!(log.check_space(1000).is_err());
     drop(log);
@@ -213,6 +220,7 @@ fn check_all_but(disk: &MemoryDisk, batches: &[Batch], lost: Option<usize>, cont
             .collect();
         let details = format!("{context}, round {round}: {report:?} {corruptions:?}");
         assert_eq!(read.len(), expected.len(), "{details}");
+
         for (read, (position, new)) in read.iter().zip(expected) {
             assert!(is_same(read, new), "{context}");
             assert_eq!(
@@ -221,11 +229,13 @@ fn check_all_but(disk: &MemoryDisk, batches: &[Batch], lost: Option<usize>, cont
                 "{context}"
             );
         }
+
         let expected: Vec<_> = lost
             .map(|position| offsets_of(batches, position))
             .into_iter()
             .collect();
         assert_eq!(corruptions, expected, "{context}, round {round}");
+
         let bounds = log.bounds();
         let end = offsets_of(batches, batches.len() - 1).1;
         assert_eq!(
@@ -236,6 +246,7 @@ fn check_all_but(disk: &MemoryDisk, batches: &[Batch], lost: Option<usize>, cont
             bounds.last.map(|last| last.1),
             Some(batches[batches.len() - 1].header.index)
         );
+
         if let Some(position) = lost {
             let (from, resume) = offsets_of(batches, position);
             if from < resume {
@@ -249,6 +260,7 @@ fn check_all_but(disk: &MemoryDisk, batches: &[Batch], lost: Option<usize>, cont
         }
         log.close();
     }
+
     let (log, _) = open(disk, small_segments());
     let next = batches.len() as u64;
     append(&log, vec![records(next, 1, 2, 20)]).expect("the log continues");
@@ -296,6 +308,7 @@ fn without_an_index_file_corruption_is_found_on_open() {
                     .remove(&dir().join(index_file))
                     .expect("removed");
             }
+
             corrupted.flip_bit(path, byte * 8);
             let again = corrupted.kill();
             let (_, report) = open(&corrupted, small_segments());
@@ -305,6 +318,7 @@ fn without_an_index_file_corruption_is_found_on_open() {
                 "{report:?}"
             );
             assert_eq!(report.indexes_rebuilt.len(), paths.len() - 1);
+
             check_all_but(
                 &again,
                 &batches,
@@ -350,6 +364,7 @@ fn a_lost_acknowledged_tail_is_reported_and_its_offsets_are_not_reused() {
         assert_eq!(corruptions.len(), usize::from(lost), "cut at {len}");
         assert_eq!(log.bounds().end_offset, Offset(38), "cut at {len}");
         assert!(report.torn.is_none());
+
         append(&log, vec![records(20, 1, 2, 20)]).expect("the log continues");
         log.close();
         let (log, _) = open(&corrupted, small_segments());
@@ -372,6 +387,7 @@ fn a_missing_segment_is_reported_and_skipped() {
             "without segment {removed}: {report:?}"
         );
         assert!(report.corruptions[0].from < report.corruptions[0].resume);
+
         let bounds = log.bounds();
         // The log was never purged, so it begins at offset 0, unless its first segment is the missing one.
         let start = if removed == 0 {
@@ -383,6 +399,7 @@ fn a_missing_segment_is_reported_and_skipped() {
             (bounds.start_offset, bounds.end_offset),
             (start, Offset(38))
         );
+
         if removed > 0 {
             let (read, corruptions) = read_all(&log);
             assert_eq!(
@@ -391,6 +408,7 @@ fn a_missing_segment_is_reported_and_skipped() {
             );
             assert!(read.len() < batches.len());
         }
+
         append(&log, vec![records(20, 1, 2, 20)]).expect("the log continues");
         let lost = &report.corruptions[0];
         let last_range = || {
@@ -402,6 +420,7 @@ fn a_missing_segment_is_reported_and_skipped() {
             Some((lost.from, lost.resume)),
             "without segment {removed}"
         );
+
         if removed > 0 {
             // The log still reports the corruption after the entries before it are purged.
             purge(&log, lost.from_index.0 - 1).expect("purged");
@@ -427,6 +446,7 @@ fn a_log_that_lost_all_segments_continues_after_them() {
         (report.corruptions[0].from, report.corruptions[0].resume),
         (Offset(0), Offset(38))
     );
+
     append(&log, vec![records(20, 1, 2, 20)]).expect("the log continues");
     assert_eq!(
         log.read_offsets(Offset(38), Offset(40), 1)
@@ -446,6 +466,7 @@ fn a_torn_write_is_truncated_and_not_reported_as_corruption() {
         torn += usize::from(report.torn.is_some());
         let read = read_intact(&log);
         assert!((2..=5).contains(&read.len()), "seed {seed}");
+
         append(&log, vec![records(read.len() as u64, 1, 1, 10)]).expect("appended");
         log.close();
         assert_eq!(
@@ -467,6 +488,7 @@ fn invalid_bytes_that_were_synced_are_corruption_even_without_the_hint() {
     // corruption and not a write torn by a crash.
     disk.flip_bit(&path, 300);
     corrupt_both_slots(&disk, "committed");
+
     let (log, report) = open(&disk, small_segments());
     assert!(report.hint_lost && !report.is_clean());
     assert_eq!((report.corruptions.len(), report.torn), (1, None));
@@ -533,6 +555,7 @@ fn the_index_file_of_another_segment_is_ignored() {
         .expect("created");
     file.write_at(&[io::IoSlice::new(&other)], 0)
         .expect("written");
+
     let counts = log.topic_counts_before(RaftIndex(19)).expect("counted");
     assert_eq!(counts.values().sum::<u64>(), 38);
     assert!(
@@ -541,6 +564,7 @@ fn the_index_file_of_another_segment_is_ignored() {
             .zip(&batches)
             .all(|(read, new)| is_same(read, new))
     );
+
     for offset in 0..38 {
         let next = log.next_with_topics(Offset(offset), Offset(38), &|_| true);
         assert_eq!(next, Offset(offset));
@@ -558,6 +582,7 @@ fn an_empty_log_after_a_purge_survives_a_torn_first_write() {
         // the middle of a write.
         disk.fail("sync", SEGMENT_AT_ENTRY_6, 0, io::ErrorKind::Other);
         assert!(wait(|done| log.purge_to(Term(1), RaftIndex(6), Some(Offset(0)), done)).is_err());
+
         let killed = disk.kill();
         log.close();
         let (log, _) = open(&killed, small_opts());
@@ -565,6 +590,7 @@ fn an_empty_log_after_a_purge_survives_a_torn_first_write() {
         let crashed = crash_during_append(&killed, &log, batches, seed);
         let (log, report) = open(&crashed, small_opts());
         assert!(report.is_clean(), "seed {seed}: {report:?}");
+
         let bounds = log.bounds();
         assert_eq!(bounds.purged, Some((Term(1), RaftIndex(6))), "seed {seed}");
         let last = bounds.last.expect("the purged one at least").1;
@@ -586,6 +612,7 @@ fn check_truncation_persists(disk: &MemoryDisk, options: &LogOptions, seed: u64)
     for index in next..next + 4 {
         append(&log, vec![records(index, 2, 1, 900)]).expect("written");
     }
+
     let (log, report) = open(&disk.crash(seed), options.clone());
     let terms: Vec<_> = read_all(&log)
         .0
@@ -664,6 +691,7 @@ fn a_truncated_torn_tail_stays_truncated_with_deferred_syncs() {
             opened.is_err() || !is_truncated,
             "seed {seed}: the truncation is synced"
         );
+
         deferred += usize::from(opened.is_ok());
         truncated += usize::from(is_truncated);
         disk.clear_faults();
@@ -680,6 +708,7 @@ fn segments_that_a_purge_failed_to_remove_do_not_reappear() {
         disk.fail("remove", ".log", 0, io::ErrorKind::Other);
         let purge_to = |done| log.purge_to(Term(1), RaftIndex(30), Some(Offset(end_offset)), done);
         assert!(wait(purge_to).is_err());
+
         let new: Vec<_> = (31..60).map(|index| records(index, 1, 2, 20)).collect();
         if log.health() == LogHealth::Writable && append(&log, new.clone()).is_ok() {
             log.close();
@@ -703,6 +732,7 @@ fn a_truncation_after_a_purge_past_the_end_stops_at_the_purge_mark() {
     // segment is created.
     disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
     assert!(wait(|done| log.purge_to(Term(1), RaftIndex(0), Some(Offset(7)), done)).is_err());
+
     log.close();
     let log = open_clean(&disk, small_opts());
     append(&log, vec![records(1, 1, 1, 10)]).expect("appended");
@@ -724,11 +754,13 @@ fn a_corrupt_tail_before_the_purge_mark_does_not_define_the_log_end() {
     append(&log, (0..4).map(|index| records(index, 1, 2, 50)).collect()).expect("appended");
     disk.fail("create", "30.log", 0, io::ErrorKind::Other);
     assert!(wait(|done| log.purge_to(Term(1), RaftIndex(9), Some(Offset(30)), done)).is_err());
+
     log.close();
     let path = dir().join(SEGMENT);
     disk.truncate(&path, disk.contents(&path).expect("exists").len() - 10);
     let (log, report) = open(&disk, small_opts());
     assert!(report.torn.is_some(), "{report:?}");
+
     append(&log, vec![records(10, 1, 1, 10)]).expect("appended");
     truncate(&log, Some(9)).expect("truncated");
     let bounds = log.bounds();
@@ -752,6 +784,7 @@ fn a_tail_truncated_before_the_purge_mark_is_quarantined_and_not_appended_to() {
     .expect("appended");
     purge(&log, 7).expect("purged");
     log.close();
+
     let path = dir().join(SEGMENT);
     let size = disk.contents(&path).expect("exists").len();
     // Truncate the file so that it holds the entries 0 to 3, and a part of entry 4.
@@ -764,6 +797,7 @@ fn a_tail_truncated_before_the_purge_mark_is_quarantined_and_not_appended_to() {
             [(Offset(16), Offset(20))],
             "round {round}"
         );
+
         let bounds = log.bounds();
         assert_eq!(bounds.last.map(|last| last.1), Some(RaftIndex(9)));
         assert_eq!(
@@ -773,6 +807,7 @@ fn a_tail_truncated_before_the_purge_mark_is_quarantined_and_not_appended_to() {
         assert_eq!(files_containing(&disk, ".damaged-").len(), 1, "quarantined");
         log.close();
     }
+
     let (log, _) = open(&disk, small_opts());
     append(&log, vec![records(10, 1, 2, 50)]).expect("the log continues");
     let read = log.read_offsets(Offset(20), Offset(22), 1).expect("read");

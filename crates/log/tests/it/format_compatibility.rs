@@ -82,6 +82,7 @@ fn a_version_1_directory_can_be_opened_read_and_appended_to() {
     assert_eq!(bounds.last, Some((Term(3), RaftIndex(ENTRIES - 1))));
     assert_eq!(bounds.start_offset, Offset(records_before(PURGED + 1)));
     assert_eq!(bounds.end_offset, Offset(records_before(ENTRIES)));
+
     let read = read_intact(&log);
     assert_eq!(read.len() as u64, ENTRIES - 1 - PURGED);
     for (index, batch) in (PURGED + 1..).zip(&read) {
@@ -92,6 +93,7 @@ fn a_version_1_directory_can_be_opened_read_and_appended_to() {
             u64::from(entry(index).header.records)
         );
     }
+
     assert_eq!(log.read_vote(), Some(b"vote of version 1".to_vec()));
     assert_eq!(log.read_committed(), Some(b"committed 59".to_vec()));
     let checkpoint = log.read_checkpoint().expect("readable");
@@ -99,6 +101,7 @@ fn a_version_1_directory_can_be_opened_read_and_appended_to() {
         checkpoint,
         Some((RaftIndex(50), b"checkpoint of version 1".to_vec()))
     );
+
     let counts = log
         .topic_counts_before(RaftIndex(ENTRIES))
         .expect("counted");
@@ -130,11 +133,13 @@ fn version_1_index_files_match_rebuilt_ones() {
         found.sort();
         found
     };
+
     let before = index_files(&fixture_dir());
     assert!(before.len() >= 2);
     for (name, _) in &before {
         std::fs::remove_file(rebuilt_dir.path().join(name)).expect("removed");
     }
+
     let (_, report) = open_real(rebuilt_dir.path(), options());
     assert_eq!(report.indexes_rebuilt.len(), before.len());
     assert_eq!(index_files(rebuilt_dir.path()), before);

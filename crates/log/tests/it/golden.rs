@@ -91,6 +91,7 @@ impl ScriptRunner {
                 self.disk.wait_for_blocked_sync();
             }
         }
+
         self.disk.unblock_syncs();
         let last = self.log().bounds().last.expect("appended").1;
         assert!(self.log().wait_flushed(last, TIMEOUT).expect("no failure"));
@@ -156,6 +157,7 @@ impl ScriptRunner {
             }
             other => panic!("no command {other}"),
         }
+
         if result.is_err() {
             assert_ne!(
                 self.log().health(),
@@ -186,6 +188,7 @@ fn run(script: &str) -> String {
             for op in disk.take_trace() {
                 writeln!(output, "  {op}").expect("a string");
             }
+
             if state
                 .log
                 .as_ref()
@@ -209,6 +212,7 @@ fn every_script_causes_its_expected_disk_operations() {
         .collect();
     scripts.sort();
     assert!(scripts.len() >= 7);
+
     let mut changed = String::new();
     for path in scripts {
         let script = std::fs::read_to_string(&path).expect("readable");
@@ -217,6 +221,7 @@ fn every_script_causes_its_expected_disk_operations() {
             write!(changed, "\n=== {}\n{output}", path.display()).expect("a string");
         }
     }
+
     assert!(
         changed.is_empty(),
         "these scripts have changed results:{changed}"

@@ -120,6 +120,7 @@ fn an_append_without_a_sync_completes_inline() {
         next += 1;
         completions.is_inline(next - 1) && is_written
     });
+
     let read = log
         .read_offsets(Offset(0), Offset(next), 1 << 20)
         .expect("read");
@@ -141,14 +142,17 @@ fn appends_queue_in_order_while_the_writer_is_busy() {
         log.append_inline(record(index), completions.done(index))
             .expect("accepted");
     }
+
     assert!(
         completions.received.is_empty(),
         "the appends wait until the vote is saved"
     );
+
     disk.unblock_syncs();
     for number in [0, first, first + 1, first + 2] {
         assert!(!completions.is_inline(number), "the pool completes it");
     }
+
     // The writer is still busy briefly after its last callback. So the test keeps appending until the log
     // again writes directly in the calling thread.
     let mut next = first + 3;
@@ -172,6 +176,7 @@ fn inline_and_queued_appends_write_the_same_segments() {
                 .expect("opens")
                 .0
         });
+
         let mut next = 0;
         let mut inline_count = 0;
         wait_until("a hundred appends have run inline", || {
@@ -183,6 +188,7 @@ fn inline_and_queued_appends_write_the_same_segments() {
                 !completions.is_inline(next),
                 "a plain append is left to the pool"
             );
+
             inline
                 .append_inline(record(next), completions.done(next))
                 .expect("accepted");
@@ -190,6 +196,7 @@ fn inline_and_queued_appends_write_the_same_segments() {
             next += 1;
             inline_count == 100
         });
+
         let [queued, inline] = disks.each_ref().map(|disk| {
             segment_paths(disk)
                 .iter()
@@ -250,6 +257,7 @@ fn appends_do_not_wait_for_a_background_sync() {
     for index in 1..4 {
         append(&log, record(index)).expect("written while the disk is busy");
     }
+
     // A checkpoint needs the entries to be durable, so `save_checkpoint` must wait for a sync that covers them. Appends
     // must not wait meanwhile.
     let saving = log.clone();
@@ -257,6 +265,7 @@ fn appends_do_not_wait_for_a_background_sync() {
         std::thread::spawn(move || saving.save_checkpoint(RaftIndex(3), b"state".to_vec()));
     append(&log, record(4)).expect("written while the disk is busy");
     assert!(!checkpoint.is_finished());
+
     disk.unblock_syncs();
     checkpoint.join().expect("it ends").expect("saved");
     for seed in 0..8 {
@@ -278,15 +287,18 @@ fn each_waiter_gets_the_result_of_its_own_sync() {
     };
     append(&log, record(0)).expect("written");
     disk.block_syncs();
+
     let first = save(&log);
     disk.wait_for_blocked_sync();
     append(&log, record(1)).expect("written meanwhile");
+
     // The disk is set to let the running sync succeed and to fail the next one. Each caller must get the result of its
     // own sync: `first` a success, and `second` an error.
     disk.fail("sync", SEGMENT, 1, io::ErrorKind::Other);
     let second = save(&log);
     disk.unblock_syncs();
     assert!(second.join().expect("it ends").is_err());
+
     first.join().expect("it ends").expect("saved");
     assert!(
         log.health() != LogHealth::Writable && log.append(record(2), Box::new(|_| {})).is_err()
@@ -307,6 +319,7 @@ fn a_stalled_sync_blocks_further_writes() {
         Box::new(move |result| sender.send(result).expect("waits")),
     )
     .expect("accepted");
+
     let written = || disk.contents(&dir().join(SEGMENT)).expect("exists").len();
     let before = written();
     std::thread::sleep(IDLE_WAIT);
@@ -314,6 +327,7 @@ fn a_stalled_sync_blocks_further_writes() {
         receiver.is_empty() && written() == before,
         "nothing more is written"
     );
+
     disk.unblock_syncs();
     receiver
         .recv_timeout(TIMEOUT)
@@ -329,6 +343,7 @@ fn synced_upto(disk: &MemoryDisk, log: &Log, nth: usize) -> u64 {
         .iter()
         .map(|batch| batch.header.stored_len())
         .sum();
+
     // The log can return a batch from memory before the batch is on the disk, so wait for the write.
     let mut bytes = Vec::new();
     wait_until("the batch is written", || {
@@ -369,16 +384,19 @@ fn a_fast_sync_runs_inline() {
         !completions.is_inline(0),
         "it is not known yet how long a sync takes"
     );
+
     let mut next = 1;
     wait_until("syncs are known to be quick", || {
         latency.clock.advance_us(PAUSE_US);
         completions.append_next(&log, &mut next)
     });
+
     let is_inline = completions.append_next(&log, &mut next);
     assert!(
         !is_inline,
         "after a sync, others may want to share the next one"
     );
+
     latency.clock.advance_us(PAUSE_US);
     log.append(record(next), completions.done(next))
         .expect("accepted");
@@ -386,6 +404,7 @@ fn a_fast_sync_runs_inline() {
         !completions.is_inline(next),
         "a plain append is never inline"
     );
+
     next += 1;
     latency.clock.advance_us(PAUSE_US);
     let long = vec![records(next, 1, 1, 100_000)];
@@ -411,6 +430,7 @@ fn inline_writes_pause_when_the_disk_becomes_slow() {
         latency.write_us.store(3_000, Ordering::SeqCst);
         wait_until("one of them was slow", &mut append);
         assert!(!append(), "{fsync:?}: the next is left to the thread");
+
         latency.write_us.store(0, Ordering::SeqCst);
         assert!(!append(), "{fsync:?}: and so are others for a while");
         latency.clock.advance_us(1_000_000);
@@ -434,6 +454,7 @@ fn the_hint_records_an_inline_write_once_it_is_committed() {
         let trace: Vec<_> = disk.take_trace().iter().map(ToString::to_string).collect();
         is_inline && trace.len() == 1 && trace[0].starts_with("write committed")
     });
+
     let killed = disk.kill();
     drop(log);
     let (log, _) = open(&killed, options);
@@ -473,6 +494,7 @@ fn after_a_failed_sync_the_writer_is_idle() {
             .2,
         "it is written"
     );
+
     manual.advance_us(5_000);
     wait_until("the sync has failed", || {
         log.health() != LogHealth::Writable

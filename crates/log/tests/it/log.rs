@@ -26,6 +26,7 @@ fn fill(log: &Log) -> Vec<aklight_log::Batch> {
         let index = batches.len() as u64;
         batches.push(records(index, 1 + n / 10, 3, 100));
     }
+
     for group in batches.chunks(3) {
         append(log, group.to_vec()).expect("appended");
     }
@@ -51,6 +52,7 @@ fn appended_batches_are_readable_before_and_after_a_reopen() {
         let _ = std::fs::remove_dir_all(&path);
         let (log, report) = open_real(&path, options.clone());
         assert!(report.is_clean());
+
         let batches = fill(&log);
         log.check_space(1 << 20).expect("a mebibyte is free");
         let refused = log.check_space(1 << 60);
@@ -58,6 +60,7 @@ fn appended_batches_are_readable_before_and_after_a_reopen() {
             matches!(refused, Err(DiskSpaceError::Full { .. })),
             "no disk has an exbibyte"
         );
+
         for round in 0..3 {
             let (log, report) = match round {
                 0 => (log.clone(), None),
@@ -74,12 +77,14 @@ fn appended_batches_are_readable_before_and_after_a_reopen() {
                     .zip(&batches)
                     .all(|(read, new)| is_same(read, new))
             );
+
             let mut next = Offset(0);
             for batch in &read {
                 assert_eq!(batch.header.base_offset, next);
                 assert_eq!(log.offset_of(batch.header.index), Some(next));
                 next = batch.header.end_offset();
             }
+
             let bounds = log.bounds();
             assert_eq!(
                 (bounds.start_offset, bounds.end_offset),
@@ -87,6 +92,7 @@ fn appended_batches_are_readable_before_and_after_a_reopen() {
             );
             assert_eq!(bounds.last, Some((Term(4), RaftIndex(43))));
             assert_eq!([bounds.flushed, bounds.written], [Some(RaftIndex(43)); 2]);
+
             if let Some(report) = report {
                 assert!(report.is_clean() && report.torn.is_none(), "{report:?}");
                 assert!(report.segments > 3 && report.indexes_rebuilt.is_empty());
@@ -109,6 +115,7 @@ fn a_read_by_offset_returns_whole_batches_up_to_the_limit() {
         assert_eq!(read.len(), 1);
         assert_eq!(read[0].header.base_offset, Offset(from / 3 * 3));
         assert_eq!(read[0].records().count(), 3);
+
         let bounded = log
             .read_offsets(Offset(from), Offset(60), 1 << 20)
             .expect("read");
@@ -119,10 +126,12 @@ fn a_read_by_offset_returns_whole_batches_up_to_the_limit() {
                 .all(|batch| batch.header.end_offset() <= Offset(60))
         );
     }
+
     let batches = log
         .read_offsets(Offset(0), Offset(120), usize::MAX)
         .expect("read");
     assert_eq!(batches.len(), 40);
+
     // If the range to read ends within a batch, the batch is not returned.
     assert_eq!(
         log.read_offsets(Offset(57), Offset(59), 1 << 20)
@@ -133,6 +142,7 @@ fn a_read_by_offset_returns_whole_batches_up_to_the_limit() {
         log.read_offsets(Offset(120), Offset(120), 1).expect("read"),
         []
     );
+
     let refused = log.read_offsets(Offset(121), Offset(130), 1);
     assert!(matches!(
         refused,
@@ -162,16 +172,19 @@ fn appends_must_be_contiguous() {
             got: Term(1)
         })
     ));
+
     let mut with_records = blank(7, 2);
     with_records.header.records = 1;
     assert!(matches!(
         refused(with_records),
         Err(LogError::NoRecordsInKind(RaftIndex(7)))
     ));
+
     let mut long = blank(7, 2);
     long.body = vec![0; aklight_log::BODY_BYTES_MAX + 1].into();
     assert!(matches!(refused(long), Err(LogError::TooLarge { .. })));
     append(&log, vec![blank(7, 2)]).expect("nothing was appended by the refused ones");
+
     // The log begins at entry 5. A read from entry 0 succeeds, because the log never had the earlier entries
     // and does not report them as missing.
     let read = log
@@ -199,6 +212,7 @@ fn many_appends_share_a_sync_and_complete_in_order() {
             disk.take_trace();
         }
     }
+
     assert!(
         results.try_recv().is_err(),
         "nothing completes before the sync"
@@ -209,6 +223,7 @@ fn many_appends_share_a_sync_and_complete_in_order() {
             .len(),
         100
     );
+
     disk.unblock_syncs();
     for index in 0..100 {
         assert_eq!(results.recv_timeout(TIMEOUT), Ok((index, true)));
@@ -246,6 +261,7 @@ fn a_truncation_reuses_offsets_and_is_durable() {
                 .map_or(Offset(0), |batch| batch.header.end_offset());
             assert_eq!(log.bounds().end_offset, end);
         };
+
         check(&log, retained);
         let log = reopen(&log, &disk);
         check(&log, retained);
@@ -277,6 +293,7 @@ fn a_purge_drops_entries_and_removes_whole_segments() {
         let before = log.bounds();
         let start = read_intact(&log)[upto as usize].header.end_offset();
         purge(&log, upto).expect("purged");
+
         let check = |log: &Log| {
             let bounds = log.bounds();
             assert_eq!(
@@ -289,6 +306,7 @@ fn a_purge_drops_entries_and_removes_whole_segments() {
             );
             assert_eq!(bounds.last, before.last);
             assert_eq!(read_intact(log).len(), batches.len() - upto as usize - 1);
+
             let refused = log.read_indexes(RaftIndex(upto), RaftIndex(44), 1);
             assert!(matches!(refused, Err(ReadError::Purged { .. })));
             if start > Offset(0) {
@@ -296,12 +314,14 @@ fn a_purge_drops_entries_and_removes_whole_segments() {
                 assert!(matches!(refused, Err(ReadError::Purged { first, .. }) if first == start));
             }
         };
+
         check(&log);
         assert_eq!(
             log.bounds().bytes < before.bytes,
             upto > 9,
             "purged up to {upto}"
         );
+
         let log = reopen(&log, &disk);
         check(&log);
         append(&log, vec![records(44, 9, 1, 10)]).expect("appended");
@@ -334,6 +354,7 @@ fn a_purge_past_the_end_leaves_an_empty_log_at_the_given_offset() {
             assert_eq!(bounds.last, bounds.purged);
             assert_eq!((bounds.start_offset, bounds.end_offset), (end, end));
         }
+
         let log = reopen(&log, &disk);
         append(&log, vec![records(61, 8, 2, 10)]).expect("appended");
         assert_eq!(read_intact(&log)[0].header.base_offset, end);
@@ -350,6 +371,7 @@ fn a_purge_with_a_wrong_end_offset_is_refused_and_changes_nothing() {
         wait(|done| log.purge_to(Term(1), RaftIndex(upto), end.map(Offset), done))
     };
     let before = log.bounds();
+
     // Each purge is deliberately given a wrong end offset or none, and must be refused. Entry 5 really ends at offset
     // 15, and entry 43 at offset 120. Entry 60 is past the log's end, so its end offset must be given.
     for (upto, end) in [(5, Some(16)), (43, Some(119)), (60, None)] {
@@ -357,6 +379,7 @@ fn a_purge_with_a_wrong_end_offset_is_refused_and_changes_nothing() {
         assert_eq!(refused.kind(), io::ErrorKind::InvalidInput, "{upto}");
         assert_eq!(log.bounds(), before, "{upto}");
     }
+
     purge_to(5, Some(15)).expect("the offset matches");
     purge_to(60, Some(14)).expect_err("before what is purged already");
     purge_to(43, Some(120)).expect("the offset matches");
@@ -373,6 +396,7 @@ fn segments_without_records_get_unique_names() {
     for index in 0..20 {
         append(&log, vec![blank(index, 1)]).expect("appended");
     }
+
     log.close();
     let names = segment_paths(&disk);
     assert_eq!(names.len(), 5, "{names:?}");
@@ -394,12 +418,14 @@ fn a_vote_is_durable_and_a_checkpoint_syncs_earlier_entries() {
     };
     let (disk, log) = new_log(options.clone());
     assert_eq!(log.read_vote(), None);
+
     append(&log, vec![records(0, 1, 1, 10)]).expect("appended");
     wait(|done| log.save_vote(b"broker 2, term 7".to_vec(), done)).expect("saved");
     assert!(wait(|done| log.save_vote(vec![0; 65], done)).is_err());
     let only_the_vote = disk.crash(11);
     log.save_checkpoint(RaftIndex(0), Vec::new())
         .expect("saved");
+
     let (log, _) = open(&only_the_vote, options.clone());
     assert_eq!(log.read_vote(), Some(b"broker 2, term 7".to_vec()));
     let (log, _) = open(&disk.crash(11), options);
@@ -417,11 +443,13 @@ fn the_commit_hint_and_the_checkpoint_survive_a_reopen() {
         ),
         (None, None)
     );
+
     append(&log, vec![blank(0, 1)]).expect("appended");
     log.save_committed(b"up to 0".to_vec());
     log.save_checkpoint(RaftIndex(0), b"state".to_vec())
         .expect("saved");
     assert_eq!(log.read_committed(), Some(b"up to 0".to_vec()));
+
     let log = reopen(&log, &disk);
     assert_eq!(log.read_committed(), Some(b"up to 0".to_vec()));
     let checkpoint = log.read_checkpoint().expect("readable");
@@ -447,6 +475,7 @@ fn a_reused_search_finds_newly_appended_records() {
             "usual/b"
         };
         append(&log, vec![records_on(topic, index, 1, 2, 400)]).expect("appended");
+
         let end = Offset(2 * (index + 1));
         for (search, from) in [
             (&mut from_start, 0),
@@ -456,6 +485,7 @@ fn a_reused_search_finds_newly_appended_records() {
             assert_eq!(search.next(from, end), expected, "from {from} to {end}");
         }
     }
+
     assert!(
         paths_with(&disk, "index").len() > 1,
         "segments were begun meanwhile"
@@ -472,6 +502,7 @@ fn topics_and_times_are_found_by_the_indexes() {
         let topic = if index == 200 { "rare/a" } else { "usual/b" };
         append(&log, vec![records_on(topic, index, 1, 2, 400)]).expect("appended");
     }
+
     for round in 0..2 {
         let log = if round == 0 {
             log.clone()
@@ -484,6 +515,7 @@ fn topics_and_times_are_found_by_the_indexes() {
         assert_eq!(next(401, 600).clamp(401, 420), next(401, 600), "same block");
         assert!(next(450, 600) >= 580, "the index skips the other blocks");
         assert_eq!(next(0, 100), 100);
+
         let mut search = log.topic_search(&rare);
         for from in (0..600).step_by(7) {
             assert_eq!(
@@ -492,10 +524,12 @@ fn topics_and_times_are_found_by_the_indexes() {
                 "from {from}"
             );
         }
+
         assert_eq!(
             log.next_with_topics(Offset(7), Offset(600), &|t| t == "usual/b"),
             Offset(7)
         );
+
         for index in [0_u64, 1, 77, 299] {
             assert_eq!(
                 log.offset_at_time(Offset(0), index * 1000),
@@ -510,6 +544,7 @@ fn topics_and_times_are_found_by_the_indexes() {
                 Offset(index * 2 + 2)
             );
         }
+
         let counts = log.topic_counts_before(RaftIndex(250)).expect("counted");
         assert_eq!(counts.get("usual/b"), Some(&500));
         assert_eq!(counts.get("rare/a"), Some(&2));
@@ -523,6 +558,7 @@ fn a_scan_by_time_works_when_segments_outnumber_cached_indexes() {
         ..small_opts()
     });
     let rare = |topic: &str| topic == "rare/a";
+
     // In term 2, the test replaces the batches with batches of different sizes. The segment names stay the same.
     for (term, sizes) in [(1, [3_000, 20_000]), (2, [20_000, 3_000])] {
         truncate(&log, None).expect("truncated");
@@ -535,6 +571,7 @@ fn a_scan_by_time_works_when_segments_outnumber_cached_indexes() {
             let size = sizes[index as usize % 2];
             append(&log, vec![records_on(topic, index, term, 2, size)]).expect("appended");
         }
+
         // The first pass loads the indexes. In the second pass, the cache holds only the sparse index of most segments.
         for index in [0; 2].into_iter().flat_map(|_| (0..380).step_by(20)) {
             let first = Offset(2 * index);
@@ -557,6 +594,7 @@ fn retention_expires_whole_sealed_segments() {
     fill(&log);
     let none = Retention::default();
     assert_eq!(log.expired(&none), None);
+
     let last_sealed = log
         .expired(&Retention {
             bytes: Some(0),
@@ -564,12 +602,14 @@ fn retention_expires_whole_sealed_segments() {
         })
         .expect("all sealed ones");
     assert!(last_sealed < RaftIndex(43), "never the open segment");
+
     let half = Retention {
         bytes: Some(log.bounds().bytes / 2),
         ..none
     };
     let upto = log.expired(&half).expect("some");
     assert!(upto < last_sealed);
+
     let counts = log.topic_counts_before(upto).expect("counted");
     let before = log.bounds().start_offset.0;
     purge(&log, upto.0).expect("purged");
@@ -577,6 +617,7 @@ fn retention_expires_whole_sealed_segments() {
     assert_eq!(counts.values().sum::<u64>(), purged_records);
     assert!(log.bounds().bytes <= half.bytes.expect("set"));
     assert_eq!(log.expired(&half), None);
+
     let last = log.bounds().last.expect("there are some").1;
     let older_than = |entries| Retention {
         age_us: Some(entries * 1000),
@@ -607,6 +648,7 @@ fn append_burst(log: &Log, at_us: u64) {
 fn clock_jumps_do_not_expire_records() {
     const DAY_US: u64 = 24 * 3600 * 1_000_000;
     const NOW_US: u64 = 20_000 * DAY_US;
+
     let (disk, log) = new_log(small_opts());
     let week = Retention {
         age_us: Some(7 * DAY_US),
@@ -616,6 +658,7 @@ fn clock_jumps_do_not_expire_records() {
         age_us: Some(DAY_US / 24),
         ..Retention::default()
     };
+
     // Jumps of the clock must not make any record expire. The clock is first correct, then days ahead, correct again,
     // years ahead, in 1970, and finally correct again.
     for at_us in [NOW_US, NOW_US + 8 * DAY_US, NOW_US, 2 * NOW_US, 1, NOW_US] {
@@ -623,6 +666,7 @@ fn clock_jumps_do_not_expire_records() {
         assert_eq!(log.expired(&week), None, "{at_us}");
         assert_eq!(log.expired(&hour), None, "{at_us}");
     }
+
     let log = reopen(&log, &disk);
     assert_eq!(log.expired(&hour), None);
     // The clock has jumped back and forth above. Records must still expire when time really passes. The log measures
@@ -637,6 +681,7 @@ fn clock_jumps_do_not_expire_records() {
 #[test]
 fn each_range_of_ascending_timestamps_is_searched_separately() {
     const DAY_US: u64 = 24 * 3600 * 1_000_000;
+
     let (disk, log) = new_log(small_opts());
     for at_us in [10 * DAY_US, 20 * DAY_US, 11 * DAY_US] {
         append_burst(&log, at_us);
@@ -690,10 +735,12 @@ fn with_deferred_syncs_the_first_sync_saves_the_recovered_data() {
     let clock = ManualClock::at(1_000_000);
     let (log, _) = Log::open(disk.shared(), dir(), options.clone(), clock).expect("opens");
     append(&log, vec![records(0, 1, 2, 10), records(1, 1, 2, 900)]).expect("written");
+
     // The test makes the next sync fail. As on Linux, a later sync skips the data of a failed sync. So the reopened log
     // must write the two batches again, or the power loss below would lose them.
     disk.fail("sync", SEGMENT, 0, io::ErrorKind::Other);
     assert!(log.save_checkpoint(RaftIndex(1), Vec::new()).is_err());
+
     let disk = disk.kill();
     log.close();
     disk.take_trace();
@@ -701,6 +748,7 @@ fn with_deferred_syncs_the_first_sync_saves_the_recovered_data() {
     let (log, report) =
         Log::open(disk.shared(), dir(), options.clone(), clock.clone()).expect("opens");
     assert!(report.is_clean(), "{report:?}");
+
     let at_start: Vec<_> = disk.take_trace().iter().map(ToString::to_string).collect();
     assert!(
         !at_start
@@ -708,6 +756,7 @@ fn with_deferred_syncs_the_first_sync_saves_the_recovered_data() {
             .any(|op| op.contains(SEGMENT) && !op.contains("open")),
         "{at_start:?}"
     );
+
     append(&log, vec![records(2, 1, 2, 10)]).expect("written");
     clock.advance_us(5_000);
     wait_until("synced when the interval is over", || was_synced(&disk));
@@ -729,6 +778,7 @@ fn available_space_is_preallocated_or_free_space() {
     append(&log, vec![records(0, 1, 1, 100)]).expect("appended");
     disk.set_capacity(0);
     log.check_space(3000).expect("the space is preallocated");
+
     let refused = log.check_space(4096).expect_err("the disk is full");
     let DiskSpaceError::Full {
         free: 0, needed, ..
@@ -799,6 +849,7 @@ fn a_callback_may_drop_the_last_handle() {
     let holder = handle.clone();
     let flag = dropped.clone();
     disk.block_syncs();
+
     let done = Box::new(move |_| {
         drop(holder.lock().expect("unpoisoned").take());
         flag.store(true, Ordering::SeqCst);
@@ -825,6 +876,7 @@ fn a_writer_panic_releases_waiters_and_the_directory_lock() {
         Ok(result) => assert!(result.is_err(), "the vote is not saved"),
         Err(error) => assert!(error.is_disconnected(), "the callback is dropped"),
     }
+
     log.close();
     let (log, _) = open(&disk, small_opts());
     assert_eq!(read_intact(&log).len(), 1);
@@ -863,6 +915,7 @@ fn readers_see_contiguous_offsets_during_appends() {
             })
         })
         .collect();
+
     for index in 0..1000 {
         log.append(
             vec![records(index, 1, 2, 50)],
@@ -870,10 +923,12 @@ fn readers_see_contiguous_offsets_during_appends() {
         )
         .expect("accepted");
     }
+
     assert!(
         log.wait_flushed(RaftIndex(999), TIMEOUT)
             .expect("no failure")
     );
+
     stop.store(true, Ordering::SeqCst);
     for reader in readers {
         assert_eq!(reader.join().expect("no panic"), Offset(2000));
@@ -889,6 +944,7 @@ fn readers_see_either_version_and_no_corruption_during_a_truncation() {
         (0..20).map(|index| records(index, 1, 2, 100)).collect(),
     )
     .expect("appended");
+
     let stop = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3)
         .map(|_| {
@@ -915,6 +971,7 @@ fn readers_see_either_version_and_no_corruption_during_a_truncation() {
             })
         })
         .collect();
+
     for term in 2..60 {
         truncate(&log, Some(10 + term % 9)).expect("truncated");
         let from = 11 + term % 9;
@@ -926,6 +983,7 @@ fn readers_see_either_version_and_no_corruption_during_a_truncation() {
         )
         .expect("appended");
     }
+
     stop.store(true, Ordering::SeqCst);
     for reader in readers {
         assert!(reader.join().expect("no panic") > 0);
@@ -948,6 +1006,7 @@ fn a_topic_search_does_not_skip_unwritten_batches() {
         log.append(vec![batch], Box::new(|_| {})).expect("accepted");
         disk.wait_for_blocked_sync();
     }
+
     let next =
         |topic_name: &str| log.next_with_topics(Offset(0), Offset(8), &|topic| topic == topic_name);
     let rare = next("rare/a");
@@ -1006,6 +1065,7 @@ fn a_read_that_races_with_a_truncation_is_retried() {
     )
     .expect("appended");
     pause.set(1);
+
     let reader = log.clone();
     let reading = std::thread::Builder::new()
         .name("reader".to_owned())
@@ -1015,6 +1075,7 @@ fn a_read_that_races_with_a_truncation_is_retried() {
     truncate(&log, Some(2)).expect("truncated");
     append(&log, vec![records(3, 2, 1, 77)]).expect("appended");
     pause.set(0);
+
     let read = reading.join().expect("no panic").expect("read");
     assert!(read.len() == 1 && is_same(&read[0], &records(3, 2, 1, 77)));
     assert!(

@@ -90,6 +90,7 @@ fn step() -> impl Strategy<Value = Step> {
             work: Box::new(work),
             crash,
         });
+
     prop_oneof![
         8 => mutating_step(),
         1 => Just(Step::Reopen),
@@ -182,12 +183,14 @@ impl TestedLog {
         );
         assert_eq!(bounds.start_offset, model.offset_before(model.purged));
         assert_eq!(bounds.end_offset, model.offset_before(model.entries.len()));
+
         let read = read_intact(&self.log);
         assert_eq!(read.len(), model.entries.len() - model.purged);
         for (position, batch) in (model.purged..).zip(&read) {
             assert!(is_same(batch, &model.entries[position]), "entry {position}");
             assert_eq!(batch.header.base_offset, model.offset_before(position));
         }
+
         let by_offset = self
             .log
             .read_offsets(bounds.start_offset, bounds.end_offset, usize::MAX)
@@ -253,12 +256,14 @@ impl TestedLog {
                     };
                     Batch::new(RaftIndex(n as u64), Term(0), BatchKind::Records, body)
                 };
+
                 if *excess % 2 == 0 {
                     // Half of the cases simulate a follower whose remaining entries are uncommitted and conflict with
                     // the leader's snapshot. Raft discards such entries, so they are removed from the expected state
                     // (`after`).
                     after.entries.truncate(model.purged);
                 }
+
                 after
                     .entries
                     .extend((after.entries.len()..=upto).map(placeholder));
@@ -286,6 +291,7 @@ impl TestedLog {
         self.log.close();
         let (log, report) = open(&disk, self.options.clone());
         assert!(!report.hint_lost);
+
         let end = log.bounds().last.map_or(0, |last| last.1.0 as usize + 1);
         log.close();
         assert!(
@@ -293,6 +299,7 @@ impl TestedLog {
             "{end} of {}",
             self.durable
         );
+
         model.entries.truncate(end);
         if !report.corruptions.is_empty() {
             let gaps_report = repair(&disk, dir(), &[], RaftIndex(0)).expect("scanned");
@@ -301,6 +308,7 @@ impl TestedLog {
             let missing = (repaired.remaining, repaired.missing_tail);
             assert_eq!(missing, (Vec::new(), None), "{:?}", report.corruptions);
         }
+
         // The next entries get a new term, because a broker must win a new election after a power loss.
         model.term += 1;
         self.reopen(disk, &[model])
@@ -326,6 +334,7 @@ impl TestedLog {
         let after = self.step(step, model);
         let only_appended =
             after.purged == before.purged && after.entries.starts_with(&before.entries);
+
         // All entries count as durable after a step that removes entries (`!only_appended`) or reopens the log
         // (`syncs`). Removing entries syncs the log, and so does closing it. After a power loss, all remaining entries
         // are on the disk.
@@ -368,6 +377,7 @@ impl TestedLog {
                         .expect("accepted");
                     possible.push(after);
                 }
+
                 self.disk.wait_for_blocked_sync();
                 let crashed = self.disk.crash(*seed);
                 self.disk.unblock_syncs();
@@ -422,6 +432,7 @@ fn possible_states(step: &Step, before: &Model, target: &Model) -> Vec<Model> {
         }
         _ => return possible,
     };
+
     for len in short.entries.len()..=long.entries.len() {
         let mut model = long.clone();
         model.entries.truncate(len);

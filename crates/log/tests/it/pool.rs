@@ -28,6 +28,7 @@ fn threads_named(name: &str) -> usize {
 fn a_thousand_logs_are_written_and_synced_by_few_threads() {
     const LOGS: usize = 1000;
     const ENTRIES: u64 = 3;
+
     let clock = ManualClock::at(1);
     let open_nth = |nth: usize| {
         let modes = [Fsync::Always, Fsync::Interval(Duration::from_millis(200))];
@@ -50,12 +51,14 @@ fn a_thousand_logs_are_written_and_synced_by_few_threads() {
                 .expect("accepted");
         }
     }
+
     let mut next = [0; LOGS];
     for _ in 0..ENTRIES * LOGS as u64 {
         let (nth, index, result) = completions.recv_timeout(TIMEOUT).expect("completed");
         assert_eq!((index, result.is_ok()), (next[nth], true), "log {nth}");
         next[nth] += 1;
     }
+
     clock.advance_us(200_000);
     for (disk, _) in &logs {
         wait_until("every log is synced", || was_synced(disk));
@@ -80,6 +83,7 @@ fn a_hung_disk_does_not_stall_other_logs() {
         hung.append(vec![blank(index, 1)], Box::new(done))
             .expect("accepted");
     }
+
     hung_disk.wait_for_blocked_sync();
     append(&new_log(small_opts()).1, vec![blank(0, 1)]).expect("appended");
     assert!(completions.is_empty());
@@ -98,6 +102,7 @@ fn an_append_waits_while_the_queue_is_full() {
     log.append(vec![blank(0, 1)], Box::new(drop))
         .expect("accepted");
     disk.wait_for_blocked_sync();
+
     let accepted = AtomicU64::new(0);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -107,6 +112,7 @@ fn an_append_waits_while_the_queue_is_full() {
                 accepted.store(index, Ordering::SeqCst);
             }
         });
+
         // The entry that waits for space can already be read.
         wait_until("the queue is full", || next_index(&log) >= 5);
         append(&new_log(small_opts()).1, vec![blank(0, 1)]).expect("appended");
@@ -137,6 +143,7 @@ fn callbacks_in_all_threads_may_close_other_logs() {
     };
     let pairs: Vec<_> = (0..3 * WRITERS_MAX).map(open_pair).collect();
     let (sender, reopened) = unbounded();
+
     // The logs fill the pool and its queue before the first callback runs.
     disk.block_syncs();
     let mut logs = Vec::new();
@@ -154,6 +161,7 @@ fn callbacks_in_all_threads_may_close_other_logs() {
             .expect("accepted");
         logs.push(first);
     }
+
     disk.unblock_syncs();
     for _ in &logs {
         assert_eq!(
@@ -178,6 +186,7 @@ fn two_callbacks_may_close_each_others_logs() {
             .expect("accepted");
         assert!(log.wait_flushed(RaftIndex(0), TIMEOUT).expect("no failure"));
     }
+
     drop((first, second, start_tx));
     for disk in [first_disk, second_disk] {
         wait_until("both logs close", || try_open(&disk, small_opts()).is_ok());
@@ -198,6 +207,7 @@ fn a_log_that_is_dropped_during_a_panic_is_closed_properly() {
         panic!("injected");
     });
     assert!(panicking.join().is_err());
+
     for seed in 0..8 {
         assert_eq!(
             read_intact(&open_clean(&disk.crash(seed), options.clone())).len(),

@@ -69,10 +69,12 @@ fn check_intact(disk: &MemoryDisk, healthy: &[Batch], context: &str) {
             "{context}, {round}: {report:?}"
         );
         assert_eq!(read_intact(&log), healthy, "{context}");
+
         let last = healthy[healthy.len() - 1].header;
         let bounds = log.bounds();
         assert_eq!(bounds.last, Some((last.term, last.index)), "{context}");
         assert_eq!(bounds.end_offset, last.end_offset(), "{context}");
+
         let counts = log.topic_counts_before(last.index).expect("counted");
         assert_eq!(
             counts.values().sum::<u64>(),
@@ -81,6 +83,7 @@ fn check_intact(disk: &MemoryDisk, healthy: &[Batch], context: &str) {
         );
         log.close();
     }
+
     assert_eq!(scan_gaps(disk), RepairReport::default(), "{context}");
     let disk = disk.kill();
     let (log, _) = open(&disk, small_segments());
@@ -105,6 +108,7 @@ fn repair_and_check(disk: &MemoryDisk, healthy: &[Batch], context: &str) {
         !before.remaining.is_empty(),
         "{context}: there was something to repair"
     );
+
     let retained = quarantined(disk);
     let repaired = repair_with(disk, &runs_for(&before, healthy)).unwrap_or_else(|error| {
         panic!("{context}: {error} {before:?}");
@@ -132,18 +136,21 @@ fn a_loss_is_reported_even_if_a_power_loss_left_the_hint_stale() {
         for batch in batches(4) {
             append(&log, vec![batch]).expect("appended");
         }
+
         // The commit hint is not synced at each acknowledgement, so the crash may leave an older version of it. The log
         // must still notice the loss of its last entry, which the test truncates below.
         let disk = disk.crash(seed);
         let (log, _) = open(&disk, small_opts());
         let retained = read_intact(&log);
         assert_eq!(retained.len(), 4, "seed {seed}: all was acknowledged");
+
         let disk = disk.kill();
         let upto = retained[..3]
             .iter()
             .map(|b| HEADER_BYTES + b.header.body_len as usize)
             .sum();
         disk.truncate(&segment_paths(&disk)[0], upto);
+
         let (_, report) = open(&disk, small_opts());
         let lost = report.missing_tail.map(|lost| lost.upto_index);
         assert_eq!(
@@ -161,14 +168,17 @@ fn garbage_between_two_entries_is_removed() {
     let first = HEADER_BYTES + healthy[0].header.body_len as usize;
     let mut bytes = disk.contents(&path).expect("exists");
     bytes.splice(first..first, *b"nine here");
+
     let file = disk.shared().open(&path).expect("opened");
     file.write_at(&[io::IoSlice::new(&bytes)], 0)
         .expect("written");
+
     // The test removes the index file, so that opening the log scans the segment and finds the corruption. The index
     // would claim that the segment is intact.
     disk.shared()
         .remove(&path.with_extension("index"))
         .expect("removed");
+
     let (log, report) = open(&disk, small_segments());
     assert_eq!(report.corruptions.len(), 1, "{report:?}");
     log.close();
@@ -210,6 +220,7 @@ fn many_gaps_are_repaired_at_once_or_one_by_one() {
         disk.flip_bit(path, 8 * 180);
         disk.flip_bit(path, 8 * 500);
     }
+
     remove_file(&disk, &paths[1]);
     let before = scan_gaps(&disk);
     assert!(before.remaining.len() >= 5, "{before:?}");
@@ -243,6 +254,7 @@ fn missing_and_truncated_segments_are_repaired_at_any_position() {
                 &format!("without segments {first} to {last}"),
             );
         }
+
         let size = disk.contents(&paths[first]).expect("exists").len();
         for kept_bytes in (0..size).step_by(61) {
             let corrupted = disk.kill();
@@ -301,11 +313,13 @@ fn a_lost_acknowledged_tail_is_reported_and_repaired() {
                 report.missing_tail, expected,
                 "cut at {kept_bytes}, round {round}"
             );
+
             // The log's bounds still end at the last acknowledged entry, although that entry may be lost. This matters
             // because Raft compares the last entries of logs when it votes.
             assert_eq!(log.bounds().last, Some((Term(4), RaftIndex(19))));
             missing_tails += usize::from(expected.is_some());
         }
+
         if !scan_gaps(&corrupted).remaining.is_empty() {
             repair_and_check(&corrupted, &healthy, &format!("cut at {kept_bytes}"));
         }
@@ -324,6 +338,7 @@ fn the_evidence_of_a_lost_tail_survives_a_power_loss() {
     let [.., before, last] = &paths[..] else {
         panic!("too few: {paths:?}")
     };
+
     let mut old_states = 0;
     let mut total = 0;
     for (path, kept_bytes) in [(last, 0), (last, 90), (before, 280), (before, 0)] {
@@ -334,6 +349,7 @@ fn the_evidence_of_a_lost_tail_survives_a_power_loss() {
         if path == before {
             remove_file(&start, last);
         }
+
         let lost = scan_gaps(&start.kill()).missing_tail;
         assert_eq!(lost.map(|lost| lost.upto_index), Some(RaftIndex(19)));
         for step in 0.. {
@@ -347,6 +363,7 @@ fn the_evidence_of_a_lost_tail_survives_a_power_loss() {
                 if opened.is_ok() {
                     assert_eq!(found, lost, "{context}");
                 }
+
                 // After a crash during `Log::open`, the commit hint may be stale and name an earlier entry. The log can
                 // still be repaired up to that entry.
                 let Some(found) = found else { continue };
@@ -354,6 +371,7 @@ fn the_evidence_of_a_lost_tail_survives_a_power_loss() {
                 old_states += usize::from(Some(found) != lost);
                 total += 1;
             }
+
             if opened.is_ok() {
                 break;
             }
@@ -369,6 +387,7 @@ fn the_evidence_of_corruption_in_the_middle_survives_a_power_loss() {
         ..small_opts()
     });
     append(&log, vec![records(0, 1, 1, 50)]).expect("appended");
+
     // Normally the header of a later batch proves that an earlier batch was synced. These five batches are deliberately
     // written together, so that no header proves it for any of them. Corruption of one of them must still be reported,
     // even after a power loss.
@@ -381,6 +400,7 @@ fn the_evidence_of_corruption_in_the_middle_survives_a_power_loss() {
         .map(|batch| batch.header.stored_len())
         .sum();
     start.flip_bit(path, (bytes as usize + HEADER_BYTES) * 8);
+
     let (_log, report) = open(&start, small_opts());
     assert_eq!(report.corruptions.len(), 1, "{report:?}");
     for seed in 0..64 {
@@ -404,6 +424,7 @@ fn lost_blank_entries_are_reported_even_if_the_log_is_empty() {
     let healthy = read_intact(&log);
     log.close();
     disk.truncate(&segment_paths(&disk)[0], 0);
+
     let lost = MissingTail {
         from_index: RaftIndex(0),
         upto_index: RaftIndex(2),
@@ -414,15 +435,18 @@ fn lost_blank_entries_are_reported_even_if_the_log_is_empty() {
         assert_eq!(report.missing_tail, Some(lost), "round {round}: {report:?}");
         log.close();
     }
+
     let appended_to = disk.kill();
     repair_and_check(&disk, &healthy, "all is missing");
     // The first entries must still be reported as missing after a later entry is appended.
     let (log, _) = open(&appended_to, small_segments());
     append(&log, vec![blank(3, 1)]).expect("appended");
+
     let entries: Vec<_> = healthy.iter().cloned().chain(read_all(&log).0).collect();
     log.close();
     let (log, report) = open(&appended_to, small_segments());
     assert_eq!(report.corruptions.len(), 1, "{report:?}");
+
     log.close();
     let problems = verify(&appended_to, dir()).expect("read").problems;
     assert!(!problems.is_empty());
@@ -441,6 +465,7 @@ fn lost_blank_entries_are_reported_if_their_segment_is_missing() {
     let first = paths.iter().find(|path| path.ends_with(SEGMENT));
     remove_file(&disk, first.expect("exists"));
     assert!(!verify(&disk, dir()).expect("read").problems.is_empty());
+
     let (log, report) = open(&disk, options);
     assert_eq!(report.corruptions.len(), 1, "{report:?}");
     log.close();
@@ -467,6 +492,7 @@ fn a_lost_tail_is_repaired_with_the_entries_of_a_later_leader() {
     disk.truncate(&paths[paths.len() - 2], 280);
     let lost = scan_gaps(&disk).missing_tail.expect("lost");
     let from = lost.from_index.0;
+
     // The repair is given all lost entries except the last. It must fail, because the repaired log would end before the
     // last acknowledged entry. That is allowed only if an entry of a later term shows that a new leader replaced the
     // end of the log.
@@ -476,17 +502,20 @@ fn a_lost_tail_is_repaired_with_the_entries_of_a_later_leader() {
         matches!(short, Err(RepairError::TooFewEntries { lost: l, .. }) if l == lost),
         "{short:?}"
     );
+
     for (count, term) in [(1, 5), (2, 5), (9, 5), (30, 7)] {
         let replaced = replaced_from(&healthy, from, count, term);
         let disk = disk.kill();
         let report =
             repair_with(&disk, &[replaced[from as usize - 1..].to_vec()]).expect("repaired");
         assert!(report.remaining.is_empty() && report.missing_tail.is_none());
+
         let context = format!("{count} of term {term}");
         check_intact(&disk, &replaced, &context);
         // After the repair, the log's new last entry must count as the last acknowledged entry. To check this, empty
         // the last segment, and see up to which entry the log reports a loss.
         disk.truncate(&segment_paths(&disk).pop().expect("some"), 0);
+
         let lost = scan_gaps(&disk).missing_tail.expect("lost again");
         assert_eq!(
             (lost.upto_index.0, lost.term.0),
@@ -527,10 +556,12 @@ fn a_crash_while_the_end_is_replaced_leaves_it_lost_or_replaced() {
                 old_states += 1;
             }
         }
+
         if result.is_ok() {
             break;
         }
     }
+
     assert!(
         old_states > 30 && new_states > 10,
         "{old_states}, {new_states}"
@@ -554,6 +585,7 @@ fn mismatched_entries_are_refused_and_nothing_changes() {
     };
     let first = first_gap.from_index.0 as usize;
     let len = (first_gap.resume_index.0 - first_gap.from_index.0) as usize;
+
     // Returns the entries that fill the gaps, with `change` applied to one entry of the first gap. `pos` is the
     // position of that entry, counted from the beginning of the gap.
     let changed = |pos: usize, change: &dyn Fn(&mut Batch)| {
@@ -580,20 +612,24 @@ fn mismatched_entries_are_refused_and_nothing_changes() {
         refused(vec![good[0][1..].to_vec()]),
         RepairError::EntryMismatch { .. }
     ));
+
     let short = good[0][..len].to_vec();
     assert!(matches!(
         refused(vec![short]),
         RepairError::GapNotFilled { .. }
     ));
+
     let too_long = healthy[first - 1..=first + len + 1].to_vec();
     assert!(matches!(
         refused(vec![too_long]),
         RepairError::GapNotFilled { .. }
     ));
+
     let mut other = good[0].clone();
     other[0].header.term = Term(0);
     let differs = RaftIndex(first as u64 - 1);
     assert!(matches!(refused(vec![other]), RepairError::Diverged(index) if index == differs));
+
     for (supplied, pos) in [
         (
             changed(0, &|b| {
@@ -618,6 +654,7 @@ fn mismatched_entries_are_refused_and_nothing_changes() {
             "{error}"
         );
     }
+
     let (log, _) = open(&disk, small_segments());
     assert!(
         matches!(repair_with(&disk, &good), Err(RepairError::Open(_))),
@@ -654,11 +691,13 @@ fn conflicting_entries_around_a_gap_are_removed() {
                         done => break done.unwrap_or_else(|e| panic!("{context}: {e}")),
                     }
                 };
+
                 assert_eq!(
                     (done.remaining, done.missing_tail),
                     (vec![], None),
                     "{context}"
                 );
+
                 let log = open_complete(&corrupted, &context);
                 let retained = read_intact(&log);
                 log.close();
@@ -698,6 +737,7 @@ fn conflicting_entries_before_a_lost_tail_are_replaced() {
     let committed = replaced_from(&healthy, from as u64 - 3, 4, 5);
     let supplied = |start: usize| repair_with(&disk, &[committed[start..].to_vec()]);
     assert!(matches!(supplied(from - 1), Err(RepairError::Diverged(_))));
+
     let known = repair(
         &disk,
         dir(),
@@ -748,6 +788,7 @@ fn a_crash_while_a_range_is_replaced_leaves_a_repairable_log() {
                 found = scan_gaps(&after);
                 retries += 1;
             }
+
             let log = open_complete(&after, &format!("{step}"));
             let retained = read_intact(&log);
             assert_eq!(retained, committed[..retained.len()], "step {step}, {seed}");
@@ -757,6 +798,7 @@ fn a_crash_while_a_range_is_replaced_leaves_a_repairable_log() {
             );
             log.close();
         }
+
         if result.is_ok() {
             break;
         }
@@ -771,6 +813,7 @@ fn a_crash_at_any_step_leaves_each_gap_unchanged_or_repaired() {
     disk.flip_bit(&paths[0], 8 * 300);
     remove_file(&disk, &paths[1]);
     disk.truncate(paths.last().expect("some"), 100);
+
     let before = scan_gaps(&disk);
     assert_eq!(before.remaining.len(), 3, "{before:?}");
     let supplied = runs_for(&before, &healthy);
@@ -799,6 +842,7 @@ fn a_crash_at_any_step_leaves_each_gap_unchanged_or_repaired() {
                 found.remaining.iter().all(|gap| is_known(&gap)),
                 "step {step}: {found:?}"
             );
+
             let (log, _) = open(&after, small_segments());
             let (read, corruptions) = read_all(&log);
             assert!(
@@ -806,6 +850,7 @@ fn a_crash_at_any_step_leaves_each_gap_unchanged_or_repaired() {
                 "step {step}"
             );
             assert_eq!(corruptions.len(), found.remaining.len(), "step {step}");
+
             log.close();
             repaired_before_crash += usize::from(found.remaining.is_empty() && result.is_err());
             if found.remaining.is_empty() {
@@ -814,11 +859,13 @@ fn a_crash_at_any_step_leaves_each_gap_unchanged_or_repaired() {
                 repair_and_check(&after, &healthy, &format!("step {step}, again"));
             }
         }
+
         if result.is_ok() {
             steps = step;
             break;
         }
     }
+
     assert!(
         steps > 15 && repaired_before_crash > 0,
         "{steps} steps, {repaired_before_crash}"
@@ -876,16 +923,19 @@ fn a_truncation_is_not_a_loss_after_a_power_loss_at_any_step() {
                 let last = log.bounds().last.expect("some").1.0;
                 assert!((retained..20).contains(&last), "{retained} {step}");
                 assert!(!done || last == retained, "{retained} {step}");
+
                 // New entries are appended in place of the removed ones. A later loss of the new entries must be
                 // detected.
                 let new = (last + 1..last + 4).map(|n| records(n, 9, 1, 10)).collect();
                 append(&log, new).expect("appended");
                 log.close();
+
                 let path = segment_paths(&after).pop().expect("some");
                 after.truncate(&path, 10);
                 let lost = open(&after, small_segments()).1.missing_tail.expect("lost");
                 assert_eq!((lost.term, lost.upto_index), (Term(9), RaftIndex(last + 3)));
             }
+
             log.close();
             if done {
                 break;
@@ -903,6 +953,7 @@ fn a_log_on_a_real_disk_is_repaired() {
         append(&log, batches(20)).expect("appended");
         log.close();
     }
+
     let mut segments: Vec<_> = std::fs::read_dir(dir.path())
         .expect("exists")
         .map(|entry| entry.expect("readable").path())
@@ -910,6 +961,7 @@ fn a_log_on_a_real_disk_is_repaired() {
         .collect();
     segments.sort();
     std::fs::remove_file(&segments[1]).expect("removed");
+
     let last = segments.last().expect("some");
     std::fs::OpenOptions::new()
         .write(true)
@@ -917,6 +969,7 @@ fn a_log_on_a_real_disk_is_repaired() {
         .expect("exists")
         .set_len(70)
         .expect("cut");
+
     let (log, report) = open_real(dir.path(), small_segments());
     assert_eq!(report.corruptions.len(), 2);
     assert!(report.missing_tail.is_some());
@@ -930,6 +983,7 @@ fn a_log_on_a_real_disk_is_repaired() {
         .collect();
     let report = repair(&aklight_log::RealDisk, dir.path(), &runs, RaftIndex(0)).expect("repaired");
     assert_eq!((report.repaired.len(), report.remaining.len()), (2, 0));
+
     let (log, report) = open_real(dir.path(), small_segments());
     assert!(report.is_clean(), "{report:?}");
     assert_eq!(read_intact(&log), read_intact(&healthy));
@@ -940,6 +994,7 @@ fn a_log_adopts_the_purge_mark_of_a_replica_despite_a_crash_at_any_step() {
     let (disk, healthy) = filled_log();
     disk.flip_bit(&segment_paths(&disk)[0], 8 * 300);
     let corrupted = scan_gaps(&disk).remaining[0].from_index.0 as usize;
+
     // On the other replica, a later leader has replaced this log's last entries and appended further ones.
     let other = replaced_from(&healthy, 17, 9, 5);
     let start = disk.crash(0);
@@ -965,12 +1020,14 @@ fn a_log_adopts_the_purge_mark_of_a_replica_despite_a_crash_at_any_step() {
                 );
                 advance_start(&after, dir(), purged, b"state").expect("it is repeated");
             }
+
             let found = scan_gaps(&after);
             let is_intact = upto > corrupted && upto < 17;
             assert!(
                 found.remaining.is_empty() || !is_intact,
                 "{context}: {found:?}"
             );
+
             repair_with(&after, &runs_for(&found, &other[upto + 1..])).expect("the gap is filled");
             assert_eq!(scan_gaps(&after).remaining, [], "{context}: {found:?}");
             let (log, _) = open(&after, small_segments());
@@ -980,12 +1037,14 @@ fn a_log_adopts_the_purge_mark_of_a_replica_despite_a_crash_at_any_step() {
                 Some((purged.index, b"state".to_vec())),
                 "{context}"
             );
+
             // The log keeps the entries after the purge mark, unless they conflict with the other replica.
             let retained = read_intact(&log);
             match upto {
                 ..17 => assert_eq!(retained, healthy[upto + 1..], "{context}"),
                 _ => assert!(other[upto + 1..].starts_with(&retained), "{context}"),
             }
+
             let next = (upto + 1 + retained.len()) as u64;
             append(&log, vec![records(next, 9, 2, 20)]).expect("appended");
             log.close();

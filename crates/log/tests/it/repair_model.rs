@@ -56,6 +56,7 @@ fn scenario(rng: &mut SeededRng) -> Scenario {
         term += u64::from(rng.one_in(6));
         local.push(rng.entry(index, term));
     }
+
     let divergence = if rng.one_in(2) {
         count
     } else {
@@ -70,6 +71,7 @@ fn scenario(rng: &mut SeededRng) -> Scenario {
     for index in divergence..divergence + new_entries {
         committed.push(rng.entry(index, term + 1));
     }
+
     Scenario {
         local,
         committed,
@@ -118,6 +120,7 @@ fn fetch_from_peer(
     if from <= committed {
         overlap = 0;
     }
+
     let end = if lost.is_some() {
         u64::MAX
     } else {
@@ -139,6 +142,7 @@ fn fetch_from_peer(
         }
         overlap = 2 * overlap.max(1);
     }
+
     let is_up_to_date = |batch: &Batch| {
         lost.is_some_and(|lost| {
             (batch.header.term, batch.header.index) >= (lost.term, lost.upto_index)
@@ -161,6 +165,7 @@ fn repair_fully(disk: &MemoryDisk, peer: &[Batch], committed: u64) -> Result<(),
         if gaps_report.remaining.is_empty() {
             break;
         }
+
         let runs = gaps_report
             .remaining
             .iter()
@@ -199,6 +204,7 @@ fn check(seed: u64, with_crashes: bool) -> bool {
         compress(&log).expect("compressed");
         log.close();
     }
+
     if seed.is_multiple_of(3) {
         open(&disk, options.clone()).0.roll().expect("rolled");
     }
@@ -211,6 +217,7 @@ fn check(seed: u64, with_crashes: bool) -> bool {
         log.close();
         start = upto as usize + 1;
     }
+
     corrupt(&disk, &mut rng);
     open(&disk, options.clone()).0.close();
     let mut disk = disk.kill();
@@ -221,6 +228,7 @@ fn check(seed: u64, with_crashes: bool) -> bool {
             disk = disk.crash(seed + round);
         }
     }
+
     match repair_fully(&disk, &peer, commit_index) {
         Ok(()) => {}
         // The repair may fail if the other broker's log (`peer`) is too short to supply or replace the entries that
@@ -242,6 +250,7 @@ fn check(seed: u64, with_crashes: bool) -> bool {
             return false;
         }
     }
+
     let (log, report) = open(&disk, options);
     // Corruption is tolerated if it affects only purged entries, which are those before `start`.
     let is_clean = report
@@ -252,6 +261,7 @@ fn check(seed: u64, with_crashes: bool) -> bool {
         is_clean && report.missing_tail.is_none(),
         "seed {seed}: {report:?}"
     );
+
     let retained = read_intact(&log);
     let retained =
         &retained[retained.partition_point(|batch| batch.header.index.0 < start as u64)..];

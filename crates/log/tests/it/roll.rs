@@ -31,10 +31,12 @@ fn check_continues(disk: &MemoryDisk, context: &str) {
         [],
         "{context}"
     );
+
     let log = open_clean(disk, small_segments());
     let bounds = log.bounds();
     let end = (Some((Term(1), RaftIndex(9))), Offset(20));
     assert_eq!((bounds.last, bounds.end_offset), end, "{context}");
+
     append(&log, vec![records(10, 1, 2, 20)]).expect("appended");
     log.close();
     let read = read_intact(&open_clean(disk, small_segments()));
@@ -49,6 +51,7 @@ fn a_roll_and_a_purge_in_any_order_empty_the_log() {
         assert_eq!(segment_paths(&disk), [dir().join(SEGMENT)]);
         append_ten(&log);
         assert!((1..10).contains(&log.open_segment_start().0));
+
         if purges_first {
             purge(&log, 9).expect("purged");
         }
@@ -60,6 +63,7 @@ fn a_roll_and_a_purge_in_any_order_empty_the_log() {
             (log.bounds().bytes, log.open_segment_start()),
             (0, RaftIndex(10))
         );
+
         log.close();
         assert!(log.roll().is_err(), "the log is closed");
         check_continues(&disk, "emptied");
@@ -95,6 +99,7 @@ fn a_power_loss_at_any_step_of_a_roll_and_a_purge_loses_nothing() {
             log.save_checkpoint(RaftIndex(0), Vec::new())
                 .expect("synced");
             disk.stop_after(step);
+
             let is_rolled = log.roll().is_ok();
             let is_purged = is_rolled && purge(&log, 9).is_ok();
             for seed in 0..20 {
@@ -108,6 +113,7 @@ fn a_power_loss_at_any_step_of_a_roll_and_a_purge_loses_nothing() {
                 assert!(!is_purged || paths.len() == 1, "{context}");
                 check_continues(&after, &context);
             }
+
             if is_purged {
                 assert!(step > 8, "{step}");
                 break;
@@ -125,6 +131,7 @@ fn entries_lost_before_an_empty_segment_are_found_without_the_hint() {
     log.close();
     disk.truncate(&dir().join(SEGMENT), 300);
     corrupt_both_slots(&disk, "committed");
+
     let gaps = repair(&disk, dir(), &[], RaftIndex(0)).expect("scanned");
     let ends: Vec<_> = gaps
         .remaining
@@ -158,6 +165,7 @@ fn advancing_to_the_purge_mark_replaces_only_the_checkpoint_and_keeps_the_caller
     for name in ["00000000000000000000.base", "00000000000000000000.partial"] {
         replace_file(&**log.disk(), log.dir(), name, &[b"data"]).expect("written");
     }
+
     log.close();
     let before = disk.files();
     let purged = LogPosition {
@@ -173,12 +181,14 @@ fn advancing_to_the_purge_mark_replaces_only_the_checkpoint_and_keeps_the_caller
         []
     );
     assert_eq!(verify(&disk, dir()).expect("checked").problems, []);
+
     let log = open_clean(&disk, small_opts());
     assert_eq!(
         log.read_checkpoint().expect("read"),
         Some((purged.index, b"state".to_vec()))
     );
     assert_eq!(read_intact(&log).len(), 1);
+
     let mut after = disk.files();
     after.retain(|(path, _)| !path.ends_with("checkpoint"));
     assert_eq!(after, before);

@@ -36,6 +36,7 @@ pub fn records_on(topic: &str, index: u64, term: u64, records: u32, payload: usi
             ..Record::new(topic, b"k", &payload)
         });
     }
+
     let index = RaftIndex(index);
     let term = Term(term);
     Batch::new(index, term, BatchKind::Records, builder.finish())

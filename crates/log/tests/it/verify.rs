@@ -92,6 +92,7 @@ fn every_flipped_bit_of_a_batch_is_reported_with_its_position() {
             let found = verify_log(&corrupted);
             let is_batch = found.entries < 20;
             assert_eq!(found.problems.is_empty(), !is_batch, "{byte}: {found:?}");
+
             if !is_batch {
                 continue;
             }
@@ -101,6 +102,7 @@ fn every_flipped_bit_of_a_batch_is_reported_with_its_position() {
                 (problem.kind.clone(), &problem.file),
                 (LogProblemKind::Corrupt, &path)
             );
+
             let range = problem.position..problem.position + problem.bytes;
             assert!(range.contains(&(byte as u64)), "{byte}: {problem}");
             let lost = digests
@@ -127,6 +129,7 @@ fn missing_and_truncated_segments_are_reported() {
             LogProblemKind::Missing
         };
         assert_eq!(kinds(&corrupted), [expected], "segment {number}");
+
         for len in (0..500).step_by(23) {
             let corrupted = disk.kill();
             corrupted.truncate(path, len);
@@ -136,6 +139,7 @@ fn missing_and_truncated_segments_are_reported() {
             );
         }
     }
+
     for path in &paths {
         disk.shared().remove(path).expect("removed");
     }
@@ -188,6 +192,7 @@ fn corrupt_metadata_files_are_reported() {
             .expect("removed");
         assert_eq!(kinds(&corrupted), [LogProblemKind::MetadataFile]);
     }
+
     disk.flip_bit(&dir().join("checkpoint"), 200);
     assert_eq!(kinds(&disk), [LogProblemKind::MetadataFile]);
     disk.shared()
@@ -213,12 +218,14 @@ fn entry_digests_depend_only_on_the_content() {
         entries(&one).last().map(EntryDigest::end_offset),
         Some(Offset(38))
     );
+
     truncate(&log, Some(11)).expect("truncated");
     let mut other = records(12, 1, 2, 20);
     let mut body = other.body.to_vec();
     *body.last_mut().expect("some") ^= 1;
     other.body = body.into();
     append(&log, vec![other]).expect("appended");
+
     let one = entries(&one);
     let two = entries(&two);
     assert_eq!(one[..12], two[..12]);
@@ -276,6 +283,7 @@ impl Disk for InterferingDisk {
 #[test]
 fn concurrent_changes_are_not_problems_but_corruption_is() {
     type Interference = fn(&Log);
+
     let append_more = |log: &Log, term| {
         let next = next_index(log);
         append(
@@ -300,6 +308,7 @@ fn concurrent_changes_are_not_problems_but_corruption_is() {
                 if is_corrupt {
                     disk.flip_bit(&segment_paths(&disk)[0], 8 * 200);
                 }
+
                 let (log, _) = open(&disk, small_segments());
                 let shared_log = log.clone();
                 let interfere = Box::new(move || {
@@ -322,6 +331,7 @@ fn concurrent_changes_are_not_problems_but_corruption_is() {
                     let problems: Vec<_> = scanner.filter_map(Result::err).collect();
                     assert_eq!(problems, [], "{kind} at {nth_open}");
                 }
+
                 let found = verify(&disk, dir()).expect("there is a log");
                 assert_eq!(
                     found.problems.len(),
@@ -349,6 +359,7 @@ fn concurrent_appends_truncations_and_purges_cause_no_false_problems() {
         },
     );
     append(&log, (0..20).map(|n| records(n, 1, 2, 50)).collect()).expect("appended");
+
     let stop = Arc::new(AtomicBool::new(false));
     let checks = Arc::new(AtomicU64::new(0));
     let writing = log.clone();
@@ -365,6 +376,7 @@ fn concurrent_appends_truncations_and_purges_cause_no_false_problems() {
             {
                 std::thread::yield_now();
             }
+
             if stopped.load(Ordering::Relaxed) {
                 break;
             }
@@ -382,11 +394,13 @@ fn concurrent_appends_truncations_and_purges_cause_no_false_problems() {
             }
         }
     });
+
     for round in 0..300 {
         let found = verify(&RealDisk, dir.path()).expect("there is a log");
         assert_eq!(found.problems, [], "round {round}");
         checks.fetch_add(1, Ordering::Relaxed);
     }
+
     stop.store(true, Ordering::Relaxed);
     writer.join().expect("no panic");
     log.close();

@@ -224,6 +224,7 @@ pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<ConnectPacket<'_>, R
     let is_bridge = level & 0x80 != 0;
     let level = level & 0x7f;
     body.is_v5 = level >= 5;
+
     let connect = match (name, level) {
         ("MQTT", 4 | 5) | ("MQIsdp", 3) => decode_connect_body(&mut body, is_bridge),
         ("MQTT" | "MQIsdp", _) => Err(Reason::new(
@@ -247,6 +248,7 @@ fn decode_connect_body<'a>(
     if has(0) || qos == 3 || !has(2) && (qos > 0 || retain) || !body.is_v5 && has(6) && !has(7) {
         return Err(Reason::malformed("the flags of CONNECT are not valid"));
     }
+
     let properties = body.properties(&CONNECT_PROPERTIES)?;
     let client_id = body.read(Decoder::string)?;
     let mut will = None;
@@ -263,6 +265,7 @@ fn decode_connect_body<'a>(
             payload,
         });
     }
+
     let user = has(7).then(|| body.read(Decoder::string)).transpose()?;
     let password = has(6).then(|| body.read(Decoder::binary)).transpose()?;
     body.end(ConnectPacket {
@@ -291,6 +294,7 @@ pub fn decode(frame: &[u8], is_v5: bool) -> Result<Packet<'_>, Reason> {
             if qos == 3 || qos == 0 && is_duplicate {
                 return Err(malformed());
             }
+
             let topic = body.read(Decoder::string)?;
             let id = if qos > 0 { body.id()? } else { 0 };
             let [a, b, c, d, e] = MESSAGE_PROPERTIES;

@@ -114,6 +114,7 @@ impl<'a> Decoder<'a> {
             if id == USER_PROPERTY {
                 continue;
             }
+
             let is_valid = match (id, value) {
                 (RECEIVE_MAXIMUM | MAXIMUM_PACKET_SIZE | SUBSCRIPTION_ID, _) => {
                     value != PropertyValue::Number(0)

@@ -83,6 +83,7 @@ impl PacketEncoder {
             put_varint(out, properties.len());
             out.extend_from_slice(properties);
         }
+
         out.extend_from_slice(payload);
         let fits = out.len() - start <= self.packet_bytes_max;
         if !fits {
@@ -198,6 +199,7 @@ impl PacketEncoder {
         if let Some(alias) = existing.or(new) {
             put_property(&mut properties, TOPIC_ALIAS, PropertyValue::Number(alias));
         }
+
         let mut header = Vec::with_capacity(topic.len() + 4);
         put_binary(
             &mut header,
@@ -208,6 +210,7 @@ impl PacketEncoder {
             },
         );
         header.extend(id.into_iter().flat_map(u16::to_be_bytes));
+
         let fits = self.put(out, PUBLISH | flags, &header, &properties, payload);
         self.aliases
             .extend(new.filter(|_| fits).map(|alias| (topic.to_owned(), alias)));

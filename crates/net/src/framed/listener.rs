@@ -132,6 +132,7 @@ impl FramedHandler {
             authenticator.record_denial(permit.peer_ip(), "connect in plain text", &auth_error);
             return Err(io::ErrorKind::PermissionDenied.into());
         }
+
         let (reader, writer) = stream.split();
         Ok(ClientConnection {
             reader,

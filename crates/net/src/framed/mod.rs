@@ -101,6 +101,7 @@ impl FramedServerState {
             frame_timeout: stall_timeout,
             large_frame: None,
         };
+
         let output = FrameWriter {
             bytes: Vec::new(),
             written: 0,
@@ -217,6 +218,7 @@ impl FrameReader {
             // allocated.
             self.buffer = BytesMut::from(&self.buffer[..]);
         }
+
         Some(Frame {
             bytes,
             _permit: permit,
@@ -255,6 +257,7 @@ impl FrameReader {
                 return Ok(frame);
             }
             let frame_length = self.frame_length()?.unwrap_or_default();
+
             // Memory is reserved only after `READ_BYTES_MAX` bytes have arrived. Otherwise a client could use up the
             // budget by sending only length fields.
             if self.buffer.len() >= READ_BYTES_MAX && self.large_frame.is_none() {
@@ -265,6 +268,7 @@ impl FrameReader {
                     Instant::now() + self.frame_timeout,
                 ));
             }
+
             if self.buffer.is_empty() && self.read_bytes == READ_BYTES_MIN {
                 self.buffer = BytesMut::new();
             }
@@ -274,6 +278,7 @@ impl FrameReader {
             } else {
                 self.read_bytes
             });
+
             let read = self.reader.read_buf(&mut self.buffer);
             let read = match self.large_frame {
                 Some((_, deadline)) => timeout_at(deadline, read).await??,
@@ -318,6 +323,7 @@ impl FrameWriter {
                 self.deadline = None;
                 return Ok(());
             }
+
             match timeout_at(deadline, self.writer.write(rest)).await?? {
                 0 => return Err(io::ErrorKind::WriteZero.into()),
                 bytes => (self.written, self.deadline) = (self.written + bytes, None),

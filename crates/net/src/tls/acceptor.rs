@@ -169,6 +169,7 @@ impl MaybeTlsAcceptor {
         if !is_tls {
             return Ok(MaybeTlsStream::Plain(socket));
         }
+
         let config = self.configs.read().clients.clone();
         let encrypted = async {
             let Some(mut config) = config else {
@@ -177,6 +178,7 @@ impl MaybeTlsAcceptor {
                     "the client wants TLS, but there is no certificate",
                 ));
             };
+
             if !self.alpn_protocols.is_empty() {
                 Arc::make_mut(&mut config).alpn_protocols = self
                     .alpn_protocols
@@ -186,6 +188,7 @@ impl MaybeTlsAcceptor {
             }
             handshake(socket, config).await
         };
+
         // The handshake's future is large. It is boxed, so that it does not enlarge the task of every plain connection.
         tokio::select! {
             encrypted = Box::pin(encrypted) => encrypted,

@@ -65,6 +65,7 @@ impl TlsConfigs {
             let key = cluster_cert.insert(Arc::new(key));
             peers = Some(PeerConfigs::new(secrets, key.clone(), &provider, revoked)?);
         }
+
         let clients = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()

@@ -100,6 +100,7 @@ impl PeerTls {
                 revoked,
             });
         }
+
         if !is_tls {
             // A connection that sends nothing is not recorded, because it only checks whether the port is open.
             if socket.peek(&mut [0]).await.is_ok_and(|read| read > 0) {
@@ -109,6 +110,7 @@ impl PeerTls {
             }
             return None;
         }
+
         let accepted = handshake(socket, server).await.inspect_err(|error| {
             let reason = match tls_error(error) {
                 Some(Error::NoCertificatesPresented) => "it has no certificate",
@@ -146,6 +148,7 @@ impl PeerTls {
             stream.fill_buf().await?;
             Ok(stream)
         };
+
         let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out");
         match timeout(HANDSHAKE_TIMEOUT, connecting)
             .await

@@ -197,6 +197,7 @@ impl CertificateReloader {
             .ids()
             .any(|old| !ids.contains(&old));
         self.authenticator.set_secrets(secrets);
+
         // If a secret was removed, this guard closes the connections between brokers. It does so after `issue`, so that
         // the brokers reconnect with the new settings.
         let _revoke_on_drop = is_removed.then(|| std::mem::take(&mut self.revoked).drop_guard());
@@ -308,6 +309,7 @@ mod tests {
             },
             clock.clone(),
         );
+
         let sources = CertificateSources {
             secret_file: Some(file),
             user_cert_files: None,
@@ -321,6 +323,7 @@ mod tests {
         tokio::spawn(reloader.run(Arc::new(EventLog::new(clock.clone()))));
         tokio::time::sleep(4 * POLL_INTERVAL).await;
         assert!(Arc::ptr_eq(&first.server, &current().server));
+
         clock.advance_us((RENEW_AFTER_SECONDS + 1) * 1_000_000);
         tokio::time::sleep(4 * POLL_INTERVAL).await;
         assert!(!Arc::ptr_eq(&first.server, &current().server) && !first.revoked.is_cancelled());

@@ -63,6 +63,7 @@ impl Querier for MemoryQuerier<'_> {
                 }..];
                 self.has_read_histogram
                     .update(|had| had || samples.iter().any(|it| it.value.histogram().is_some()));
+
                 let chunks: Vec<_> = samples.chunks(self.chunk_samples).collect();
                 let info = |chunk: &&[Sample]| {
                     let floats = chunk

@@ -63,6 +63,7 @@ fn parse_value(text: &str) -> Value {
             text.parse().expect(text)
         });
     };
+
     let fields = fields.replace(": ", ":");
     let fields: BTreeMap<_, _> = split_words(&fields)
         .map(|it| it.split_once(':').expect(it))
@@ -108,6 +109,7 @@ fn parse_values(word: &str) -> Vec<Option<Value>> {
     if text == "_" {
         return vec![None; count.max(1)];
     }
+
     let is_sign = |(index, _): &(usize, &str)| match text.starts_with('{') {
         true => text[..*index].ends_with("}}"),
         false => *index > 0 && !text[..*index].ends_with(['e', 'E']),
@@ -145,6 +147,7 @@ fn parse_series(line: &str, first_ms: i64, step_ms: i64) -> Series {
     let mut labels = Vec::new();
     let is_scalar = ["Inf", "NaN"].contains(&line)
         || line.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c));
+
     // A histogram that follows a name is not a list of labels.
     let (name, rest) = line.split_at(line.find("{{").unwrap_or(line.len()));
     let values = format!(
@@ -187,6 +190,7 @@ fn to_native(classic: &[Series]) -> Vec<Series> {
             }
         }
     }
+
     let series = histograms
         .into_iter()
         .filter_map(|((labels, ms), (mut buckets, sum))| {
@@ -201,6 +205,7 @@ fn to_native(classic: &[Series]) -> Vec<Series> {
                         .map(|it| it.1 - std::mem::replace(&mut below, it.1)),
                 )
                 .collect();
+
             let bounds = buckets
                 .iter()
                 .map(|bucket| bucket.0)
@@ -250,6 +255,7 @@ fn is_expected(actual: &Value, expected: &Value) -> bool {
                 numbers.extend(it.amounts_mut().map(|amount| *amount));
                 numbers
             };
+
             let one = flatten(a);
             let other = flatten(b);
             one.len() == other.len()
@@ -286,6 +292,7 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
             value,
         }],
     };
+
     let mut run = || -> Result<Vec<Series>, Error> {
         let query = Query::parse(text, &Budget::unlimited())?;
         if is_range {
@@ -304,6 +311,7 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
                 })
                 .collect());
         }
+
         Ok(match query.instant_query(first_ms, querier, annotations)? {
             QueryResult::Scalar(value) => vec![series(Labels::default(), value.into())],
             QueryResult::Vector(vector) => vector
@@ -317,6 +325,7 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
             }
         })
     };
+
     let mut actual = match (run(), words[0] == "eval_fail" || expects("fail").is_some()) {
         (Err(_), true) => return Ok(()),
         (Ok(actual), false) => actual,
@@ -325,6 +334,7 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
     if expected_text.as_deref() != expects("string ").map(|text| &text[1..text.len() - 1]) {
         return Err(format!("{expected_text:?}"));
     }
+
     for (kind, texts) in [
         ("warn", &annotations.warnings),
         ("info", &annotations.infos),
@@ -339,11 +349,13 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
             return Err(format!("{kind}: {texts:?}"));
         }
     }
+
     if let Some(range) = expects("range vector ") {
         let words: Vec<_> = range.split_whitespace().collect();
         first_ms = parse_ms(words[1]);
         step_ms = parse_ms(words[5]);
     }
+
     let results = lines.iter().filter(|line| !line.starts_with("expect"));
     let mut expected: Vec<_> = results
         .map(|line| parse_series(line, first_ms, step_ms))
@@ -353,6 +365,7 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
             .into_iter()
             .for_each(|it| it.sort_by(|one, other| one.labels.cmp(&other.labels)));
     }
+
     let is_equal = |(a, b): (&Series, &Series)| {
         let mut pairs = a.samples.iter().zip(&b.samples);
         (&a.labels, a.samples.len()) == (&b.labels, b.samples.len())
@@ -383,6 +396,7 @@ fn the_scripts_of_prometheus_pass() {
         else {
             continue;
         };
+
         let script = std::fs::read_to_string(&path).expect("a script");
         let mut loaded = Vec::<Series>::new();
         let lines: Vec<_> = script
@@ -413,6 +427,7 @@ fn the_scripts_of_prometheus_pass() {
                 } else {
                     Vec::new()
                 });
+
                 for mut series in new {
                     series.samples.extend(
                         loaded
@@ -450,6 +465,7 @@ fn the_scripts_of_prometheus_pass() {
             }
         }
     }
+
     println!("{counts:?}");
     let failed = ["floats, failed", "native histograms, failed"]
         .map(|kind| counts.get(kind).copied().unwrap_or_default());

@@ -69,11 +69,13 @@ fn results_match_prometheus() {
         if !query.starts_with("sort") {
             results.sort_by(|one, other| one.0.cmp(&other.0));
         }
+
         assert_eq!(
             results.len(),
             expected.lines().count(),
             "{query}: {results:?}"
         );
+
         for (series, expected) in results.iter().zip(expected.lines()) {
             let (label_text, number) = expected.rsplit_once(' ').expect("labels and a value");
             let actual = series.1.float().expect("a number");
@@ -103,6 +105,7 @@ fn each_step_of_a_range_query_over_summaries_equals_the_instant_query_over_sampl
             )
         };
         let Ok(results) = run(steps, 3) else { continue };
+
         for (step, ms) in steps.times().enumerate() {
             let single_step =
                 run(EvalSteps::new(ms, ms, 1).expect("valid"), usize::MAX).expect("a result");
@@ -190,6 +193,7 @@ fn a_hostile_query_gets_an_error() {
         let error = query_now(&query).expect_err(fragment);
         assert!(error.to_string().contains(fragment), "{query:.60}: {error}");
     }
+
     // The deepest tree that is allowed fits on the stack of a test's thread, which is as large as a broker's.
     for (open, close) in [
         ("abs(", ")"),

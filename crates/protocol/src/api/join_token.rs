@@ -47,6 +47,7 @@ impl FromStr for JoinToken {
         let [host, brokers, bodies, secret] = parts[..] else {
             return Err("this is not a complete join token: copy it again from Add host");
         };
+
         let pem = |body| format!("{PEM_BEGIN}\n{body}\n{PEM_END}\n");
         let host = host.to_owned();
         let brokers = brokers.to_owned();

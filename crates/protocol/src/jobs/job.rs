@@ -150,6 +150,7 @@ impl OutputTarget {
         const EXTENSIONS: [&str; 7] = [
             ".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".txt",
         ];
+
         if let Some(topic) = location.strip_prefix("aklight:///") {
             return Self::Topic(topic.to_owned());
         }
@@ -214,12 +215,14 @@ mod tests {
                 OutputTarget::File(file.into())
             );
         }
+
         for topic in ["shop/answers", "$queue/mails", "v1.2"] {
             assert_eq!(
                 OutputTarget::from_location(topic),
                 OutputTarget::Topic(topic.into())
             );
         }
+
         assert_eq!(
             OutputTarget::from_location("aklight:///a/b.csv"),
             OutputTarget::Topic("a/b.csv".into())

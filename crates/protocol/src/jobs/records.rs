@@ -308,6 +308,7 @@ mod tests {
             (4, 1, Some(1)),
             (5, 0, Some(3)),
         ];
+
         let remaining = unretried(
             runs.map(|(run, dead, repeats)| commit(run, dead, repeats))
                 .into(),

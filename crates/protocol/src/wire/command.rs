@@ -415,12 +415,14 @@ fn decode_produce_with<'a>(
 
 fn decode_auth(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     const SYNTAX: &str = "AUTH|token or AUTH|token|account";
+
     if let Ok([token]) = split_exact(rest, SYNTAX) {
         return Ok(Command::Auth {
             token,
             restriction: None,
         });
     }
+
     let [token, account] = split_exact(rest, SYNTAX)?;
     Ok(Command::Auth {
         token,
@@ -430,6 +432,7 @@ fn decode_auth(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
 
 fn decode_register_producer(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     const SYNTAX: &str = "REGISTER_PRODUCER|id or REGISTER_PRODUCER|id|cumulative";
+
     if let Ok([id]) = split_exact(rest, SYNTAX) {
         return Ok(Command::RegisterProducer {
             id: client_id_field(id)?,
@@ -440,6 +443,7 @@ fn decode_register_producer(rest: Option<&[u8]>) -> Result<Command<'_>, WireErro
     if mode != b"cumulative" {
         return Err(ErrorCode::BadCommand.with_message(&format!("the command is {SYNTAX}")));
     }
+
     Ok(Command::RegisterProducer {
         id: client_id_field(id)?,
         mode: ProducerMode::Cumulative,
@@ -464,6 +468,7 @@ fn decode_register_consumer(rest: Option<&[u8]>) -> Result<Command<'_>, WireErro
 
 fn decode_fetch(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     const SYNTAX: &str = "FETCH|pattern|offset or FETCH|pattern|offset|partition|max|wait_ms";
+
     if let Ok([pattern, offset]) = split_exact(rest, SYNTAX) {
         return Ok(Command::Fetch {
             pattern: pattern_field(pattern)?,
@@ -473,6 +478,7 @@ fn decode_fetch(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
             wait_ms: 0,
         });
     }
+
     let [pattern, offset, partition, max, wait_ms] = split_exact(rest, SYNTAX)?;
     Ok(Command::Fetch {
         pattern: pattern_field(pattern)?,
@@ -506,6 +512,7 @@ fn decode_history(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
                 .collect(),
         ),
     };
+
     let after = match (topic, ms) {
         ([], []) => None,
         _ => Some((
@@ -586,10 +593,12 @@ pub fn check_client_id(id: &[u8]) -> Result<&str, String> {
 
 fn decode_receive(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     const SYNTAX: &str = "RECEIVE|queue|max|wait_ms|visibility_timeout_ms";
+
     let [queue, max, wait_ms, timeout_ms] = split_at_least(1, rest, SYNTAX)?;
     if timeout_ms.contains(&b'|') {
         return Err(field_count_error(SYNTAX));
     }
+
     Ok(Command::Receive {
         queue: queue_field(queue)?,
         max: optional_number(max, "a number of messages", 1..=RECEIVE_MAX)?.unwrap_or(1),

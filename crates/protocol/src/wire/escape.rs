@@ -16,6 +16,7 @@ pub fn escape_into(raw: &[u8], out: &mut Vec<u8>) {
         // Most fields need no escape, so they are checked once and copied once.
         return out.extend_from_slice(raw);
     }
+
     let mut rest = raw;
     while let Some(index) = find_byte_to_escape(rest) {
         out.extend_from_slice(&rest[..index]);

@@ -41,11 +41,13 @@ pub(super) fn read(field: &[u8]) -> Result<RecordAttributesBuf, WireError> {
     if field.is_empty() {
         return Ok(attributes);
     }
+
     for (n, header) in field.split(|byte| *byte == b'&').enumerate() {
         if n == HEADERS_MAX {
             let text = format!("a record must have at most {HEADERS_MAX} headers");
             return Err(ErrorCode::TooLarge.with_message(&text));
         }
+
         let equals = memchr::memchr(b'=', header);
         let (name, value) = header.split_at(equals.unwrap_or(header.len()));
         let name = percent_decode_strict(name)?;

@@ -129,6 +129,7 @@ impl LineDecoder {
             }
             return None;
         };
+
         self.searched = 0;
         let starts_in_overlong_line = std::mem::take(&mut self.is_skipping);
         let bytes = self.pending.split_to(end).freeze();
@@ -162,6 +163,7 @@ mod tests {
                         Line::TooLong => None,
                     });
                 }
+
                 batch_decoder.buffer().extend_from_slice(part);
                 by_batch.extend(batch_decoder.lines().iter().map(|line| match line {
                     Line::Complete(bytes) => Some(text(bytes)),
@@ -175,6 +177,7 @@ mod tests {
                     );
                 }
             }
+
             let expected: Vec<_> = expected.iter().map(|l| l.map(str::to_owned)).collect();
             assert_eq!(by_line, expected, "pushed {step} bytes at a time");
             assert_eq!(by_batch, expected, "pushed {step} bytes at a time");

@@ -60,6 +60,7 @@ impl MessageLineEncoder {
         if self.include_headers && !attributes.is_none() {
             return finish_with_attributes(out, key, payload, attributes);
         }
+
         if !key.is_empty() {
             escape_into(key, out);
         }
@@ -211,6 +212,7 @@ mod tests {
                         (key, payload),
                         RecordAttributes::NONE,
                     );
+
                     let key = key.into();
                     let payload = payload.into();
                     let mut expected = Vec::new();
@@ -224,6 +226,7 @@ mod tests {
                     }
                     .encode(&mut expected);
                     assert_eq!(line, expected, "{}", line.escape_ascii());
+
                     let mut line = Vec::new();
                     let mut expected = Vec::new();
                     acks.put(&mut line, topic.as_bytes(), offset);

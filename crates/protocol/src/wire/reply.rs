@@ -240,6 +240,7 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
                     headers::read(headers).ok()
                 })?;
             attributes.set_nulls(key == NULL, payload == NULL);
+
             let value = |field| {
                 if field == NULL {
                     Some(Cow::default())
@@ -318,6 +319,7 @@ fn decode_task<'a>(parts: &mut impl Iterator<Item = &'a [u8]>) -> Option<Reply<'
     if receipt.count != 1 || parse_u64(parts.next()?)? != u64::from(receipt.attempt) {
         return None;
     }
+
     let group = parts.next()?;
     let payload = parts.next()?;
     let mut attributes = headers::read(parts.next().unwrap_or_default()).ok()?;

@@ -154,6 +154,7 @@ pub async fn copy_cluster(
         .await
     };
     pin().await?;
+
     let renewals = async {
         loop {
             tokio::time::sleep(PIN_INTERVAL).await;
@@ -171,6 +172,7 @@ pub async fn copy_cluster(
         })?,
     )?;
     write(METADATA_PART, &checkpoint)?;
+
     let (metadata, streams) = read_metadata(&checkpoint)?;
     let copy = ClusterCopy {
         fetch: &fetch,
@@ -286,6 +288,7 @@ where
                 manifest: decode(&manifest)?,
             });
         }
+
         if replicas.len() > 1 {
             let ends: Vec<Option<u64>> = decode(&(self.fetch)(&BackupRequest::DefaultEnds).await?)?;
             for (replica, end) in replicas.iter_mut().zip(ends) {
@@ -312,6 +315,7 @@ where
                 "retention has cleaned partition {partition} during the backup, which would therefore hold parts of transactions: run it again"
             ))));
         }
+
         let fetch = async |query| {
             (self.fetch)(&BackupRequest::Part {
                 partition,
@@ -341,6 +345,7 @@ where
                 position += chunk.len().max(1) as u64;
                 actual_crc = crc32c::crc32c_append(actual_crc, &chunk);
             }
+
             if actual_crc != crc {
                 return Err(io::Error::other(format!(
                     "the file {name} of partition {partition} is corrupt"

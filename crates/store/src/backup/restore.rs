@@ -99,6 +99,7 @@ impl ClusterRestore {
                     .map(|it| format!("{}@{},", it.id, it.address))
                     .collect();
                 self.cluster = id ^ (u128::from(crc32c::crc32c(peers.as_bytes())) << 96);
+
                 // A single broker has nobody to agree with, and two restores of one backup must not share their objects.
                 if self.peers.len() == 1 {
                     self.cluster = rand::random();
@@ -116,6 +117,7 @@ impl ClusterRestore {
                     .filter(is_reduced)
                     .map(|it| it.name.clone())
                     .collect();
+
                 let streams = streams.relocated(&ids);
                 self.transactions_version = transactions_version(&metadata);
                 self.metadata = Some((bytes.to_vec(), streams));
@@ -158,6 +160,7 @@ impl ClusterRestore {
         if !streams.is_replica(id, self.broker) {
             return Ok(());
         }
+
         match (
             rest,
             self.current.as_ref().filter(|(current, _)| *current == id),
@@ -168,6 +171,7 @@ impl ClusterRestore {
                     .map(|(_, log)| log.finish())
                     .transpose()?;
                 self.remove_partition(id)?;
+
                 let dir = BaseDir::local(self.disk.clone(), self.partition_dir(id));
                 create_lost_partition(
                     dir,
@@ -182,6 +186,7 @@ impl ClusterRestore {
                     .map(|(_, log)| log.finish())
                     .transpose()?;
                 self.remove_partition(id)?;
+
                 let log = LogRestorer::create(
                     self.disk.clone(),
                     &self.partition_dir(id),
@@ -233,6 +238,7 @@ impl ClusterRestore {
             .partitions()
             .filter(|id| last.is_deleted(*id))
             .try_for_each(|id| self.remove_partition(id))?;
+
         let streams = Arc::new(streams.without_deleted(last));
         let incarnation =
             |broker: BrokerId| format!("{:032x}", self.cluster ^ u128::from(broker.0));
@@ -246,12 +252,14 @@ impl ClusterRestore {
                 },
             )
         };
+
         let (metadata, _) = read_metadata(&checkpoint)?;
         metadata.relocate(
             self.peers.iter().map(info).collect(),
             streams.clone(),
             last_version,
         );
+
         let dir = DataDir::open(
             self.disk.clone(),
             &self.dir,
@@ -268,6 +276,7 @@ impl ClusterRestore {
         log.install(&checkpoint, &metadata.checkpoint()?)?;
         log.finish()?;
         dir.save_streams(&streams)?;
+
         let others = self
             .peers
             .iter()

@@ -231,6 +231,7 @@ impl BaseFile {
                 .map(|it| dir.remote.open(&it.name(stored.first), it.bytes));
             io::Result::Ok((object.unwrap_or(file), footer))
         };
+
         // A quarantined file is still used if it could not be repaired, because most of its blocks are intact.
         let quarantined = |error| open(stored.name() + QUARANTINE_SUFFIX).map_err(|_| error);
         match open(stored.name()).or_else(quarantined) {
@@ -451,6 +452,7 @@ fn read_block(
                 run.push(&record);
             }
         }
+
         if !run.is_empty() {
             batches.push(batch_of_run(Offset(first).max(from), run));
         }
@@ -577,6 +579,7 @@ impl<W: Write> BaseFileWriter<W> {
             self.end = offset.0;
             self.header.first_time_us = record.time_us;
         }
+
         match self.header.runs.last_mut() {
             Some((_, length)) if offset.0 == self.end => *length += 1,
             _ => self.header.runs.push((offset.0 - self.end, 1)),
@@ -587,6 +590,7 @@ impl<W: Write> BaseFileWriter<W> {
         if record.attributes.has_null_payload() {
             self.footer.first_tombstone.get_or_insert(offset.0);
         }
+
         let summary = |records| TopicSummary {
             records,
             last: offset.0,
@@ -635,6 +639,7 @@ impl<W: Write> BaseFileWriter<W> {
         let header = std::mem::take(&mut self.header);
         let mut content = postcard::to_allocvec(&header).map_err(io::Error::other)?;
         content.extend_from_slice(&std::mem::take(&mut self.block).finish().bytes);
+
         let position = self.bytes;
         let bytes = self.write_frame(&content)?;
         let Self {
@@ -735,6 +740,7 @@ impl BaseFileWriter<Vec<u8>> {
             object.bytes,
             object.crc,
         )?;
+
         let footer = &self.output[position as usize..];
         let bytes = footer.len() as u64;
         let crc = crc32c::crc32c(footer);
@@ -761,6 +767,7 @@ mod tests {
         let written: Vec<_> = offsets
             .map(|offset| (offset, 1000 + offset % 8000))
             .collect();
+
         let mut writer = BaseFileWriter::new(dir.clone());
         for (offset, time_us) in written.iter().copied() {
             let payload = format!("{offset:030}");
@@ -770,6 +777,7 @@ mod tests {
             };
             writer.push(Offset(offset), &record).expect("written");
         }
+
         (
             dir,
             writer
@@ -817,6 +825,7 @@ mod tests {
                 (expected.collect(), 0)
             );
         }
+
         assert_eq!(
             file.offset_at_time(Offset(0), 1000 + 2011).expect("read"),
             Some(Offset(2013))

@@ -143,6 +143,7 @@ impl RemoteDir {
                 &self.get(name, start..bytes.min(start + VERIFY_BYTES))?,
             );
         }
+
         let corrupt = || {
             io::Error::other(format!(
                 "the object {} has a wrong checksum",

@@ -65,6 +65,7 @@ pub(super) async fn run<T: Send + 'static>(
         }
     })
     .await;
+
     let result = coroutine
         .thread
         .take()

@@ -126,11 +126,13 @@ pub async fn join(
     for peer in configured {
         peers.set_address(peer.id, &peer.address);
     }
+
     // The incarnation must be on disk before another broker learns it. If this broker creates a single-broker cluster,
     // there is no other broker, so the write can wait until the cluster's id is stored.
     if initial_members.len() > 1 || !dir.identity().cluster.is_empty() {
         dir.persist_identity()?;
     }
+
     let (sender, bootstrap_requests) = mpsc::channel(1);
     let incarnation = dir.identity().incarnation;
     peers.set_cluster(&dir.identity().cluster);
@@ -143,6 +145,7 @@ pub async fn join(
         bootstrap_requests: sender,
     };
     rpc_handler.set_handshake_handler(Arc::new(handshake));
+
     let mut bootstrapper = Bootstrapper {
         rpc_handler,
         dir,
@@ -157,6 +160,7 @@ pub async fn join(
     let own_cluster = bootstrapper.dir.identity().cluster;
     peers.set_cluster(&own_cluster);
     rpc_handler.set_cluster(&own_cluster);
+
     // The broker that forms the cluster may restart and resend its bootstrap request, so keep serving these requests.
     let Bootstrapper {
         mut bootstrap_requests,
@@ -210,12 +214,14 @@ impl Bootstrapper<'_> {
                 None => BootstrapMode::Join,
             });
         }
+
         if has_entries || self.initial_members.len() <= 1 {
             // This broker forms a cluster by itself. Either it is the only initial member, or it has earlier data
             // (`has_entries`) but no cluster id, because its `broker.json` was lost.
             self.dir.set_cluster(&random_id(), Vec::new())?;
             return Ok(self.bootstrap_single());
         }
+
         loop {
             let HandshakeResults {
                 responses,
@@ -232,6 +238,7 @@ impl Bootstrapper<'_> {
             } else if responses.len() + 1 < self.initial_members.len() {
                 self.warn_unreachable(&unreachable);
             }
+
             if let Some(joined) = self.wait_for_bootstrap_request().await? {
                 return Ok(joined);
             }
@@ -251,6 +258,7 @@ impl Bootstrapper<'_> {
         {
             response.update_peers(self.peers);
         }
+
         if responses
             .iter()
             .any(|(_, response)| response.confirms_removal(cluster))
@@ -270,6 +278,7 @@ impl Bootstrapper<'_> {
         let Some(own_entry) = self.peers.all().into_iter().find(|peer| peer.id == broker) else {
             return Ok(());
         };
+
         match self.handshake(broker, false).await {
             Ok(response) if response.has_member(cluster) && response.process != self.process => {
                 let cluster = short_name(cluster);
@@ -310,6 +319,7 @@ impl Bootstrapper<'_> {
                 let Some(response) = accepted else {
                     return Ok(None);
                 };
+
                 self.dir.set_cluster(&cluster, Vec::new())?;
                 // Copy the members' addresses into `self.peers`. They are taken from the reply to the join request,
                 // because the earlier reply lacks any brokers that have joined since.
@@ -355,6 +365,7 @@ impl Bootstrapper<'_> {
             ));
             return Ok(None);
         }
+
         if self
             .initial_members
             .first()
@@ -362,6 +373,7 @@ impl Bootstrapper<'_> {
         {
             return Ok(None);
         }
+
         let cluster = random_id();
         self.dir
             .set_cluster(&cluster, self.initial_members.clone())?;
@@ -408,12 +420,14 @@ impl Bootstrapper<'_> {
                 {
                     return bootstrap_with(&request.initial_members);
                 }
+
                 self.warn_throttled(&format!(
                     "broker {id} has not joined the new cluster yet: {error}"
                 ));
                 sleep(RETRY_INTERVAL).await;
             }
         }
+
         let name = short_name(&cluster);
         let brokers = request.initial_members.len();
         self.events.info(
@@ -465,9 +479,11 @@ impl Bootstrapper<'_> {
             let _ = reply.send(Err("this broker was started with other --peers".to_owned()));
             return Ok(None);
         }
+
         self.dir
             .set_cluster(&request.cluster, request.initial_members)?;
         self.rpc_handler.set_cluster(&request.cluster);
+
         // The cluster's id is on disk, so this broker belongs to that cluster from now on.
         let _ = reply.send(Ok(()));
         Ok(Some(bootstrap_with(&self.initial_members)))

@@ -109,6 +109,7 @@ impl HandshakeHandler {
                     "only the first broker in --peers creates the cluster, not broker {from}"
                 )));
             }
+
             let (response, result) = oneshot::channel();
             let closed = || PeerError::refused("this broker already has a cluster");
             let pending = (from_json(body)?, response);
@@ -122,6 +123,7 @@ impl HandshakeHandler {
                 .map_err(PeerError::Refused)?;
             return Ok(Bytes::new());
         }
+
         let request: HandshakeRequest = from_json(body)?;
         let ClusterInfo {
             cluster,
@@ -147,6 +149,7 @@ impl HandshakeHandler {
                 .await
                 .map_err(PeerError::refused)?;
         }
+
         let format_version = metadata
             .as_ref()
             .map_or(0, |metadata| metadata.state().format_version());
@@ -155,6 +158,7 @@ impl HandshakeHandler {
                 "the cluster uses a format that the release of broker {from} does not support: start that broker with the release of the other brokers"
             )));
         }
+
         let mut status = current_status();
         if let (MemberStatus::Expected, true, Some(metadata)) = (status, request.join, &metadata) {
             let info = metadata.state().brokers().remove(&from).unwrap_or_default();
@@ -172,6 +176,7 @@ impl HandshakeHandler {
                 .map_err(PeerError::refused)?;
             status = current_status();
         }
+
         let brokers = metadata.as_ref().map(|metadata| metadata.state().brokers());
         let mut response = HandshakeResponse {
             cluster,
@@ -189,6 +194,7 @@ impl HandshakeHandler {
                 .map(|(id, info)| (id.0, info.peer))
                 .collect(),
         };
+
         let knows_cluster_id = !response.cluster.is_empty() && message.cluster == response.cluster;
         if !knows_cluster_id && !matches!(status, MemberStatus::Member | MemberStatus::Expected) {
             response.redact();
@@ -278,6 +284,7 @@ pub async fn fetch_initial_members(
             // Raft votes are lost.
             return None;
         }
+
         let Peer { id, address } = peer;
         let incarnation = response.incarnation;
         infos.insert(

@@ -294,6 +294,7 @@ impl FailureDetector {
                 );
             }
         }
+
         if has_records {
             self.partitions.notify_readers();
         }
@@ -394,6 +395,7 @@ impl FailureDetector {
             .await;
         let response = response.and_then(|body| from_json::<BrokerStatus>(&body));
         let now = Instant::now();
+
         // The other broker read its clock between the request and the reply. The midpoint is the best estimate.
         let monotonic_us = sent_us.midpoint(self.timestamps.local_clocks_us().1);
         match response {
@@ -416,6 +418,7 @@ impl FailureDetector {
                         (Arc::new(status), now + interval)
                     }
                 };
+
                 heartbeats.insert(
                     broker,
                     LastHeartbeat {

@@ -103,6 +103,7 @@ async fn run(
                 .map(|it| (it.end().0 < *end, it)),
         );
     }
+
     let lagging = replicas
         .iter()
         .flatten()
@@ -135,6 +136,7 @@ async fn run(
                 .encode_response(Err(error))
                 .map_err(PeerError::refused)?;
         }
+
         out.extend_from_slice(&encoded);
         if out.len() >= PAGE_BYTES {
             break;
@@ -180,6 +182,7 @@ fn check_quotas(
             replica.topics.total()
         ));
     }
+
     let is_growing = |record: aklight_common::record::Record<'_>| {
         record.attributes.header(RETAIN_HEADER).is_some()
             && retained_bytes(&record)

@@ -85,6 +85,7 @@ impl QuiescenceMonitor {
                 let poller = || AbortOnDropHandle::new(tokio::spawn(self.clone().poll(*broker)));
                 pollers.entry(*broker).or_insert_with(poller);
             }
+
             let is_quiescent = others.is_empty() || self.update_replicas(&mut campaigns);
             let interval = if is_quiescent {
                 QUIESCENT_UPDATE_INTERVAL
@@ -107,6 +108,7 @@ impl QuiescenceMonitor {
         let mut groups = BTreeMap::new();
         let mut quiescent = 0;
         let mut has_active = false;
+
         // The first replicas get the permits. With a fixed order, groups that cannot elect a leader could keep them all.
         let (head, tail) = partitions.split_at(rand::random_range(0..=partitions.len()));
         for partition in tail
@@ -124,6 +126,7 @@ impl QuiescenceMonitor {
                 false => has_active = true,
             }
         }
+
         self.stats.quiescent_partitions.set(quiescent);
         let mut own = self.own.lock();
         if own.groups != groups {
@@ -165,6 +168,7 @@ impl QuiescenceMonitor {
                 }
                 Err(_) => self.others.lock().remove(&broker).is_some(),
             };
+
             if has_changed {
                 self.changed.notify_one();
             }

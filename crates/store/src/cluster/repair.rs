@@ -75,9 +75,11 @@ impl ReplicaRepair<'_> {
         // The repair fetches the corrupt entries from another broker, plus `overlap` entries before the first corrupt
         // range. Comparing these extra entries shows where this log and the other broker's log diverge.
         let mut overlap = 1;
+
         // After a failed repair, `failed_attempt` holds which entries were used and why the repair failed. The repair
         // is not repeated with identical entries, because each attempt reads the whole log.
         let mut failed_attempt = None;
+
         // Calling `write` with no entries just lists the corrupt ranges. That reads the whole log, so the list is
         // refreshed only after an attempted repair.
         let mut report = self.write(dir, Vec::new()).await?;
@@ -110,6 +112,7 @@ impl ReplicaRepair<'_> {
                 }
                 Err(reason) => reason,
             };
+
             let range = self.repair_range(&report, &report.remaining[0], overlap);
             if self
                 .skip_purged(id, &range, started.elapsed() < UNREACHABLE_GRACE)
@@ -120,6 +123,7 @@ impl ReplicaRepair<'_> {
                 report = self.write(dir, Vec::new()).await?;
                 continue;
             }
+
             let now = Instant::now();
             if last_logged_at.is_none_or(|logged_at| now.duration_since(logged_at) >= LOG_INTERVAL)
             {
@@ -186,12 +190,14 @@ impl ReplicaRepair<'_> {
                 Ok(None) | Err(_) => return Ok(false),
             }
         }
+
         let Some((last, state, peer)) = snapshots.into_iter().min() else {
             return Ok(false);
         };
         if !self.install_snapshot((peer, id), last, state).await? {
             return Ok(false);
         }
+
         let text = format!(
             "{id} now starts at offset {}, as on broker {peer}, whose retention has deleted the corrupt records",
             last.end_offset
@@ -219,6 +225,7 @@ impl ReplicaRepair<'_> {
             tracing::warn!(group = %id, %peer, %error, "the files of a snapshot are not complete yet");
             return Ok(false);
         }
+
         self.run_on_disk(self.log.dir(), move |disk, dir| {
             aklight_log::advance_start(disk, dir, last, &state)
         })
@@ -238,6 +245,7 @@ impl ReplicaRepair<'_> {
             to: from,
             purge: true,
         };
+
         let mut logged_at = None::<Instant>;
         loop {
             for peer in self.peers.others() {
@@ -254,6 +262,7 @@ impl ReplicaRepair<'_> {
                     return Ok(());
                 }
             }
+
             if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
                 logged_at = Some(Instant::now());
                 let text = format!(
@@ -325,6 +334,7 @@ impl ReplicaRepair<'_> {
         let mut fetched = Vec::new();
         let mut bytes = 0;
         let mut reason = "no other broker is known".to_owned();
+
         // The brokers that did not reply. They are skipped for the next gap, because each request would wait for its
         // timeout.
         let mut unreachable = BTreeSet::new();
@@ -352,10 +362,12 @@ impl ReplicaRepair<'_> {
                         reason = format!("broker {} {error}", peer.id);
                     }
                 }
+
                 if entries.as_ref().is_some_and(|entries| entries.is_complete) {
                     break;
                 }
             }
+
             // Stop at a corrupt range that no broker can send in full, because a request for the next range would
             // probably time out. The entries that did arrive (`entries`) are kept only if this is the first corrupt
             // range.
@@ -367,12 +379,14 @@ impl ReplicaRepair<'_> {
                 .iter()
                 .map(|batch| batch.body.len())
                 .sum::<usize>();
+
             let is_last = !entries.is_complete || bytes >= FETCH_BYTES;
             fetched.push(entries);
             if is_last {
                 break;
             }
         }
+
         if fetched.is_empty() {
             Err(reason)
         } else {
@@ -420,11 +434,13 @@ impl ReplicaRepair<'_> {
                     is_complete,
                 });
             }
+
             if from == first {
                 return Err(PeerError::Refused(format!(
                     "it has no committed entries from entry {from} on yet"
                 )));
             }
+
             let overlap = gap.from_index.0 - from;
             from = gap
                 .from_index
@@ -447,6 +463,7 @@ impl ReplicaRepair<'_> {
             if next >= range.end() || range.covers_tail(&batches) {
                 return Ok(batches);
             }
+
             let body = to_json(&FetchEntriesRequest {
                 from: next,
                 to: range.end(),

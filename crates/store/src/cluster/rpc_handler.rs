@@ -188,6 +188,7 @@ impl PeerRpcHandler {
                 message.kind
             ));
         };
+
         let components = self.components.read();
         let id = GroupId::from_number(message.group);
         let is_bootstrap = matches!(kind, RpcKind::Handshake | RpcKind::Bootstrap);
@@ -198,6 +199,7 @@ impl PeerRpcHandler {
                 format!("broker {} belongs to another cluster", self.me)
             });
         }
+
         drop(components);
         self.check_sender(BrokerId(message.from), id, kind)?;
         if self.faults.is_isolated() && kind != RpcKind::Fault {
@@ -228,6 +230,7 @@ impl PeerRpcHandler {
         if is_allowed {
             return Ok(());
         }
+
         Err(PeerError::Refused(format!(
             "broker {from} is not a member of the cluster, or was removed. If it is a member, start broker {} again with --peers that include it",
             self.me
@@ -347,6 +350,7 @@ impl PeerRpcHandler {
                     .ok_or_else(starting)?;
                 let removed =
                     self.member_status(BrokerId(message.from), "") == MemberStatus::Removed;
+
                 // The body of a status request may be the id of a consumer. The response states whether that consumer
                 // is connected to this broker.
                 let consumer = std::str::from_utf8(&message.body).unwrap_or_default();
@@ -359,9 +363,11 @@ impl PeerRpcHandler {
                         ..status
                     })
                 };
+
                 if kind == RpcKind::ActiveStatus {
                     return encode(detector.status_of(|group| !group.is_quiescent()));
                 }
+
                 // With thousands of replicas, this would delay heartbeats.
                 let encoded = spawn_blocking_io(move || Ok(encode(detector.local_status())));
                 encoded.await.map_err(PeerError::refused)?
@@ -411,6 +417,7 @@ impl PeerRpcHandler {
             ..first.clone()
         };
         let handler = self.clone();
+
         // The stream ends if a message differs from the first one in any field but the body. It also ends once the
         // sender has been removed from the cluster and its vote is no longer needed.
         let bodies = messages
@@ -425,6 +432,7 @@ impl PeerRpcHandler {
                 std::future::ready(is_accepted.then_some(message.body))
             })
             .boxed();
+
         match (kind, id) {
             (RpcKind::Produce, GroupId::Partition(partition)) => {
                 let partitions = self.components.read().partitions.clone();

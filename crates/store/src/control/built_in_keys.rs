@@ -65,6 +65,7 @@ async fn refresh_key(
     if authenticator.built_in_replacement(id, &stored).is_none() {
         return Ok(());
     }
+
     // Several brokers may share the file. One whose accounts are out of date must not write a revoked key into it.
     metadata.barrier(READ_TIMEOUT).await?;
     if let Some(key) = authenticator.built_in_replacement(id, &stored) {

@@ -129,6 +129,7 @@ async fn take_steps(
             CleanupStep::StoreWill => Some(ClientState { will: None, ..new }),
             CleanupStep::Delete => None,
         };
+
         if *step == CleanupStep::StoreWill {
             wills.extend(&old.will);
         }
@@ -185,6 +186,7 @@ impl ClientStateReaper<'_> {
         if self.pending_steps().is_empty() {
             return Ok(());
         }
+
         // This broker first catches up with the metadata. Otherwise it could store the will of a reconnected client.
         metadata.barrier(READ_TIMEOUT).await?;
 
@@ -200,6 +202,7 @@ impl ClientStateReaper<'_> {
                 .and_then(|will| will.with_record(|record| streams.for_topic(record.topic).id));
             wills.entry(stream).or_default().push((key, state, step));
         }
+
         for (stream, steps) in wills {
             let spawn =
                 || AbortOnDropHandle::new(tokio::spawn(take_steps(self.store.clone(), steps)));

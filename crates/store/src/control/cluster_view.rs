@@ -30,6 +30,7 @@ pub fn status(store: &Store) -> ClusterView {
             .leader
             .filter(|leader| store.failure_detector.is_alive(BrokerId(*leader)));
     }
+
     let replicas = ReplicaHealth::new(store, own);
     let voters = groups
         .first()
@@ -63,6 +64,7 @@ fn broker_views(
         };
         brokers.insert(store.broker, own);
     }
+
     let view = brokers.into_iter().map(|(id, info)| {
         let status = live_statuses.get(&id.0);
         let state = if status.is_some() {
@@ -162,6 +164,7 @@ fn group_view(status: GroupStatus, streams: &StreamTable, health: &ReplicaHealth
     let under_replicated = health.is_under_replicated(status.group, stream.zip(assignment));
     let reassignment = assignment.filter(|it| it.is_reassigning());
     let reassignment_percent = reassignment.map(|it| health.reassignment_percent(&status, it));
+
     // If no replica responds, the assignment shows which brokers are missing.
     let voters = assignment
         .filter(|_| status.voters.is_empty())
@@ -171,6 +174,7 @@ fn group_view(status: GroupStatus, streams: &StreamTable, health: &ReplicaHealth
     if let (true, Some(leader)) = (status.is_leader, status.leader) {
         last_indexes.insert(leader, status.last);
     }
+
     let replicas = last_indexes
         .into_iter()
         .map(|(broker, last_index)| ReplicaView {
@@ -220,6 +224,7 @@ mod tests {
         );
         assert_eq!(view.stream.as_deref(), Some("default"));
         assert_eq!(view.group, "partition 0");
+
         let lag: Vec<_> = view.replicas.iter().map(|r| (r.broker, r.lag)).collect();
         assert_eq!(lag, [(2, 0), (3, 20), (4, 90)]);
         let json = serde_json::json!(view.replicas[1]);
@@ -227,6 +232,7 @@ mod tests {
             json,
             serde_json::json!({ "broker": 3, "last": 70, "lag": 20 })
         );
+
         let follower = GroupStatus {
             is_leader: false,
             ..leader

@@ -106,14 +106,17 @@ pub async fn expire_consumers(store: Arc<Store>) {
         if !consumers.is_empty() && metadata.group().barrier(RPC_TIMEOUT).await.is_err() {
             continue;
         }
+
         let expired = overdue.expired(consumers, expiry.check_interval(), expiry.grace());
         if !matches!(metadata.group().role(), Role::Leader(_)) {
             continue;
         }
+
         let error = delete_expired(&store, expired)
             .await
             .err()
             .map(|reason| reason.to_string());
+
         // An error such as a full disk may last for a long time, so it is reported only once.
         if let Some(reason) = error.as_ref().filter(|_| error != last_error) {
             let text = format!("the positions of expired consumers are not deleted yet: {reason}");

@@ -61,6 +61,7 @@ fn coordinator_state(store: &Store) -> CoordinatorState {
     let (Some(leader), term) = (role.leader(store.broker), store.metadata_term()) else {
         return CoordinatorState::Unknown;
     };
+
     let has_listener = |id| brokers.get(&id).is_some_and(|info| !info.kafka.is_empty());
     match role {
         Role::Follower(_) if has_listener(leader) => return CoordinatorState::Remote(leader),
@@ -76,6 +77,7 @@ fn coordinator_state(store: &Store) -> CoordinatorState {
         _ if !store.failure_detector.is_alive(leader) => return CoordinatorState::Unknown,
         _ => {}
     }
+
     // A leader can announce a listener and then be removed. A claim from before that must not become valid again.
     let value = format!(
         "{term} {}",
@@ -143,6 +145,7 @@ impl Store {
         let CoordinatorState::Claimable(value) = coordinator_state(self) else {
             return Ok(());
         };
+
         let token = *self.coordinator_token.get_or_init(rand::random);
         self.state_owners.lock().insert(token);
         let claim = ClientState {

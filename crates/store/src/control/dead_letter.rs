@@ -54,6 +54,7 @@ async fn run_mover(store: &Arc<Store>, partition: &Partition) {
         if !matches!(partition.group().role(), Role::Leader(_)) {
             continue;
         }
+
         let moving: Vec<_> = (partition.queues.table().iter())
             .map(|queue| {
                 (
@@ -64,6 +65,7 @@ async fn run_mover(store: &Arc<Store>, partition: &Partition) {
             })
             .filter(|(_, _, slices)| !slices.is_empty())
             .collect();
+
         let mut has_failed = false;
         for (queue, created, slices) in moving {
             if let Err(error) = move_batch(store, partition, &queue, created, &slices).await {
@@ -71,6 +73,7 @@ async fn run_mover(store: &Arc<Store>, partition: &Partition) {
                 has_failed = true;
             }
         }
+
         if has_failed {
             sleep(RETRY_INTERVAL).await;
             partition.move_ready.notify_one();
@@ -125,6 +128,7 @@ async fn move_batch(
             IdRange(id, 1).add_to(&mut messages);
         }
     });
+
     reading.await?;
     // A message may be refused because its sequence number is too old to check. That counts as success: later messages
     // are stored, so an earlier attempt has stored this one too.

@@ -58,6 +58,7 @@ pub async fn report_disk_error(store: Arc<Store>, data_dir: Arc<DataDir>) {
     if log_error(&store).is_some() {
         return;
     }
+
     store_sample(&store, None).await;
     if let Err(error) = spawn_blocking_io(move || data_dir.set_disk_error(None)).await {
         tracing::warn!(%error, "cannot remove the saved disk error: the next start reports it again");

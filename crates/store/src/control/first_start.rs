@@ -59,6 +59,7 @@ async fn has_built_in_streams(store: &Store) -> bool {
     if streams.by_id(SERIES_STREAM_ID).is_none() {
         return false;
     }
+
     for stream in streams.iter() {
         if wait_until_writable(store, stream.id).await.is_err() {
             return false;

@@ -33,6 +33,7 @@ pub(super) async fn raise_format_version(store: &Store) -> Result<(), StoreError
     for (id, (heartbeat, _)) in store.failure_detector.heartbeats() {
         reported.insert(id, heartbeat.status.format_version);
     }
+
     let Some(format_version) = raised_version(state.format_version(), &readers, &reported) else {
         return Ok(());
     };

@@ -165,12 +165,14 @@ async fn remove(store: &Store, broker: BrokerId) -> ChangeResult {
         remove_and_wait(store, broker).await?;
         return Ok(removed_message(broker));
     }
+
     let info = find_broker(store, broker)?;
     if broker == store.broker {
         return Err(StoreError::Refused(format!(
             "broker {broker} cannot remove itself: send this request to another broker of the cluster"
         )));
     }
+
     if !info.incarnation.is_empty() {
         check_replication_factors(store, broker)?;
         check_quorum_without(store, broker)
@@ -194,6 +196,7 @@ fn check_replication_factors(store: &Store, without: BrokerId) -> Result<(), Sto
             "broker {without} is the last broker of its cluster: no broker would be left"
         )));
     }
+
     streams.iter().find(|it| it.replication_factor(remaining) > remaining).map_or(Ok(()), |stream| {
         let name = &stream.name;
         let replicas = stream.replication_factor(remaining);
@@ -222,6 +225,7 @@ async fn set_decommissioning(
             "broker {broker} has not joined yet: remove it instead"
         )));
     }
+
     if is_decommissioning {
         check_replication_factors(store, broker)?;
         let brokers = placement_brokers(store);
@@ -249,6 +253,7 @@ async fn set_decommissioning(
             "broker {broker} is not being decommissioned"
         )));
     }
+
     store
         .metadata
         .write(&MetadataCommand::SetDecommissioning {
@@ -281,6 +286,7 @@ async fn replace(store: &Store, dead: BrokerId, broker: BrokerId, peer: &str) ->
             "broker {dead} cannot replace itself: give the new broker an id that was never used"
         )));
     }
+
     metadata_barrier(store).await?;
     let is_already_replaced =
         store.is_removed(dead) && member_status(store, broker) == MemberStatus::Expected;
@@ -295,6 +301,7 @@ async fn replace(store: &Store, dead: BrokerId, broker: BrokerId, peer: &str) ->
             .await
             .map_err(StoreError::Refused)?;
     }
+
     let hint = register_broker(store, broker, peer).await?;
     remove_and_wait(store, dead).await?;
     Ok(format!(
@@ -323,6 +330,7 @@ async fn transfer_leader(store: &Store, group: &str, to: BrokerId) -> ChangeResu
             "broker {to} is unreachable and cannot lead {id} now: start it, or choose another"
         )));
     }
+
     let prefer = MetadataCommand::SetPreferredLeader {
         group: id.number(),
         broker: to.0,
@@ -332,6 +340,7 @@ async fn transfer_leader(store: &Store, group: &str, to: BrokerId) -> ChangeResu
         "control",
         format!("{id}: broker {to} is now the preferred leader"),
     );
+
     let transferred = async {
         while !wait_for_leadership(store, id, to, Duration::ZERO).await {
             if let Err(error) = request_transfer(store, id, to).await {
@@ -381,6 +390,7 @@ async fn inject_fault(
             )),
         })?;
     }
+
     let text = match fault {
         Some(fault) => format!("fault injected on broker {broker}: {fault}"),
         None => format!("fault cleared on broker {broker}"),
@@ -434,6 +444,7 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
             store.broker, store.broker
         )));
     }
+
     check_single_replicas(store)?;
     let refuse = |text: &str| Err(StoreError::Refused(text.to_owned()));
     match member_status(store, broker) {
@@ -458,6 +469,7 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
             return refuse("the cluster is not created yet: try again later");
         }
     }
+
     if let Some((other, _)) = brokers
         .iter()
         .find(|(id, i)| **id != broker && i.peer == peer)
@@ -469,6 +481,7 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
             ));
         }
     }
+
     let command = MetadataCommand::ExpectBroker {
         broker: broker.0,
         peer: peer.to_owned(),
@@ -479,6 +492,7 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
             "another request has changed broker {broker} at the same time: see cluster status"
         ));
     }
+
     store
         .events
         .info("control", format!("broker {broker} is expected at {peer}"));
@@ -522,6 +536,7 @@ fn validate_new_broker(broker: BrokerId, peer: &str) -> Result<(), StoreError> {
             "brokers are numbered from 1".to_owned(),
         ));
     }
+
     let is_address = peer.rsplit_once(':').is_some_and(|(host, port)| {
         !host.is_empty()
             && host
@@ -532,6 +547,7 @@ fn validate_new_broker(broker: BrokerId, peer: &str) -> Result<(), StoreError> {
     if is_address && peer.len() <= ADDRESS_BYTES_MAX {
         return Ok(());
     }
+
     Err(StoreError::Invalid(format!(
         "'{}' is not an address: write HOST:PORT, as in broker{broker}:7090",
         peer.escape_debug()
@@ -551,6 +567,7 @@ async fn remove_and_wait(store: &Store, broker: BrokerId) -> Result<(), StoreErr
             format!("broker {broker} is removed from the cluster"),
         );
     }
+
     let is_member = |status: &GroupStatus| {
         status.leader == Some(broker.0)
             || status.voters.contains(&broker.0)
@@ -670,12 +687,14 @@ mod tests {
         ] {
             assert!(!new(4, invalid), "{invalid}");
         }
+
         assert!(!new(0, "broker4:7090"));
         assert_eq!(parse_fault("alive", None), Ok(None));
         assert_eq!(
             parse_fault("slow", Some(100)),
             Ok(Some(InjectedFault::Slow(100)))
         );
+
         let slow = [None, Some(0), Some(60_001)].map(|ms| ("slow", ms));
         for (name, ms) in slow.into_iter().chain([("dead", Some(1)), ("x", None)]) {
             assert!(parse_fault(name, ms).is_err(), "{name} {ms:?}");

@@ -83,6 +83,7 @@ pub fn place_partitions(
         .into_iter()
         .filter(|id| !store.is_removed(*id))
         .collect();
+
     let mut replicas = Vec::new();
     if !stream.is_on_all_brokers() && !brokers.is_empty() {
         let mut planner = PlacementPlanner::new(&streams, &brokers);
@@ -95,6 +96,7 @@ pub fn place_partitions(
             .map(BrokerId)
             .collect();
     }
+
     let infos = state.brokers();
     let address = |id| {
         infos
@@ -163,6 +165,7 @@ async fn update_assignments(store: &Store) -> Result<(), StoreError> {
             .write(&MetadataCommand::Stream(change))
             .await?);
     }
+
     for (id, _) in brokers.iter().filter(|(_, it)| it.is_decommissioning) {
         let is_drained = streams
             .assignments()

@@ -68,6 +68,7 @@ pub(super) async fn check_quorum_without(store: &Store, without: BrokerId) -> Re
                 }
             }
         });
+
         match result {
             Ok(()) => return Ok(()),
             Err(QuorumError::Unstable(_)) if Instant::now() < deadline => {
@@ -146,6 +147,7 @@ fn check_group(
             format_ids(&dead)
         )));
     }
+
     let counted: BTreeSet<_> = remaining.iter().copied().chain([without]).collect();
     let missing = &voters - &(&counted & reachable);
     if !is_majority(&(&voters - &missing), &voters) {
@@ -247,6 +249,7 @@ mod tests {
             matches!(&error, QuorumError::Unstable(reason) if reason.contains("broker 2 has no vote")),
             "{error:?}"
         );
+
         let two_new = check(&voters(&[1, 2, 3]), 2, &[1, 3, 4, 5], &[1, 2, 3, 4, 5]);
         assert!(
             matches!(two_new, Err(QuorumError::Unstable(_))),

@@ -75,6 +75,7 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
         add("this broker was removed from the cluster", detail);
         return failures;
     }
+
     for group in store.groups() {
         if let Some(error) = group.status().failed {
             let summary = "writes are refused: a log has failed, for example after a disk error";
@@ -86,6 +87,7 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
             );
         }
     }
+
     // A leader keeps its role even if its followers have died. So having a leader is not enough: a majority of the
     // voters must be alive.
     // A partition with an assignment is unavailable at every broker alike, so it takes none of them out of service.
@@ -104,6 +106,7 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
                 .filter(|id| store.failure_detector.is_alive(BrokerId(**id)));
             !group.voters.is_empty() && 2 * alive.count() <= group.voters.len()
         });
+
     if has_lost_quorum {
         let detail = "`aklight cluster` shows which brokers are unreachable".to_owned();
         add(
@@ -111,6 +114,7 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
             detail,
         );
     }
+
     for partition in store
         .partitions
         .all()
@@ -123,6 +127,7 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
             .leader
             .is_some_and(|leader| store.failure_detector.is_alive(leader))
             && partition.group().has_confirmed_leader();
+
         // The election in a new partition does not make the whole broker unready.
         let is_new = !store.partitions.is_default(partition.id)
             && partition.group().applied() <= Some(aklight_common::RaftIndex(1));
@@ -157,6 +162,7 @@ fn alerting_problem(store: &Store, check: AlertingCheck) -> Result<Option<String
                 status = serde_json::from_slice::<ConsumerStatus>(stored.payload).ok();
             },
         ))?;
+
         let ConsumerStatus { state, evaluating } = status.unwrap_or_default();
         // The broker's own timestamp is used, because a consumer's clock may be wrong.
         let age_us = store.timestamps.now_us().saturating_sub(record.time_us);
@@ -164,6 +170,7 @@ fn alerting_problem(store: &Store, check: AlertingCheck) -> Result<Option<String
         if is_recent && state == "working" && evaluating != Some(false) {
             return Ok(None);
         }
+
         if problem.is_none() && state != "forgotten" {
             let topic = &record.topic;
             let seconds = age_us / 1_000_000;
@@ -171,6 +178,7 @@ fn alerting_problem(store: &Store, check: AlertingCheck) -> Result<Option<String
                 "{topic} has shown no progress for at least {seconds} s"
             ));
         }
+
         if problem.is_some() && !is_recent {
             break;
         }

@@ -73,6 +73,7 @@ pub async fn run_reconciler(store: Arc<Store>, data_dir: Arc<DataDir>, own_info:
     for group in std::iter::once(store.metadata.group()).chain(default_groups) {
         store.spawn_until_stopped(report_leader_changes(store.clone(), group.clone()));
     }
+
     let started = Instant::now();
     let last_transfer = BTreeMap::new();
     let mut reconciler = Reconciler {
@@ -114,6 +115,7 @@ async fn report_leader_changes(store: Arc<Store>, group: RaftGroup) {
             // A leader of the metadata may coordinate for less than one round of the reconciler.
             record_coordinator(&store);
         }
+
         if roles.changed().await.is_err() {
             return;
         }
@@ -139,6 +141,7 @@ impl Reconciler {
         for (id, info) in brokers.iter().filter(|(_, info)| !info.peer.is_empty()) {
             store.peers.set_address(*id, &info.peer);
         }
+
         record_coordinator(&store);
         let status = store
             .metadata
@@ -152,6 +155,7 @@ impl Reconciler {
             self.save_peers(&brokers);
             self.announce(&brokers, status).await;
         }
+
         self.last_transfer
             .retain(|_, at| at.elapsed() < TRANSFER_INTERVAL);
         let recent = self
@@ -160,9 +164,11 @@ impl Reconciler {
             .filter(|at| at.elapsed() < RECONCILE_INTERVAL)
             .count();
         self.transfers_left = TRANSFERS_PER_ROUND.saturating_sub(recent as u32);
+
         let members = placement_brokers(&store);
         let streams = store.partitions.streams();
         let mut changing = Vec::new();
+
         // `Store::groups` would clone thousands of groups each second.
         let partitions = store.partitions.all();
         let groups: Vec<_> = partitions.iter().map(|it| it.group()).collect();
@@ -171,6 +177,7 @@ impl Reconciler {
             if !group.is_leader() || !is_removed && !members.contains_key(&store.broker.0) {
                 continue;
             }
+
             let view = group.view();
             let assignment = assignment_of(&streams, group);
             let desired = desired_members(&store, &members, assignment, view.last);
@@ -184,6 +191,7 @@ impl Reconciler {
                 self.transfer_to_preferred(group, &view, assignment).await;
             }
         }
+
         let deadline = Instant::now() + RECONCILE_INTERVAL;
         let changes = changing
             .into_iter()
@@ -198,6 +206,7 @@ impl Reconciler {
         {
             self.transfer(group, successor).await;
         }
+
         if matches!(store.metadata.group().role(), Role::Leader(_))
             && let Err(error) = super::reencryption::reencrypt_settings(&store).await
         {
@@ -217,6 +226,7 @@ impl Reconciler {
         if is_deleted || store.shutdown_reason.borrow().is_some() {
             return;
         }
+
         let reason = match group.status().failed {
             _ if group.needs_repair() => "is corrupt on this disk".to_owned(),
             Some(reason)
@@ -249,6 +259,7 @@ impl Reconciler {
         {
             return;
         }
+
         self.data_dir.mark_removed();
         store.events.error(
             "removed",
@@ -282,6 +293,7 @@ impl Reconciler {
             // The cluster is not created yet.
             return;
         }
+
         let joined = |info: &BrokerInfo| !info.incarnation.is_empty() && !info.peer.is_empty();
         let others = brokers
             .iter()
@@ -300,6 +312,7 @@ impl Reconciler {
         if is_current || !may_announce {
             return;
         }
+
         let announce = MetadataCommand::Announce {
             broker: me.0,
             info: self.own_info.clone(),
@@ -445,6 +458,7 @@ async fn change_members(
             sleep(CATCH_UP_INTERVAL).await;
             continue;
         }
+
         // An outdated assignment could undo a reassignment whose former replicas are already being deleted.
         if !std::mem::take(&mut is_current) {
             is_current = store.metadata.barrier(BARRIER_TIMEOUT).await.is_ok();
@@ -453,6 +467,7 @@ async fn change_members(
             }
             break;
         }
+
         let result = match &step {
             ReconcileStep::AddLearner(broker) => {
                 let address = store
@@ -482,10 +497,12 @@ async fn change_members(
                 break;
             }
         };
+
         if let Err(error) = result {
             tracing::warn!(group = %id, %step, %error, "this step is not done yet: trying again");
             break;
         }
+
         // The steps of reassignments would displace the rest from the buffer of recent events.
         if assignment.is_none() {
             store.events.info("members", format!("{id}: {step}"));
@@ -513,6 +530,7 @@ async fn complete_reassignment(
     }) else {
         return false;
     };
+
     let floor = (view.term.0, applied.0);
     let change = StreamChange::CompleteReassignment {
         partition: id.0,
@@ -567,6 +585,7 @@ fn preferred_leader(
     if voters.is_empty() {
         return None;
     }
+
     // Partition 0 is led by the first voter, partition 1 by the second, and so on. The Raft group of the metadata is
     // led by the last voter.
     let index = match id {

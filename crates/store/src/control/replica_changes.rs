@@ -93,6 +93,7 @@ impl DesiredMembers<'_> {
                 .find(is_ready)
                 .map_or(ReconcileStep::Wait, ReconcileStep::TransferLeadership);
         }
+
         if view.members.changing {
             return ReconcileStep::SetVoters(staying);
         }
@@ -110,6 +111,7 @@ impl DesiredMembers<'_> {
         if staying != *voters && (is_copied || !can_shrink) {
             return ReconcileStep::SetVoters(staying);
         }
+
         if !is_copied || *voters != target || !view.members.committed {
             // A learner may have the only other copy, so it stays until its successors are complete.
             let removed: BTreeSet<_> = learners
@@ -123,6 +125,7 @@ impl DesiredMembers<'_> {
                 ReconcileStep::RemoveLearners(removed)
             };
         }
+
         match learners - &self.replicas {
             removed if removed.is_empty() => ReconcileStep::Complete,
             removed => ReconcileStep::RemoveLearners(removed),
@@ -237,6 +240,7 @@ pub(super) mod tests {
             step(&view(&[1, 2, 3], &[4], &[4]), &[1, 2, 3, 4]),
             ReconcileStep::Wait
         );
+
         let ready = view(&[1, 2, 3], &[4], &[]);
         assert_eq!(step(&ready, &[1, 2, 3, 4]), set_voters(&[1, 2, 3, 4]));
         // Broker 4 replaces broker 3. It gets its vote before broker 3 loses its own.
@@ -281,6 +285,7 @@ pub(super) mod tests {
             step(&view(&[1, 4], &[], &[]), &brokers, &[4], &[4]),
             ReconcileStep::TransferLeadership(BrokerId(4))
         );
+
         brokers
             .entry(2)
             .and_modify(|it| it.liveness = Liveness::Dead);
@@ -301,6 +306,7 @@ pub(super) mod tests {
             step(&full, &cluster(&[1, 2, 3, 4, 6]), &[1, 2, 3, 4, 6], &[]),
             set_voters(&all)
         );
+
         brokers
             .iter_mut()
             .for_each(|(id, it)| it.rack = if *id <= 4 { "a" } else { "b" }.to_owned());
@@ -308,6 +314,7 @@ pub(super) mod tests {
             target_voters(&full.members.voters, &ids(&all), &brokers),
             ids(&[1, 2, 3, 5, 6])
         );
+
         brokers
             .entry(2)
             .and_modify(|it| it.liveness = Liveness::Lost);

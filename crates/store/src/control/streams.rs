@@ -51,10 +51,12 @@ pub async fn change_streams(store: &Store, change: StreamChange) -> Result<(), S
         .write(&MetadataCommand::Stream(change.clone()))
         .await?;
     store.metadata.request_checkpoint();
+
     let streams = store.partitions.streams();
     if streams.has_applied(&change) {
         return Ok(());
     }
+
     streams.apply(&change)?;
     Err(StoreError::Refused(
         "another request has changed the stream at the same time: try again".to_owned(),
@@ -84,6 +86,7 @@ pub async fn wait_until_writable(store: &Store, stream: u64) -> Result<(), Store
         )
         .await
     };
+
     match timeout(CHANGE_TIMEOUT, writable).await {
         Ok(Ok(())) => Ok(()),
         _ => Err(StoreError::Unknown(
@@ -126,6 +129,7 @@ pub async fn wait_until_closed(
                                     && !status.groups.iter().any(|group| is_own(group.group))
                             })
             };
+
             let closed = join_all(voters.iter().copied().map(has_closed)).await;
             let open: BTreeSet<_> = voters
                 .iter()
@@ -133,6 +137,7 @@ pub async fn wait_until_closed(
                 .filter(|it| !it.1)
                 .map(|it| *it.0)
                 .collect();
+
             // Half of the brokers is no majority, but may be one of the voters during a reassignment. A partition whose
             // brokers are all unreachable cannot be confirmed, and gets no records from the others.
             let is_closed = |voters: Vec<BrokerId>| {
@@ -148,6 +153,7 @@ pub async fn wait_until_closed(
         }
         sleep(RETRY_INTERVAL / 10).await;
     }
+
     Err(StoreError::Unknown(
         "the stream is deleted, but other brokers still have its partitions".to_owned(),
     ))
@@ -166,6 +172,7 @@ pub async fn enable_streams(store: &Store) -> Result<(), StoreError> {
         if exists() {
             continue;
         }
+
         store.metadata.barrier(READ_TIMEOUT).await?;
         let creation = built_in_stream(
             store,
@@ -173,6 +180,7 @@ pub async fn enable_streams(store: &Store) -> Result<(), StoreError> {
             name,
             topics,
         );
+
         // Another broker may have created it.
         change_streams(store, creation)
             .await
@@ -205,6 +213,7 @@ async fn enable_series(store: &Store) -> Result<(), StoreError> {
     if exists() {
         return Ok(());
     }
+
     store.metadata.barrier(READ_TIMEOUT).await?;
     let streams = store.partitions.streams();
     // If the claim of a user's stream is in the way, the series stay in the streams that they are in.
@@ -276,6 +285,7 @@ pub async fn write_fences(store: Arc<Store>) {
             fences = streams.last_fences();
             version = streams.version();
         }
+
         let mut due = store.partitions.replicas(fences.keys().copied());
         due.retain(|it| {
             matches!(it.group().role(), Role::Leader(_))
@@ -284,6 +294,7 @@ pub async fn write_fences(store: Arc<Store>) {
         if due.iter().any(|partition| partition.high_watermark().0 > 0) {
             let _ = timeout(DRAIN_TIMEOUT, wait_for_brokers(&store, version)).await;
         }
+
         for result in join_all(
             due.into_iter()
                 .map(|partition| write_fence(&store, partition, version)),
@@ -294,6 +305,7 @@ pub async fn write_fences(store: Arc<Store>) {
                 tracing::debug!(%error, "a fence is not written yet");
             }
         }
+
         let is_complete = fences.values().all(Option::is_some);
         let _ = timeout(
             if is_complete {
@@ -338,6 +350,7 @@ async fn write_fence(
     {
         sleep(DRAIN_INTERVAL).await;
     }
+
     let offset = partition.write_fence(version).await?.0;
     let fence = StreamChange::Fence {
         partition: partition.id.0,

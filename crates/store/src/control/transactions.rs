@@ -187,6 +187,7 @@ pub async fn finish_transactions(store: Arc<Store>) {
             report(check_unfinished(&store, &mut first_seen).await);
         }
     };
+
     let searches = async {
         let mut suspected = BTreeSet::new();
         loop {
@@ -214,6 +215,7 @@ async fn check_unfinished(
     });
     let previously_seen = std::mem::take(first_seen);
     let now = Instant::now();
+
     let mut overdue = Vec::new();
     for (key, producer) in &unfinished {
         let seen = (
@@ -222,6 +224,7 @@ async fn check_unfinished(
         );
         let since = previously_seen.get(&seen).copied();
         first_seen.insert(seen, since.unwrap_or(now));
+
         // The request that has prepared a transaction gets the time until the next check to write its markers.
         let account = split_key(key).0;
         // Nobody can end the transaction of an account that has been removed.
@@ -236,6 +239,7 @@ async fn check_unfinished(
             overdue.push((key, producer));
         }
     }
+
     let (marked, completed): (BTreeSet<_>, BTreeSet<_>) = marked
         .into_iter()
         .partition(|number| first_seen.contains_key(&(*number, true)));
@@ -246,6 +250,7 @@ async fn check_unfinished(
     if !store.metadata.group().is_leader() {
         return Ok(());
     }
+
     if !marked.is_empty() {
         change_transactions(store, TransactionChange::Complete(marked)).await?;
     }
@@ -273,6 +278,7 @@ async fn finish_overdue(
     else {
         return Ok(());
     };
+
     // Not an event, because any producer could then flood the buffer of recent events.
     let (account, id) = split_key(key);
     let timeout_ms = producer.timeout_ms;
@@ -300,6 +306,7 @@ async fn abort_unknown_branches(
                 .map(|branch| (partition.id, branch)),
         );
     }
+
     let markers_for = |branches: &BTreeSet<(PartitionId, u64)>| {
         store
             .metadata
@@ -308,11 +315,13 @@ async fn abort_unknown_branches(
     };
     let markers = markers_for(&open);
     open.retain(|(id, branch)| !markers[id].ongoing.contains(branch));
+
     let previous = std::mem::replace(suspected, open);
     let unknown = &previous & suspected;
     if unknown.is_empty() {
         return Ok(());
     }
+
     // This brings the local metadata up to date, and raises its version above that of a branch that it has lost.
     change_transactions(store, TransactionChange::Complete(BTreeSet::new())).await?;
     write_all(store, &markers_for(&unknown)).await

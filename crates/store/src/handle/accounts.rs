@@ -70,6 +70,7 @@ impl Store {
         token: &'a str,
     ) -> Result<(Principal, NewSession), StoreError> {
         const ACTION: &str = "log in with a link";
+
         self.try_refresh_accounts().await;
         let (principal, link) = self.authenticator.redeem_link(from, token)?;
         let session = principal.new_session(Some(link))?;

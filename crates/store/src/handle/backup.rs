@@ -120,6 +120,7 @@ impl StoreHandle {
                 starts.push((broker, start));
             }
         }
+
         if 2 * starts.len() <= proxy.replica_brokers().len() {
             return None;
         }
@@ -159,12 +160,14 @@ impl StoreHandle {
             if received_moves() == before {
                 return Ok(ends);
             }
+
             self.notify_replicas(
                 &self.store.partitions.select(ids.iter().copied()),
                 &BackupQuery::PauseMoves,
             )
             .await;
         }
+
         Err(StoreError::Unavailable(
             "messages keep moving between queues: try again".to_owned(),
         ))

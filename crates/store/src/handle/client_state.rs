@@ -226,6 +226,7 @@ impl StoreHandle {
                 .deny("set a will", AuthError::Forbidden(text))
                 .into());
         }
+
         if record.topic.starts_with(TOPIC_PREFIX) {
             SendOptions::check(record.attributes).map_err(|error| StoreError::Invalid(error.0))?;
         }
@@ -332,6 +333,7 @@ impl ClientStateHandle {
                 .check_quota(SharedResource::Sessions, usage, new.bytes)
                 .map_err(StoreError::Busy)?;
         }
+
         let change = ClientStateChange {
             key: self.key.to_string(),
             replaces: version(old),

@@ -122,6 +122,7 @@ impl StoreHandle {
             let patterns = positions.await.unwrap_or_default().patterns();
             drop(self.catch_up(ReadScope::Patterns(&patterns)).await);
         }
+
         let acl = self.principal.acl()?;
         let mut cache = self.store.lag_cache.lock().await;
         Ok(run_blocking(|| {
@@ -147,6 +148,7 @@ impl StoreHandle {
                     .as_ref()
                     .is_none_or(|account| *account == it.account)
         });
+
         let id = id.escape_debug();
         if found.len() > 1 {
             return Err(StoreError::Invalid(format!(
@@ -154,6 +156,7 @@ impl StoreHandle {
                 found.len()
             )));
         }
+
         found.pop().ok_or_else(|| {
             let text = format!("there is no consumer '{id}': `aklight consumers list` shows all");
             StoreError::NoConsumer(text)
@@ -173,6 +176,7 @@ impl StoreHandle {
                 state: None,
             });
         }
+
         for (kind, name) in [
             (ConsumerKind::Kafka, KAFKA_OFFSETS),
             (ConsumerKind::Kafka, KAFKA_MEMBERS),
@@ -196,6 +200,7 @@ impl StoreHandle {
                 }));
             }
         }
+
         let can_read_all = acl.has(Permission::Read, &Pattern::all());
         all.retain(|consumer| can_read_all || self.can_change(acl, consumer));
         all.sort_by(|a, b| (a.kind, &a.account, &a.id).cmp(&(b.kind, &b.account, &b.id)));
@@ -290,6 +295,7 @@ impl StoreHandle {
                     {
                         start.raise(PartitionId(*id), Offset(offset + 1));
                     }
+
                     if kind != FilterKind::Shared {
                         loaded.push(
                             filter,
@@ -343,6 +349,7 @@ impl StoreHandle {
             offsets: stored.map(offsets).unwrap_or_default(),
             subscriptions: Vec::new(),
         };
+
         if let Err(error) = self.count_lag(&consumer, acl, counter, has_partitions, &mut view) {
             view.lag_unknown_reason = Some(error.to_string());
             view.subscriptions = Vec::new();
@@ -387,17 +394,20 @@ impl StoreHandle {
             if acl.readable(&pattern).is_empty() {
                 continue;
             }
+
             let included = own.iter().flat_map(|it| acl.readable(it)).collect();
             let selection = Arc::new(TopicSelection {
                 included,
                 excluded: Vec::new(),
             });
+
             // A Kafka client reads a topic only from its current stream, and without the records of a deleted topic.
             let kafka_topic = pattern.as_literal().filter(|_| is_kafka);
             let ids = match kafka_topic {
                 Some(_) => streams.numbered_partitions(&pattern),
                 None => streams.covering(&selection.included),
             };
+
             let mut shown = SubscriptionView {
                 pattern: name,
                 lag: 0,
@@ -418,6 +428,7 @@ impl StoreHandle {
                         lag: records,
                     });
                 }
+
                 if records > 0 {
                     let lag = PartitionLag {
                         from,
@@ -429,6 +440,7 @@ impl StoreHandle {
             }
             view.subscriptions.push(shown);
         }
+
         // The topics of the messages in flight are not known, so they may be hidden ones.
         view.in_flight = if is_narrowed { 0 } else { positions.in_flight };
         let mut total = view.in_flight;

@@ -102,6 +102,7 @@ impl StoreHandle {
             .await?;
         control::rewind_consumer(&self.store, id, &offsets).await?;
         self.audit(&format!("set the consumer {id} back"));
+
         let kind = Some(ConsumerKind::Native);
         self.consumer(&ConsumerSelector {
             id: id.to_owned(),
@@ -129,6 +130,7 @@ impl StoreHandle {
             let text = "only a Kafka group has positions for each topic: leave out the pattern";
             return Err(StoreError::Invalid(text.to_owned()));
         }
+
         if consumer.kind == ConsumerKind::Native {
             // All partitions are set, because the consumer may subscribe to other patterns next time.
             self.catch_up(ReadScope::All).await?;
@@ -146,6 +148,7 @@ impl StoreHandle {
                     only.map_or("any topic", Pattern::as_str)
                 )));
             };
+
             self.catch_up(ReadScope::Patterns(&patterns)).await?;
             let new = match consumer.kind {
                 ConsumerKind::Kafka => self.reset_kafka(old, &patterns, target).await?,
@@ -153,6 +156,7 @@ impl StoreHandle {
             };
             self.update_state(key, old, Some(new)).await?;
         }
+
         let to = match target {
             StartPosition::End => "the latest offsets".to_owned(),
             StartPosition::Time(us) => format!("Unix time {} ms", us / 1000),
@@ -164,6 +168,7 @@ impl StoreHandle {
                 .collect::<PartitionOffsets>()
                 .to_string(),
         };
+
         let scope = only
             .map(|pattern| format!(" in {pattern}"))
             .unwrap_or_default();
@@ -202,6 +207,7 @@ impl StoreHandle {
             let text = "the group reads several topics: give the pattern that the offsets are for";
             return Err(StoreError::Invalid(text.to_owned()));
         }
+
         let mut offsets: KafkaOffsets = parse(old)?;
         for pattern in patterns {
             let committed = offsets.entry(pattern.clone()).or_default();
@@ -244,6 +250,7 @@ impl StoreHandle {
                 .for_each(|member| member.assigned.retain(is_unchanged));
             return with_value(old, &group);
         }
+
         // The messages in flight stay, because the client may remember their packet identifiers.
         let mut session: MqttSession = parse(old)?;
         set_all(&mut session.next, &new);
@@ -268,6 +275,7 @@ impl StoreHandle {
                 .change_cluster(ClusterChange::DeleteConsumer(consumer.id))
                 .await;
         }
+
         if let Some((key, old)) = &consumer.state {
             // A session expires instead, so that its delayed will is published.
             let expired = old.will.as_ref().map(|_| ClientState {
@@ -276,6 +284,7 @@ impl StoreHandle {
             });
             self.update_state(key, old, expired).await?;
         }
+
         if consumer.kind == ConsumerKind::Kafka
             && let Some(members) = self.saved_state(KAFKA_MEMBERS, "", &consumer.id)
         {
@@ -303,6 +312,7 @@ impl StoreHandle {
         let allows = |acl: &Acl| self.can_change(acl, &consumer);
         self.principal
             .authorize(format!("{action} {name}"), required, allows)?;
+
         let text = match (consumer.kind, self.is_connected(&consumer)) {
             (ConsumerKind::Kafka, Some(false)) if self.has_pending_offsets(&consumer.id) => {
                 format!(
@@ -333,6 +343,7 @@ impl StoreHandle {
             if changed.for_topic(topic).id != stream {
                 return false;
             }
+
             // Offsets in a topic that was deleted, or never had a record, mean nothing.
             let partitions = self
                 .store
@@ -343,6 +354,7 @@ impl StoreHandle {
                     .iter()
                     .any(|it| it.last >= self.deleted_before(topic, partition.id).0)
             };
+
             // The offsets count as being in use if a partition cannot be reached.
             partitions.iter().any(|it| committed.contains(it.id))
                 && block_on(query_all(
@@ -351,6 +363,7 @@ impl StoreHandle {
                 ))
                 .map_or(true, |it| it.iter().any(has_had_records))
         };
+
         let search = || {
             self.states_of_kind(KAFKA_OFFSETS)
                 .into_iter()
@@ -364,6 +377,7 @@ impl StoreHandle {
         let Some((group, topic)) = self.store.blocking_executor.run(search).await else {
             return Ok(());
         };
+
         let group = match can_view(&self.principal.acl()?, &group) {
             true => format!("the Kafka group '{}'", group.escape_debug()),
             false => "a Kafka group of another account".to_owned(),

@@ -53,12 +53,14 @@ impl StoreHandle {
             if persistent && let Some(positions) = metadata.resume_positions(id).await? {
                 return Ok::<_, StoreError>(positions);
             }
+
             // In a partition that is offline, the consumer begins at the last known end, so it misses nothing.
             // Only a persistent consumer keeps its positions, so the others need not ask other brokers for them.
             metadata
                 .barrier(APPEND_TIMEOUT - Duration::from_millis(500))
                 .await
                 .map_err(unknown_end)?;
+
             let streams = partitions.streams();
             let mut ids = Vec::from_iter(streams.default_stream().partitions());
             if persistent || self.is_local(ReadScope::All) {
@@ -69,6 +71,7 @@ impl StoreHandle {
                 };
                 ids.extend(streams.partitions().skip(ids.len()).filter(is_online));
             }
+
             let scope = ReadScope::Partitions(&ids);
             // This ends before the whole request does, so that the error names the partition.
             let caught_up = barrier::catch_up(
@@ -78,6 +81,7 @@ impl StoreHandle {
             )
             .await;
             caught_up.map_err(unknown_end)?;
+
             let ends = partitions.ends(&partitions.proxies());
             if persistent {
                 Ok(metadata.register(id, ends).await?)
@@ -85,6 +89,7 @@ impl StoreHandle {
                 Ok(ends)
             }
         };
+
         let id: Arc<str> = id.into();
         // The consumer is marked as connected first, so that its stored positions are not deleted while it registers.
         let connected = persistent.then(|| metadata.connect(id.clone()));
@@ -194,6 +199,7 @@ impl RegisteredConsumer {
                 return Ok(None);
             }
         }
+
         let replica = partitions.find(partition)?;
         if offset >= replica.end()
             // Wait for this broker's log to catch up before refusing the offset. The client may have read the
@@ -205,6 +211,7 @@ impl RegisteredConsumer {
                 "this broker does not currently know whether partition {partition} has offset {offset} ({error}): acknowledge it again, here or at another broker"
             )));
         }
+
         let end = replica.end();
         if offset >= end {
             return Err(StoreError::OutOfRange(format!(
@@ -215,6 +222,7 @@ impl RegisteredConsumer {
         if self.persistent.is_none() {
             return Ok(None);
         }
+
         self.handle.authorize_consumer(&self.id)?;
         if !metadata.state().has_consumer(&self.id) {
             return Err(StoreError::NoConsumer(

@@ -236,6 +236,7 @@ impl StoreHandle {
                 .map(|it| it.topic.len() + it.key.len() + it.payload.len())
                 .sum(),
         );
+
         let partitions: Vec<_> = records
             .iter()
             .map(|record| writer.add(record))
@@ -257,6 +258,7 @@ impl StoreHandle {
             })?;
             batches.insert(partition, (result, 0..));
         }
+
         self.store.stats.records_stored.inc_by(records.len() as u64);
         let find = |partition| {
             let (result, indexes) = batches.get_mut(&partition)?;
@@ -348,6 +350,7 @@ impl StoreHandle {
         brokers.retain(|id, info| {
             !info.kafka.is_empty() && (includes_dead || self.store.failure_detector.is_alive(*id))
         });
+
         let recent = recent
             .into_iter()
             .map(|(id, (addresses, _))| (id, addresses));
@@ -456,6 +459,7 @@ impl StoreHandle {
                 .map(Result::is_ok)
                 .collect(),
         };
+
         let view = |(partition, is_caught_up): (&Arc<PartitionProxy>, bool)| {
             let view = PartitionView::of(partition);
             PartitionView {
@@ -489,6 +493,7 @@ impl StoreHandle {
         };
         let acl = self.principal.authorize(&change, "admin #", allows)?;
         self.audit(&change.to_string());
+
         // Only administrators cause an event. Other principals could otherwise flood the buffer of recent events.
         if acl.has(Permission::Admin, &Pattern::all()) {
             self.store

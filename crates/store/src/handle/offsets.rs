@@ -65,6 +65,7 @@ impl StoreHandle {
                 lost_before: start,
             });
         }
+
         let mut range = OffsetRange::default();
         for entry in partition
             .query(&TopicsQuery::including_emptied(pattern))
@@ -75,6 +76,7 @@ impl StoreHandle {
                 range.lost_before = range.lost_before.max(Offset(entry.lost_before));
             }
         }
+
         let deleted_before = pattern
             .as_literal()
             .map_or(Offset(0), |topic| self.deleted_before(topic, id));
@@ -106,6 +108,7 @@ impl StoreHandle {
                 }
             });
         }
+
         let mut streams = self.store.partitions.watch_streams();
         loop {
             let table = streams.borrow_and_update().clone();
@@ -115,6 +118,7 @@ impl StoreHandle {
             {
                 return;
             }
+
             tokio::select! {
                 biased;
                 Some(()) = waits.next() => return,
@@ -157,6 +161,7 @@ impl StoreHandle {
             }
             Err(error) => return Err(error),
         };
+
         for batch in &batches {
             let mut records = batch.stored_records();
             while let Some(record) = records.next(|_| Some(())) {
@@ -286,6 +291,7 @@ impl StoreHandle {
                 tokio::task::consume_budget().await;
             }
         }
+
         Ok(newest
             .into_values()
             .filter_map(|(.., position)| position)

@@ -70,6 +70,7 @@ impl StoreHandle {
             Instant::now() + SHORT_READ_TIMEOUT,
         )
         .await;
+
         let mut views = Vec::new();
         for partition in &self.store.partitions.default {
             let (table, _) = partition.queues.advanced_table();
@@ -220,6 +221,7 @@ impl QueueHandle {
         if self.exists().await? {
             return Ok(false);
         }
+
         let StoreHandle {
             store, principal, ..
         } = &self.handle;
@@ -228,6 +230,7 @@ impl QueueHandle {
             .write_quotas
             .queue_bytes_left(principal, self.partition(), name, 0)?;
         self.partition().queues.remaining_bytes(name, 0)?;
+
         let event = QueueEvent::Settings {
             settings,
             expected_offset: None,
@@ -269,6 +272,7 @@ impl QueueHandle {
             let mut settings = QueueSettings::clone(&old);
             change(&mut settings)?;
             self.check_settings(&settings, Some(&old))?;
+
             let event = QueueEvent::Settings {
                 settings,
                 expected_offset: Some(changed),
@@ -278,6 +282,7 @@ impl QueueHandle {
                 return Ok(());
             }
         }
+
         Err(StoreError::Busy(
             "other clients keep changing this queue: try again".to_owned(),
         ))
@@ -370,6 +375,7 @@ impl QueueHandle {
                 ..Record::new(&topic, group, payload)
             })?;
         }
+
         let Some(append) = writer.submit().await.pop() else {
             return Ok(Vec::new());
         };
@@ -379,6 +385,7 @@ impl QueueHandle {
             .stats
             .records_stored
             .inc_by(messages.len() as u64);
+
         let mut ids = Vec::with_capacity(messages.len());
         for (index, message) in (0..).zip(messages) {
             let Some(AppendOutcome::Stored(offset)) = result.get(index) else {
@@ -420,6 +427,7 @@ impl QueueHandle {
                 "the number of messages must be 1 to {RECEIVE_MAX}"
             )));
         }
+
         check_max_ms("the wait for a message", params.wait_ms, WAIT_MS_MAX)?;
         let timeout_ms = params.visibility_timeout_ms.unwrap_or(0);
         check_max_ms(
@@ -467,6 +475,7 @@ impl QueueHandle {
             }
             std::future::pending().await
         };
+
         let messages = tokio::select! {
             biased;
             response = queues::send_to_leader(self.partition(), request, Some(&store.remote_polls)) => response?.messages,
@@ -575,6 +584,7 @@ impl QueueHandle {
         if receipts.is_empty() || !self.exists().await? {
             return Ok(vec![false; receipts.len()]);
         }
+
         let mut rest = receipts;
         let mut confirmed = Vec::new();
         while !rest.is_empty() {
@@ -601,6 +611,7 @@ impl QueueHandle {
         if !self.exists().await? {
             return Err(self.not_found());
         }
+
         self.audit("redrive");
         if let Some(id) = id {
             let event = QueueEvent::Move {
@@ -608,6 +619,7 @@ impl QueueHandle {
                 to,
                 is_dead_letter: false,
             };
+
             // No event is written for an unknown id.
             let exists = self.with_queue(|queue| queue.contains(id))? == Some(true);
             if !exists || self.write(event).await?.confirmed != [true] {
@@ -618,6 +630,7 @@ impl QueueHandle {
             }
             return Ok(1);
         }
+
         // Only messages before the current end of the log are moved. So a message that fails again and returns to this
         // queue is not moved a second time.
         let partition = self.partition();
@@ -627,6 +640,7 @@ impl QueueHandle {
             to,
             below: partition.end().0,
         };
+
         loop {
             match queues::send_to_leader(partition, request.clone(), None)
                 .await?

@@ -342,6 +342,7 @@ impl StoreHandle {
             }
             Some(id) => vec![partitions.find(id)?],
         };
+
         let mut deleted = Vec::new();
         for partition in &selected {
             let id = partition.id;
@@ -354,6 +355,7 @@ impl StoreHandle {
                 deleted.push(format!("the start offset of partition {id} is {start}"));
             }
         }
+
         if !deleted.is_empty() {
             return Err(StoreError::OutOfRange(deleted.join("; ")));
         }
@@ -399,6 +401,7 @@ impl StoreHandle {
         if !partition.is_local() {
             block_on(partition.query(&BarrierQuery))?;
         }
+
         let start = partition.start_offset();
         let end = partition.end();
         if !(start..=end).contains(&from) {
@@ -408,6 +411,7 @@ impl StoreHandle {
             );
             return Err(StoreError::OutOfRange(text));
         }
+
         let mut next = from;
         while next < end && budget > 0 {
             let batches = match partition.local() {
@@ -427,6 +431,7 @@ impl StoreHandle {
                         .collect()
                 }
             };
+
             if batches.is_empty() {
                 return Ok(end);
             }
@@ -472,6 +477,7 @@ impl StoreHandle {
             };
             (source, budget)
         };
+
         let sources = self
             .store
             .partitions

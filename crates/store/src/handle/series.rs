@@ -60,6 +60,7 @@ async fn catch_up(store: &Store, patterns: &[Pattern]) -> Result<(), StoreError>
     if behind.is_empty() {
         return Ok(());
     }
+
     run_cancellable(move |cancelled| {
         behind
             .iter()
@@ -157,6 +158,7 @@ impl StoreHandle {
                     ))
                 })?;
             }
+
             let metadata = MetadataGuard {
                 store: shared.clone(),
                 is_stored: false,
@@ -165,6 +167,7 @@ impl StoreHandle {
             decode(&mut batch).map(|()| (batch.take_records(), batch, metadata))
         })
         .await?;
+
         let (records, batch, mut metadata) = decoded?;
         // Even a write that fails may store the samples.
         batch.reservation.commit();
@@ -198,6 +201,7 @@ impl StoreHandle {
         let partitions = &self.store.partitions;
         let mut key = String::new();
         put_field_key(&mut key, topic, VALUE, kind::NUMBER);
+
         let related = partitions.select(partitions.streams().for_topic(topic).related_partitions());
         let mut stored = query_all(related, &SampleAtQuery(key, ms))
             .await?
@@ -229,6 +233,7 @@ impl StoreHandle {
                 "the request would store {bytes} bytes, and the account may store {limit} a second: send smaller batches"
             )));
         }
+
         self.principal.throttle(0, bytes).await;
         let mut writer = self.writer().with_series_checked();
         let mut chunk_bytes = 0;
@@ -244,6 +249,7 @@ impl StoreHandle {
                 writer.flush().await?;
             }
         }
+
         writer.flush().await?;
         self.store.stats.records_stored.inc_by(records.len() as u64);
         Ok(())
@@ -266,10 +272,12 @@ impl StoreHandle {
         self.audit(action);
         self.strict_read_barrier(ReadScope::Patterns(&sample_patterns()))
             .await?;
+
         let partitions = self
             .store
             .partitions
             .replicas(self.covering_partitions(&sample_patterns()));
+
         // The task holds the locks until its work has ended, even if the request is cancelled.
         let task = tokio::spawn(async move {
             for partition in &partitions {

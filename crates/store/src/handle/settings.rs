@@ -128,6 +128,7 @@ impl StoreHandle {
         };
         self.authorize_all(&format!("list the {}", kind.as_str()), permission, "#")?;
         drop(self.store.metadata.barrier(SHORT_READ_TIMEOUT).await);
+
         let mut views: Vec<_> = self.decrypted_settings(kind).collect();
         let is_admin = self
             .principal
@@ -181,6 +182,7 @@ impl StoreHandle {
                 ));
             }
         };
+
         self.authorize_all(&action, permission, &topics)?;
         self.store.metadata.barrier(READ_TIMEOUT).await?;
         let mut stored = self
@@ -232,9 +234,11 @@ impl StoreHandle {
             );
             return Err(StoreError::Refused(text));
         }
+
         let setting = fields
             .map(|fields| self.encrypted(kind, &key, fields, replaces))
             .transpose()?;
+
         // The audit entry is made first, because the change may take effect even if the write times out.
         let action = match &setting {
             Some(setting) => {
@@ -251,6 +255,7 @@ impl StoreHandle {
             }
             None => format!("delete the {} {name}", kind.noun()),
         };
+
         self.audit(&action);
         let revision = setting.as_ref().map_or(0, |setting| setting.revision);
         metadata
@@ -260,6 +265,7 @@ impl StoreHandle {
                 setting,
             }))
             .await?;
+
         if metadata.state().settings(|table| table.revision(&key)) != revision {
             let text = format!(
                 "another request has changed the {} at the same time: try again",
@@ -288,6 +294,7 @@ impl StoreHandle {
             );
             return Err(StoreError::Invalid(text));
         }
+
         let (secrets, fields): (Map<_, _>, _) = fields.into_iter().partition(|(name, value)| {
             kind.secret_fields().contains(&name.as_str())
                 || name == "url" && without_query(value).is_some()
@@ -329,6 +336,7 @@ impl StoreHandle {
             .flat_map(|it| it.series().tsdb.manifest().blocks)
             .collect();
         let series_bytes: u64 = blocks.iter().map(|block| block.bytes).sum();
+
         // The spans are added by day, so that a single very old sample does not count as years.
         let mut days = BTreeMap::<_, (i64, i64)>::new();
         for block in &blocks {
@@ -337,6 +345,7 @@ impl StoreHandle {
                 .or_insert((block.min_ms, block.max_ms));
             *span = (span.0.min(block.min_ms), span.1.max(block.max_ms));
         }
+
         let covered_ms: i64 = days.values().map(|(first, last)| last - first).sum();
         let series_bytes_per_day = (covered_ms >= ESTIMATE_AFTER_MS)
             .then(|| (series_bytes as f64 * DAY_MS as f64 / covered_ms as f64) as u64);

@@ -72,6 +72,7 @@ impl StoreHandle {
                 .barrier(self.store.partitions.read_timeout())
                 .await,
         );
+
         let streams = self.store.partitions.streams();
         let replicas = self.broker_count();
         Ok(streams
@@ -191,6 +192,7 @@ impl StoreHandle {
                 ..StreamPartitionView::default()
             },
         };
+
         StreamView {
             name: stream.name.clone(),
             topics: stream.topics.iter().map(ToString::to_string).collect(),
@@ -245,6 +247,7 @@ impl StoreHandle {
                     acl.has(Permission::Admin, &Pattern::all())
                 })?;
         }
+
         let has_limit = settings.retention_ms > Some(0) || settings.retention_bytes > Some(0);
         if has_fewer_replicas || has_limit || settings.cleanup.compacts() {
             self.authorize_change(
@@ -301,6 +304,7 @@ impl StoreHandle {
         };
         let topics: Vec<_> = new.topics.iter().map(parse).collect::<Result<_, _>>()?;
         let action = format!("create the stream {}", new.name.escape_debug());
+
         let mut acl = self.principal.acl()?;
         for claim in &topics {
             let allows =
@@ -309,6 +313,7 @@ impl StoreHandle {
                 .principal
                 .authorize(&action, format_args!("write {claim}"), allows)?;
         }
+
         control::enable_streams(&self.store).await?;
         self.catch_up(ReadScope::Patterns(&topics)).await?;
         let settings = StreamSettings {
@@ -317,6 +322,7 @@ impl StoreHandle {
         };
         self.check_replication_factor(&settings)?;
         self.check_local_retention(&settings)?;
+
         let is_admin = acl.has(Permission::Admin, &Pattern::all());
         let stream = Stream {
             id: rand::random::<u64>().max(1),
@@ -333,6 +339,7 @@ impl StoreHandle {
             settings,
             ranges: Vec::new(),
         };
+
         self.authorize_settings(&stream, &stream.settings)?;
         let id = stream.id;
         let claims = stream.topics.clone();
@@ -348,6 +355,7 @@ impl StoreHandle {
                     self.authorize_change(outer, &format!("take {claim} from"))?;
                 }
             }
+
             let is_taken = |topic: &str| changed.for_topic(topic).id == id;
             if let Some(topic) = self.first_topic_with_records(claim, is_taken).await? {
                 let topic = if acl.can_read(topic.as_bytes()) {
@@ -362,6 +370,7 @@ impl StoreHandle {
                     })?;
             }
         }
+
         self.check_no_kafka_offsets(&changed, id).await?;
         if validate_only {
             return Ok(());
@@ -391,6 +400,7 @@ impl StoreHandle {
                 "the stream {name} has records in the object store, which cannot be compacted: delete them first, or create another stream"
 )).into());
         }
+
         if new.local_retention_bytes != old.local_retention_bytes {
             self.check_local_retention(&new)?;
         }
@@ -413,6 +423,7 @@ impl StoreHandle {
             self.check_replication_factor(&new)?;
             self.authorize_settings(&stream, &new)?;
         }
+
         let action = format!(
             "set the stream {name} to {}",
             serde_json::to_string(&new).unwrap_or_default()
@@ -491,6 +502,7 @@ impl StoreHandle {
             }
         };
         self.catch_up(ReadScope::Partitions(&ids)).await?;
+
         let offsets = ids.iter().map(|id| self.new_start_offset(*id, before));
         for (id, before) in ids.iter().zip(offsets.collect::<Result<Vec<_>, _>>()?) {
             self.change_stream(
@@ -518,6 +530,7 @@ impl StoreHandle {
                 "partition {id} has an open transaction, so only its records before offset {end} can be deleted: wait for it, or use `aklight transactions abort`"
             )));
         }
+
         match before.unwrap_or(end) {
             before if before > end => Err(StoreError::OutOfRange(format!(
                 "partition {id} has no offset {before}: the next to be written is {end}"
@@ -540,6 +553,7 @@ impl StoreHandle {
         if has_sample_topics(&stream) && !deletes_history {
             self.check_no_history(&stream).await?;
         }
+
         // Otherwise a retained record that was replaced in this stream would come back from an older partition.
         let mut related = partitions.select(stream.related_partitions());
         // A stream must be deletable when the brokers of its own replicas are lost.
@@ -549,6 +563,7 @@ impl StoreHandle {
             confirmed.next().is_some_and(|it| it.is_ok()) || stream.range_of(it.id).is_none()
         });
         release_older(related, stream.topics.clone()).await?;
+
         let before = partitions.streams();
         self.change_stream(change, &format!("delete the stream {name}"), false)
             .await?;
@@ -573,6 +588,7 @@ impl StoreHandle {
                     .len(),
             )
         };
+
         let history = match days.await {
             Ok(0) => return Ok(()),
             Ok(1) => "holds 1 day of history".to_owned(),
@@ -608,6 +624,7 @@ impl StoreHandle {
             }
             error => error,
         })?;
+
         let brokers = self.broker_count() as usize;
         let needed = replicas_per_broker(&new, brokers);
         if needed > partitions_max.max(replicas_per_broker(&old, brokers)) {
@@ -616,6 +633,7 @@ impl StoreHandle {
                 self.store.broker
             )));
         }
+
         let capacity = partitions_max.saturating_mul(brokers) / brokers.min(REPLICAS_DEFAULT);
         let owned = |table: &StreamTable| u64::from(table.partitions_of(account));
         let own = owned(&old);

@@ -64,6 +64,7 @@ impl StoreHandle {
         if !is_current && !self.is_local(ReadScope::Patterns(patterns)) {
             self.read_barrier(ReadScope::Patterns(patterns)).await?;
         }
+
         let covering = partitions.covering(patterns);
         let explicit = match start {
             StartPosition::End => return Ok(partitions.ends(&covering)),
@@ -77,6 +78,7 @@ impl StoreHandle {
             }
             StartPosition::Positions(explicit) => explicit,
         };
+
         let mut positions =
             partitions.positions(partitions.default.iter().map(|it| (it.id, it.end())));
         for (id, offset) in explicit
@@ -211,6 +213,7 @@ impl StoreHandle {
         {
             self.read_barrier(ReadScope::Patterns(patterns)).await?;
         }
+
         let mut counts = BTreeMap::new();
         let streams = self.store.partitions.streams();
         let claimed = streams
@@ -223,6 +226,7 @@ impl StoreHandle {
                 .filter(|topic| pattern.matches(topic))
                 .map(|topic| (topic.to_owned(), 0)),
         );
+
         let visiting = self.visit_topics(pattern, |partition, entry| {
             let records = self.live_record_count(partition, &entry);
             if records > 0 {
@@ -300,6 +304,7 @@ impl StoreHandle {
         if is_claimed() || self.shared_records(&pattern).await?.is_some() {
             return Ok(false);
         }
+
         let name = self
             .store
             .partitions
@@ -336,6 +341,7 @@ impl StoreHandle {
         self.authorize_write(topic.as_str())?;
         self.catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern)))
             .await?;
+
         let own = self.topic_layout(&pattern);
         let own = own.stream.filter(|_| own.is_exclusive);
         if let Some(name) = &own {
@@ -351,6 +357,7 @@ impl StoreHandle {
                 )));
             }
         }
+
         // A topic with a stream of its own can also have older records in other streams.
         let deleted = self.shared_records(&pattern).await?;
         let covering = store.partitions.covering(std::slice::from_ref(&pattern));
@@ -368,6 +375,7 @@ impl StoreHandle {
                 .query(&ReleaseRetainedQuery(records.collect()))
                 .await?;
         }
+
         let Some(deleted) = deleted else {
             return Ok(true);
         };

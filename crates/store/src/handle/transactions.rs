@@ -120,6 +120,7 @@ impl StoreHandle {
             {
                 return None;
             }
+
             let mut new = TransactionalProducer::clone(stored);
             for (topic, pending) in new.transaction.offsets.get_mut(group)? {
                 pending.retain(|id, _| {
@@ -140,12 +141,14 @@ impl StoreHandle {
             if changed.is_empty() {
                 return Ok(());
             }
+
             for (key, new) in changed {
                 let change = self.offset_change(group, offsets)?;
                 control::replace_producer(&self.store, (&key, new.revision), new, vec![change])
                     .await?;
             }
         }
+
         Err(StoreError::Unavailable(
             "a transaction keeps changing the offsets of the group: try again".to_owned(),
         ))
@@ -170,6 +173,7 @@ impl StoreHandle {
                     .keys()
                     .any(|id| !streams.is_deleted(PartitionId(*id)))
         });
+
         let new = ClientState {
             keep_ms: self.offsets_ttl_ms(),
             ..ClientState::default()
@@ -199,6 +203,7 @@ impl StoreHandle {
                 "a transactional id must have 1 to {ID_BYTES_MAX} bytes"
             )));
         }
+
         Ok(TransactionHandle {
             handle: self,
             key: self.own_producer_key(id),
@@ -243,6 +248,7 @@ impl StoreHandle {
                 stream.name
             )));
         };
+
         self.authorize_write(topic)?;
         if is_sample_topic(topic.as_bytes()) {
             let text = format!(
@@ -336,6 +342,7 @@ impl StoreHandle {
             {
                 return None;
             }
+
             let topic = |id: &u32| {
                 Some(
                     streams
@@ -365,6 +372,7 @@ impl StoreHandle {
                 groups: transaction.offsets.keys().cloned().collect(),
             })
         };
+
         Ok(self
             .store
             .metadata
@@ -389,6 +397,7 @@ impl StoreHandle {
         self.refresh_states().await?;
         let mut found = self.transactions()?;
         found.retain(|it| it.id == id && account.is_none_or(|account| it.account == account));
+
         let key = match &found[..] {
             [] => return Ok(false),
             [found] => producer_key(&found.account, id),
@@ -417,6 +426,7 @@ impl StoreHandle {
                 )
                 .into()),
             });
+
         let aborted = aborting.await.map_err(|error| match error {
             TransactionError::Store(error) => error,
             error => StoreError::Unavailable(error.to_string()),
@@ -482,6 +492,7 @@ impl TransactionHandle<'_> {
                     epoch: 0,
                 },
             };
+
             let new = TransactionalProducer {
                 current: instance,
                 previous: current,
@@ -490,6 +501,7 @@ impl TransactionHandle<'_> {
             };
             Ok(Some((new, Vec::new())))
         };
+
         // The first step may have to abort a transaction.
         for _ in 0..2 {
             let stored = self.update(next).await?;
@@ -596,6 +608,7 @@ impl TransactionHandle<'_> {
         use TransactionState::{
             CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit,
         };
+
         let deciding = self.update(|stored| {
             let mut new = check_epoch(stored, producer)?.clone();
             let offsets = match (new.transaction.state, commits) {
@@ -676,6 +689,7 @@ impl TransactionHandle<'_> {
             if !(self.guard)() {
                 return Err(TransactionError::NotCoordinator);
             }
+
             match next(stored.as_deref()) {
                 Ok(Some((new, offsets))) => {
                     self.reserve(stored.as_deref(), &new).await?;
@@ -684,6 +698,7 @@ impl TransactionHandle<'_> {
                             .await
                             .map_err(|_| TransactionError::Concurrent)?;
                     }
+
                     let replaced = (self.key.as_str(), stored.map_or(0, |it| it.revision));
                     if let Some(new) =
                         control::replace_producer(store, replaced, new, offsets).await?
@@ -716,6 +731,7 @@ impl TransactionHandle<'_> {
                 "the partitions and offsets of a transaction must take at most {mib} MiB"
             )));
         }
+
         let added = bytes.saturating_sub(old.map_or(0, |old| old.bytes(&self.key)));
         let usage = || {
             store
@@ -730,6 +746,7 @@ impl TransactionHandle<'_> {
         if has_space() {
             return Ok(());
         }
+
         let prefix = producer_key(account, "");
         let before_ms = (self.handle.now_us() / 1000).saturating_sub(EVICTION_IDLE_MS);
         if store
@@ -740,6 +757,7 @@ impl TransactionHandle<'_> {
             control::change_transactions(store, TransactionChange::Expire { prefix, before_ms })
                 .await?;
         }
+
         if has_space() {
             return Ok(());
         }

@@ -146,6 +146,7 @@ impl LineSteps<'_> {
                 self.add(summary);
                 continue;
             }
+
             reader.charge(0)?;
             chunks.decode(index, &mut samples)?;
             samples.retain(&times);
@@ -212,6 +213,7 @@ impl HistoryReader {
             points,
             ..
         } = request;
+
         // The samples of a host whose clock is further off have the time of their arrival.
         let offset_ms = Some(request.clock_offset_ms)
             .filter(|ms| TIME_WINDOW_MS.contains(&ms.saturating_neg()))
@@ -234,6 +236,7 @@ impl HistoryReader {
                 "this request selects {count} series, but the limit is {LINES_MAX}: use a narrower pattern, or fewer fields"
             )));
         }
+
         let chart = Chart::new(range, (*points).min(POINTS_MAX / count.max(1)));
         let mut metadata = self.metadata_of(&topics, *times.start())?;
         let mut series = Vec::new();
@@ -248,6 +251,7 @@ impl HistoryReader {
                     .find(field, kind::NUMBER)
                     .map(|it| line.add_samples(self, it))
                     .transpose()?;
+
                 let unit = match (&stored.labels, stored.find("unit", kind::JSON)) {
                     _ if field != VALUE || line.steps.is_empty() => None,
                     (Some(labels), _) => Some(metadata.of_series(labels)?.unit),

@@ -82,6 +82,7 @@ pub static CONTAINER_METRICS: LazyLock<Vec<ContainerMetric>> = LazyLock::new(|| 
             };
             Some(define(name, descriptor.name, Field(VALUE, divisor), help))
         });
+
     let with_scheme = |scheme, definitions: &'static [ContainerMetric]| {
         definitions.iter().map(move |definition| ContainerMetric {
             scheme,

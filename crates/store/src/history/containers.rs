@@ -70,6 +70,7 @@ fn versions(
             if versions.last().is_some_and(|(_, last)| *last == info) {
                 continue;
             }
+
             reader.charge(size_of::<ContainerInfo>() + samples.object(value).len())?;
             match versions.last() {
                 // The first samples after a start may precede the description.
@@ -119,6 +120,7 @@ impl HistoryReader {
             if !containers.iter().any(is_missing) {
                 break;
             }
+
             let is_needed =
                 |topic: &str| parse_topic(topic).is_some_and(|(key, _)| is_missing(&key));
             let matchers = [
@@ -165,6 +167,7 @@ impl HistoryReader {
             times: times.clone(),
             is_last_only: true,
         };
+
         let mut names = Vec::new();
         for series in self.container_series(
             &missing,
@@ -197,6 +200,7 @@ impl HistoryReader {
         if metrics.is_empty() || !accepts(matchers, "job", JOB) {
             return Ok(());
         }
+
         let is_selected = |topic: &str| {
             parse_topic(topic).is_some_and(|((producer, name), source)| {
                 metrics.iter().any(|metric| metric.source == source)
@@ -215,6 +219,7 @@ impl HistoryReader {
             is_last_only: request.is_last_only,
         };
         let selected = self.container_series(&metrics, topic, range.clone())?;
+
         let mut intervals = HashMap::default();
         for series in self.select_in(
             &container_topics(),
@@ -232,12 +237,14 @@ impl HistoryReader {
                     .map(|ms| (series.labels.get(TOPIC).to_owned(), ms as i64)),
             );
         }
+
         let mut containers: Vec<_> = selected
             .iter()
             .filter_map(|series| Some(parse_topic(series.labels.get(TOPIC))?.0))
             .collect();
         containers.sort_unstable();
         containers.dedup();
+
         let all_versions = self.container_versions(&containers, &request.range)?;
         let unknown = Rc::from([(i64::MIN, ContainerInfo::default())]);
 
@@ -255,6 +262,7 @@ impl HistoryReader {
             let lookback_ms = interval_ms
                 .saturating_mul(3)
                 .clamp(STALENESS_MS_MIN, LOOKBACK_MS);
+
             let mut periods = BTreeMap::<_, Vec<RangeInclusive<i64>>>::new();
             for (index, (from_ms, info)) in versions.iter().enumerate() {
                 let end_ms = versions
@@ -273,6 +281,7 @@ impl HistoryReader {
                     .map_or(*from_ms, |last| *last.start());
                 periods.push(start_ms..=end_ms);
             }
+
             for metric in metrics
                 .iter()
                 .filter(|it| is_derived_from(it, source, &series.labels))
@@ -295,6 +304,7 @@ impl HistoryReader {
                                 + labels.encoded().len()
                                 + series.memory_bytes(),
                         )?;
+
                         let container = Box::new(ContainerView {
                             value: metric.value_source,
                             periods: periods.clone(),

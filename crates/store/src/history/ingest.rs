@@ -139,6 +139,7 @@ impl SourceRecords {
             .filter(|ms| (1..=until_ms).contains(ms))
             .collect();
         times.sort_unstable();
+
         for partition in &self.partitions {
             // A sample that cannot be compared is stored again, which changes nothing.
             let samples = partition
@@ -240,6 +241,7 @@ impl SampleBatch {
         {
             return Ok(());
         }
+
         self.current = match self
             .source_indexes
             .entry((job.to_owned(), instance.to_owned()))
@@ -253,6 +255,7 @@ impl SampleBatch {
                     .partitions
                     .related(self.store.partitions.streams().for_topic(&topic));
                 partitions.reverse();
+
                 let remote_partitions = match self.is_lookup {
                     true => self.remote.add_source(&self.store.partitions, &topic),
                     false => Vec::new(),
@@ -264,6 +267,7 @@ impl SampleBatch {
                 let mut active_partitions = partitions.clone();
                 active_partitions.retain(|it| it.series().tsdb.head_has_label(TOPIC, &topic));
                 self.bytes += size_of::<SourceRecords>() + job.len() + instance.len();
+
                 let job = job.to_owned();
                 let instance = instance.to_owned();
                 let (writers, metadata) = Default::default();
@@ -311,6 +315,7 @@ impl SampleBatch {
             );
             return Ok(());
         }
+
         self.select_source(job, instance)?;
         self.field.clear();
         series::put_field(&mut self.field, labels.iter().copied());
@@ -351,6 +356,7 @@ impl SampleBatch {
             {
                 find_stored(other_kind);
             }
+
             let is_active = find_stored(own_kind);
             let rejected = self.rejections.count();
             self.add_points(name, points, &stored, is_active);
@@ -386,6 +392,7 @@ impl SampleBatch {
             }
             .to_bits()
         };
+
         for Point {
             ms,
             value,
@@ -421,6 +428,7 @@ impl SampleBatch {
                 (_, Some(_)) if delta.is_none() => CONFLICT,
                 _ => "",
             };
+
             if !reason.is_empty() {
                 self.rejections.add(reason, name, [*ordinal]);
                 continue;
@@ -431,6 +439,7 @@ impl SampleBatch {
                 ms: *ms,
                 value: sample_value,
             };
+
             // The samples in the stores were compared above.
             let stored = || StoredState {
                 is_active,
@@ -481,6 +490,7 @@ impl SampleBatch {
         else {
             return;
         };
+
         if name.len() <= LABELS_BYTES_MAX
             && self
                 .store
@@ -580,6 +590,7 @@ impl fmt::Display for RejectedPoints {
             "{} points were refused, and the others are stored.",
             self.count()
         )?;
+
         for (reason, names) in &self.names_by_reason {
             let suffix = if names.len() > LISTED_NAMES_MAX {
                 " and others"

@@ -103,6 +103,7 @@ impl HistoryReader {
         if topics.is_empty() {
             return Ok(Vec::new());
         }
+
         // The brokers' own series come from records of another topic.
         let own = Vec::from_iter(Pattern::new(&format!("{PREFIX}{OWN_JOB}/+")));
         if !intersections(&topics, &own).is_empty() {
@@ -124,6 +125,7 @@ impl HistoryReader {
             // This also confirms the table of streams.
             wait_for(ReadScope::Patterns(&topics))?;
         }
+
         let confirmed = confirmed.get_or_insert_default();
         let needed = partitions.streams().covering(&topics);
         let new: Vec<_> = needed
@@ -147,6 +149,7 @@ impl HistoryReader {
             }
             confirmed.insert(proxy.id, ConfirmedPartition { proxy, local });
         }
+
         Ok(needed
             .iter()
             .filter_map(|id| confirmed.get(id).cloned())
@@ -166,6 +169,7 @@ impl HistoryReader {
         if proxies.is_empty() {
             return Ok(BTreeMap::new());
         }
+
         let results = block_on(
             self.cancelled
                 .run_until_cancelled(query_all(proxies, query)),
@@ -203,6 +207,7 @@ impl HistoryReader {
                 .map(Vec::into_iter)
                 .collect(),
         };
+
         let resolve = |matcher: &LabelMatcher<'_>| {
             let values: BTreeSet<_> = match matcher.predicate {
                 None => [matcher.prefix.to_owned()].into(),
@@ -300,6 +305,7 @@ impl HistoryReader {
                 crc = crc32c::crc32c_append(crc, &bytes);
                 count += samples.times.len() as u64;
             }
+
             if count > count_before {
                 digest = digest.wrapping_add(crc.into());
             }

@@ -147,6 +147,7 @@ impl<'a> ViewChunks<'a> {
                     }
                     Some(ValueSource::Computed(..)) => None,
                 };
+
                 if first_ms <= last_ms {
                     infos.push(ChunkInfo {
                         first_ms,
@@ -165,6 +166,7 @@ impl<'a> ViewChunks<'a> {
                 indexes.push(None);
             }
         }
+
         Ok(Self {
             stored,
             container,
@@ -192,6 +194,7 @@ impl SeriesChunks for ViewChunks<'_> {
             });
             return Ok(());
         };
+
         self.stored.decode(index, samples).map_err(read_error)?;
         samples.retain(&(first_ms..=last_ms));
         match self
@@ -212,6 +215,7 @@ impl SeriesChunks for ViewChunks<'_> {
                     .sum();
                 Budget::from_bytes(aklight_tsdb::DECODED_BYTES_MAX)
                     .charge(HISTOGRAM_EXPANSION * bytes)?;
+
                 for (ms, value) in samples.iter() {
                     let invalid =
                         || StoreError::Internal("a stored histogram is not valid".to_owned());
@@ -290,6 +294,7 @@ impl Querier for HistoryReader {
                 })?;
                 continue;
             }
+
             // For example, a series has changed from numbers to histograms, or its staleness marker is a number.
             let mut samples = Vec::new();
             for view in equal {
@@ -305,6 +310,7 @@ impl Querier for HistoryReader {
                     })
                 })?;
             }
+
             // Where both have a sample, the result must not depend on which of them was flushed.
             samples.sort_by_key(|sample| sample.value.float().is_some());
             visit(equal[0].labels.clone(), &DecodedChunk::new(samples))?;
@@ -370,6 +376,7 @@ impl HistoryReader {
         if !hidden.iter().all(|matcher| matcher.accepts("")) {
             return Ok(Vec::new());
         }
+
         let predicates: Vec<_> = visible
             .iter()
             .map(|matcher| |value: &str| matcher.accepts(value))
@@ -397,12 +404,14 @@ impl HistoryReader {
                 is_last_only: request.is_last_only,
             },
         )?;
+
         self.charge(
             selected
                 .iter()
                 .map(|series| size_of::<SeriesView>() + series.labels.encoded().len())
                 .sum(),
         )?;
+
         let view = |series: SelectedSeries| SeriesView {
             labels: public_labels(&series.labels),
             source: ViewSource::Stored(series, None),
@@ -445,6 +454,7 @@ impl HistoryReader {
                 source: ViewSource::Stored(it, None),
             }));
         }
+
         if accepts(request.matchers, NAME, FILESYSTEM_METRIC) {
             let matchers = [
                 LabelMatcher::equals(FIELD, "fs_used_percent"),
@@ -466,6 +476,7 @@ impl HistoryReader {
                 }));
             }
         }
+
         if accepts(request.matchers, NAME, ALERTS) {
             self.alert_views(request, &mut views)?;
         }
@@ -484,6 +495,7 @@ impl HistoryReader {
             LabelMatcher::equals(FIELD, ALERT_FIELD),
             LabelMatcher::satisfies(TOPIC, "alerts/", &|_| true),
         ];
+
         let mut by_labels = BTreeMap::<_, Vec<_>>::new();
         for series in Self::select(self, &matchers, (i64::MIN..=to_ms).into())? {
             let first_ms = series
@@ -504,6 +516,7 @@ impl HistoryReader {
                     Some(labels).filter(|_| ["firing", "pending"].contains(&&*alert.state)),
                 )
             };
+
             let mut states: Vec<_> = changes.iter().map(state).collect();
             states.dedup_by(|next, previous| next.1 == previous.1);
             for (index, (start_ms, labels)) in states.iter().enumerate() {
@@ -513,6 +526,7 @@ impl HistoryReader {
                 else {
                     continue;
                 };
+
                 let end_ms = states.get(index + 1).map(|next| next.0);
                 let minutes = from_ms.max(*start_ms).div_euclid(ALERT_INTERVAL_MS)
                     ..=end_ms
@@ -521,6 +535,7 @@ impl HistoryReader {
                 self.charge(
                     labels.encoded().len() + 2 * size_of::<Sample>() * minutes.size_hint().0,
                 )?;
+
                 let times = minutes.map(|minute| (minute * ALERT_INTERVAL_MS).max(*start_ms));
                 let samples = times
                     .map(|ms| (ms, 1.0))
@@ -534,6 +549,7 @@ impl HistoryReader {
                     }));
             }
         }
+
         views.extend(by_labels.into_iter().map(|(labels, samples)| SeriesView {
             labels,
             source: ViewSource::Computed(DecodedChunk::new(samples)),
@@ -592,6 +608,7 @@ impl HistoryReader {
                 texts.insert(text.to_owned());
             }
         };
+
         let mut views = if name == Some(NAME) && matchers.is_empty() {
             self.container_metric_names(&request.range)?
                 .into_iter()
@@ -620,6 +637,7 @@ impl HistoryReader {
         } else {
             views.append(&mut self.sender_views(&request)?);
         }
+
         for SeriesView { labels, .. } in &views {
             match name {
                 Some(name) => add(labels.get(name)),
@@ -650,6 +668,7 @@ impl HistoryReader {
             )?;
             known.extend(new);
         }
+
         let metadata = |name: String| {
             let container = CONTAINER_METRICS.iter().find(|metric| metric.name == name);
             if let Some((family, metadata)) =
@@ -657,6 +676,7 @@ impl HistoryReader {
             {
                 return (family.clone(), metadata.clone());
             }
+
             let r#type = match container {
                 Some(_) if name.ends_with("_total") => MetricType::Counter,
                 None if ![CUSTOM_METRIC, FILESYSTEM_METRIC, ALERTS].contains(&&*name) => {
@@ -673,6 +693,7 @@ impl HistoryReader {
                 },
             )
         };
+
         Ok(self
             .label_texts(Some(NAME), &[], from_ms..=i64::MAX)?
             .into_iter()

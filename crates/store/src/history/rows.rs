@@ -67,6 +67,7 @@ impl TopicRows {
                 .filter_map(|series| series.first_ms(&times))
                 .min();
         }
+
         let Some(first_ms) = first_ms.filter(|ms| times.contains(ms)) else {
             return Ok(false);
         };
@@ -99,6 +100,7 @@ impl TopicRows {
             .min()
             .copied()?;
         out.clear();
+
         for (series, (samples, next)) in self.stored.series.iter().zip(&mut self.columns) {
             if samples.times.get(*next) != Some(&ms) {
                 continue;
@@ -117,6 +119,7 @@ impl TopicRows {
                 *out = sample_payload(labels, ms, &value, &self.metadata);
                 continue;
             }
+
             // Writing to memory cannot fail.
             let _ = if out.pop().is_none() {
                 write!(out, "{{\"ts\":{ms},")
@@ -249,6 +252,7 @@ impl HistoryReader {
                 .sort_by(|one, other| one.labels.cmp(&other.labels));
             filter(topic, stored.labels.as_ref())
         });
+
         let metadata = self.metadata_of(&topics, *range.times.start())?;
         Ok(RowReader {
             reader: self,

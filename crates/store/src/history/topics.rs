@@ -74,6 +74,7 @@ impl HistoryReader {
                     && pattern.matches(topic)
                     && !patterns[..index].iter().any(|it| it.matches(topic))
             };
+
             // The fields of a source's own topic hold metadata.
             let has_fields = |topic: &str| {
                 matches(topic)
@@ -99,6 +100,7 @@ impl HistoryReader {
             let is_source =
                 |topic: &str| sources.matches(topic) && !topic.starts_with(series::RULES_PREFIX);
             let is_named = |name: &str| !name.is_empty();
+
             // The series of recording rules have any job and instance.
             for source in [
                 LabelMatcher::satisfies(TOPIC, literal_prefix(&sources), &is_source),
@@ -190,6 +192,7 @@ impl MetadataReader {
         topic: &str,
     ) -> Result<&BTreeMap<String, MetricMetadata>, StoreError> {
         const ALL: RangeInclusive<i64> = i64::MIN..=i64::MAX;
+
         if self.current.0 != topic {
             let mut metadata = BTreeMap::new();
             let mut samples = Samples::default();

@@ -339,6 +339,7 @@ mod tests {
             "",
             STATES_BYTES_MAX - RESERVE_BYTES,
         );
+
         for (key, keep_ms) in [("persistent", 1), ("ephemeral", 0)] {
             let state = ClientState {
                 version: 1,
@@ -361,6 +362,7 @@ mod tests {
             "fleet",
             ACCOUNT_BYTES_MAX - RESERVE_BYTES,
         );
+
         let allowed = [1, 0].map(|keep_ms| {
             let state = ClientState {
                 account: "fleet".into(),
@@ -387,6 +389,7 @@ mod tests {
         );
         put(&mut table, "d", (0, 1), "third", 1);
         put(&mut table, "a", (1, 2), "greedy", ACCOUNT_BYTES_MAX);
+
         let stored: Vec<_> = table
             .with_prefix("")
             .map(|(key, it)| (key.as_str(), it.version))

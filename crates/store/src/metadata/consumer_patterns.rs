@@ -101,6 +101,7 @@ impl MetadataStore {
                     .take(COMMAND_CONSUMERS_MAX)
                     .collect()
             };
+
             if let Err(error) = self
                 .write(&MetadataCommand::SetPatterns(changes.clone()))
                 .await
@@ -130,6 +131,7 @@ mod tests {
             [40, 41].map(|count| patterns(count).patterns.len()),
             [40, 0]
         );
+
         let mut all = BTreeMap::new();
         apply(
             &mut all,
@@ -138,6 +140,7 @@ mod tests {
                 .collect(),
         );
         assert_eq!(["523", "524"].map(|id| all[id].patterns.len()), [40, 0]);
+
         apply(
             &mut all,
             [

@@ -360,6 +360,7 @@ impl MetadataStateMachine {
         if state.retired.contains(&broker.0) {
             return MemberStatus::Removed;
         }
+
         match state
             .brokers
             .get(&broker.0)
@@ -447,6 +448,7 @@ impl Metadata {
         let Ok(streams) = self.streams().apply(change) else {
             return;
         };
+
         if matches!(change, StreamChange::Delete { .. }) {
             self.consumers
                 .values_mut()
@@ -604,6 +606,7 @@ impl ReplicatedStateMachine for MetadataStateMachine {
                 ),
             ));
         }
+
         let command = serde_json::from_slice(&entry.body.bytes).map_err(|error| {
             unsupported_format_error(&format!(
                 "a command cannot be read ({error}): use the release that wrote it"
@@ -614,6 +617,7 @@ impl ReplicatedStateMachine for MetadataStateMachine {
         {
             check_format_version(format_version)?;
         }
+
         let changes_accounts = matches!(command, MetadataCommand::Accounts(_));
         let changes_settings = matches!(command, MetadataCommand::Setting(_));
         let changes_streams = matches!(
@@ -770,6 +774,7 @@ mod tests {
         assert!(
             !state.consumers.contains_key("deleted") && !state.last_seen_us.contains_key("deleted")
         );
+
         state.apply_command(register("deleted", &[9]), 0, 5);
         assert_eq!(
             ["deleted", "kept"].map(|id| state.consumers[id].to_string()),
@@ -810,6 +815,7 @@ mod tests {
             "0:5,1:6",
             "the first registration counts"
         );
+
         for next in [8, 7] {
             state.apply_command(acknowledge(&[("c", 1, next), ("deleted", 0, 1)]), 0, 3);
         }
@@ -846,6 +852,7 @@ mod tests {
                 .for_each(|command| state.apply_command(command, 0, 1));
             state
         };
+
         let brokers = [(1, info("a"))].into();
         let create = create(brokers);
         let expect = MetadataCommand::ExpectBroker {
@@ -866,6 +873,7 @@ mod tests {
             state.brokers[&2].incarnation, "one",
             "the second disk is refused"
         );
+
         let state = state_after(vec![create.clone(), announce("one")]);
         assert!(!state.brokers.contains_key(&2), "no broker 2 was expected");
         let retire = MetadataCommand::RemoveBroker { broker: 2 };

@@ -84,6 +84,7 @@ impl TopicRegistry {
                 None => markers.push(new),
             }
         }
+
         if !self.has_capacity(&change.name, &markers) {
             // Old deletions are pruned only in a full registry, because another broker may still have their records.
             self.prune_before(&change.starts);

@@ -234,6 +234,7 @@ impl TransactionTable {
                 }
             }
         }
+
         markers
             .values_mut()
             .for_each(|marker| marker.ongoing.sort_unstable());
@@ -265,6 +266,7 @@ impl TransactionTable {
                 {
                     return;
                 }
+
                 let TransactionMetadata {
                     number, branches, ..
                 } = &mut producer.transaction;
@@ -342,6 +344,7 @@ impl TransactionTable {
         if bytes > 0 {
             self.bytes.insert(account.to_owned(), bytes);
         }
+
         self.unfinished.remove(&key);
         let Some(new) = new else { return };
         if new.transaction.state == TransactionState::Ongoing || new.transaction.state.is_prepared()
@@ -428,6 +431,7 @@ mod tests {
             (tables.branches(), tables.1.len()),
             ((vec![100], vec![]), 0)
         );
+
         let commit = tables.change(
             "a/b",
             TransactionState::PrepareCommit,
@@ -438,6 +442,7 @@ mod tests {
             (tables.branches(), tables.1.len()),
             ((vec![], vec![100]), 2)
         );
+
         tables.apply(TransactionChange::Complete([100].into()));
         tables.apply(commit);
         assert_eq!(tables.0.unfinished().count(), 0);

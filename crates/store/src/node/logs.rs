@@ -90,6 +90,7 @@ impl NodeContext {
                 self.timestamps.clock(),
             )
         };
+
         if self.data_dir.check_only_replica(id, create)? {
             let text = format!(
                 "all records of partition {id} are lost: readers get an error for them, and its objects in the object store are kept"
@@ -110,6 +111,7 @@ impl NodeContext {
         let permit = self.open_permits.acquire().await;
         let opened = spawn_blocking_io(move || Ok(open_log(&path, options))).await;
         drop(permit);
+
         let io_error = |source| OpenError::Io {
             operation: "open",
             path: dir.to_owned(),
@@ -149,6 +151,7 @@ impl NodeContext {
             );
             self.events.error("corruption", text);
         }
+
         if let Some(torn) = &report.torn {
             let text = format!(
                 "{id}: {} ended with {} bytes of an unfinished write at byte {}. They were removed; none of them was acknowledged",
@@ -158,6 +161,7 @@ impl NodeContext {
             );
             self.events.info("torn_tail", text);
         }
+
         if report.hint_lost {
             let text = format!(
                 "{id}: the commit hint file is missing or corrupt: if records were lost at the end of the log, that loss looks like an unfinished write and is not detected"

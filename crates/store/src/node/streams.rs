@@ -64,6 +64,7 @@ impl NodeContext {
                     );
                 }
             }
+
             let error = deleted.and(opened).err();
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
                 self.events.warn(
@@ -71,6 +72,7 @@ impl NodeContext {
                     format!("a replica cannot be created or deleted yet: {error}"),
                 );
             }
+
             last_error = error;
             tokio::select! {
                 biased;
@@ -101,9 +103,11 @@ impl NodeContext {
                     == streams.range_of(id).map(|it| it.version);
             members.retain(|member| is_initial && assignment.replicas.contains(&member.id.0));
         }
+
         if members.iter().all(|member| member.id != self.config.broker) {
             return BootstrapMode::Join;
         }
+
         // The first member becomes the leader.
         let preferred = assignment.and_then(|it| {
             members
@@ -137,6 +141,7 @@ impl NodeContext {
                         Err(_) => Ok(()),
                     });
                 finishing.await.map_err(NodeError::Streams)?;
+
                 let bootstrap = self.bootstrap_mode(streams, id);
                 let partition = self
                     .start_partition(id, None, bootstrap, partitions.watch_streams())
@@ -160,6 +165,7 @@ impl NodeContext {
                 });
                 Ok(())
             });
+
         let results: Vec<Result<(), NodeError>> = stream::iter(opening)
             .buffer_unordered(GROUPS_AT_ONCE)
             .collect()
@@ -168,6 +174,7 @@ impl NodeContext {
         if stop.is_cancelled() || streams.version() == 0 {
             return Ok(());
         }
+
         let data_dir = self.data_dir.clone();
         let streams = streams.clone();
         spawn_blocking_io(move || data_dir.save_streams(&streams))
@@ -197,12 +204,14 @@ impl NodeContext {
             .buffer_unordered(GROUPS_AT_ONCE)
             .count()
             .await;
+
         // The directories are listed, because a crash may have interrupted an earlier deletion.
         let data_dir = self.data_dir.clone();
         let disk = self.environment.disk.clone();
         let dir = data_dir.clone();
         let mut deleted = spawn_blocking_io(move || dir.partition_dirs()).await?;
         deleted.retain(|id| is_revoked(*id));
+
         // This table may be outdated. If the partition has come back since, its leader may already count on the replica.
         // The replica is closed by now, so it cannot have taken part in a reassignment that is newer than the barrier.
         let mut confirmed = Ok(());
@@ -218,9 +227,11 @@ impl NodeContext {
                     || confirmed.is_ok() && current.is_revoked(*id, self.config.broker)
             });
         }
+
         if deleted.is_empty() {
             return confirmed;
         }
+
         // After a power loss, this broker must still know of the deletion, or it would report the logs as lost. On a full
         // disk the logs of deleted streams are deleted regardless, to free space.
         if let Err(error) = partitions.metadata_group.checkpoint().await
@@ -229,6 +240,7 @@ impl NodeContext {
         {
             return Err(error);
         }
+
         let streams = streams.clone();
         spawn_blocking_io(move || {
             deleted

@@ -122,6 +122,7 @@ impl PartitionActor {
             () = self.stop.cancelled(), if !self.mailbox.is_closed() => self.mailbox.close(),
             () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
         }
+
         if is_inline {
             self.reclaim_leader_state().await;
         }
@@ -188,6 +189,7 @@ impl PartitionActor {
             AppendRoute::Leader(leader) => leader.expire_waiters(now),
             AppendRoute::Follower(follower) => follower.expire_waiters(now),
         }
+
         if self
             .state
             .queue
@@ -228,6 +230,7 @@ impl PartitionActor {
         if std::mem::replace(&mut self.state.role, role) != role {
             self.revalidate_queue();
         }
+
         let backoff = self.state.backoff;
         // A guessed leader changes with every failure, so that change does not end the backoff.
         let is_backing_off = backoff.is_some_and(|(failed_role, until)| {

@@ -88,6 +88,7 @@ impl AdmissionControl {
         } else {
             batch
         };
+
         // Every record of a transaction has a sequence number.
         let batch = match (batch.sequenced > 0)
             .then(|| transactions.newest_marker())
@@ -145,6 +146,7 @@ impl AdmissionControl {
                 self.partition
             );
         }
+
         batch.retain(
             |waiter| waiter.is_from_leader() || accepts_all(&accepted, waiter),
             |_| ProduceError::DiskFull(text.clone()),
@@ -174,6 +176,7 @@ impl AdmissionControl {
                     sequences.read(|table| table.lookup(it.producer, it.sequence)) != SequenceStatus::New
                 })
         };
+
         let accepted: Vec<_> = batch
             .body
             .records()

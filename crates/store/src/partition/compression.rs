@@ -65,6 +65,7 @@ pub async fn run(
                     continue;
                 }
             }
+
             let elapsed = Duration::from_micros(clock.monotonic_us().saturating_sub(started_us));
             // There may be more segments to compress, so the next round over the partitions starts without the usual
             // pause.
@@ -82,6 +83,7 @@ pub async fn run(
                 return;
             }
         }
+
         if stop
             .run_until_cancelled(tokio::time::sleep(pause))
             .await

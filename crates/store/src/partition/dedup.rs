@@ -122,6 +122,7 @@ pub(super) fn deduplicate(
             outcomes.push(outcome);
             continue;
         }
+
         let mut indexes = new..new + 1;
         if let Some(first) = sequence {
             let nth = |n: usize| {
@@ -130,6 +131,7 @@ pub(super) fn deduplicate(
                     ..first
                 })
             };
+
             // Above the producer's highest number, the numbers that follow are new too and need no lookup.
             if sequences.peek() == Some(&nth(1)) && is_highest(first, stored, &accepted, in_flight)
             {
@@ -145,6 +147,7 @@ pub(super) fn deduplicate(
         new = indexes.end;
         outcomes.extend(indexes.map(|index| RecordOutcome::Proposed { proposal_id, index }));
     }
+
     if new == body.records {
         return DedupResult {
             body: Some(body.clone()),
@@ -152,6 +155,7 @@ pub(super) fn deduplicate(
             outcomes: None,
         };
     }
+
     let body = new_records(body, proposal_id, &outcomes);
     DedupResult {
         body,
@@ -178,6 +182,7 @@ fn check_sequence(
         }
         SequenceStatus::New => {}
     }
+
     for (proposal_id, accepted) in in_flight.iter().copied().chain([(proposal_id, accepted)]) {
         if let Some(index) = accepted.index_of(sequence) {
             return Some(RecordOutcome::Proposed { proposal_id, index });
@@ -289,6 +294,7 @@ mod tests {
                 .iter()
                 .map(|(sequence, offset)| ("p", *sequence, Offset(*offset))),
         );
+
         let mut proposals: Vec<(u64, AcceptedSequences)> = Vec::new();
         for (number, sequences) in (0..).zip(earlier) {
             let body = body(&sequences.iter().map(|s| Some(*s)).collect::<Vec<_>>());
@@ -299,6 +305,7 @@ mod tests {
             let result = table.read(|table| deduplicate(&body, number, table, &before));
             proposals.push((number, result.accepted));
         }
+
         let before: Vec<_> = proposals
             .iter()
             .map(|(number, accepted)| (*number, accepted))
@@ -331,12 +338,14 @@ mod tests {
             }
             table.read(|table| deduplicate(&body.finish(), 0, table, &[]))
         };
+
         let out_of_order = |next| RecordOutcome::Resolved(AppendOutcome::OutOfOrder(next));
         assert_eq!(
             deduplicate(&[2, 3]).outcomes,
             Some(vec![out_of_order(1), out_of_order(1)])
         );
         assert!(deduplicate(&[1, 2]).accepted.has_gapless());
+
         table.store([(producer.as_str(), 1, Offset(0))].into_iter());
         assert_eq!(
             deduplicate(&[2, 4]).outcomes,
@@ -385,6 +394,7 @@ mod tests {
                 index: 2,
             },
         ];
+
         assert_eq!(result.outcomes.as_deref(), Some(&outcomes[..]));
         let base = |number| [None, Some(Offset(20)), Some(Offset(30))][number as usize];
         let stored = [10, 21, 30, 30, 31, 32].map(|offset| AppendOutcome::Stored(Offset(offset)));

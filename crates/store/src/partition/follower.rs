@@ -178,6 +178,7 @@ impl FollowerState {
             self.rejected.push(batch);
             return self.end("the stream to the leader broke");
         }
+
         self.in_flight.push_back(InFlightBatch {
             batch,
             response_deadline: now + timeout + RESPONSE_MARGIN,
@@ -273,6 +274,7 @@ impl FollowerState {
         for entry in &mut self.in_flight {
             entry.batch.expire_waiters(now, &error);
         }
+
         let is_open = matches!(self.state, ConnectionState::Open(_));
         if !is_open && self.started_at + HANDSHAKE_TIMEOUT <= now
             || self

@@ -130,6 +130,7 @@ fn validate_batch(body: &RecordBatch, sequenced: u32) -> io::Result<()> {
         if !in_order {
             return Err(decode_error("the times of its records are not in order"));
         }
+
         last_us = record.time_us;
         found += 1;
         if let Some(sequenced) = record.sequence {
@@ -139,6 +140,7 @@ fn validate_batch(body: &RecordBatch, sequenced: u32) -> io::Result<()> {
             }
         }
     }
+
     if found == 0
         || (found, found_sequenced, last_us) != (body.records, sequenced, body.last_time_us)
     {
@@ -250,6 +252,7 @@ mod tests {
                     sequence,
                 });
                 found += u32::from(sequence.is_some());
+
                 let record = Record::new("a/b", key.as_bytes(), payload);
                 builder.push(&Record {
                     time_us,
@@ -257,6 +260,7 @@ mod tests {
                     ..record
                 });
             }
+
             ForwardRequest::Batch {
                 body: builder.finish(),
                 sequenced: found,
@@ -298,6 +302,7 @@ mod tests {
             time_us: 1_000,
             ..Record::new(topic, key, payload)
         });
+
         let body = builder.finish();
         for (byte, is_accepted) in [(b'/', true), (b'|', false), (b'#', false), (b'\n', false)] {
             let mut bytes = body.bytes.to_vec();
@@ -306,6 +311,7 @@ mod tests {
                 .position(|b| *b == b'/')
                 .expect("a slash in the topic");
             bytes[slash] = byte;
+
             let body = RecordBatch {
                 bytes: bytes.into(),
                 ..body.clone()
@@ -357,6 +363,7 @@ mod tests {
             time_us: 5,
             ..Record::new("a", b"", b"x")
         });
+
         let body = builder.finish();
         let decode = |body: RecordBatch, sequenced| {
             ForwardRequest::decode(

@@ -106,6 +106,7 @@ impl ForwardReceiver {
                 Some((pending.resolve(), (connection, bodies)))
             },
         );
+
         // The stream of responses ends after the first error, or after the first batch that is refused because this
         // broker is not the partition's leader.
         let responses = pending_responses.buffered(BATCHES_MAX).boxed();
@@ -181,11 +182,13 @@ impl ForwardConnection {
             self.order.set(&error);
             return PendingResponse::Ready(ForwardResponse::Batch(Err(error)));
         }
+
         let bytes = u32::try_from(body.bytes.len()).unwrap_or(BYTES_MAX);
         let memory = self.receiver.memory.clone();
         let Ok(permit) = memory.acquire_many_owned(bytes.min(BYTES_MAX)).await else {
             return PendingResponse::Ready(NOT_LEADER);
         };
+
         // Checks whether the batch has messages for a queue. Searching the raw bytes for the queues' topic prefix is
         // enough, because a batch holds topic names in full. A false match in a payload only costs time.
         let has_messages = memchr::memmem::find(&body.bytes, TOPIC_PREFIX.as_bytes()).is_some();

@@ -71,6 +71,7 @@ mod tests {
         let other = sessions.open(BrokerId(2), Term(1));
         let first = sessions.open(BrokerId(1), Term(1));
         assert!(sessions.is_open(first));
+
         let second = sessions.open(BrokerId(1), Term(1));
         assert!(!sessions.is_open(first) && sessions.is_open(second) && sessions.is_open(other));
         sessions.close(first);

@@ -207,6 +207,7 @@ impl LeaderState {
         else {
             return;
         };
+
         let batch = match self.proposer.check_free_space(batch.len()) {
             Ok(()) => batch,
             Err(full) => match reject_for_full_disk(&full, batch) {
@@ -224,6 +225,7 @@ impl LeaderState {
         {
             return batch.complete(&result);
         }
+
         let DedupResult {
             mut body,
             accepted,
@@ -239,6 +241,7 @@ impl LeaderState {
             body = Some(assigned.0);
             assignments = assigned.1;
         }
+
         let result = match body {
             // This batch only repeats records of earlier batches that are still being stored. It must complete after
             // those batches, so it is queued behind them with a dummy result.
@@ -259,6 +262,7 @@ impl LeaderState {
                     })
             }
         };
+
         let proposal_id = self.proposal_id;
         let proposal = InFlightProposal {
             proposal_id,
@@ -268,6 +272,7 @@ impl LeaderState {
             assignments,
         };
         self.in_flight.push_back(proposal);
+
         if self.commit_futures.is_empty() {
             self.commit_futures.push_back(result);
         } else {

@@ -58,6 +58,7 @@ impl LeaderHint {
                 .collect()
         };
         brokers.retain(|broker| *broker != self.me);
+
         let hint = *self.broker.borrow();
         let first = brokers.iter().position(|broker| Some(*broker) == hint);
         brokers.rotate_left(first.unwrap_or_default());
@@ -110,6 +111,7 @@ impl LeaderTracker {
         if current.has_changed() {
             self.replica.clone_from(&current);
         }
+
         drop(current);
         match self
             .replica

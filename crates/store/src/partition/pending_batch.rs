@@ -134,6 +134,7 @@ impl PendingBatch {
             order: None,
             permit,
         };
+
         let has_messages = false;
         let streams_version = u64::MAX;
         (
@@ -248,12 +249,14 @@ impl PendingBatch {
             });
             next_us += last_time_us - first_time_us + 1;
             sequenced += batch.sequenced;
+
             let shift = |entry: BatchWaiter| BatchWaiter {
                 first: first + entry.first,
                 ..entry
             };
             waiters.extend(batch.waiters.into_iter().map(shift));
         }
+
         Some(Self {
             body: builder.body.finish(),
             sequenced,
@@ -303,6 +306,7 @@ impl PendingBatch {
             records.for_each(|record| builder.push(record));
             waiters.push(BatchWaiter { first, ..entry });
         }
+
         let body = builder.body.finish();
         let sequenced = builder.sequenced;
         (!waiters.is_empty()).then_some(Self {
@@ -427,6 +431,7 @@ mod tests {
                 sequence,
             });
         }
+
         let permit = Arc::new(Semaphore::new(1))
             .try_acquire_owned()
             .expect("a permit");
@@ -452,10 +457,12 @@ mod tests {
             (payloads(&merged).concat(), merged.sequenced),
             ("a1b2c".to_owned(), 2)
         );
+
         let times: Vec<_> = checked_records(&merged.body)
             .map(|record| record.time_us)
             .collect();
         assert_eq!(times, [100, 101, 102, 103, 104]);
+
         merged.complete(&AppendResult::Contiguous(Offset(10)));
         assert_eq!(
             first_receiver.try_recv(),
@@ -487,6 +494,7 @@ mod tests {
         );
         assert_eq!(receiver[0].try_recv(), Ok(Err(ProduceError::NotLeader)));
         assert_eq!(receiver[2].try_recv(), Ok(Err(ProduceError::NotLeader)));
+
         remaining.complete(&AppendResult::Contiguous(Offset(4)));
         assert_eq!(
             receiver[1].try_recv(),

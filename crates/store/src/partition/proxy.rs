@@ -94,6 +94,7 @@ impl PartitionProxy {
             stop: stop.clone(),
             state: ActorState::default(),
         };
+
         context.actors.spawn(actor.run());
         let (scanned, sequences, local, remote) = Default::default();
         Arc::new(Self {

@@ -306,11 +306,13 @@ async fn query_all_erased(
             None => remote.push(proxy),
         }
     }
+
     if !remote.is_empty() {
         let outputs = query_remote_erased(&remote, query, RETRY_TIMEOUT).await;
         results.extend(remote.into_iter().zip(outputs));
         results.sort_by_key(|(proxy, _)| proxy.id);
     }
+
     results.retain(|(proxy, result)| result.is_ok() || !proxy.is_deleted());
     results
         .into_iter()
@@ -346,6 +348,7 @@ async fn query_remote_erased(
             ))
         })
         .collect();
+
     // The index of each partition that has no result yet, and the number of its failed attempts.
     let mut pending: Vec<_> = (0..proxies.len()).map(|index| (index, 0)).collect();
     while !pending.is_empty() {
@@ -367,6 +370,7 @@ async fn query_remote_erased(
                 (None, None) => {}
             }
         }
+
         if has_tried_all {
             sleep(RETRY_INTERVAL).await;
         }
@@ -393,6 +397,7 @@ async fn query_remote_erased(
                     pending.push((index, failures));
                     continue;
                 };
+
                 if matches!(response, Err(QueryError::Unavailable(_))) && Instant::now() < deadline
                 {
                     pending.push((index, failures + 1));
@@ -406,6 +411,7 @@ async fn query_remote_erased(
             }
         }
     }
+
     let explain = |error, proxy: &PartitionProxy| match error {
         QueryError::Unavailable(reason) => StoreError::Unavailable(format!(
             "partition {} cannot be read now ({reason}): try again, or see `aklight cluster`",

@@ -193,11 +193,13 @@ impl PartitionQueues {
         if assignments.is_empty() {
             return None;
         }
+
         let mut extended = RecordBatchBuilder::new();
         extended.reserve(body.bytes.len());
         body.records()
             .map_while(Result::ok)
             .for_each(|record| extended.push(&record));
+
         for (time_us, pending) in (body.last_time_us + 1..).zip(&assignments) {
             let position = u64::from(extended.records());
             let before = pending
@@ -229,6 +231,7 @@ impl PartitionQueues {
             .collect();
         names.sort_unstable();
         names.dedup();
+
         let (table, _) = self.advanced_table();
         let mut assignments = Vec::new();
         let mut requests = self.requests.lock();
@@ -237,6 +240,7 @@ impl PartitionQueues {
                 continue;
             };
             let Ok(queue) = name.parse() else { continue };
+
             let max = waiters
                 .iter()
                 .map(|waiter| u64::from(waiter.request.max))
@@ -273,6 +277,7 @@ impl PartitionQueues {
             mut receipts,
         } = pending;
         receipts.iter_mut().for_each(|receipt| receipt.id += base.0);
+
         let slices = self
             .table()
             .get(queue.as_str())

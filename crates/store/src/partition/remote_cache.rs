@@ -128,6 +128,7 @@ impl RemoteCache {
             ranges.by_end.remove(&oldest);
             ranges.bytes -= bytes;
         }
+
         ranges.by_end.insert(key, Arc::new(range));
         ranges.order.push_back((key, bytes));
         ranges.bytes += bytes;
@@ -175,6 +176,7 @@ impl PartitionProxy {
         {
             return Some(read(sequences));
         }
+
         if !self.sequences.is_requested.swap(true, Ordering::AcqRel) {
             tokio::spawn(self.clone().copy_sequences());
         }

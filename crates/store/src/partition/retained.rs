@@ -96,6 +96,7 @@ impl RetainedRecords {
         if offset.0 < table.next {
             return;
         }
+
         table.next = offset.0 + 1;
         let seconds = std::str::from_utf8(header)
             .ok()

@@ -75,6 +75,7 @@ impl Scrubber {
             let bytes = file.bytes;
             let text = format!("{} is missing or has a wrong checksum", file.name);
             let is_intact = spawn_blocking_io(move || partition.group().verify_file(&file));
+
             // Compaction may have replaced the file in the meantime, or its stream may have been deleted.
             let is_intact = is_intact
                 .await
@@ -96,6 +97,7 @@ impl Scrubber {
                 format!("{id} is corrupt on this disk: {corruption}"),
             );
         }
+
         tokio::time::sleep(Duration::from_secs_f64(
             bytes as f64 / BYTES_PER_SECOND as f64,
         ))
@@ -183,6 +185,7 @@ mod tests {
             );
             log.append(vec![batch], Box::new(|_| {})).expect("appended");
         }
+
         assert!(
             log.wait_flushed(RaftIndex(59), Duration::from_secs(30))
                 .expect("no failure")
@@ -228,6 +231,7 @@ mod tests {
             (defaults, watch::Sender::default().subscribe()),
             Arc::default(),
         ));
+
         let events = Arc::new(EventLog::new(clock.clone()));
         let stats = Stats::default();
         let scrub = Scrubber {
@@ -251,11 +255,13 @@ mod tests {
             (stats.scrub_corrupt.get(), log.has_found_corruption()),
             (0, false)
         );
+
         disk.flip_bit(&Path::new(DIR).join("00000000000000000000.log"), 8 * 1000);
         for _ in 0..3 {
             tokio::time::sleep(PASS_INTERVAL).await;
             assert!(stats.scrub_corrupt.get() >= 1 && log.has_found_corruption());
         }
+
         let reported = events.recent();
         assert_eq!(reported.len(), 1, "{reported:?}");
         assert!(

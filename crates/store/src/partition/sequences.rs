@@ -214,16 +214,19 @@ impl SequenceTable {
         let Some(producer) = self.producers.get_mut(id) else {
             return self.insert_producer(id.into(), run);
         };
+
         // Below the highest number, a run can overlap those that are stored.
         if run.len > 1 && run.first <= producer.highest() {
             let records = (0..run.len).filter_map(|index| run.without(index));
             return records.for_each(|rest| self.store(id, SequenceRun { len: 1, ..rest }));
         }
+
         // No leader accepts a record whose sequence number is already stored or is too old to check. If the log holds
         // such a record anyway, every replica of the partition ignores its sequence number.
         if producer.lookup(run.first) != SequenceStatus::New {
             return;
         }
+
         if let Some(id) = self.by_newest.remove(&producer.newest) {
             self.by_newest.insert(run.last_offset(), id);
         }
@@ -273,6 +276,7 @@ impl SequenceTable {
         if self.runs <= RUNS_MAX {
             return;
         }
+
         // If several producers tie for the most runs, the offset of each producer's newest record breaks the tie. These
         // offsets always differ, so every replica of the partition chooses the same producer.
         let by_run_count =
@@ -335,6 +339,7 @@ impl ProducerState {
             self.evicted_upto = run.last();
             self.stored -= run.len;
         }
+
         while let excess @ 1.. = self.stored.saturating_sub(SEQUENCE_WINDOW)
             && let Some(lowest) = self.runs.front_mut()
         {
@@ -346,6 +351,7 @@ impl ProducerState {
                 None => drop(self.runs.pop_front()),
             }
         }
+
         if self.runs.capacity() > CAPACITY_MIN.max(4 * self.runs.len()) {
             self.runs.shrink_to(2 * self.runs.len());
         }
@@ -500,6 +506,7 @@ mod tests {
                 )
             }));
         }
+
         assert!(runs(&sequences) <= RUNS_MAX, "{}", runs(&sequences));
         let capacity = |table: &SequenceTable| {
             table
@@ -513,6 +520,7 @@ mod tests {
             lookup(&sequences, "p0", 1),
             SequenceStatus::Evicted(_)
         ));
+
         // The table of sequence numbers is full. It must still remember all numbers of a producer that needs little
         // space, whether that producer came before the others ("early") or after them ("late").
         for n in (1..1000).step_by(2) {
@@ -521,6 +529,7 @@ mod tests {
                 SequenceStatus::Stored(Offset(n))
             );
         }
+
         sequences.store(
             (1..1000)
                 .step_by(2)

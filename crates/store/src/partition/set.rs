@@ -87,6 +87,7 @@ impl Partitions {
             context: Arc::new(context),
             retained_bytes_max: RETAINED_BYTES_MAX.into(),
         };
+
         for (id, group, state_machine) in replicas {
             set.insert(id, group, state_machine, |_| ());
         }
@@ -292,6 +293,7 @@ impl Partitions {
                 proxy.set_replica(None, false);
             }
         }
+
         for (id, _, assignment) in streams.assignments() {
             let replica = self.replica(id);
             let is_complete = assignment.replicas.contains(&me.0);

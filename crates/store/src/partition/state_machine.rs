@@ -271,6 +271,7 @@ impl PartitionStateMachine {
             received_moves: 0.into(),
             latest_us,
         });
+
         Self {
             topics,
             applied_state,
@@ -384,11 +385,13 @@ impl PartitionStateMachine {
                     (Some(branch), _) => branches.push((branch, offset.0..offset.0 + 1)),
                 }
             }
+
             has_headers |=
                 !record.attributes.is_none() && record.attributes.headers().next().is_some();
             has_sample_payload = has_sample_payload || may_have_samples(record.payload);
             (record.topic, offset, record.time_us)
         });
+
         self.topics.count(records);
         if kinds.has_queues
             && sequenced
@@ -399,6 +402,7 @@ impl PartitionStateMachine {
                 .received_moves
                 .fetch_add(1, Ordering::AcqRel);
         }
+
         if !sequenced.is_empty() {
             self.applied_state.sequences.store(sequenced.into_iter());
         }
@@ -415,11 +419,13 @@ impl PartitionStateMachine {
                 entry.body.bytes.len(),
             );
         }
+
         if kinds.has_queues {
             self.applied_state
                 .queues
                 .apply(entry.base_offset, entry.body);
         }
+
         if has_headers {
             self.apply_retained(entry);
         }
@@ -518,6 +524,7 @@ impl ReplicatedStateMachine for PartitionStateMachine {
                 ),
             ));
         }
+
         self.apply_records(entry)?;
         let end = Offset(entry.base_offset.0 + u64::from(entry.body.records));
         let before = self.publish_ends(end);
@@ -565,6 +572,7 @@ impl ReplicatedStateMachine for PartitionStateMachine {
         self.applied_state
             .received_moves
             .fetch_add(1, Ordering::AcqRel);
+
         let queues = &self.applied_state.queues;
         *queues.table() = QueueTable::restore(queue_state, queues.now())?;
         self.topics.restore(saved.topics, &base);
@@ -639,6 +647,7 @@ mod tests {
                 ..Record::new(topic, b"", b"x")
             });
         }
+
         let body = builder.finish();
         let entry = CommittedEntry {
             index: RaftIndex(offset),
@@ -686,6 +695,7 @@ mod tests {
         assert_eq!(lookup(&follower, 2), SequenceStatus::Stored(Offset(1)));
         assert_eq!(lookup(&follower, 3), SequenceStatus::New);
         assert_eq!(lookup(&follower, 7), SequenceStatus::New);
+
         apply(&follower, 2, "kept", &[3, 4]);
         assert_eq!(
             follower.applied_state.sequences.save(Offset(9)),

@@ -126,6 +126,7 @@ impl Proposer for FakeProposer {
                     sender.send(Err(ProposeError::Unknown("discarded".to_owned())))
                 });
             }
+
             let future: ProposalFuture = Box::pin(async move {
                 receiver
                     .await
@@ -145,6 +146,7 @@ impl FakeRaft {
             let Some(proposal) = state.entries.get(index).cloned() else {
                 return;
             };
+
             let base_offset = Offset(state.end);
             let entry = CommittedEntry {
                 index: RaftIndex(index as u64),
@@ -155,6 +157,7 @@ impl FakeRaft {
             for state_machine in &self.state_machines {
                 state_machine.apply(&entry).expect("a valid entry");
             }
+
             state.end += u64::from(proposal.body.records);
             state.committed += 1;
             if let Some(sender) = state.responders[index].take() {
@@ -199,6 +202,7 @@ impl FakeRaft {
                 this.set_role(&roles, term, Role::Follower(BrokerId(leader)));
             });
         }
+
         for sender in lost.into_iter().flatten() {
             pause(&self.rng, 100).await;
             let _ = sender.send(Err(ProposeError::Unknown("discarded".to_owned())));
@@ -318,6 +322,7 @@ impl PeerTransport for FakeTransport {
                     .clone()
                     .deliver_requests(messages, sender, disconnect.clone()),
             );
+
             let responses = forward_receiver.serve(
                 from,
                 received(bodies),
@@ -376,6 +381,7 @@ impl Broker {
                 ..Record::new("t", key, payload.as_bytes())
             });
         }
+
         let records = if sequenced { numbers.len() as u32 } else { 0 };
         let permit = self
             .memory
@@ -389,6 +395,7 @@ impl Broker {
             self.mailbox.send_or_append_inline(batch).await.is_ok(),
             "the actor runs"
         );
+
         let client = client.to_owned();
         async move {
             let result = receiver.await.expect("every caller gets a result");
@@ -417,6 +424,7 @@ impl Simulation {
         let rng: SharedRng = Arc::new(Mutex::new(StdRng::seed_from_u64(seed)));
         let group = GroupId::Partition(PartitionId(0));
         let commits = Arc::new(watch::channel(0).0);
+
         // The clocks of the brokers deliberately differ by minutes. The timestamps in the log must still increase when
         // the leader changes.
         let clocks = (0..BROKERS).map(|n| ManualClock::at(1_000_000_000 - n * 100_000_000));
@@ -455,6 +463,7 @@ impl Simulation {
             let receiver =
                 ForwardReceiver::new(mailbox.clone(), role.subscribe(), sessions.clone());
             forward_receivers.lock().push(receiver);
+
             let inline = seed % 2 == 1;
             let replica = ActorReplica {
                 proposer: Arc::new(FakeProposer {
@@ -466,6 +475,7 @@ impl Simulation {
                 roles: role.subscribe(),
                 is_complete: true,
             };
+
             let streams = watch::channel(Arc::new(StreamTable::new(1))).1;
             let hint = Arc::new(LeaderHint::new(PartitionId(0), BrokerId(me), streams));
             let actor = actor::PartitionActor {
@@ -478,6 +488,7 @@ impl Simulation {
                 state: actor::ActorState::default(),
             };
             actors.push(tokio::spawn(actor.run()));
+
             let memory = Arc::new(Semaphore::new(MEMORY));
             brokers.push(Arc::new(Broker {
                 mailbox,
@@ -485,6 +496,7 @@ impl Simulation {
                 timestamps,
             }));
         }
+
         Self {
             rng,
             raft,
@@ -537,6 +549,7 @@ impl Simulation {
                 };
                 let numbers: Vec<_> = (from..from + count).collect();
                 next = next.max(from + count);
+
                 let future = brokers[broker]
                     .produce(&format!("p{client}"), numbers, true)
                     .await;
@@ -630,6 +643,7 @@ fn check(
             errors.push(format!("timestamps do not increase: {pair:?}"));
         }
     }
+
     let mut last: HashMap<&str, u64> = HashMap::new();
     let mut occurrences: BTreeMap<(&str, u64), usize> = BTreeMap::new();
     for (client, number, _) in log {
@@ -642,6 +656,7 @@ fn check(
             errors.push(format!("{client}: {number} is stored after {before}"));
         }
     }
+
     for (sequence, n) in occurrences.iter().filter(|(_, n)| **n > 1) {
         errors.push(format!("{sequence:?}: {n} times"));
     }
@@ -697,12 +712,14 @@ async fn run(seed: u64, counts: &mut OutcomeCounts) -> Vec<String> {
     let commits = simulation.commits();
     let mut clients: Vec<_> = (0..4).map(|client| simulation.connection(client)).collect();
     clients.extend((4..6).map(|client| simulation.producer(client)));
+
     let mut results = Vec::new();
     for client in clients {
         results.extend(client.await.expect("it ends"));
     }
     leader_churn.abort();
     simulation.faults_per_mille.store(0, Ordering::Relaxed);
+
     // Wait until every message in transit has arrived or is lost, so that none of them disturbs the final writes.
     sleep(Duration::from_secs(30)).await;
     simulation.raft.elect().await;
@@ -719,6 +736,7 @@ async fn run(seed: u64, counts: &mut OutcomeCounts) -> Vec<String> {
         );
         results.push(last);
     }
+
     simulation.stop.cancel();
     let log = simulation.log();
     let Simulation {
@@ -727,6 +745,7 @@ async fn run(seed: u64, counts: &mut OutcomeCounts) -> Vec<String> {
     for actor in actors {
         actor.await.expect("it ends");
     }
+
     commits.abort();
     for broker in brokers {
         assert_eq!(
@@ -750,6 +769,7 @@ fn order_and_responses_are_correct_under_leader_changes_and_faults() {
         let errors = runtime.block_on(run(seed, &mut counts));
         assert!(errors.is_empty(), "seed {seed}:\n  {}", errors.join("\n  "));
     }
+
     eprintln!("{counts:?}");
     let OutcomeCounts {
         stored,

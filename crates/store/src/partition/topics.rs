@@ -227,6 +227,7 @@ impl TopicIndex {
                 continue;
             };
             stats.records = stats.records.saturating_sub(*records);
+
             // Compaction does not move the start, and a reader misses nothing by it.
             if base.bounds.start > start.0 {
                 stats.lost_before = base.bounds.start.min(start.0 + records);
@@ -242,6 +243,7 @@ impl TopicIndex {
                 stats.last_time_us = latest.last_time_us;
             }
         }
+
         if state.emptied.len() > EMPTIED_TOPICS_MAX {
             let mut ends: Vec<_> = state.emptied.values().map(|stats| stats.last).collect();
             let oldest_kept = *ends
@@ -265,6 +267,7 @@ impl TopicIndex {
                     .map(|stats| (topic.to_owned(), *stats)),
             );
         });
+
         let subtracted_upto = state.subtracted_upto.map(|index| index.0);
         TopicsCheckpoint {
             subtracted_upto,
@@ -301,6 +304,7 @@ impl TopicIndex {
                 },
             );
         }
+
         for (topic, stats) in saved.topics {
             state.insert(&topic, stats);
         }

@@ -291,6 +291,7 @@ mod tests {
             Some((RaftIndex(5), Offset(10)))
         );
         assert_eq!(transactions.unstable_bytes(), 700);
+
         transactions.apply(&marker(2, &[], &[2]));
         assert_eq!(transactions.unstable_bytes(), 300);
         assert_eq!(aborted(&transactions), [11, 12, 16]);

@@ -65,11 +65,13 @@ pub async fn send_to_leader(
                 Some(response) => return response,
                 None => {}
             }
+
             if *roles.borrow() == role {
                 let _ = timeout(RETRY_INTERVAL, roles.changed()).await;
             }
         }
     };
+
     let response = timeout_at(deadline + PRODUCE_TIMEOUT, attempts).await;
     // The last attempt may still take effect, unless there was no leader.
     response.unwrap_or_else(|_| match partition.group().role() {

@@ -56,6 +56,7 @@ pub async fn dispatch(partition: &Partition) {
             changed = roles.wait_for(|current| *current != role) => changed.is_ok(),
             () = leading => false,
         };
+
         // The role has changed or the partition stops, so all waiting requests are dropped. Their callers notice this,
         // and retry at the next leader.
         *queues.requests.lock() = PendingRequests::default();
@@ -106,6 +107,7 @@ impl DispatchRound {
             assignments: vec![],
         };
         round.add_writes(&table, &mut requests);
+
         for queue in table.iter() {
             if round.has_capacity() {
                 queue
@@ -116,6 +118,7 @@ impl DispatchRound {
                 partition.move_ready.notify_one();
             }
         }
+
         let waiter = round.add_assignments(&table, &mut requests, now);
         let timer = table
             .iter()
@@ -205,6 +208,7 @@ impl DispatchRound {
             }
             self.writes.push((write, messages));
         }
+
         for (queue, mut receipts) in acks {
             receipts.sort_unstable();
             let mut merged = Vec::new();
@@ -279,6 +283,7 @@ impl DispatchRound {
         } else {
             partition.append_as_leader(body.finish(), term).await
         };
+
         // A caller that has disconnected needs no response.
         for (QueueWrite { queue, op, reply }, messages) in writes {
             let _ = reply.send(stored.clone().map(|()| match op {
@@ -292,6 +297,7 @@ impl DispatchRound {
                 },
             }));
         }
+
         for assignment in assignments {
             match &stored {
                 Ok(()) => partition.queues.complete_assignment(assignment, Offset(0)),

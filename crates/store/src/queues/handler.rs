@@ -43,6 +43,7 @@ pub(super) async fn serve(
             "the leader of the partition changed".to_owned(),
         ));
     };
+
     let written = |written| QueueResponse {
         written,
         ..QueueResponse::default()
@@ -70,6 +71,7 @@ pub(super) async fn serve(
             }
         }
     };
+
     tokio::select! {
         biased;
         response = response => response,
@@ -123,6 +125,7 @@ async fn receive(
             .or_default()
             .push_back(waiter);
         queues.changed.notify_one();
+
         let assignment = receiver.await.map_err(|_| interrupted())??;
         let messages = read_messages(partition, &queue, &assignment)
             .await
@@ -163,6 +166,7 @@ async fn read_messages(
             ..*record
         });
     });
+
     reading.await?;
     let visibility_timeout_ms = assignment.visibility_timeout_ms;
     Ok(DeliveredMessages {

@@ -77,6 +77,7 @@ pub async fn read_available(
                 cursor.advance();
             }
         }
+
         if cursor.first().is_some_and(|(_, next)| next == from) {
             let table = partition.queues.table();
             if table

@@ -137,6 +137,7 @@ pub(super) fn encode_response(response: Result<QueueResponse, StoreError>) -> By
         StoreError::Unknown(text) => RemoteError::Unknown(text),
         other => RemoteError::Internal(other.to_string()),
     });
+
     // Encoding fails only for maps whose keys are not text, and a response has none.
     let header = serde_json::to_vec(&response).unwrap_or_default();
     let body = response

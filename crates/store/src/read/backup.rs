@@ -149,6 +149,7 @@ impl PartitionQuery for BackupQuery {
                 &"its retention has not caught up with the leader's yet",
             ));
         }
+
         replica.pin();
         let _files = match self {
             // Another replica may have made the manifest, and entries that are not applied may yet be replaced.
@@ -228,6 +229,7 @@ fn read_file(partition: &Partition, name: &str, position: u64) -> io::Result<Vec
     if let Some(object) = object {
         return dir.remote.get(&object, range).map(Vec::from);
     }
+
     let mut chunk = vec![0; (range.end - range.start) as usize];
     read_exact_at(
         &*dir.disk.open_read(&dir.path.join(name))?,

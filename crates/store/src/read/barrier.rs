@@ -76,6 +76,7 @@ pub async fn read_barrier(partitions: &Partitions, scope: ReadScope<'_>) -> Resu
         let streams = partitions.streams();
         let mut remote = scope.resolve(&streams);
         remote.retain(|id| streams.assignment(*id).is_some() && partitions.local(*id).is_none());
+
         let proxies = remote
             .into_iter()
             .map(|id| partitions.find(id))
@@ -104,12 +105,14 @@ pub async fn catch_up<'a>(
     if matches!(scope, ReadScope::Partitions(ids) if ids.len() == known.len()) {
         return catch_up_with(partitions, &known, deadline).await;
     }
+
     // The future is boxed because of its size: many connections keep space for the future of this function.
     Box::pin(try_join(
         partitions.metadata_group.barrier(wait),
         catch_up_with(partitions, &known, deadline),
     ))
     .await?;
+
     let mut new = scope.resolve(&partitions.streams());
     let newest = known.iter().max();
     // Ids are never reused, so a new partition has a higher id than all known ones.
@@ -199,6 +202,7 @@ pub async fn confirm_replicas(
                 .map(|it| it.0.id()),
         );
     }
+
     let wait = deadline.saturating_duration_since(Instant::now());
     let current = &current;
     let mut barriers = Vec::new();

@@ -67,11 +67,13 @@ impl<'a> IngestTimes<'a> {
                     range
                 })
                 .collect();
+
             let base = self.partition.base();
             ranges.retain(|range| range.end > base.end());
             ranges
                 .iter_mut()
                 .for_each(|range| range.from = range.from.max(base.end()));
+
             if base.bounds.start < base.bounds.end {
                 // The start time of the log's first segment is no bound, because the base can have records of it.
                 let ingest_max_us = ranges.last().map_or(self.now_us, |next| next.ingest_max_us);

@@ -76,10 +76,12 @@ impl<'a> LagCounter<'a> {
         if let Some(local) = proxy.local() {
             return self.count_local(&local, selection, from, has_all);
         }
+
         // A consumer that has caught up with the last heartbeat needs no request, unless the partition has no leader.
         if from >= proxy.end() && proxy.state().leader.is_some() {
             return Ok(0);
         }
+
         self.check_deadline()?;
         let wait = self.deadline.saturating_duration_since(Instant::now());
         let query = CountQuery {
@@ -115,6 +117,7 @@ impl<'a> LagCounter<'a> {
         if from >= end.min(selection_end) {
             return Ok(0);
         }
+
         let key = (partition.id, selection.clone(), from);
         let is_valid =
             |it: &&CachedCount| from >= base.end() || it.base.as_ptr() == Arc::as_ptr(&base);
@@ -129,6 +132,7 @@ impl<'a> LagCounter<'a> {
             records += self.count_once(partition, selection, counted_end..end)?;
             counted_end = end;
         }
+
         let has_space = self.cache.0.len() < CACHED_MAX || self.cache.0.contains_key(&key);
         if has_space && !reader::is_short_range(from, end) {
             let base = Arc::downgrade(&base);
@@ -155,6 +159,7 @@ impl<'a> LagCounter<'a> {
         if let Some(ends) = self.ends.get(&key) {
             return Ok(*ends);
         }
+
         self.check_deadline()?;
         // The end is read first, so that the topic index has all records before it.
         let end = partition.end();
@@ -181,6 +186,7 @@ impl<'a> LagCounter<'a> {
         if let Some(records) = self.counts.get(&key) {
             return Ok(*records);
         }
+
         let filter = |topic: &str| selection.matches(topic);
         loop {
             self.check_deadline()?;
@@ -196,9 +202,11 @@ impl<'a> LagCounter<'a> {
                 .map_err(|error| {
                     StoreError::Internal(format!("partition {id} cannot be read: {error}"))
                 })?;
+
             // A partition with aborted records has one topic, so the filter selects all of them or no record at all.
             let in_log =
                 in_log.saturating_sub(aborted.map_or(0, |it| it.count(from.0..range.end.0)));
+
             // Otherwise records have moved from the log to the base during the count.
             if partition.base().end() == base.end() {
                 return Ok(*self.counts.entry(key).or_insert(in_base + in_log));
@@ -258,6 +266,7 @@ fn count_in_base(
                 continue;
             }
         }
+
         while next < to {
             let batches = file.read(next, to, READ_BYTES)?;
             let records = batches.iter().flat_map(|batch| batch.records());
@@ -295,6 +304,7 @@ mod tests {
             files: vec![write(0..30_000), write(30_000..30_090)],
             ..PartitionBase::default()
         };
+
         for (from, to) in [
             (0, 40_000),
             (1, 40_000),

@@ -77,6 +77,7 @@ pub async fn find_latest(
 ) -> Result<LatestRecords, StoreError> {
     /// The number of topics that are added before other tasks may run.
     const STEP: usize = 4096;
+
     let mut latest = LatestRecords::default();
     for (partition, topics) in
         query_all(partitions.covering(&patterns), &TopicsQuery::new(patterns)).await?

@@ -119,6 +119,7 @@ impl WatchRegistry {
             }
             patterns.scanner = Some(AbortOnDropHandle::new(tokio::spawn(self.clone().scan())));
         }
+
         let ranges = if let Some(entry) = patterns.tree.get(&pattern) {
             entry.watches.update(|watches| watches + 1);
             entry.ranges.subscribe()
@@ -144,6 +145,7 @@ impl WatchRegistry {
             }
             receiver
         };
+
         PatternWatch {
             watches: self.clone(),
             pattern,
@@ -172,6 +174,7 @@ impl WatchRegistry {
                     prefetch(partition, partition.end());
                 }
             }
+
             // A deleted partition frees its disk space only when the last reference is dropped.
             drop(open);
             if has_more {
@@ -200,6 +203,7 @@ impl WatchRegistry {
                 by_id: BTreeMap::new(),
             };
         }
+
         let is_watched = *cache.by_id.entry(stream.id).or_insert_with(|| {
             let mut any = false;
             patterns
@@ -224,6 +228,7 @@ impl WatchRegistry {
         };
         let (batches, _) = read.unwrap_or_default();
         let (tree, mut nodes_visited) = (&mut self.patterns.lock().tree, 0);
+
         // The position is read again under the lock, because a scanner that is being stopped can still change it.
         let mut from = scanned(partition);
         let mut is_complete = !batches.is_empty();
@@ -236,6 +241,7 @@ impl WatchRegistry {
             }
             from = from.max(upto);
         }
+
         if !is_complete && from < end {
             // The unscanned records count as possible matches for every pattern. Each subscriber then reads them itself,
             // and sees any read error.
@@ -350,6 +356,7 @@ fn skip_to_match(
         .filter_map(after)
         .filter(|next| !next.is_empty())
         .min_by_key(|next| next.start);
+
     // The subscriber must not skip past `scanned`, because its other patterns may have matches there that are not
     // recorded yet.
     let limit = scanned.max(position);

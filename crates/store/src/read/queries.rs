@@ -178,6 +178,7 @@ impl PartitionQuery for BatchesQuery {
             )
             .await;
         }
+
         let end = replica.end().min(Offset(self.offsets.end));
         let matches = |topic: &str| {
             self.pattern
@@ -201,6 +202,7 @@ impl PartitionQuery for BatchesQuery {
                     .filter(|_| replica.is_indexed(next))
                     .unwrap_or(next);
             }
+
             let batches = match reader::read(replica, from, end) {
                 // The next query reports the error.
                 Err(_) if scanned_bytes > 0 => break,
@@ -209,6 +211,7 @@ impl PartitionQuery for BatchesQuery {
             next = batches
                 .last()
                 .map_or(end, |last| last.header.end_offset().min(end));
+
             for batch in batches {
                 scanned_bytes += batch.body.len();
                 if has_match(&batch) {
@@ -221,6 +224,7 @@ impl PartitionQuery for BatchesQuery {
                     found.push(EncodedBatch::new(position, batch.body()));
                 }
             }
+
             if next < end {
                 yield_now().await;
             }
@@ -240,6 +244,7 @@ impl PartitionQuery for RecordsQuery {
     async fn run(&self, replica: &Arc<Partition>) -> Result<RecordPage, StoreError> {
         /// The number of records that are read before other tasks may run.
         const STEP: usize = 256;
+
         let mut page = RecordPage::default();
         for offsets in self.0.chunks(STEP) {
             let offsets: Vec<_> = offsets.iter().copied().map(Offset).collect();
@@ -372,6 +377,7 @@ fn committed_stats(
         }
         (None, None) => {}
     }
+
     // The newest record may have been deleted in the meantime.
     let is_readable = committed.last < end.0 && !aborted.contains(Offset(committed.last));
     Ok(if is_readable {

@@ -145,6 +145,7 @@ fn read_committed(
     let Some(aborted) = partition.transactions().aborted() else {
         return read_base_or_log(partition, offsets, bytes_max, start);
     };
+
     // The first record of the read is not aborted, so the result is not empty without need.
     let from = aborted.next_absent(offsets.start);
     let mut committed = Vec::new();
@@ -168,6 +169,7 @@ fn read_committed(
             _ => push_committed_runs(&batch, from, &aborted, &mut committed)?,
         }
     }
+
     // The next read reports the loss.
     committed.retain(|batch| next_in_doubt.is_none_or(|offset| batch.header.base_offset < offset));
     Ok(committed)
@@ -218,10 +220,12 @@ fn read_base_or_log(
             text: format!("the start offset of partition {id} is {resume}"),
         })
     };
+
     let first = start(partition, &base);
     if from < first {
         return Err(deleted(first));
     }
+
     if from < base.end() {
         let batches = base
             .read(from, to, bytes_max)
@@ -230,6 +234,7 @@ fn read_base_or_log(
             return Ok(batches);
         }
     }
+
     match partition
         .log
         .read_offsets(from.max(base.end()), to, bytes_max)
@@ -284,6 +289,7 @@ pub fn base_error(partition: &Partition, error: &BaseReadError) -> StoreError {
     if !error.is_corruption() {
         return StoreError::Internal(format!("partition {id}: {error}"));
     }
+
     partition.group().quarantine(&error.file);
     if partition.group().is_replicated() {
         return StoreError::Unavailable(format!(

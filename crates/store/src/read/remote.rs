@@ -39,6 +39,7 @@ pub fn try_read(
         prefetch(proxy, from);
         return None;
     };
+
     let is_needed =
         |batch: &&Batch| batch.header.end_offset() > from && batch.header.base_offset < to;
     Some(match &range.batches {
@@ -68,6 +69,7 @@ pub fn prefetch(proxy: &Arc<PartitionProxy>, from: Offset) {
     if is_poll && (permit.is_none() || is_scarce()) || !cache.begin_request(proxy.id, from) {
         return;
     }
+
     let proxy = proxy.clone();
     tokio::spawn(
         proxy
@@ -108,6 +110,7 @@ pub fn prefetch(proxy: &Arc<PartitionProxy>, from: Offset) {
                         None
                     }
                 };
+
                 if range.as_ref().is_none_or(|range| range.offsets.is_empty()) {
                     sleep(FAILURE_BACKOFF).await;
                 }
@@ -138,6 +141,7 @@ pub async fn read_at_positions(
             reader::read_at_offsets(&local, &offsets, &mut sink)?;
             continue;
         }
+
         let mut query = RecordsQuery(in_partition.iter().map(|(_, offset)| offset.0).collect());
         while !query.0.is_empty() {
             let page = match proxy.query(&query).await {

@@ -232,6 +232,7 @@ impl<'a> TopicScan<'a> {
                 }
                 continue;
             }
+
             self.next = self.next.max(self.scanned);
             if self.bytes_since_yield >= YIELD_AFTER_BYTES {
                 self.bytes_since_yield = 0;
@@ -262,6 +263,7 @@ impl<'a> TopicScan<'a> {
         else {
             return Box::pin(self.read_remote()).await.map(|()| None);
         };
+
         let found = if reader::is_short_range(*next, *end) {
             *next
         } else if partition.topics.total() > SLOW_SEARCH_TOPICS {
@@ -271,6 +273,7 @@ impl<'a> TopicScan<'a> {
         };
         let is_indexed = partition.is_indexed(*next);
         self.from = if is_indexed { found } else { *next };
+
         let bytes = self.read_ahead.next(*next, self.from);
         *next = self.from;
         if is_indexed
@@ -282,6 +285,7 @@ impl<'a> TopicScan<'a> {
             self.bytes_since_yield += part.bytes.len();
             return Ok(self.filter.may_match_batch(&part.bytes).then_some(part));
         }
+
         let batches = match self.filter.isolation {
             IsolationLevel::ReadCommitted => {
                 reader::read_with_byte_limit(partition, self.from, *end, bytes)
@@ -302,6 +306,7 @@ impl<'a> TopicScan<'a> {
             let text = format!("partition {} has moved to other brokers", self.proxy.id);
             return Err(StoreError::Unavailable(text));
         }
+
         // A reader that has waited for these records finds them in the cache.
         let cached = self
             .proxy
@@ -323,6 +328,7 @@ impl<'a> TopicScan<'a> {
                     // The replica has caught up, so the records that this broker has seen were lost in a power failure.
                     self.end = self.next;
                 }
+
                 (
                     batches.into_iter().map(EncodedBatch::into_batch).collect(),
                     Offset(scanned),

@@ -177,11 +177,13 @@ impl SubscriptionSet {
             self.streams_version = streams.version();
             self.next_partition = streams.next_partition();
         }
+
         self.follow_streams(streams);
         self.generation += 1;
         let covered = streams.covering(std::slice::from_ref(pattern));
         // A position may come from a broker that already knows a newer partition.
         start.retain(|id, _| id >= streams.next_partition() || covered.binary_search(&id).is_ok());
+
         for id in covered {
             let first = start.get(id);
             let cursor = self.cursor.contains(id).then(|| self.cursor.get(id));
@@ -192,6 +194,7 @@ impl SubscriptionSet {
             self.cursor
                 .set(id, cursor.map_or(first, |cursor| cursor.min(first)));
         }
+
         start
             .iter()
             .for_each(|(id, first)| self.max_position.raise(id, first));
@@ -227,6 +230,7 @@ impl SubscriptionSet {
         ] {
             positions.retain(|id, _| !streams.is_deleted(id));
         }
+
         let cursor = &mut self.cursor;
         let first_new = self.next_partition;
         for stream in streams
@@ -250,6 +254,7 @@ impl SubscriptionSet {
                 }
             });
         }
+
         self.streams_version = streams.version();
         self.next_partition = streams.next_partition();
         self.next_index = 0;
@@ -347,6 +352,7 @@ impl SubscriptionSet {
         let streams = partitions.streams();
         self.follow_streams(&streams);
         self.read_errors.retain(|id, _| !streams.is_deleted(*id));
+
         // If this push continues an earlier one, the partitions that it leaves out may have new records.
         let mut pushed = PushResult {
             has_more: self.next_index > 0,
@@ -365,6 +371,7 @@ impl SubscriptionSet {
                 self.poll_if_remote(&streams, partition);
                 continue;
             }
+
             // A partition that the subscriber may not read is skipped, so its gaps are not reported either.
             let reached = if self.may_read(&streams, id) {
                 pushed.reads += 1;
@@ -380,6 +387,7 @@ impl SubscriptionSet {
                         .and_then(|error| self.read_errors.insert(id, error)),
                     Err(error) => self.read_errors.insert(id, error.to_string()),
                 };
+
                 let Some(reached) = delivered? else {
                     continue;
                 };
@@ -397,6 +405,7 @@ impl SubscriptionSet {
             pushed.has_more |= !next_range(self, partition).is_empty();
             self.poll_if_remote(&streams, partition);
         }
+
         if self.next_index < self.cursor.len() {
             pushed.has_more = true;
         } else {
@@ -505,6 +514,7 @@ impl PendingRecords<'_> {
                 self.from = found;
             }
         }
+
         let (batches, covered) = match try_read(proxy, self.from, end) {
             None => return Ok(None),
             Some(Err(StoreError::Gap(gap))) => {
@@ -514,6 +524,7 @@ impl PendingRecords<'_> {
             }
             Some(read) => read?,
         };
+
         let mut reached = if batches.is_empty() {
             covered
         } else {

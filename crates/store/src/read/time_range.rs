@@ -184,6 +184,7 @@ fn scan_monotonic_range(
         if batches.is_empty() {
             return Ok(true);
         }
+
         let mut read = READ_COST_BYTES;
         for batch in &batches {
             let BatchHeader {
@@ -192,6 +193,7 @@ fn scan_monotonic_range(
                 ..
             } = batch.header;
             let ingest_time_us = times.ingest_time_us(base_offset, first_time_us);
+
             // `ingest_time_us < first_time_us` means that the batch has a wrong timestamp, far in the future, so its
             // arrival time was estimated. `range` is a part of the log in which timestamps never decrease. Its
             // remaining batches are therefore in the future too, and get the same estimate. If that estimate is before
@@ -200,11 +202,13 @@ fn scan_monotonic_range(
             if is_before || ingest_time_us >= time_range.end {
                 return Ok(true);
             }
+
             read += batch.body.len();
             next = batch.header.end_offset().max(next);
             if !names.may_match_batch(batch) {
                 continue;
             }
+
             for record in reader::filtered_records(batch, from, |name| names.contains(name)) {
                 let (offset, record) = record?;
                 let time_us = times.ingest_time_us(offset, record.time_us);
@@ -213,6 +217,7 @@ fn scan_monotonic_range(
                 }
             }
         }
+
         if *budget < read {
             *budget = 0;
             return Ok(false);

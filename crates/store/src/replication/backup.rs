@@ -108,6 +108,7 @@ impl LogRestorer {
             BatchKind::Membership,
             RecordBatch::default(),
         )])?;
+
         let vote = Vote::new(
             term.0,
             self.membership.voter_ids().next().unwrap_or_default(),

@@ -73,6 +73,7 @@ mod tests {
         assert!(!limiter.end_round());
         assert_eq!(acquire_all(limiter, Reachable), PERMITS_MAX);
         assert!(limiter.end_round());
+
         limiter.release(Reachable);
         limiter.keep(Reachable);
         assert_eq!(acquire_all(limiter, Reachable), 1);

@@ -172,6 +172,7 @@ impl RaftGroup {
             terms.clone(),
             is_only_replica,
         );
+
         store
             .finish_install()
             .await
@@ -187,6 +188,7 @@ impl RaftGroup {
             }
             BootstrapMode::Join => false,
         };
+
         // The Raft group runs without openraft only if this broker knows no other replica. If it knows any, it must not
         // lead by itself: its data directory may be an old copy, and another broker may be the leader by now.
         let single = if is_only_replica {
@@ -204,6 +206,7 @@ impl RaftGroup {
                 Consensus::Raft(raft.map_err(|e| failed("cannot be recovered", e))?)
             }
         };
+
         let roles = Arc::new(watch::channel(Role::NoLeader).0);
         let consensus = Arc::new(RwLock::new(consensus));
         let switch_lock = Arc::default();
@@ -224,6 +227,7 @@ impl RaftGroup {
             floor,
             throttled_until: is_throttled.then(Arc::default),
         };
+
         group.follow_roles();
         if is_single {
             group.checkpoint_membership(is_initial_leader);
@@ -270,10 +274,12 @@ impl RaftGroup {
         if *is_shut_down {
             return Err(io::Error::other("the broker is shutting down"));
         }
+
         let single = match self.consensus() {
             Consensus::Raft(raft) => return Ok(raft),
             Consensus::Single(single) => single,
         };
+
         // Write the checkpoint before stepping down. If the write fails because the disk is full, nothing has changed
         // yet, and this broker remains the leader.
         self.checkpoint().await?;
@@ -282,6 +288,7 @@ impl RaftGroup {
         // Closing fails if the log has failed. `follow_roles` then makes this broker the leader again, so that the log
         // can still be read. Writing to the log requires a restart.
         closed.inspect_err(|_| self.follow_roles())?;
+
         let raft = start_raft(
             self.id,
             &self.peers,
@@ -465,6 +472,7 @@ impl RaftGroup {
             Consensus::Raft(raft) => raft,
         };
         self.activate_leader().await;
+
         let (responder, response) = ProgressResponder::complete_only();
         raft.write(proposal)
             .with_leader(openraft::vote::leader_id_std::CommittedLeaderId::new(
@@ -514,6 +522,7 @@ impl RaftGroup {
         let Some(last) = batches.first() else {
             return Ok(());
         };
+
         let end = last.header.end_offset();
         let id = log_id(last.header.term.0, upto.0);
         self.state.allow_purge(id, end);
@@ -524,6 +533,7 @@ impl RaftGroup {
             self.state.clone().build_snapshot().await?;
             return self.log_store().purge(id).await;
         };
+
         drop(switch_lock);
         raft.trigger().snapshot().await.map_err(io::Error::other)?;
         raft.wait(Some(PURGE_TIMEOUT))
@@ -580,6 +590,7 @@ impl RaftGroup {
             Consensus::Single(single) => drop(single.close().await),
             Consensus::Raft(raft) => raft.shutdown().await.map_err(io::Error::other)?,
         }
+
         spawn_blocking_io(move || {
             let written = self.state.write_checkpoint();
             self.log.close();

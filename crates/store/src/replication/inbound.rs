@@ -35,6 +35,7 @@ impl RaftGroup {
             RpcKind::TransferLeader => drop(self.activate()),
             _ => {}
         }
+
         let raft = self.raft().ok_or_else(single_replica_error)?;
         let local_vote = || raft.server_metrics().borrow_watched().vote;
         match kind {
@@ -140,6 +141,7 @@ impl RaftGroup {
         let Some(raft) = self.raft() else {
             return stream::iter([Err(single_replica_error())]).boxed();
         };
+
         // If a message in `bodies` cannot be decoded, the stream ends. The leader then opens a new stream.
         let group = self.clone();
         let requests = bodies.scan((), move |(), body| {
@@ -154,6 +156,7 @@ impl RaftGroup {
                 tracing::warn!(%full, "entries from a leader are refused");
                 return ready(None);
             }
+
             let request = group.decode_append_request(body);
             let warn =
                 |error: &_| tracing::warn!(%error, "a leader sent entries that are not valid");
@@ -164,6 +167,7 @@ impl RaftGroup {
                     .map(|request| (request, bytes)),
             )
         });
+
         let requests: BoxStream<'static, AppendEntriesRequest<RaftTypes>> =
             match self.throttled_until {
                 None => requests.map(|(request, _)| request).boxed(),
@@ -225,6 +229,7 @@ impl RaftGroup {
             tracing::warn!(group = %self.id, %error, "the files of a snapshot are not complete yet");
             PeerError::refused(error)
         })?;
+
         // The installation continues if the leader cancels its request, so the lock must be held until it ends.
         let installed = tokio::spawn(async move {
             let _guard = guard;
@@ -259,6 +264,7 @@ impl RaftGroup {
                 "it has not applied entry {index} yet"
             )));
         }
+
         let snapshot = match self.log.bounds().purged {
             Some((_, purged)) if purged >= index => self.state.clone().get_current_snapshot().await,
             _ => Ok(None),
@@ -319,6 +325,7 @@ impl IncomingSnapshot {
             }
             Self::Complete(..) => return refuse("the snapshot is already complete"),
         };
+
         if received.1.len() < received.0.bytes {
             return Ok(Self::Partial(received));
         }
@@ -326,6 +333,7 @@ impl IncomingSnapshot {
         if !header.matches(&bytes) {
             return refuse("a snapshot was corrupted in transit");
         }
+
         Ok(Self::Complete(
             header.vote,
             Snapshot {

@@ -89,6 +89,7 @@ impl LogStore {
         if bounds.last.is_some() || bounds.purged.is_some() {
             return Ok(false);
         }
+
         let node = |peer: Peer| (peer.id.0, BasicNode { addr: peer.address });
         let nodes: BTreeMap<_, _> = members.into_iter().map(node).collect();
         let voters = vec![nodes.keys().copied().collect()];

@@ -172,6 +172,7 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
             if Pin::new(&mut bodies).peek().await.is_none() {
                 return Ok(stream::empty().boxed());
             }
+
             let responses = self
                 .peers
                 .stream(
@@ -231,6 +232,7 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
                 )
                 .await
                 .map_err(streaming_error)?;
+
             let mut last = Bytes::new();
             while let Some(response) = responses.next().await {
                 last = response.map_err(streaming_error)?;
@@ -241,6 +243,7 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
                 .map(|()| vote)
                 .map_err(streaming_error)
         };
+
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
@@ -306,6 +309,7 @@ fn decode_responses(
                     Err(_) => {}
                 }
             };
+
             // A faulty follower may send more responses than it got requests.
             let _ =
                 pending.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
@@ -344,6 +348,7 @@ mod tests {
             bodies.take(sent + usize::from(is_closed)).count().await,
             sent
         );
+
         let response = Ok(wire::encode_append_response(&Ok(Some(log_id(3, 661)))));
         let responses = stream::repeat(response)
             .take(responses)

@@ -81,6 +81,7 @@ pub async fn confirm_current(groups: &[&RaftGroup], wait: Duration) -> Vec<bool>
             )
         }
     };
+
     let own: Vec<_> = groups.iter().map(|group| group.last_index()).collect();
     let others: FuturesUnordered<_> = peers.others().into_iter().map(request).collect();
     let mut responses = stream::iter([(peers.me(), own)]).chain(others);
@@ -109,6 +110,7 @@ impl RaftGroup {
     }
     fn set_quiescence(&self, state: &mut QuiescenceState, new: QuiescenceState) {
         use QuiescenceState::{QuiescentFollower, QuiescentLeader, Resuming};
+
         let switches = |state: &QuiescenceState| {
             (
                 !matches!(state, QuiescentLeader(_)),
@@ -188,6 +190,7 @@ impl RaftGroup {
         use QuiescenceState::{
             Active, Announced, Campaigning, QuiescentFollower, QuiescentLeader, Resuming,
         };
+
         let election_timeout = self.peers.election_timeout();
         let applied = self.state.applied_position();
         let mut state = self.quiescence.lock();
@@ -227,11 +230,13 @@ impl RaftGroup {
             (Role::Leader(_), QuiescentLeader(position)) if Some(position) == applied => *state,
             _ => Active(applied, now),
         };
+
         match *state {
             Campaigning(quorum, _) if new == *state => campaigns.keep(quorum),
             Campaigning(quorum, _) => campaigns.release(quorum),
             _ => {}
         }
+
         self.set_quiescence(&mut state, new);
         match new {
             Announced(position, _) | QuiescentLeader(position) => Some(position),

@@ -57,6 +57,7 @@ pub(super) fn follow(raft: &Raft, me: BrokerId, roles: Arc<watch::Sender<Role>>)
                 (role_of(&metrics, me), is_stable(&metrics, &server))
             };
             roles.send_if_modified(|role| std::mem::replace(role, current) != current);
+
             let changed = if is_stable {
                 server.changed().await
             } else {
@@ -100,6 +101,7 @@ pub(super) fn role_of(metrics: &Metrics, me: BrokerId) -> Role {
             Role::NoLeader
         };
     }
+
     match metrics.current_leader {
         Some(leader) if leader != me.0 => Role::Follower(BrokerId(leader)),
         _ => Role::NoLeader,
@@ -161,6 +163,7 @@ mod tests {
             assert_eq!(role_of(metrics, ME), role);
             assert_eq!(is_stable(metrics, &server_of(metrics)), stable, "{role:?}");
         }
+
         // openraft publishes each change first in the server metrics, and then in the full metrics. In these cases,
         // only the server metrics show the change so far.
         for (metrics, newer) in [
@@ -170,6 +173,7 @@ mod tests {
         ] {
             assert!(!is_stable(metrics, &server_of(newer)));
         }
+
         let mut ended = leader;
         ended.running_state = Err(openraft::errors::Fatal::Stopped);
         assert_eq!(role_of(&ended, ME), Role::NoLeader);

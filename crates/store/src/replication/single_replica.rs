@@ -123,6 +123,7 @@ impl SingleReplica {
             .await?
             .map_or(0, |vote| vote.leader_id.term);
         let term = voted_term.max(last.map_or(0, |(term, _)| term.0)) + 1;
+
         // The broker's vote for itself must be on disk before the first entry of the new term is written.
         store.save_vote(&Vote::new_committed(term, me.0)).await?;
         let end = last.map_or(0, |(_, index)| index.0 + 1);
@@ -135,11 +136,13 @@ impl SingleReplica {
                 state.apply_one(entry)?;
             }
         }
+
         let position = AppendPosition {
             index: end,
             offset: log.bounds().end_offset,
             is_closed: false,
         };
+
         // If the last entries of the log are corrupt, report their records as lost here. Normally the next readable
         // entry reveals such a loss, but no entry follows them.
         state.skip_lost(position.offset);
@@ -178,6 +181,7 @@ impl SingleReplica {
         if position.is_closed {
             return Err(ProposeError::NoLeader);
         }
+
         let index = position.index;
         let records = proposal.body.records;
         // The proposal carries the offset of its first record (`base_offset`), so that the offset need not be looked up
@@ -194,6 +198,7 @@ impl SingleReplica {
         let batch = codec::entry_to_batch(entry.clone()).map_err(stopped)?;
         let (reply, receiver) = oneshot::channel();
         self.pending.lock().push_back(PendingEntry { entry, reply });
+
         let is_inline = Arc::new(AtomicBool::new(true));
         let guard = AppendGuard {
             replica: self.clone(),
@@ -207,9 +212,11 @@ impl SingleReplica {
             self.pending.lock().pop_back();
             return Err(ProposeError::NoLeader);
         }
+
         position.index += 1;
         position.offset = Offset(position.offset.0 + u64::from(records));
         drop(position);
+
         // If the entry is already synced, apply it here. Otherwise a background task applies it later. Setting
         // `is_inline` to false makes the callback `done` wake that task when the sync ends.
         is_inline.store(false, Ordering::SeqCst);
@@ -274,6 +281,7 @@ impl SingleReplica {
                 return;
             }
         }
+
         // After a failure, the entries in `pending` will never be applied. Dropping them wakes the callers that wait
         // for them.
         self.position.lock().await.is_closed = true;
@@ -320,6 +328,7 @@ async fn is_sole_member(
     if is_known && !is_only_me(stored.membership()) {
         return Ok(false);
     }
+
     let mut next = first_unapplied(state);
     loop {
         let entries = store.limited_get_log_entries(next, u64::MAX).await?;
@@ -327,6 +336,7 @@ async fn is_sole_member(
             return Ok(is_known);
         };
         next = last.log_id.index + 1;
+
         for entry in &entries {
             if let EntryPayload::Membership(membership) = &entry.payload {
                 if !is_only_me(membership) {

@@ -66,6 +66,7 @@ impl SnapshotFile {
         if file.size()? != self.bytes {
             return Ok(false);
         }
+
         let mut crc = 0;
         let mut chunk = Vec::new();
         for position in (0..self.bytes).step_by(CHUNK_BYTES as usize) {
@@ -183,6 +184,7 @@ impl RaftGroup {
                 file.name
             )));
         }
+
         self.mark_sending_files();
         let group = self.clone();
         let read = spawn_blocking_io(move || {
@@ -239,6 +241,7 @@ pub async fn fetch_snapshot_files(
                     CHUNK_TIMEOUT,
                 )
                 .await;
+
             let chunk = chunk.map_err(io::Error::other)?;
             let path = path.clone();
             run_on_disk(log, move |disk, _| {
@@ -247,6 +250,7 @@ pub async fn fetch_snapshot_files(
             .await?;
             position += bytes;
         }
+
         run_on_disk(log, move |disk, _| {
             if file.matches(disk, &path)? {
                 return disk.open(&path)?.sync();
@@ -259,6 +263,7 @@ pub async fn fetch_snapshot_files(
         })
         .await?;
     }
+
     run_on_disk(log, move |disk, dir| {
         for (file, _) in missing {
             disk.rename(&file.path(dir, PARTIAL_SUFFIX), &file.path(dir, ""))?;
@@ -283,6 +288,7 @@ fn prepare(
             remove_if_exists(disk, &dir.join(name))?;
         }
     }
+
     let mut missing = Vec::new();
     for file in files
         .into_iter()

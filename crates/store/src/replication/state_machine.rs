@@ -207,6 +207,7 @@ impl StateMachineAdapter {
             }
             None => this.state_machine.restore(Offset(0), &[])?,
         }
+
         // openraft expects a snapshot that covers all purged entries, even after a restart. So a snapshot is reported
         // up to the entry `newest`.
         let end = this.log.bounds().start_offset;
@@ -309,6 +310,7 @@ impl StateMachineAdapter {
                 "the state is not saved: an entry could not be applied",
             ));
         }
+
         let memberships = progress
             .memberships
             .iter()
@@ -396,6 +398,7 @@ impl StateMachineAdapter {
         let memberships = memberships
             .map(|bytes| codec::decode_stored_membership(bytes))
             .collect::<io::Result<_>>()?;
+
         // The lock is held for both changes. Otherwise a checkpoint that is written in between could combine the new
         // state of the state machine with the old position in the log.
         let mut progress = self.progress.lock();
@@ -404,6 +407,7 @@ impl StateMachineAdapter {
         progress.memberships = memberships;
         self.update_replica_count(&progress);
         progress.next_offset = next_offset;
+
         let applied = progress.applied;
         drop(progress);
         self.applied.send_replace(applied);
@@ -442,6 +446,7 @@ impl StateMachineAdapter {
                 progress.bytes_since_checkpoint += proposal.body.bytes.len();
             }
         }
+
         progress.applied = Some(entry.log_id);
         drop(progress);
         self.applied.send_replace(Some(entry.log_id));
@@ -541,6 +546,7 @@ impl RaftStateMachine<RaftTypes> for StateMachineAdapter {
         {
             self.log.hide_before(end_of_snapshot(&snapshot)?.end_offset);
         }
+
         self.restore(&snapshot)?;
         {
             let mut progress = self.progress.lock();
@@ -551,11 +557,13 @@ impl RaftStateMachine<RaftTypes> for StateMachineAdapter {
                     "a snapshot does not hold the state at the entry that it names",
                 ));
             }
+
             let end = progress.next_offset;
             progress.snapshot = progress
                 .applied
                 .map(|log_id| AppliedPosition { log_id, end });
         }
+
         // The checkpoint must be durable before the log drops the entries that the snapshot covers.
         let this = self.clone();
         spawn_blocking_io(move || this.write_checkpoint()).await
@@ -579,6 +587,7 @@ impl RaftSnapshotBuilder<RaftTypes> for StateMachineAdapter {
             log_id,
             end: progress.next_offset,
         });
+
         // `purge_allowed` stays set, because a request that timed out may build its snapshot after a later one.
         let Some(upto) = progress.purge_allowed.or(current) else {
             // No entry is applied yet, so the snapshot covers no entries. Such a snapshot does not allow openraft to
@@ -589,6 +598,7 @@ impl RaftSnapshotBuilder<RaftTypes> for StateMachineAdapter {
                 snapshot,
             });
         };
+
         let snapshot = self.snapshot_at(&progress, upto)?;
         // A snapshot that covers more entries may have been installed in the meantime. Keep that newer snapshot,
         // because the entries that it covers are purged from the log.

@@ -94,6 +94,7 @@ mod tests {
             Ok(()),
             "a new replica accepts any term"
         );
+
         terms.observe(&vote(7));
         terms.observe(&vote(5));
         for (term, is_accepted) in [

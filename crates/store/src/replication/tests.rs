@@ -141,6 +141,7 @@ async fn an_unreachable_follower_is_retried_with_backoff() {
         address: "unreachable:7090".to_owned(),
     };
     peers.set_address(unreachable.id, &unreachable.address);
+
     let id = GroupId::Partition(PartitionId(0));
     let config = GroupConfig {
         id,
@@ -215,6 +216,7 @@ async fn a_crash_during_snapshot_install_leaves_no_higher_term_entries() {
             .await
             .expect("it is written");
     }
+
     leader
         .purge(leader.applied().expect("an entry is applied"))
         .await
@@ -234,12 +236,14 @@ async fn a_crash_during_snapshot_install_leaves_no_higher_term_entries() {
     let tail = (0..4).map(never_committed).collect();
     log.append(tail, Box::new(|written| written.expect("written")))
         .expect("they are appended");
+
     let mut follower =
         StateMachineAdapter::open(Arc::new(NoopStateMachine), log.clone()).expect("opens");
     follower
         .install_snapshot(&snapshot.meta, snapshot.snapshot)
         .await
         .expect("it is installed");
+
     let stale = log.read_offsets(Offset(0), Offset(1), 1000);
     assert!(matches!(stale, Err(ReadError::Purged { .. })), "{stale:?}");
     // Simulate a crash after the snapshot is installed, but before openraft purges the log. The restart must do the
@@ -254,6 +258,7 @@ async fn a_crash_during_snapshot_install_leaves_no_higher_term_entries() {
         Some((last_covered.leader_id.term, last_covered.index))
     );
     assert_eq!(follower.view().last, Some(RaftIndex(last_covered.index)));
+
     let current = follower
         .state
         .clone()
@@ -295,6 +300,7 @@ async fn a_replica_with_the_maximum_term_can_elect_again() {
         .await
         .expect("it leads");
     group.shutdown().await.expect("it shuts down");
+
     let log = empty_log(dir.path());
     save_vote(&log, Vote::new(u64::MAX, 99));
     let group = RaftGroup::start(group_config(1, log, single(1)))
@@ -328,6 +334,7 @@ async fn a_single_replica_rejects_writes_after_a_failed_sync_until_restart() {
         .write(command(), Duration::from_secs(9))
         .await
         .expect("it is written");
+
     let term = group.view().term;
     let applied = group.applied();
     disk.fail("sync", ".log", 0, io::ErrorKind::Other);
@@ -340,10 +347,12 @@ async fn a_single_replica_rejects_writes_after_a_failed_sync_until_restart() {
         matches!(response, Err(ProposeError::Stopped(_))),
         "{response:?}"
     );
+
     let refused = group.propose(command(), term).await.err();
     assert_eq!(refused, Some(ProposeError::NoLeader));
     assert!(group.status().failed.is_some());
     assert_eq!(group.applied(), applied);
+
     let _ = group.shutdown().await;
 
     let group = RaftGroup::start(group_config(1, open_log(&disk), single(1)))
@@ -359,6 +368,7 @@ async fn a_single_replica_rejects_writes_after_a_failed_sync_until_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_replica_is_added_during_writes_or_nothing_changes() {
     const COMMANDS: u64 = 300;
+
     let disk = MemoryDisk::new();
     let group = RaftGroup::start(group_config(1, open_log(&disk), single(1)))
         .await
@@ -377,6 +387,7 @@ async fn a_second_replica_is_added_during_writes_or_nothing_changes() {
         .await
         .expect_err("no space for a checkpoint");
     assert!(group.is_single_replica() && matches!(group.role(), Role::Leader(_)));
+
     disk.clear_faults();
 
     let writing = {
@@ -390,6 +401,7 @@ async fn a_second_replica_is_added_during_writes_or_nothing_changes() {
             }
         })
     };
+
     group.add_learner(&other).await.expect("it is added");
     assert!(!group.is_single_replica());
     writing.await.expect("all are written");
@@ -463,6 +475,7 @@ async fn recording_group(with_raft: bool) -> (RaftGroup, Arc<RecordingStateMachi
     if with_raft {
         group.ensure_raft().await.expect("openraft takes over");
     }
+
     assert_eq!(group.is_single_replica(), !with_raft);
     group
         .write(command(), Duration::from_secs(9))
@@ -485,6 +498,7 @@ async fn a_single_replica_behaves_the_same_with_and_without_openraft() {
             for _ in 0..=number % 5 {
                 body.push(&Record::new("t", b"", &[number; 5_000]));
             }
+
             let proposal = Proposal::records(body.finish());
             proposed.push(
                 group
@@ -493,6 +507,7 @@ async fn a_single_replica_behaves_the_same_with_and_without_openraft() {
                     .expect("it is proposed"),
             );
         }
+
         for proposed in proposed {
             responses.push(group.committed(proposed).await.expect("it is committed"));
         }
@@ -510,6 +525,7 @@ async fn no_checkpoint_is_written_after_a_partly_applied_entry() {
             .write(bad, Duration::from_secs(2))
             .await
             .expect_err("it cannot be applied");
+
         let refused = group
             .checkpoint()
             .await
@@ -541,6 +557,7 @@ async fn a_corrupt_entry_is_skipped_only_by_a_broker_without_peers() {
     log.append((0..3).map(entry).collect(), done)
         .expect("they are appended");
     log.close();
+
     let is_segment = |path: &Path| path.extension().is_some_and(|extension| extension == "log");
     let (segment, _) = disk
         .files()
@@ -567,6 +584,7 @@ async fn a_corrupt_entry_is_skipped_only_by_a_broker_without_peers() {
             .len(),
         3
     );
+
     let mut store = LogStore::new(
         aklight_common::BrokerId(1),
         log,

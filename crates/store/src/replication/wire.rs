@@ -59,6 +59,7 @@ pub(super) fn decode_append(body: Bytes) -> io::Result<AppendEntriesRequest<Raft
     if !are_in_order(ids, first, vote.leader_id.term) {
         return Err(decode_error("its entries are out of order"));
     }
+
     Ok(AppendEntriesRequest {
         vote,
         prev_log_id,
@@ -244,6 +245,7 @@ pub(super) fn decode_snapshot_header(mut body: Bytes) -> io::Result<SnapshotHead
             "the last entry of a snapshot has a later term than its leader",
         ));
     }
+
     let bytes = get_u32(&mut body)? as usize;
     let membership = get_bytes(&mut body)?;
     let last_membership = codec::decode_stored_membership(&membership)?;
@@ -413,6 +415,7 @@ mod tests {
         let header = encode_snapshot_header(&vote(5), &meta, b"state").expect("encodes");
         let read = decode_snapshot_header(header.clone()).expect("decodes");
         assert_eq!((read.vote, &read.meta, read.bytes), (vote(5), &meta, 5));
+
         let whole: Vec<_> = [&b"state"[..], b"statf", b"stat"]
             .map(|s| read.matches(s))
             .into();
@@ -421,6 +424,7 @@ mod tests {
             decode_snapshot_header(header.slice(..header.len() - 4)).is_err(),
             "no checksum"
         );
+
         let invalid_header = encode_snapshot_header(&vote(3), &meta, b"state").expect("encodes");
         assert!(
             decode_snapshot_header(invalid_header).is_err(),
@@ -439,6 +443,7 @@ mod tests {
         let encoded = encode_append(request.clone()).expect("encodes");
         let mut longer = BytesMut::from(&encoded[..]);
         longer.put_slice(b"a field of a later release");
+
         let longer = seal(longer);
         for body in [encoded, longer] {
             let decoded = decode_append(body).expect("decodes");
@@ -502,6 +507,7 @@ mod tests {
                 "{length} bytes"
             );
         }
+
         assert_eq!(
             decode_vote_request(whole, vote(1)).expect("decodes"),
             request
@@ -516,6 +522,7 @@ mod tests {
             transfer,
             [&2_u64.to_le_bytes()[..], &2_u64.to_le_bytes(), &[1, 0, 1]].concat()
         );
+
         let election = encode_vote_request(&VoteRequest::new(vote(2), None));
         for (body, local, expected) in [
             (&transfer, vote(1), Some(vote(1))),

@@ -99,6 +99,7 @@ pub(super) async fn clean(
     let Some(_guard) = group.try_lock_files() else {
         return Ok(());
     };
+
     let purged = || partition.log.bounds().purged.map(|(_, index)| index);
     if let Some(interrupted) = partition
         .topics
@@ -115,6 +116,7 @@ pub(super) async fn clean(
         }
         plan.purge = plan.purge.max(Some(interrupted.next()));
     }
+
     let purge = {
         let partition = partition.clone();
         let plan = plan.clone();
@@ -127,6 +129,7 @@ pub(super) async fn clean(
     if let Err(error) = release_superseded(partitions, partition, end).await {
         tracing::debug!(%error, "superseded retained records are kept for now");
     }
+
     let plan = CleanupPlan {
         start: plan.start.min(end).max(partition.start()),
         purge: purge.map(|it| it.0),
@@ -164,6 +167,7 @@ pub(super) async fn clean(
             rewritten => rewritten?,
         }
     }
+
     while let Some(upto) = plan.purge.filter(|upto| Some(*upto) > purged()) {
         group
             .purge(
@@ -173,6 +177,7 @@ pub(super) async fn clean(
             )
             .await?;
     }
+
     partition
         .transactions()
         .end_purge(partition.log.bounds().start_offset);
@@ -228,6 +233,7 @@ fn last_purged_entry(
     let Some(stable) = last_stable_entry(partition) else {
         return Ok(None);
     };
+
     let mut upto = plan.purge;
     if offset > log.bounds().start_offset
         && upto.and_then(|upto| end_of(partition, upto)) < Some(offset)
@@ -242,6 +248,7 @@ fn last_purged_entry(
             batches.first().map(|batch| batch.header.index)
         });
     }
+
     let upto = upto
         .map(|upto| upto.min(stable))
         .filter(|upto| *upto >= log.bounds().first);
@@ -313,6 +320,7 @@ impl Cleaner {
                     }
                 }
             }
+
             next = batches
                 .last()
                 .map_or(end, |batch| batch.header.end_offset());
@@ -419,6 +427,7 @@ impl Cleaner {
             return Ok(2 * required <= records
                 || required < records && self.plan.purge.is_some() && !is_backlog);
         }
+
         let has_tombstone = self
             .plan
             .tombstones_before
@@ -426,6 +435,7 @@ impl Cleaner {
         if first >= start && self.newest.is_empty() && !has_tombstone {
             return Ok(false);
         }
+
         let mut buffer = Vec::new();
         let all_survive = self.scan_file(file, |item| match item {
             ScanItem::Batch(batch) => Ok(reader::records(batch, Offset(0)).all(|it| {
@@ -469,6 +479,7 @@ impl Cleaner {
                     *records.entry(topic.clone()).or_default() += summary.records;
                 }
             }
+
             let mut base = PartitionBase::clone(&cleaner.partition.base());
             base.files
                 .retain(|file| !old.iter().any(|old| Arc::ptr_eq(old, file)));
@@ -491,6 +502,7 @@ impl Cleaner {
             .remote
             .as_ref()
             .filter(|(it, _)| (it.file.first, it.file.end) == (first.0, end.0));
+
         let mut next = if remote.is_some() {
             end
         } else {
@@ -512,6 +524,7 @@ impl Cleaner {
             batches
                 .iter()
                 .try_for_each(|batch| self.copy(batch, &mut writer))?;
+
             let Some(last) = batches.last() else { break };
             next = self.next_candidate(last.header.end_offset());
             if next < end && writer.bytes() >= self.file_bytes_max {
@@ -519,11 +532,13 @@ impl Cleaner {
                 end = last.header.end_offset();
             }
         }
+
         if upto >= log.open_segment_start() {
             // Only a sealed segment can be deleted.
             log.roll()?;
         }
         let mut records = log.topic_counts_before(upto).map_err(io::Error::other)?;
+
         // The log still has the entries of an earlier step if its purge is not finished.
         if let Some(moved) = self.partition.topics.subtracted_upto() {
             for (topic, count) in log.topic_counts_before(moved).map_err(io::Error::other)? {
@@ -532,6 +547,7 @@ impl Cleaner {
                     .and_modify(|records| *records = records.saturating_sub(count));
             }
         }
+
         let mut base = PartitionBase::clone(&self.partition.base());
         base.bounds.end = end.0;
         let file = match remote {
@@ -565,6 +581,7 @@ impl Cleaner {
                 .partition_point(|file| file.stored.first < new.stored.first);
             base.files.insert(index, new);
         }
+
         base.bounds.start = self
             .plan
             .start
@@ -596,6 +613,7 @@ impl Cleaner {
         bounds.compacted_end = bounds
             .compacted_end
             .max(self.plan.compaction_end.unwrap_or_default().0);
+
         let has_tombstone = |end| old.files.iter().any(|file| file.has_tombstone_before(end));
         if !bounds
             .tombstone_horizon
@@ -604,6 +622,7 @@ impl Cleaner {
             let horizon = (bounds.compacted_end, self.partition.now_us() / 1000);
             bounds.tombstone_horizon = has_tombstone(bounds.compacted_end).then_some(horizon);
         }
+
         if bounds == old.bounds && !self.plan.removes_unused {
             return Ok(());
         }

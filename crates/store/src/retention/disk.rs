@@ -111,6 +111,7 @@ impl RetentionTask {
         let Some(disk_bytes) = defaults.disk_bytes else {
             return limit_queues(u64::MAX);
         };
+
         // `capacity` tracks the most disk space that was recently available for records. At startup there are no
         // measurements yet, so assume the whole disk: a low guess could delete records too early. If the broker has no
         // records, a low guess does no harm, so `capacity` starts at 0.
@@ -128,6 +129,7 @@ impl RetentionTask {
             if let Some(free) = free {
                 capacity.observe((free + used).saturating_sub(unflushed_bytes(&self.partitions)));
             }
+
             let bytes_max = capacity.record_bytes_max(self.reserve_bytes);
             self.stats
                 .disk_bytes_max
@@ -135,6 +137,7 @@ impl RetentionTask {
             limit_queues(bytes_max);
             self.partitions
                 .set_retained_bytes_max(bytes_max / 100 * RETAINED_PERCENT);
+
             let missing = free.map_or(0, |free| low_space.observe(free, self.reserve_bytes));
             let reduced = used.saturating_sub(missing).max(disk_bytes / 10);
             let bytes_max = if missing > 0 {
@@ -173,6 +176,7 @@ impl RetentionTask {
                 },
             );
             let share = shares.entry(key).or_default();
+
             // Deleting the oldest records would free no space if they are in the object store.
             if stream
                 .policy(&self.partitions.stream_defaults())
@@ -200,6 +204,7 @@ impl RetentionTask {
             .count()
             .max(1) as u64;
         let unlimited_bytes: u64 = shares.iter().map(|share| share.unlimited_bytes).sum();
+
         // Half of the space between the warning and the limit remains for the streams that delete records.
         let unlimited_max = warn_bytes.midpoint(bytes_max);
         let obtainable = unlimited_max.saturating_sub(unlimited_bytes);
@@ -212,6 +217,7 @@ impl RetentionTask {
                 (bytes_max / 100 * UNLIMITED_PERCENT / count).saturating_sub(share.unlimited_bytes)
             }
         };
+
         // No stream may take the unused guarantees of the others, because it would never give that space back.
         let taken = used.max(unlimited_bytes + shares.iter().map(guaranteed).sum::<u64>());
         // The leaders on the other brokers fill this disk too.
@@ -220,6 +226,7 @@ impl RetentionTask {
         self.partitions
             .shared_quota_bytes
             .store(free, Ordering::Relaxed);
+
         let unstable = |partition: &Partition| partition.transactions().unstable_bytes();
         let (unstable_count, unstable_bytes) = (shares.iter().flat_map(|share| &share.deletable))
             .map(|partition| unstable(partition))
@@ -230,6 +237,7 @@ impl RetentionTask {
             unstable_bytes > bytes_max / 100 * UNSTABLE_PERCENT
                 && unstable(partition) >= unstable_bytes / unstable_count
         };
+
         for share in &shares {
             let quota = guaranteed(share).min(obtainable / count);
             let partitions = share.unlimited.len() as u64;
@@ -237,6 +245,7 @@ impl RetentionTask {
                 partition.set_quota(quota / partitions);
                 partition.set_tombstone_quota(tombstone_bytes / count / partitions);
             }
+
             for partition in &share.deletable {
                 partition.set_quota(if has_too_many_unstable(partition) {
                     0
@@ -254,6 +263,7 @@ impl RetentionTask {
         if !self.partitions.confirm_settings().await {
             return false;
         }
+
         let mut shares = self.shares();
         shares.retain(|share| {
             share
@@ -262,6 +272,7 @@ impl RetentionTask {
                 .any(|partition| partition.start() < partition.end())
         });
         shares.sort_by_key(|share| Reverse(share.deletable_bytes));
+
         let protected = used.saturating_sub(shares.iter().map(|share| share.deletable_bytes).sum());
         let equal_share = bytes_max.saturating_sub(protected) / shares.len().max(1) as u64;
         for mut share in shares
@@ -280,6 +291,7 @@ impl RetentionTask {
                 if rolls && largest.log.open_segment_start() <= largest.log.bounds().first {
                     largest.log.roll()?;
                 }
+
                 // To delete exactly one segment, the limit is one byte less than the size of the log's segments.
                 let bytes = largest.log.bounds().stored_bytes.checked_sub(1);
                 let oldest_file = largest
@@ -323,6 +335,7 @@ impl RetentionTask {
             if self.can_compress().await {
                 return warned;
             }
+
             if !warned {
                 let used = used >> 20;
                 let bytes_max = bytes_max >> 20;
@@ -331,6 +344,7 @@ impl RetentionTask {
                 );
                 self.events.warn("retention", text);
             }
+
             // Users must be warned before records are deleted. If `warned` is false, the warning was given only in
             // this call, so deletion waits for the next call, a second later.
             if !warned || used <= bytes_max {
@@ -421,6 +435,7 @@ impl LowSpaceCounter {
             self.0.saturating_sub(1)
         }
         .min(2 * LOW_SPACE_CHECKS);
+
         let is_sustained = is_low && self.0 > LOW_SPACE_CHECKS;
         if is_sustained {
             (4 * reserve_bytes).saturating_sub(free)

@@ -83,6 +83,7 @@ impl GracePeriod {
         {
             self.confirmed = self.confirmed.max(pending);
         }
+
         if end > self.confirmed {
             self.pending.get_or_insert((end, now));
         }
@@ -140,6 +141,7 @@ impl RetentionTask {
             });
             let plans;
             (plans, schedules) = planned.await.unwrap_or_default();
+
             // After one failure, the other partitions do not wait for a majority too.
             let mut is_confirmed = true;
             for PlannedCleanup {
@@ -163,6 +165,7 @@ impl RetentionTask {
                     self.clean(&partition, plan).await;
                 }
             }
+
             if stop
                 .run_until_cancelled(sleep(ROUND_INTERVAL))
                 .await
@@ -229,6 +232,7 @@ fn plan_round(
                     .is_some_and(|it| partition.base().bytes() > it),
             );
         }
+
         let keeps_tombstones = || has_older_records(partitions, stream, partition.id);
         let plan = schedules.entry(partition.id).or_default().plan(
             partition,
@@ -280,6 +284,7 @@ impl PartitionSchedule {
         if base.files.iter().any(|file| file.lacks_index()) {
             return None;
         }
+
         let mut plan = CleanupPlan::default();
         if policy.cleanup.deletes() {
             plan = plan_for_limits(partition, &policy.retention);
@@ -292,6 +297,7 @@ impl PartitionSchedule {
                 start => start,
             };
         }
+
         if partition
             .deleted_before()
             .max(Offset(partition.remote_log().start))
@@ -299,6 +305,7 @@ impl PartitionSchedule {
         {
             plan.start = plan.start.max(partition.start());
         }
+
         // Replacing files would make a transfer start again, so compaction waits for it.
         if policy.cleanup.compacts() && !partition.group().is_sending_files() {
             plan.compaction_end = self.compaction_end(partition, policy, now);
@@ -318,11 +325,13 @@ impl PartitionSchedule {
                 plan.tombstones_before = Some(end);
             }
         }
+
         self.previous_end = partition.end();
         // With an object store, the upload removes the aborted records.
         if partition.transactions().has_many_aborted() && policy.local_bytes.is_none() {
             plan.purge = plan.purge.max(cleaner::last_stable_entry(partition));
         }
+
         plan.purge = plan.purge.max(partition.group().take_snapshot_request());
         plan.removes_unused = std::mem::replace(&mut self.base_bounds, base.bounds) != base.bounds
             && partition.base_dir().has_unused(&base.files);
@@ -358,6 +367,7 @@ impl PartitionSchedule {
             self.retention_grace = GracePeriod::default();
             return Offset(0);
         };
+
         // Only a record's own timestamp counts. For `offset_for_time`, one record with a timestamp far in the past
         // makes all records before it as old.
         let oldest_us = partition.now_us().saturating_sub(age_us);
@@ -375,6 +385,7 @@ impl PartitionSchedule {
                 Offset(0)
             }
         };
+
         if_stored(self.retention_grace.confirm(
             if_stored(overdue_end),
             Duration::from_micros(age_us),
@@ -394,6 +405,7 @@ impl PartitionSchedule {
         if self.previous_end <= dirty_start {
             return None;
         }
+
         let older_than = |ms: u64| {
             offset_for_time(
                 partition,
@@ -407,6 +419,7 @@ impl PartitionSchedule {
         let end = self
             .compaction_grace
             .confirm_seen(end, policy.compaction_lag_ms_min, now);
+
         // Compaction reads the whole base, so it waits until there is as much new data. Records that are too young
         // count as new data too, so it also waits until some of them are old enough.
         let dirty_in_base: u64 = base.block_sizes(dirty_start).map(|(_, bytes)| bytes).sum();
@@ -448,6 +461,7 @@ fn plan_for_limits(partition: &Partition, retention: &Retention) -> CleanupPlan 
             ..CleanupPlan::default()
         };
     }
+
     let mut excess = deletable_bytes(partition).saturating_sub(retention.bytes.unwrap_or(u64::MAX));
     let mut plan = CleanupPlan::default();
     for (end, bytes) in partition.base().block_sizes(partition.start()) {

@@ -36,6 +36,7 @@ pub(super) fn required_records(
             offsets.push(entry.offset);
         }
     }
+
     let mut ranges: Vec<_> = offsets
         .into_iter()
         .map(|offset| offset..offset + 1)
@@ -43,6 +44,7 @@ pub(super) fn required_records(
     for queue in partition.queues.table().iter() {
         ranges.extend(queue.offsets_before(below.0));
     }
+
     let mut required = OffsetRanges::default();
     required.extend(ranges);
     Ok(required)
@@ -64,6 +66,7 @@ fn state_records(
     if related.iter().all(|other| other.id != partition.id) {
         return Ok(Vec::new());
     }
+
     let mut required = Vec::new();
     let mut unless_final = Vec::new();
     let patterns = STATE_TOPICS
@@ -84,6 +87,7 @@ fn state_records(
             None => unless_final.push(Offset(stats.last)),
         }
     }
+
     unless_final.sort_unstable();
     reader::read_at_offsets(partition, &unless_final, &mut |_, offset, record| {
         required.extend((!is_final(record)).then_some(offset.0));
@@ -115,6 +119,7 @@ pub async fn release_older(
         let known: &mut (u64, PartitionId) = newest.entry(entry.topic.clone()).or_default();
         *known = (*known).max((entry.time_us, proxy.id));
     }
+
     for (proxy, entries) in found {
         let superseded = entries
             .into_iter()
@@ -149,6 +154,7 @@ pub(super) async fn release_superseded(
         let stream = streams.for_topic(&topic);
         by_stream.entry(stream.id).or_default().push((topic, entry));
     }
+
     for (stream, entries) in by_stream
         .iter()
         .filter_map(|(id, entries)| Some((streams.by_id(*id)?, entries)))

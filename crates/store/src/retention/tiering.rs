@@ -105,6 +105,7 @@ impl TieringTask {
                 result = self.delete_directories().await.map(|()| false);
                 next_probe = Instant::now() + PROBE_INTERVAL;
             }
+
             if result.is_ok() {
                 result = self.run_round(&mut states, &stop).await;
             }
@@ -166,6 +167,7 @@ impl TieringTask {
         let is_pressed = disk_bytes > 0
             && super::disk::used_bytes(&self.partitions) > disk_bytes / 100 * DISK_PRESSURE_PERCENT;
         states.retain(|id, _| self.partitions.replica(*id).is_some());
+
         let mut result = Ok(false);
         for partition in self
             .partitions
@@ -179,6 +181,7 @@ impl TieringTask {
             else {
                 continue;
             };
+
             let moves_all = is_pressed || partition.transactions().has_many_aborted();
             let local_bytes = stream
                 .policy(&defaults)
@@ -197,6 +200,7 @@ impl TieringTask {
                 }
                 io::Result::Ok(has_moved | self.upload_block(partition, is_pressed).await?)
             };
+
             result = match (step.await, result) {
                 (Err(_), result) if partition.stop.is_cancelled() => result,
                 (Err(error), _) => Err(io::Error::other(format!(
@@ -219,6 +223,7 @@ impl TieringTask {
         let Some(&segment) = remote.segments.get(next) else {
             return Ok(false);
         };
+
         let mut plan = CleanupPlan {
             purge: Some(RaftIndex(segment.last_index)),
             ..CleanupPlan::default()
@@ -238,6 +243,7 @@ impl TieringTask {
                 spawn_blocking_io(move || BaseFile::download_footer(&dir, segment.file)).await?;
             plan.remote = Some((segment, footer));
         }
+
         if let Err(error) = cleaner::clean(&self.partitions, partition, plan).await {
             tracing::debug!(%partition.id, %error, "uploaded records stay in the log for now");
         }
@@ -311,6 +317,7 @@ impl TieringTask {
         if partition.series().tsdb.manifest().next_offset == 0 {
             last_day = None;
         }
+
         let has_expired = last_day > remote.last_deleted_day
             || remote
                 .segments
@@ -319,6 +326,7 @@ impl TieringTask {
         if !has_expired || state.next_expiry.is_some_and(|at| Instant::now() < at) {
             return Ok(());
         }
+
         let start = self.common_start(partition.id).await;
         state.next_expiry = Some(Instant::now() + RETRY_INTERVAL);
         let Some(start) = start else { return Ok(()) };
@@ -365,6 +373,7 @@ impl TieringTask {
         let has_work = forgotten.is_some()
             || remote.unused != state.deleted_uploads
             || remote.last_deleted_day != state.deleted_day;
+
         // After this commit, no earlier upload can be added any more.
         if self.is_restored
             || !has_work
@@ -402,6 +411,7 @@ impl TieringTask {
             state.forgetting = None;
             commit(partition, RemoteLogChange::Forget(uploads), term).await;
         }
+
         if state.forgetting.is_none() && !state.deleted_uploads.is_empty() {
             state.forgetting = Some((state.deleted_uploads.clone(), Instant::now() + FORGET_DELAY));
         }
@@ -431,11 +441,13 @@ impl TieringTask {
                 && Some(it.day()) > deleted_day
                 && !tsdb.corrupt_blocks().contains(it)
         };
+
         // A day with several blocks is going to be compacted.
         let mut days = blocks.chunk_by(|one, next| one.day() == next.day());
         let Some(&[block]) = days.find(|day| matches!(day, [block] if is_due(block))) else {
             return Ok(false);
         };
+
         let dir = partition.base_dir().clone();
         let name = block.file_name();
         let is_uploaded = spawn_blocking_io(move || {
@@ -443,6 +455,7 @@ impl TieringTask {
             if dir.remote.verify(&name, block.bytes, block.crc).is_ok() {
                 return Ok(true);
             }
+
             // A corrupt file must not replace the object of another replica.
             if !crate::partition::series::block_file(&block)
                 .verify(&*dir.disk, &dir.path)
@@ -450,6 +463,7 @@ impl TieringTask {
             {
                 return Ok(false);
             }
+
             let mut content = FileReader {
                 file: dir.disk.open_read(&dir.path.join(&name))?,
                 position: 0,
@@ -458,6 +472,7 @@ impl TieringTask {
                 .upload(&name, &mut content, block.bytes, block.crc)
                 .map(|()| true)
         });
+
         if !is_uploaded.await? {
             tsdb.mark_corrupt(&block.file_name());
             return Ok(false);
@@ -511,6 +526,7 @@ async fn upload_records(
     else {
         return Ok(false);
     };
+
     let moved = partition
         .topics
         .subtracted_upto()
@@ -538,6 +554,7 @@ async fn upload_records(
     else {
         return Ok(false);
     };
+
     if !commit(
         partition,
         RemoteLogChange::Begin(UploadId {
@@ -550,6 +567,7 @@ async fn upload_records(
     {
         return Ok(false);
     }
+
     let dir = partition.base_dir().remote.clone();
     let file = spawn_blocking_io(move || writer.upload(&dir, offsets, term.0)).await?;
     let segment = RemoteSegment {
@@ -578,6 +596,7 @@ fn read_records(
     let Some((mut next, end)) = range.filter(|(start, end)| start < end) else {
         return Ok(None);
     };
+
     let mut writer = BaseFileWriter::for_object();
     let start = next.0;
     let aborted = partition.transactions().aborted().unwrap_or_default();
@@ -604,6 +623,7 @@ fn read_records(
                 writer.push(offset, &record)?;
             }
         }
+
         let last = batches
             .last()
             .ok_or_else(|| io::Error::other("the entries are missing"))?
@@ -617,6 +637,7 @@ fn read_records(
             }));
         }
     }
+
     Ok(Some(PendingObject {
         writer,
         offsets: start..end.0,

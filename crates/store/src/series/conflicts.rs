@@ -127,6 +127,7 @@ fn compare_page(
         let times = samples.iter().map(|sample| sample.ms).collect();
         query.times_by_series.insert(series.clone(), times);
     }
+
     let result = block_on(other.query(&query))?;
 
     for ((series, own_samples), stored) in page.iter().zip(result.series) {
@@ -217,6 +218,7 @@ impl SeriesTasks {
             if tsdb.stats().active_series.count == 0 {
                 continue;
             }
+
             run_blocking(|| {
                 let appended = tsdb.take_appended();
                 if has_other_partitions
@@ -246,6 +248,7 @@ impl SeriesTasks {
         let Some(times) = run_blocking(|| span(new_times)) else {
             return Ok(());
         };
+
         let query = LabelTextsQuery {
             name: Some(TOPIC.to_owned()),
             times,
@@ -259,6 +262,7 @@ impl SeriesTasks {
             let Some(appended) = pending.series.get(&own.id) else {
                 continue;
             };
+
             // If the replica has moved, its successor compares the samples.
             let Some(replica) = own.local() else { continue };
             for (other, other_topics) in &related {

@@ -367,6 +367,7 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         let Some(fields) = PayloadFields::parse(payload) else {
             return;
         };
+
         // A host's list of processes would take more space than all its other samples.
         let has_processes = topic.ends_with("/processes") && topic.starts_with("metrics/docker/");
         let stored = fields.0.iter().filter(|(name, json)| {
@@ -377,11 +378,13 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             .filter(|(name, _)| (1..=FIELD_BYTES_MAX).contains(&name.len()))
             .take(FIELDS_MAX);
         self.decoded.is_from_agent |= fields.get("interval_ms").is_some();
+
         let mut ms = self.record_ms(fields.timestamp());
         // A time that the broker has set says nothing about whether two records are the same sample.
         if (0..=1).contains(&(self.arrival_ms - ms)) && !topic.starts_with("metrics/docker/") {
             self.decoded.has_exact_time = false;
         }
+
         if !self.decoded.has_exact_time {
             let stated_ms = ms;
             for (name, json) in stored.clone() {
@@ -394,6 +397,7 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
                 ms = ms.max(self.unused_ms(stated_ms));
             }
         }
+
         self.decoded.has_only_text = !fields.has_number();
         if count > stored.clone().count() && !self.decoded.has_only_text {
             self.decoded.invalid = Some(InvalidSample::Fields);
@@ -449,6 +453,7 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             return;
         };
         self.decoded.is_from_agent |= record.header.interval_ms.is_some();
+
         let topic = &*record.source_topic;
         let ms = self.record_ms(record.header.ts.map(|ts| ts as f64));
         let shifts = !self.decoded.has_exact_time;
@@ -465,6 +470,7 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             1
         };
         let has_sample = record.samples().any(|(_, value)| value.is_some());
+
         for (field, value) in record.samples() {
             let is_addable = |value: &&Value| {
                 record.header.delta.is_none() || value.float().is_none_or(f64::is_finite)
@@ -530,10 +536,12 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             &[&period.0.to_le_bytes(), &period.1.to_le_bytes(), &bytes[..]].concat(),
         ));
         put_series_key(&mut self.key, labels, topic, kind::DELTA_ID);
+
         let known = self.sink.samples(&self.key, ms..=ms + DELTAS_AT_ONCE);
         if known.values.contains(&id) {
             return;
         }
+
         self.sink.number(
             &self.key,
             (ms..).find(|ms| !known.times.contains(ms)).unwrap_or(ms),
@@ -559,6 +567,7 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
                     Some(Histogram::clone(histogram).map(|_| 0.0).into())
                 }
             };
+
             // An earlier total may be in another partition or in a corrupt block. A 0 after it is a counter reset, but a 0
             // between its samples would count it twice. It ends where this delta's period begins.
             let start_ms = Some((period.0 / 1_000_000).cast_signed() + 1).filter(|it| *it < ms);
@@ -566,6 +575,7 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             zero.inspect(|zero| self.put_value(labels, topic, zero_ms, zero));
             return self.put_value(labels, topic, ms, delta);
         };
+
         let total = match delta {
             Value::Float(delta) => Value::Float(if last.is_finite() {
                 last + delta

@@ -63,6 +63,7 @@ fn largest_owners(usage: &BlockUsage, bytes_max: u64) -> Vec<SampleOwner> {
         .unwrap_or_default();
     let mut by_source = all.clone();
     by_source.sort_by(|one, other| one.source.cmp(&other.source));
+
     let sources = by_source.chunk_by(|one, next| one.source == next.source);
     let source = sources
         .max_by_key(|owners| total(owners))
@@ -81,12 +82,14 @@ fn largest_owners(usage: &BlockUsage, bytes_max: u64) -> Vec<SampleOwner> {
             .cloned()
             .collect()
     };
+
     if total(account).max(total(source)) <= bytes_max / ACCOUNT_DIVISOR {
         return without_small(&all);
     }
     if total(source) > total(account) {
         return without_small(source);
     }
+
     match account.iter().max_by_key(|owner| bytes_of(owner)) {
         Some(source) if bytes_of(source) > total(account) / 2 => vec![source.clone()],
         _ => account.to_vec(),
@@ -239,6 +242,7 @@ async fn remove_owners(
         partition.series().tsdb.replace(|block| *block == meta, &[]);
         return Ok(save(partition).await?);
     }
+
     // This may use the disk's reserve, because it frees more than it takes.
     if partition.log.free_bytes()? < kept.values().sum() {
         return Err(io::Error::from(io::ErrorKind::StorageFull).into());

@@ -67,6 +67,7 @@ pub fn catch_up(
         if is_cancelled() {
             return Ok(false);
         }
+
         // The lock is released now and then, so that a waiting caller can notice that it is done or cancelled.
         let _guard = series.append_lock.lock();
         let mut reads = 0;
@@ -81,6 +82,7 @@ pub fn catch_up(
         }
         series.shared.progress.notify_waiters();
     }
+
     if series.tsdb.next_offset() >= partition.end().0
         && series.lag_bytes.swap(0, Ordering::Relaxed) > 0
     {
@@ -103,6 +105,7 @@ fn append(
     if appender.next_offset() != offsets.start.0 {
         return Ok(false);
     }
+
     let mut decoder = SampleDecoder::new(&mut appender);
     for record in batches
         .iter()
@@ -127,6 +130,7 @@ fn append(
             series.appended_ms.store(arrival_ms, Ordering::Relaxed);
         }
     }
+
     appender.advance(offsets.end.0);
     let bytes: usize = batches.iter().map(|batch| batch.body.len()).sum();
     series
@@ -194,6 +198,7 @@ pub async fn flush_before(partition: &Arc<Partition>, end: Offset) -> io::Result
     if is_flushed() {
         return Ok(());
     }
+
     let behind = partition.clone();
     spawn_blocking_io(move || {
         catch_up(&behind, &|| behind.stop.is_cancelled()).map_err(io::Error::other)
@@ -202,6 +207,7 @@ pub async fn flush_before(partition: &Arc<Partition>, end: Offset) -> io::Result
     if !is_flushed() {
         flush(partition).await?;
     }
+
     if is_flushed() {
         Ok(())
     } else {

@@ -278,6 +278,7 @@ impl SeriesUsage {
         else {
             return;
         };
+
         if labels.is_some() {
             self.reserved_bytes -= size.bytes;
         }
@@ -292,12 +293,14 @@ impl SeriesUsage {
         {
             *bytes = bytes.saturating_sub(size.bytes);
         }
+
         if let Some(bytes) = self
             .account_bytes
             .get_mut(&other_account.or_else(|| usage.account.clone()))
         {
             *bytes = bytes.saturating_sub(size.bytes);
         }
+
         if usage.active.count + usage.reserved.count == 0 {
             self.topics.remove(&topic);
         }
@@ -349,6 +352,7 @@ impl SeriesLimiter {
                 account_bytes.insert(account.to_string(), *bytes);
             }
         }
+
         SeriesReport {
             bytes: usage.active_bytes + usage.reserved_bytes,
             account_bytes,
@@ -447,6 +451,7 @@ impl SeriesLimiter {
                 .entry(topic.clone())
                 .and_modify(|topic| topic.active = active);
         }
+
         stored
             .into_iter()
             .for_each(|(hash, _)| usage.release(hash, true));
@@ -454,6 +459,7 @@ impl SeriesLimiter {
             .topics
             .retain(|_, topic| topic.active.count + topic.reserved.count > 0);
         usage.account_bytes.clear();
+
         for topic in usage.topics.values_mut() {
             let mut left = topic.active.bytes + topic.reserved.bytes;
             for (account, bytes) in &mut topic.other_accounts {
@@ -464,11 +470,13 @@ impl SeriesLimiter {
                     .entry(Some(account.clone()))
                     .or_default() += *bytes;
             }
+
             *usage
                 .account_bytes
                 .entry(topic.account.clone())
                 .or_default() += left;
         }
+
         usage.active_bytes = active_bytes;
         usage.alert_bytes = alert_bytes;
         active_bytes
@@ -504,6 +512,7 @@ impl SeriesLimiter {
                 expired.push(*hash);
             }
         }
+
         expired
             .into_iter()
             .for_each(|hash| usage.release(hash, false));
@@ -599,6 +608,7 @@ impl SeriesReservation {
                 Err(exceeded) => limit = Some(exceeded),
             }
         });
+
         let decoded = SampleDecoder::new(&mut sink).decode(record);
 
         if let Some(invalid) = decoded.invalid {
@@ -669,6 +679,7 @@ impl SeriesReservation {
             }
             self.count(sample.series, &source(), stored.is_active, true)?;
         }
+
         if stored.has_conflict {
             return Ok(SampleOutcome::Conflict);
         }
@@ -681,6 +692,7 @@ impl SeriesReservation {
             }
             new.newest_ms = new.newest_ms.max(last.newest_ms);
         }
+
         new.newest_ms = new.newest_ms.max(stored.newest_ms);
         self.replaced.push((hash, last_samples.insert(hash, new)));
         Ok(SampleOutcome::Admitted)
@@ -713,6 +725,7 @@ impl SeriesReservation {
         if usage.reserved.contains_key(&hash) || is_active && source.remote.is_none() {
             return Ok(());
         }
+
         if !is_active {
             if checks_limits {
                 self.check_limits(usage, source, &account, size)?;
@@ -730,6 +743,7 @@ impl SeriesReservation {
                 .entry(account.clone())
                 .or_default() += size.bytes;
         }
+
         let owner = other_account
             .clone()
             .or_else(|| topic_usage.account.clone());
@@ -741,6 +755,7 @@ impl SeriesReservation {
         if labels.is_some() {
             usage.reserved_bytes += size.bytes;
         }
+
         usage.reserved.insert(
             hash,
             ReservedSeries {

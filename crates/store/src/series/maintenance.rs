@@ -143,6 +143,7 @@ pub(super) async fn run_compaction(
     let stop = partition.stop.clone();
     let compacted =
         spawn_blocking_io(move || Ok(compaction.run(&|| stop.is_cancelled()))).await??;
+
     // Replacing files would make a transfer to another broker start again.
     while partition.group().is_sending_files() && !partition.stop.is_cancelled() {
         sleep(FOLLOW_INTERVAL).await;
@@ -212,6 +213,7 @@ impl SeriesTasks {
                 let end = partition.end();
                 let behind = partition.clone();
                 let stop = stop.clone();
+
                 // Most rounds of an idle broker need no thread.
                 let is_idle = series
                     .append_lock
@@ -220,6 +222,7 @@ impl SeriesTasks {
                 if is_idle && !series.is_lagging() {
                     continue;
                 }
+
                 let appended = spawn_blocking_io(move || {
                     catch_up(&behind, &|| stop.is_cancelled()).map_err(io::Error::other)
                 });
@@ -253,6 +256,7 @@ impl SeriesTasks {
         self.shared
             .active_bytes
             .store(self.limiter.refresh(partitions), Ordering::Relaxed);
+
         let is_full = memory_bytes / 2 > self.config.head_bytes_max();
         if self.shared.is_head_full.swap(is_full, Ordering::Relaxed) {
             self.shared.progress.notify_waiters();
@@ -283,6 +287,7 @@ impl SeriesTasks {
         if disk_bytes <= disk_bytes_max && memory_bytes <= self.config.head_bytes_max() {
             return None;
         }
+
         heads
             .iter()
             .max_by_key(|(_, stats)| stats.unflushed_disk_bytes)
@@ -308,6 +313,7 @@ impl SeriesTasks {
                     .disk_free_bytes
                     .set(bytes.try_into().unwrap_or(i64::MAX));
             }
+
             let last_day = self.plan_retention(&partitions, &mut overdue).await;
             let excessive = self.largest_excessive_head(&partitions);
             for partition in partitions.iter().filter(|_| !stop.is_cancelled()) {
@@ -326,6 +332,7 @@ impl SeriesTasks {
                     self.report(partition, &mut last_error, "maintain", &error);
                 }
             }
+
             if expires_series {
                 expired_at = Instant::now();
                 crate::run_blocking(|| self.limiter.expire(&partitions));
@@ -344,6 +351,7 @@ impl SeriesTasks {
         let Some(_guard) = partition.group().try_lock_files() else {
             return Ok(());
         };
+
         let last_remote_day = partition.remote_log().last_deleted_day;
         let is_deleted = |block: &BlockMeta| {
             Some(block.day()) <= last_day || block.is_remote && Some(block.day()) <= last_remote_day
@@ -352,11 +360,13 @@ impl SeriesTasks {
             tsdb.replace(is_deleted, &[]);
             save(partition).await?;
         }
+
         if must_flush || tsdb.needs_flush(log_time_ms(partition)) {
             flush(partition).await?;
         } else if tsdb.may_have_unused_files() {
             save(partition).await?;
         }
+
         stop.run_until_cancelled(repair::repair(partition, &self.events))
             .await
             .unwrap_or(Ok(()))
@@ -376,6 +386,7 @@ impl SeriesTasks {
         {
             *days.entry(block.day()).or_default() += block.bytes;
         }
+
         let config = self.effective_config();
         let stats = &self.stats.series;
         let stores = || partitions.iter().map(|partition| &partition.series().tsdb);
@@ -445,6 +456,7 @@ impl SeriesTasks {
                 );
                 next_eviction = Instant::now() + EVICTION_BACKOFF;
             }
+
             if Instant::now() < next_compaction {
                 continue;
             }
@@ -477,6 +489,7 @@ mod tests {
             )
         };
         assert_eq!(deleted(2, [Some(10), None]), Some(10));
+
         // The clock has jumped years ahead.
         assert_eq!(deleted(2, [Some(9000), None]), Some(11));
         assert_eq!(deleted(400, [Some(9000), None]), None);

@@ -208,6 +208,7 @@ impl SeriesQuery for SelectQuery {
                 Some(value) if values.len() == 1 => LabelMatcher::equals(name, value),
                 _ => LabelMatcher::satisfies(name, "", predicate),
             });
+
         let range = SelectRange {
             times: self.times.clone(),
             is_last_only: self.is_last_only,
@@ -219,6 +220,7 @@ impl SeriesQuery for SelectQuery {
             &matchers.collect::<Vec<_>>(),
             &mut set,
         )?;
+
         let mut selected = set.into_series();
         let mut exporter = SeriesExporter::default();
         selected.retain(|series| *series.labels.encoded() > *self.after);
@@ -287,6 +289,7 @@ impl SeriesQuery for RecentSamplesQuery {
                 false => Ok(true),
             }
         });
+
         read.map_err(|error| match error {
             StoreError::Gap(gap) => StoreError::OutOfRange(format!(
                 "retention has deleted records since the query began ({gap})"

@@ -57,6 +57,7 @@ pub async fn serve_blocks(partition: &Arc<Partition>, body: &[u8]) -> Result<Byt
             .map_err(PeerError::refused)?
             .map_err(PeerError::refused)?;
     }
+
     let mut manifest = tsdb.manifest();
     manifest.blocks.retain(|block| block.day() == day);
     serde_json::to_vec(&manifest)
@@ -90,6 +91,7 @@ pub(super) async fn repair(partition: &Arc<Partition>, events: &EventLog) -> io:
                 Err(error) => reason = format!("broker {}: {error}", peer.id),
             }
         }
+
         let disk = partition.log.disk().clone();
         let path = marker.clone();
         if spawn_blocking_io(move || disk.open_read(&path))
@@ -136,10 +138,12 @@ async fn fetch_day(
             RPC_TIMEOUT,
         )
         .await;
+
     let Manifest {
         next_offset,
         blocks,
     } = serde_json::from_slice(&response.map_err(io::Error::other)?)?;
+
     // Its retention may have deleted the day, and late samples may have begun it again.
     if blocks.iter().map(|block| block.samples).sum::<u64>() < corrupt.samples {
         return Err(io::Error::other("it no longer has that day"));
@@ -147,6 +151,7 @@ async fn fetch_day(
     if corrupt.is_remote && blocks.contains(corrupt) {
         return Err(io::Error::other("it uses the same object"));
     }
+
     flush_before(partition, Offset(next_offset)).await?;
     let files: Vec<_> = blocks.iter().filter_map(local_block_file).collect();
     fetch_snapshot_files(&partition.peers, (peer, group), &partition.log, &files)

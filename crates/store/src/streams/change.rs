@@ -131,6 +131,7 @@ impl StreamTable {
                 self.check_name(&stream.name)?;
                 self.check_claims(stream)?;
                 stream.check_settings(&stream.settings)?;
+
                 let range = self.allocate(&mut new, stream, *partitions, members, replicas)?;
                 new.streams.push(Arc::new(Stream {
                     ranges: vec![range],
@@ -148,6 +149,7 @@ impl StreamTable {
                     let text = "another request has changed the stream at the same time: try again";
                     return Err(StoreError::Refused(text.to_owned()));
                 }
+
                 let switches_compaction = old.cleanup.compacts() != settings.cleanup.compacts();
                 stream.settings = (**settings).clone();
                 let id = stream.id;
@@ -284,6 +286,7 @@ impl StreamTable {
                 '_'
             }
         };
+
         // The rest of the maximum length is for the suffix.
         let name: String = topic
             .chars()
@@ -321,15 +324,18 @@ impl StreamTable {
             let text = format!("a stream must claim 1 to {CLAIMS_MAX} topics or patterns");
             return Err(StoreError::Invalid(text));
         }
+
         for (index, claim) in new.topics.iter().enumerate() {
             if claim.as_str().starts_with('$') && !new.is_built_in() {
                 let text =
                     format!("{claim} cannot be claimed: topics that begin with $ are reserved");
                 return Err(StoreError::Invalid(text));
             }
+
             let mut ordered = ORDERED_TOPICS
                 .iter()
                 .filter_map(|text| Pattern::new(text).ok());
+
             // `default` itself has the claim `#`, which is reported below.
             if *claim != Pattern::all()
                 && let Some(topics) = ordered.find(|it| it.intersection(claim).is_some())
@@ -346,6 +352,7 @@ impl StreamTable {
                     format!("{own} and {claim} overlap: the claims of a stream must be disjoint");
                 return Err(StoreError::Invalid(text));
             }
+
             for (stream, other) in self
                 .iter()
                 .flat_map(|it| it.topics.iter().map(move |other| (it, other)))
@@ -406,6 +413,7 @@ impl StreamTable {
             let text = format!("1 to {NEW_PARTITIONS_MAX} partitions can be created at a time");
             return Err(StoreError::Invalid(text));
         }
+
         let owned = self.partitions_of(&stream.owner);
         let total = self.owners.len();
         if !stream.owner.is_empty() && owned + count > ACCOUNT_PARTITIONS_MAX {
@@ -414,6 +422,7 @@ impl StreamTable {
                 stream.owner
             )));
         }
+
         // The id of a Raft group is that of its partition plus one.
         let next = new
             .next_partition
@@ -424,6 +433,7 @@ impl StreamTable {
                 "the cluster has {total} partitions, and its limit is {PARTITIONS_MAX}: delete a stream"
             )));
         };
+
         let held_topics = |other: &&Arc<Stream>| {
             let covers = |claim| other.topics.iter().any(|other| other.covers(claim));
             other.is_default() || stream.topics.iter().any(covers)
@@ -440,6 +450,7 @@ impl StreamTable {
                 Arc::new(Assignment::new(replicas.clone(), new.version, new.version)),
             );
         }
+
         Ok(PartitionRange {
             first,
             count,
@@ -509,6 +520,7 @@ fn delete(stored: &mut StoredStreams, stream: &Arc<Stream>) {
         |range| range.fences.retain(|id, _| !is_own(id)),
     );
     stored.deleted.push_back(stream.clone());
+
     while stored
         .deleted
         .iter()
@@ -624,6 +636,7 @@ mod tests {
             .iter()
             .fold(nested(), |table, it| table.apply(it).expect("applies"));
         assert_eq!(fences(&table), [(0, Some(7)), (1, None), (3, None)]);
+
         let numbered = table.numbered_partitions(&Pattern::all());
         assert_eq!(
             numbered,

@@ -231,6 +231,7 @@ impl From<StoredStreams> for StreamTable {
                 claim_prefixes.push(prefix.trim_end_matches('/').to_owned());
             }
         }
+
         claim_prefixes.sort_unstable();
         claim_prefixes.dedup_by(|later, earlier| later.starts_with(earlier.as_str()));
         Self {
@@ -280,6 +281,7 @@ impl StreamTable {
                 fences,
             }],
         };
+
         Self::from(StoredStreams {
             version: 0,
             next_partition: partitions,
@@ -446,6 +448,7 @@ impl StreamTable {
                     .flat_map(|it| it.partitions()),
             );
         }
+
         ids.sort_unstable();
         ids.dedup();
         ids

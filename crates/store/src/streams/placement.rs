@@ -231,6 +231,7 @@ impl<'a> PlacementPlanner<'a> {
                 *self.incoming.entry(broker).or_default() += cost(id).unwrap_or_default();
             }
         }
+
         let mut planned = BTreeMap::new();
         // Missing replicas come first, because the brokers can receive only some at a time.
         for choose in [Self::repair, Self::balance_replicas, Self::balance_leader] {
@@ -252,6 +253,7 @@ impl<'a> PlacementPlanner<'a> {
                 {
                     continue;
                 }
+
                 added
                     .iter()
                     .for_each(|broker| *self.incoming.entry(*broker).or_default() += cost);
@@ -287,6 +289,7 @@ impl<'a> PlacementPlanner<'a> {
         {
             target.push(best);
         }
+
         while target.len() > factor {
             let worst = target
                 .iter()
@@ -383,6 +386,7 @@ mod tests {
             if planned.is_empty() {
                 return copied;
             }
+
             let mut stored = table.stored.clone();
             let mut incoming = BTreeMap::<u64, usize>::new();
             for (id, target) in planned {
@@ -395,6 +399,7 @@ mod tests {
                     .assignments
                     .insert(id.0, Assignment::new(target, 1, 1).into());
             }
+
             assert!(incoming.values().all(|count| *count <= 2), "{incoming:?}");
             copied = copied + incoming.values().sum::<usize>();
             *table = stored.into();
@@ -443,11 +448,13 @@ mod tests {
         let mut table = table(&brokers, 8);
         brokers.entry(2).or_default().liveness = Liveness::Dead;
         assert_eq!(rebalance(&mut table, &brokers), 0);
+
         brokers.entry(2).or_default().liveness = Liveness::Lost;
         assert_eq!(
             (rebalance(&mut table, &brokers), counts(&table, &brokers, 3)),
             (6, vec![8, 0, 8, 8])
         );
+
         // There is no broker for the third replica, which may still come back.
         brokers.entry(3).or_default().liveness = Liveness::Lost;
         assert_eq!(

@@ -20,6 +20,7 @@ impl StreamTable {
                 .iter_mut()
                 .for_each(|range| range.members.clear());
         }
+
         let unplaced = Self::from(stored.clone());
         let brokers = brokers
             .iter()

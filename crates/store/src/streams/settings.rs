@@ -112,6 +112,7 @@ impl Stream {
                 .bytes
                 .filter(|_| settings.retention_ms.is_none())
         };
+
         let retention = Retention {
             age_us: age_us.filter(|us| *us > 0),
             bytes: settings
@@ -140,6 +141,7 @@ impl Stream {
             .chain(settings.segment_bytes)
             .min();
         let compaction_lag_ms_min = settings.compaction_lag_ms_min.unwrap_or_default();
+
         // Kafka compacts a segment when it is closed, so its users set `segment.ms` to get an earlier compaction.
         let segment_ms = settings
             .kafka_configs

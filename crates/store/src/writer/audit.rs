@@ -44,6 +44,7 @@ pub fn audited_write(
     if topic == ACTIONS_TOPIC {
         return audited_action(account, payload).map(Some);
     }
+
     // The payload is parsed as consumers do, for which the last of two fields with one name counts.
     let is_forgotten = |status: Value| status["state"] == "forgotten";
     let forgets = is_audited_topic(topic)
@@ -62,12 +63,14 @@ fn audited_action(account: &str, payload: &[u8]) -> Result<AuditedWrite, StoreEr
         ))
     })?;
     fields.insert("by".to_owned(), account.into());
+
     let [action, rule, pattern] = ["action", "rule", "match"]
         .map(|name| fields.get(name).and_then(Value::as_str).unwrap_or("?"));
     let until = fields
         .get("until")
         .map(|until| format!(" until {until}"))
         .unwrap_or_default();
+
     // A mute lasts for `until` minus `ts`, so `until` alone would not show its end.
     let ts = fields
         .get("ts")
@@ -83,6 +86,7 @@ fn audited_action(account: &str, payload: &[u8]) -> Result<AuditedWrite, StoreEr
             format!("a record of {ACTIONS_TOPIC} must have at most {ACTION_BYTES_MAX} bytes");
         return Err(StoreError::Invalid(text));
     }
+
     Ok(AuditedWrite {
         action,
         payload: Some(payload),
@@ -105,6 +109,7 @@ mod tests {
             forget.expect("valid").as_deref(),
             Some("forget consumers/c")
         );
+
         let mute = audit(
             ACTIONS_TOPIC,
             r#"{"action":"mute","rule":"+","match":"a","ts":0,"until":9}"#,

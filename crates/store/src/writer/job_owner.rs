@@ -32,6 +32,7 @@ pub(super) fn check(principal: &Principal, record: &Record<'_>) -> Result<(), St
     if record.topic != COMMANDS && !is_status {
         return Ok(());
     }
+
     // serde would also read a struct from an array, and this one has other positions than the server's.
     let job = aklight_common::json::field(record.payload, "job");
     let parsed = if job.is_some_and(|job| job.get().starts_with('{')) {
@@ -39,6 +40,7 @@ pub(super) fn check(principal: &Principal, record: &Record<'_>) -> Result<(), St
     } else {
         None
     };
+
     // A job without an owner has the permissions of the server.
     let owner = parsed.and_then(|it| it.job.owner);
     let required = owner

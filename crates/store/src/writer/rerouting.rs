@@ -47,6 +47,7 @@ impl BatchWriter {
         {
             return Err(refusal);
         }
+
         let deadline = Instant::now() + PRODUCE_TIMEOUT;
         loop {
             let mut writer = Self::new(store.clone(), self.principal.clone());

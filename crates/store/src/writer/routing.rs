@@ -55,6 +55,7 @@ impl RecordRouter {
                 None => partitions.partitioner.route(record.key),
             });
         }
+
         // Compaction works within a partition, and treats all records without a key as having the same one.
         let compacts = stream.settings.cleanup.compacts();
         let hash = match record.sequence {
@@ -66,6 +67,7 @@ impl RecordRouter {
                 } else {
                     (sequence, by_topic)
                 };
+
                 // The cleanup policy may have changed since the original of a repeated record was stored.
                 let status = match (
                     partitions.get(stream.partition_for(other)),
@@ -155,6 +157,7 @@ impl RecordRouter {
                         .await,
                 );
             }
+
             if !is_committed() {
                 failed.extend(
                     self.streams
@@ -185,6 +188,7 @@ impl RecordRouter {
         if stream.is_default() {
             return false;
         }
+
         let is_known = |id, covered| {
             partitions
                 .get(id)
@@ -197,6 +201,7 @@ impl RecordRouter {
             })
             .count();
         let change = self.streams.compaction_change(stream);
+
         // All partitions are visited, because each starts its request for the sequence numbers then.
         unknown
             + change.map_or(0, |version| {

@@ -97,6 +97,7 @@ impl ChunkMeta {
         ] {
             put_varint(out, number.cast_unsigned());
         }
+
         match self.times {
             Some(frame) => frame.encode(out),
             None => out.push(0),
@@ -146,6 +147,7 @@ impl ChunkMeta {
             },
             _ => return None,
         };
+
         let numbers = match values {
             ChunkValues::Constant(value) => {
                 Some([value, value, value, value, value * count as f64, 0.0])
@@ -167,6 +169,7 @@ impl ChunkMeta {
             sum,
             reset_sum,
         });
+
         let info = ChunkInfo {
             first_ms,
             last_ms,

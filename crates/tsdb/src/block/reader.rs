@@ -70,6 +70,7 @@ impl SeriesCursor<'_> {
             self.position = 0;
             self.next_id = first_id;
         }
+
         let mut reader = VarintReader::new(&self.page[self.position..]);
         for _ in self.next_id..id {
             block.check(reader.bytes().and(reader.bytes()))?;
@@ -106,6 +107,7 @@ impl Block {
                 .checked_add(length)
                 .filter(|end| *end <= self.meta.bytes),
         )?;
+
         let open = || match &self.dir.open_remote {
             Some(open_remote) if self.meta.is_remote => Ok(open_remote(&self.meta)),
             _ => self
@@ -181,6 +183,7 @@ impl Block {
                 &mut high
             }) = middle;
         }
+
         for (mut number, frame) in pages[low..].iter().map(split_page_entry) {
             let page = self.page(frame)?;
             let mut reader = VarintReader::new(&page);
@@ -328,6 +331,7 @@ impl Block {
                 Some(true)
             });
         }
+
         let footer = self.footer()?;
         let mut from = Some(Vec::new());
         while let Some(key) = from.take() {
@@ -386,6 +390,7 @@ pub fn decode_chunk(
             0.0
         },
     );
+
     let times = &mut out.times[start..];
     let values = &mut out.values[start..];
     if let Some(frame) = chunk.times
@@ -398,6 +403,7 @@ pub fn decode_chunk(
     {
         return Ok(None);
     }
+
     let mut objects = Vec::new();
     let decoded = match chunk.values {
         ChunkValues::Constant(_) => Some(()),
@@ -420,6 +426,7 @@ fn get_objects(bytes: &[u8], values: &mut [f64]) -> Option<Vec<Arc<[u8]>>> {
     if objects.len() > 1 {
         get_integers(reader.remaining(), &mut indexes)?;
     }
+
     values
         .iter_mut()
         .zip(&indexes)

@@ -111,6 +111,7 @@ impl KnownColumns {
         if let Some(frame) = self.frames.get(&self.key[..]) {
             return Ok(*frame);
         }
+
         let mut bytes = Vec::new();
         encode(&self.key, &mut bytes);
         let frame = frames.push(&bytes)?;
@@ -182,6 +183,7 @@ impl BlockWriter {
             crc: 0,
             flushed_ms,
         };
+
         let (series, postings, times, values, chunks) = Default::default();
         Ok(Self {
             dir: dir.clone(),
@@ -281,6 +283,7 @@ impl BlockWriter {
                 put_numbers(values, out)
             })?)
         };
+
         let info = ChunkInfo {
             first_ms,
             last_ms,
@@ -314,6 +317,7 @@ impl BlockWriter {
             };
             put_varint(postings, (id - std::mem::replace(last, id)).into());
         }
+
         self.series
             .push(&mut self.frames, encoded.as_bytes(), &self.chunks)?;
         self.chunks.clear();
@@ -327,6 +331,7 @@ impl BlockWriter {
         for (key, (_, ids)) in BTreeMap::from_iter(std::mem::take(&mut self.postings)) {
             postings.push(&mut self.frames, &key, &ids)?;
         }
+
         postings.finish_page(&mut self.frames)?;
         let series_pages = (self.series.pages.len() / PAGE_ENTRY_BYTES) as u32;
         let footer = [

@@ -20,6 +20,7 @@ fn a_flush_or_compaction_that_fails_at_any_step_loses_nothing() {
         append(&tsdb, &labels("m", 1), wave(0));
         flush(&tsdb);
         append(&tsdb, &labels("m", 1), wave(100));
+
         let expected = content(&tsdb).expect("readable");
         let saved = tsdb.manifest();
         disk.stop_after(operations);
@@ -49,6 +50,7 @@ fn a_flush_or_compaction_that_fails_at_any_step_loses_nothing() {
             (content(&tsdb).expect("readable"), disk.files().len()),
             (expected, 2)
         );
+
         if is_complete {
             return assert!(operations > 10);
         }
@@ -76,6 +78,7 @@ fn a_flipped_bit_or_a_missing_file_is_an_error_that_names_the_day() {
         );
         assert_eq!(tsdb.corrupt_blocks(), manifest.blocks);
     };
+
     for byte in 0..manifest.blocks[0].bytes as usize {
         disk.flip_bit(&path, 8 * byte + byte % 8);
         check();
@@ -102,6 +105,7 @@ fn a_running_query_keeps_the_files_that_retention_has_removed() {
         ),
         (300, 2)
     );
+
     drop(selected);
     assert!(tsdb.may_have_unused_files());
     tsdb.remove_unused().expect("the disk works");

@@ -78,6 +78,7 @@ fn content(tsdb: &Tsdb) -> Result<Content, TsdbError> {
                 (samples.times.first(), samples.times.last()),
                 (Some(&info.first_ms), Some(&info.last_ms))
             );
+
             if let Some(summary) = info.summary {
                 let expected =
                     aklight_common::sample::Summary::from_samples(samples.iter()).expect("samples");
@@ -90,6 +91,7 @@ fn content(tsdb: &Tsdb) -> Result<Content, TsdbError> {
                     expected
                 );
             }
+
             for (ms, value) in samples.iter() {
                 assert!(std::mem::replace(&mut previous_ms, ms) < ms);
                 let object = samples.object(value).try_into().map(f64::from_le_bytes);

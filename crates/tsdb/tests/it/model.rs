@@ -90,6 +90,7 @@ fn action() -> impl Strategy<Value = Action> {
             prop::sample::select(vec![0.0, 1.0, 0.25, 0.1]),
         ),
     );
+
     let record = record.prop_map(
         |((series, first_ms), (interval_ms, jitter_ms, count), (values, slope))| Record {
             series,

@@ -25,6 +25,7 @@ fn the_head_and_a_block_find_the_same_series_and_labels() {
             [(START_MS, instance as f64)],
         );
     }
+
     for _ in ["head", "block"] {
         let count =
             |matchers: &[LabelMatcher<'_>]| select(&tsdb, matchers).expect("readable").len();
@@ -54,6 +55,7 @@ fn the_head_and_a_block_find_the_same_series_and_labels() {
                 .values,
             [4321.0]
         );
+
         let texts = |name, from_ms| {
             let mut texts = BTreeSet::new();
             tsdb.label_texts(
@@ -73,6 +75,7 @@ fn the_head_and_a_block_find_the_same_series_and_labels() {
             ),
             (6000, 0)
         );
+
         let full = tsdb.select(
             &[],
             &mut SeriesSet::new(ALL.into(), Budget::from_bytes(100_000)),
@@ -96,11 +99,13 @@ fn chunks_are_aligned_and_a_late_sample_costs_only_its_chunk_the_summary() {
         tsdb.stats().block_bytes < 2000,
         "equal columns are stored once"
     );
+
     append(
         &tsdb,
         &series,
         [(START_MS + 1, -1.0), (START_MS + 2 * DAY_MS, 5.0)],
     );
+
     let without_summary = || {
         let selected = select(&tsdb, &[]).expect("readable");
         let infos = selected[0].chunks(&ALL).expect("readable").infos;
@@ -113,6 +118,7 @@ fn chunks_are_aligned_and_a_late_sample_costs_only_its_chunk_the_summary() {
         infos.iter().filter(|info| info.summary.is_none()).count()
     };
     assert_eq!(without_summary(), 2);
+
     flush(&tsdb);
     compact(&tsdb).expect("the disk works");
     assert_eq!(without_summary(), 0);
@@ -132,6 +138,7 @@ fn the_last_sample_is_found_wherever_it_is() {
             (START_MS + 7, 7.0),
         ],
     );
+
     for _ in ["head", "block"] {
         for (end, expected) in [(10, 9.0), (8, 7.0)] {
             let mut set = SeriesSet::new(
@@ -150,6 +157,7 @@ fn the_last_sample_is_found_wherever_it_is() {
                 [expected]
             );
         }
+
         assert_eq!(
             tsdb.appender()
                 .last(series.encoded(), ALL)
@@ -171,6 +179,7 @@ fn a_series_stops_counting_after_an_hour_and_leaves_the_head_at_a_flush() {
     drop(appender);
     assert!(!tsdb.needs_flush(START_MS + HOUR_MS) && tsdb.needs_flush(START_MS + 2 * HOUR_MS));
     assert_eq!(tsdb.active_series("t").count, 3);
+
     tsdb.expire_series(START_MS + 3 * HOUR_MS / 2);
     assert_eq!(
         (
@@ -179,6 +188,7 @@ fn a_series_stops_counting_after_an_hour_and_leaves_the_head_at_a_flush() {
         ),
         (1, 1)
     );
+
     flush(&tsdb);
     append(&tsdb, &labels("m", 2), [(START_MS + 2, 3.0)]);
     let selected = select(&tsdb, &[LabelMatcher::equals("instance", "2")]).expect("readable");
@@ -231,6 +241,7 @@ fn a_predicate_runs_while_the_store_accepts_samples() {
 #[test]
 fn large_objects_are_compacted_and_read_in_pieces() {
     const COUNT: i64 = 130;
+
     let tsdb = open(&MemoryDisk::new());
     let object = vec![0; 1 << 20];
     for first in 0..2 {
@@ -240,6 +251,7 @@ fn large_objects_are_compacted_and_read_in_pieces() {
         }
         flush(&tsdb);
     }
+
     compact(&tsdb).expect("the disk works");
     assert_eq!(tsdb.stats().block_samples, COUNT.cast_unsigned());
 
@@ -278,6 +290,7 @@ fn only_the_samples_at_the_requested_times_are_returned() {
         ms: at_hour(hour),
         value_hash: (hour as f64).to_bits(),
     });
+
     for place in ["head", "blocks"] {
         let found = tsdb.hashed_samples_at(series.encoded(), &times, &Budget::unlimited());
         assert_eq!(found.expect("readable"), expected, "{place}");
@@ -307,6 +320,7 @@ fn a_search_of_the_appender_does_not_hold_up_the_admission_of_samples() {
             .open_read(&Path::new("/p").join(block.file_name()))
             .expect("the block")
     });
+
     let series = labels("m", 1);
     append(&tsdb, &series, [(START_MS, 1.0)]);
     flush(&tsdb);

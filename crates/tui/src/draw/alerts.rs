@@ -41,6 +41,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     ];
     let [line, above, list, text] = Layout::vertical(parts).areas(area);
     frame.render_widget(Text::from(consumers), above);
+
     let mut scroll = app.scroll;
     let alerts = app.alerts();
     let count = |state: &str| {
@@ -55,6 +56,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         Span::styled(counts, theme.dim()),
     ];
     frame.render_widget(section_title(theme, title, area.width), line);
+
     if alerts.is_empty() {
         let lines = if app.loaded {
             [
@@ -67,12 +69,14 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         };
         return draw_placeholder(theme, frame, list, &lines);
     }
+
     let selected = app.selected_alert.as_ref();
     let selected = alerts
         .iter()
         .position(|(topic, _)| Some(*topic) == selected)
         .unwrap_or(0);
     scroll.select(Some(selected));
+
     let longest = |text: &dyn Fn(&Alert) -> String, min: usize, max: usize| {
         let widths = alerts
             .iter()
@@ -89,11 +93,13 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         Constraint::Length(6),
         Constraint::Fill(1),
     ];
+
     let header = [
         "STATE", "SEVERITY", "RULE", "SUBJECT", "VALUE", " SINCE", "TEXT",
     ];
     let heading = theme.dim().add_modifier(Modifier::BOLD);
     let heading = Row::new(header.map(|name| Span::styled(name, heading)));
+
     // The column widths are computed here so that long names can be shortened in the middle. The table
     // widget would cut off their ends instead.
     let widths = Layout::horizontal(widths).spacing(1).split(list);
@@ -116,11 +122,13 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
                 row
             }
         });
+
     let rows: Vec<Row<'_>> = rows.collect();
     let table = Table::new(rows, widths)
         .header(heading)
         .row_highlight_style(theme.selected_background());
     frame.render_stateful_widget(table, list, &mut scroll);
+
     let [line, below] = Layout::vertical([Constraint::Length(1), Constraint::Min(1)]).areas(text);
     let (_, alert) = alerts[selected];
     let subject = fit_name(&alert.subject_label(), usize::from(area.width) / 2);
@@ -133,6 +141,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         let text = format!(" · muted for {}", duration(ms));
         title.push(Span::styled(text, theme.level(StatusLevel::Warn)));
     }
+
     frame.render_widget(section_title(theme, title, area.width), line);
     frame.render_widget(
         Paragraph::new(alert.text.clone()).wrap(Wrap { trim: true }),
@@ -151,6 +160,7 @@ fn consumer_lines(app: &App, theme: Theme) -> Vec<Line<'static>> {
             theme.level(StatusLevel::Bad),
         ));
     }
+
     for consumer in &consumers {
         let level = if consumer.is_active {
             StatusLevel::Neutral
@@ -159,6 +169,7 @@ fn consumer_lines(app: &App, theme: Theme) -> Vec<Line<'static>> {
         };
         lines.push(Line::styled(consumer.describe(), theme.level(level)));
     }
+
     let active = consumers.iter().filter(|consumer| consumer.is_active);
     let mutes: BTreeSet<_> = active
         .flat_map(ConsumerStatus::mutes)
@@ -183,6 +194,7 @@ fn row(app: &App, theme: Theme, alert: &Alert, subject: String, rule_width: usiz
         ("pending", _) => ("◐", "pending", StatusLevel::Warn),
         _ => ("○", alert.state.as_str(), StatusLevel::Neutral),
     };
+
     let resolved = alert.is_resolved();
     let dim = theme.dim();
     let since = if resolved {

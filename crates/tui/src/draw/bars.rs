@@ -23,6 +23,7 @@ pub fn bar(theme: Theme, ratio: f64, width: u16) -> Vec<Span<'static>> {
     } else {
         0.0
     };
+
     // Any use above 0 is drawn as at least half a character, so that it is visible.
     let halves = (ratio * width as f64 * 2.0)
         .round()
@@ -60,6 +61,7 @@ pub fn fit(text: &str, width: usize) -> String {
     if span.width() <= width {
         return text.to_owned();
     }
+
     let mut fitting = String::new();
     let mut used = 0;
     for grapheme in span.styled_graphemes(Style::default()) {
@@ -69,6 +71,7 @@ pub fn fit(text: &str, width: usize) -> String {
         }
         fitting.push_str(grapheme.symbol);
     }
+
     if width > 0 {
         fitting.push('…');
     }
@@ -99,6 +102,7 @@ pub fn fit_names(names: &[&str], width: usize) -> Vec<String> {
     for (index, text) in fitting.iter().enumerate() {
         groups.entry(text).or_default().push(index);
     }
+
     let collisions: Vec<Vec<usize>> = groups
         .into_values()
         .filter(|indexes| {
@@ -182,6 +186,7 @@ mod tests {
             let distinct: std::collections::BTreeSet<_> = fitting.iter().collect();
             assert_eq!(distinct.len(), names.len(), "{width}: {fitting:#?}");
         }
+
         assert_eq!(
             fit_names(&["web-frontend-1", "web-frontend-1"], 8),
             ["web…nd-1", "web…nd-1"]

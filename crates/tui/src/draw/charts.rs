@@ -86,6 +86,7 @@ pub fn draw(theme: Theme, spec: ChartSpec<'_>, now_ms: u64, frame: &mut Frame<'_
     let lowest = values().fold(0.0, f64::min);
     let highest = values().fold(0.0, f64::max);
     let top = spec.scale.top(highest);
+
     // The top of the axis is limited to `max`, the value for full use of the resource, unless a sample is higher.
     let top = spec
         .max
@@ -106,6 +107,7 @@ pub fn draw(theme: Theme, spec: ChartSpec<'_>, now_ms: u64, frame: &mut Frame<'_
                 .data(points)
         })
         .collect();
+
     let dim = theme.dim();
     let label = |value: f64| Span::styled(spec.scale.label(value), dim);
     let x = Axis::default()
@@ -150,6 +152,7 @@ fn segments(series: &Series, from_ms: u64, now_ms: u64, gap_ms: u64) -> Vec<Vec<
         }
         previous = Some(ts);
     }
+
     for segment in &mut segments {
         if let [(x, y)] = segment[..] {
             segment.push((x + 1.0, y));

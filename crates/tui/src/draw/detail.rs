@@ -43,6 +43,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         let lines = ["This container was removed.", "", "esc goes back"];
         return draw_placeholder(theme, frame, area, &lines);
     };
+
     let parts = [
         Constraint::Length(SUMMARY_LINES),
         Constraint::Fill(1),
@@ -51,6 +52,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     ];
     let [top, upper, lower, bottom] = Layout::vertical(parts).areas(area);
     frame.render_widget(summary(app, theme, detail, container, top.width), top);
+
     let halves = Layout::horizontal([Constraint::Fill(1), Constraint::Fill(1)]).spacing(2);
     let [cpu, memory] = halves.areas(upper);
     let [network, disk] = halves.areas(lower);
@@ -89,6 +91,7 @@ fn summary(
             theme.level(row.level),
         ),
     ];
+
     let mut add_field = |name: &str, value: String| {
         first.push(Span::styled(format!("   {name} "), dim));
         first.push(Span::raw(value));
@@ -99,12 +102,14 @@ fn summary(
     if let Some(restarts) = container.restarts.get() {
         add_field("restarts", restarts.to_string());
     }
+
     if row.alerts > 0 {
         first.push(Span::styled(
             format!("   ▲ {} firing", row.alerts),
             theme.level(StatusLevel::Bad),
         ));
     }
+
     if container.is_removed() {
         first.push(Span::styled("   removed", theme.level(StatusLevel::Warn)));
     }
@@ -118,6 +123,7 @@ fn summary(
     add_field("image", fit_name(&info.image, usize::from(width) / 3));
     add_field("id", info.id.clone());
     add_field("service", info.service.clone());
+
     for (metric, value, limit) in container.numbers().filter(|_| row.is_running()) {
         let suffix = if limit > 0.0 {
             format!(" of {}", in_unit(limit, metric.unit))
@@ -129,6 +135,7 @@ fn summary(
             in_unit(value, metric.unit) + &suffix,
         );
     }
+
     add_field("previous name", info.previous_name.clone());
     add_field("network", info.network.clone());
     add_field("source", info.source.clone());
@@ -141,6 +148,7 @@ fn summary(
         };
         spans.push(Span::styled(format!(" {} ", range.name), style));
     }
+
     if !detail.loaded {
         spans.push(Span::styled(" reading stored records…", dim));
     } else if !detail.range.is_live() {
@@ -152,6 +160,7 @@ fn summary(
             Some(Err(error)) => Span::styled(format!(" {error} "), theme.level(StatusLevel::Bad)),
         });
     }
+
     Text::from(vec![
         Line::from(first),
         Line::from(second),
@@ -182,6 +191,7 @@ fn chart_specs<'a>(
             .staleness_timeout_ms(charts.map_or(SAMPLE_GAP_MS, |it| it.step_ms * GAP_STEPS)),
         start_label: format!("-{}", detail.range.name),
     };
+
     let title_span = |name: &'static str| Span::styled(format!("─ {name} "), theme.accent());
     let info = container.info();
 
@@ -199,6 +209,7 @@ fn chart_specs<'a>(
         };
         cpu.push(Span::styled(suffix, dim));
     }
+
     let mut memory = vec![title_span("Memory")];
     if let Some(sample) = usage.memory.get().filter(|_| container.is_running()) {
         let utilization = sample.percent / 100.0;
@@ -207,6 +218,7 @@ fn chart_specs<'a>(
             theme.utilization(utilization),
         ));
         memory.extend(bar(theme, utilization, 8));
+
         let limited = info.is_some_and(|info| info.limit_bytes > 0.0);
         let suffix = if limited { "limit" } else { "of" };
         let suffix = format!(
@@ -216,6 +228,7 @@ fn chart_specs<'a>(
         );
         memory.push(Span::styled(suffix, dim));
     }
+
     let throughput_title = |name, throughput: Option<&Throughput>, labels: [&'static str; 2]| {
         let mut title = vec![title_span(name)];
         if let Some(throughput) = throughput.filter(|_| container.is_running()) {
@@ -290,6 +303,7 @@ fn draw_events(
         Span::styled(container.events.len().to_string(), theme.dim()),
     ];
     frame.render_widget(section_title(theme, title, area.width), line);
+
     if container.events.is_empty() {
         let text = if detail.loaded {
             " No event was recorded in the last day."
@@ -298,6 +312,7 @@ fn draw_events(
         };
         return frame.render_widget(Span::styled(text, theme.dim()), below);
     }
+
     let glyphs = LAST_MINUTE_WIDTHS[usize::from(area.width < WIDE_SCREEN_WIDTH)];
     let width = u16::try_from(glyphs + LABELS_WIDTH).unwrap_or(u16::MAX);
     let halves = [Constraint::Fill(1), Constraint::Length(width)];
@@ -321,6 +336,7 @@ fn draw_events(
             row
         }
     });
+
     let widths = [
         Constraint::Length(10),
         Constraint::Length(8),

@@ -96,6 +96,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             row(app, theme, name, skew_warning, host, layout)
         })
         .collect();
+
     if shown < hosts.len() {
         let omitted_note = format!("… and {} more", hosts.len() - shown);
         rows.push(Row::new([
@@ -103,6 +104,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             Span::styled(omitted_note, theme.dim()),
         ]));
     }
+
     let name_width = u16::try_from(name_width).unwrap_or(u16::MAX);
     let widths = [1, name_width]
         .into_iter()
@@ -180,6 +182,7 @@ fn row<'a>(
         }
         None => cells.extend([const { "" }; 4].map(Cell::from)),
     }
+
     match usage.memory.get() {
         Some(memory) => cells.extend([
             Cell::from(Span::styled("MEM", dim)),
@@ -192,6 +195,7 @@ fn row<'a>(
         ]),
         None => cells.extend([const { "" }; 3].map(Cell::from)),
     }
+
     // `skew_warning` is empty unless the host's clock is wrong. The warning replaces the network use
     // in this cell, because there is no space for both.
     cells.push(match skew_warning.is_empty() {
@@ -200,6 +204,7 @@ fn row<'a>(
             .right_aligned()
             .into(),
     });
+
     if layout.disk > 0 {
         let full = host.fullest_disk().map(|(mount, full)| match mount {
             "/" => format!("DISK {full:.0}%"),
@@ -212,6 +217,7 @@ fn row<'a>(
             ["r", "w"],
         ));
     }
+
     if layout.agent_usage > 0 {
         let agent_usage = host.agent_usage.get().map(|(cpu, memory)| {
             Line::from(vec![

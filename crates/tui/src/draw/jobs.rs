@@ -51,6 +51,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     if jobs.is_empty() && !matches!(server, ServerState::Present(_)) {
         return draw_placeholder(theme, frame, area, &NO_JOBS);
     }
+
     let title = |text: String| text_title(theme, text, area.width);
     let width = usize::from(area.width);
     let shorten = |name: &str| fit_name(&printable(name.as_bytes()), width / NAME_WIDTH_DIVISOR);
@@ -59,6 +60,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         .iter()
         .map(|(name, it)| job_row(shorten(name), it, server, app.now_ms, theme));
     lines.extend(table(theme, JOB_COLUMNS, rows.collect()));
+
     for (name, status) in jobs {
         let line = |(text, level): (String, StatusLevel)| {
             Line::styled(
@@ -68,6 +70,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         };
         lines.extend(problems(name, status).map(line));
     }
+
     lines.extend([Line::default(), title("Server".to_owned())]);
     let note = |text: &'static str| Line::styled(text, theme.dim());
     match server {
@@ -142,6 +145,7 @@ fn problems(name: &str, status: &JobStatus) -> impl Iterator<Item = (String, Sta
         .error
         .as_ref()
         .map(|error| (printable(error.as_bytes()), level));
+
     // Only a valid name is safe to copy into a shell.
     let name = check_name(name).unwrap_or_default();
     let hint = || {

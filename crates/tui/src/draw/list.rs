@@ -100,6 +100,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     ];
     let [top, line, below] = Layout::vertical(parts).areas(area);
     hosts::draw(app, theme, frame, top);
+
     let mut scroll = app.scroll;
     let rows = app.rows();
     frame.render_widget(
@@ -109,6 +110,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     if rows.is_empty() {
         return draw_placeholder(theme, frame, below, empty_text(app));
     }
+
     let selected = app.selected.as_ref();
     let selected = rows
         .iter()
@@ -116,6 +118,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         .unwrap_or(0);
     let selected_key = rows.get(selected).map(|row| row.key);
     scroll.select(Some(selected));
+
     let columns = fit_columns(app, &rows, below.width);
     let header = columns
         .iter()
@@ -156,6 +159,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             }
         })
         .collect();
+
     let table = Table::new(lines, widths)
         .header(Row::new(header.collect::<Vec<_>>()))
         .row_highlight_style(theme.selected_background());
@@ -181,6 +185,7 @@ fn title(app: &App, theme: Theme, listed: usize) -> Vec<Span<'static>> {
             theme.level(StatusLevel::Warn),
         ));
     }
+
     if app.model.omitted > 0 {
         let text = " · too many containers: some are omitted";
         title.push(Span::styled(text, theme.level(StatusLevel::Warn)));
@@ -223,6 +228,7 @@ fn fit_columns(
     if one_host {
         shown.retain(|column| column.0 != ColumnKind::Host);
     }
+
     let used = |shown: &[&ColumnSpec]| shown.iter().map(|column| column.2 + 1).sum::<u16>() - 1;
     for optional in OPTIONAL_COLUMNS.iter().rev() {
         if used(&shown) <= width {
@@ -230,6 +236,7 @@ fn fit_columns(
         }
         shown.retain(|column| column.0 != *optional);
     }
+
     let mut remaining = width.saturating_sub(used(&shown));
     let longest = |text: &dyn Fn(&ContainerRow<'_>) -> usize, max: usize| {
         u16::try_from(rows.iter().map(text).max().unwrap_or(0).min(max)).unwrap_or(0)
@@ -249,6 +256,7 @@ fn fit_columns(
         (ColumnKind::MemoryBar, 12),
         (ColumnKind::CpuBar, 12),
     ];
+
     let mut columns: Vec<(&ColumnSpec, u16)> =
         shown.into_iter().map(|column| (column, column.2)).collect();
     for (kind, preferred_width) in preferred {
@@ -311,6 +319,7 @@ fn cell<'a>(
             },
         )
     };
+
     match kind {
         ColumnKind::Mark if row.alerts > 0 => {
             Span::styled("▲", theme.level(StatusLevel::Bad)).into()

@@ -46,6 +46,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         };
         return draw_placeholder(theme, frame, area, lines);
     };
+
     let parts = [
         Constraint::Fill(1),
         Constraint::Fill(1),
@@ -68,6 +69,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             Span::styled(fit(&labels, width), theme.dim()),
         ]
     };
+
     let page_size = usize::from(list.height).saturating_sub(2).max(1);
     let shown = listing
         .rows
@@ -80,6 +82,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         .iter_mut()
         .for_each(|span| span.style = theme.selected());
     frame.render_widget(Paragraph::new(lines), list);
+
     let title = printable(format!("{} {} ", selected.name, format_value(selected)).as_bytes());
     let series = listing
         .chart

@@ -42,6 +42,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
     ];
     let [top, page, bottom] = Layout::vertical(rows).areas(area);
     draw_header(app, theme, frame, top);
+
     match (app.page, app.detail.is_some()) {
         (Page::Containers, true) => detail::draw(app, theme, frame, page),
         (Page::Containers, false) => list::draw(app, theme, frame, page),
@@ -51,6 +52,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>) {
         (Page::Jobs, _) => jobs::draw(app, theme, frame, page),
         (Page::Metrics, _) => metrics::draw(app, theme, frame, page),
     }
+
     draw_footer(app, theme, frame, bottom);
     if app.shows_help {
         help::draw(theme, frame, page);
@@ -86,6 +88,7 @@ fn tabs(app: &App, theme: Theme, width: u16, named_tabs: usize) -> Line<'static>
     if width >= WIDE_SCREEN_WIDTH {
         left.push(Span::styled(" aklight ", theme.accent()));
     }
+
     for ((page, name), number) in PAGES.iter().zip(1..) {
         let style = if *page == app.page {
             theme.selected()
@@ -96,6 +99,7 @@ fn tabs(app: &App, theme: Theme, width: u16, named_tabs: usize) -> Line<'static>
         if number <= named_tabs || *page == app.page {
             left.push(Span::styled(format!("{name} "), style));
         }
+
         if *page == Page::Alerts && firing > 0 {
             left.push(Span::styled(
                 format!("▲{firing} "),
@@ -116,6 +120,7 @@ fn counts(app: &App, theme: Theme, width: u16) -> Vec<Span<'static>> {
         running += usize::from(container.is_running() && !stale);
         unhealthy += usize::from(rows::status(container, app.now_ms).1 == StatusLevel::Bad);
     }
+
     let mut spans = Vec::new();
     if app.loaded
         && !app
@@ -128,12 +133,14 @@ fn counts(app: &App, theme: Theme, width: u16) -> Vec<Span<'static>> {
             theme.level(StatusLevel::Bad),
         ));
     }
+
     if unhealthy > 0 {
         spans.push(Span::styled(
             format!("  {unhealthy} unhealthy"),
             theme.level(StatusLevel::Warn),
         ));
     }
+
     if running > 0 && width >= WIDE_SCREEN_WIDTH {
         spans.push(Span::styled(format!("  {running} running"), theme.dim()));
     }
@@ -170,6 +177,7 @@ fn draw_footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         frame.set_cursor_position((area.x + cursor, area.y));
         return;
     }
+
     if let Some(message) = &app.status_message {
         let level = if message.is_error {
             StatusLevel::Bad
@@ -180,6 +188,7 @@ fn draw_footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         frame.render_widget(Span::styled(text, theme.level(level)), area);
         return;
     }
+
     let keys: &[(&str, &str)] = match (app.page, app.detail.is_some()) {
         (Page::Containers, false) => &[
             ("↑↓", "select"),
@@ -199,6 +208,7 @@ fn draw_footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         (Page::Metrics, _) => &[("↑↓", "select"), ("/", "search"), ("a", "alert me")],
         (Page::Queues | Page::Jobs, _) => &[("↑↓", "scroll")],
     };
+
     let global_keys = [("tab", "next page"), ("?", "help"), ("q", "quit")];
     let mut spans = Vec::new();
     for (key, label) in keys.iter().chain(&global_keys) {
@@ -225,6 +235,7 @@ fn prompt(app: &App, theme: Theme) -> Option<(String, Span<'static>)> {
         ),
         None => return None,
     };
+
     let error = app.filter.error().filter(|_| app.typing);
     let (hint, style) = error.map_or((hint, theme.dim()), |error| {
         (error, theme.level(StatusLevel::Warn))

@@ -60,6 +60,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     if queues.is_empty() && workers.as_ref().is_none_or(Vec::is_empty) {
         return draw_placeholder(theme, frame, area, &NO_QUEUES);
     }
+
     let title = |text: String| text_title(theme, text, area.width);
     let name_width = usize::from(area.width) / NAME_WIDTH_DIVISOR;
     let mut lines = vec![title(format!("Queues {}", queues.len()))];
@@ -69,6 +70,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         .collect();
     lines.extend(table(theme, QUEUE_COLUMNS, rows));
     lines.extend([Line::default(), title("Workers".to_owned())]);
+
     let note = |text: &'static str| Line::styled(text, theme.dim());
     match workers.as_deref() {
         None => lines.push(note(
@@ -110,6 +112,7 @@ fn queue_row(view: &QueueView, now_ms: u64, theme: Theme, name_width: usize) -> 
         style,
     )];
     cells.extend([ready, delayed, in_flight, moving, done, sent].map(|n| Span::raw(n.to_string())));
+
     let age = view
         .oldest_ms
         .map(|ms| compact::duration(now_ms.saturating_sub(ms)));
@@ -158,6 +161,7 @@ pub fn table(
             .map(|(title, _)| Span::styled(*title, heading))
             .collect(),
     );
+
     let width = |n: usize| rows.iter().map(|row| row[n].width()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..columns.len()).map(width).collect();
     let line = |row: Vec<Span<'static>>| {

@@ -71,12 +71,14 @@ fn check(reading: Option<ContainerReading>, pressure: [Option<f64>; 3]) {
         (cpu.used, cpu.total, cpu.cpus),
         (5_000_000, 2_000_000_000, 2)
     );
+
     let limits = ContainerLimits {
         cpus: Some(0.5),
         bytes: 8000,
         pids: Some(100),
     };
     assert_eq!(reading.limits, limits);
+
     let memory = MemoryUsage {
         bytes: 2000,
         limit_bytes: 8000,
@@ -89,6 +91,7 @@ fn check(reading: Option<ContainerReading>, pressure: [Option<f64>; 3]) {
         [10, 20, 2, 4, 3, 5]
     );
     assert_eq!((reading.pids, reading.swap), (Some(3), Some(4096)));
+
     let throttled = ThrottlingCounters::parse("nr_periods 10\nnr_throttled 4\nthrottled_usec 70\n");
     assert_eq!(reading.throttled, throttled);
     assert_eq!(reading.pressure, pressure);
@@ -109,12 +112,14 @@ fn v2_groups_are_found_wherever_engines_put_them() {
             read(&v2(&group, &format!("0::/{group}\n")), ID, 77),
             pressure,
         );
+
         // Cgroups below the container's group belong to the container too. Examples are the groups of a systemd that
         // runs in the container, and Podman's group `container`.
         check(
             read(&v2(&group, &format!("0::/{group}/init.scope\n")), ID, 77),
             pressure,
         );
+
         // If the producer runs in its own cgroup namespace, the container's path is relative to the root of that
         // namespace. The producer then searches for a cgroup whose name contains the container's id.
         let level = group.rsplit('/').next().expect("a level");
@@ -159,6 +164,7 @@ fn v1_controllers_are_separate_directories_and_the_unified_one_has_the_pressure(
         .map(|prefix| format!("{prefix}:/docker/{ID}\n"))
         .concat();
     tree.put("/proc/77/cgroup", &proc_cgroup);
+
     for (file, text) in [
         ("cpu,cpuacct/X/cpuacct.usage", "5000000\n"),
         (
@@ -223,6 +229,7 @@ fn missing_files_are_omitted() {
     ] {
         tree.remove(&format!("/sys/fs/cgroup/{group}/{file}"));
     }
+
     for (file, text) in [
         ("cpu.max", "max 100000\n"),
         ("memory.max", "max\n"),
@@ -230,6 +237,7 @@ fn missing_files_are_omitted() {
     ] {
         tree.put(&format!("/sys/fs/cgroup/{group}/{file}"), text);
     }
+
     let reading = read(&tree, ID, 77).expect("files");
     assert_eq!(
         reading.limits,

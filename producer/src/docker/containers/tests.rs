@@ -200,6 +200,7 @@ fn changes_while_no_producer_ran_are_reported_by_the_next() {
     }
     fixture.tick();
     fixture.restart();
+
     let listed = [ID, "33", "44"].map(str::to_owned).into();
     let removed = fixture.apply(DockerUpdate::Listed(listed));
     assert_eq!(topics(&removed), ["info/docker/p/removed"]);
@@ -207,6 +208,7 @@ fn changes_while_no_producer_ran_are_reported_by_the_next() {
         (&removed[0].1["value"], &removed[0].1["id"]),
         (&0.into(), &"22".into())
     );
+
     let renamed = fixture.inspected(running(ID, "old_web"), None);
     assert_eq!(
         topics(&renamed),
@@ -217,6 +219,7 @@ fn changes_while_no_producer_ran_are_reported_by_the_next() {
         (&0.into(), &"old_web".into())
     );
     assert_eq!(renamed[1].1["formerly"], "web");
+
     let same = fixture.inspected(running("33", "same"), None);
     assert_eq!((same.len(), &same[0].1["value"]), (1, &1.into()));
     fixture.tick();
@@ -235,6 +238,7 @@ fn a_stop_request_survives_restarts_of_the_engine_and_the_producer() {
         for action in kill.into_iter().chain([EngineEventKind::Die(Some(3))]) {
             fixture.inspected(exited(3), Some(action));
         }
+
         fixture.tick();
         let state = |records: Records| {
             let mut states = records
@@ -242,17 +246,20 @@ fn a_stop_request_survives_restarts_of_the_engine_and_the_producer() {
                 .filter(|(topic, _)| topic.ends_with("/state"));
             states.next_back().expect("a state").1["failed"].clone()
         };
+
         // Simulate a restart of the container engine. The producer must still know whether the container failed or was
         // stopped on request.
         fixture.apply(DockerUpdate::Disconnected("it does not respond".to_owned()));
         fixture.inspected(exited(3), None);
         assert_eq!(state(fixture.tick()), failed);
+
         // Now the producer itself restarts, as it does when the whole host is restarted. It must still know whether
         // the container failed.
         fixture.restart();
         fixture.inspected(exited(3), None);
         assert_eq!(state(fixture.tick()), failed);
     }
+
     let mut fixture = Fixture::new();
     fixture.inspected(exited(3), None);
     assert_eq!(
@@ -272,6 +279,7 @@ fn an_exit_detected_before_its_event_is_classified_when_the_event_arrives() {
             (events(&records), &records[0].1["failed"]),
             (vec!["die"], &0.into())
         );
+
         let kill = signal.map(|signal| EngineEventKind::Kill(Some(signal)));
         for action in kill.into_iter().chain([EngineEventKind::Die(Some(137))]) {
             let event = ContainerEvent {
@@ -303,6 +311,7 @@ fn an_oom_kill_is_inferred_near_the_memory_limit() {
         fixture
             .tree
             .put("/proc/vmstat", &format!("pgfault 1\noom_kill {kills}\n"));
+
         let records = fixture.inspected(restarted(1), Some(EngineEventKind::Die(Some(137))));
         assert_eq!(
             records[0].1["oom_killed"], expected,
@@ -344,6 +353,7 @@ fn slow_metrics_are_reported_every_five_seconds_and_a_restart_at_once() {
             .tree
             .put(&file, "some avg10=7.5 avg60=1.4 avg300=0.3 total=1\n");
     }
+
     fixture
         .tree
         .put(&format!("/sys/fs/cgroup/docker/{ID}/pids.current"), "3\n");
@@ -355,6 +365,7 @@ fn slow_metrics_are_reported_every_five_seconds_and_a_restart_at_once() {
         .tree
         .put("/proc/swaps", "Filename Type\n/swapfile file\n");
     fixture.inspected(running(ID, "web"), None);
+
     let mut records = Vec::new();
     for second in 1..=11 {
         if second == 9 {
@@ -375,6 +386,7 @@ fn slow_metrics_are_reported_every_five_seconds_and_a_restart_at_once() {
             })
         }));
     }
+
     let expect = [1, 6, 9, 11].into_iter().flat_map(|second| {
         let restarts = f64::from(second / 9);
         let all = [
@@ -411,6 +423,7 @@ fn an_exit_is_reported_before_the_state_shows_it() {
     fixture
         .containers
         .apply(ENGINE, update, at(3), &mut fixture.lines);
+
     let records = fixture.tick();
     let state = "metrics/docker/p/web/state";
     assert_eq!(topics(&records), ["events/docker/p/web", state, state]);
@@ -421,6 +434,7 @@ fn an_exit_is_reported_before_the_state_shows_it() {
     );
     assert_eq!(die["last_cpu"], serde_json::json!([50, 50, 50]));
     assert_eq!(die["ts"], 3500);
+
     for (_, state) in &records[1..3] {
         assert_eq!((&state["value"], &state["failed"]), (&0.into(), &1.into()));
     }
@@ -439,6 +453,7 @@ fn an_exit_in_the_details_of_an_earlier_event_is_sampled_after_its_own_event() {
         assert_eq!(events(&records), ["die"]);
         assert!(has_state(fixture.tick()));
     }
+
     let mut without_event = Fixture::with_web();
     without_event.inspected(exited(137), Some(EngineEventKind::Oom));
     assert_eq!((1..10).find(|_| has_state(without_event.tick())), Some(5));
@@ -486,6 +501,7 @@ fn an_oom_kill_is_detected_from_the_engine_its_event_or_the_kernel() {
         fixture.tick();
         fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))))
     };
+
     let scenarios: [&dyn Fn(&mut Fixture) -> Records; 3] = [&by_engine, &by_event, &by_kernel];
     for scenario in scenarios {
         let mut fixture = Fixture::with_web();
@@ -495,10 +511,12 @@ fn an_oom_kill_is_detected_from_the_engine_its_event_or_the_kernel() {
             (&records[0].1["oom_killed"], &records[0].1["failed"]),
             (&1.into(), &1.into())
         );
+
         // The container engine may forget the OOM kill. The producer's state samples must still report the kill until
         // the container is started again.
         fixture.inspected(exited(137), None);
         assert_eq!(find(&fixture.tick(), "/state")["oom_killed"], 1);
+
         fixture.inspected(restarted(0), Some(EngineEventKind::Start));
         assert_eq!(find(&fixture.tick(), "/state")["oom_killed"], 0);
         let records = fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))));
@@ -528,6 +546,7 @@ fn a_temporarily_unreadable_oom_counter_is_not_a_kill() {
             fixture.tick();
         }
     };
+
     let scenarios: [&dyn Fn(&mut Fixture); 2] = [&without_baseline, &unread_once];
     for scenario in scenarios {
         let mut fixture = Fixture::new();
@@ -535,11 +554,13 @@ fn a_temporarily_unreadable_oom_counter_is_not_a_kill() {
         let records = fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))));
         assert_eq!(records[0].1["oom_killed"], 0);
     }
+
     let mut fixture = Fixture::with_web();
     for text in ["", "oom_kill 1\n"] {
         kills(&fixture, text);
         fixture.tick();
     }
+
     let records = fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))));
     assert_eq!(
         records[0].1["oom_killed"], 1,
@@ -555,6 +576,7 @@ fn an_automatic_restart_is_reported_instead_of_a_start() {
     let records = fixture.inspected(restarted(1), Some(EngineEventKind::Die(Some(1))));
     assert_eq!(events(&records), ["die"]);
     assert_eq!(records[0].1["exit_code"], 1);
+
     let (topic, state) = &records[1];
     assert!(
         topic.ends_with("/state"),
@@ -564,6 +586,7 @@ fn an_automatic_restart_is_reported_instead_of_a_start() {
         (&state["state"], &state["failed"]),
         (&"exited".into(), &1.into())
     );
+
     let records = fixture.inspected(restarted(1), Some(EngineEventKind::Start));
     assert_eq!(events(&records), ["restart"]);
     assert_eq!(records[0].1["restarts"], 1);
@@ -579,6 +602,7 @@ fn missed_events_are_inferred_and_reported_once() {
     let mut fixture = Fixture::with_web();
     fixture.tick();
     assert_eq!(events(&fixture.inspected(exited(3), None)), ["die"]);
+
     // The container engine's `die` event arrives after the producer has already reported the exit. The exit must not be
     // reported again.
     let late = ContainerEvent {
@@ -587,6 +611,7 @@ fn missed_events_are_inferred_and_reported_once() {
     };
     let records = fixture.apply(DockerUpdate::Inspected(Box::new(exited(3)), Some(late)));
     assert_eq!(events(&records), [""; 0]);
+
     fixture.tick();
     assert_eq!(events(&fixture.inspected(restarted(0), None)), ["start"]);
     assert_eq!(events(&fixture.inspected(restarted(0), None)), [""; 0]);
@@ -610,12 +635,14 @@ fn a_clock_that_is_set_back_suppresses_no_records() {
         DockerUpdate::Inspected(Box::new(running(ID, "web")), None),
         hour(1),
     );
+
     let records = apply(
         &mut fixture,
         DockerUpdate::Inspected(Box::new(exited(3)), None),
         hour(2),
     );
     assert_eq!(events(&records), ["die"]);
+
     // The test sets the wall clock back by an hour, and lets half a minute pass, after which the producer no longer
     // ignores events that look old. Events and `info` records must still be sent.
     let event = ContainerEvent {
@@ -624,6 +651,7 @@ fn a_clock_that_is_set_back_suppresses_no_records() {
     };
     let started = DockerUpdate::Inspected(Box::new(restarted(0)), Some(event));
     assert_eq!(events(&apply(&mut fixture, started, at(33))), ["start"]);
+
     let infos = (34..100).flat_map(|seconds| {
         fixture.containers.tick(at(seconds), &mut fixture.lines);
         fixture.take_records()
@@ -707,6 +735,7 @@ fn a_container_that_stops_matching_is_reported_as_removed() {
         fixture.inspected(running(ID, "tmp-1"), Some(EngineEventKind::Start)),
         []
     );
+
     fixture.inspected(running(ID, "web"), None);
     let records = fixture.inspected(running(ID, "tmp-2"), Some(EngineEventKind::Change));
     assert_eq!(topics(&records), ["info/docker/p/web"]);
@@ -727,6 +756,7 @@ fn without_an_engine_only_readable_containers_are_reported() {
             .iter()
             .any(|(topic, _)| topic.contains("/stopped/"))
     );
+
     fixture.apply(DockerUpdate::Disconnected("it does not respond".to_owned()));
     let records = fixture.tick();
     assert!(topics(&records).contains(&"metrics/docker/p/web/cpu"));
@@ -745,11 +775,13 @@ fn a_container_without_cgroup_files_is_measured_by_the_engine() {
         .map(|(_, id)| id)
         .collect();
     assert_eq!(targets, ["ffff"]);
+
     let stats = |n: u64| {
         let stats = serde_json::json!({"cpu_stats": {"cpu_usage": {"total_usage": n * 1_000_000_000},
             "online_cpus": 4}});
         Box::new(serde_json::from_value(stats).expect("stats"))
     };
+
     // The test removes the local `/proc/stat` to show that it is not needed if the container engine is on another
     // host.
     fixture.tree.remove("/proc/stat");
@@ -759,6 +791,7 @@ fn a_container_without_cgroup_files_is_measured_by_the_engine() {
         topics(&records).contains(&"metrics/docker/p/far/state"),
         "{records:?}"
     );
+
     fixture.apply(DockerUpdate::Stats("ffff".to_owned(), stats(1), at(1)));
     let records = fixture.apply(DockerUpdate::Stats("ffff".to_owned(), stats(2), at(2)));
     assert_eq!(find(&records, "metrics/docker/p/far/cpu")["value"], 100);
@@ -772,6 +805,7 @@ fn the_number_of_watched_containers_is_limited() {
         "created".clone_into(&mut details.state);
         fixture.inspected(details, None);
     }
+
     assert_eq!(fixture.containers.count(), CONTAINERS_MAX);
     // The limit is reached, but none of the watched containers is running. One of them must be evicted for a running
     // container.
@@ -806,11 +840,13 @@ fn a_requested_stop_is_no_failure_but_the_next_crash_is() {
     assert_eq!(fixture.event(EngineEventKind::Kill(Some(9)), 500), []);
     let mut records = fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))));
     records.extend(fixture.inspected(exited(137), Some(EngineEventKind::Stop)));
+
     // The producer inspects the container again. The engine's response does not show that a stop was requested, so the
     // producer must remember that from the earlier events.
     records.extend(fixture.inspected(exited(137), None));
     records.extend(fixture.tick());
     assert_eq!(failed(&records), (0.into(), 0.into()));
+
     fixture.inspected(restarted(0), Some(EngineEventKind::Start));
     fixture.event(EngineEventKind::Kill(Some(1)), 1500);
     let mut records = fixture.inspected(exited(137), Some(EngineEventKind::Die(Some(137))));
@@ -866,6 +902,7 @@ fn a_network_belongs_to_its_creator_regardless_of_configuration() {
     // link to that file.
     fixture.tree.put("/proc/1/net/dev", dev);
     fixture.tree.put("/proc/5/net/dev", dev);
+
     let mut put = |name: &str, pid: i32, network_mode: &str, namespace_pid: i32| {
         let id = name.repeat(8);
         put_group(&fixture.tree, &id);
@@ -873,6 +910,7 @@ fn a_network_belongs_to_its_creator_regardless_of_configuration() {
             &format!("/proc/{pid}/cgroup"),
             &format!("0::/docker/{id}\n"),
         );
+
         let path = |pid| {
             fixture
                 .tree
@@ -883,6 +921,7 @@ fn a_network_belongs_to_its_creator_regardless_of_configuration() {
         if namespace_pid != pid {
             std::fs::hard_link(path(namespace_pid), path(pid)).expect("linked");
         }
+
         let mut details = running(&id, name);
         details.pid = Some(pid);
         network_mode.clone_into(&mut details.network_mode);
@@ -891,6 +930,7 @@ fn a_network_belongs_to_its_creator_regardless_of_configuration() {
             .containers
             .apply(ENGINE, update, at(0), &mut fixture.lines);
     };
+
     put("db", 6, "bridge", 5);
     put("app", 7, "container:dbdbdbdbdbdbdbdb", 5);
     put("far", 8, "container:hosthost", 1);
@@ -899,6 +939,7 @@ fn a_network_belongs_to_its_creator_regardless_of_configuration() {
         networks_of(&mut fixture, ["db", "app", "far"]),
         [(Json::Null, true), of_db, ("host".into(), false)]
     );
+
     // `app` shares the network of `db`. After `db` is removed, the network's traffic is counted for `app`.
     let destroyed = ContainerEvent {
         action: EngineEventKind::Destroy,
@@ -941,6 +982,7 @@ fn a_crash_and_restart_without_events_is_reported_once() {
         if restarts_producer {
             fixture.restart();
         }
+
         let records = fixture.inspected(crashed(previous_exit), None);
         assert_eq!(events(&records), ["die", "restart"]);
         assert_eq!(
@@ -951,6 +993,7 @@ fn a_crash_and_restart_without_events_is_reported_once() {
             records[0].1["exit_code"].as_i64(),
             previous_exit.map(|(code, _)| code)
         );
+
         fixture.tick();
         fixture.restart();
         assert_eq!(
@@ -958,6 +1001,7 @@ fn a_crash_and_restart_without_events_is_reported_once() {
             [""; 0]
         );
     }
+
     let mut installed_later = Fixture::new();
     assert_eq!(
         events(&installed_later.inspected(crashed(None), None)),
@@ -968,6 +1012,7 @@ fn a_crash_and_restart_without_events_is_reported_once() {
 #[test]
 fn two_engines_keep_their_own_containers_and_names() {
     const PODMAN: &str = "unix:///run/user/1000/podman/podman.sock";
+
     let from_podman = |fixture: &mut Fixture, update| {
         fixture
             .containers
@@ -982,6 +1027,7 @@ fn two_engines_keep_their_own_containers_and_names() {
         from_podman(&mut fixture, web()),
         "info/docker/p/web@podman-1000"
     );
+
     fixture.tick();
 
     // After a restart, Podman responds first.
@@ -992,6 +1038,7 @@ fn two_engines_keep_their_own_containers_and_names() {
         from_podman(&mut fixture, web()),
         "info/docker/p/web@podman-1000"
     );
+
     fixture.apply(DockerUpdate::Disconnected("idle".to_owned()));
     assert_eq!(fixture.containers.engine_error(), "");
     assert_eq!(

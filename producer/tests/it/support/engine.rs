@@ -118,6 +118,7 @@ impl FakeEngine {
             .as_object_mut()
             .expect("an object")
             .extend(overrides);
+
         let listed = json!({"Id": id, "Names": [format!("/{name}")],
             "Image": description["Config"]["Image"], "State": description["State"]["Status"],
             "Labels": description["Config"]["Labels"]});
@@ -209,6 +210,7 @@ fn serve(mut stream: UnixStream, shared: &SharedEngineState) {
     if reader.read_line(&mut request_line).unwrap_or(0) == 0 {
         return;
     }
+
     let mut line = String::new();
     while reader.read_line(&mut line).is_ok_and(|read| read > 2) {
         line.clear();
@@ -228,6 +230,7 @@ fn serve(mut stream: UnixStream, shared: &SharedEngineState) {
         Some((_, rest)) => format!("/{rest}"),
         None => path.to_owned(),
     };
+
     let (response, failing, hanging) = {
         let mut state = shared.state();
         state.requests.push(request_line);
@@ -244,11 +247,13 @@ fn serve(mut stream: UnixStream, shared: &SharedEngineState) {
             state.hanging.contains(&path),
         )
     };
+
     if hanging {
         // Waits until the client closes the connection.
         let _ = reader.read_to_end(&mut Vec::new());
         return;
     }
+
     if path == "/events" {
         let headers = "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n";
         stream.write_all(headers.as_bytes()).expect("written");
@@ -262,6 +267,7 @@ fn serve(mut stream: UnixStream, shared: &SharedEngineState) {
         let _ = reader.read_to_end(&mut Vec::new());
         return;
     }
+
     let (status, body) = match response {
         _ if failing => (
             "500 Internal Server Error",

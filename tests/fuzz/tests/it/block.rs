@@ -50,6 +50,7 @@ fn valid_block() -> (Manifest, Vec<u8>) {
         }
         appender.append_object(series("text").encoded(), ms, &[b'a'; 3][..nth as usize % 4]);
     }
+
     drop(appender);
     tsdb.flush(DAY_MS, &|| false).expect("in memory");
     let manifest = tsdb.manifest();
@@ -89,6 +90,7 @@ fn read_all(tsdb: &Tsdb) -> Result<(), TsdbError> {
             .for_each(|(_, value)| _ = samples.object(value));
         series.last(&ALL)?;
     }
+
     let mut appender = tsdb.appender();
     appender.begin_record(1, DAY_MS);
     appender.append(
@@ -121,6 +123,7 @@ fn mutated_blocks() {
                 let crc = crc32c::crc32c_append(DAY, &block[frame.clone()]);
                 block[frame.start - 4..frame.start].copy_from_slice(&crc.to_le_bytes());
             }
+
             let disk = MemoryDisk::new();
             let tsdb = open(&disk);
             let file = disk

@@ -29,6 +29,7 @@ fn split_lines(stream: &[u8]) -> Vec<Line> {
             Line::TooLong => Line::TooLong,
         }));
     }
+
     let mut decoder = LineDecoder::new(LINE_BYTES_MAX);
     decoder.buffer().extend_from_slice(stream);
     let whole: Vec<Line> = std::iter::from_fn(|| decoder.next_line()).collect();
@@ -91,14 +92,17 @@ fn bodies() {
                 read.iter().rev().skip(1).all(Result::is_ok),
                 "nothing follows an error"
             );
+
             let Ok(records) = read.into_iter().collect::<Result<Vec<_>, _>>() else {
                 return;
             };
+
             // The decoder accepts records whose timestamps decrease. Such input is skipped here,
             // because the encoder is never given such records.
             if !records.is_sorted_by_key(|record| record.time_us) {
                 return;
             }
+
             // The decoder also accepts topic names that every broker rejects. Such input is skipped,
             // because these names are never written.
             if records
@@ -107,6 +111,7 @@ fn bodies() {
             {
                 return;
             }
+
             let mut builder = RecordBatchBuilder::new();
             records.iter().for_each(|record| builder.push(record));
             let body = builder.finish();

@@ -54,6 +54,7 @@ pub fn run_limited(text: &str, work: impl FnOnce(&Budget)) {
         env!("CARGO_TARGET_TMPDIR"),
         std::thread::current().name().unwrap_or_default()
     );
+
     // ext4 would write a file to the disk after it was emptied.
     let mut file = File::options()
         .create(true)

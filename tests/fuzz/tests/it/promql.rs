@@ -84,6 +84,7 @@ impl Querier for FuzzQuerier<'_> {
                 value: histogram.map_or(value.into(), Into::into),
             }
         };
+
         let names = [
             ("a", "1"),
             ("a", "+Inf"),
@@ -135,6 +136,7 @@ fn queries() {
                     &FuzzQuerier(input, budget),
                     &mut Annotations::default(),
                 ));
+
                 if let Ok(results) = query.range_query(
                     steps,
                     &FuzzQuerier(input, budget),

@@ -74,6 +74,7 @@ impl Invariant for AtLeastOnce {
                 ) else {
                     continue;
                 };
+
                 let mut missing = records.iter().filter(|(offset, record)| {
                     let is_expected = offset >= first && *offset >= start && *offset < end;
                     is_expected
@@ -120,6 +121,7 @@ mod tests {
                 .acked(0, 0)
         };
         expect(&[], history().replicas(&[0]));
+
         let history = || {
             HistoryBuilder::new()
                 .registered_for(&[0], 0)

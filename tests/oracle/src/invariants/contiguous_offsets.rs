@@ -94,6 +94,7 @@ mod tests {
                 observed: observed(*offset, record),
             });
         }
+
         history.event(Event::ReplicaEnd {
             broker,
             partition,

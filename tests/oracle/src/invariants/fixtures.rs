@@ -179,6 +179,7 @@ impl HistoryBuilder {
             let observed = self.observation(offset, *record);
             self = self.event(Event::Stored { broker, observed });
         }
+
         let end = Offset(records.len() as u64);
         self.event(Event::ReplicaEnd {
             broker,
@@ -209,6 +210,7 @@ pub(crate) fn expect(rules: &[Rule], history: HistoryBuilder) {
     for event in &history.events {
         oracle.observe(event);
     }
+
     let (violations, _) = oracle.finish();
     let mut found: Vec<_> = violations.iter().map(|violation| violation.rule).collect();
     found.sort();
@@ -216,6 +218,7 @@ pub(crate) fn expect(rules: &[Rule], history: HistoryBuilder) {
     if !history.equal_ends {
         found.retain(|rule| *rule != Rule::ReplicaAgreement);
     }
+
     let mut rules = rules.to_vec();
     rules.sort();
     assert_eq!(found, rules, "{violations:#?}");

@@ -86,6 +86,7 @@ impl Invariant for HighWatermarks {
                     );
                     violations.add(Rule::HighWatermarks, text);
                 }
+
                 *last = *end;
                 let highest = self.highest.entry(*partition).or_insert(*end);
                 *highest = (*highest).max(*end);
@@ -156,6 +157,7 @@ mod tests {
         };
         expect(&[], before().event(end(1, 1, Some(9))));
         expect(&[Rule::HighWatermarks], before().event(end(1, 0, Some(9))));
+
         let shown = || {
             HistoryBuilder::new()
                 .sent(1)
@@ -165,6 +167,7 @@ mod tests {
         };
         expect(&[], shown().event(end(1, 1, Some(9))));
         expect(&[Rule::HighWatermarks], shown().event(end(1, 0, Some(9))));
+
         let after = HistoryBuilder::new()
             .event(requested.clone())
             .sent(1)

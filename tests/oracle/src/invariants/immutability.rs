@@ -21,12 +21,14 @@ impl Invariant for Immutability {
         else {
             return;
         };
+
         // If a replica holds another record in place of an acknowledged one, nothing is reported here. The module
         // `durability` already reports the acknowledged record as lost.
         if matches!(event, Event::Stored { .. }) && history.is_acked_at(previous, partition, offset)
         {
             return;
         }
+
         let observer = match event {
             Event::ProduceCompleted { .. } => "a producer got an ACK for".to_owned(),
             Event::Delivered { consumer, .. } => format!("consumer {consumer} was sent"),

@@ -31,6 +31,7 @@ impl Invariant for KeyOrder {
                     );
                     violations.add(Rule::KeyOrder, text);
                 }
+
                 if record.resent {
                     continue;
                 }

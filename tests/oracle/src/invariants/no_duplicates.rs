@@ -74,6 +74,7 @@ mod tests {
                 .acked(0, 0)
                 .replicas(&[0]),
         );
+
         let duplicated = HistoryBuilder::new()
             .sent_once(1)
             .unknown(0)

@@ -24,6 +24,7 @@ impl Invariant for OneLeaderPerTerm {
         else {
             return;
         };
+
         let leader = self.by_term.entry((*group, *term)).or_insert(*broker);
         if leader != broker {
             let text = format!("term {term} of group {group} had two leaders: {leader}, {broker}");

@@ -99,6 +99,7 @@ mod tests {
                 .acked(1, 1)
                 .event(requested.clone())
         };
+
         expect(&[], acked().event(newest(&[(1, 1)])));
         expect(&[Rule::ReadFreshness], acked().event(newest(&[(0, 0)])));
         expect(&[Rule::ReadFreshness], acked().event(newest(&[])));
@@ -111,6 +112,7 @@ mod tests {
         };
         expect(&[], shown().event(newest(&[(0, 0)])));
         expect(&[Rule::ReadFreshness], shown().event(newest(&[])));
+
         let after = HistoryBuilder::new()
             .event(requested.clone())
             .sent(1)

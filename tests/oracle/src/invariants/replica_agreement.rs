@@ -23,6 +23,7 @@ impl Invariant for ReplicaAgreement {
         else {
             return;
         };
+
         let (first_end, first_broker) = *self.ends.entry(*partition).or_insert((*end, *broker));
         if first_end != *end {
             let text = format!(

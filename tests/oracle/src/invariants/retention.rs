@@ -54,6 +54,7 @@ impl Invariant for MinimumRetention {
                     else {
                         continue;
                     };
+
                     let age_us = at_us.saturating_sub(*acked_us);
                     if age_us < self.retention_us {
                         let text = format!(

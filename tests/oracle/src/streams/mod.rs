@@ -188,6 +188,7 @@ impl StreamOracle {
                 .or_default()
                 .push_back(id);
         }
+
         self.by_key.entry(key.clone()).or_default().push(id);
         let sent = SentRecord {
             key,
@@ -228,12 +229,14 @@ impl StreamOracle {
         };
         self.counts.acked += u64::from(sent.acked.is_none());
         sent.acked.get_or_insert((position, at_us));
+
         let deleted_us = self
             .deleted_us
             .get(&position.0)
             .copied()
             .filter(|us| *us < sent.sent_us);
         self.check_position(id, position, &format!("a producer, at {},", seconds(at_us)));
+
         if let Some(deleted_us) = deleted_us {
             let text = format!(
                 "the deletion of the stream of partition {} returned at {}, but the partition acknowledged",
@@ -262,6 +265,7 @@ impl StreamOracle {
         if known.contains(&position) {
             return;
         }
+
         let is_duplicate = !self.is_deleting(position.0)
             && known
                 .iter()
@@ -276,6 +280,7 @@ impl StreamOracle {
                 &format!("{observer} finds another position of"),
             );
         }
+
         let previous = *self.by_position.entry(position).or_insert(id);
         if previous != id {
             let text = format!("in place of {}, {observer} finds", self.describe(previous));
@@ -289,6 +294,7 @@ impl StreamOracle {
         if !self.check_record(stored, observer) {
             return;
         }
+
         let key = &self.records[&stored.record].key;
         let state = self.consumers.get_mut(&consumer);
         let Some(undelivered) = state.and_then(|it| it.undelivered.get_mut(key)) else {
@@ -318,6 +324,7 @@ impl StreamOracle {
                 found.insert(stored.record);
             }
         }
+
         let mut violations = Vec::new();
         for ids in self.by_key.values() {
             let kind = |id: RecordId| self.records[&id].kind;
@@ -329,6 +336,7 @@ impl StreamOracle {
             let Some(last) = ids.iter().copied().rfind(is_acked) else {
                 continue;
             };
+
             let lacks = |id: RecordId| (Rule::Durability, id, format!("{observer} lacks"));
             if kind(last) == RecordKind::Plain {
                 let is_lost =
@@ -336,6 +344,7 @@ impl StreamOracle {
                 violations.extend(ids.iter().copied().filter(is_lost).map(lacks));
                 continue;
             }
+
             let may_be_absent = ids
                 .iter()
                 .any(|id| *id >= last && kind(*id) == RecordKind::Tombstone);
@@ -355,6 +364,7 @@ impl StreamOracle {
                 _ => violations.push(lacks(last)),
             }
         }
+
         for (rule, id, text) in violations {
             self.report(rule, id, &text);
         }
@@ -469,6 +479,7 @@ mod tests {
         for (at_us, event) in (0..).zip(listed.iter().chain(first).chain(rest)) {
             oracle.observe(at_us, event);
         }
+
         oracle
             .finish()
             .0
@@ -538,6 +549,7 @@ mod tests {
             sent(1, Plain),
             acked(1, NEW, 0),
         ];
+
         let first = || delivered((0, OLD, 0));
         let second = || delivered((1, NEW, 0));
         assert_eq!(violated(&history, &[first(), second(), first()]), []);

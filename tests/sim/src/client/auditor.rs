@@ -32,6 +32,7 @@ pub async fn audit(mut ctx: ClientContext, brokers: Vec<u64>, status: AuditStatu
         );
         ctx.pause_ms(100, 100).await;
     }
+
     for broker in &brokers {
         set_status(
             &status,
@@ -41,6 +42,7 @@ pub async fn audit(mut ctx: ClientContext, brokers: Vec<u64>, status: AuditStatu
             ctx.pause_ms(100, 300).await;
         }
     }
+
     let (ends, replicas) = loop {
         match read_all(&mut ctx, &brokers).await {
             Ok(contents) => break contents,
@@ -52,6 +54,7 @@ pub async fn audit(mut ctx: ClientContext, brokers: Vec<u64>, status: AuditStatu
         set_status(&status, lagging);
         ctx.pause_ms(100, 100).await;
     }
+
     report_replicas(&ctx, &ends, &replicas);
     ctx.recorder.observe(&Event::Converged {
         at_us: ctx.recorder.now_us(),
@@ -170,6 +173,7 @@ async fn read_replica(
             records.extend(fetched.observed_records);
         }
     }
+
     // With queues, the two patterns are fetched separately, so the results must be merged. Without queues, the records
     // stay unsorted, so that the oracle can check the order in which the broker sent them.
     if ctx.has_queues {
@@ -190,6 +194,7 @@ fn lagging_consumer(ctx: &ClientContext, replicas: &ReplicaContents) -> Option<S
             let Some(last) = records.iter().rev().find(is_subscribed) else {
                 continue;
             };
+
             let first = state
                 .start_offsets
                 .get(partition)
@@ -224,6 +229,7 @@ fn report_replicas(ctx: &ClientContext, ends: &OffsetRanges, replicas: &ReplicaC
                 observed: *observed,
             });
         }
+
         ctx.recorder.observe(&Event::ReplicaEnd {
             broker,
             partition,

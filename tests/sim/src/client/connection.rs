@@ -83,6 +83,7 @@ impl Connection {
                     Line::TooLong => return Err(ConnectionLost),
                 }
             }
+
             if !self.lines.is_empty() {
                 continue;
             }
@@ -125,6 +126,7 @@ pub fn observed_record(reply: &Reply<'_>) -> Option<ObservedRecord> {
     else {
         return None;
     };
+
     if topic.starts_with(TOPIC_PREFIX) {
         let digest = [topic.as_bytes(), key, payload]
             .into_iter()
@@ -140,6 +142,7 @@ pub fn observed_record(reply: &Reply<'_>) -> Option<ObservedRecord> {
             topic,
         });
     }
+
     let key = if key.is_empty() {
         0
     } else {
@@ -203,6 +206,7 @@ impl Connection {
             wait_ms,
         };
         self.send(&[fetch]).await?;
+
         let mut fetched = FetchResult::default();
         loop {
             let line = self.read_response().await?;
@@ -254,9 +258,11 @@ impl Connection {
                 _ => return Ok(()),
             }
         }
+
         for observed in &latest {
             ctx.recorder.observe(&Event::Read(*observed));
         }
+
         // A run with queues skips this check, because retention may have deleted all records of a topic.
         if read.is_in_time(ctx) && !ctx.has_queues {
             let request_id = read.request_id;
@@ -284,6 +290,7 @@ impl Connection {
                 _ => return Ok(None),
             }
         }
+
         for (partition, _, end) in &ends {
             self.report_end_offset(ctx, *partition, *end, None);
         }
@@ -303,6 +310,7 @@ impl Connection {
             persistent: false,
         }])
         .await?;
+
         let line = self.read_response().await?;
         if let Ok(Reply::OkPositions(ends)) = Reply::decode(&line) {
             for (partition, end) in ends {

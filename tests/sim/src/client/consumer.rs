@@ -48,6 +48,7 @@ pub async fn consume(consumer: ConsumerSpec, mut ctx: ClientContext) {
             continue;
         };
         last_broker = Some(connection.broker);
+
         let mut session = ConsumerSession {
             consumer: consumer.clone(),
             ctx: ctx.clone(),
@@ -57,6 +58,7 @@ pub async fn consume(consumer: ConsumerSpec, mut ctx: ClientContext) {
             pings: BTreeMap::new(),
             last_token: 0,
         };
+
         // The error is ignored, because it does not matter why the session ended. However it ends, an ACK counts as
         // confirmed only if the broker has responded to a later PING.
         let _ = session.run().await;
@@ -77,6 +79,7 @@ impl ConsumerSession {
             .map(|pattern| Command::Subscribe { pattern })
             .collect();
         self.connection.send(&commands).await?;
+
         let steps = self.ctx.rng.between(20, 1500);
         for _ in 0..steps {
             match self.connection.read_line(POLL_TIMEOUT).await? {
@@ -97,10 +100,12 @@ impl ConsumerSession {
                 persistent,
             }])
             .await?;
+
         let line = self.connection.read_response().await?;
         let Ok(Reply::OkPositions(positions)) = Reply::decode(&line) else {
             return Err(ConnectionLost);
         };
+
         if persistent {
             let mut delivered = self.ctx.progress.delivered.lock();
             delivered
@@ -111,6 +116,7 @@ impl ConsumerSession {
                     highest: BTreeMap::new(),
                 });
             drop(delivered);
+
             let consumer = self.consumer.number;
             let topics = self.consumer.topics.clone();
             self.ctx.recorder.observe(&Event::Registered {
@@ -145,11 +151,13 @@ impl ConsumerSession {
             self.ctx.recorder.observe(&Event::Read(observed));
             return;
         }
+
         self.unacked.insert(observed.partition, observed);
         let consumer = self.consumer.number;
         self.ctx
             .recorder
             .observe(&Event::Delivered { consumer, observed });
+
         let mut delivered = self.ctx.progress.delivered.lock();
         let highest = &mut delivered.entry(consumer).or_default().highest;
         let highest = highest.entry(observed.partition).or_insert(observed.offset);
@@ -167,6 +175,7 @@ impl ConsumerSession {
             .values()
             .map(|observed| (topic_name(observed.topic), *observed))
             .collect();
+
         let mut commands = Vec::new();
         for (
             topic,
@@ -190,6 +199,7 @@ impl ConsumerSession {
                 partition,
             });
         }
+
         let token = (self.last_token + 1).to_string();
         if !self.unconfirmed.is_empty() && self.ctx.rng.below(3) > 0 {
             self.last_token += 1;

@@ -100,6 +100,7 @@ pub(super) fn decode_batches(mut rest: &[u8]) -> Option<(Vec<Vec<u8>>, Option<i6
         let last = r.i32()?;
         let count = r.take(30).and(r.i32())?;
         let batch = rest.split_off(..12 + size as usize)?;
+
         // An empty batch only moves the position, and so does a control batch.
         if count > 0 && attributes & 1 << 5 == 0 {
             ProducedBatch::parse(batch, 0)
@@ -172,6 +173,7 @@ impl KafkaClient {
             self.unacknowledged.push_back((self.sequence, records));
             self.sequence += count;
         }
+
         for (sequence, records) in &self.unacknowledged {
             let payloads: Vec<_> = records
                 .iter()
@@ -195,6 +197,7 @@ impl KafkaClient {
             )
             .await?;
         }
+
         while let Some((sequence, records)) = self.unacknowledged.front() {
             let (error_code, first) =
                 Self::read_response(frames, 0, |r| r.i16().zip(r.i64())).await?;
@@ -205,6 +208,7 @@ impl KafkaClient {
             if error_code != 0 {
                 return Err(SessionError::Lost);
             }
+
             let partition = PartitionId(self.partition.cast_unsigned());
             for (offset, record) in (first.cast_unsigned()..).zip(records) {
                 ctx.recorder
@@ -224,6 +228,7 @@ impl KafkaClient {
             |out| out.i64(limits.1).i32(limits.0),
         )
         .await?;
+
         let (error_code, bytes) = Self::read_response(frames, 4, |r| {
             Some((r.i16()?, r.take(20).and_then(|_| r.bytes())?.to_vec()))
         })
@@ -231,6 +236,7 @@ impl KafkaClient {
         ensure(error_code != 1, || {
             format!("Kafka: the offset {} is out of range", self.position)
         })?;
+
         let invalid = || SessionError::Violation("Kafka: a batch is not valid".to_owned());
         let (payloads, next) = decode_batches(&bytes).ok_or_else(invalid)?;
         self.position = next.unwrap_or(self.position);
@@ -256,6 +262,7 @@ impl KafkaClient {
             |out| out,
         )
         .await?;
+
         let (offset, error_code) = Self::read_response(frames, 0, |r| {
             Some((r.i64()?, r.string().and_then(|_| r.i16())?))
         })

@@ -93,6 +93,7 @@ impl MqttClient {
         if !self.is_subscribed {
             frames.send(SUBSCRIBE_PACKET).await?;
         }
+
         let mut resends: Vec<_> = self.sent.iter().collect();
         resends.sort_by_key(|(_, (record, _))| *record);
         for (id, (record, is_received)) in resends {

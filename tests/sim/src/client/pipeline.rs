@@ -292,6 +292,7 @@ pub async fn audit(mut ctx: ClientContext, brokers: Vec<u64>, status: AuditStatu
             ctx.pause_ms(300, 300).await;
         }
     }
+
     ctx.recorder.observe(&Event::Converged {
         at_us: ctx.recorder.now_us(),
     });

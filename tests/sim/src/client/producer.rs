@@ -58,11 +58,13 @@ pub async fn produce(producer: ProducerSpec, ctx: ClientContext) {
             continue;
         };
         last_broker = Some(connection.broker);
+
         let mut sent = VecDeque::new();
         let ended = run.run_session(connection, &mut sent).await;
         for pending in sent {
             run.complete(pending, ProduceOutcome::Unknown);
         }
+
         if ended.is_err() {
             run.ctx.pause_ms(10, 500).await;
         }
@@ -88,6 +90,7 @@ impl ProducerState {
                 .request_ok(&Command::RegisterProducer { id: &id, mode })
                 .await?;
         }
+
         let rounds = self.ctx.rng.between(5, 200);
         for _ in 0..rounds {
             if self.is_done() {
@@ -99,6 +102,7 @@ impl ProducerState {
                 .between(1, 8)
                 .min(PIPELINE_MAX - sent.len() as u64);
             let batch: Vec<_> = (0..burst).filter_map(|_| self.next(&connection)).collect();
+
             // The records are added to `sent` before the first byte is written, because they may reach the
             // broker even if sending fails.
             sent.extend(batch.iter().copied());
@@ -110,6 +114,7 @@ impl ProducerState {
             let pause_ms_max = if self.ctx.rng.one_in(4) { 200 } else { 20 };
             self.ctx.pause_ms(1, pause_ms_max).await;
         }
+
         while !sent.is_empty() {
             self.receive_response(&mut connection, sent).await?;
         }
@@ -132,6 +137,7 @@ impl ProducerState {
             });
             return Some(pending);
         }
+
         if self.ctx.is_draining() {
             return None;
         }
@@ -142,6 +148,7 @@ impl ProducerState {
             self.sequence += 1;
             sequence = Some(self.producer_sequence(self.sequence));
         }
+
         let record = self
             .ctx
             .recorder
@@ -218,6 +225,7 @@ impl ProducerState {
             },
             _ => return Err(ConnectionLost),
         };
+
         if let Some(pending) = sent.pop_front() {
             self.complete(pending, outcome);
         }

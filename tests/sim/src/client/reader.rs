@@ -39,6 +39,7 @@ async fn run_session(
             if ctx.rng.one_in(8) {
                 *position = Offset(ctx.rng.between(start.0, position.0.max(start.0)));
             }
+
             let max = ctx.rng.between(1, 200);
             let wait_ms = ctx.rng.below(3) * 100;
             let fetched = connection
@@ -50,6 +51,7 @@ async fn run_session(
             }
             *position = fetched.next.unwrap_or(*position);
         }
+
         if ctx.rng.one_in(3) {
             connection.fetch_latest(ctx).await?;
         }

@@ -61,6 +61,7 @@ impl SenderState {
         connection
             .request_ok(&Command::RegisterProducer { id: &id, mode })
             .await?;
+
         let topic = format!("{TOPIC_PREFIX}{}", self.queue.name);
         for _ in 0..self.ctx.rng.between(5, 100) {
             if self.is_done() {
@@ -69,12 +70,14 @@ impl SenderState {
             if self.pending.is_empty() {
                 (0..self.ctx.rng.between(1, 5)).for_each(|_| self.add());
             }
+
             let commands: Vec<_> = self
                 .pending
                 .iter()
                 .map(|(number, it)| it.command(&topic, *number))
                 .collect();
             connection.send(&commands).await?;
+
             while let Some(oldest) = self.pending.first_entry() {
                 let line = connection.read_response().await?;
                 let Ok(Reply::Ack { offset, .. }) = Reply::decode(&line) else {
@@ -99,6 +102,7 @@ impl SenderState {
             rng.between(1, GROUPS)
         };
         let group = u32::try_from(group).unwrap_or(0);
+
         // A delayed message blocks its group, so only messages without a group get long delays.
         let longest_ms = if group == 0 {
             DELAY_MS_MAX
@@ -133,6 +137,7 @@ impl PendingMessage {
                 payload,
             };
         };
+
         let mut options = Box::new(ProduceOptions {
             sequence: Some(sequence),
             ..ProduceOptions::default()

@@ -84,6 +84,7 @@ async fn write_burst(
         times.push(ms);
         values.push(value);
     }
+
     connection.send(&commands).await?;
     for value in values {
         let line = connection.read_response().await?;
@@ -131,6 +132,7 @@ pub async fn audit(mut ctx: ClientContext, status: AuditStatus) {
             ctx.pause_ms(500, 500).await;
         }
     }
+
     ctx.recorder.observe(&Event::Converged {
         at_us: ctx.recorder.now_us(),
     });
@@ -158,6 +160,7 @@ pub(super) async fn check_first(
     };
     let lost = |ConnectionLost| "the connection is lost".to_owned();
     connection.send(&[command]).await.map_err(lost)?;
+
     let mut found = BTreeSet::new();
     let mut wrong = None;
     loop {
@@ -177,6 +180,7 @@ pub(super) async fn check_first(
             _ => return Err(line.escape_ascii().to_string()),
         }
     }
+
     let mut history = history.lock();
     history.queries += 1;
     let missing: Vec<_> = history.acknowledged[..required]

@@ -63,11 +63,13 @@ pub async fn work(worker: WorkerSpec, ctx: ClientContext) {
         in_flight: Vec::new(),
         pending_acks: Vec::new(),
     };
+
     // The worker for dead letters often starts only when the load ends. This tests that retention does not lose the
     // dead letters while they wait.
     while worker.is_dead_letter && !run.ctx.is_draining() && !run.ctx.rng.one_in(30) {
         run.ctx.pause_ms(1000, 1000).await;
     }
+
     let mut last_broker = None;
     while !run.is_done() {
         if let Some(mut connection) = Connection::connect_any(&mut run.ctx, last_broker) {
@@ -102,6 +104,7 @@ impl WorkerState {
                 let message = self.in_flight.remove(i);
                 self.act(connection, message).await?;
             }
+
             self.finish(connection).await?;
             self.receive(connection).await?;
             self.ctx.pause_ms(0, 20).await;
@@ -131,6 +134,7 @@ impl WorkerState {
             visibility_timeout_ms: Some(visibility_timeout_ms),
         };
         connection.send(&[command]).await?;
+
         loop {
             let line = connection.read_response().await?;
             self.report_alive(connection.number, requested_us);
@@ -156,6 +160,7 @@ impl WorkerState {
                 id: receipt.id,
                 attempt: receipt.attempt,
             };
+
             let connection = connection.number;
             let visibility_timeout_us = u64::from(visibility_timeout_ms) * 1000;
             let at_us = self.ctx.recorder.now_us();
@@ -166,6 +171,7 @@ impl WorkerState {
                 visibility_timeout_us,
                 at_us,
             });
+
             let is_slow = !self.ctx.is_draining() && self.ctx.rng.one_in(12);
             self.schedule(
                 InFlightMessage {
@@ -216,6 +222,7 @@ impl WorkerState {
         if abandons {
             return Ok(());
         }
+
         if extends {
             self.schedule(message, true);
             let hold = Command::Hold {
@@ -270,6 +277,7 @@ impl WorkerState {
                 receipts: vec![receipt(*received)],
             });
         }
+
         connection.send(&commands).await?;
         for received in acks {
             let Some(is_done) = self.receive_response(connection, at_us).await? else {

@@ -46,6 +46,7 @@ impl InMemoryBroker {
             transport: Arc::new(NoPeers),
             authenticator: Authenticator::new(AuthConfig::DISABLED, clock.clone()),
         };
+
         let addresses = AdvertisedAddresses {
             client: "here:7000".into(),
             ..AdvertisedAddresses::default()

@@ -52,6 +52,7 @@ fn fetch(pattern: &str, matching: u64, rounds: u64) -> anyhow::Result<u64> {
 pub fn push(rounds: u64) -> anyhow::Result<u64> {
     let broker = InMemoryBroker::start(TAIL_CACHE_BYTES)?;
     const REGISTER: &str = "REGISTER_CONSUMER|reader|1\n";
+
     run_session(&broker, RepeatReader::new(REGISTER, 1))?;
     send(&broker, STORED_RECORDS, 1)?;
     let pushed = &broker.store.stats().records_pushed;
@@ -75,6 +76,7 @@ pub fn push(rounds: u64) -> anyhow::Result<u64> {
             session.await?
         })?;
     }
+
     ensure!(
         pushed.get() == rounds * STORED_RECORDS,
         "{} records were pushed",
@@ -99,6 +101,7 @@ fn run_session(broker: &InMemoryBroker, lines: RepeatReader) -> anyhow::Result<T
         Arc::new(ConnectionPermit::unlimited()),
     );
     broker.runtime.block_on(session)?;
+
     let refused = broker.store.stats().commands_refused.get();
     ensure!(
         refused == 0,

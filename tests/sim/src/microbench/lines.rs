@@ -53,6 +53,7 @@ pub fn route(rounds: u64) -> anyhow::Result<u64> {
     let commands: Vec<_> = lines.map(Command::decode).collect::<Result<_, _>>()?;
     let records_per_read = READ_BYTES * commands.len() / bytes.len();
     let partitioner = Partitioner::new(PARTITIONS);
+
     let mut routed = 0;
     for _ in 0..rounds {
         for read in commands.chunks(records_per_read) {
@@ -61,6 +62,7 @@ pub fn route(rounds: u64) -> anyhow::Result<u64> {
             bodies
                 .iter_mut()
                 .for_each(|body| body.reserve(READ_BYTES / 2));
+
             for command in read {
                 let Command::Produce {
                     topic,
@@ -70,6 +72,7 @@ pub fn route(rounds: u64) -> anyhow::Result<u64> {
                 else {
                     continue;
                 };
+
                 let body = &mut bodies[partitioner.route(key).0 as usize];
                 body.push(&Record {
                     time_us: routed,
@@ -80,6 +83,7 @@ pub fn route(rounds: u64) -> anyhow::Result<u64> {
             black_box(bodies.map(RecordBatchBuilder::finish));
         }
     }
+
     ensure!(
         routed == rounds * RECORDS,
         "{routed} records were routed to a partition"

@@ -90,6 +90,7 @@ fn batch(index: u64) -> Batch {
         let topic = topic(n);
         let key = key(n);
         let payload = payload(n);
+
         // All records get the same timestamp, because the batches are appended repeatedly. Otherwise the time
         // would go back at each repetition, and the log would begin a new segment.
         let time_us = u64::from(START_S) * 1_000_000;
@@ -101,6 +102,7 @@ fn batch(index: u64) -> Batch {
             ..Record::new(topic, key, payload)
         });
     }
+
     let index = RaftIndex(index);
     let term = Term(1);
     Batch::new(index, term, BatchKind::Records, builder.finish())

@@ -32,6 +32,7 @@ fn fill(log: &Log, driver: &mut WriterDriver, rounds: u64) -> anyhow::Result<()>
         }
         driver.run_once();
     }
+
     let stored = log.bounds().end_offset.0;
     ensure!(stored == rounds * TOPICS, "{stored} records were stored");
     ensure!(
@@ -56,6 +57,7 @@ pub fn index(rounds: u64) -> anyhow::Result<u64> {
     let (log, mut driver) = open(&disk, load::log_options())?;
     fill(&log, &mut driver, STORED_ROUNDS)?;
     log.close();
+
     // Search for a topic that is not in the log's first block of records. A match in that block would end the scan of
     // the index's hash table early, so the measured cost would depend on the table's order.
     let topic = load::topic(TOPICS - 1);

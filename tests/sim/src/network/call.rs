@@ -58,6 +58,7 @@ impl NetworkState {
         let Some(from_incarnation) = self.incarnation(from) else {
             return receiver;
         };
+
         self.calls.waiting.insert(
             id,
             PendingCall {
@@ -70,6 +71,7 @@ impl NetworkState {
                 response,
             },
         );
+
         let link = self.link(from, to);
         if is_replayed
             && self.rng.one_in(4)
@@ -85,10 +87,12 @@ impl NetworkState {
             );
             return receiver;
         }
+
         if link.drops(&mut self.rng) {
             self.stats.lost += 1;
             return receiver;
         }
+
         if link.duplicates(&mut self.rng) {
             self.stats.duplicated += 1;
             let arrival_us = now_us + self.delay_us(from, to);
@@ -100,6 +104,7 @@ impl NetworkState {
                 },
             );
         }
+
         let arrival_us = now_us + self.delay_us(from, to);
         self.enqueue(arrival_us, Packet::Call { id, message });
         receiver
@@ -178,6 +183,7 @@ impl NetworkState {
         {
             self.calls.last_responses.insert(key, bytes.clone());
         }
+
         if self.link(to, from).drops(&mut self.rng) {
             self.stats.lost += 1;
             return;
@@ -200,6 +206,7 @@ impl NetworkState {
         if self.incarnation(waiting.from) != Some(waiting.from_incarnation) {
             return;
         }
+
         let digest = response
             .as_ref()
             .map_or(1, |bytes| u64::from(crc32c::crc32c(bytes)));

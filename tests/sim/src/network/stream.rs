@@ -124,6 +124,7 @@ impl SimNetwork {
                 return Err(PeerError::Unreachable("no connection in time".to_owned()));
             }
         }
+
         let pump = tokio::spawn(pump(self.clone(), id, messages));
         guard.pump = Some(pump.abort_handle());
         let state = Some((responses, guard));
@@ -144,6 +145,7 @@ impl SimNetwork {
         let Some((runtime, handler)) = self.endpoint(to) else {
             return;
         };
+
         let net = self.clone();
         let serving = runtime.spawn(async move {
             let mut responses = handler.stream(messages);
@@ -250,6 +252,7 @@ impl NetworkState {
         let Some(stream) = self.streams.get_mut(&id) else {
             return false;
         };
+
         stream.forward.push(arrival_us, item);
         if swaps && stream.kind == RpcKind::Produce {
             stream.forward.swap_last();
@@ -270,6 +273,7 @@ impl NetworkState {
         {
             *response = ack;
         }
+
         let Some((from, to)) = self.streams.get(&id).map(|s| (s.from, s.to)) else {
             return false;
         };
@@ -303,6 +307,7 @@ impl NetworkState {
                 stream.sender.is_open = false;
                 stream.receiver.notify(now_us + self.delay_us(from, to));
             }
+
             if to == broker {
                 stream.receiver.is_open = false;
                 stream.serving = None;
@@ -339,6 +344,7 @@ impl NetworkState {
         // acknowledgements in the other.
         let is_cut = forward_cut || backward_cut;
         stream.cut_since_us = is_cut.then(|| stream.cut_since_us.unwrap_or(now_us));
+
         let opened = self.connect(id, stream, is_cut, now_us, trace);
         if stream.receiver.is_open && !forward_cut && !self.is_paused(to) {
             for message in stream.forward.arrived(now_us) {
@@ -346,6 +352,7 @@ impl NetworkState {
             }
             stream.forward.deliver(now_us);
         }
+
         if stream.sender.is_open && !backward_cut && !self.is_paused(from) {
             for response in stream.backward.arrived(now_us) {
                 let digest = response
@@ -381,6 +388,7 @@ impl NetworkState {
             stream.receiver.is_open = false;
             return None;
         }
+
         trace.record("open", &[stream.from, stream.to, stream.kind as u64]);
         self.stats.snapshots += u64::from(stream.kind == RpcKind::Snapshot);
         let _ = connecting.send(Ok(()));
@@ -417,6 +425,7 @@ impl NetworkState {
             stream.receiver.notify(now_us + self.delay_us(from, to));
             return;
         }
+
         if detects(&stream.receiver) && !self.is_paused(to) {
             stream.receiver.is_open = false;
             trace.record("broken for its receiver", &[from, to, stream.kind as u64]);

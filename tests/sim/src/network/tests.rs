@@ -115,6 +115,7 @@ impl TwoBrokers {
             let Ok(mut responses) = opened else {
                 return (Vec::new(), true);
             };
+
             let mut got = Vec::new();
             while let Some(response) = responses.next().await {
                 match response {
@@ -160,6 +161,7 @@ fn a_call_over_a_cut_link_ends_only_by_timeout() {
                 ..Link::default()
             },
         );
+
         let call = cluster.call("hello");
         cluster.advance_ms(500);
         assert!(!call.is_finished());
@@ -219,6 +221,7 @@ fn a_short_cut_stalls_a_stream_and_a_long_one_breaks_it() {
         cluster.advance_ms(2000);
         cluster.result(stream)
     };
+
     assert_eq!(cut(200), (numbers(100), false));
     let (responses, is_broken) = cut(20_000);
     assert!(is_broken && responses.len() < 100);
@@ -250,6 +253,7 @@ fn one_seed_has_one_trace() {
             ..Link::default()
         };
         cluster.net.set_link(1, 2, link);
+
         let calls: Vec<_> = (0..50).map(|n| cluster.call(&n.to_string())).collect();
         cluster.advance_ms(3000);
         assert!(calls.iter().all(tokio::task::JoinHandle::is_finished));

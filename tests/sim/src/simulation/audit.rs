@@ -63,6 +63,7 @@ impl Simulation {
                 client::streams::audit(ctx(), ids(), status, expects_compaction)
             }));
         }
+
         if features.transactions {
             audits
                 .push(self.spawn_audit(|status| client::transactions::audit(ctx(), ids(), status)));

@@ -122,6 +122,7 @@ fn new_cluster(simulation: &mut Simulation) -> Result<()> {
         .iter()
         .filter_map(SimHost::cluster)
         .collect();
+
     // A leadership would move five seconds after the start.
     simulation.run_for(Duration::from_secs(8))?;
 
@@ -252,11 +253,13 @@ fn repeated_removal(simulation: &mut Simulation) -> Result<()> {
     simulation.wait_for_view(1, "broker 5 is removed", |view| {
         view.brokers.iter().all(|broker| broker.id != lost.0)
     })?;
+
     // The partitions on both brokers lose their majority, so they cannot drop broker 5.
     simulation.host(4)?.crash(CrashKind::Kill);
     for change in &changes {
         requests.push(simulation.send_change(1, change.clone())?);
     }
+
     for request in requests {
         if let Ok(text) = simulation.response(request) {
             bail!("a removal succeeded while partitions depend on the broker: {text}");
@@ -329,6 +332,7 @@ fn wrong_clocks(simulation: &mut Simulation) -> Result<()> {
             let pending = simulation.send(1, |store| pipeline::read_numbers(store, name))?;
             counts.push(simulation.response(pending)?.len());
         }
+
         ensure!(
             counts == [20, 1],
             "with a skew of {skew_ms} ms, the streams have {counts:?} records"
@@ -362,6 +366,7 @@ async fn write_tombstones(store: StoreHandle, name: &str, lag_ms: u64) -> Result
             ..Record::new(name, b"key", b"")
         })?;
     }
+
     for append in writer.submit().await {
         append
             .wait()

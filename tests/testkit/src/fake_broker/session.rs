@@ -62,6 +62,7 @@ pub(super) fn serve(socket: &TcpStream, number: usize, shared: &SharedState) {
         let Some(mut session) = state.sessions.remove(&number) else {
             return;
         };
+
         let mut reply = Vec::new();
         let stays_open =
             session.plan.unresponsive || state.handle(&line, number, &mut session, &mut reply);
@@ -69,6 +70,7 @@ pub(super) fn serve(socket: &TcpStream, number: usize, shared: &SharedState) {
         if !stays_open {
             break;
         }
+
         // Like a real broker, this one pushes nothing until it has read all SUBSCRIBEs that arrived together.
         session.is_pushing |= !session.patterns.is_empty() && reader.buffer().is_empty();
         state.sessions.insert(number, session);
@@ -123,6 +125,7 @@ impl BrokerState {
             }
             _ => self.lines.push(String::from_utf8_lossy(line).into_owned()),
         }
+
         let is_isolated = self.isolated || session.plan.leaderless;
         let reply = match &command {
             _ if self.fault == Some(Fault::Down) => return false,
@@ -216,6 +219,7 @@ impl BrokerState {
                     offset.0 < end || self.leaderless,
                     "acknowledged a missing record"
                 );
+
                 if let Some(positions) = session
                     .consumer
                     .as_ref()
@@ -283,12 +287,14 @@ impl BrokerState {
                 "injected by the fault plan",
             ));
         }
+
         if self.fault == Some(Fault::DiskFull) {
             return Some(error(ErrorCode::Busy, "the disk is full"));
         }
         if self.refuses_leases && is_lease(record) {
             return Some(error(ErrorCode::Forbidden, "not yours"));
         }
+
         // As at a real broker, no record overtakes a refused one.
         if session
             .refused_sequence
@@ -303,6 +309,7 @@ impl BrokerState {
             session.refused_sequence = Some(record.sequence);
             return Some(error(ErrorCode::Busy, "later"));
         }
+
         // This simplifies the rule of a real broker, which remembers the highest numbers however far apart they are.
         let highest = self.highest.entry(record.producer.clone()).or_default();
         *highest = record.sequence.max(*highest);
@@ -332,6 +339,7 @@ impl BrokerState {
         });
         self.offsets.insert(id, (partition, offset));
         session.stored += 1;
+
         let is_last = session
             .plan
             .drop_after
@@ -351,6 +359,7 @@ impl BrokerState {
             }
             .encode(out),
         }
+
         if is_last && session.plan.truncate_last_reply {
             out.truncate(out.len() / 2);
         }
@@ -401,6 +410,7 @@ impl BrokerState {
             }
             next.push((partition, offset));
         }
+
         Reply::End {
             count,
             next: Some(next),
@@ -427,6 +437,7 @@ impl BrokerState {
             state: "alive",
         }
         .encode(out);
+
         for (id, state) in (2..).map(BrokerId).zip(&self.peers) {
             Reply::Broker {
                 id,
@@ -435,6 +446,7 @@ impl BrokerState {
             }
             .encode(out);
         }
+
         let leader = (!is_isolated && !self.leaderless).then_some(BrokerId(1));
         let ends = end_offsets(&self.partitions);
         for (id, end) in ends.iter() {
@@ -446,6 +458,7 @@ impl BrokerState {
             }
             .encode(out);
         }
+
         Reply::End {
             count: (1 + self.peers.len() + ends.len()) as u64,
             next: None,

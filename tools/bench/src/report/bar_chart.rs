@@ -37,6 +37,7 @@ pub fn draw(row: &ReportRow, results: &ResultSet<'_>) -> Option<String> {
             .filter_map(|system| Some((*system, results.summary(row.key, system, measure)?)));
         groups.push((measure, unit, bars.collect::<Vec<_>>()));
     }
+
     if groups.is_empty() {
         return None;
     }
@@ -84,6 +85,7 @@ fn draw_group(svg: &mut SvgCanvas, top: f64, bars: &[(&str, RoundSummary)], unit
             BAR_HEIGHT,
             colour(system),
         );
+
         let min = MARGIN_LEFT + summary.min * scale;
         let max = MARGIN_LEFT + summary.max * scale;
         svg.line(&[(min, middle), (max, middle)], 1.5, TEXT_COLOUR);

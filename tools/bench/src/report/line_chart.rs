@@ -64,6 +64,7 @@ fn draw_series(
         1.0,
         TEXT_COLOUR,
     );
+
     let mut line = Vec::with_capacity(points.len());
     for (index, (name, summary)) in points.iter().enumerate() {
         let x = MARGIN_LEFT
@@ -75,6 +76,7 @@ fn draw_series(
             TEXT_COLOUR,
         );
         svg.dot(x, y(summary.median), AKLIGHT_COLOUR);
+
         let label = name.split(", CPU").next().unwrap_or(name);
         svg.text(x, bottom + 18.0, 12.0, TextAnchor::Middle, label);
         svg.text(

@@ -9,6 +9,7 @@ pub fn format_number(value: f64) -> String {
     };
     let plain = format!("{value:.digits$}");
     let (whole, rest) = plain.split_at(plain.find('.').unwrap_or(plain.len()));
+
     let mut out = String::with_capacity(plain.len() + 4);
     for (index, digit) in whole.chars().enumerate() {
         if index > 0 && (whole.len() - index) % 3 == 0 && !out.ends_with('-') {

@@ -98,6 +98,7 @@ impl<'a> ResultSet<'a> {
             GoalTarget::Times(target, system) => (target, system),
             GoalTarget::Best(target) => (target, self.best_competitor(row, goal.measure, unit)?),
         };
+
         let own = self.rounds(row.key, goal.system, goal.measure);
         let other = self.rounds(row.key, baseline, goal.measure);
         let actual = summarize(&ratios(&own, &other))?.median;

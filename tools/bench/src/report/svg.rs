@@ -45,6 +45,7 @@ impl SvgCanvas {
             TextAnchor::End => "end",
         };
         let text = text.replace('&', "&amp;").replace('<', "&lt;");
+
         // Writing to a String cannot fail, here and below.
         let _ = writeln!(
             self.body,

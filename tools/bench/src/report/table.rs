@@ -45,6 +45,7 @@ pub fn write(
         .filter(|(rows, _)| !rows.is_empty())
         .map(|(_, text)| text)
         .collect();
+
     // Writing to a String cannot fail, here and below.
     let _ = write_header(&mut out, host, systems, &load);
     for (rows, columns) in [
@@ -54,6 +55,7 @@ pub fn write(
     ] {
         let _ = write_table(&mut out, &rows, columns, results);
     }
+
     for (title, file) in charts {
         let _ = write!(out, "\n![{title}]({file})\n");
     }
@@ -61,6 +63,7 @@ pub fn write(
     if failures.peek().is_some() {
         out.push_str("\n## Failures\n\n");
     }
+
     for (outcome, error) in failures {
         let error = error.replace('\n', " ");
         let _ = writeln!(out, "- {}, {}: {error}", outcome.row, outcome.system);
@@ -136,6 +139,7 @@ fn write_table(
         columns.join(" | ")
     )?;
     writeln!(out, "|---|---|{}---|---|", "---|".repeat(columns.len()))?;
+
     for row in rows {
         for (index, (measure, unit)) in results.measures(row.key).into_iter().enumerate() {
             let title = if index == 0 { row.title } else { "" };
@@ -149,6 +153,7 @@ fn write_table(
                     systems.filter_map(|s| cell(results, row, column, s, measure, index == 0));
                 write!(out, " {} |", cells.collect::<Vec<_>>().join("<br>"))?;
             }
+
             let goals = row.goals.iter().filter(|goal| goal.measure == measure);
             let comparisons: Vec<_> = goals
                 .map(|goal| goal_cells(results, row, goal, unit))
@@ -185,6 +190,7 @@ fn cell(
         format_number(summary.min),
         format_number(summary.max)
     );
+
     let cost = |name| {
         Some(format_number(
             results.summary(row.key, system, name)?.median,
@@ -246,6 +252,7 @@ fn goal_cells(
     let Some(comparison) = results.compare_to_goal(row, goal) else {
         return ("not measured".to_owned(), target);
     };
+
     let actual = format_number(comparison.actual);
     let actual = match comparison.baseline {
         Some(other) => format!("{variant} {actual} × {other}"),

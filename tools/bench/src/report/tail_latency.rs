@@ -40,6 +40,7 @@ fn write_header(out: &mut String, tail: &TailResults, host: &HostInfo) -> std::f
         "# Tail latency: {} s at {rate} records/s\n",
         config.seconds
     )?;
+
     let durability = match config.durability {
         Durability::Synced => "synced before they are acknowledged",
         Durability::Cached => "acknowledged when they are in the page cache",
@@ -66,6 +67,7 @@ fn write_header(out: &mut String, tail: &TailResults, host: &HostInfo) -> std::f
         config.topics,
         config.retention_bytes.unwrap_or_default() >> 20,
     )?;
+
     let memory = |seconds: &[PerSecondStats]| {
         let (min, max) = min_max(seconds, |second| to_f64(second.memory_bytes) / 1e6);
         format!("{}–{} MB", format_number(min), format_number(max))
@@ -102,6 +104,7 @@ fn write_latencies(out: &mut String, tail: &TailResults) -> std::fmt::Result {
         names.join(" | "),
         "---|".repeat(names.len())
     )?;
+
     for (label, latencies) in [("ACK", &tail.acks), ("delivery", &tail.deliveries)] {
         let format_quantile =
             |(_, quantile)| format_number(to_f64(latencies.value_at_quantile(quantile)) / 1e3);
@@ -120,6 +123,7 @@ fn write_minutes(out: &mut String, tail: &TailResults) -> std::fmt::Result {
         "\n| minute | memory, MB | disk, MB | longest ACK, ms | longest delivery, ms |"
     )?;
     writeln!(out, "|---|---|---|---|---|")?;
+
     for (minute, seconds) in (1..).zip(tail.seconds.chunks(MINUTE)) {
         let (min, max) = min_max(seconds, |second| to_f64(second.memory_bytes) / 1e6);
         let max_of = |select: fn(&PerSecondStats) -> f64| format_number(min_max(seconds, select).1);
@@ -161,6 +165,7 @@ pub fn draw(tail: &TailResults) -> String {
         (1e7, "10 s"),
     ];
     let ticks = ticks.map(|(us, name)| (decades(us), name.to_owned()));
+
     for (top, label, select) in [
         (
             0.0,
@@ -178,6 +183,7 @@ pub fn draw(tail: &TailResults) -> String {
             decades(select(second).0)
         });
     }
+
     let megabytes = |second: &PerSecondStats| to_f64(second.memory_bytes) / 1e6;
     let (_, max) = min_max(&tail.seconds, megabytes);
     let ticks = [
@@ -212,6 +218,7 @@ fn draw_axes(svg: &mut SvgCanvas, top: f64, title: &str, ticks: &[(f64, String)]
         );
         svg.text(MARGIN_LEFT - 6.0, y + 4.0, 12.0, TextAnchor::End, name);
     }
+
     let end = format!("{seconds} s");
     svg.text(
         WIDTH - MARGIN_RIGHT,

@@ -136,6 +136,7 @@ impl SystemDriver for Aklight {
         if self.kind == AklightMode::OnePartition {
             command.args(["--partitions", "1"]);
         }
+
         if let Some(own) = config.members.get(config.number) {
             let peers = (1..)
                 .zip(config.members)
@@ -148,6 +149,7 @@ impl SystemDriver for Aklight {
                 .arg("--peers")
                 .arg(peers.collect::<Vec<_>>().join(","));
         }
+
         match &self.valgrind {
             Some((tool, log)) => tool.wrap(&command, log),
             None => Ok(command),
@@ -347,6 +349,7 @@ impl AklightPublisher {
             self.acked < *sent,
             "an ACK for a record that was never sent"
         );
+
         let topic = load.topic(load.topic_index(shard.record_number(self.acked)));
         let numbers = rest
             .strip_prefix(topic)
@@ -358,11 +361,13 @@ impl AklightPublisher {
         if let Some(positions) = &mut self.positions {
             positions.push(RecordPosition { partition, offset });
         }
+
         let partition = usize::try_from(partition)?;
         if self.next.len() <= partition {
             ensure!(partition < 1 << 16, "there is no partition {partition}");
             self.next.resize(partition + 1, None);
         }
+
         if let Some(expected) = self.next[partition] {
             // Offsets may have gaps if the client authenticates, because the broker then also writes audit records.
             let is_sole_writer = shard.step == 1 && self.key.is_none();
@@ -376,6 +381,7 @@ impl AklightPublisher {
                 "offset {offset} of partition {partition}, but {expected} was expected"
             );
         }
+
         self.next[partition] = Some(offset + 1);
         self.acked += 1;
         Ok(())
@@ -390,6 +396,7 @@ impl AklightPublisher {
             self.check_ack(rest)?;
             return Ok(1);
         }
+
         if let Some(rest) = line.strip_prefix(b"ACKS|") {
             ensure!(
                 self.acks == AckMode::Cumulative,
@@ -398,6 +405,7 @@ impl AklightPublisher {
             let (count, rest) = parse_number(rest).context("an ACKS without a number")?;
             ensure!(rest.is_empty() && count > 0, "an ACKS with a wrong number");
             self.acked += count;
+
             let acked = self.acked;
             let sent = self.records.sent;
             ensure!(
@@ -406,6 +414,7 @@ impl AklightPublisher {
             );
             return Ok(count);
         }
+
         ensure!(
             line == b"OK" && !self.registered,
             "not a response to PRODUCE"

@@ -231,6 +231,7 @@ impl ConsumeCodec for KafkaConsumer {
         let Some((response, length)) = first_response(bytes)? else {
             return Ok(0);
         };
+
         // The 24 skipped bytes hold two offsets, an empty list of aborted transactions, and the batches' length.
         let mut batches = partition_response(response, 12)?
             .get(24..)
@@ -240,6 +241,7 @@ impl ConsumeCodec for KafkaConsumer {
             self.decode_batch(&mut batches, sink)
                 .context("a batch is not valid")?;
         }
+
         if !self.is_finished {
             self.start(out);
         }

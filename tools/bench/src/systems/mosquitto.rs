@@ -68,6 +68,7 @@ impl SystemDriver for Mosquitto {
                 ""
             },
         );
+
         let path = server.dir.join("mosquitto.conf");
         fs::write(&path, config).with_context(|| format!("writing {}", path.display()))?;
         let mut command = Command::new(program);

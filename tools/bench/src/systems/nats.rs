@@ -96,6 +96,7 @@ impl SystemDriver for Nats {
             .arg("--jetstream")
             .arg("--store_dir")
             .arg(server.dir);
+
         if let Some(own) = server.members.get(server.number) {
             let routes = server.members.iter().map(|m| format!("nats://{}", m.peers));
             command
@@ -121,17 +122,20 @@ impl SystemDriver for Nats {
         if *self == Self::Core {
             return Ok(());
         }
+
         // Only JetStream's leader responds to this request, so a new cluster does not respond until it has elected
         // a leader.
         self.retry_until(server, "$JS.API.STREAM.NAMES", |response| {
             !is_error(response)
         })
         .context("JetStream has no leader")?;
+
         let config = format!(
             "{{\"name\":\"{STREAM}\",\"subjects\":[\"metrics.>\"],\"retention\":\"limits\",\
              \"storage\":\"file\",\"num_replicas\":{replicas},\"max_consumers\":-1,\"max_msgs\":-1,\
              \"max_bytes\":-1,\"max_age\":0,\"discard\":\"old\"}}"
         );
+
         // The request to create the stream is sent only once. When it was repeated every half second, some streams
         // later had no leader. It is not proven that the repetition was the cause.
         let mut conn = self.connect(server, CREATE_TIMEOUT_MS)?;
@@ -148,6 +152,7 @@ impl SystemDriver for Nats {
         if replicas == 1 {
             return Ok(());
         }
+
         for _ in 0..READY_CHECKS {
             self.retry_until(
                 server,
@@ -306,6 +311,7 @@ fn parse_message(bytes: &[u8]) -> Result<Option<(ServerMessage<'_>, usize)>> {
     if let Some(rest) = line.strip_prefix(b"MSG ") {
         return parse_msg(rest, 0, bytes, body_start);
     }
+
     if let Some(rest) = line.strip_prefix(b"HMSG ") {
         let (before, _) = last_word(rest)?;
         let (_, headers) = last_word(before)?;
@@ -316,6 +322,7 @@ fn parse_message(bytes: &[u8]) -> Result<Option<(ServerMessage<'_>, usize)>> {
         );
         return Ok(found);
     }
+
     let found = match line {
         b"PING" => ServerMessage::Ping,
         b"PONG" => ServerMessage::Pong,
@@ -338,6 +345,7 @@ fn parse_msg<'a>(
     let Some(whole) = bytes.get(body_start..body_start + total + 2) else {
         return Ok(None);
     };
+
     let mut words = line.split(|byte| *byte == b' ');
     let subscription = words.nth(1).unwrap_or_default();
     // The line ends with one length, or with two if the message has headers.
@@ -429,6 +437,7 @@ impl ConsumeCodec for NatsSubscriber {
             out.extend_from_slice(format!("SUB {} 1\r\nPING\r\n", self.filter).as_bytes());
             return;
         }
+
         // All clients of a server share one namespace for inboxes (the subjects on which they receive replies). The
         // memory address of `self` makes this connection's inbox names unique.
         let inbox_id = std::ptr::from_ref(self).addr();

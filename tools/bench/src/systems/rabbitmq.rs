@@ -65,6 +65,7 @@ impl SystemDriver for RabbitMq {
             peers.ip()
         );
         fs::write(server.dir.join("rabbitmq.conf"), config)?;
+
         let mut command = Command::new(program);
         for (name, file) in [
             ("RABBITMQ_CONFIG_FILE", "rabbitmq.conf"),
@@ -76,11 +77,13 @@ impl SystemDriver for RabbitMq {
         ] {
             command.env(name, server.dir.join(file));
         }
+
         command.env("HOME", server.dir).env("RABBITMQ_LOGS", "-");
         command.env("RABBITMQ_NODENAME", "bench@localhost");
         command.env("RABBITMQ_DIST_PORT", peers.port().to_string());
         command.env("ERL_EPMD_PORT", service.port().to_string());
         command.env("ERL_AFLAGS", "-start_epmd false");
+
         // With this variable, the script `exec`s the server, so that the bench measures and ends the right process.
         command.env("RUNNING_UNDER_SYSTEMD", "true");
         Ok(command)
@@ -106,6 +109,7 @@ impl SystemDriver for RabbitMq {
         ];
         put_method(&mut request, amqp::START_OK, &arguments);
         exchange(conn, &request, amqp::TUNE)?;
+
         // The client requests at most one channel, and disables heartbeats.
         put_method(
             &mut conn.out,
@@ -154,6 +158,7 @@ impl SystemDriver for RabbitMq {
 impl QueueDriver for RabbitMq {
     fn create(&self, server: SocketAddr) -> Result<()> {
         const DURABLE: &[u8] = &[0b10];
+
         let mut conn = Connection::connect(server)?;
         self.handshake(&mut conn)?;
         let table = long_string(
@@ -220,6 +225,7 @@ impl PublishCodec for ConfirmPublisher {
             let Frame::Method(amqp::ACK, arguments) = found else {
                 bail!("not a confirmation: {found:?}");
             };
+
             // Delivery tags number the messages from 1. If the flag after the tag is set, all earlier messages are
             // confirmed too.
             let (tag, flag) = amqp::parse_tag(arguments)?;

@@ -34,6 +34,7 @@ pub fn parse_token(bytes: &[u8]) -> Result<Option<(Token<'_>, usize)>> {
     let Some((kind, rest)) = line.split_first() else {
         bail!("an empty line")
     };
+
     let line_len = end + 1;
     let found = match kind {
         b'+' => Token::Status(rest),

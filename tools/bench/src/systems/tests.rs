@@ -349,6 +349,7 @@ fn run_worker(
     })?;
     assert!(worker.is_idle());
     assert_eq!(found, [Some(1), Some(2)]);
+
     worker.ack(&mut acks);
     feed_in_chunks(confirmed, step, |bytes| {
         assert!(!worker.is_idle(), "the confirmation is missing");
@@ -474,6 +475,7 @@ fn rabbitmq_confirms_single_or_multiple_messages() {
             input.escape_ascii()
         );
     }
+
     let publish = b"\x01\0\x01\0\0\0\x0d\0\x3c\0\x28\0\0\0\x04work\0\xce".as_slice();
     let record = [publish, CONTENT, TWO, b"\xce"].concat();
     assert_eq!(first_record(&RabbitMq), record.escape_ascii().to_string());
@@ -494,6 +496,7 @@ fn drain(numbers: [u64; 3]) -> Result<()> {
             let _ = (&socket).write_all(response.as_bytes());
         }
     });
+
     let worker = aklight(AklightMode::PerRecord)
         .queue()
         .expect("a queue")

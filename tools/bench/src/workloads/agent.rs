@@ -60,11 +60,13 @@ pub fn cost(ctx: &mut AgentContext<'_>) -> Result<Vec<Measurement>> {
         };
         ctx.running = Some(started);
     }
+
     let Some(running) = ctx.running.as_mut() else {
         return Ok(Vec::new());
     };
     let remaining = ctx.seconds - seconds_since(ctx.last.at_ns);
     sleep(Duration::from_secs_f64(remaining.max(0.0)));
+
     let pids = running.pids();
     let cpu = CpuTime::from_pids(&pids);
     let seconds = seconds_since(ctx.last.at_ns);

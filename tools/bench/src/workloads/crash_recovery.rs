@@ -56,6 +56,7 @@ pub fn during_ingest(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> 
         };
         let mut publisher = ctx.driver.publisher(&ctx.load, shard);
         publisher.track_positions();
+
         let mut sender = RecordSender::connect(servers.address(0), publisher)?;
         let pid = servers.pid(0).context("the server is not running")?;
         let min_acked = ctx.sizes.stored_records / (KILLS + 1);
@@ -65,6 +66,7 @@ pub fn during_ingest(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> 
         drop(sender);
         servers.restart(0)?;
     }
+
     let mut receiver = ctx.receiver(&servers, ReadSelection::All)?;
     let mut error = None;
     receiver.read_to_end(&mut |number, record| {
@@ -74,6 +76,7 @@ pub fn during_ingest(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> 
     if let Some(error) = error {
         return Err(error);
     }
+
     let count = |predicate: fn(&&RecordStatus) -> bool| {
         to_f64(statuses.iter().filter(predicate).count() as u64)
     };
@@ -118,12 +121,14 @@ fn send_until_killed(
             Err(error) => break error,
         }
     };
+
     let Some(killer) = killer else {
         return Err(broken).context("before the server was killed");
     };
     if killer.join().map_or(true, |killed| killed.is_err()) {
         bail!("the server could not be killed: {broken:#}");
     }
+
     // Read the responses that the server sent before it died. Some may be left, because a write can fail (`broken`)
     // before everything is read.
     let mut last = broken;
@@ -166,6 +171,7 @@ fn check_record(
     let status = status.with_context(|| format!("record {number} was never sent"))?;
     ensure!(!status.is_found, "record {number} is stored twice");
     status.is_found = true;
+
     let Some((position, topic)) = driver.parse_position(record.header) else {
         return Ok(());
     };

@@ -49,6 +49,7 @@ pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
             sender.publish();
             sent += 1;
         }
+
         sender.flush()?;
         sender.receive()?;
         let mut received_ns = None;
@@ -69,12 +70,14 @@ pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
             let remaining_ns = next_ns.saturating_sub(now_ns());
             wait_ns(&mut [receiver.poll_fd(), sender.poll_fd()], remaining_ns)?;
         }
+
         ensure!(
             now < progress_ns || seconds_since(progress_ns) < STALL_TIMEOUT_SECONDS,
             "{} of {sent} records were received, and then none",
             receiver.records
         );
     }
+
     ensure!(
         receiver.received_each_once(records),
         "not every record was received exactly once"

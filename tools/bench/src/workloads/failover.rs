@@ -41,6 +41,7 @@ pub fn downtime(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     while seconds_since(begin_ns) < WARM_UP_SECONDS {
         sender.send_one()?;
     }
+
     servers.kill(leader)?;
     let killed_ns = now_ns();
     let mut last_ns = killed_ns;
@@ -67,6 +68,7 @@ pub fn downtime(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
             sleep(RETRY_INTERVAL);
         }
     }
+
     Ok(vec![measure(
         "downtime",
         crate::clock::seconds(longest_ns) * 1e3,

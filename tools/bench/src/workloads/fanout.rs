@@ -16,6 +16,7 @@ pub fn run(ctx: &WorkloadContext<'_>, subscribers: usize) -> Result<Vec<Measurem
     let client_cpu = own_cpu_seconds();
     let begin_ns = now_ns();
     clients.run(sizes.ingest_records, sizes.seconds_max)?;
+
     let seconds = seconds_since(begin_ns);
     let sent = clients.sent;
     let deliveries = sent * subscribers as u64;

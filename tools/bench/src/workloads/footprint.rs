@@ -16,6 +16,7 @@ pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let records = ctx.sizes.stored_records;
     send_pipelined(&mut sender, records, ctx.sizes.window, f64::INFINITY)?;
     drop(sender);
+
     let loaded = servers.memory();
     let mut measurements = vec![
         measure("start", servers.startup_seconds * 1e3, Unit::Millis),
@@ -31,6 +32,7 @@ pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
             Unit::Bytes,
         ));
         servers.kill(0)?;
+
         let begin_ns = now_ns();
         servers.restart(0)?;
         ctx.receiver(&servers, ReadSelection::Topic(0))?

@@ -21,6 +21,7 @@ pub fn run(ctx: &WorkloadContext<'_>, server_count: usize) -> Result<Vec<Measure
         sizes.window,
         sizes.seconds_max,
     )?;
+
     let before = servers.cpu();
     let sent = send_pipelined(
         &mut senders,

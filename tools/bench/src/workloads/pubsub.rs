@@ -70,6 +70,7 @@ impl PubSubClients {
             }
             self.step(readers, !is_finished, &mut |_| {})?;
         }
+
         let is_complete = self
             .receivers
             .iter()
@@ -105,6 +106,7 @@ impl PubSubClients {
         }
         let mut progress = self.sender.flush()?;
         progress |= self.sender.receive()?;
+
         let Self {
             receivers,
             sent_ns,
@@ -122,6 +124,7 @@ impl PubSubClients {
                 }
             })?;
         }
+
         if !progress {
             let fds = self.receivers[..readers]
                 .iter()
@@ -139,6 +142,7 @@ impl PubSubClients {
         if !self.filling {
             return;
         }
+
         let before = self.sent;
         let now = now_ns();
         while self.sent < before + capacity && !self.sender.is_buffer_full() {

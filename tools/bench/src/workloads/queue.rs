@@ -146,11 +146,13 @@ pub fn receive(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
 /// is 0, and otherwise to a broker that forwards their requests.
 pub fn cluster(ctx: &WorkloadContext<'_>, leader_distance: usize) -> Result<Vec<Measurement>> {
     const BROKERS: usize = 3;
+
     let mut fixture = QueueFixture::start(ctx, BROKERS)?;
     let leader = ctx.wait_for_leader(fixture.address)?;
     fixture.address = fixture
         .servers
         .address((leader + leader_distance) % BROKERS);
+
     let (messages, sending) = fixture.fill(ctx)?;
     let acking = fixture.drain(messages)?;
     // Of both sending and acknowledging, only the rate and the CPU time are kept. Each figure gets a distinct name.
@@ -177,6 +179,7 @@ pub fn round_trip(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let seconds = ctx.sizes.single_seconds;
     // The first cycles create files and buffers, and are not measured.
     run_cycles(&mut sender, &mut worker, true, seconds / 4.0)?;
+
     let [p50, p99, _] = percentiles(&run_cycles(&mut sender, &mut worker, true, seconds)?);
     let [late_request, ..] = percentiles(&run_cycles(&mut sender, &mut worker, false, seconds)?);
     Ok(vec![
@@ -223,6 +226,7 @@ pub fn memory(ctx: &WorkloadContext<'_>, is_grouped: bool) -> Result<Vec<Measure
         waiting_messages
     };
     let fixture = QueueFixture::start(ctx, 1)?;
+
     // A first pass fills the broker's caches and buffers, whose size does not depend on the length of the queue.
     fixture.drain(fixture.fill(ctx)?.0)?;
     let publisher = Box::new(QueueSender::new(&fixture.load, is_grouped));
@@ -230,6 +234,7 @@ pub fn memory(ctx: &WorkloadContext<'_>, is_grouped: bool) -> Result<Vec<Measure
     let mut worker = fixture.worker()?;
     let empty = fixture.servers.memory().anonymous;
     send_batches(&mut sender, messages, f64::INFINITY)?;
+
     let waiting = fixture.servers.memory().anonymous;
     let in_flight_count = messages.min(IN_FLIGHT_MAX);
     worker.receive_without_ack(in_flight_count)?;

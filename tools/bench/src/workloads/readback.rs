@@ -102,6 +102,7 @@ fn read(
     let begin_ns = now_ns();
     let mut receiver = RecordReceiver::connect(servers.address(0), codec)?;
     receiver.read_until(expected)?;
+
     let seconds = seconds_since(begin_ns);
     let client_cpu = own_cpu_seconds() - client_cpu;
     let after = servers.memory();

@@ -92,6 +92,7 @@ fn measure_series(
             to_f64(sent.records) / sent.seconds,
             Unit::PerSecond,
         ));
+
         let server = costs(&servers, &before, &sent)
             .into_iter()
             .find(|m| m.name == SERVER_CPU);

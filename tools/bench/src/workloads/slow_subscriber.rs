@@ -50,6 +50,7 @@ pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
         is_complete,
         "the nine subscribers did not receive each record once"
     );
+
     let mut measurements = vec![
         measure("deliveries", during.deliveries_per_second, Unit::PerSecond),
         measure(
@@ -90,6 +91,7 @@ fn run_phase(clients: &mut PubSubClients, readers: usize, seconds: f64) -> Resul
             latencies.saturating_record(ns)
         })?;
     }
+
     let deliveries = (clients.sent - first) * FAST_SUBSCRIBERS as u64;
     Ok(PhaseStats {
         deliveries_per_second: to_f64(deliveries) / seconds_since(begin_ns),
@@ -116,6 +118,7 @@ fn resume_slow_subscriber(clients: &mut PubSubClients) -> Result<Vec<Measurement
             }
         }
     }
+
     let missed = sent - slow.records;
     let mut measurements = vec![
         measure("slow subscriber missed", to_f64(missed), Unit::Lost),

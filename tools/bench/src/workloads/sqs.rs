@@ -165,6 +165,7 @@ fn to_measurements(phases: [(&'static str, &PhaseStats); 3]) -> Vec<Measurement>
             Unit::PerSecond,
         ),
     ];
+
     measurements.extend(phases.map(|(name, phase)| {
         measure(
             name,
@@ -218,6 +219,7 @@ fn exchange(conns: &mut [Connection], requests: &[String]) -> Result<Vec<Vec<u8>
     for (conn, request) in conns.iter_mut().zip(&mut unsent) {
         conn.out.extend_from_slice(request.as_bytes());
     }
+
     while responses.len() < requests.len() {
         let mut fds: Vec<_> = conns.iter().map(Connection::poll_fd).collect();
         wait(&mut fds)?;

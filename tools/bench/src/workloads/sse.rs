@@ -65,6 +65,7 @@ impl SseClient {
                 l_linger: 0,
             },
         )?;
+
         let request =
             format!("GET /messages/messages/topic/{pattern} HTTP/1.1\r\nHost: {server}\r\n\r\n");
         socket.write_all(request.as_bytes())?;
@@ -117,6 +118,7 @@ impl SseClients {
             epoll.add(&client.socket, EpollEvent::new(EpollFlags::EPOLLIN, number))?;
             clients.push(client);
         }
+
         Ok(Self {
             sender,
             topics: load.topics() as u64,
@@ -149,12 +151,14 @@ impl SseClients {
                 "the clients received {} of {events} events",
                 latency.len()
             );
+
             let now = now_ns();
             let scheduled = records.min(1 + (now - begin_ns) * *topics / SECOND_NS);
             while sender.sent() < first + scheduled {
                 sender.publish();
                 sent_ns.push(now);
             }
+
             sender.flush()?;
             sender.receive()?;
             let count = epoll.wait(&mut ready, TICK_MS)?;
@@ -204,6 +208,7 @@ pub fn run(ctx: &WorkloadContext<'_>, topics: usize) -> Result<Vec<Measurement>>
         BATCH_SIZE,
         f64::INFINITY,
     )?;
+
     let server = servers.http_address(0);
     let mut clients = SseClients::connect(sender, &load, server, ctx.sizes.sse_clients)?;
 
@@ -221,6 +226,7 @@ pub fn run(ctx: &WorkloadContext<'_>, topics: usize) -> Result<Vec<Measurement>>
             .read(&mut clients.buffer, &mut |_| {})
             .context("the client that had stopped")?;
     }
+
     ensure!(
         stalled.sum == sent * (sent - 1) / 2,
         "the client that had stopped got wrong records"

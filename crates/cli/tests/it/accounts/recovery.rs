@@ -35,6 +35,7 @@ impl TestServer {
             ])
             .args(extra_args);
         check.env("AKLIGHT_LISTEN_HTTP", format!("0.0.0.0:{}", self.port + 70));
+
         let output = check.output().expect("ran");
         (
             output.status.success(),
@@ -72,6 +73,7 @@ fn recovers_from_a_failed_fsync(log: &str) {
         .arg(&library)
         .status();
     assert!(compiled.expect("a C compiler").success());
+
     let variables = [("LD_PRELOAD", &*library), ("FAIL_FSYNC", &*trigger)];
     let mut server = TestServer::start_in(dir, "127.0.0.1", &["--require-auth"], &variables);
     for key in ["a", "b"] {
@@ -87,6 +89,7 @@ fn recovers_from_a_failed_fsync(log: &str) {
         .wait_for(&["consumer | ", "broker-disk-error", "Input/output error"]);
     wait_until("the broker is ready", || server.is_ready());
     server.wait_for_consumer("after");
+
     let records = server.stdout(&["fetch", "kept"]);
     assert!(
         records.contains("acknowledged-a") && records.contains("acknowledged-b"),
@@ -114,6 +117,7 @@ fn all_health_checks_fail_while_the_consumer_makes_no_progress() {
         .find(|(_, line)| line.contains("--id=consumer1"));
     let consumer = consumer.expect("a consumer").0;
     send(consumer, Signal::SIGSTOP);
+
     // A stopped process would outlive a failed test, so the results are checked after it has been resumed.
     let results = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         wait_until("alerting is down", || {
@@ -124,6 +128,7 @@ fn all_health_checks_fail_while_the_consumer_makes_no_progress() {
         });
         (server.health_check(&[]), server.problems())
     }));
+
     send(consumer, Signal::SIGCONT);
     let ((passed, output), problems) = results.expect("no failure");
     assert!(!passed && output.contains("alerting is down"), "{output}");
@@ -154,10 +159,12 @@ fn built_in_keys_can_be_renewed_but_not_removed_or_restricted() {
                 "{change:?}: {error}"
             );
         }
+
         let renewed = server.stdout(&["keys", "renew", id]);
         let file = server.file(&format!("keys/{id}/{id}.key"));
         wait_until("the file holds the new key", || read(&file) == renewed);
     }
+
     server.wait_for_consumer("renewed");
     assert_eq!(server.stdout(&["keys"]).matches("built-in").count(), 2);
     assert_eq!(server.json(&["keys"])[0]["built_in"], json!(true));
@@ -195,16 +202,19 @@ fn commands_wait_for_a_broker_that_is_starting() {
             .read_exact(&mut message)
             .expect("a message");
         assert_eq!(String::from_utf8_lossy(&message), "waiting for the broker");
+
         // The command is suspended, so that a slow start of the broker cannot exhaust its attempts.
         send(child.id(), Signal::SIGSTOP);
         child
     });
+
     let mut broker = aklight(&[
         "broker",
         "--require-auth",
         &format!("--listen=127.0.0.1:{port}"),
     ]);
     broker.env("AKLIGHT_DATA_DIR", dir.path());
+
     let _broker = RunningProcess::start(broker);
     wait_until("the broker listens", || {
         get(port, "/livez").1.contains("alive")

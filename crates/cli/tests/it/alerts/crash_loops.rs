@@ -176,6 +176,7 @@ impl Pipeline {
         self.lines
             .write(self.pipe.1.as_fd(), &self.clock)
             .expect("written");
+
         let mut bytes = [0; 1 << 15];
         // Without a container there is no line, and the read would block.
         self.pipe.1.write_all(b"\n").expect("written");
@@ -207,6 +208,7 @@ impl Pipeline {
                 20
             });
         }
+
         match fault {
             FailureMode::Crash | FailureMode::UnhealthyThenCrash => self.crash(1),
             FailureMode::OutOfMemory => self.crash(137),
@@ -232,6 +234,7 @@ fn check_all_periods(fault: FailureMode) {
         while pipeline.at_ms < minutes * MINUTE {
             pipeline.run_period(fault, period_ms);
         }
+
         let stable_ms = pipeline.at_ms;
         pipeline.run_stable(13 * MINUTE);
         let sent = &pipeline.consumer.sent;
@@ -253,6 +256,7 @@ fn check_all_periods(fault: FailureMode) {
                 && matches!(resolved[..], [(at_ms, _)] if *at_ms > stable_ms)
                 && sent.last() == resolved.last().copied()
         };
+
         if !is_correct {
             let count = sent.len();
             let transcript = pipeline.consumer.transcript();
@@ -261,6 +265,7 @@ fn check_all_periods(fault: FailureMode) {
             ));
         }
     }
+
     assert!(
         failures.is_empty(),
         "{} cases:\n{}",
@@ -305,6 +310,7 @@ fn a_crash_loop_of_new_containers_with_one_name_is_one_incident() {
             pipeline.run_stable(if is_removed_at_once { half_ms } else { 0 });
             pipeline.create();
         }
+
         pipeline.remove();
         pipeline.run_stable(13 * MINUTE);
         let states: Vec<_> = pipeline
@@ -334,6 +340,7 @@ fn an_inhibited_alert_is_sent_if_it_outlasts_the_failure() {
         "{}",
         pipeline.consumer.transcript()
     );
+
     pipeline.run_stable(2 * MINUTE);
     let transcript = pipeline.consumer.transcript();
     assert!(
@@ -378,6 +385,7 @@ fn a_crash_while_the_producer_was_stopped_is_notified_once() {
         pipeline.event(None);
         pipeline.run_stable(13 * MINUTE);
     }
+
     let states: Vec<_> = pipeline
         .consumer
         .sent

@@ -195,6 +195,7 @@ fn check(source: &SampleSource, gaps: Gaps, form: &str) -> Result<(), String> {
     let mut consumer = TestConsumer::new(&rule("#", &keys), 0);
     let mut gaps = gaps.iter().cycle();
     let mut at_ms = 0;
+
     // A phase has three samples, and more if that is needed to outlast the rule's minute.
     let mut phase = |consumer: &mut TestConsumer, number: f64, word, is_paused: bool| {
         let mut first_ms = None;
@@ -209,6 +210,7 @@ fn check(source: &SampleSource, gaps: Gaps, form: &str) -> Result<(), String> {
                 at_ms += gap_ms / 4;
                 consumer.tick(at_ms);
             }
+
             if !is_paused {
                 let point = Measurement {
                     ts: START_MS + at_ms,
@@ -225,6 +227,7 @@ fn check(source: &SampleSource, gaps: Gaps, form: &str) -> Result<(), String> {
         }
         kinds(consumer)
     };
+
     let before = phase(&mut consumer, 4.0, "closed", false);
     let during = phase(&mut consumer, 21.0, "open", is_absent);
     let after = phase(
@@ -256,6 +259,7 @@ fn every_form_of_rule_fires_and_resolves_for_every_source() {
             }
         }
     }
+
     assert!(
         failures.is_empty(),
         "{} cases:\n{}",
@@ -273,6 +277,7 @@ fn timeline(keys: &str, topic: &str, payloads: &[(u64, &str)]) -> Vec<(u64, Chan
         }
         consumer.tick(second * SECOND);
     }
+
     consumer
         .sent
         .iter()
@@ -339,6 +344,7 @@ fn the_consumer_reports_rules_that_it_cannot_evaluate() {
     };
     let good = ("home/a", r#"{"temperature":1}"#);
     let bad = ("home/a", r#"{"temp":1}"#);
+
     // The built-in rules about file systems do not apply to this sample, which is no reason for a warning.
     let disk = ("metrics/docker/vm/disk", r#"{"value":1}"#);
     assert_eq!(warnings("home/+", &[bad, good, bad, disk]), json!([]));
@@ -400,6 +406,7 @@ fn increase_covers_only_the_window() {
         timeline("fire = '> 130'\nincrease = '2m'", "a/b", &payloads),
         []
     );
+
     let sent = timeline("fire = '< 60'\nincrease = '2m'", "a/b", &payloads);
     assert!(
         matches!(sent[..], [(560..=563, ChangeKind::Fired)]),
@@ -436,6 +443,7 @@ fn an_outage_pauses_a_rule_timer_without_resetting_it() {
             }
             consumer.tick(second * SECOND);
         }
+
         let times: Vec<_> = consumer
             .sent
             .iter()
@@ -454,6 +462,7 @@ fn the_consumer_reports_a_rule_that_it_does_not_add() {
     assert!(
         matches!(&warnings[..], [it] if it.is_error && it.text.contains("rule r was not added"))
     );
+
     let consumer = TestConsumer::new(&rule("a", "fire = '> 1'\nnotify = ['webhook']"), 0);
     assert!(
         consumer.engine.status().rule_warnings[0]
@@ -492,6 +501,7 @@ fn an_unresponsive_container_engine_is_one_incident() {
         );
         consumer.tick(second * SECOND);
     }
+
     assert_eq!(kinds(&consumer), [ChangeKind::Fired, ChangeKind::Resolved]);
     assert!(
         consumer.transcript().contains("connection refused"),
@@ -503,6 +513,7 @@ fn an_unresponsive_container_engine_is_one_incident() {
 #[test]
 fn repeated_values_count_as_absent_and_an_assumed_interval_does_not_expire() {
     const TOPIC: &str = "metrics/series/job/web1";
+
     let repeat = r#"{"repeated":true,"beat":1,"interval_ms":15000}"#;
     let mut payloads = vec![(0, r#"{"beat":1,"interval_ms":15000}"#)];
     payloads.extend((15..600).step_by(15).map(|second| (second, repeat)));
@@ -510,6 +521,7 @@ fn repeated_values_count_as_absent_and_an_assumed_interval_does_not_expire() {
         timeline("absent = '1m'", TOPIC, &payloads),
         [(60, ChangeKind::Fired)]
     );
+
     let first = r#"{"beat":1}"#;
     assert_eq!(
         timeline("fire = '== 1'", TOPIC, &[(0, first)]),

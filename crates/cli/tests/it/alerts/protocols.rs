@@ -60,6 +60,7 @@ fn produce(port: u16, topic: &str, value: &str) {
         ]
         .concat()
     };
+
     let varint = |length: usize| u8::try_from(2 * length).expect("short");
     let record = [&[0, 0, 0, 1, varint(value.len())], value.as_bytes(), &[0]].concat();
     let ts = now_ms().to_be_bytes();
@@ -79,6 +80,7 @@ fn produce(port: u16, topic: &str, value: &str) {
         vec![0, 0, 0, 1, 0, 0, 0, 0],
         with_size(batch),
     ];
+
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
     let metadata = [
         vec![0, 3, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1],
@@ -87,6 +89,7 @@ fn produce(port: u16, topic: &str, value: &str) {
     stream
         .write_all(&with_size(metadata.concat()))
         .expect("sent");
+
     let mut length = [0; 4];
     stream.read_exact(&mut length).expect("a response");
     stream
@@ -108,6 +111,7 @@ fn a_rule_for_topics_that_the_consumer_may_not_read_stops_no_other_rule() {
     let text = "rule = [{ name = 'audit', match = '$SYS/audit', fire = '> 1' },
         { name = 'any-memory', match = 'metrics/docker/+/memory', fire = '> 0' }]";
     std::fs::write(&rules, text).expect("written");
+
     let mut serve = serve_command(dir.path(), line, &["--require-auth"]);
     serve
         .env("AKLIGHT_RULES", &rules)
@@ -143,6 +147,7 @@ fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
         &format!("--listen-kafka=127.0.0.1:{kafka}"),
         "--public-url=http://mon.lan:8080",
     ]);
+
     serve
         .env("AKLIGHT_RULES", &rules)
         .env("AKLIGHT_WEBHOOK_URL", webhook);
@@ -153,12 +158,14 @@ fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
         .env("AKLIGHT_SCRAPE", exporter)
         .env("AKLIGHT_SCRAPE_INTERVAL", "1s");
     serve.env("AKLIGHT_STATSD", format!("127.0.0.1:{statsd}"));
+
     let mut serve = RunningProcess::start(serve);
     let mut notifications = String::new();
     let mut was_notified = |text: &str| {
         notifications.extend(bodies.try_iter());
         notifications.contains(text)
     };
+
     // This alert shows that the consumer has subscribed and that the collector of applications runs.
     wait_until("the scraped gauge fires", || was_notified("] scrape: "));
 
@@ -167,6 +174,7 @@ fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
     publish(mqtt, "cellar/door", "OPEN");
     post(http, "/metrics/shop/orders", "text/plain", "21");
     produce(kafka, "shop.orders", r#"{"amount":21}"#);
+
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     socket
         .send_to(b"errors:3|c", ("127.0.0.1", statsd))
@@ -181,6 +189,7 @@ fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
         "application/json",
         &request.to_string(),
     );
+
     for rule in [
         "mqtt-json",
         "mqtt-number",
@@ -192,6 +201,7 @@ fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
     ] {
         wait_until(rule, || was_notified(&format!("] {rule}: ")));
     }
+
     assert!(was_notified("home/fridge: temperature is 14.5") && !was_notified("old-total"));
     assert!(
         was_notified(r#""link": "http://mon.lan:8080/#/alerts/of/scrape/metrics/series/"#),
@@ -219,12 +229,14 @@ fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
             "{counter}: {response}"
         );
     }
+
     wait_until("doctor names the misspelt field", || {
         let output = run(&["doctor", &format!("--http=127.0.0.1:{http}")]);
         let text = String::from_utf8_lossy(&output.stdout);
         text.lines()
             .any(|line| line.contains("PROBLEM") && line.contains("\"temprature\""))
     });
+
     let brokers = format!("--brokers=127.0.0.1:{line}");
     let replayed = stdout_of(&["rules", "test", rules.to_str().expect("text"), &brokers]);
     assert!(

@@ -17,6 +17,7 @@ fn alerts_added_rules_and_mutes_outlive_retention_and_the_state_file() {
         dir,
     };
     std::fs::write(broker.path("rules.toml"), RULES).expect("written");
+
     let status = || {
         let lines = broker.process.connect().listing("LAST|consumers/c1");
         let payload = lines[0].splitn(6, '|').nth(5).expect("a status");
@@ -28,11 +29,13 @@ fn alerts_added_rules_and_mutes_outlive_retention_and_the_state_file() {
     let mut consumer = RunningProcess::start(broker.consumer());
     broker.wait_until_registered(&mut consumer);
     broker.produce_sample("web", now_ms(), 90.0);
+
     let rule = json!({ "action": "add_rule", "rule": "orders", "match": "metrics/docker/p/orders", "fire": "> 2" });
     let mute = json!({ "action": "mute", "rule": "+", "match": "a/#", "by": "anna", "until": now_ms() + 3_600_000 });
     for action in [rule, mute] {
         broker.cli(&["produce", "actions/alerts", "alerts", &action.to_string()]);
     }
+
     wait_until("all is recorded", || {
         has_settings(&status()) && broker.list().len() == 1
     });
@@ -51,6 +54,7 @@ fn alerts_added_rules_and_mutes_outlive_retention_and_the_state_file() {
         Some(status()).filter(|it| it["state"] == "working" && it["restoring"].is_null())
     });
     assert!(has_settings(&restored), "{restored}");
+
     broker.cli(&["alerts", "ack", "hot", "--container=web", "--by=ben"]);
     wait_until("it is acknowledged", || {
         broker.list()[0]["acknowledged_by"] == "ben"

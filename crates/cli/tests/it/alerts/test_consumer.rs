@@ -50,6 +50,7 @@ impl TestConsumer {
             }],
             alert_events: alert_events_tx,
         };
+
         let mut engine = Engine::new(parts, START_MS);
         engine.activate(START_MS);
         engine.set_receiving_since(Some(START_MS));
@@ -84,6 +85,7 @@ impl TestConsumer {
         if !self.engine.is_urgent() && !self.engine.has_due(now_ms) {
             return;
         }
+
         self.engine.commit(now_ms);
         while let Ok(SendRequest { notification, .. }) = self.commands.try_recv() {
             let delivered = DeliveryEvent::Delivered {
@@ -93,6 +95,7 @@ impl TestConsumer {
             self.engine.on_delivery_event(delivered, now_ms);
             self.sent.push((at_ms, notification));
         }
+
         while let Ok(alert_event) = self.alert_events.try_recv() {
             self.engine.on_published(alert_event.sequence);
         }

@@ -63,12 +63,14 @@ fn the_examples_work() {
                 .await?
                 .starts_with("stored at")
         );
+
         for order in ["espresso", "latte", "tea", "espresso"] {
             assert_eq!(
                 consume::run(&brokers, &shop, &ca).await?,
                 format!("orders/new: {order}")
             );
         }
+
         assert_eq!(
             queue::run(&brokers, &shop, &ca).await?,
             "print receipt 17: done at attempt 2"
@@ -89,6 +91,7 @@ fn every_client_classifies_retryable_errors_and_fails_over() {
             "work q",
         ],
     );
+
     let dead = format!("127.0.0.1:{}", free_port());
     let builder = ClientConfig::builder(&format!("{dead},127.0.0.1:{}", fixture.port), "test")
         .ca_file(fixture.path("ca.pem"));
@@ -126,6 +129,7 @@ fn every_client_classifies_retryable_errors_and_fails_over() {
         let producer = Producer::connect(config.clone()).await?;
         producer.send("orders/new", b"", b"tea").await?;
         assert_eq!(consumer.recv().await?.payload, "tea");
+
         let error = producer
             .send("other", b"", b"x")
             .await
@@ -145,6 +149,7 @@ fn every_client_classifies_retryable_errors_and_fails_over() {
             matches!(error, ClientError::Http { status: 403, .. }) && !error.is_retryable(),
             "{error}"
         );
+
         let error = admin
             .get::<Value>("@example.com/")
             .await
@@ -159,6 +164,7 @@ fn every_client_classifies_retryable_errors_and_fails_over() {
         )
         .await;
         assert!(cancelled.is_err());
+
         queue.send(b"", b"job").await?;
         assert_eq!(
             queue.receive(1, TEST_TIMEOUT, None).await?[0].payload,

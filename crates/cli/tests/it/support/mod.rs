@@ -108,6 +108,7 @@ pub fn stdout_with_input(mut command: Command, input: &str) -> String {
     let mut stdin = child.stdin.take().expect("piped");
     let stdout = child.stdout.take().expect("piped");
     let input = input.to_owned();
+
     // Each pipe has its own thread, because the input and the output may be longer than a pipe holds.
     let writer = std::thread::spawn(move || stdin.write_all(input.as_bytes()));
     let reader = std::thread::spawn(move || std::io::read_to_string(stdout));

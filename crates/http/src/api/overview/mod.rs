@@ -123,6 +123,7 @@ pub(crate) async fn handler(
             "hosts and containers must be at most {LIMIT_MAX}"
         )));
     }
+
     super::search_words(query.search.as_deref())?;
     let host = query.host.as_deref().unwrap_or("+");
     let patterns = parse_patterns(&[
@@ -197,6 +198,7 @@ fn build(
                         .is_none_or(|name| name == container)
         })
     });
+
     let mut last_seen = foldhash::HashMap::<_, u64>::default();
     for it in latest.iter().filter(|it| it.topic.starts_with("metrics/")) {
         if let Some((host, container, _)) = split_topic(&it.topic) {
@@ -204,6 +206,7 @@ fn build(
             *time = (it.time_us / 1000).max(*time);
         }
     }
+
     let entity = |((host, container), last_seen): ((&str, &str), u64)| {
         let host = host.to_owned();
         let container = container.to_owned();
@@ -226,6 +229,7 @@ fn build(
                 || sorted_metric == Some(metric)
         })
     });
+
     let budget = store.request_budget();
     load(store, &first, &mut entities, &budget)?;
     remove_deleted(&mut entities);
@@ -264,6 +268,7 @@ fn build(
         })
     });
     load(store, &others, &mut selected, &budget)?;
+
     for mut entity in keys.iter().filter_map(|key| selected.remove(key)) {
         entity.evaluate(now);
         if entity.container.is_empty() {
@@ -274,6 +279,7 @@ fn build(
         .items
         .push(entity);
     }
+
     Ok(Overview {
         now,
         hosts,
@@ -307,6 +313,7 @@ fn add_alerts(
     if !patterns.iter().any(|pattern| store.may_read_any(pattern)) {
         return Ok(());
     }
+
     let alerts = read_json(
         store,
         &store.blocking_latest(&patterns)?,
@@ -367,6 +374,7 @@ fn select(
     items
         .iter()
         .for_each(|entity| *levels.entry(entity.level).or_default() += 1);
+
     match sort {
         None => items.sort_by_cached_key(|it| {
             let project = it.field("info", PROJECT).as_str().map(str::to_owned);
@@ -398,6 +406,7 @@ fn select(
             items.sort_by(|a, b| key(a).total_cmp(&key(b)));
         }
     }
+
     items.truncate(limit.unwrap_or(LIMIT_DEFAULT));
     EntityList {
         items,
@@ -425,6 +434,7 @@ fn matches(entity: &MonitoredEntity, search: &str) -> bool {
                     .map_or(pattern == level, |prefix| level.starts_with(prefix))
         });
     }
+
     let info = entity
         .metrics
         .get("info")

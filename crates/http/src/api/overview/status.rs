@@ -87,6 +87,7 @@ impl MonitoredEntity {
 
     fn describe(&self, now_ms: u64) -> (StatusLevel, &str, String) {
         use StatusLevel::{Critical, Info, Off, Ok, Warning};
+
         let is_host = self.container.is_empty();
         let idle_ms = now_ms.saturating_sub(self.last_seen);
         let interval_ms = self
@@ -107,6 +108,7 @@ impl MonitoredEntity {
                 (Off, "stale", detail)
             };
         }
+
         if is_host {
             return match self.field("cost", "engine_error").as_str() {
                 Some(error) => (
@@ -117,6 +119,7 @@ impl MonitoredEntity {
                 None => (Ok, "up", String::new()),
             };
         }
+
         let field = |name| self.field("state", name);
         let exit = field("exit_code")
             .as_i64()
@@ -160,6 +163,7 @@ mod tests {
     #[test]
     fn the_level_is_the_worst_of_the_state_and_the_alerts_that_are_not_muted() {
         use StatusLevel::{Critical, Off, Ok, Warning};
+
         let running = json!({"state": "running"});
         for (state, alerts, last_seen, level) in [
             (&running, json!([]), 10_000, Ok),

@@ -63,6 +63,7 @@ pub fn parse_metric(json: &[u8]) -> Result<Metric, Error> {
         exponential_histogram: Option<ExponentialHistogram>,
         summary: Option<Summary>,
     }
+
     let json = str::from_utf8(json).map_err(Error::custom)?;
     let fields = MetricFields::deserialize(JsonField {
         name: "metrics",
@@ -82,6 +83,7 @@ pub fn parse_metric(json: &[u8]) -> Result<Metric, Error> {
             "a metric must have only one kind of data, such as gauge or sum",
         ));
     };
+
     Ok(Metric {
         name: fields.name,
         description: fields.description,
@@ -158,6 +160,7 @@ impl<'de> JsonField<'_, 'de> {
         };
         let missing = required.filter(|(key, _)| members.iter().all(|(name, _)| name != key));
         members.extend(missing.map(|(key, json)| (key.to_owned(), json)));
+
         let depth = self.depth + 1;
         let fields = members
             .iter()

@@ -163,6 +163,7 @@ fn parse_metric(bytes: &[u8], is_json: bool, budget: &Budget) -> Result<Metric, 
         )?;
         return json::parse_metric(bytes).map_err(|error| invalid("a metric", &error));
     }
+
     // The fields of a short metric are not counted, because they cannot exceed the budget.
     if bytes.len() * POINT_BYTES > budget.bytes_left() {
         check_memory(
@@ -198,6 +199,7 @@ fn parse_request(
         read.map_err(|error| Problem::bad_request(format!("the body is not gzip: {error}")))?;
         body = decompressed.into();
     }
+
     // Every message in JSON begins with a brace or a bracket, so their count is an upper bound for the number of
     // messages.
     let message_count = || memchr::memchr2_iter(b'{', b'[', &body).count();
@@ -211,6 +213,7 @@ fn parse_request(
             .map_err(|_| too_large())?;
         return decode(body);
     }
+
     let request: ExportRequest =
         serde_json::from_slice(&body).map_err(|error| invalid("the body", &error))?;
     // Unknown fields are ignored, so such a request would succeed and store nothing.

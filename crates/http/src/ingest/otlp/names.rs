@@ -27,6 +27,7 @@ pub fn prometheus_name(name: &str, unit: &str, kind: MetricType) -> (String, Str
     if name.is_empty() {
         return Default::default();
     }
+
     if kind == MetricType::Counter {
         name = name.strip_suffix("_total").unwrap_or(&name).to_owned();
     }
@@ -40,6 +41,7 @@ pub fn prometheus_name(name: &str, unit: &str, kind: MetricType) -> (String, Str
             name = format!("{name}_{suffix}");
         }
     }
+
     name += if kind == MetricType::Counter {
         "_total"
     } else {

@@ -133,6 +133,7 @@ pub(super) fn add(
                 && !has_prefix(DESCRIPTIVE_PREFIXES)
                 && to_text(it).len() <= PROMOTED_BYTES_MAX
         };
+
         let instance = instance.unwrap_or_else(|| {
             INSTANCE_ATTRIBUTES
                 .into_iter()
@@ -148,6 +149,7 @@ pub(super) fn add(
         .into_iter()
         .filter(|it| !it.1.is_empty())
         .collect();
+
         let inherited = to_labels(attributes.iter().filter(is_promoted));
         let mut converter = ResourceConverter {
             batch,
@@ -172,6 +174,7 @@ fn to_labels<'a>(attributes: impl IntoIterator<Item = &'a KeyValue>) -> Labels<'
         .map(|it| (sanitized(&it.key), it))
         .collect();
     pairs.sort_by(|(one, a), (other, b)| (one, &a.key).cmp(&(other, &b.key)));
+
     let mut labels: Labels<'a> = pairs
         .into_iter()
         .map(|(name, it)| (name, to_text(it)))
@@ -199,6 +202,7 @@ fn to_text(attribute: &KeyValue) -> Cow<'_, str> {
 
 fn to_json(value: &AnyValue) -> Option<Value> {
     use any_value::Value::*;
+
     let entry = |it: &KeyValue| (it.key.clone(), it.value.as_ref().and_then(to_json));
     Some(match value.value.as_ref()? {
         StringValue(text) => text.as_str().into(),
@@ -237,6 +241,7 @@ fn to_native(point: &ExponentialHistogramDataPoint) -> Histogram {
         negative: side(&point.negative),
         ..Histogram::default()
     };
+
     // A histogram with more buckets than were taken keeps its scale, and is then refused for its size.
     if histogram.positive.len().max(histogram.negative.len()) < BUCKETS_MAX << 4 {
         histogram.reduce_schema(*EXPONENTIAL_SCHEMAS.end());
@@ -258,6 +263,7 @@ impl<'a> ResourceConverter<'a> {
                 owner.take_if(|owner| scopes[*owner].scope != scope.scope);
             }
         }
+
         for scope in scopes {
             for metric in &scope.metrics {
                 let metric = parse_metric(metric, is_json, &self.batch.budget)?;
@@ -291,6 +297,7 @@ impl<'a> ResourceConverter<'a> {
             Data::Histogram(_) | Data::ExponentialHistogram(_) => MetricType::Histogram,
             Data::Summary(_) => MetricType::Summary,
         };
+
         // The unit "1" is dropped from sums. A sum that can decrease becomes a gauge, and a gauge with that unit would
         // wrongly get the suffix `_ratio`.
         let unit = if matches!(data, Data::Sum(_)) && metric.unit == "1" {
@@ -312,6 +319,7 @@ impl<'a> ResourceConverter<'a> {
             temporality,
             is_stale: flags & DataPointFlags::NoRecordedValueMask as u32 != 0,
         };
+
         match data {
             Data::Gauge(Gauge { data_points }) | Data::Sum(Sum { data_points, .. }) => {
                 for it in data_points {
@@ -339,6 +347,7 @@ impl<'a> ResourceConverter<'a> {
                         self.reject(&name, "a histogram needs one bucket count more than bounds");
                         continue;
                     }
+
                     let finite = it
                         .explicit_bounds
                         .iter()
@@ -415,6 +424,7 @@ impl<'a> ResourceConverter<'a> {
             ..
         } = *context;
         (self.ordinal, self.newest_ns) = (self.ordinal + 1, self.newest_ns.max(period_ns.1));
+
         // The sizes are checked first, because the work below is repeated for each point and each sample.
         let has_label =
             |labels: &Labels<'_>, name: &str| labels.iter().any(|label| label.0 == name);
@@ -433,6 +443,7 @@ impl<'a> ResourceConverter<'a> {
                 .add(&error.to_string(), name, [self.ordinal]);
             return Ok(());
         }
+
         let inherited = self.inherited.iter().filter(|(name, _)| {
             context
                 .labels
@@ -466,11 +477,13 @@ impl<'a> ResourceConverter<'a> {
             self.batch.rejections.add(OVERLAP, name, [self.ordinal]);
             return Ok(());
         }
+
         let delta = Some(period_ns).filter(|_| temporality == AggregationTemporality::Delta);
         // A delta without a value adds nothing to its total.
         if delta.is_some() && is_stale {
             return Ok(());
         }
+
         for (suffix, extra_label, value) in samples {
             let (name, extra_label) = (
                 Cow::from(name) + suffix,
@@ -509,6 +522,7 @@ impl<'a> ResourceConverter<'a> {
                 .filter(|it| !IDENTITY_KEYS.contains(&it.key.as_str())),
         );
         labels.sort_by_key(|(name, value)| name.len() + value.len());
+
         let mut bytes = 0;
         labels.retain(|(name, value)| {
             bytes += name.len() + value.len() + r#""":"","#.len();
@@ -517,6 +531,7 @@ impl<'a> ResourceConverter<'a> {
         if labels.is_empty() || self.newest_ns == 0 {
             return Ok(());
         }
+
         self.inherited.clear();
         let name = "target_info";
         let temporality = AggregationTemporality::Unspecified;

@@ -108,6 +108,7 @@ impl WireHistogram {
                 .copied()
                 .unwrap_or_default(),
         };
+
         if histogram.positive.len() + histogram.negative.len() <= BUCKETS_MAX
             && self.schema > *EXPONENTIAL_SCHEMAS.end()
         {

@@ -51,6 +51,7 @@ fn read_metadata(disk: &dyn Disk, dir: &Path, clock: SharedClock) -> io::Result<
     {
         replace_file(&copy, dir, name, &[&data_dir::read(disk, &dir.join(name))?])?;
     }
+
     let (log, _) =
         Log::open(copy.shared(), dir, LogOptions::default(), clock).map_err(io::Error::other)?;
     let bounds = log.bounds();

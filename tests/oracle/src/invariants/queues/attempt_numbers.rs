@@ -20,6 +20,7 @@ impl Invariant for AttemptNumbers {
         let Some(message) = history.messages.get(received.message) else {
             return;
         };
+
         if !received.is_dead_letter && received.attempt > message.attempts_max {
             let text = format!(
                 "{received} is above the limit of {} attempts",
@@ -27,6 +28,7 @@ impl Invariant for AttemptNumbers {
             );
             violations.add(Rule::AttemptNumbers, text);
         }
+
         for earlier in message
             .deliveries
             .iter()

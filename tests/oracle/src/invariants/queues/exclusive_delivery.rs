@@ -43,6 +43,7 @@ mod tests {
             &[Rule::ExclusiveDelivery],
             in_flight().received(dead_letter(0, 9), 40, 98),
         );
+
         let extended = || in_flight().extended(attempt(0, 1), 80);
         expect(
             &[Rule::ExclusiveDelivery],

@@ -22,6 +22,7 @@ impl Invariant for GroupOrder {
             .filter(|(_, message)| message.id.is_some())
             .collect();
         ordered.sort_by_key(|(_, message)| message.id);
+
         let mut previous = BTreeMap::new();
         for (number, message) in ordered {
             let before = previous.insert((message.queue, message.group), (number, message));

@@ -45,6 +45,7 @@ mod tests {
             &[],
             received().finished(attempt(0, 1), 2).event(converged()),
         );
+
         let dead_lettered = received()
             .received(dead_letter(0, 9), 200, 201)
             .finished(dead_letter(0, 9), 202);

@@ -52,6 +52,7 @@ mod tests {
             &[Rule::NoRedelivery],
             late().received(attempt(0, 2), 151, 152),
         );
+
         let prompt = || {
             messages(1)
                 .received(attempt(0, 1), 0, 1)

@@ -117,6 +117,7 @@ async fn change_stream(ctx: &mut ClientContext, new_name: String) {
         ctx.recorder
             .stream(&StreamEvent::Listed { stream, partitions });
     }
+
     let claim = CLAIMS[ctx.rng.below(CLAIMS.len() as u64) as usize];
     let (name, partitions, change) = match views.iter().find(|view| view.topics == [claim]) {
         Some(view) => (
@@ -133,6 +134,7 @@ async fn change_stream(ctx: &mut ClientContext, new_name: String) {
             )
         }
     };
+
     match change {
         StreamRequest::DeleteRecords { partition, before } => {
             ctx.recorder
@@ -145,6 +147,7 @@ async fn change_stream(ctx: &mut ClientContext, new_name: String) {
         }
         _ => {}
     }
+
     let ids: Vec<_> = partitions.iter().map(|id| id.0).collect();
     let text = format!("{change:?} of {name} ({claim}, partitions {ids:?}) at broker {broker}");
     let started_us = ctx.recorder.now_us();

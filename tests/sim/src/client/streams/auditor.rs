@@ -37,6 +37,7 @@ pub async fn audit(
         set_status(&status, record.unwrap_or_else(other));
         ctx.pause_ms(100, 100).await;
     }
+
     for broker in &brokers {
         while let Err(reason) = request(&ctx, *broker, probe).await {
             set_status(
@@ -53,6 +54,7 @@ pub async fn audit(
             ctx.pause_ms(100, 300).await;
         }
     }
+
     while let Some(record) = ctx.recorder.with_streams(StreamOracle::undelivered) {
         set_status(&status, record);
         ctx.pause_ms(100, 100).await;
@@ -63,6 +65,7 @@ pub async fn audit(
     if !expects_compaction {
         return;
     }
+
     for broker in &brokers {
         while let Ok(Some(reason)) | Err(reason) = read(&ctx, *broker).await {
             set_status(
@@ -91,6 +94,7 @@ async fn probe(store: StoreHandle) -> Result<(), StoreError> {
             writer.add_to_partition(PartitionId(partition.id), &record)?;
         }
     }
+
     for append in writer.submit().await {
         let partition = append.partition;
         if let Err(error) = append.wait().await {

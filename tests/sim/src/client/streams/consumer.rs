@@ -43,10 +43,12 @@ async fn run_session(
             persistent: true,
         }])
         .await?;
+
     let line = connection.read_response().await?;
     if !matches!(Reply::decode(&line), Ok(Reply::OkPositions(_))) {
         return Err(ConnectionLost);
     }
+
     connection
         .request_ok(&Command::Subscribe { pattern })
         .await?;
@@ -64,6 +66,7 @@ async fn run_session(
         else {
             return Err(ConnectionLost);
         };
+
         if *payload != *PROBE_PAYLOAD {
             let position = (partition, offset);
             let topic = topic.as_bytes();
@@ -74,6 +77,7 @@ async fn run_session(
                 stored,
             });
         }
+
         if ctx.rng.one_in(12) {
             connection
                 .send(&[Command::Ack {

@@ -62,6 +62,7 @@ pub async fn set_up(store: StoreHandle, replicas: Option<u32>) -> Result<(), Sto
         };
         store.create_stream(new, false).await?;
     }
+
     for (id, _) in CONSUMERS {
         store.register(id, true).await?;
     }
@@ -79,6 +80,7 @@ pub fn start(clients: &Runtime, context: impl Fn(&str) -> ClientContext) {
         });
         clients.spawn(consumer::consume(consumer, (id, pattern), ctx));
     }
+
     let producing = |name: &str| {
         let ctx = context(name);
         ctx.progress.producing.fetch_add(1, Ordering::Relaxed);

@@ -47,6 +47,7 @@ impl PendingRecord {
                 payload,
             };
         }
+
         let options = Box::new(ProduceOptions {
             sequence: Some(sequence),
             attributes,
@@ -100,6 +101,7 @@ impl ProducerState {
         connection
             .request_ok(&Command::RegisterProducer { id, mode })
             .await?;
+
         for _ in 0..self.ctx.rng.between(5, 200) {
             if self.is_done() {
                 break;
@@ -108,6 +110,7 @@ impl ProducerState {
             {
                 self.add_burst();
             }
+
             self.send_pending(&mut connection).await?;
             if !self.pending.is_empty() && self.ctx.rng.one_in(2) {
                 break;
@@ -127,6 +130,7 @@ impl ProducerState {
             {
                 continue;
             }
+
             let record = RecordId(
                 self.ctx
                     .recorder
@@ -162,6 +166,7 @@ impl ProducerState {
                 RecordKind::Plain,
             );
         }
+
         let oldest = if rng.one_in(10) {
             0
         } else {

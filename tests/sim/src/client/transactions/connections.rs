@@ -108,6 +108,7 @@ impl KafkaConnections {
                     _ => {}
                 }
             }
+
             *if is_for_records {
                 &mut self.broker
             } else {

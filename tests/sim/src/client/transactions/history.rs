@@ -117,6 +117,7 @@ impl TransactionHistory {
             .iter()
             .filter_map(|it| self.records.get(it.id as usize))
             .for_each(|(transaction, _)| counts[*transaction].1 += 1);
+
         let mut violations = Vec::new();
         for (transaction, (sent, found)) in counts.into_iter().enumerate() {
             let broken = [
@@ -150,6 +151,7 @@ impl TransactionHistory {
         output
             .iter()
             .for_each(|record| *copies.entry(record.value).or_insert(1) += 1);
+
         let wrong = copies.into_iter().find(|(_, count)| *count != 1);
         violations.extend(wrong.map(|(id, count)| {
             (

@@ -53,6 +53,7 @@ pub async fn set_up(store: StoreHandle) -> Result<(), StoreError> {
             settings.compaction_lag_ms_min = Some(0);
             settings.compaction_lag_ms_max = Some(1000);
         }
+
         let name = topic.to_owned();
         let topics = vec![topic.to_owned()];
         let partitions = Some(PARTITIONS);
@@ -85,6 +86,7 @@ pub fn start(clients: &Runtime, context: impl Fn(&str) -> ClientContext) {
         ctx.progress.producing.fetch_add(1, Ordering::Relaxed);
         clients.spawn(producer::produce(id, ctx));
     }
+
     for id in ["copier 1", "copier 2", "copier 3"] {
         clients.spawn(processor::process(id, context(id)));
     }
@@ -109,6 +111,7 @@ async fn read_during_load(mut ctx: ClientContext) {
         let Some(broker) = random_broker(&mut ctx) else {
             continue;
         };
+
         // Both requests may fail during a fault.
         let _ = read(&ctx, broker).await;
         if ctx.rng.one_in(3) {
@@ -144,6 +147,7 @@ async fn read(ctx: &ClientContext, broker: u64) -> Result<TopicContents, String>
         }
         Ok(contents)
     };
+
     let contents = request(ctx, broker, read_topics).await?;
     report_read(
         ctx,
@@ -173,6 +177,7 @@ pub async fn audit(ctx: ClientContext, brokers: Vec<u64>, status: AuditStatus) {
     while !kafka.ctx.progress.is_drained() {
         kafka.ctx.pause_ms(100, 100).await;
     }
+
     for broker in brokers {
         while let Err(reason) = audit_broker(&mut kafka, broker).await {
             set_status(
@@ -182,6 +187,7 @@ pub async fn audit(ctx: ClientContext, brokers: Vec<u64>, status: AuditStatus) {
             kafka.ctx.pause_ms(300, 300).await;
         }
     }
+
     kafka.ctx.recorder.observe(&Event::Converged {
         at_us: kafka.ctx.recorder.now_us(),
     });
@@ -206,6 +212,7 @@ async fn audit_broker(kafka: &mut KafkaConnections, broker: u64) -> Result<(), S
             ));
         }
     }
+
     request(&kafka.ctx, broker, check_all_complete).await?;
     let contents = read(&kafka.ctx, broker).await?;
     let mut violations = kafka.ctx.progress.transactions.lock().check_complete(
@@ -223,6 +230,7 @@ async fn audit_broker(kafka: &mut KafkaConnections, broker: u64) -> Result<(), S
             ));
         }
     }
+
     violations
         .into_iter()
         .for_each(|(rule, text)| kafka.ctx.report(rule, &format!("broker {broker}: {text}")));

@@ -58,6 +58,7 @@ async fn run_generation(
                 read,
             )
             .await?;
+
         for partition in partitions.iter().copied().map(i32::from) {
             let position = match positions.remove(&partition) {
                 Some(position) => position,
@@ -99,11 +100,13 @@ async fn copy(
     };
     pause_at_times(&mut kafka.ctx).await;
     producer.begin(&kafka.ctx);
+
     let origins: Vec<_> = records.iter().map(|record| Some(record.id)).collect();
     for (target, origins) in (0..).zip(origins.chunks(origins.len().div_ceil(PARTITIONS as usize)))
     {
         producer.send(kafka, (OUTPUT, target), origins).await?;
     }
+
     producer
         .send(kafka, (CHANGELOG, partition), &[Some(next.cast_unsigned())])
         .await?;
@@ -147,6 +150,7 @@ async fn join(
             ))
         },
     );
+
     let members;
     (*membership, members) = joining.await?;
     // Only the leader gets the members.
@@ -156,6 +160,7 @@ async fn join(
             assignments.entry(member).or_default().push(partition);
         }
     }
+
     let syncing = kafka.request(
         (ApiKey::SyncGroup, 0),
         |out| {
@@ -227,6 +232,7 @@ async fn fetch(
             ))
         },
     );
+
     let (payloads, next) = decode_batches(&fetching.await?).expect("a broker sends valid batches");
     let records: Vec<_> = payloads
         .iter()

@@ -65,6 +65,7 @@ impl TransactionalProducer {
                 read,
             )
             .await?;
+
         Ok(Self {
             id,
             epoch,
@@ -100,6 +101,7 @@ impl TransactionalProducer {
             partition_error_code,
         );
         adding.await?;
+
         let payloads: Vec<_> = {
             let history = &mut kafka.ctx.progress.transactions.lock();
             values
@@ -120,6 +122,7 @@ impl TransactionalProducer {
             b"k",
             &payloads,
         );
+
         *next += payloads.len() as i32;
         let producing = kafka.request(
             (ApiKey::Produce, 3),
@@ -159,6 +162,7 @@ impl TransactionalProducer {
                 error_code,
             )
             .await?;
+
         let committing = kafka.request(
             (ApiKey::TxnOffsetCommit, 3),
             |out| {
@@ -226,6 +230,7 @@ pub async fn produce(id: &'static str, ctx: ClientContext) {
         }
         kafka.ctx.pause_ms(1, 2000).await;
     }
+
     kafka
         .ctx
         .progress
@@ -251,6 +256,7 @@ async fn run_transaction(
             .await?;
         kafka.ctx.pause_ms(0, 20).await;
     }
+
     match kafka.ctx.rng.below(40) {
         0 => return Ok(false),
         1 => kafka.ctx.pause_ms(TIMEOUT_MS.0, TIMEOUT_MS.1).await,

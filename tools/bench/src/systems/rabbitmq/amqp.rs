@@ -63,11 +63,13 @@ pub fn parse_frame(bytes: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
         (METHOD..=BODY).contains(kind),
         "not a frame of AMQP: type {kind}"
     );
+
     let length = usize::try_from(u32::from_be_bytes(*length))?;
     let Some(end) = rest.get(length) else {
         return Ok(None);
     };
     ensure!(*end == FRAME_END, "a frame without its end");
+
     let found = match (*kind, &rest[..length]) {
         (METHOD, [0, class, 0, number, arguments @ ..]) => {
             let method = (*class, *number);
