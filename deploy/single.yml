@@ -30,22 +30,16 @@ services:
     container_name: aklight
     depends_on: { prepare: { condition: service_completed_successfully } }
     stop_grace_period: 30s
-    # The addresses in links and for clients follow AKLIGHT_ADDRESS, unless .env sets them. A shell computes
-    # them, because Compose 1.29 cannot use a variable in the default of another.
-    entrypoint:
-      - sh
-      - -c
-      - |
-        [ "$${AKLIGHT_TLS:-}" = required ] && scheme=https || scheme=http
-        export AKLIGHT_PUBLIC_URL="$${AKLIGHT_PUBLIC_URL:-$$scheme://${AKLIGHT_ADDRESS:-localhost}:7070}"
-        export AKLIGHT_LISTEN_KAFKA="$${AKLIGHT_LISTEN_KAFKA:-0.0.0.0:9092}"
-        export AKLIGHT_LISTEN_MQTT="$${AKLIGHT_LISTEN_MQTT:-0.0.0.0:1883}"
-        export AKLIGHT_KAFKA_ADVERTISE="$${AKLIGHT_KAFKA_ADVERTISE:-${AKLIGHT_ADDRESS:-127.0.0.1}:${AKLIGHT_KAFKA_PORT:-9092}}"
-        export AKLIGHT_MQTT_ADVERTISE="$${AKLIGHT_MQTT_ADVERTISE:-${AKLIGHT_ADDRESS:-127.0.0.1}:${AKLIGHT_MQTT_PORT:-1883}}"
-        exec aklight "$$@"
-      - aklight
-    command: [serve, --without-producer]
+    # The addresses in links and for clients follow the published ones, unless .env sets them.
+    command:
+      - serve
+      - --without-producer
+      - "--published-host=${AKLIGHT_ADDRESS:-127.0.0.1}"
+      - "--published-kafka-port=${AKLIGHT_KAFKA_PORT:-9092}"
+      - "--published-mqtt-port=${AKLIGHT_MQTT_PORT:-1883}"
     environment:
+      AKLIGHT_LISTEN_KAFKA: "${AKLIGHT_LISTEN_KAFKA:-0.0.0.0:9092}"
+      AKLIGHT_LISTEN_MQTT: "${AKLIGHT_LISTEN_MQTT:-0.0.0.0:1883}"
       AKLIGHT_CLI_COMMAND: "${AKLIGHT_CLI_COMMAND:-docker exec -i aklight aklight}"
     ports:
       # Every client needs a key or a login. Nevertheless only this host can connect, because ports that an engine

@@ -243,7 +243,7 @@ fn main() -> ExitCode {
 fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
     let full_command = || with_config_flag(Cli::command());
     match command {
-        Command::Serve(args) => return up::serve::run(&args, log),
+        Command::Serve(args) => return up::serve::run(args, log),
         Command::Up(args) => return up::run(&args, log),
         Command::Broker(args) => return aklight_broker::run(*args),
         Command::Producer(args) => return aklight_producer::run(*args),

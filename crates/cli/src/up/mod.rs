@@ -15,6 +15,7 @@
 mod console;
 mod key_provisioner;
 mod layout;
+mod published;
 pub mod serve;
 mod service;
 mod supervisor;

@@ -22,6 +22,7 @@ use clap::{Args, FromArgMatches as _};
 
 use super::key_provisioner::KeyProvisioner;
 use super::layout::ClusterLayout;
+use super::published::PublishedArgs;
 use super::service::ChildService;
 use super::supervisor::Supervisor;
 use super::{
@@ -61,6 +62,8 @@ pub struct ServeArgs {
         next_help_heading = "Security of the broker, whose --data-dir is DIR/data"
     )]
     security: SecurityArgs,
+    #[command(flatten, next_help_heading = "In a container")]
+    published: PublishedArgs,
 }
 
 impl ServeArgs {
@@ -106,6 +109,7 @@ impl ServeArgs {
             flag("listen-kafka", listen_kafka),
             flag("kafka-advertise", kafka_advertise),
             flag("listen-mqtt", listen_mqtt),
+            flag("mqtt-advertise", &self.published.mqtt_advertise),
             Some(format!("--mqtt-max-keepalive={mqtt_max_keepalive}")),
             Some(format!("--mqtt-max-packet-size={mqtt_max_packet_size}")),
             flag("mqtt-origins", mqtt_origins),
@@ -153,8 +157,12 @@ impl ServeArgs {
 }
 
 /// Runs the three processes until the program is ended.
-pub fn run(args: &ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
+pub fn run(mut args: ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     crate::backup::dirs::check_formats(&args.dir)?;
+    let http_port = args.listen_http.port();
+    args.published
+        .set_defaults(&mut args.security, &mut args.listeners, http_port);
+
     let in_dir = |name: &str| path_arg(&args.dir.join(name));
     let layout = ClusterLayout::single_broker(
         local_address(args.listen),
