@@ -1,0 +1,103 @@
+//! Builds the alert events: the records of the states of alerts, and those of deliveries.
+
+use aklight_common::{Pattern, Topic};
+use serde_json::{Value, json};
+use tracing::warn;
+
+use super::Dispatcher;
+use crate::alerts::{Alert, AlertHandlingState, Destination, PendingNotification};
+use crate::engine::evaluator::AlertEvaluator;
+
+impl Dispatcher {
+    /// Queues an alert event with the current state of an alert.
+    pub(super) fn publish_alert(&mut self, evaluator: &AlertEvaluator, alert: &Alert, now_ms: u64) {
+        let fallbacks = self
+            .fallbacks
+            .iter()
+            .filter(|it| it.matches(alert) && !it.ended);
+        let actions = AlertHandlingState {
+            acknowledged_by: self.suppressions.acknowledged_by(alert).map(str::to_owned),
+            muted_until_ms: self.suppressions.muted_until_ms(alert, now_ms),
+            notified_via: fallbacks.map(|it| it.channel).collect(),
+        };
+        let pending = self
+            .notifications
+            .iter()
+            .filter(|it| it.destination != Destination::Console && it.contains(alert));
+        let references: Vec<_> = pending.map(|it| it.reference(&self.consumer)).collect();
+        let payload = alert.record_payload(
+            &self.consumer,
+            &actions,
+            evaluator.state_of(alert),
+            &references,
+        );
+        match alert.record_topic() {
+            Ok(topic) => self.events.push(&topic, payload),
+            Err(error) => {
+                warn!(rule = alert.rule, topic = alert.topic, %error, "this alert cannot be recorded");
+            }
+        }
+    }
+
+    /// Queues a new alert event for each firing alert that matches `rule` and `pattern`.
+    pub(in crate::engine) fn republish(
+        &mut self,
+        evaluator: &AlertEvaluator,
+        rule: &str,
+        pattern: &Pattern,
+        now_ms: u64,
+    ) {
+        for alert in evaluator.firing_alerts(rule, pattern, now_ms) {
+            self.publish_alert(evaluator, &alert, now_ms);
+        }
+    }
+
+    /// Queues a new alert event for `alert` if it still fires.
+    pub(super) fn republish_alert(
+        &mut self,
+        evaluator: &AlertEvaluator,
+        alert: &Alert,
+        now_ms: u64,
+    ) {
+        // A topic is a valid pattern that matches only itself.
+        if let Ok(pattern) = Pattern::new(&alert.topic) {
+            self.republish(evaluator, &alert.rule, &pattern, now_ms);
+        }
+    }
+
+    /// Queues an alert event with the delivery status of a notification, such as `queued`.
+    pub(super) fn publish_delivery(&mut self, id: u64, status: &str, extra: Value, now_ms: u64) {
+        let Some(notification) = self.notification(id) else {
+            return;
+        };
+        let PendingNotification {
+            alert, destination, ..
+        } = notification;
+        let destinations = self.destinations(|channel| channel == destination.channel());
+        let recipient = destinations.iter().position(|other| other == destination);
+        let mut record = json!({
+            "ts": now_ms,
+            "id": format!("{}-{id}", self.consumer),
+            "reference": notification.reference(&self.consumer),
+            "recipient": recipient.unwrap_or_default(),
+            "status": status,
+            "rule": alert.rule,
+            "topic": alert.topic,
+            "state": alert.state(),
+            "alerts": notification.alerts().count(),
+        });
+
+        if let Some(to) = destination.recipient() {
+            record["to"] = json!(to);
+        }
+        if let (Some(record), Value::Object(extra)) = (record.as_object_mut(), extra) {
+            record.extend(extra);
+        }
+
+        let channel = destination.channel().as_str();
+        // A consumer's id contains no slash and no wildcard, so this is a valid topic.
+        if let Ok(topic) = Topic::new(&format!("deliveries/{}/{channel}", self.consumer)) {
+            self.events.push(&topic, record.to_string());
+        }
+    }
+}
