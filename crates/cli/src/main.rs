@@ -34,6 +34,7 @@ mod query;
 mod queue;
 mod rules;
 mod secret;
+mod secret_settings;
 mod settings;
 mod stream;
 mod tail;

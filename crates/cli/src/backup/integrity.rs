@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use aklight_auth::{AccountDirectory, AccountKind, RestoredAccess};
-use aklight_cli_support::findings::Findings;
-use aklight_cli_support::log_check::{list_logs, missing_logs, read_inventory, verify_log};
 use aklight_common::clock::{Clock, SystemClock};
 use aklight_log::{LogProblemKind, RealDisk};
 use aklight_store::data_dir::METADATA_DIR;
+use aklight_verify::findings::Findings;
+use aklight_verify::log_check::{list_logs, missing_logs, read_inventory, verify_log};
 use anyhow::Context;
 
 /// The result of reading all logs of some brokers.

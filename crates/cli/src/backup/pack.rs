@@ -22,9 +22,9 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use aklight_cli_support::log_check::{list_logs, read_inventory};
 use aklight_log::RealDisk;
 use aklight_store::data_dir::{self, BACKUP_LOCK_FILE, IDENTITY_FILE, METADATA_DIR, STREAMS_FILE};
+use aklight_verify::log_check::{list_logs, read_inventory};
 use anyhow::{Context, bail};
 use flate2::Compression;
 use flate2::write::GzEncoder;

@@ -17,6 +17,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::console::LineSplitter;
+use crate::secret_settings::without_secrets;
 
 /// The restart backoff. It starts low, so that a single failure is hardly noticed, and is capped, so that the process
 /// recovers soon after a lasting problem is solved.
@@ -111,7 +112,7 @@ impl ChildService {
         let mut command = match &self.program {
             // The jobs server and its workers pass their environment to the programs of users.
             Some(program) => {
-                child::without_secrets(child::command_for(program, &self.args, Signal::SIGTERM))
+                without_secrets(child::command_for(program, &self.args, Signal::SIGTERM))
             }
             None => child::command(&self.args, Signal::SIGTERM),
         };

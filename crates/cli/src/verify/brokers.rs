@@ -16,7 +16,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
-use aklight_cli_support::findings::Findings;
 use aklight_client::{
     AdminClient, Client, ClientConfig, ClientError, ClusterInfo, FetchRequest, Message,
     PartitionInfo,
@@ -25,6 +24,7 @@ use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_protocol::api::ClusterView;
 use aklight_protocol::wire::ErrorCode;
+use aklight_verify::findings::Findings;
 use anyhow::Context;
 
 /// The amount of data that was compared.

@@ -9,12 +9,12 @@ mod brokers;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use aklight_cli_support::connect::{AddressList, block_on};
-use aklight_cli_support::findings::Findings;
+use aklight_cli_support::connect::{self, AddressList, block_on};
 use aklight_cli_support::login::CommandLoginArgs;
 use aklight_cli_support::output::OutputArgs;
-use aklight_cli_support::{connect, log_check};
 use aklight_common::clock::{Clock, SystemClock};
+use aklight_verify::findings::Findings;
+use aklight_verify::log_check;
 use clap::Args;
 use serde_json::{Value, json};
 

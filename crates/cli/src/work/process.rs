@@ -24,6 +24,7 @@ use tokio::task::spawn_blocking;
 
 use super::environment::{MessageEnv, withheld_variables};
 use super::guard::ProcessGuard;
+use crate::secret_settings::without_secrets;
 
 /// The size of one read from standard error. It equals the default capacity of a pipe.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -49,7 +50,7 @@ impl<'a> CommandProcess<'a> {
     ) -> io::Result<Self> {
         let (program, args) = argv.split_first().ok_or(io::ErrorKind::NotFound)?;
         let sigchld = unix::signal(SignalKind::child())?;
-        let mut command = child::without_secrets(Command::new(program));
+        let mut command = without_secrets(Command::new(program));
         for name in withheld_variables() {
             command.env_remove(name);
         }

@@ -32,7 +32,7 @@ use aklight_store::inspect::{FileReport, LogInventory, verify_files};
 use aklight_store::transport::committed_index;
 use anyhow::{Context, bail};
 
-use super::findings::Findings;
+use crate::findings::Findings;
 
 /// The amount of data that was checked.
 #[derive(Debug, Default, Clone, Copy)]
