@@ -6,10 +6,9 @@ use std::time::Duration;
 use aklight_app::settings::state_dir;
 use aklight_client::LoginArgs;
 use aklight_common::Pattern;
-
-use crate::notify::ChannelArgs;
-use crate::notify::console::OutputFormat;
-use crate::notify::heartbeat::HeartbeatArgs;
+use aklight_notify::ChannelArgs;
+use aklight_notify::console::OutputFormat;
+use aklight_notify::heartbeat::HeartbeatArgs;
 
 /// The patterns of the topics that the consumer reads if the user names no others.
 const DEFAULT_PATTERNS: &str = "metrics/docker/#,info/docker/#,events/docker/#,actions/alerts";

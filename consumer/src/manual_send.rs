@@ -15,17 +15,15 @@ use aklight_app::file_mode;
 use aklight_app::format::format_time;
 use aklight_common::boxed;
 use aklight_common::clock::{SharedClock, SystemClock};
+use aklight_notify::sender::{DeliveryEvent, NotificationSender, SendRequest};
+use aklight_notify::{ChannelArgs, Destination, Notifier, PendingNotification, RetryPolicy};
+use aklight_rules::alert::{Alert, describe};
+use aklight_rules::{ChangeKind, Channel};
 use anyhow::{Context as _, anyhow, bail};
 use tokio::sync::mpsc;
 
 use crate::RetryArgs;
-use crate::alerts::{
-    Alert, ConsumerState, DeadLetter, DeadLetterFile, Destination, PendingNotification, describe,
-    state_file,
-};
-use crate::notify::sender::{DeliveryEvent, NotificationSender, RetryPolicy, SendRequest};
-use crate::notify::{ChannelArgs, Notifier};
-use crate::rules::{ChangeKind, Channel};
+use crate::alerts::{ConsumerState, DeadLetter, DeadLetterFile, state_file};
 
 /// Returns the timeouts and limits for notifications that are sent from the command line. They allow only a few
 /// attempts and one check of the delivery status, because a user waits at the terminal.
@@ -292,9 +290,10 @@ pub async fn resend(
 
 #[cfg(test)]
 mod tests {
+    use aklight_rules::state_machine::{AlertInstanceState, AlertPhase};
+
     use super::*;
     use crate::alerts::state::AlertState;
-    use crate::rules::state_machine::{AlertInstanceState, AlertPhase};
 
     #[test]
     fn an_outdated_dead_letter_is_not_sent() {

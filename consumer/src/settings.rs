@@ -3,15 +3,14 @@
 use aklight_client::{ClientConfig, parse_brokers};
 use aklight_common::clock::SharedClock;
 use aklight_common::text::with_causes;
+use aklight_notify::heartbeat::HeartbeatClient;
+use aklight_notify::{Notifier, RetryPolicy};
 use aklight_protocol::wire::command::check_client_id;
+use aklight_rules::{Channel, Rule, RuleSet, defaults};
 use anyhow::anyhow;
 use tracing::warn;
 
 use crate::ConsumerArgs;
-use crate::notify::Notifier;
-use crate::notify::heartbeat::HeartbeatClient;
-use crate::notify::sender::RetryPolicy;
-use crate::rules::{Channel, Rule, RuleSet, defaults};
 use crate::user_files::load_rules;
 
 /// The validated settings of the consumer.

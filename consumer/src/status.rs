@@ -7,19 +7,12 @@ use std::fmt;
 
 use aklight_common::Pattern;
 use aklight_common::text::shorten;
+use aklight_rules::Channel;
+use aklight_rules::evaluator::warnings::RuleWarning;
+use aklight_rules::runtime_rules::RuntimeRule;
 use serde::{Deserialize, Serialize};
 
 use crate::alerts::actions::Mute;
-use crate::rules::Channel;
-use crate::rules::evaluator::warnings::RuleWarning;
-use crate::rules::runtime_rules::RuntimeRule;
-
-/// A consumer that has written no status record for this many milliseconds counts as inactive. The limit allows for one or
-/// two failed writes.
-pub const STALE_AFTER_MS: u64 = 20_000;
-
-/// The message that is shown if no consumer is active.
-pub const NO_CONSUMER_MESSAGE: &str = "No consumer is running or making progress, so no alerts are sent. If one runs, check its log; otherwise start one with: aklight consumer";
 
 /// The maximum number of mutes that a consumer reports. If there are more, those that expire last are reported.
 const MUTES_MAX: usize = 100;

@@ -9,13 +9,12 @@ use std::path::{Path, PathBuf};
 
 use aklight_app::encryption::{decrypt, encrypt};
 use aklight_common::clock::SharedClock;
+use aklight_notify::{Notifier, RetryPolicy};
 use aklight_protocol::api::{ChannelSetting, SettingKind, SettingView};
 use serde::Deserialize as _;
 
 use crate::ConsumerArgs;
 use crate::alerts::state_file;
-use crate::notify::Notifier;
-use crate::notify::sender::RetryPolicy;
 
 /// The end of the name of the file with the channels. Backups leave it out, because it holds secrets.
 pub const CHANNELS_SUFFIX: &str = ".offsets.channels";

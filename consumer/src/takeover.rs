@@ -5,10 +5,10 @@ use aklight_client::{Client, ClientConfig, ClientError, HistoryRequest};
 use aklight_common::series::{PREFIX, split_pattern};
 use aklight_common::{Pattern, PatternError};
 use aklight_protocol::wire::{ErrorCode, HistoryScope};
+use aklight_rules::sample::Sample;
 
 use crate::alerts::actions;
 use crate::engine::failover::PredecessorState;
-use crate::sample::Sample;
 
 /// The reason why the records of another consumer with the same id cannot be read. The caller retries.
 #[derive(Debug, thiserror::Error)]

@@ -1,15 +1,10 @@
-//! Reads the files that users write: the rules, a webhook's template, a secret.
-//!
-//! The code for rules and notifications accesses the disk only through this module.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "reads the rules file and token files"
-)]
+//! Reads rules files from the disk, because `aklight-rules` does no I/O.
+#![expect(clippy::disallowed_methods, reason = "reads the rules files")]
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::rules::{Rule, RuleErrors, RuleSet, file, prometheus_file};
+use aklight_rules::{Rule, RuleErrors, RuleSet, file, prometheus_file};
 
 /// The maximum length of a rules file in bytes. A thousand rules with long comments fit into it.
 const BYTES_MAX: u64 = 1 << 20;
@@ -111,24 +106,6 @@ fn load_file(path: &Path) -> Result<RuleSet, LoadError> {
         file::parse
     };
     parse(path, &text).map_err(LoadError::Invalid)
-}
-
-/// Reads a file that holds one secret, without surrounding whitespace.
-pub(crate) fn load_secret(path: &Path) -> io::Result<String> {
-    std::fs::read_to_string(path).map(|text| text.trim().to_owned())
-}
-
-/// Reads a webhook's template.
-///
-/// # Errors
-/// If the file cannot be read or is too long for a template.
-pub(crate) fn load_template(path: &Path) -> io::Result<String> {
-    if std::fs::metadata(path)?.len() > BYTES_MAX {
-        return Err(io::Error::other(format!(
-            "it has more than {BYTES_MAX} bytes"
-        )));
-    }
-    std::fs::read_to_string(path)
 }
 
 /// Checks a rules file. Returns the number of rules, including the built-in ones, or the errors, one per line.

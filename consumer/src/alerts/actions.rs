@@ -8,12 +8,12 @@
 
 use aklight_common::limits::ACTION_BYTES_MAX;
 use aklight_common::{Pattern, Topic};
+use aklight_rules::monitoring::ACTIONS_TOPIC;
+use aklight_rules::runtime_rules::RuntimeRule;
 use serde::{Deserialize, Serialize};
 
-use crate::rules::runtime_rules::RuntimeRule;
-
 /// The topic of the action records.
-pub const TOPIC: &str = "actions/alerts";
+pub const TOPIC: &str = ACTIONS_TOPIC;
 
 /// The record key of all actions. They share one key so that they keep their order.
 pub const KEY: &[u8] = b"alerts";

@@ -16,9 +16,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use aklight_notify::PendingNotification;
 use serde::{Deserialize, Serialize};
 
-use super::PendingNotification;
 use super::encoding::{has_other_version, to_versioned_json};
 
 /// The maximum size of `alerts.dead`, in bytes. This is enough for about ten thousand notifications.

@@ -193,27 +193,38 @@ pub(crate) fn has_other_version(content: &[u8]) -> bool {
 #[cfg(test)]
 pub(super) mod tests {
     use aklight_common::Pattern;
+    use aklight_notify::{Destination, PendingNotification};
+    use aklight_rules::alert::{Alert, ValueKind};
+    use aklight_rules::container_names::ContainerNames;
+    use aklight_rules::evaluator::ContainerLabels;
+    use aklight_rules::runtime_rules::RuntimeRule;
+    use aklight_rules::sample::Sample;
+    use aklight_rules::state_machine::{AlertInstanceState, AlertPhase};
+    use aklight_rules::{ChangeKind, Channel, Container, CounterIncrease, WindowMean};
 
     use super::*;
     use crate::alerts::actions::{AlertAcknowledgement, Mute};
-    use crate::alerts::state::{
-        AlertEvent, AlertState, Destination, FallbackDelivery, PendingNotification,
-    };
-    use crate::alerts::{Alert, ValueKind};
-    use crate::notify::render::tests::alert;
-    use crate::rules::condition::{CounterIncrease, WindowMean};
-    use crate::rules::container_names::ContainerNames;
-    use crate::rules::evaluator::ContainerLabels;
-    use crate::rules::runtime_rules::RuntimeRule;
-    use crate::rules::state_machine::{AlertInstanceState, AlertPhase};
-    use crate::rules::{ChangeKind, Channel, Container};
-    use crate::sample::Sample;
+    use crate::alerts::state::{AlertEvent, AlertState, FallbackDelivery};
 
     fn example_increase() -> CounterIncrease {
         let mut increase = CounterIncrease::default();
         increase.push(1, 1.0, 1000);
         increase.push(2, 3.5, 1000);
         increase
+    }
+
+    fn alert(kind: ChangeKind) -> Alert {
+        Alert {
+            kind,
+            rule: "cpu-high".to_owned(),
+            topic: "metrics/docker/web/cpu".to_owned(),
+            value: 93.14,
+            measure: "CPU use".to_owned(),
+            limit: "> 80".to_owned(),
+            since_ms: Some(1_795_229_527_000),
+            at_ms: 1_795_229_532_900,
+            ..Alert::example()
+        }
     }
 
     pub(in crate::alerts) fn example_state() -> ConsumerState {

@@ -3,7 +3,7 @@
 //! # Crash safety
 //!
 //! 1. A record changes the state of a rule's state machine. The new state and the record's offset are put into one
-//!    [`ConsumerState`], together with every [`PendingNotification`] and [`AlertEvent`] that the change causes.
+//!    [`ConsumerState`], together with every `PendingNotification` and [`AlertEvent`] that the change causes.
 //! 2. The state is written as one file, atomically and synced ([`StateFile`]).
 //! 3. Only then is anything sent: the console prints, the queues of the channels receive the notifications that are
 //!    due, and the alert events go to the broker.
@@ -37,15 +37,12 @@
 //! service. If its successor looks a notification up just as it is being sent, both consumers send it.
 
 pub mod actions;
-pub(crate) mod alert;
 pub(crate) mod dead_letter;
 pub(crate) mod encoding;
 pub(crate) mod state;
 pub(crate) mod state_file;
 
 pub(crate) use actions::{AlertAcknowledgement, AlertAction, Mute};
-pub use alert::{Alert, ValueKind, describe};
-pub(crate) use alert::{AlertHandlingState, summarize};
 pub use dead_letter::{DeadLetter, DeadLetterFile};
-pub use state::{AlertEvent, ConsumerState, Destination, PendingNotification};
+pub use state::{AlertEvent, ConsumerState};
 pub use state_file::StateFile;

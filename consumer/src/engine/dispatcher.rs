@@ -20,6 +20,10 @@ use std::collections::{HashSet, VecDeque};
 use std::io;
 
 use aklight_common::Topic;
+use aklight_notify::console::Console;
+use aklight_notify::{Destination, PendingNotification};
+use aklight_rules::alert::Alert;
+use aklight_rules::{AlertTransition, ChangeKind, Channel, Container, NotifyScope, QuietHours};
 use event_queue::AlertEventQueue;
 use serde_json::json;
 use suppressions::Suppressions;
@@ -29,12 +33,7 @@ use tracing::{info, warn};
 use super::NotifierHandle;
 use super::evaluator::AlertEvaluator;
 use crate::alerts::state::FallbackDelivery;
-use crate::alerts::{
-    Alert, AlertEvent, ConsumerState, DeadLetterFile, Destination, PendingNotification,
-};
-use crate::notify::console::Console;
-use crate::notify::render::banner;
-use crate::rules::{AlertTransition, ChangeKind, Channel, Container, NotifyScope, QuietHours};
+use crate::alerts::{AlertEvent, ConsumerState, DeadLetterFile};
 use crate::status::NotificationIds;
 
 /// Where the dispatcher sends notifications and alert events. [`EngineParts`](super::EngineParts) describes the fields.
@@ -242,7 +241,7 @@ impl Dispatcher {
             return;
         }
 
-        let is_notifiable = banner(alert.kind).is_some();
+        let is_notifiable = alert.kind.is_notifiable();
         let mut should_send = is_notifiable && change.scope != NotifyScope::ConsoleOnly;
         let mut not_before_ms = now_ms;
         if should_send && let Some(until_ms) = self.suppressions.until_ms(&alert, now_ms) {

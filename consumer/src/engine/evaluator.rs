@@ -8,26 +8,26 @@ use std::mem::take;
 use std::sync::Arc;
 
 use aklight_common::{Pattern, Topic};
-use tracing::{info, warn};
-
-use super::alert_context::AlertContext;
-use crate::alerts::actions::ALL_RULES;
-use crate::alerts::state::AlertState;
-use crate::alerts::{Alert, ConsumerState};
-use crate::rules::container::host_of;
-use crate::rules::container::with_prefix;
-use crate::rules::container_names::ContainerNames;
-use crate::rules::evaluator::warnings::{RuleWarning, WARNINGS_MAX};
-use crate::rules::evaluator::{CONTAINERS_MAX, ContainerLabels, EvalResult};
-use crate::rules::query::RuleEvaluation;
-use crate::rules::runtime_rules::{RUNTIME_RULES_MAX, RuntimeRule};
-use crate::rules::state_machine::AlertInstanceState;
-use crate::rules::{
+use aklight_rules::alert::Alert;
+use aklight_rules::alert_context::AlertContext;
+use aklight_rules::container::{host_of, with_prefix};
+use aklight_rules::container_names::ContainerNames;
+use aklight_rules::evaluator::warnings::{RuleWarning, WARNINGS_MAX};
+use aklight_rules::evaluator::{CONTAINERS_MAX, ContainerLabels, EvalResult};
+use aklight_rules::query::RuleEvaluation;
+use aklight_rules::runtime_rules::{RUNTIME_RULES_MAX, RuntimeRule};
+use aklight_rules::sample::{Sample, SampleError};
+use aklight_rules::series::{SeriesExpander, source_patterns};
+use aklight_rules::state_machine::AlertInstanceState;
+use aklight_rules::{
     AlertTransition, ChangeKind, Channel, Container, DUPLICATES_FIELD, NotifyScope, Rule,
     RuleEvaluator, StateChange, TopicSubject,
 };
-use crate::sample::{Sample, SampleError};
-use crate::series::{SeriesExpander, source_patterns};
+use tracing::{info, warn};
+
+use crate::alerts::ConsumerState;
+use crate::alerts::actions::ALL_RULES;
+use crate::alerts::state::AlertState;
 
 /// The maximum number of topics for which invalid payloads are counted. One warning is logged for each such topic. The
 /// limit prevents a client from filling the memory with arbitrary topics.

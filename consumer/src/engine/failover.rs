@@ -25,16 +25,17 @@ use std::sync::Arc;
 
 use aklight_client::Message;
 use aklight_common::Topic;
+use aklight_rules::alert::{Alert, ValueKind};
+use aklight_rules::query::AlertDetails;
+use aklight_rules::removed_hosts::RemovedHosts;
+use aklight_rules::sample::{SERIES_INTERVAL_MS_DEFAULT, Sample};
+use aklight_rules::state_machine::{AlertInstanceState, AlertPhase};
+use aklight_rules::subject::describe_subject;
+use aklight_rules::{ChangeKind, Channel, Container, Severity, TopicSubject};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::alerts::{Alert, AlertEvent, ValueKind};
-use crate::notify::subject::describe_subject;
-use crate::removed_hosts::RemovedHosts;
-use crate::rules::query::AlertDetails;
-use crate::rules::state_machine::{AlertInstanceState, AlertPhase};
-use crate::rules::{ChangeKind, Channel, Container, Severity, TopicSubject};
-use crate::sample::{SERIES_INTERVAL_MS_DEFAULT, Sample};
+use crate::alerts::AlertEvent;
 use crate::status::{InheritedStatus, NotificationIds};
 
 /// The stored records from which the state of an earlier consumer is restored.

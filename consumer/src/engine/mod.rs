@@ -12,7 +12,6 @@
 //!
 //! Module `alerts` defines the order in which changes are written to the state file and reported to users.
 
-pub(crate) mod alert_context;
 mod catch_up;
 mod checkpointer;
 mod dispatcher;
@@ -28,6 +27,19 @@ use std::time::Duration;
 use aklight_client::{BrokerInfo, Message};
 use aklight_common::series::SeriesRecord;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, Topic};
+use aklight_notify::Destination;
+use aklight_notify::console::Console;
+use aklight_notify::sender::{DeliveryEvent, SendRequest};
+use aklight_rules::container::{
+    BROKERS, EVENTS_PREFIX, INFO_PREFIX, SAMPLES_PREFIX, belongs_to_host,
+};
+use aklight_rules::container_names::ContainerUpdate;
+use aklight_rules::monitoring::STATE_REMOVED;
+use aklight_rules::query::RuleEvaluation;
+use aklight_rules::sample::Sample;
+use aklight_rules::{
+    AlertTransition, Channel, Container, QuietHours, Rule, RuleEvaluator, RuleSet, TopicSubject,
+};
 use catch_up::CatchUpTracker;
 use checkpointer::Checkpointer;
 use dispatcher::Dispatcher;
@@ -39,25 +51,8 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use crate::alerts::actions::{self, ALL_RULES};
-use crate::alerts::{
-    AlertAction, AlertEvent, ConsumerState, DeadLetterFile, Destination, StateFile,
-};
-use crate::notify::console::Console;
-use crate::notify::sender::{DeliveryEvent, SendRequest};
-use crate::rules::container::{
-    BROKERS, EVENTS_PREFIX, INFO_PREFIX, SAMPLES_PREFIX, belongs_to_host,
-};
-use crate::rules::container_names::ContainerUpdate;
-use crate::rules::query::RuleEvaluation;
-use crate::rules::{
-    AlertTransition, Channel, Container, QuietHours, Rule, RuleEvaluator, RuleSet, TopicSubject,
-};
-use crate::sample::Sample;
+use crate::alerts::{AlertAction, AlertEvent, ConsumerState, DeadLetterFile, StateFile};
 use crate::status::{ConsumerStatus, InheritedStatus, MuteStatus, NAMES_MAX, mute_statuses};
-
-/// A record under `consumers/{id}` has this value in its field `state` if a user has removed the consumer from
-/// monitoring.
-pub(crate) const STATE_REMOVED: &str = "forgotten";
 
 /// The smallest jump of the system clock, in milliseconds, that is treated as a step. Normal drift and its correction
 /// stay below one second between two checks. Smaller jumps can be ignored, because hardly any rule uses such a short

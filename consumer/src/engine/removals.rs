@@ -8,10 +8,9 @@ use std::collections::HashMap;
 
 use aklight_client::Message;
 use aklight_common::PartitionId;
-
-use crate::rules::container::{INFO_PREFIX, SAMPLES_PREFIX, source_prefix};
-use crate::rules::evaluator::CONTAINERS_MAX;
-use crate::sample::Sample;
+use aklight_rules::container::{INFO_PREFIX, SAMPLES_PREFIX, source_prefix};
+use aklight_rules::evaluator::CONTAINERS_MAX;
+use aklight_rules::sample::Sample;
 
 /// The partition and the time of each removal, by `{producer}/{container}` or `{producer}`.
 #[derive(Debug, Default)]

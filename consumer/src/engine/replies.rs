@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use aklight_app::format::format_duration;
 use aklight_common::{Pattern, Topic};
+use aklight_notify::render::whatsapp_list;
+use aklight_rules::Channel;
+use aklight_rules::alert::Alert;
 
 use super::Engine;
+use crate::alerts::AlertAction;
 use crate::alerts::actions::{ALL_RULES, Mute};
-use crate::alerts::{Alert, AlertAction};
-use crate::notify::render::whatsapp_list;
-use crate::rules::Channel;
 
 const USAGE: &str = "Reply with: ack, mute 2h (at most 30d), or status.";
 

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use aklight_client::ConsumerEvent;
 use aklight_common::clock::SharedClock;
+use aklight_notify::heartbeat::HeartbeatClient;
 use tracing::{info, warn};
 
 use super::{MainLoop, TICK};
-use crate::notify::heartbeat::HeartbeatClient;
 use crate::watchdog::{EvalProgress, FailureSource};
 
 /// No progress is reported until the main loop has run for this long. Otherwise a loop that fails on a certain record

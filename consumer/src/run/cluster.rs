@@ -7,12 +7,12 @@
 use std::time::Duration;
 
 use aklight_client::{BrokerInfo, Client, ClientConfig, ClientError, ClusterInfo};
+use aklight_rules::container::BROKERS;
 use tokio::sync::mpsc;
 
 use super::MainLoop;
 use super::probe::PartitionProbe;
 use crate::engine::BROKER_POLL_INTERVAL;
-use crate::rules::container::BROKERS;
 use crate::watchdog::{EvalProgress, FailureSource};
 
 /// The additional backoff after a refused login. Brokers limit the rate of failed logins, and the lease needs them

@@ -5,6 +5,9 @@ use std::time::Duration;
 use aklight_client::{Client, ClientError, Consumer, FetchRequest};
 use aklight_common::{Offset, Pattern, series};
 use aklight_protocol::wire::ErrorCode;
+use aklight_rules::container::BROKERS;
+use aklight_rules::evaluator::warnings::WARNINGS_MAX;
+use aklight_rules::series::source_patterns;
 use anyhow::bail;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
@@ -12,9 +15,6 @@ use tracing::{error, info, warn};
 
 use super::MainLoop;
 use crate::lease::{LeaseStatus, TAKEOVER_TIMEOUT};
-use crate::rules::container::BROKERS;
-use crate::rules::evaluator::warnings::WARNINGS_MAX;
-use crate::series::source_patterns;
 use crate::status::ConsumerStatus;
 use crate::takeover::read_predecessor_state;
 

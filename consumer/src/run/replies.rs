@@ -12,6 +12,8 @@ use std::time::Duration;
 use aklight_client::ConnectionPool;
 use aklight_common::Pattern;
 use aklight_common::clock::SharedClock;
+use aklight_notify::mask_number;
+use aklight_notify::whatsapp::{InboundMessage, MessageContent, TwilioClient};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
@@ -19,7 +21,6 @@ use tracing::{info, warn};
 
 use super::{ConsumerContext, MainLoop};
 use crate::engine::replies::ReplyCommand;
-use crate::notify::whatsapp::{InboundMessage, MessageContent, TwilioClient, mask_number};
 
 /// How often the list is requested. Twilio does not charge for it.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -16,6 +16,10 @@ use aklight_common::clock::SharedClock;
 use aklight_common::sample::STALE;
 use aklight_common::series::{self, RecordHeader, RecordWriter};
 use aklight_protocol::rule_groups::GroupStatus;
+use aklight_rules::evaluator::warnings::RuleWarning;
+use aklight_rules::query::{
+    QueryRule, RULE_BYTES_MAX, RuleEvaluation, RuleGroup, limit_alerts, recording_dependencies,
+};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -23,10 +27,6 @@ use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 use super::MainLoop;
-use crate::rules::evaluator::warnings::RuleWarning;
-use crate::rules::query::{
-    QueryRule, RULE_BYTES_MAX, RuleEvaluation, RuleGroup, limit_alerts, recording_dependencies,
-};
 
 /// How far evaluations are behind the clock, in milliseconds, so that the scrape of their time has usually arrived.
 const DELAY_MS: u64 = 2_000;

@@ -8,9 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_client::{Client, ClientConfig, ClientError};
+use aklight_notify::sender::{DeliveryEvent, NotificationSender};
+use aklight_notify::{NOTIFICATIONS_MAX, Notifier, RetryPolicy};
 use aklight_protocol::api::{AppliedSettings, SettingKind, SettingView};
 use aklight_protocol::rule_groups::rule_name;
 use aklight_protocol::wire::ErrorCode;
+use aklight_rules::evaluator::warnings::RuleWarning;
+use aklight_rules::{RuleSet, stored};
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -20,12 +24,7 @@ use tracing::{debug, info, warn};
 use super::replies::{ReplyPoller, ReplyRequest};
 use super::{ConsumerContext, MainLoop};
 use crate::ConsumerArgs;
-use crate::alerts::state::NOTIFICATIONS_MAX;
 use crate::engine::NotifierHandle;
-use crate::notify::Notifier;
-use crate::notify::sender::{DeliveryEvent, NotificationSender, RetryPolicy};
-use crate::rules::evaluator::warnings::RuleWarning;
-use crate::rules::{RuleSet, stored};
 use crate::stored_settings::{self, ChannelClient};
 
 /// How often the settings are requested. A user who has saved a channel waits this long to test it.

@@ -28,8 +28,13 @@ use std::time::Duration;
 
 use aklight_app::format::format_duration;
 use aklight_common::clock::SharedClock;
+use aklight_notify::console::Console;
+use aklight_notify::sender::{DeliveryEvent, NotificationSender, SendRequest};
+use aklight_notify::{Destination, NOTIFICATIONS_MAX, Notifier, RetryPolicy};
 use aklight_protocol::api::{SettingKind, SettingView};
 use aklight_protocol::wire::command::check_client_id;
+use aklight_rules::alert::Alert;
+use aklight_rules::{ChangeKind, Severity};
 use detector::{OutageDetector, OutageTransition};
 use outbox::WatchdogOutbox;
 pub(crate) use progress::{EvalProgress, FailureSource};
@@ -40,12 +45,7 @@ use tracing::error;
 
 use crate::ConsumerArgs;
 use crate::alerts::encoding::{has_other_version, to_versioned_json};
-use crate::alerts::state::NOTIFICATIONS_MAX;
-use crate::alerts::{Alert, Destination, state_file};
-use crate::notify::Notifier;
-use crate::notify::console::Console;
-use crate::notify::sender::{DeliveryEvent, NotificationSender, RetryPolicy, SendRequest};
-use crate::rules::{ChangeKind, Severity};
+use crate::alerts::state_file;
 use crate::stored_settings::{self, ChannelClient};
 
 /// How often the watchdog checks the progress.

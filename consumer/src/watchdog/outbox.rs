@@ -2,10 +2,10 @@
 //!
 //! Invariant: the notifications of one recipient are in order, and alternate between firing and resolved.
 
+use aklight_notify::{Destination, PendingNotification};
+use aklight_rules::ChangeKind;
+use aklight_rules::alert::Alert;
 use serde::{Deserialize, Serialize};
-
-use crate::alerts::{Alert, Destination, PendingNotification};
-use crate::rules::ChangeKind;
 
 /// The maximum number of notifications that wait for one recipient: a whole incident, and the beginning of the next.
 const PENDING_MAX: usize = 3;

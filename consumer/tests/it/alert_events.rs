@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use aklight_client::ClientConfig;
 use aklight_common::clock::SystemClock;
+use aklight_consumer::alert_events::publish_alert_events;
 use aklight_consumer::alerts::AlertEvent;
-use aklight_consumer::notify::alert_events::publish_alert_events;
 use tokio::sync::mpsc;
 
 use crate::support::{FakeBroker, TIMEOUT};

@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use aklight_common::clock::SystemClock;
-use aklight_consumer::alerts::{Alert, DeadLetterFile, Destination, PendingNotification};
+use aklight_consumer::alerts::DeadLetterFile;
 use aklight_consumer::manual_send::resend;
-use aklight_consumer::notify::sender::{DeliveryEvent, RetryPolicy};
-use aklight_consumer::notify::{ChannelArgs, Notifier};
-use aklight_consumer::rules::ChangeKind;
+use aklight_notify::sender::DeliveryEvent;
+use aklight_notify::{ChannelArgs, Destination, Notifier, PendingNotification, RetryPolicy};
+use aklight_rules::ChangeKind;
+use aklight_rules::alert::Alert;
 use serde_json::Value;
 use wiremock::matchers::method;
 use wiremock::{Mock, MockServer, Request, ResponseTemplate};

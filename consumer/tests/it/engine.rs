@@ -9,12 +9,12 @@ mod suppression;
 use std::collections::HashSet;
 
 use aklight_common::{Offset, PartitionId, Topic};
-use aklight_consumer::alerts::{
-    AlertEvent, DeadLetterFile, Destination, PendingNotification, describe,
-};
+use aklight_consumer::alerts::{AlertEvent, DeadLetterFile};
 use aklight_consumer::engine::failover::PredecessorState;
-use aklight_consumer::notify::sender::{DeliveryEvent, SendRequest};
-use aklight_consumer::rules::{ChangeKind, Channel};
+use aklight_notify::sender::{DeliveryEvent, SendRequest};
+use aklight_notify::{Destination, PendingNotification};
+use aklight_rules::alert::describe;
+use aklight_rules::{ChangeKind, Channel};
 use harness::{
     EngineSetup, NOW_MS, TestEngine, anna, emailed_texts, message, parse_rules, statuses,
 };

@@ -6,15 +6,13 @@ use std::path::Path;
 use aklight_client::QuerySample;
 use aklight_common::budget::Budget;
 use aklight_common::labels::Labels;
-use aklight_consumer::backtest::Backtest;
-use aklight_consumer::rules::prometheus_file;
-use aklight_consumer::rules::state_machine::{
-    AlertInstanceState, AlertPhase, RuleInput, on_sample, on_tick,
-};
-use aklight_consumer::rules::{
+use aklight_rules::backtest::Backtest;
+use aklight_rules::sample::Sample;
+use aklight_rules::state_machine::{AlertInstanceState, AlertPhase, RuleInput, on_sample, on_tick};
+use aklight_rules::{
     ChangeKind, Condition, DEFAULTS, NotifyScope, Rule, RuleSet, StateChange, defaults, file,
+    prometheus_file,
 };
-use aklight_consumer::sample::Sample;
 use proptest::prelude::*;
 
 /// The time at which each test begins, in Unix milliseconds. It is large enough that tests can

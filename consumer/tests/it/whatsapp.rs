@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use aklight_common::clock::SystemClock;
-use aklight_consumer::alerts::{Alert, DeadLetterFile, Destination, PendingNotification};
+use aklight_consumer::alerts::DeadLetterFile;
 use aklight_consumer::manual_send::resend;
-use aklight_consumer::notify::ChannelArgs;
-use aklight_consumer::notify::sender::{DeliveryEvent, RetryPolicy};
+use aklight_notify::sender::DeliveryEvent;
+use aklight_notify::{ChannelArgs, Destination, PendingNotification, RetryPolicy};
+use aklight_rules::alert::Alert;
 use serde_json::json;
 use wiremock::matchers::{method, path, path_regex, query_param};
 use wiremock::{Mock, MockServer, Request, ResponseTemplate};

@@ -5,8 +5,8 @@
 //! all services. One service leaks memory until it is killed, one crashes every hour, and the second disk becomes full.
 
 use aklight_common::Topic;
-use aklight_consumer::backtest::Backtest;
-use aklight_consumer::rules::{ChangeKind, defaults};
+use aklight_rules::backtest::Backtest;
+use aklight_rules::{ChangeKind, defaults};
 use serde_json::{Value, json};
 
 /// The interval of the samples in seconds. The rules use minutes, so shorter intervals are not

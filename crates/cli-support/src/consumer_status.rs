@@ -9,7 +9,7 @@ use aklight_app::format::format_time;
 use aklight_client::{Client, Message};
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::{Offset, PartitionId, Pattern, boxed};
-pub use aklight_consumer::status::{NO_CONSUMER_MESSAGE, STALE_AFTER_MS};
+pub use aklight_rules::monitoring::{NO_CONSUMER_MESSAGE, STALE_AFTER_MS};
 use serde_json::Value;
 
 use crate::output::{elements, printable, printable_str};

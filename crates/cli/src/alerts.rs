@@ -20,7 +20,7 @@ use aklight_cli_support::output::{Format, Output, OutputArgs, printable_str};
 use aklight_client::Message;
 use aklight_common::Pattern;
 use aklight_consumer::RetryArgs;
-use aklight_consumer::removed_hosts::RemovedHosts;
+use aklight_rules::removed_hosts::RemovedHosts;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use test_notification::SendTestArgs;

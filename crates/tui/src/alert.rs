@@ -1,7 +1,7 @@
 //! An alert, read from the newest record of its topic, and the actions that users can take on it. Does no I/O.
 
 use aklight_app::format::compact::in_unit;
-use aklight_consumer::notify::subject::describe_subject;
+use aklight_rules::subject::describe_subject;
 use serde_json::json;
 
 use super::record::{JsonPayload, unescape};

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_cli_support::consumer_status::{ConsumerStatus, STALE_AFTER_MS};
 use aklight_client::Message;
-use aklight_consumer::rules::container::host_of;
+use aklight_rules::container::host_of;
 
 use super::alert::Alert;
 use super::container::{Container, MonitoredHost};

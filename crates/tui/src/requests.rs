@@ -8,10 +8,10 @@ use aklight_cli_support::http::HttpArgs;
 use aklight_client::{Client, ClientConfig, ClientError, ClusterInfo, Message};
 use aklight_common::Pattern;
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
-use aklight_consumer::removed_hosts::RemovedHosts;
 use aklight_protocol::api::{BrokerView, ClusterView};
 use aklight_protocol::jobs::{SERVER, STATUS};
 use aklight_protocol::worker_report::{REPORT_TTL_MS, REPORTS_PATTERN};
+use aklight_rules::removed_hosts::RemovedHosts;
 
 use super::alert::AlertAction;
 use super::detail::{ContainerCharts, TimeRange};

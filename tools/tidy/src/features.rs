@@ -35,6 +35,7 @@ const fn optional(
 const OPTIONAL_FEATURES: &[OptionalFeatures] = &[
     optional("aklight-app", "encryption", &["encryption::"]),
     optional("aklight-client", "admin", &["AdminClient"]),
+    optional("aklight-client", "clap", &["LoginArgs"]),
     // `openapi` implements traits of utoipa, which only tests use.
     optional("aklight-common", "openapi", &[]),
     optional("aklight-common", "tls", &["CertificateVerifier"]),

@@ -1,14 +1,16 @@
 //! Passes the due notifications to the sender tasks, and processes what these tasks report.
 
 use aklight_app::format::format_time;
+use aklight_notify::sender::{DeliveryEvent, SendRequest};
+use aklight_notify::{Destination, PendingNotification};
+use aklight_rules::alert::describe;
 use serde_json::json;
 use tracing::{error, info};
 
 use super::{DirtyState, Dispatcher};
-use crate::alerts::{DeadLetter, Destination, PendingNotification, describe};
+use crate::alerts::DeadLetter;
 use crate::engine::NotifierHandle;
 use crate::engine::evaluator::AlertEvaluator;
-use crate::notify::sender::{DeliveryEvent, SendRequest};
 
 impl Dispatcher {
     /// Clears the flag `unsent` of the notifications that are about to be sent. The change is saved in the state file

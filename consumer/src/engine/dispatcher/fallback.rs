@@ -6,12 +6,14 @@
 
 use std::collections::BTreeSet;
 
+use aklight_notify::{Destination, PendingNotification};
+use aklight_rules::alert::Alert;
+use aklight_rules::state_machine::AlertInstanceState;
+use aklight_rules::{ChangeKind, Channel, Rule};
+
 use super::{DirtyState, Dispatcher};
 use crate::alerts::state::{FALLBACKS_MAX, FallbackDelivery};
-use crate::alerts::{Alert, Destination, PendingNotification};
 use crate::engine::evaluator::AlertEvaluator;
-use crate::rules::state_machine::AlertInstanceState;
-use crate::rules::{ChangeKind, Channel, Rule};
 
 impl Dispatcher {
     /// Reports the alerts of an undelivered notification through a fallback channel, and returns the references of the

@@ -5,11 +5,12 @@
 
 use std::collections::HashMap;
 
+use aklight_notify::{Destination, GROUP_MAX, PendingNotification};
+use aklight_rules::alert::Alert;
+use aklight_rules::evaluator::quota::SampleSource;
+use aklight_rules::{ChangeKind, Channel};
+
 use super::Dispatcher;
-use crate::alerts::state::GROUP_MAX;
-use crate::alerts::{Alert, Destination, PendingNotification};
-use crate::rules::evaluator::quota::SampleSource;
-use crate::rules::{ChangeKind, Channel};
 
 /// The number of alerts that are sent with their details. They fill two notifications.
 const WAITING_MAX: usize = 2 * GROUP_MAX;

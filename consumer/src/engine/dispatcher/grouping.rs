@@ -9,13 +9,13 @@
 //! sent. A notification that is no longer needed is recorded as *withdrawn*, so that a consumer that takes over does
 //! not send it. A notification that the delivery service may already have is never changed.
 
+use aklight_notify::{Destination, GROUP_MAX, NOTIFICATIONS_MAX, PendingNotification};
+use aklight_rules::alert::Alert;
+use aklight_rules::{ChangeKind, Channel, Rule};
 use serde_json::json;
 
 use super::{DirtyState, Dispatcher};
-use crate::alerts::state::{GROUP_MAX, NOTIFICATIONS_MAX};
-use crate::alerts::{Alert, Destination, PendingNotification};
 use crate::engine::evaluator::AlertEvaluator;
-use crate::rules::{ChangeKind, Channel, Rule};
 
 impl Dispatcher {
     /// Queues one notification about `alert` for each recipient of `rule`. The notifications are not sent before

@@ -1,11 +1,12 @@
 //! Builds the alert events: the records of the states of alerts, and those of deliveries.
 
 use aklight_common::{Pattern, Topic};
+use aklight_notify::{Destination, PendingNotification};
+use aklight_rules::alert::{Alert, AlertHandlingState};
 use serde_json::{Value, json};
 use tracing::warn;
 
 use super::Dispatcher;
-use crate::alerts::{Alert, AlertHandlingState, Destination, PendingNotification};
 use crate::engine::evaluator::AlertEvaluator;
 
 impl Dispatcher {

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use aklight_common::Topic;
+use aklight_notify::{Destination, PendingNotification};
 
 use super::Dispatcher;
-use crate::alerts::{Destination, PendingNotification};
 use crate::engine::evaluator::AlertEvaluator;
 use crate::engine::failover::{AlertRecord, DeliveryLog, PredecessorState};
 

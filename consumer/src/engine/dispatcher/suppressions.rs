@@ -9,11 +9,12 @@
 //! stored, and waits until the mute or the quiet hours end. It is sent earlier if a user removes the mute.
 
 use aklight_common::{Pattern, Topic};
+use aklight_rules::alert::Alert;
+use aklight_rules::{ChangeKind, Container, QuietHours};
 use tracing::{info, warn};
 
 use crate::alerts::actions::MUTES_MAX;
-use crate::alerts::{Alert, AlertAcknowledgement, ConsumerState, Mute};
-use crate::rules::{ChangeKind, Container, QuietHours};
+use crate::alerts::{AlertAcknowledgement, ConsumerState, Mute};
 
 /// Everything that keeps users from being notified of an alert.
 pub(in crate::engine) struct Suppressions {

@@ -6,14 +6,14 @@ use std::sync::{Arc, Mutex};
 
 use aklight_client::Message;
 use aklight_common::{Offset, PartitionId, Topic};
-use aklight_consumer::alerts::{
-    Alert, AlertEvent, ConsumerState, DeadLetterFile, Destination, StateFile, describe,
-};
+use aklight_consumer::alerts::{AlertEvent, ConsumerState, DeadLetterFile, StateFile};
 use aklight_consumer::engine::failover::PredecessorState;
 use aklight_consumer::engine::{Engine, EngineParts, NotifierHandle};
-use aklight_consumer::notify::console::{Console, OutputFormat};
-use aklight_consumer::notify::sender::{DeliveryEvent, SendRequest};
-use aklight_consumer::rules::{ChangeKind, Channel, RuleEvaluator, RuleSet, file};
+use aklight_notify::Destination;
+use aklight_notify::console::{Console, OutputFormat};
+use aklight_notify::sender::{DeliveryEvent, SendRequest};
+use aklight_rules::alert::{Alert, describe};
+use aklight_rules::{ChangeKind, Channel, RuleEvaluator, RuleSet, file};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::sync::mpsc;

@@ -3,11 +3,9 @@
 use std::time::Duration;
 
 use aklight_common::clock::SystemClock;
-use aklight_consumer::alerts::{DeadLetter, PendingNotification};
-use aklight_consumer::notify::sender::{
-    DeliveryEvent, NotificationSender, RetryPolicy, SendRequest,
-};
-use aklight_consumer::notify::{ChannelArgs, Notifier};
+use aklight_consumer::alerts::DeadLetter;
+use aklight_notify::sender::{DeliveryEvent, NotificationSender, SendRequest};
+use aklight_notify::{ChannelArgs, Notifier, PendingNotification, RetryPolicy};
 use tokio::sync::mpsc;
 use wiremock::matchers::{method, path};
 use wiremock::{Mock, MockServer, ResponseTemplate};

@@ -15,7 +15,7 @@ use aklight_client::{Client, ErrorCode};
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::{Pattern, Topic};
 use aklight_consumer::alerts::actions::{self, ALL_RULES};
-use aklight_consumer::rules::container::container_of;
+use aklight_rules::container::container_of;
 use anyhow::{bail, ensure};
 use clap::Args;
 use serde_json::{Value, json};

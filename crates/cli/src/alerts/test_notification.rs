@@ -17,8 +17,8 @@ use aklight_common::Pattern;
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_consumer::alerts::actions::{self, ALL_RULES};
 use aklight_consumer::manual_send::{ChannelTestResult, test_channels};
-use aklight_consumer::notify::ChannelArgs;
-use aklight_consumer::rules::Channel;
+use aklight_notify::ChannelArgs;
+use aklight_rules::Channel;
 use clap::Args;
 use serde_json::{Value, json};
 

@@ -10,10 +10,10 @@ use aklight_cli_support::merge_reader::{MergeReader, StartPosition};
 use aklight_client::{Client, ConnectionPool, HistoryRequest};
 use aklight_common::budget::Budget;
 use aklight_common::{PartitionOffsets, Pattern, Topic, series};
-use aklight_consumer::backtest::{Backtest, BacktestAlert};
-use aklight_consumer::rules::RuleSet;
-use aklight_consumer::rules::query::{QueryRule, RuleGroup, recording_dependencies};
 use aklight_protocol::wire::HistoryScope;
+use aklight_rules::RuleSet;
+use aklight_rules::backtest::{Backtest, BacktestAlert};
+use aklight_rules::query::{QueryRule, RuleGroup, recording_dependencies};
 use anyhow::{anyhow, bail};
 
 /// The rows of this many milliseconds are in memory at a time, to be sorted by time.

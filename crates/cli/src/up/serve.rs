@@ -17,7 +17,7 @@ use aklight_app::logging::LogArgs;
 use aklight_app::settings::state_dir;
 use aklight_auth::SECRET_FILE;
 use aklight_broker::config::{ListenerArgs, SecurityArgs, TlsMode};
-use aklight_consumer::notify::ChannelArgs;
+use aklight_notify::ChannelArgs;
 use clap::{Args, FromArgMatches as _};
 
 use super::key_provisioner::KeyProvisioner;

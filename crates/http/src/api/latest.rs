@@ -3,7 +3,7 @@
 use aklight_common::Pattern;
 use aklight_common::budget::Budget;
 use aklight_common::json::{parse_value, value_bytes};
-use aklight_consumer::status::STALE_AFTER_MS;
+use aklight_rules::monitoring::STALE_AFTER_MS;
 use aklight_store::reading::{LatestRecord, ReadScope};
 use aklight_store::{StoreError, StoreHandle};
 use serde_json::{Value, json};

@@ -1,8 +1,8 @@
 //! Derives findings about hosts, disks, consumers and notifications from their newest records. Does no I/O.
 
 use aklight_app::format::format_time;
-use aklight_consumer::status::{NO_CONSUMER_MESSAGE, STALE_AFTER_MS as CONSUMER_STALE_AFTER_MS};
 use aklight_protocol::api::{BrokerState, ClusterView, Finding, FindingLevel};
+use aklight_rules::monitoring::{NO_CONSUMER_MESSAGE, STALE_AFTER_MS as CONSUMER_STALE_AFTER_MS};
 use serde_json::Value;
 
 use super::{elements, text_of};

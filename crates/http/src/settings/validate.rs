@@ -4,14 +4,13 @@ use std::net::IpAddr;
 
 use aklight_common::budget::Budget;
 use aklight_common::clock::SharedClock;
-use aklight_consumer::notify::ChannelArgs;
-use aklight_consumer::notify::sender::RetryPolicy;
-use aklight_consumer::rules::query::RULE_BYTES_MAX;
-use aklight_consumer::rules::stored;
+use aklight_notify::{ChannelArgs, RetryPolicy};
 use aklight_protocol::api::{
     ChannelSetting, ChartSetting, FieldError, RetentionSetting, SettingKind, SettingView,
     TargetSetting,
 };
+use aklight_rules::query::RULE_BYTES_MAX;
+use aklight_rules::stored;
 use axum::http::Uri;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use aklight_common::labels::Labels;
-use aklight_consumer::rules::template::Template;
-use aklight_consumer::rules::{file, prometheus_file};
+use aklight_rules::template::Template;
+use aklight_rules::{file, prometheus_file};
 
 use crate::grammar::check_texts;
 

@@ -6,8 +6,7 @@ use std::os::fd::AsFd as _;
 use std::time::Duration;
 
 use aklight_common::clock::{SharedClock, SystemClock};
-use aklight_consumer::notify::render::overall_state;
-use aklight_consumer::rules::DEFAULTS;
+use aklight_notify::render::overall_state;
 use aklight_producer::docker::DockerConfig;
 use aklight_producer::docker::cgroup::CgroupHierarchies;
 use aklight_producer::docker::containers::{ContainerRegistry, DockerUpdate};
@@ -17,6 +16,7 @@ use aklight_producer::host::{ClockReading, FsRoot};
 use aklight_producer::pipe::PipeBuffer;
 use aklight_producer::record::{PipeMessage, parse_line};
 use aklight_producer::sample::mark_interval;
+use aklight_rules::DEFAULTS;
 use serde_json::{Value, json};
 
 use super::test_consumer::{MINUTE, SECOND, START_MS, TestConsumer};

@@ -5,8 +5,8 @@ use aklight_common::labels::{Labels, NAME};
 use aklight_common::series::{
     MetricMetadata, MetricType as SeriesKind, sample_payload, series_topic,
 };
-use aklight_consumer::rules::ChangeKind;
 use aklight_producer::sample::{Sample, mark_interval};
+use aklight_rules::ChangeKind;
 use serde_json::{Value, json};
 
 use super::test_consumer::{MINUTE, SECOND, START_MS, TestConsumer};
@@ -336,7 +336,7 @@ fn an_initial_counter_value_does_not_fire_and_a_reset_counts_from_zero() {
 fn the_consumer_reports_rules_that_it_cannot_evaluate() {
     let warnings = |pattern: &str, records: &[(&str, &str)]| -> Value {
         let rules = rule(pattern, "field = 'temperature'\nfire = '> 8'");
-        let mut consumer = TestConsumer::new(&(rules + aklight_consumer::rules::DEFAULTS), 0);
+        let mut consumer = TestConsumer::new(&(rules + aklight_rules::DEFAULTS), 0);
         for (topic, payload) in records {
             consumer.record(0, topic, payload.as_bytes());
         }
@@ -488,7 +488,7 @@ fn oversized_actions_and_labels_are_ignored() {
 
 #[test]
 fn an_unresponsive_container_engine_is_one_incident() {
-    let mut consumer = TestConsumer::new(aklight_consumer::rules::DEFAULTS, 0);
+    let mut consumer = TestConsumer::new(aklight_rules::DEFAULTS, 0);
     for second in (0..600).step_by(10) {
         let usage = match second {
             100..400 => json!({"value": 1, "engine_lost": 1, "engine_error": "connection refused"}),

@@ -4,13 +4,13 @@ use std::path::Path;
 
 use aklight_client::Message;
 use aklight_common::{Offset, PartitionId, Topic};
-use aklight_consumer::alerts::DeadLetterFile;
-use aklight_consumer::alerts::{AlertEvent, ConsumerState, Destination, PendingNotification};
+use aklight_consumer::alerts::{AlertEvent, ConsumerState, DeadLetterFile};
 use aklight_consumer::engine::{Engine, EngineParts, NotifierHandle};
-use aklight_consumer::notify::console::{Console, OutputFormat};
-use aklight_consumer::notify::render::format_lines;
-use aklight_consumer::notify::sender::{DeliveryEvent, SendRequest};
-use aklight_consumer::rules::{Channel, RuleEvaluator, file};
+use aklight_notify::console::{Console, OutputFormat};
+use aklight_notify::render::format_lines;
+use aklight_notify::sender::{DeliveryEvent, SendRequest};
+use aklight_notify::{Destination, PendingNotification};
+use aklight_rules::{Channel, RuleEvaluator, file};
 use tokio::sync::mpsc;
 
 /// The time at which each test begins, in Unix milliseconds.

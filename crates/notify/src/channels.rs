@@ -1,0 +1,109 @@
+//! Configures the notification channels. The settings of all channels are checked, and all errors are reported at once.
+
+use std::sync::Arc;
+
+use aklight_common::clock::SharedClock;
+use aklight_common::text::with_causes;
+
+use crate::email::EmailArgs;
+use crate::notifier::Notifier;
+use crate::retry_policy::RetryPolicy;
+use crate::secret::non_empty;
+use crate::webhook::WebhookArgs;
+use crate::whatsapp::{TwilioArgs, TwilioClient};
+
+/// The settings of all channels, as given on the command line or in the environment.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub struct ChannelArgs {
+    /// WhatsApp.
+    #[command(flatten)]
+    pub twilio: TwilioArgs,
+    /// A webhook.
+    #[command(flatten)]
+    pub webhook: WebhookArgs,
+    /// E-mail.
+    #[command(flatten)]
+    pub email: EmailArgs,
+    /// The address of the web UI, with http:// or https://, for a link in each message
+    #[arg(long, env = "AKLIGHT_PUBLIC_URL", value_name = "URL")]
+    pub public_url: Option<String>,
+}
+
+fn wrap_all<T>(clients: impl IntoIterator<Item = T>, wrap: fn(T) -> Notifier) -> Vec<Notifier> {
+    clients.into_iter().map(wrap).collect()
+}
+
+impl ChannelArgs {
+    /// Returns the URL of the web UI (`--public-url`), if it is set.
+    pub fn ui_url(&self) -> Option<String> {
+        non_empty(&self.public_url)
+    }
+
+    /// Whether any channel has a setting. The settings are not checked.
+    #[must_use]
+    pub fn is_any_configured(&self) -> bool {
+        let Self {
+            twilio,
+            webhook,
+            email,
+            ..
+        } = self;
+        let texts = [
+            &twilio.twilio_account_sid,
+            &webhook.webhook_url_file,
+            &email.smtp_url_file,
+        ];
+        let mut urls = webhook.webhook_url.iter().chain(&email.smtp_url);
+        texts.into_iter().any(|text| non_empty(text).is_some())
+            || urls.any(|url| !url.expose().trim().is_empty())
+    }
+
+    /// Returns the delivery services that are configured.
+    ///
+    /// # Errors
+    /// When the settings are invalid. The error holds one entry for each invalid setting.
+    pub fn resolve(
+        &self,
+        policy: &RetryPolicy,
+        clock: &SharedClock,
+    ) -> Result<Vec<Notifier>, Vec<String>> {
+        let (notifiers, errors) = self.resolve_each(policy, clock);
+        if errors.is_empty() {
+            Ok(notifiers)
+        } else {
+            Err(errors)
+        }
+    }
+
+    /// Returns the delivery services whose settings are valid, and the errors of the others.
+    pub fn resolve_each(
+        &self,
+        policy: &RetryPolicy,
+        clock: &SharedClock,
+    ) -> (Vec<Notifier>, Vec<String>) {
+        let twilio = self.twilio.resolve().and_then(|settings| {
+            settings
+                .map(|s| TwilioClient::new(s, policy, Arc::clone(clock)))
+                .transpose()
+        });
+        let webhooks = self.webhook.resolve(policy, clock);
+        let email = self.email.resolve(policy);
+        let notifiers = [
+            twilio
+                .map(|it| wrap_all(it, Notifier::Twilio))
+                .map_err(|error| with_causes(&error)),
+            webhooks
+                .map(|it| wrap_all(it, Notifier::Webhook))
+                .map_err(|error| with_causes(&error)),
+            email
+                .map(|it| wrap_all(it, Notifier::Email))
+                .map_err(|error| with_causes(&error)),
+        ];
+
+        let errors: Vec<String> = notifiers
+            .iter()
+            .filter_map(|notifier| notifier.as_ref().err().cloned())
+            .collect();
+        (notifiers.into_iter().flatten().flatten().collect(), errors)
+    }
+}

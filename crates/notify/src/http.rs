@@ -1,0 +1,124 @@
+//! HTTP functions that the clients of several delivery services share. This module also explains TLS
+//! errors for all delivery services.
+
+use std::time::Duration;
+
+pub(super) use aklight_outbound::root_cause;
+use aklight_outbound::{TlsError, TlsSettings, check_system_roots, http_client};
+use reqwest::Url;
+use reqwest::header::{DATE, HeaderMap, RETRY_AFTER};
+use serde::de::DeserializeOwned;
+
+use crate::retry_policy::RetryPolicy;
+
+/// The cap on `Retry-After`, because an alert that arrives much later is of no use.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
+
+/// The maximum length of an HTTP response, in bytes. This is four times the size of Twilio's response
+/// when it lists 200 messages of 1,600 characters each.
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot set up HTTPS")]
+pub enum HttpClientError {
+    Tls(#[from] TlsError),
+    Client(#[from] reqwest::Error),
+}
+
+/// Parses a URL with the scheme `http` or `https`.
+pub(super) fn parse_url(text: &str) -> Option<Url> {
+    Url::parse(text)
+        .ok()
+        .filter(|url| matches!(url.scheme(), "http" | "https"))
+}
+
+/// Creates an HTTP client for `url` that has timeouts and does not follow redirects.
+pub(super) fn build_client(
+    url: &str,
+    policy: &RetryPolicy,
+) -> Result<reqwest::Client, HttpClientError> {
+    if url.starts_with("https:") {
+        check_system_roots()?;
+    }
+    Ok(http_client(
+        &TlsSettings::default(),
+        policy.connect_timeout,
+        policy.request_timeout,
+    )?
+    .build()?)
+}
+
+/// Explains why a server's certificate is not trusted, and what to do. Returns `None` if the error has another cause.
+/// Callers treat an untrusted certificate as a permanent failure.
+pub(super) fn describe_certificate_error(service: &str, cause: &str) -> Option<String> {
+    // The error is recognized by the message text that rustls produces, because reqwest does not expose the error
+    // types of rustls.
+    let (_, reason) = cause.split_once("invalid peer certificate: ")?;
+    Some(format!(
+        "{service} presents an untrusted certificate ({reason}): name the PEM file of its CA, or the certificate itself if it is self-signed, in SSL_CERT_FILE, and the system's certificates in SSL_CERT_DIR, as docs/reference/monitoring.md describes"
+    ))
+}
+
+/// Reads the JSON of a response, unless it is too long.
+pub(super) async fn read_json<T: DeserializeOwned>(
+    mut response: reqwest::Response,
+) -> Result<T, String> {
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(|error| root_cause(&error))? {
+        if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+            return Err(format!("it is longer than {RESPONSE_BYTES_MAX} bytes"));
+        }
+        body.extend_from_slice(&chunk);
+    }
+    serde_json::from_slice(&body).map_err(|error| error.to_string())
+}
+
+/// Returns the delay from `Retry-After`. The header holds seconds or a date. A date is compared with the `Date` header
+/// of the same response, or with the local clock if there is no such header.
+pub(super) fn parse_retry_after(headers: &HeaderMap, now_ms: u64) -> Option<Duration> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
+    let wait = match text.parse() {
+        Ok(seconds) => Duration::from_secs(seconds),
+        Err(_) => {
+            let parse_date = |text: &str| {
+                jiff::fmt::rfc2822::parse(text)
+                    .ok()
+                    .map(|zoned| zoned.timestamp())
+            };
+            let until = parse_date(text)?.as_millisecond();
+            let sent = headers
+                .get(DATE)
+                .and_then(|date| parse_date(date.to_str().ok()?));
+            let now = sent.map_or(i64::try_from(now_ms).ok()?, jiff::Timestamp::as_millisecond);
+            Duration::from_millis(u64::try_from(until - now).unwrap_or(0))
+        }
+    };
+    Some(wait.min(RETRY_AFTER_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date_and_has_a_limit() {
+        let check = |value: &str, expect: Option<u64>| {
+            let mut headers = HeaderMap::new();
+            headers.insert(RETRY_AFTER, value.parse().expect("a header"));
+            headers.insert(
+                DATE,
+                "Sat, 21 Nov 2026 02:52:07 GMT".parse().expect("a header"),
+            );
+            assert_eq!(
+                parse_retry_after(&headers, 0),
+                expect.map(Duration::from_secs),
+                "{value}"
+            );
+        };
+        check("3", Some(3));
+        check("Sat, 21 Nov 2026 02:52:37 GMT", Some(30));
+        check("Sat, 21 Nov 2026 02:52:00 GMT", Some(0));
+        check("86400", Some(600));
+        check("soon", None);
+    }
+}

@@ -1,0 +1,558 @@
+//! The sender task, which passes the notifications of one channel to its delivery service.
+//!
+//! ```text
+//! engine ──requests──▶ bounded queue ──▶ NotificationSender ──(rate limit, circuit breaker)──▶ service
+//!    ▲                                                    │
+//!    └── Accepted, Delayed, Changed, Delivered, Failed ───┘
+//! ```
+//!
+//! Each notification is a job: a small state machine that decides what to do after each response. The task works on one
+//! job at a time, and of those that are due, a critical one comes first.
+//! The processing of records never waits for this task.
+//! Notifications about one alert to one recipient are sent in their order.
+//!
+//! While the delivery service is unavailable, notifications wait and are coalesced: they are updated if their alerts
+//! change, and withdrawn if they are no longer needed.
+//!
+//! A notification that is still undelivered after `fallback_after` is reported as delayed, so that a fallback channel
+//! sends its alerts. Retries continue until it reaches its maximum age.
+//!
+//! Limits: there are at most 256 jobs at once, and further notifications wait in the queue. Before a notification is
+//! sent, its age, the circuit breaker and the rate limit are checked. Each request has a timeout.
+
+mod state_machine;
+
+use std::collections::HashSet;
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use aklight_app::circuit_breaker::{
+    AttemptOutcome, BreakerPermit, BreakerPolicy, BreakerState, CircuitBreaker,
+};
+use aklight_common::boxed;
+use aklight_common::clock::SharedClock;
+use aklight_rules::alert::Alert;
+use aklight_rules::{ChangeKind, Severity};
+use governor::clock::{Clock as _, DefaultClock};
+use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
+use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::{SendError, TryRecvError};
+use tracing::{info, warn};
+
+use self::state_machine::{DeliveryOutcome, DeliveryStage, NotificationDelivery, to_millis};
+use crate::delivery::{DeliveryError, OutgoingMessage};
+use crate::notification::{GROUP_MAX, NOTIFICATIONS_MAX, PendingNotification};
+use crate::notifier::Notifier;
+use crate::render::build_link;
+use crate::retry_policy::RetryPolicy;
+
+/// The maximum number of jobs. It equals the limit on the pending notifications of one channel.
+const JOBS_MAX: usize = NOTIFICATIONS_MAX;
+
+/// The burst size of the rate limiter.
+const BURST: u32 = 5;
+
+/// A notification to be sent.
+#[derive(Debug)]
+pub struct SendRequest {
+    /// The notification.
+    pub notification: PendingNotification,
+    /// Whether an earlier run of the consumer may have sent the notification already.
+    pub maybe_sent: bool,
+}
+
+/// A change in the delivery status of a notification.
+#[derive(Debug, Clone, PartialEq)]
+pub enum DeliveryEvent {
+    /// The delivery service has accepted the notification, and its status can now be polled.
+    Accepted {
+        /// The notification's id.
+        id: u64,
+        /// The delivery service's id of the notification.
+        sid: String,
+    },
+    /// The notification cannot be delivered for now. The sender task keeps trying.
+    Delayed {
+        /// The notification's id.
+        id: u64,
+        /// Why the notification cannot be delivered for now.
+        reason: String,
+    },
+    /// The alerts in a notification changed while the notification was waiting to be sent.
+    Changed {
+        /// The notification's id.
+        id: u64,
+        /// The alerts that the notification contains now; empty if the notification is no longer needed.
+        alerts: Vec<Alert>,
+    },
+    /// The notification is delivered, as far as can be known.
+    Delivered {
+        /// The notification's id.
+        id: u64,
+        /// Whether the notification is known to have arrived, and not only to have been accepted.
+        confirmed: bool,
+    },
+    /// The notification was not delivered, and no further attempt is made.
+    Failed {
+        /// The notification's id.
+        id: u64,
+        /// Why the notification was abandoned.
+        reason: String,
+    },
+}
+
+/// Sends the notifications of one channel, such as e-mail.
+pub struct NotificationSender {
+    consumer: String,
+    /// The address of the web UI, for links in notifications.
+    ui_url: Option<String>,
+    notifier: Notifier,
+    policy: RetryPolicy,
+    clock: SharedClock,
+    limiter: DefaultDirectRateLimiter,
+    breaker: CircuitBreaker,
+    jobs: Vec<NotificationDelivery>,
+    /// The [`DeliveryEvent::Changed`] events that have yet to be sent to the engine.
+    changed: Vec<DeliveryEvent>,
+    /// The time before which nothing is sent, because of the rate limit or because the delivery service requested a
+    /// delay.
+    paused_until_ms: u64,
+    /// Why the delivery service accepts nothing at present.
+    last_error: Option<String>,
+    /// The WhatsApp recipients who can be sent only pre-approved templates, not free text. Their phone numbers are
+    /// masked, as in the logs. The set holds each recipient at most once, so it stays small.
+    outside_window: HashSet<String>,
+}
+
+impl NotificationSender {
+    /// Sets the web UI to which notifications link.
+    #[must_use]
+    pub fn with_ui_url(self, ui_url: Option<String>) -> Self {
+        Self { ui_url, ..self }
+    }
+
+    /// Creates the task that sends the notifications of a consumer. `consumer` is the consumer's id, which becomes part
+    /// of each notification's reference.
+    #[must_use]
+    pub fn new(
+        consumer: &str,
+        notifier: Notifier,
+        policy: RetryPolicy,
+        clock: SharedClock,
+    ) -> Self {
+        let per_minute = NonZeroU32::new(notifier.per_minute()).unwrap_or(NonZeroU32::MIN);
+        let burst = NonZeroU32::new(BURST).unwrap_or(NonZeroU32::MIN);
+        Self {
+            consumer: consumer.to_owned(),
+            ui_url: None,
+            limiter: RateLimiter::direct(Quota::per_minute(per_minute).allow_burst(burst)),
+            breaker: CircuitBreaker::new(BreakerPolicy {
+                failures_to_open: policy.breaker_failures,
+                successes_to_close: 1,
+                pause: policy.breaker_open,
+                pause_max: policy.breaker_open_max,
+            }),
+            notifier,
+            policy,
+            clock,
+            jobs: Vec::new(),
+            changed: Vec::new(),
+            paused_until_ms: 0,
+            last_error: None,
+            outside_window: HashSet::new(),
+        }
+    }
+
+    /// Sends notifications until `requests` is closed and every notification is finished, or until the receiver of
+    /// `events` is dropped.
+    #[boxed]
+    pub async fn run(
+        mut self,
+        mut requests: mpsc::Receiver<SendRequest>,
+        events: mpsc::Sender<DeliveryEvent>,
+    ) {
+        let mut is_closed = false;
+        loop {
+            while !is_closed && self.jobs.len() < JOBS_MAX {
+                match requests.try_recv() {
+                    Ok(request) => self.enqueue(request),
+                    Err(TryRecvError::Empty) => break,
+                    Err(TryRecvError::Disconnected) => is_closed = true,
+                }
+            }
+
+            for event in std::mem::take(&mut self.changed) {
+                if events.send(event).await.is_err() {
+                    return;
+                }
+            }
+
+            if is_closed && self.jobs.is_empty() {
+                return;
+            }
+            let now_ms = self.clock.monotonic_ms();
+            if self.report_delayed(now_ms, &events).await.is_err() {
+                return;
+            }
+
+            let next = self.next_due(now_ms);
+            if let Some((index, due_ms)) = next
+                && due_ms <= now_ms
+            {
+                let job = self.jobs.remove(index);
+                if self.process(job, &events).await.is_err() {
+                    return;
+                }
+                continue;
+            }
+
+            let fallback_times = self.jobs.iter().filter_map(|job| job.fallback_at_ms);
+            let wakeups = fallback_times
+                .filter(|at_ms| *at_ms > now_ms)
+                .chain(next.map(|(_, due_ms)| due_ms));
+            let wait = wakeups
+                .min()
+                .map(|at_ms| Duration::from_millis(at_ms - now_ms));
+            let has_capacity = !is_closed && self.jobs.len() < JOBS_MAX;
+            tokio::select! {
+                request = requests.recv(), if has_capacity => match request {
+                    Some(request) => self.enqueue(request),
+                    None => is_closed = true,
+                },
+                () = tokio::time::sleep(wait.unwrap_or_default()), if wait.is_some() => {}
+                () = events.closed() => return,
+            }
+        }
+    }
+
+    fn enqueue(
+        &mut self,
+        SendRequest {
+            notification,
+            maybe_sent,
+        }: SendRequest,
+    ) {
+        let remaining = if maybe_sent {
+            Some(notification)
+        } else {
+            self.coalesce(notification)
+        };
+        let Some(notification) = remaining else {
+            return;
+        };
+
+        let now_ms = self.clock.monotonic_ms();
+        let supports_lookup = self.notifier.supports_lookup();
+        let mut job = NotificationDelivery::new(
+            notification,
+            maybe_sent,
+            supports_lookup,
+            now_ms,
+            &self.policy,
+        );
+        let blockers = self
+            .jobs
+            .iter()
+            .filter(|other| other.is_unaccepted() && job.overlaps(other));
+        job.blocked_by = blockers.map(|other| other.notification.id).collect();
+        self.jobs.push(job);
+    }
+
+    /// Merges each alert of a new notification into an older, unsent one that contains it. Returns the new notification
+    /// with the remaining alerts, or `None` if none remain.
+    fn coalesce(&mut self, notification: PendingNotification) -> Option<PendingNotification> {
+        let mut remaining = Vec::new();
+        for alert in notification.alerts() {
+            let mut jobs = self.jobs.iter_mut().enumerate();
+            let updated = jobs.find_map(|(index, job)| {
+                let may_change =
+                    job.is_unsent() && job.notification.destination == notification.destination;
+                let alerts = may_change
+                    .then(|| job.notification.merged_alerts(alert))
+                    .flatten()?;
+                Some((index, job.notification.id, alerts))
+            });
+            let Some((index, id, alerts)) = updated else {
+                remaining.push(alert.clone());
+                continue;
+            };
+
+            match self.jobs[index]
+                .notification
+                .with_alerts(alerts.clone(), &self.consumer)
+            {
+                Some(notification) => self.jobs[index].notification = notification,
+                None => drop(self.jobs.remove(index)),
+            }
+            self.changed.push(DeliveryEvent::Changed { id, alerts });
+        }
+
+        if remaining.len() == notification.alerts().count() {
+            return Some(notification);
+        }
+        self.changed.push(DeliveryEvent::Changed {
+            id: notification.id,
+            alerts: remaining.clone(),
+        });
+        notification.with_alerts(remaining, &self.consumer)
+    }
+
+    /// Returns the jobs that must be accepted by the delivery service before `job` is sent.
+    fn blockers<'a>(
+        &'a self,
+        job: &'a NotificationDelivery,
+    ) -> impl Iterator<Item = &'a NotificationDelivery> {
+        let unaccepted = self.jobs.iter().filter(|other| other.is_unaccepted());
+        unaccepted.filter(|other| job.blocked_by.contains(&other.notification.id))
+    }
+
+    /// Sends a `Delayed` event for each notification whose delivery has been failing for some time. Each notification
+    /// is reported only once.
+    async fn report_delayed(
+        &mut self,
+        now_ms: u64,
+        events: &mpsc::Sender<DeliveryEvent>,
+    ) -> Result<(), SendError<DeliveryEvent>> {
+        for index in 0..self.jobs.len() {
+            let job = &self.jobs[index];
+            let is_overdue =
+                job.is_unaccepted() && job.fallback_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
+            let last_error = || {
+                let mut jobs = std::iter::once(job).chain(self.blockers(job));
+                jobs.find_map(|job| job.last_error.clone())
+                    .or_else(|| self.last_error.clone())
+            };
+            if let Some(reason) = is_overdue.then(last_error).flatten() {
+                self.jobs[index].fallback_at_ms = None;
+                events
+                    .send(DeliveryEvent::Delayed {
+                        id: self.jobs[index].notification.id,
+                        reason,
+                    })
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the index of the job whose next request is due first, and when it is due.
+    fn next_due(&self, now_ms: u64) -> Option<(usize, u64)> {
+        let allowed_ms = self.breaker.allowed_from(now_ms);
+        let due_times = self
+            .jobs
+            .iter()
+            .enumerate()
+            .filter(|(_, job)| self.blockers(job).next().is_none());
+        let due_times = due_times.map(|(index, job)| {
+            let paused_ms = if job.stage == DeliveryStage::Send {
+                self.paused_until_ms
+            } else {
+                0
+            };
+            let due_ms = job.next_due_ms(allowed_ms.max(paused_ms));
+            let is_critical =
+                |it: &Alert| it.severity == Severity::Critical && it.kind != ChangeKind::Resolved;
+            let is_urgent = job.is_unaccepted() && job.notification.alerts().any(is_critical);
+
+            // A full notification is a part of a flood, and must not delay a single critical alert.
+            let is_full = job.notification.alerts().count() >= GROUP_MAX;
+            (
+                due_ms.max(now_ms),
+                !is_urgent,
+                is_urgent && is_full,
+                due_ms,
+                job.notification.id,
+                index,
+            )
+        });
+        due_times.min().map(|(due_ms, .., index)| (index, due_ms))
+    }
+
+    /// Makes one request to the delivery service about one notification. Returns an error if the receiver of `events`
+    /// was dropped.
+    async fn process(
+        &mut self,
+        mut job: NotificationDelivery,
+        events: &mpsc::Sender<DeliveryEvent>,
+    ) -> Result<(), SendError<DeliveryEvent>> {
+        let now_ms = self.clock.monotonic_ms();
+        let id = job.notification.id;
+        if let Some(reason) = job.expiry_reason(self.last_error.as_deref(), now_ms, &self.policy) {
+            return events.send(DeliveryEvent::Failed { id, reason }).await;
+        }
+        if job.stage == DeliveryStage::Send
+            && let Err(not_until) = self.limiter.check()
+        {
+            let wait = not_until.wait_time_from(DefaultClock::default().now());
+            self.paused_until_ms = now_ms + to_millis(wait) + 1;
+            self.jobs.push(job);
+            return Ok(());
+        }
+        let Some(permit) = self.breaker.try_acquire(now_ms) else {
+            self.jobs.push(job);
+            return Ok(());
+        };
+
+        let job_outcome = match (self.request(&mut job, permit).await, &self.last_error) {
+            // A user waits for the result of a test, and wants to see the cause.
+            (DeliveryOutcome::Pending, Some(reason))
+                if job.notification.alert.is_test() && job.is_unaccepted() =>
+            {
+                DeliveryOutcome::Failed {
+                    reason: reason.clone(),
+                }
+            }
+            (outcome, _) => outcome,
+        };
+
+        let sid = match &job.stage {
+            DeliveryStage::Poll { sid, .. } if job.notification.sid.as_ref() != Some(sid) => {
+                Some(sid.clone())
+            }
+            _ => None,
+        };
+        match job_outcome {
+            DeliveryOutcome::Pending => {
+                if let Some(sid) = sid {
+                    job.notification.sid = Some(sid.clone());
+                    events.send(DeliveryEvent::Accepted { id, sid }).await?;
+                }
+                self.jobs.push(job);
+                Ok(())
+            }
+            DeliveryOutcome::Delivered { confirmed } => {
+                events
+                    .send(DeliveryEvent::Delivered { id, confirmed })
+                    .await
+            }
+            DeliveryOutcome::Failed { reason } => {
+                events.send(DeliveryEvent::Failed { id, reason }).await
+            }
+        }
+    }
+
+    async fn request(
+        &mut self,
+        job: &mut NotificationDelivery,
+        permit: BreakerPermit,
+    ) -> DeliveryOutcome {
+        let notification = job.notification.clone();
+        let to = notification.destination.display_name();
+        let reference = notification.reference(&self.consumer);
+        let link = self
+            .ui_url
+            .as_deref()
+            .map(|ui_url| build_link(&notification, ui_url));
+        let consumer = self.consumer.as_str();
+        let link = link.as_deref();
+        let outgoing = OutgoingMessage {
+            notification: &notification,
+            consumer,
+            reference: &reference,
+            link,
+        };
+        let has_template = self.notifier.has_template();
+        job.uses_whatsapp_template |= has_template && self.outside_window.contains(&to);
+
+        let policy = &self.policy;
+        let now_ms = || self.clock.monotonic_ms();
+        let (job_outcome, failure) = match job.stage.clone() {
+            DeliveryStage::Send => {
+                let result = self
+                    .notifier
+                    .send(outgoing, job.uses_whatsapp_template)
+                    .await;
+                let failure = result.as_ref().err().cloned();
+                (
+                    job.on_send_result(result, has_template, now_ms(), policy),
+                    failure,
+                )
+            }
+            DeliveryStage::Lookup => {
+                let result = self.notifier.lookup(outgoing).await;
+                let failure = result.as_ref().err().cloned();
+                (
+                    job.on_lookup_result(result, has_template, now_ms(), policy),
+                    failure,
+                )
+            }
+            DeliveryStage::Poll { sid, .. } => {
+                let result = self.notifier.poll_status(&sid).await;
+                let failure = match &result {
+                    Ok(status) => status.as_ref().err().cloned(),
+                    Err(failure) => Some(failure.clone()),
+                };
+                (
+                    job.on_poll_result(result, has_template, now_ms(), policy),
+                    failure,
+                )
+            }
+        };
+
+        if job.uses_whatsapp_template {
+            self.outside_window.insert(to.clone());
+        }
+        self.record_outcome(permit, &to, failure.as_ref(), &job_outcome);
+        job_outcome
+    }
+
+    /// Processes the outcome of a request: updates the circuit breaker, and logs a failure. A transient failure is also
+    /// kept in `last_error`, to explain why other notifications wait.
+    fn record_outcome(
+        &mut self,
+        permit: BreakerPermit,
+        to: &str,
+        failure: Option<&DeliveryError>,
+        job_outcome: &DeliveryOutcome,
+    ) {
+        let now_ms = self.clock.monotonic_ms();
+        let is_outage = matches!(
+            failure,
+            Some(
+                DeliveryError::Unknown { .. }
+                    | DeliveryError::Transient {
+                        is_outage: true,
+                        ..
+                    }
+            )
+        );
+
+        let is_transient = matches!(
+            failure,
+            Some(DeliveryError::Unknown { .. } | DeliveryError::Transient { .. })
+        );
+        self.last_error = failure.filter(|_| is_transient).map(ToString::to_string);
+        if let Some(failure) = failure {
+            let will_retry = *job_outcome == DeliveryOutcome::Pending;
+            let channel = self.notifier.channel().as_str();
+            warn!(channel, to, reason = %failure, will_retry, "sending a notification failed");
+        }
+
+        if let Some(DeliveryError::Transient {
+            retry_after: Some(after),
+            ..
+        }) = failure
+        {
+            self.paused_until_ms = now_ms + to_millis(*after);
+        }
+
+        let was_closed = self.breaker.state() == BreakerState::Closed;
+        let outcome = if is_outage {
+            AttemptOutcome::Failure
+        } else {
+            AttemptOutcome::Success
+        };
+        self.breaker.record(permit, outcome, now_ms);
+
+        let name = self.notifier.name();
+        if self.breaker.state() == BreakerState::Open {
+            let seconds = (self.breaker.allowed_from(now_ms) - now_ms) as f64 / 1000.0;
+            warn!(
+                seconds,
+                "{name} fails repeatedly: the circuit breaker is open"
+            );
+        } else if !was_closed {
+            info!("{name} responds again");
+        }
+    }
+}

@@ -1,0 +1,531 @@
+//! A state change of an alert, and its text in notifications and alert events.
+
+use std::sync::Arc;
+
+use aklight_app::format::{format_duration, format_duration_in_words, format_value};
+use aklight_common::metrics::Metric;
+use aklight_common::text::{one_line, shorten};
+use aklight_common::{Topic, TopicError};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::fields::{describe_condition, describe_equality, describe_field};
+use crate::monitoring::ACTIONS_TOPIC;
+use crate::query::AlertDetails;
+use crate::sample::VALUE;
+use crate::state_machine::AlertInstanceState;
+use crate::subject::{self, describe_subject};
+use crate::{
+    AlertTransition, ChangeKind, Channel, Comparison, Condition, Predicate, Severity, Threshold,
+    ValueCondition, WindowFunction,
+};
+
+/// The meaning of an alert's `value`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ValueKind {
+    /// The measured value, which crossed a limit.
+    #[default]
+    Value,
+    /// A value that the rule tests for equality, as in `health == unhealthy`. Notifications show only the text
+    /// (`unhealthy`), and not the alert's numeric `value`, which would add nothing.
+    Equality,
+    /// The increase of a counter.
+    Increase,
+    /// The mean over a time window.
+    Mean,
+}
+
+/// A change that may cause a notification: an alert fires, is still firing, or resolves.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Alert {
+    /// The kind of the change.
+    pub kind: ChangeKind,
+    /// The rule's name.
+    pub rule: String,
+    /// The topic of the sample that caused the change.
+    pub topic: String,
+    /// The severity.
+    pub severity: Severity,
+    /// The value that caused the alert to change its state.
+    pub value: f64,
+    /// The unit of `value`; may be empty.
+    pub unit: String,
+    /// The name of what was measured (`used disk space`), or the state that was found (`is unhealthy`).
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub measure: String,
+    /// The limit in readable form: `> 80`, `> 1.5 MB/s`, `unhealthy`, `> 2 in 10m`, or `30s` for a rule about missing
+    /// samples.
+    pub limit: String,
+    /// Whether the rule fires when no samples arrive.
+    pub is_absence_rule: bool,
+    /// The time at which the problem began, in Unix milliseconds.
+    pub since_ms: Option<u64>,
+    /// The time of this change, in Unix milliseconds.
+    pub at_ms: u64,
+    /// Whether the sample was late: it could not be sent when it was measured.
+    pub late: bool,
+    /// What `value` holds, for example the measured value, the increase of a counter, or a mean.
+    pub value_kind: ValueKind,
+    /// The reason for the change, if the measured value does not explain it. Example: the container was removed.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+    /// Further details about the container: how it ended, and its samples of the last minute.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub context: String,
+    /// The complete text of the alert. It is set only for test notifications and for alerts that were read from the
+    /// record of another consumer. For all other alerts, the text is built from the other fields.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub custom_text: String,
+    /// The labels and annotations, if the rule is a PromQL rule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub details: Option<Arc<AlertDetails>>,
+}
+
+impl Alert {
+    /// Creates an alert from a transition. `unit` is the unit of the sample.
+    pub fn new(transition: &AlertTransition, unit: &str) -> Self {
+        let AlertTransition {
+            rule,
+            topic,
+            change,
+        } = transition;
+        let ConditionText {
+            value_kind,
+            measure,
+            unit,
+            limit,
+        } = ConditionText::new(topic.as_str(), &rule.condition, change.kind, unit);
+        Self {
+            kind: change.kind,
+            rule: rule.name.clone(),
+            topic: topic.to_string(),
+            severity: change
+                .details
+                .as_ref()
+                .map_or(rule.severity, |it| it.severity()),
+            value: change.value,
+            unit,
+            measure,
+            limit,
+            is_absence_rule: rule.is_absence(),
+            since_ms: change.since_ms,
+            at_ms: change.at_ms,
+            late: change.late,
+            value_kind,
+            reason: change.reason.unwrap_or_default().to_owned(),
+            context: String::new(),
+            custom_text: String::new(),
+            details: change.details.clone(),
+        }
+    }
+
+    /// Names what the alert is about, as in `web on nas`.
+    pub fn subject(&self) -> String {
+        let Some(details) = &self.details else {
+            return describe_subject(&self.topic);
+        };
+        match details.labels.get("instance") {
+            "" => self.rule.clone(),
+            instance => format!("{} on {instance}", self.rule),
+        }
+    }
+
+    /// Creates a test notification, with which a user checks whether alerts arrive.
+    pub fn test(consumer: &str, by: &str, now_ms: u64) -> Self {
+        let custom_text =
+            format!("Test notification from AKLight (consumer {consumer}, requested by {by})");
+        let rule = "test".to_owned();
+        let topic = ACTIONS_TOPIC.to_owned();
+        let severity = Severity::Info;
+        let at_ms = now_ms;
+        Self {
+            rule,
+            topic,
+            severity,
+            at_ms,
+            since_ms: None,
+            custom_text,
+            ..Self::example()
+        }
+    }
+
+    /// Whether this is a test notification. A test notification is recognized by its special topic, to which no rule
+    /// applies.
+    pub fn is_test(&self) -> bool {
+        self.topic == ACTIONS_TOPIC
+    }
+
+    /// Whether both alerts have the same rule and the same topic.
+    pub fn has_same_identity(&self, other: &Self) -> bool {
+        (&self.rule, &self.topic) == (&other.rule, &other.topic)
+    }
+
+    /// Coalesces this change with a later change of the same alert. Call it only if users were not notified of either
+    /// change. Returns the change to notify users of, or `None` if the later change cancels this one.
+    #[must_use]
+    pub fn merge(&self, later: &Self) -> Option<Self> {
+        match (self.kind, later.kind) {
+            (ChangeKind::Fired, ChangeKind::Resolved)
+            | (ChangeKind::Resolved, ChangeKind::Fired) => None,
+            (ChangeKind::Fired, ChangeKind::Reminder) => Some(Self {
+                kind: ChangeKind::Fired,
+                ..later.clone()
+            }),
+            _ => Some(later.clone()),
+        }
+    }
+
+    /// Returns the topic under which this change is recorded: `alerts/{rule}/{topic of the sample}`.
+    ///
+    /// # Errors
+    /// If this topic would be too long or have too many levels.
+    pub fn record_topic(&self) -> Result<Topic, TopicError> {
+        Topic::new(&format!("alerts/{}/{}", self.rule, self.topic))
+    }
+
+    /// Returns the state of the alert after this change, as it is written in records.
+    #[must_use]
+    pub const fn state(&self) -> &'static str {
+        match self.kind {
+            ChangeKind::Pending => "pending",
+            ChangeKind::Fired | ChangeKind::Reminder => "firing",
+            ChangeKind::Cancelled | ChangeKind::Resolved => "ok",
+        }
+    }
+
+    /// Returns the payload of the record that reports this change of the alert. It is a flat JSON object. `state` is
+    /// the state that the rule keeps for the topic. `references` holds the references of the unsent notifications about
+    /// the alert.
+    pub fn record_payload(
+        &self,
+        consumer: &str,
+        actions: &AlertHandlingState,
+        state: Option<&AlertInstanceState>,
+        references: &[String],
+    ) -> String {
+        let firing_notified = state.is_some_and(|state| state.firing_notified);
+        let mut record = json!({
+            "ts": self.at_ms,
+            "state": self.state(),
+            "rule": self.rule,
+            "topic": self.topic,
+            "severity": self.severity,
+            "value": self.value,
+            "unit": self.unit,
+            "limit": self.limit,
+            "since": self.since_ms,
+            "late": self.late,
+            "firing_notified": firing_notified,
+            "consumer": consumer,
+            "text": describe(self),
+        });
+
+        if let Some(sample_ms) = state.map(|state| state.sample_ms).filter(|ms| *ms > 0) {
+            record["sample_ts"] = json!(sample_ms);
+        }
+        if let Some(details) = &self.details {
+            record["labels"] = json!(details.labels);
+            record["annotations"] = json!(details.annotations);
+            if let Some(text) = &details.non_finite_value {
+                record["non_finite_value"] = json!(text);
+            }
+        }
+
+        if let Some(by) = &actions.acknowledged_by {
+            record["acknowledged_by"] = json!(by);
+        }
+        if let Some(until_ms) = actions.muted_until_ms {
+            record["muted_until"] = json!(until_ms);
+        }
+        if !actions.notified_via.is_empty() {
+            record["notified_via"] = json!(actions.notified_via);
+        }
+        if !references.is_empty() {
+            record["messages"] = json!(references);
+        }
+        record.to_string()
+    }
+
+    /// Returns an example alert, for validating templates.
+    #[must_use]
+    pub fn example() -> Self {
+        Self {
+            kind: ChangeKind::Fired,
+            rule: "container-memory".to_owned(),
+            topic: "metrics/docker/producer1/web/memory".to_owned(),
+            severity: Severity::Critical,
+            value: 93.1,
+            unit: "percent".to_owned(),
+            measure: "memory use".to_owned(),
+            limit: "> 90".to_owned(),
+            is_absence_rule: false,
+            since_ms: Some(0),
+            at_ms: 0,
+            late: false,
+            value_kind: ValueKind::Value,
+            reason: String::new(),
+            context: String::new(),
+            custom_text: String::new(),
+            details: None,
+        }
+    }
+}
+
+/// A rule's comparison as a notification describes it: the name of the measured value, its unit and the limit.
+struct ConditionText {
+    value_kind: ValueKind,
+    measure: String,
+    unit: String,
+    limit: String,
+}
+
+impl ConditionText {
+    /// Returns the description of what a condition compares. `unit` is the unit of the sample's `value`.
+    fn new(topic: &str, condition: &Condition, kind: ChangeKind, unit: &str) -> Self {
+        let ValueCondition {
+            field,
+            fire,
+            window,
+            ..
+        } = match condition {
+            Condition::Value(condition) => condition,
+            Condition::Query(_) => {
+                let [measure, unit, limit] = Default::default();
+                return Self {
+                    value_kind: ValueKind::Value,
+                    measure,
+                    unit,
+                    limit,
+                };
+            }
+            Condition::Absent { after_ms } => {
+                let unit = if kind == ChangeKind::Resolved {
+                    unit
+                } else {
+                    "s"
+                }
+                .to_owned();
+                let value_kind = ValueKind::Value;
+                let measure = String::new();
+                return Self {
+                    value_kind,
+                    measure,
+                    unit,
+                    limit: format_duration(*after_ms),
+                };
+            }
+        };
+
+        let description = || subject::value_description(topic).to_owned();
+        let (mut measure, unit) = match (field.as_str(), window) {
+            // The increase of a value within a time window is shown as a plain count, without a unit.
+            (VALUE, Some(WindowFunction::Increase(_))) => (description(), ""),
+            (VALUE, _) => (description(), unit),
+            (field, _) => describe_field(field),
+        };
+        let (value_kind, limit) = match (fire, window) {
+            (Predicate::Number(threshold), Some(WindowFunction::Increase(ms))) => (
+                ValueKind::Increase,
+                format!(
+                    "{} in {}",
+                    format_threshold(threshold, unit),
+                    format_duration(*ms)
+                ),
+            ),
+            (Predicate::Number(threshold), Some(WindowFunction::Average(ms))) => (
+                ValueKind::Mean,
+                format!(
+                    "{} over {}",
+                    format_threshold(threshold, unit),
+                    format_duration(*ms)
+                ),
+            ),
+            (Predicate::Number(threshold), None) if !fire.is_equality() => {
+                (ValueKind::Value, format_threshold(threshold, unit))
+            }
+            (Predicate::Number(Threshold { comparison, limit }), None) => {
+                let is_equal = *comparison == Comparison::Equal;
+                (
+                    ValueKind::Equality,
+                    describe_equality(field, is_equal, &limit.to_string()),
+                )
+            }
+            (Predicate::Text { is_equal, word }, _) => (
+                ValueKind::Equality,
+                describe_equality(field, *is_equal, word),
+            ),
+        };
+
+        if value_kind == ValueKind::Equality {
+            measure =
+                describe_condition(field, &limit, kind == ChangeKind::Resolved).unwrap_or_default();
+        }
+        Self {
+            value_kind,
+            measure,
+            unit: unit.to_owned(),
+            limit,
+        }
+    }
+}
+
+/// Formats the limit of a rule. The text includes a unit only if the limit is converted for display, for example from
+/// bytes to MB.
+fn format_threshold(threshold: &Threshold, unit: &str) -> String {
+    match unit {
+        "bytes" | "bytes/s" | "us" => {
+            format!(
+                "{} {}",
+                threshold.comparison.symbol(),
+                format_value(threshold.limit, unit)
+            )
+        }
+        _ => threshold.to_string(),
+    }
+}
+
+/// The acknowledgement, the mute and the fallback channels of an alert.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct AlertHandlingState {
+    /// The user who acknowledged the alert.
+    pub acknowledged_by: Option<String>,
+    /// The time until which the alert is muted, in Unix milliseconds.
+    pub muted_until_ms: Option<u64>,
+    /// The fallback channels that have notified users about this alert, but not yet of its resolution.
+    pub notified_via: Vec<Channel>,
+}
+
+/// Describes what happened, as in `web on nas: memory use is 93.1 %, limit > 80, for 5s`, followed by what is known
+/// about the container. The text has no prefix and does not name the rule.
+#[must_use]
+pub fn describe(alert: &Alert) -> String {
+    if !alert.custom_text.is_empty() {
+        return truncate_line(&alert.custom_text);
+    }
+    let elapsed = alert
+        .since_ms
+        .map(|since| format_duration(whole_seconds(alert.at_ms.saturating_sub(since))));
+    let late = if alert.late { " (late sample)" } else { "" };
+    let elapsed = match (alert.kind, elapsed) {
+        (ChangeKind::Resolved, Some(elapsed)) => format!(", after {elapsed}"),
+        (ChangeKind::Reminder, Some(elapsed)) if !alert.is_absence_rule => {
+            format!(", for {elapsed} now")
+        }
+        (ChangeKind::Fired, Some(elapsed)) if !alert.is_absence_rule && elapsed != "0s" => {
+            format!(", for {elapsed}")
+        }
+        _ => String::new(),
+    };
+
+    // The description has the value of the last result in which the condition held, so it is omitted at the end.
+    let details = alert
+        .details
+        .as_ref()
+        .filter(|_| alert.kind != ChangeKind::Resolved);
+    let context = details.and_then(|it| annotation_texts(it).nth(1));
+    let context = context.as_ref().unwrap_or(&alert.context);
+    let context = if context.is_empty() {
+        String::new()
+    } else {
+        format!("; {context}")
+    };
+    truncate_line(&format!("{}{elapsed}{late}{context}", summarize(alert)))
+}
+
+/// Describes what happened in a few words, without the duration and without the container's details in `alert.context`.
+pub fn summarize(alert: &Alert) -> String {
+    let Alert {
+        limit,
+        measure,
+        reason,
+        custom_text,
+        ..
+    } = alert;
+    let name = alert.subject();
+    let value = format_value(alert.value, &alert.unit);
+    let is_resolved = alert.kind == ChangeKind::Resolved;
+    if let Some(details) = alert
+        .details
+        .as_ref()
+        .filter(|_| custom_text.is_empty() && reason.is_empty())
+    {
+        return match annotation_texts(details).next() {
+            // Many summaries are the same for all series, and the description then names the series.
+            Some(summary) if is_resolved && !summary.contains(details.labels.get("instance")) => {
+                format!("{summary} {}", details.identity())
+            }
+            Some(summary) => summary,
+            None if is_resolved => {
+                format!(
+                    "{}{} is no longer in the result",
+                    alert.rule,
+                    details.identity()
+                )
+            }
+            None => format!(
+                "{}{} is {}",
+                alert.rule,
+                details.identity(),
+                details.non_finite_value.as_ref().unwrap_or(&value)
+            ),
+        };
+    }
+
+    let measured = if measure.is_empty() {
+        name.clone()
+    } else {
+        format!("{name}: {measure}")
+    };
+    match (alert.is_absence_rule, alert.value_kind) {
+        _ if !custom_text.is_empty() => custom_text.clone(),
+        _ if !reason.is_empty() => format!("{name}: {reason}"),
+        (true, _) if is_resolved => format!("{name} is reporting again"),
+        (true, _) => format!("{name} has sent nothing for {value}, limit {limit}"),
+        (false, ValueKind::Value) if is_resolved => {
+            format!("{measured} is back at {value}, limit {limit}")
+        }
+        (false, ValueKind::Value) => format!("{measured} is {value}, limit {limit}"),
+        (false, ValueKind::Mean) => format!("{measured} was {value} on average, limit {limit}"),
+        (false, ValueKind::Increase) => match restart_window(alert) {
+            Some(window) if alert.value == 0.0 => format!("{name} has not restarted in {window}"),
+            Some(window) if alert.value == 1.0 => format!("{name} restarted once in {window}"),
+            Some(window) => format!("{name} restarted {value} times in {window}"),
+            None => format!("{measured} increased by {value}, limit {limit}"),
+        },
+        (false, ValueKind::Equality) if !measure.is_empty() => format!("{name} {measure}"),
+        (false, ValueKind::Equality) if is_resolved => format!("{name}: no longer {limit}"),
+        (false, ValueKind::Equality) => format!("{name}: {limit}"),
+    }
+}
+
+/// Returns the texts of the annotations that rule files customarily use for notifications, the shortest kind first.
+/// Each becomes one line.
+fn annotation_texts(details: &AlertDetails) -> impl Iterator<Item = String> {
+    ["summary", "description", "message"]
+        .into_iter()
+        .map(|name| Vec::from_iter(details.annotations.get(name).split_whitespace()).join(" "))
+        .filter(|it| !it.is_empty())
+}
+
+/// Returns the rule's time window in words if the alert counts the restarts of a container. The window is read from the
+/// limit (`> 2 in 10m`), because the state file has no other field for it.
+fn restart_window(alert: &Alert) -> Option<String> {
+    let (_, window) = alert.limit.rsplit_once(" in ")?;
+    let window = humantime::parse_duration(window).ok()?;
+    (alert.measure == Metric::Restarts.descriptor().phrase)
+        .then(|| format_duration_in_words(window))
+}
+
+/// The maximum number of characters that one alert takes in a notification. This is enough for the longest topic
+/// together with all details about a container. Every delivery service accepts a text of this length.
+pub const DESCRIPTION_CHARS_MAX: usize = 800;
+
+/// Returns a text as one line that is short enough for any notification.
+fn truncate_line(text: &str) -> String {
+    shorten(&one_line(text), DESCRIPTION_CHARS_MAX, char::len_utf16).into_owned()
+}
+
+const fn whole_seconds(ms: u64) -> u64 {
+    ms - ms % 1000
+}

@@ -1,0 +1,206 @@
+//! Keeps track of the names of containers.
+//!
+//! A container keeps its id, but its name, which is part of its topics, may change. Two records report a change: the
+//! last `info` record under the old name (`renamed`), and the first one under the new name (`formerly`, with the same
+//! id). These two records may be in different partitions and arrive in either order, so the consumer applies the
+//! change as soon as either record arrives. If the record under the new name arrives first, samples under the old
+//! name are ignored until the other record arrives.
+//!
+//! This module does no I/O. It tracks at most [`CONTAINERS_MAX`] containers. If an untracked container is renamed,
+//! the change is detected only from the last `info` record under its old name.
+
+use std::collections::{HashMap, HashSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::Container;
+use crate::evaluator::CONTAINERS_MAX;
+use crate::sample::Sample;
+
+/// What a record under `info/docker/…` says about a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ContainerUpdate {
+    /// The container exists.
+    Present,
+    /// The container was removed.
+    Removed,
+    /// The container was renamed from the first name to the second.
+    Renamed(Container, Container),
+}
+
+/// A container's id and its last known name, for the state file. The consumer uses them to recognize a container that
+/// was renamed while no consumer was running.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamedContainer {
+    id: String,
+    container: Container,
+}
+
+/// Tracks the names of containers by their ids, to recognize a renamed container.
+#[derive(Debug, Default)]
+pub struct ContainerNames {
+    /// The current name of each container. The key is the producer's name and the container's id.
+    by_id: HashMap<(String, String), Container>,
+    /// The old names of renamed containers. A name is removed from this set when a producer reports that a container
+    /// has this name again.
+    former_names: HashSet<Container>,
+}
+
+impl ContainerNames {
+    /// Restores the names from the state file.
+    pub fn from_saved(names: Vec<NamedContainer>) -> Self {
+        let by_id = names
+            .into_iter()
+            .map(|NamedContainer { id, container }| ((container.producer.clone(), id), container));
+        Self {
+            by_id: by_id.collect(),
+            former_names: HashSet::new(),
+        }
+    }
+
+    /// Returns all known names, in no particular order.
+    pub fn iter(&self) -> impl Iterator<Item = NamedContainer> {
+        self.by_id
+            .iter()
+            .map(|((_, id), container)| NamedContainer {
+                id: id.clone(),
+                container: container.clone(),
+            })
+    }
+
+    /// Processes a record under `info/docker/…`, which describes a container.
+    pub fn on_info(&mut self, container: &Container, info: &Sample) -> ContainerUpdate {
+        let id = (
+            container.producer.clone(),
+            info.name("id").unwrap_or_default().to_owned(),
+        );
+        let is_tracked =
+            !id.1.is_empty() && (self.by_id.len() < CONTAINERS_MAX || self.by_id.contains_key(&id));
+        self.former_names.remove(container);
+
+        if info.value == 0.0 {
+            let Some(name) = info.name("renamed") else {
+                self.by_id.remove(&id);
+                return ContainerUpdate::Removed;
+            };
+            let to = Container {
+                name: name.to_owned(),
+                ..container.clone()
+            };
+            if is_tracked {
+                self.by_id.insert(id, to.clone());
+            }
+            return ContainerUpdate::Renamed(container.clone(), to);
+        }
+
+        if !is_tracked {
+            return ContainerUpdate::Present;
+        }
+        match self.by_id.insert(id, container.clone()) {
+            Some(before) if info.text("formerly") == Some(&before.name) => {
+                if self.former_names.len() < CONTAINERS_MAX {
+                    self.former_names.insert(before.clone());
+                }
+                ContainerUpdate::Renamed(before, container.clone())
+            }
+            _ => ContainerUpdate::Present,
+        }
+    }
+
+    /// Whether `container` is the old name of a container that has been renamed.
+    pub fn is_former_name(&self, container: &Container) -> bool {
+        self.former_names.contains(container)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ContainerUpdate::{Present, Removed, Renamed};
+    use super::*;
+
+    fn container(name: &str) -> Container {
+        Container::new("p", name)
+    }
+
+    fn on_info(names: &mut ContainerNames, name: &str, info: &str) -> ContainerUpdate {
+        names.on_info(
+            &container(name),
+            &Sample::parse(info.as_bytes()).expect(info),
+        )
+    }
+
+    const WEB: &str = r#"{"value":1,"id":"a"}"#;
+    const SHOP: &str = r#"{"value":1,"id":"a","formerly":"web"}"#;
+    const LAST: &str = r#"{"value":0,"id":"a","renamed":"shop"}"#;
+
+    #[test]
+    fn the_length_and_the_number_of_the_kept_names_are_limited() {
+        let mut names = ContainerNames::default();
+        let long = "x".repeat(1000);
+        on_info(
+            &mut names,
+            "web",
+            &format!(r#"{{"value":1,"id":"{long}"}}"#),
+        );
+        on_info(
+            &mut names,
+            "web",
+            &format!(r#"{{"value":0,"id":"a","renamed":"{long}"}}"#),
+        );
+        assert_eq!(names.iter().count(), 0);
+
+        for id in 0..=CONTAINERS_MAX {
+            on_info(
+                &mut names,
+                "web",
+                &format!(r#"{{"value":0,"id":"{id}","renamed":"shop"}}"#),
+            );
+        }
+        assert_eq!(names.iter().count(), CONTAINERS_MAX);
+    }
+
+    #[test]
+    fn a_rename_is_detected_in_either_record_order() {
+        let renamed = Renamed(container("web"), container("shop"));
+        let mut names = ContainerNames::default();
+        assert_eq!(on_info(&mut names, "web", WEB), Present);
+        assert_eq!(on_info(&mut names, "web", LAST), renamed);
+        assert_eq!(on_info(&mut names, "shop", SHOP), Present);
+        assert!(!names.is_former_name(&container("web")));
+        assert_eq!(
+            on_info(&mut names, "shop", SHOP),
+            Present,
+            "repeated each minute"
+        );
+
+        let mut names = ContainerNames::default();
+        on_info(&mut names, "web", WEB);
+        assert_eq!(on_info(&mut names, "shop", SHOP), renamed);
+        assert!(
+            names.is_former_name(&container("web")),
+            "late samples are not evaluated"
+        );
+        assert_eq!(on_info(&mut names, "web", LAST), renamed);
+        assert!(!names.is_former_name(&container("web")));
+    }
+
+    #[test]
+    fn another_container_may_reuse_the_name() {
+        let mut names = ContainerNames::default();
+        on_info(&mut names, "web", WEB);
+        on_info(&mut names, "shop", SHOP);
+        assert_eq!(
+            on_info(&mut names, "web", r#"{"value":1,"id":"b"}"#),
+            Present
+        );
+        assert!(!names.is_former_name(&container("web")));
+        assert_eq!(
+            on_info(&mut names, "shop", r#"{"value":0,"id":"a"}"#),
+            Removed
+        );
+        assert_eq!(
+            on_info(&mut names, "web", r#"{"value":1,"id":"b"}"#),
+            Present
+        );
+    }
+}

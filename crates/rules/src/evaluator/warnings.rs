@@ -1,0 +1,171 @@
+//! Finds the rules that cannot fire, because they receive no samples or because the samples lack their field.
+//!
+//! The consumer reports these warnings in its status record, where `aklight doctor` and the web UI read them. They
+//! describe the samples since the consumer started.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use aklight_common::text::shorten;
+use aklight_common::{Pattern, Topic};
+use serde::Serialize;
+
+use super::RuleEvaluator;
+use crate::{Condition, Predicate, Rule, defaults};
+
+/// The topics to which no rule applies: the consumer's own output, and the descriptions and events of containers.
+const EXCLUDED: [&str; 5] = [
+    "alerts/#",
+    "deliveries/#",
+    "actions/#",
+    "info/docker/#",
+    "events/docker/#",
+];
+
+/// A topic that a rule could evaluate before is reported after this many consecutive samples without the rule's field.
+/// Some devices alternate between payloads with different fields.
+const SKIPPED_MAX: u32 = 10;
+
+/// The maximum number of warnings, and of characters in each. They are part of a record that is written every 4 s.
+pub const WARNINGS_MAX: usize = 20;
+const TEXT_CHARS_MAX: usize = 500;
+
+static BUILT_IN: LazyLock<Vec<Rule>> = LazyLock::new(|| defaults().list);
+
+/// The reason why a rule cannot fire, for some or all of its topics.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RuleWarning {
+    /// A sentence that names the rule and says what to do.
+    pub text: String,
+    /// Whether the rule is certainly wrong. Otherwise its source may be idle, or only some topics lack the field.
+    pub is_error: bool,
+}
+
+impl RuleWarning {
+    /// Creates a warning. A long `text` is shortened.
+    pub fn new(text: &str, is_error: bool) -> Self {
+        Self {
+            text: shorten(text, TEXT_CHARS_MAX, |_| 1).into_owned(),
+            is_error,
+        }
+    }
+}
+
+/// The topics that a rule has matched.
+struct RuleMatches<'a> {
+    rule: &'a Rule,
+    count: usize,
+    /// The topics whose samples lack the rule's field.
+    skipped: Vec<&'a Topic>,
+}
+
+impl Rule {
+    /// Returns an explanation if the rule matches only topics to which rules never apply.
+    pub fn pattern_error(&self) -> Option<String> {
+        let covers = |text: &&str| Pattern::new(text).is_ok_and(|it| it.covers(&self.pattern));
+        let excluded = EXCLUDED.into_iter().find(covers)?;
+        Some(format!(
+            "rule {} cannot fire: rules do not apply to {excluded}. For a container, match metrics/docker/+/+/state",
+            self.name
+        ))
+    }
+
+    /// Whether a built-in rule has the same pattern.
+    #[must_use]
+    pub fn has_built_in_pattern(&self) -> bool {
+        BUILT_IN
+            .iter()
+            .any(|built_in| built_in.pattern == self.pattern)
+    }
+}
+
+impl RuleEvaluator {
+    /// Returns the warnings about the rules in effect, errors first.
+    pub fn warnings(&self) -> Vec<RuleWarning> {
+        let unmatched = |rule| RuleMatches {
+            rule,
+            count: 0,
+            skipped: Vec::new(),
+        };
+        let mut by_name: BTreeMap<_, _> = self
+            .rules
+            .iter()
+            .filter(|rule| !rule.is_query())
+            .map(|rule| (rule.name.as_str(), unmatched(&**rule)))
+            .collect();
+        for (topic, states) in &self.topics {
+            for (rule, state) in states.iter().filter(|(rule, _)| !rule.is_query()) {
+                let matches = by_name
+                    .entry(&rule.name)
+                    .or_insert_with(|| unmatched(&**rule));
+                matches.count += 1;
+                if state.skipped >= if state.sample_ms == 0 { 1 } else { SKIPPED_MAX } {
+                    matches.skipped.push(topic);
+                }
+            }
+        }
+
+        let mut warnings: Vec<_> = by_name.values().filter_map(RuleMatches::warning).collect();
+        warnings.extend(self.refused_sources().into_keys().map(|source| {
+            let text = format!(
+                "{source} has used its quota of the consumer's {} topics, so no rule applies to its new ones. If it is a host, `aklight forget {source}` frees them",
+                super::TOPICS_MAX
+            );
+            RuleWarning::new(&text, true)
+        }));
+        warnings.sort_by_key(|warning| !warning.is_error);
+        warnings
+    }
+}
+
+impl RuleMatches<'_> {
+    /// Built-in patterns and fields cause no warning. A host may have no containers, or a file system no inodes.
+    fn warning(&self) -> Option<RuleWarning> {
+        let Self {
+            rule,
+            count,
+            skipped,
+        } = self;
+        let Rule {
+            name,
+            pattern,
+            condition,
+            ..
+        } = rule;
+        let (text, is_error) = if *count == 0 {
+            if rule.has_built_in_pattern() {
+                return None;
+            }
+            rule.pattern_error().map(|text| (text, true)).unwrap_or_else(|| {
+                let text = format!(
+                    "rule {name} has received no sample since the consumer started. If its source has sent one, check that `aklight topics '{pattern}'` lists it, and that --patterns includes it"
+                );
+                (text, false)
+            })
+        } else {
+            let (Condition::Value(value_condition), Some(topic)) = (condition, skipped.first())
+            else {
+                return None;
+            };
+            if BUILT_IN
+                .iter()
+                .any(|it| it.pattern == *pattern && it.field() == rule.field())
+            {
+                return None;
+            }
+
+            let kind = if matches!(value_condition.fire, Predicate::Number(_)) {
+                "number"
+            } else {
+                "text"
+            };
+            let text = format!(
+                "rule {name} cannot evaluate {} of {count} topics: {topic} has no {kind} in the field \"{}\". Correct the rule's 'field' or 'match'",
+                skipped.len(),
+                value_condition.field
+            );
+            (text, skipped.len() == *count)
+        };
+        Some(RuleWarning::new(&text, is_error))
+    }
+}

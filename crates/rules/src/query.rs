@@ -1,0 +1,491 @@
+//! PromQL rules: their groups, and how the result of a query becomes alerts or recorded samples.
+//!
+//! Each series in the result of an alerting rule is an alert instance. Its topic is
+//! `promql/{rule id}/{job}/{instance}/{hash of the labels}`, so mutes, acknowledgements and the records under `alerts/`
+//! work as for threshold rules. Several rules may have one name, as in Prometheus; the id tells them apart.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use aklight_client::QuerySample;
+use aklight_common::budget::{Budget, BudgetError};
+use aklight_common::labels::{Labels, NAME};
+use aklight_common::sample::{Value, format_float};
+use aklight_common::{Pattern, Topic, series};
+use aklight_promql::Query;
+use aklight_protocol::rule_groups::{
+    ALERT_TOPIC_PREFIX, GroupDefinition, RuleDefinition, rule_name,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::template::{Template, TemplateExpander};
+use crate::{Comparison, Condition, Predicate, Rule, RuleSet, Severity, Threshold, ValueCondition};
+
+/// The maximum number of alerts of one rule, whatever the `limit` of its group. Each is in the state file.
+const ALERTS_MAX: usize = 10_000;
+
+/// The memory for parsing the expression of a rule, and for the alerts of one evaluation, in bytes.
+pub const RULE_BYTES_MAX: usize = 128 << 20;
+
+/// The shortest time between two evaluations of a group, in milliseconds.
+pub(super) const INTERVAL_MS_MIN: u64 = 1_000;
+
+/// Rules that are evaluated in order, for the same time.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct RuleGroup {
+    /// The name, which is unique in its file.
+    pub name: String,
+    /// The file that defines the group.
+    pub file: String,
+    /// The time between two evaluations, in milliseconds.
+    pub interval_ms: u64,
+    /// How far the evaluations are behind the clock, in milliseconds, so that they include slow senders.
+    pub query_offset_ms: u64,
+    /// The maximum number of alerts or series of one rule; 0 for no limit.
+    pub limit: usize,
+    /// The rules.
+    pub rules: Vec<QueryRule>,
+}
+
+/// An alerting or recording rule.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct QueryRule {
+    /// The rule as the file defines it. Its id is assigned when its group is added to a `RuleSet`.
+    pub definition: RuleDefinition,
+    /// The names of the metrics that the expression selects.
+    pub metric_names: BTreeSet<String>,
+    labels: Vec<(String, Template)>,
+    annotations: Vec<(String, Template)>,
+}
+
+/// The labels and annotations of an alert of a PromQL rule.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AlertDetails {
+    /// The labels of the series and of the rule, and `alertname`.
+    pub labels: Labels,
+    /// The expanded annotations.
+    pub annotations: Labels,
+    /// `NaN`, `+Inf` or `-Inf` if that is the value. The alert's number is then 0, because JSON has no such numbers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub non_finite_value: Option<String>,
+}
+
+/// The result of one evaluation of an alerting rule.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RuleEvaluation {
+    /// The id of the rule.
+    pub rule_id: String,
+    /// The time for which the query was evaluated, in Unix milliseconds of the broker's clock.
+    pub at_ms: u64,
+    /// The time until the next evaluation, in milliseconds.
+    pub interval_ms: u64,
+    /// The value and the details of each alert whose condition holds.
+    pub active: BTreeMap<Topic, (f64, Arc<AlertDetails>)>,
+}
+
+impl AlertDetails {
+    /// Returns the severity for the label `severity`. Rule files have no fixed set of values.
+    pub fn severity(&self) -> Severity {
+        severity_of(self.labels.get("severity"))
+    }
+
+    /// Returns the labels that tell this alert from the others of its rule, as in `{instance="a"}`.
+    pub fn identity(&self) -> String {
+        self.labels
+            .filter(|name| name != "alertname" && name != "severity")
+            .to_string()
+    }
+}
+
+fn severity_of(label: &str) -> Severity {
+    match &*label.to_ascii_lowercase() {
+        "critical" | "page" | "error" | "emergency" | "fatal" | "high" => Severity::Critical,
+        "info" | "none" | "notice" | "low" => Severity::Info,
+        _ => Severity::Warning,
+    }
+}
+
+/// Returns the topic of the alert with these labels.
+fn alert_topic(rule_id: &str, labels: &Labels) -> String {
+    let series_topic = series::series_topic(labels);
+    let [job, instance, _, hash] = series::parts(&series_topic).unwrap_or_default();
+    format!("{ALERT_TOPIC_PREFIX}{rule_id}/{job}/{instance}/{hash}")
+}
+
+impl QueryRule {
+    /// Creates a rule without labels. It is an alerting rule if `is_alerting`, and otherwise a recording rule.
+    pub(super) fn new(name: &str, is_alerting: bool, expr: &str) -> Result<Self, String> {
+        let query = Query::parse(expr, &Budget::from_bytes(RULE_BYTES_MAX))
+            .map_err(|error| error.to_string())?;
+        if !query.has_values_over_time() {
+            return Err("the expression must return an instant vector or a number".to_owned());
+        }
+
+        let name = name.to_owned();
+        let expr = expr.trim().to_owned();
+        let alert_id = is_alerting.then(String::new);
+        let definition = RuleDefinition {
+            name,
+            alert_id,
+            expr,
+            ..RuleDefinition::default()
+        };
+        Ok(Self {
+            definition,
+            metric_names: query.metric_names(),
+            ..Self::default()
+        })
+    }
+
+    /// Sets a label. Its value is a template only in an alerting rule.
+    pub(super) fn set_label(&mut self, name: &str, text: &str) -> Result<(), String> {
+        if name.is_empty() || name == NAME || name.len() + text.len() > series::LABELS_BYTES_MAX {
+            return Err(format!(
+                "a label needs a name other than {NAME}, and must have at most {} bytes",
+                series::LABELS_BYTES_MAX
+            ));
+        }
+
+        let template = Template::parse(if self.definition.alert_id.is_some() {
+            text
+        } else {
+            ""
+        })?;
+        self.labels.retain(|label| label.0 != name);
+        self.labels.push((name.to_owned(), template));
+        self.definition.labels = self.definition.labels.with(name, text);
+        Ok(())
+    }
+
+    pub(super) fn set_annotation(&mut self, name: &str, text: &str) -> Result<(), String> {
+        const BYTES_MAX: usize = 64 << 10;
+        if name.is_empty() || name.len() + text.len() > BYTES_MAX {
+            return Err(format!(
+                "an annotation needs a name, and must have at most {BYTES_MAX} bytes"
+            ));
+        }
+        let template = Template::parse(text)?;
+        self.definition.annotations = self.definition.annotations.with(name, template.source());
+        self.annotations.push((name.to_owned(), template));
+        Ok(())
+    }
+
+    /// Returns the alerts for the result of an alerting rule's query at one time.
+    ///
+    /// # Errors
+    /// When there are too many, two have the same labels, or the templates exceed the budget. The evaluation then counts
+    /// as failed.
+    pub fn evaluate(
+        &self,
+        group: &RuleGroup,
+        at_ms: u64,
+        result: &[QuerySample],
+        budget: &Budget,
+    ) -> Result<RuleEvaluation, String> {
+        check_limit(
+            result.len(),
+            if group.limit > 0 {
+                group.limit.min(ALERTS_MAX)
+            } else {
+                ALERTS_MAX
+            },
+        )?;
+
+        let rule_id = self.definition.alert_id.clone().unwrap_or_default();
+        let mut active = BTreeMap::new();
+
+        let label_templates = LazyCell::new(|| expanders(&self.labels, budget));
+        let annotation_templates = LazyCell::new(|| expanders(&self.annotations, budget));
+        for sample in result {
+            let value = match &sample.value {
+                Value::Float(value) => *value,
+                Value::Histogram(histogram) => histogram.count,
+            };
+            let expand = |mut labels: Labels, templates: &[(&str, TemplateExpander<'_>)]| {
+                for (name, template) in templates {
+                    labels = labels.with(name, &template.expand(&sample.labels, value)?);
+                }
+                budget.charge(labels.encoded().len()).map(|()| labels)
+            };
+            let labels =
+                expand(sample.labels.with(NAME, ""), &label_templates).map_err(template_error)?;
+            let labels = labels.with("alertname", &self.definition.name);
+            let annotations =
+                expand(Labels::default(), &annotation_templates).map_err(template_error)?;
+
+            let topic =
+                Topic::new(&alert_topic(&rule_id, &labels)).map_err(|error| error.to_string())?;
+            let non_finite_value = (!value.is_finite()).then(|| format_float(value));
+            let value = if value.is_finite() { value } else { 0.0 };
+            if let Some((_, details)) = active.insert(
+                topic,
+                (
+                    value,
+                    Arc::new(AlertDetails {
+                        labels,
+                        annotations,
+                        non_finite_value,
+                    }),
+                ),
+            ) {
+                return Err(duplicate_error(&details.labels));
+            }
+        }
+
+        Ok(RuleEvaluation {
+            rule_id,
+            at_ms,
+            interval_ms: group.interval_ms,
+            active,
+        })
+    }
+
+    /// Returns the samples that a recording rule stores for the result of its query, by the name of their field.
+    ///
+    /// # Errors
+    /// When there are too many, two have the same labels, or a broker would not store one.
+    pub fn record(
+        &self,
+        group: &RuleGroup,
+        result: Vec<QuerySample>,
+    ) -> Result<BTreeMap<String, Value>, String> {
+        check_limit(
+            result.len(),
+            if group.limit > 0 {
+                group.limit
+            } else {
+                usize::MAX
+            },
+        )?;
+
+        let mut samples = BTreeMap::new();
+        for QuerySample { labels, value, .. } in result {
+            let set = |labels: Labels, (name, _): &(String, _)| {
+                labels.with(name, self.definition.labels.get(name))
+            };
+            let labels = self
+                .labels
+                .iter()
+                .fold(labels.with(NAME, &self.definition.name), set);
+            series::normalize(&mut labels.iter().collect()).map_err(|error| error.to_string())?;
+            if samples
+                .insert(series::recorded_field(&labels), value)
+                .is_some()
+            {
+                return Err(duplicate_error(&labels));
+            }
+        }
+        Ok(samples)
+    }
+
+    /// Whether the state machines of `rule` get the results of this rule.
+    pub fn is_evaluated_for(&self, rule: &Rule) -> bool {
+        rule.is_query()
+            && rule.pattern.as_str().split('/').nth(1) == self.definition.alert_id.as_deref()
+    }
+
+    /// Returns the rule whose state machines get the results of an alerting rule.
+    fn alerting_rule(&self) -> Option<Rule> {
+        let RuleDefinition {
+            name,
+            alert_id,
+            for_ms,
+            keep_firing_for_ms,
+            labels,
+            ..
+        } = &self.definition;
+        let fire = Predicate::Number(Threshold {
+            comparison: Comparison::Equal,
+            limit: 1.0,
+        });
+        let field = String::new();
+        let clear = fire.negate();
+        let for_ms = *for_ms;
+        let clear_for_ms = *keep_firing_for_ms;
+        Some(Rule {
+            name: rule_name(name),
+            pattern: Pattern::new(&format!("{ALERT_TOPIC_PREFIX}{}/#", alert_id.as_ref()?)).ok()?,
+            condition: Condition::Query(ValueCondition {
+                field,
+                fire,
+                clear,
+                for_ms,
+                clear_for_ms,
+                window: None,
+            }),
+            repeat_ms: None,
+            severity: severity_of(labels.get("severity")),
+            notify: None,
+            fallback: Vec::new(),
+        })
+    }
+}
+
+fn expanders<'a>(
+    templates: &'a [(String, Template)],
+    budget: &Budget,
+) -> Vec<(&'a str, TemplateExpander<'a>)> {
+    templates
+        .iter()
+        .map(|(name, template)| (name.as_str(), template.expander(budget)))
+        .collect()
+}
+
+fn template_error(error: BudgetError) -> String {
+    format!(
+        "a template was stopped, because {error}: simplify the summary, the labels or the annotations"
+    )
+}
+
+/// Removes series from the result of an alerting rule until it has as many as a rule may have. They are taken from the
+/// sources that have most, so that one source cannot keep the others from alerting.
+///
+/// # Errors
+/// If any were removed. The rest can still be evaluated.
+pub fn limit_alerts(result: &mut Vec<QuerySample>) -> Result<(), String> {
+    let Err(error) = check_limit(result.len(), ALERTS_MAX) else {
+        return Ok(());
+    };
+
+    // A key is limited to a host or to a job. So the instances take turns within a job, and the jobs among each other.
+    let mut ranked: Vec<_> = result.drain(..).map(|sample| (0, sample)).collect();
+    for label in ["instance", "job"] {
+        let mut counts = BTreeMap::<String, usize>::new();
+        for (rank, sample) in &mut ranked {
+            let count = counts
+                .entry(sample.labels.get(label).to_owned())
+                .or_default();
+            *count += 1;
+            *rank = (*count).max(*rank);
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+    }
+
+    result.extend(
+        ranked
+            .into_iter()
+            .take(ALERTS_MAX)
+            .map(|(_, sample)| sample),
+    );
+    Err(format!(
+        "{error}: the sources with the most series get only some of their alerts"
+    ))
+}
+
+fn check_limit(count: usize, limit: usize) -> Result<(), String> {
+    if count > limit {
+        Err(format!(
+            "the result has {count} series, and the limit is {limit}"
+        ))
+    } else {
+        Ok(())
+    }
+}
+
+fn duplicate_error(labels: &Labels) -> String {
+    format!("two series of the result have the labels {labels} after those of the rule are applied")
+}
+
+impl RuleGroup {
+    /// Returns the description of the group for the HTTP API.
+    pub fn definition(&self, version: u32) -> GroupDefinition {
+        let name = self.name.clone();
+        let file = self.file.clone();
+        let rules = self.rules.iter().map(|it| it.definition.clone()).collect();
+        GroupDefinition {
+            version,
+            name,
+            file,
+            interval_ms: self.interval_ms,
+            limit: self.limit,
+            rules,
+        }
+    }
+}
+
+impl RuleSet {
+    /// Adds a group, and a [`Rule`] for each of its alerting rules.
+    ///
+    /// The id of a rule depends on its name, its labels, and the number of earlier rules that have both in common with
+    /// it. So its alerts keep their state when its expression is edited, or when other rules are added.
+    pub(super) fn add_group(&mut self, mut group: RuleGroup) {
+        for rule in group
+            .rules
+            .iter_mut()
+            .filter(|rule| rule.definition.alert_id.is_some())
+        {
+            for ordinal in 0_u32.. {
+                let identity = rule
+                    .definition
+                    .labels
+                    .with(NAME, &format!("{ordinal} {}", rule.definition.name));
+                rule.definition.alert_id = series::parts(&series::series_topic(&identity))
+                    .map(|[.., hash]| hash.to_owned());
+
+                let new = rule.alerting_rule();
+                if new
+                    .as_ref()
+                    .is_none_or(|new| self.list.iter().all(|it| it.pattern != new.pattern))
+                {
+                    self.list.extend(new);
+                    break;
+                }
+            }
+        }
+        self.groups.push(group);
+    }
+}
+
+/// Returns the recording rules whose results `rule` reads, directly or through other recording rules. Each is the index
+/// of its group and its index in the group.
+pub fn recording_dependencies(groups: &[RuleGroup], rule: &QueryRule) -> BTreeSet<(usize, usize)> {
+    let mut found = BTreeSet::new();
+    let mut unvisited = vec![rule];
+    while let Some(reader) = unvisited.pop() {
+        for (group_index, group) in groups.iter().enumerate() {
+            for (index, other) in group.rules.iter().enumerate() {
+                let is_read = other.definition.alert_id.is_none()
+                    && reader.metric_names.contains(&other.definition.name);
+                if is_read && found.insert((group_index, index)) {
+                    unvisited.push(other);
+                }
+            }
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_source_with_too_many_series_displaces_no_alert_of_another() {
+        let sample = |job: &str, instance: &str| QuerySample {
+            labels: Labels::new([("job", job), ("instance", instance)]),
+            ms: 0,
+            value: 1.0.into(),
+        };
+        let floods: [&dyn Fn(String) -> QuerySample; 3] = [
+            &|_| sample("node", "web1"),
+            &|job| sample(&job, "web1"),
+            &|instance| sample("shop", &instance),
+        ];
+        for flood in floods {
+            let mut result: Vec<_> = (0..2 * ALERTS_MAX)
+                .map(|index| flood(index.to_string()))
+                .collect();
+            result.extend((0..20).map(|_| sample("node", "db1")));
+            assert!(limit_alerts(&mut result).is_err());
+            assert_eq!(result.len(), ALERTS_MAX);
+            assert_eq!(
+                result
+                    .iter()
+                    .filter(|sample| sample.labels.get("instance") == "db1")
+                    .count(),
+                20
+            );
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Turns the record of a scrape into samples of series topics, which threshold rules match like any other topic.
+//! `aklight_common::series` describes both forms.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use aklight_common::labels::{Labels, NAME};
+use aklight_common::sample::Value;
+use aklight_common::series::{
+    self, MetricMetadata, MetricType, OWN_JOB, OWN_PREFIX, RULES_PREFIX, SeriesRecord,
+};
+use aklight_common::{Pattern, Topic};
+
+use crate::Rule;
+use crate::evaluator::TOPICS_MAX;
+use crate::sample::{
+    NAME_BYTES_MAX, SERIES_INTERVAL_MS_DEFAULT, Sample, SampleError, UNIT_CHARS_MAX,
+};
+
+/// The longest estimate of a sampling interval, in milliseconds. A longer gap counts as a pause of the sender.
+const INTERVAL_MS_MAX: u64 = 300_000;
+
+/// The number of recent periods of a delta series that are kept to detect duplicates. The OpenTelemetry collector has
+/// up to ten requests in flight.
+const DELTA_PERIODS_MAX: usize = 12;
+
+/// The part of a scrape's error that rules see, in bytes. A notification shows less.
+const ERROR_BYTES_MAX: usize = 1024;
+
+/// Returns the patterns of the topics in which the records for the series topics of a pattern are stored.
+pub fn source_patterns(pattern: &Pattern) -> Vec<Pattern> {
+    let Some((sources, name)) = series::split_pattern(pattern) else {
+        return Vec::new();
+    };
+    let is_own = name.is_some_and(|name| name.starts_with(&format!("{OWN_JOB}_")))
+        || series::source(sources.as_str())
+            .is_some_and(|source| source.starts_with(&format!("{OWN_JOB}/")));
+    let others = [Some(RULES_PREFIX), is_own.then_some(OWN_PREFIX)]
+        .into_iter()
+        .flatten();
+    [sources]
+        .into_iter()
+        .chain(others.filter_map(|prefix| Pattern::new(&format!("{prefix}+")).ok()))
+        .collect()
+}
+
+/// Selects the samples that rules need from records.
+#[derive(Debug, Default)]
+pub struct SeriesExpander {
+    /// The patterns of the rules that match series topics, each with the name of its metric if that is fixed.
+    selectors: Vec<(Pattern, Option<String>)>,
+    /// The patterns of the other rules.
+    other_patterns: Vec<Pattern>,
+    /// If not empty, only series whose own topic or whose source's topic matches one of these are selected.
+    pub scope: Vec<Pattern>,
+    /// The metadata of the metrics that a rule may match, by the topic of their source and their name. The type decides what
+    /// a decrease means, so one source must not set it for another.
+    metadata: HashMap<String, HashMap<String, MetricMetadata>>,
+    metadata_count: usize,
+    states: HashMap<Topic, SeriesState>,
+}
+
+#[derive(Debug)]
+struct SeriesState {
+    last_ms: u64,
+    interval_ms: u64,
+    /// For a series of deltas: their sum since this consumer started, and the periods of the last ones.
+    total: f64,
+    periods: VecDeque<(u64, u64)>,
+}
+
+impl SeriesExpander {
+    /// Replaces the rules that decide which series are expanded.
+    pub fn set_rules(&mut self, rules: &[Arc<Rule>]) {
+        let selector = |rule: &Arc<Rule>| {
+            series::split_pattern(&rule.pattern).map(|(_, name)| (rule.pattern.clone(), name))
+        };
+        self.selectors = rules.iter().filter_map(selector).collect();
+        self.other_patterns = rules
+            .iter()
+            .filter(|rule| selector(rule).is_none())
+            .map(|rule| rule.pattern.clone())
+            .collect();
+    }
+
+    /// Whether a rule is meant for the records of this source's topic, and not for its series.
+    pub fn has_source_rule(&self, topic: &Topic) -> bool {
+        self.other_patterns
+            .iter()
+            .any(|pattern| pattern.matches(topic.as_str()))
+    }
+
+    /// Parses a record, and keeps its metadata. Returns `None` if the record is not that of a source.
+    pub fn parse_record(&mut self, topic: &Topic, payload: &[u8]) -> Option<SeriesRecord> {
+        let is_source =
+            series::source(topic.as_str()).is_some() && series::parts(topic.as_str()).is_none();
+        if !is_source && !topic.as_str().starts_with(OWN_PREFIX) {
+            return None;
+        }
+
+        let mut record = SeriesRecord::parse(topic.as_str(), payload)?;
+
+        // The error and the unit are copied into each sample.
+        let error = &mut record.header.error;
+        error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+        for (name, metadata) in &record.header.metadata {
+            let may_match = self.selectors.iter().any(|(_, fixed)| {
+                fixed
+                    .as_ref()
+                    .is_none_or(|fixed| series::family_names(fixed).any(|family| family == name))
+            });
+            if may_match && self.metadata_count < TOPICS_MAX && name.len() <= NAME_BYTES_MAX {
+                let unit = metadata.unit.chars().take(UNIT_CHARS_MAX).collect();
+                let kept = MetricMetadata {
+                    r#type: metadata.r#type,
+                    unit,
+                    help: String::new(),
+                };
+                let of_source = self
+                    .metadata
+                    .entry(record.source_topic.clone())
+                    .or_default();
+                self.metadata_count += usize::from(of_source.insert(name.clone(), kept).is_none());
+            }
+        }
+        Some(record)
+    }
+
+    /// Returns the topic and the samples for one field of a record, if a rule matches it. All samples of a record together
+    /// can take a thousand times its size, because each has the labels of the source.
+    pub fn expand(
+        &mut self,
+        topic: &Topic,
+        record: &SeriesRecord,
+        field: &str,
+        value: &Value,
+    ) -> Option<(Topic, Vec<Result<Sample, SampleError>>)> {
+        // A name in quotes is inside the braces.
+        let name = field.split('{').next().unwrap_or_default();
+        let may_match = self
+            .selectors
+            .iter()
+            .any(|(_, fixed)| name.is_empty() || fixed.as_ref().is_none_or(|fixed| fixed == name));
+        if !may_match {
+            return None;
+        }
+
+        let labels = record.labels(field)?;
+        let series_topic = series::series_topic(&labels);
+        let in_scope = self.scope.is_empty()
+            || self
+                .scope
+                .iter()
+                .any(|scope| scope.matches(&series_topic) || scope.matches(topic.as_str()));
+        if !in_scope
+            || !self
+                .selectors
+                .iter()
+                .any(|(pattern, _)| pattern.matches(&series_topic))
+        {
+            return None;
+        }
+
+        let series_topic = Topic::new(&series_topic).ok()?;
+        let samples = self.samples_of(&series_topic, record, &labels, value);
+        Some((series_topic, samples))
+    }
+
+    fn samples_of(
+        &mut self,
+        topic: &Topic,
+        record: &SeriesRecord,
+        labels: &Labels,
+        value: &Value,
+    ) -> Vec<Result<Sample, SampleError>> {
+        let header = &record.header;
+        let name = labels.get(NAME);
+        let metadata = series::family_names(name)
+            .find_map(|name| self.metadata.get(&record.source_topic)?.get(name))
+            .cloned()
+            .unwrap_or_else(|| {
+                // The metadata is repeated only once an hour, and remote write 1.0 has none.
+                let is_counter = series::family_names(name).nth(1).is_some();
+                MetricMetadata {
+                    r#type: if is_counter {
+                        MetricType::Counter
+                    } else {
+                        MetricType::Unknown
+                    },
+                    ..MetricMetadata::default()
+                }
+            });
+
+        let mut values = vec![value.clone()];
+        if let (Some(period), Some(delta)) =
+            (header.delta, value.float().filter(|it| it.is_finite()))
+        {
+            let state = self.state_mut(topic);
+            if state.periods.contains(&period) {
+                return Vec::new();
+            }
+
+            // Without an initial 0, the first delta would not count as an increase.
+            values = state
+                .periods
+                .is_empty()
+                .then_some(0.0)
+                .into_iter()
+                .chain([state.total + delta])
+                .map(Value::Float)
+                .collect();
+            state.total += delta;
+            state.periods.truncate(DELTA_PERIODS_MAX - 1);
+            state.periods.push_front(period);
+        }
+
+        let parse = |value: &Value| {
+            Sample::from_record(
+                topic,
+                &series::sample_payload(labels, header.ts.unwrap_or(-1), value, &metadata),
+            )
+        };
+        let mut samples: Vec<_> = values.iter().map(parse).collect();
+        let estimate = match (header.interval_ms, header.ts) {
+            (None, Some(ts)) => self.estimate_interval_ms(topic, ts.cast_unsigned()),
+            (interval_ms, _) => interval_ms,
+        };
+        for sample in samples.iter_mut().flatten() {
+            estimate.inspect(|ms| sample.set_series_interval(*ms));
+            sample.late = header.late;
+            sample.delayed = header.late;
+            sample.repeated = header.repeated;
+            if name == "up" && !header.error.is_empty() {
+                sample.set_text("error", &header.error);
+            }
+        }
+        samples
+    }
+
+    /// Estimates the interval of a series whose sender states none. There is no estimate at the first sample. It rises
+    /// at once and falls by an eighth with each early sample, because too short an interval causes false alerts.
+    pub(crate) fn estimate_interval_ms(&mut self, topic: &Topic, at_ms: u64) -> Option<u64> {
+        let state = self.state_mut(topic);
+        let last_ms = Some(std::mem::replace(&mut state.last_ms, at_ms)).filter(|ms| *ms > 0)?;
+        state.interval_ms = at_ms
+            .saturating_sub(last_ms)
+            .max(state.interval_ms - state.interval_ms / 8)
+            .min(INTERVAL_MS_MAX);
+        Some(state.interval_ms)
+    }
+
+    fn state_mut(&mut self, topic: &Topic) -> &mut SeriesState {
+        if self.states.len() >= TOPICS_MAX && !self.states.contains_key(topic) {
+            let mut times: Vec<_> = self.states.values().map(|state| state.last_ms).collect();
+            let median_ms = *times.select_nth_unstable(TOPICS_MAX / 2).1;
+            self.states.retain(|_, state| state.last_ms > median_ms);
+        }
+
+        let new = || SeriesState {
+            last_ms: 0,
+            interval_ms: SERIES_INTERVAL_MS_DEFAULT,
+            total: 0.0,
+            periods: VecDeque::new(),
+        };
+        self.states.entry(topic.clone()).or_insert_with(new)
+    }
+}

@@ -1,0 +1,158 @@
+//! Rules that the cluster stores. Such a rule is a JSON object with the keys of a rules file.
+
+use std::path::Path;
+
+use aklight_protocol::api::FieldError;
+use aklight_protocol::rule_groups::rule_name;
+use serde_json::Value;
+
+use crate::{RuleSet, file};
+
+/// The file that the groups of stored rules name.
+const FILE: &str = "(stored)";
+
+/// Parses a stored rule. The result has no rule if the rule is disabled.
+///
+/// # Errors
+/// The first error, with its key.
+pub fn parse(name: &str, fields: &Value) -> Result<RuleSet, FieldError> {
+    let mut keys = vec![("name", Value::from(name))];
+    for (key, value) in fields.as_object().into_iter().flatten() {
+        if key == "name" {
+            return Err(FieldError::new(
+                key,
+                "the name is a part of the path, not of the rule",
+            ));
+        }
+        if value.is_object() {
+            return Err(FieldError::new(
+                key,
+                "write a text, a number or a list, not an object",
+            ));
+        }
+        if key == "match" && value.as_str().is_some_and(|it| it.starts_with('$')) {
+            return Err(FieldError::new(
+                key,
+                "rules do not apply to topics that begin with $. For a queue, write a PromQL rule on aklight_queue_messages",
+            ));
+        }
+        keys.push((key, value.clone()));
+    }
+
+    // A parser of files skips a disabled rule, but this one may be enabled again without being read.
+    let is_disabled = fields["enabled"] == false;
+    if is_disabled && keys.len() > 2 {
+        parse_keys(
+            &keys
+                .iter()
+                .filter(|(key, _)| *key != "enabled")
+                .cloned()
+                .collect::<Vec<_>>(),
+        )?;
+    }
+
+    let rules = parse_keys(&keys)?;
+    match rules.list.iter().find_map(super::Rule::pattern_error) {
+        Some(error) => Err(FieldError::new("match", error)),
+        None => Ok(rules),
+    }
+}
+
+/// Parses a table with one key on each line, so that the line of an error identifies its key. Texts, numbers and lists
+/// have the same form in JSON and in TOML.
+fn parse_keys(keys: &[(&str, Value)]) -> Result<RuleSet, FieldError> {
+    let lines = keys
+        .iter()
+        .map(|(key, value)| format!("{} = {value}\n", Value::from(*key)));
+    let text = format!("[[rule]]\n{}", lines.collect::<String>());
+    file::parse(Path::new(FILE), &text).map_err(|errors| {
+        let errors = errors.to_string();
+        let mut parts = errors
+            .lines()
+            .next()
+            .unwrap_or_default()
+            .splitn(4, ':')
+            .skip(1);
+        let line = parts
+            .next()
+            .and_then(|line| line.parse::<usize>().ok())
+            .unwrap_or_default();
+        let reason = parts.nth(1).unwrap_or_default().trim();
+
+        // The error for a missing key is on the first line, and quotes the key.
+        let quoted = || reason.split('\'').find(|word| file::KEYS.contains(word));
+        let key = line
+            .checked_sub(2)
+            .and_then(|index| keys.get(index))
+            .map(|(key, _)| *key);
+        FieldError::new(key.or_else(quoted).unwrap_or("fire"), reason)
+    })
+}
+
+impl RuleSet {
+    /// Replaces every rule called `name` with the rules of `stored`, which may have none.
+    pub fn replace(&mut self, name: &str, stored: Self) {
+        self.list.retain(|rule| rule.name != name);
+        for group in &mut self.groups {
+            group.rules.retain(|it| {
+                it.definition.alert_id.is_none() || rule_name(&it.definition.name) != name
+            });
+        }
+        self.groups.retain(|group| !group.rules.is_empty());
+        self.list.extend(stored.list);
+        self.groups.extend(stored.groups);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::defaults;
+
+    #[test]
+    fn an_error_names_its_key() {
+        for (fields, key) in [
+            (json!({"match": "a/b", "fire": "about 5"}), "fire"),
+            (json!({"match": "a/#/b", "fire": "> 5"}), "match"),
+            (json!({"fire": "> 5"}), "match"),
+            (json!({"match": "a", "fire": "> 5", "for": "soon"}), "for"),
+            (
+                json!({"match": "a", "fire": "> 5", "for": "soon", "enabled": false}),
+                "for",
+            ),
+            (json!({"expr": "up ==\n== 0"}), "expr"),
+            (
+                json!({"match": "a", "fire": "> 5", "x\"\nfor": "5m"}),
+                "x\"\nfor",
+            ),
+            (json!({"match": "alerts/#", "fire": "> 5"}), "match"),
+            (json!({"match": "$queue/jobs", "fire": "> 5"}), "match"),
+        ] {
+            assert_eq!(
+                parse("r", &fields).expect_err("invalid").field,
+                key,
+                "{fields}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_stored_rule_replaces_or_disables_the_rule_of_its_name() {
+        let mut rules = defaults();
+        let count = rules.list.len();
+        let groups = rules.groups.len();
+        rules.replace(
+            "cpu-high",
+            parse("cpu-high", &json!({"expr": "up == 0"})).expect("valid"),
+        );
+        assert_eq!((rules.list.len(), rules.groups.len()), (count, groups + 1));
+
+        rules.replace(
+            "job-failed",
+            parse("job-failed", &json!({"enabled": false})).expect("valid"),
+        );
+        assert_eq!((rules.list.len(), rules.groups.len()), (count - 1, groups));
+    }
+}

@@ -1,0 +1,112 @@
+//! Describes in plain words what a topic is about: `web on nas` and not `metrics/docker/nas/web/cpu`.
+//!
+//! Topics that AKLight does not write itself are shown as they are.
+
+use aklight_common::metrics::Metric;
+use aklight_common::topic::unescape;
+use aklight_common::{Topic, series};
+use aklight_protocol::rule_groups::ALERT_TOPIC_PREFIX;
+
+use crate::TopicSubject;
+use crate::container::{BROKERS, host_of};
+
+/// Names the container, file system, host, consumer or series that a topic is about, for example `web on host1`. Any
+/// other topic is returned unchanged.
+#[must_use]
+pub fn describe_subject(topic: &str) -> String {
+    let text = |level: &str| String::from_utf8_lossy(&unescape(level)).into_owned();
+    if let Some(id) = topic.strip_prefix(BROKERS) {
+        return format!("broker {}", text(id));
+    }
+    if let Some(id) = topic
+        .strip_prefix("brokers/")
+        .and_then(|rest| rest.strip_suffix("/disk"))
+    {
+        return format!("the disk error flag of broker {}", text(id));
+    }
+
+    if let Some(levels) = topic
+        .strip_prefix(ALERT_TOPIC_PREFIX)
+        .map(|rest| rest.split('/').collect::<Vec<_>>())
+        && let [_, job, instance, _] = levels[..]
+    {
+        let present: Vec<_> = [job, instance]
+            .into_iter()
+            .filter(|level| *level != "-")
+            .map(text)
+            .collect();
+        return if present.is_empty() {
+            "query".to_owned()
+        } else {
+            present.join(" on ")
+        };
+    }
+
+    let Ok(parsed) = Topic::new(topic) else {
+        return topic.to_owned();
+    };
+    match (TopicSubject::from_topic(&parsed), host_of(topic)) {
+        (Some(TopicSubject::Sample(container, _)), _) => {
+            format!("{} on {}", text(&container.name), text(&container.producer))
+        }
+        (Some(TopicSubject::Consumer(id)), _) if id.contains("consumer") => text(id),
+        (Some(TopicSubject::Consumer(id)), _) => format!("consumer {}", text(id)),
+        (None, Some(producer)) => match topic.split_once("/disk/fs/") {
+            Some((_, mount)) => format!("{} on {}", text(mount), text(producer)),
+            None => text(producer),
+        },
+        _ => series::display_name(topic).unwrap_or_else(|| topic.to_owned()),
+    }
+}
+
+/// Returns a few words that describe the value of this topic's samples, such as "used disk space". The text is empty
+/// for an unknown topic.
+pub(crate) fn value_description(topic: &str) -> &'static str {
+    if host_of(topic).is_none() {
+        return "";
+    }
+    if topic.contains("/disk/fs/") {
+        return "used disk space";
+    }
+    let metric = topic.rsplit('/').next().and_then(Metric::from_name);
+    metric.map_or("", |metric| metric.descriptor().phrase)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_topic_is_described_by_its_container_and_host() {
+        let cases = [
+            ("metrics/docker/nas/web/cpu", "web on nas", "CPU use"),
+            ("metrics/docker/nas/cpu", "nas", "CPU use"),
+            (
+                "metrics/docker/nas/disk/fs/%2Fdata",
+                "/data on nas",
+                "used disk space",
+            ),
+            (
+                "metrics/docker/nas/my%20box/memory",
+                "my box on nas",
+                "memory use",
+            ),
+            ("consumers/consumer1", "consumer1", ""),
+            ("consumers/night", "consumer night", ""),
+            ("metrics/shop/orders", "metrics/shop/orders", ""),
+            (
+                "metrics/series/a%2Fshop/-/orders_total/1f",
+                "orders_total of a/shop",
+                "",
+            ),
+            ("not//a topic", "not//a topic", ""),
+        ];
+        for (topic, name, description) in cases {
+            assert_eq!(
+                (describe_subject(topic).as_str(), value_description(topic)),
+                (name, description),
+                "{topic}"
+            );
+        }
+    }
+}
