@@ -4,8 +4,8 @@
 //!
 //! A transition becomes part of a notification (`grouping`), unless it is suppressed (`suppressions`) or belongs to a
 //! flood (`floods`). Notifications that are due go to the sender tasks (`delivery`). If one is not delivered, another
-//! channel reports its alerts (`fallback`). Every change is recorded (`publish`, `event_queue`), so that a consumer that
-//! takes over can continue (`restore`).
+//! channel reports its alerts (`fallback`). Every change is recorded (`publish`, `event_queue`), so that a consumer
+//! that takes over can continue (`restore`).
 
 mod delivery;
 mod event_queue;

@@ -1,8 +1,8 @@
 //! Notifies users of alerts: on the console, or by WhatsApp, webhook or e-mail.
 //!
-//! [`render`] formats the texts, and `truncate` and `sanitize` adapt them to a service. [`console`] prints them. For each
-//! other channel, a [`sender`] passes each [`PendingNotification`] to a delivery service ([`Notifier`]): [`whatsapp`],
-//! `webhook` or `email`. [`ChannelArgs`] holds the settings of these services.
+//! [`render`] formats the texts, and `truncate` and `sanitize` adapt them to a service. [`console`] prints them. For
+//! each other channel, a [`sender`] passes the [`PendingNotification`]s to a delivery service ([`Notifier`]):
+//! [`whatsapp`], `webhook` or `email`. [`ChannelArgs`] holds the settings of these services.
 //!
 //! The console is written at once. The other channels run in the background with bounded queues, and report what they
 //! delivered. This crate stores nothing: the caller keeps a notification until it is reported as delivered.

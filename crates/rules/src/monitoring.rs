@@ -3,8 +3,8 @@
 /// The topic of the actions of users on alerts.
 pub const ACTIONS_TOPIC: &str = "actions/alerts";
 
-/// A consumer that has written no status record for this many milliseconds counts as inactive. The limit allows for one or
-/// two failed writes.
+/// A consumer that has written no status record for this many milliseconds counts as inactive. The limit allows for one
+/// or two failed writes.
 pub const STALE_AFTER_MS: u64 = 20_000;
 
 /// The message that is shown if no consumer is active.
