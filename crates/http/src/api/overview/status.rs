@@ -77,8 +77,8 @@ impl MonitoredEntity {
     /// Sets the state and the levels.
     pub(super) fn evaluate(&mut self, now_ms: u64) {
         let (level, state, detail) = self.describe(now_ms);
-        self.state_level = level;
         self.state = state.to_owned();
+        self.state_level = level;
         self.detail = detail;
         self.alerts.sort_by_key(|alert| alert_level(alert, now_ms));
         let worst_alert = self.alerts.first().map(|alert| alert_level(alert, now_ms));
