@@ -95,11 +95,12 @@ impl BudgetShare {
         self.bytes = bytes;
 
         if bytes > 0 && self.key.is_none() {
-            let key = *self
-                .key
-                .insert(budget.next_key.fetch_add(1, Ordering::Relaxed));
+            let key = budget.next_key.fetch_add(1, Ordering::Relaxed);
+            self.key = Some(key);
             budget.logs.lock().insert(key, self.log.clone());
-        } else if let Some(key) = self.key.take_if(|_| bytes == 0) {
+        } else if bytes == 0
+            && let Some(key) = self.key.take()
+        {
             budget.logs.lock().remove(&key);
         }
     }
@@ -161,7 +162,9 @@ mod tests {
         write(&driven, BYTES);
 
         let logs: Vec<_> = (0..TAIL_BYTES_MAX / BYTES + 2).map(|_| open()).collect();
-        logs.iter().for_each(|log| write(log, BYTES));
+        for log in &logs {
+            write(log, BYTES);
+        }
         let cached: Vec<_> = logs.iter().map(has_tail).collect();
         assert_eq!(cached.iter().position(|is_cached| *is_cached), Some(3));
         assert!(cached.is_sorted() && has_tail(&driven), "{cached:?}");

@@ -79,7 +79,7 @@ mod tests {
         let read = |seed| {
             read(&disk.crash(seed), Path::new(DIR))
                 .expect("readable")
-                .map(|c| c.1)
+                .map(|(_, state)| state)
         };
         let after: Vec<_> = (0..64).map(read).collect();
         assert!(after.contains(&Some(b"old".to_vec())));

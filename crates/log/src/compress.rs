@@ -81,16 +81,17 @@ impl Log {
                     return Err(error);
                 }
             };
+
             let compressed = CompressionReport {
                 bytes: segment.summary().size,
                 compressed_bytes: staged.bytes(),
             };
-            let swap_result = self.submit_and_wait(|done| WriterOp::SwapCompressed {
+            self.submit_and_wait(|done| WriterOp::SwapCompressed {
                 segment: segment.clone(),
                 staged,
                 done,
-            });
-            swap_result.inspect_err(|_| skip())?;
+            })
+            .inspect_err(|_| skip())?;
             if !segment.skip_compression.load(Ordering::Relaxed) {
                 return Ok(Some(compressed));
             }
@@ -102,10 +103,13 @@ impl Log {
     #[must_use]
     pub fn can_compress(&self, upto: RaftIndex) -> bool {
         let shared = self.shared();
-        let next = shared.next_to_compress(upto);
-        let bytes =
-            next.and_then(|segment| shared.estimate_compressed_size(&segment).ok().flatten());
-        bytes.is_some_and(|bytes| shared.has_free_space(bytes))
+        let Some(segment) = shared.next_to_compress(upto) else {
+            return false;
+        };
+        let Ok(Some(bytes)) = shared.estimate_compressed_size(&segment) else {
+            return false;
+        };
+        shared.has_free_space(bytes)
     }
 
     /// Whether the disk has no more space for records, or soon will have none, so that compressing is urgent.
@@ -148,14 +152,16 @@ impl SharedLog {
 
     fn next_to_compress(&self, upto: RaftIndex) -> Option<Arc<Segment>> {
         let state = self.state.read();
-        let mut segments = state.segments.iter();
-        let next = segments.find(|segment| {
-            segment.is_sealed()
-                && !segment.is_compressed()
-                && !segment.skip_compression.load(Ordering::Relaxed)
-                && segment.summary().next_index <= upto.next()
-        });
-        next.cloned()
+        state
+            .segments
+            .iter()
+            .find(|segment| {
+                segment.is_sealed()
+                    && !segment.is_compressed()
+                    && !segment.skip_compression.load(Ordering::Relaxed)
+                    && segment.summary().next_index <= upto.next()
+            })
+            .cloned()
     }
 
     /// Writes a compressed copy of a segment next to it. Returns `None` if compression saves too little or the segment
@@ -175,6 +181,7 @@ impl SharedLog {
         let Some(staged) = staged else {
             return Ok(None);
         };
+
         let error = match first_corrupt_index(staged.file(), summary) {
             Ok(None) => return Ok(Some(staged)),
             Ok(Some(corrupt_index)) => {

@@ -84,19 +84,21 @@ pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
     };
 
     let CompressedHeader { bytes, blocks } = header;
-    let computed_position =
-        (size - HEADER_BYTES as u64).checked_sub(u64::from(blocks) * POSITION_BYTES as u64);
     // The table's position is computed from the file's size, so it is trusted only if the trailing header is intact.
-    let table_position = computed_position.filter(|_| last == Some(header));
+    let table_position = if last == Some(header) {
+        (size - HEADER_BYTES as u64).checked_sub(u64::from(blocks) * POSITION_BYTES as u64)
+    } else {
+        None
+    };
     let blocks_end = table_position.unwrap_or(size);
-    let scanned_positions = OnceLock::new();
+
     let file = Arc::new(CompressedFile {
         file,
         bytes,
         blocks,
         table_position,
         blocks_end,
-        scanned_positions,
+        scanned_positions: OnceLock::new(),
     });
     Ok(SegmentFile {
         file,
@@ -174,8 +176,13 @@ impl CompressedFile {
         let Some(table_position) = self.table_position else {
             return Ok(Vec::new());
         };
+
         let has_next = from + blocks < u64::from(self.blocks);
-        let count = usize::try_from(blocks).map_err(io::Error::other)? + usize::from(has_next);
+        let mut count = usize::try_from(blocks).map_err(io::Error::other)?;
+        if has_next {
+            // The last block ends where the next one begins.
+            count += 1;
+        }
         let mut bytes = vec![0; count * POSITION_BYTES];
         read_exact_at(
             &*self.file,
@@ -183,13 +190,13 @@ impl CompressedFile {
             table_position + from * POSITION_BYTES as u64,
         )?;
 
-        let (positions, _) = bytes.as_chunks();
-        let positions = positions
-            .iter()
-            .map(|position| u64::from_le_bytes(*position));
-        Ok(positions
-            .chain((!has_next).then_some(self.blocks_end))
-            .collect())
+        let (entries, _) = bytes.as_chunks();
+        let mut positions = Vec::with_capacity(entries.len() + 1);
+        positions.extend(entries.iter().map(|entry| u64::from_le_bytes(*entry)));
+        if !has_next {
+            positions.push(self.blocks_end);
+        }
+        Ok(positions)
     }
 
     /// Returns the stored (compressed) size of block number `block`. The block is expected at the file
@@ -201,6 +208,7 @@ impl CompressedFile {
         let Some(remaining) = remaining else {
             return Ok(None);
         };
+
         let mut header = [0; BLOCK_HEADER_BYTES];
         read_exact_at(&*self.file, &mut header, position)?;
         Ok(self
@@ -224,6 +232,7 @@ impl CompressedFile {
         if let Some(found) = self.scanned_positions.get() {
             return Ok(found);
         }
+
         let table = self.read_positions(0, u64::from(self.blocks))?;
         let mut found = Vec::new();
         let mut expected = Some(HEADER_BYTES as u64);
@@ -253,10 +262,10 @@ impl CompressedFile {
         let position = usize::try_from(block)
             .ok()
             .and_then(|block| *positions.get(block)?);
-        let stored = position
-            .map(|position| self.read_stored_len(position, block))
-            .transpose()?
-            .flatten();
+        let stored = match position {
+            Some(position) => self.read_stored_len(position, block)?,
+            None => None,
+        };
         let (Some(position), Some(stored)) = (position, stored) else {
             into.fill(0);
             return Ok(());
@@ -303,10 +312,8 @@ impl DiskFile for CompressedFile {
             .div_ceil(BLOCK_BYTES as u64)
             .min(first + BLOCKS_PER_READ_MAX);
         let positions = self.read_positions(first, end_block - first)?;
-        let from = positions.first().copied();
-        let end = positions.last().copied();
-        let from = from.unwrap_or_default();
-        let end = end.unwrap_or_default();
+        let from = positions.first().copied().unwrap_or_default();
+        let end = positions.last().copied().unwrap_or_default();
         let is_plausible = positions.is_sorted()
             && end <= self.blocks_end
             && end - from <= (end_block - first) * (BLOCK_HEADER_BYTES + BLOCK_BYTES) as u64;
@@ -331,6 +338,7 @@ impl DiskFile for CompressedFile {
                 scratch.resize(len, 0);
                 &mut scratch[..]
             };
+
             let start = usize::try_from(position.wrapping_sub(from)).unwrap_or(usize::MAX);
             let header = encoded
                 .as_ref()

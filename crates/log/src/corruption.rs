@@ -40,13 +40,13 @@ fn copy(
 ) -> io::Result<PathBuf> {
     let mut corrupt_bytes = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
     read_exact_at(file, &mut corrupt_bytes, position)?;
+
     for number in 0..COPIES_MAX {
         let mut copy_path = segment.as_os_str().to_owned();
         copy_path.push(match number {
             0 => format!(".damaged-{position}"),
             _ => format!(".damaged-{position}-{number}"),
         });
-
         let copy_path = PathBuf::from(copy_path);
         match read_if_exists(disk.open(&copy_path))? {
             // The same bytes were already copied when the log was opened earlier.
@@ -85,10 +85,10 @@ impl CorruptRange<'_> {
     /// Finds the end of the corruption, and quarantines the corrupt bytes.
     pub(crate) fn examine(&self) -> io::Result<Corruption> {
         let rest = read_rest(self.file, self.position, self.end)?;
-        let found = next_valid_batch(&rest, 0, self.from);
-        let (bytes, resume) = found.map_or((rest.len(), self.segment_end), |found| {
-            (found.position, found.start)
-        });
+        let (bytes, resume) = match next_valid_batch(&rest, 0, self.from) {
+            Some(found) => (found.position, found.start),
+            None => (rest.len(), self.segment_end),
+        };
         Ok(self.report(bytes as u64, resume))
     }
 
@@ -105,6 +105,7 @@ impl CorruptRange<'_> {
             file,
             ..missing
         };
+
         tracing::error!(segment = %corruption.segment.display(), position = corruption.position,
             bytes = corruption.bytes, from = corruption.from.0, resume = corruption.resume.0,
             file = %corruption.file.display(), "a range of the log is corrupt");

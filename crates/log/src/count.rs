@@ -66,6 +66,7 @@ impl SharedLog {
         if segment.corruptions.lock().iter().any(overlaps) {
             return self.count_by_reading(&[range], filter);
         }
+
         let total = self.with_index(segment, |index| index.count_records(&range, filter));
         if let Some(count) = total.flatten() {
             return Ok(count);
@@ -83,6 +84,7 @@ impl SharedLog {
         let Some(end) = ranges.last().map(|range| range.end) else {
             return Ok(0);
         };
+
         let mut next = Offset(0);
         let mut count = 0;
         for range in ranges {
@@ -98,7 +100,9 @@ impl SharedLog {
                 for batch in &batches {
                     for (offset, record) in (batch.header.base_offset.0..).zip(batch.records()) {
                         let is_in_range = (next..end).contains(&Offset(offset));
-                        count += u64::from(is_in_range && record.is_ok_and(|r| filter(r.topic)));
+                        if is_in_range && record.is_ok_and(|record| filter(record.topic)) {
+                            count += 1;
+                        }
                     }
                 }
                 next = last.header.end_offset();

@@ -17,6 +17,9 @@ use std::sync::Arc;
 pub use memory::{DiskOp, MemoryDisk};
 pub use real::{RealDisk, disk_bytes};
 
+/// The maximum number of parts that one call of `pwritev` can write: Linux's `IOV_MAX`.
+const PARTS_MAX: usize = 1024;
+
 /// The operations on directories and files.
 pub trait Disk: Send + Sync + 'static {
     /// Creates a directory and its missing parents. An existing directory is not an error.
@@ -195,16 +198,19 @@ pub fn remove_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<()> {
 /// # Errors
 /// Returns the file system's error. After an error or a crash, any of the files may remain: repeat the call.
 pub fn remove_dir_all(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-    ignore_not_found(disk.list(dir).and_then(|names| {
-        names
-            .iter()
-            .try_for_each(|name| remove_if_exists(disk, &dir.join(name)))?;
-        disk.sync_dir(dir)?;
-        disk.remove_dir(dir)
-    }))?;
+    ignore_not_found(remove_files_and_dir(disk, dir))?;
+
     // The parent is synced even if the directory is gone, because an earlier call may have failed at this step.
     let parent = dir.parent().filter(|parent| *parent != Path::new(""));
     ignore_not_found(disk.sync_dir(parent.unwrap_or(Path::new("."))))
+}
+
+fn remove_files_and_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    for name in disk.list(dir)? {
+        remove_if_exists(disk, &dir.join(name))?;
+    }
+    disk.sync_dir(dir)?;
+    disk.remove_dir(dir)
 }
 
 fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
@@ -252,6 +258,3 @@ pub fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, parts: &[&[u8]]) ->
     disk.rename(&temp_path, &dir.join(name))?;
     disk.sync_dir(dir)
 }
-
-/// The maximum number of parts that one call of `pwritev` can write: Linux's `IOV_MAX`.
-const PARTS_MAX: usize = 1024;

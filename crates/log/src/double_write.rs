@@ -64,14 +64,15 @@ impl DoubleWriteFile {
             }
             other => other?,
         };
+
         let first = read_slot(&*file, 0)?;
         let second = read_slot(&*file, SLOT_STRIDE)?;
-        let newest = first
+        let newest = [first, second]
             .into_iter()
-            .chain(second)
-            .max_by_key(|(sequence, _)| *sequence);
+            .flatten()
+            .max_by_key(|slot| slot.sequence);
         Ok(match newest {
-            Some((sequence, value)) => OpenedMetadata::Value(Self {
+            Some(Slot { sequence, value }) => OpenedMetadata::Value(Self {
                 file,
                 sequence,
                 value,
@@ -174,11 +175,9 @@ pub(crate) struct ClosedDoubleWriteFile {
 impl ClosedDoubleWriteFile {
     /// Writes a value durably.
     pub(crate) fn save(&mut self, disk: &dyn Disk, value: &[u8]) -> io::Result<()> {
-        let file = disk.open(&self.path)?;
-        let sequence = self.sequence;
         let mut file = DoubleWriteFile {
-            file,
-            sequence,
+            file: disk.open(&self.path)?,
+            sequence: self.sequence,
             value: Vec::new(),
             is_durable: false,
         };
@@ -193,20 +192,31 @@ pub(crate) fn temp_path(path: &Path) -> PathBuf {
     path.with_extension("new")
 }
 
-fn read_slot(file: &dyn DiskFile, position: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
+/// The content of an intact slot.
+struct Slot {
+    sequence: u64,
+    value: Vec<u8>,
+}
+
+fn read_slot(file: &dyn DiskFile, position: u64) -> io::Result<Option<Slot>> {
     let mut bytes = [0; HEADER_BYTES + PAYLOAD_BYTES_MAX];
     let filled = read_up_to(file, &mut bytes, position)?;
     Ok(decode(&bytes[..filled]))
 }
 
-fn decode(bytes: &[u8]) -> Option<(u64, Vec<u8>)> {
+fn decode(bytes: &[u8]) -> Option<Slot> {
     let (header, payload) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let crc = u32::from_le_bytes(header[4..8].try_into().ok()?);
     let sequence = u64::from_le_bytes(header[8..16].try_into().ok()?);
     let len = usize::try_from(u32::from_le_bytes(header[16..20].try_into().ok()?)).ok()?;
     let value = payload.get(..len)?;
+
     let checked = &bytes[CRC_DATA_START..HEADER_BYTES + len];
-    (header[..4] == MAGIC && crc32c::crc32c(checked) == crc).then(|| (sequence, value.to_vec()))
+    let is_valid = header[..4] == MAGIC && crc32c::crc32c(checked) == crc;
+    is_valid.then(|| Slot {
+        sequence,
+        value: value.to_vec(),
+    })
 }
 
 #[cfg(test)]

@@ -211,6 +211,7 @@ pub(crate) fn encode_header(
     bytes[44..48].copy_from_slice(&unsynced.to_le_bytes());
     bytes[48..56].copy_from_slice(&header.first_time_us.to_le_bytes());
     bytes[56..64].copy_from_slice(&header.last_time_us.to_le_bytes());
+
     let crc = checksum(&bytes, body);
     bytes[4..8].copy_from_slice(&crc.to_le_bytes());
     bytes
@@ -237,6 +238,7 @@ impl RawHeader {
             first_time_us: u64_at(bytes, 48),
             last_time_us: u64_at(bytes, 56),
         };
+
         let plausible = bytes[0..4] == MAGIC
             && bytes[13] == VERSION
             && header.body_len as usize <= BODY_BYTES_MAX
@@ -247,7 +249,6 @@ impl RawHeader {
                 .checked_add(u64::from(header.records))
                 .is_some()
             && header.index.0 != u64::MAX;
-
         plausible.then_some(Self {
             header,
             unsynced: u32_at(bytes, 44),

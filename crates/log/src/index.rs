@@ -33,9 +33,9 @@ use aklight_common::record::PART_BYTES;
 use aklight_common::varint::{VarintReader, put_varint};
 use aklight_common::{Offset, RaftIndex, Term};
 use bytes::Bytes;
-pub(crate) use sparse::SparseIndex;
-use topics::{Postings, TopicIndex};
 
+pub(crate) use self::sparse::SparseIndex;
+use self::topics::{Postings, TopicIndex};
 use crate::format::{Batch, BatchKind, HEADER_BYTES};
 use crate::open_report::Corruption;
 use crate::scan::BatchStart;
@@ -175,7 +175,8 @@ impl ChunkEntry {
             crc,
         }) = chunk
         else {
-            return put_varint(bytes, 0);
+            put_varint(bytes, 0);
+            return;
         };
         for number in [
             u64::from(*len),
@@ -301,31 +302,30 @@ impl SegmentIndex {
         let may_have_chunks = self.blocks[block].position == position;
 
         // The start of the current chunk: its position in the body, and the index of its first record in the batch.
-        let mut chunk = (0, 0);
+        let mut chunk_start = 0;
+        let mut chunk_first_record = 0;
         // Neighbouring records usually have the same topic. So the index is updated only once for each run of such
         // records. `run` is the topic of the current run, and `count` is its length.
         let mut run = UNKNOWN_TOPIC.as_bytes();
         let mut count = 0;
         let mut records = batch.stored_records();
         for number in 0_u32.. {
-            if may_have_chunks && records.begins_part() && number > chunk.1 {
+            if may_have_chunks && records.begins_part() && number > chunk_first_record {
                 if count > 0 {
                     self.topics.add(run, block, std::mem::take(&mut count));
                 }
+
                 let split = records.position();
-                self.blocks[block].chunk = Some(ChunkEntry::new(
-                    batch,
-                    body_position,
-                    chunk.0..split,
-                    number - chunk.1,
-                ));
-                self.begin_block(
-                    body_position + split as u64,
-                    batch,
-                    Offset(base + u64::from(number)),
-                );
-                chunk = (split, number);
-                block = block + 1;
+                let chunk_records = number - chunk_first_record;
+                let chunk =
+                    ChunkEntry::new(batch, body_position, chunk_start..split, chunk_records);
+                self.blocks[block].chunk = Some(chunk);
+
+                let base_offset = Offset(base + u64::from(number));
+                self.begin_block(body_position + split as u64, batch, base_offset);
+                chunk_start = split;
+                chunk_first_record = number;
+                block += 1;
             }
 
             let Some(record) = records.next(Some) else {
@@ -348,11 +348,11 @@ impl SegmentIndex {
         if count > 0 {
             self.topics.add(run, block, count);
         }
-        if chunk.0 > 0 {
+        if chunk_start > 0 {
             // A large batch is indexed in several chunks. The last chunk extends to the end of the batch's body, even
             // if a record could not be decoded. The decoding error is then reported when that chunk is read.
-            let records = batch.header.records.saturating_sub(chunk.1);
-            let rest = chunk.0..batch.body.len();
+            let records = batch.header.records.saturating_sub(chunk_first_record);
+            let rest = chunk_start..batch.body.len();
             self.blocks[block].chunk = Some(ChunkEntry::new(batch, body_position, rest, records));
         }
     }
@@ -384,10 +384,10 @@ impl SegmentIndex {
 
     /// Returns the block where the search for an offset begins; `None` if the offset is before the first block.
     pub(crate) fn block_of_offset(&self, offset: Offset) -> Option<IndexBlock> {
-        self.last_batch_in(
-            self.blocks
-                .partition_point(|block| block.base_offset <= offset),
-        )
+        let after = self
+            .blocks
+            .partition_point(|block| block.base_offset <= offset);
+        self.last_batch_in(after)
     }
 
     /// Returns the last block that begins at the start of a batch. Only the first `blocks` blocks are searched.
@@ -412,12 +412,10 @@ impl SegmentIndex {
     /// Returns the block at which to start searching for the first record at or after `time_us`. That block never
     /// begins in the middle of a batch, because all blocks of one batch have the same `time_us_max`.
     pub(crate) fn block_of_time(&self, time_us: u64) -> Option<IndexBlock> {
-        self.blocks
-            .get(
-                self.blocks
-                    .partition_point(|block| block.time_us_max < time_us),
-            )
-            .copied()
+        let ordinal = self
+            .blocks
+            .partition_point(|block| block.time_us_max < time_us);
+        self.blocks.get(ordinal).copied()
     }
 
     /// Returns the position in `blocks` of the block that holds an offset; 0 if the offset is before the first block.
@@ -447,8 +445,11 @@ impl SegmentIndex {
             if found == Some(first) {
                 break;
             }
-            if topic.is_empty() || filter(topic) {
-                found = found.into_iter().chain(postings.first_from(first)).min();
+            if (topic.is_empty() || filter(topic))
+                && let Some(block) = postings.first_from(first)
+                && found.is_none_or(|earliest| block < earliest)
+            {
+                found = Some(block);
             }
         }
         self.resume_offset(found, from)
@@ -460,20 +461,20 @@ impl SegmentIndex {
         if self.topics.is_too_large_to_search() {
             return (0..self.blocks.len()).collect();
         }
-        let found = self
+        let postings = self
             .topics
             .iter()
-            .filter(|(topic, _)| topic.is_empty() || filter(topic));
-        self.blocks_of(found.map(|(_, postings)| postings))
+            .filter(|(topic, _)| topic.is_empty() || filter(topic))
+            .map(|(_, postings)| postings);
+        self.blocks_of(postings)
     }
 
     /// Returns the blocks that may have this topic, in ascending order.
     pub(crate) fn blocks_with_topic(&self, topic: &str) -> Vec<usize> {
-        self.blocks_of(
-            [UNKNOWN_TOPIC, topic]
-                .into_iter()
-                .filter_map(|topic| self.topics.get(topic)),
-        )
+        let postings = [UNKNOWN_TOPIC, topic]
+            .into_iter()
+            .filter_map(|topic| self.topics.get(topic));
+        self.blocks_of(postings)
     }
 
     fn blocks_of<'a>(&self, topics: impl Iterator<Item = Postings<'a>>) -> Vec<usize> {
@@ -488,8 +489,9 @@ impl SegmentIndex {
             }
         }
 
-        (0..)
-            .zip(is_match)
+        is_match
+            .into_iter()
+            .enumerate()
             .filter_map(|(block, is_match)| is_match.then_some(block))
             .collect()
     }
@@ -506,17 +508,16 @@ impl SegmentIndex {
     /// `block`, unless a corrupt range comes first. Corruption is never skipped, because the reader must learn that
     /// records are missing.
     fn resume_offset(&self, block: Option<usize>, from: Offset) -> Option<Offset> {
-        let block = block.and_then(|block| self.blocks.get(block));
-        let upcoming = self
+        let block_offset = block
+            .and_then(|block| self.blocks.get(block))
+            .map(|block| block.base_offset.max(from));
+        let corrupt_offset = self
             .corruptions
             .iter()
-            .filter(|corruption| corruption.resume > from);
-        let corrupt_offsets = upcoming.map(|corruption| corruption.from.max(from));
-        block
-            .map(|block| block.base_offset.max(from))
-            .into_iter()
-            .chain(corrupt_offsets)
-            .min()
+            .filter(|corruption| corruption.resume > from)
+            .map(|corruption| corruption.from.max(from))
+            .min();
+        [block_offset, corrupt_offset].into_iter().flatten().min()
     }
 
     /// Returns the number of records of each topic.
@@ -536,8 +537,12 @@ impl SegmentIndex {
         if self.topics.is_too_large_to_search() || self.topics.get(UNKNOWN_TOPIC).is_some() {
             return None;
         }
-        let matching = self.topic_counts().filter(|(topic, _)| filter(topic));
-        let matching: u64 = matching.map(|(_, records)| records).sum();
+
+        let matching: u64 = self
+            .topic_counts()
+            .filter(|(topic, _)| filter(topic))
+            .map(|(_, records)| records)
+            .sum();
         let SegmentSummary {
             base_offset,
             end_offset,
@@ -579,12 +584,13 @@ impl SegmentIndex {
         let mut bytes = vec![0; FILE_HEADER_BYTES];
         let summary = &self.summary;
         let has_chunks = self.blocks.iter().any(|block| block.chunk.is_some());
+        let version = if has_chunks {
+            VERSION_WITH_CHUNKS
+        } else {
+            VERSION
+        };
         for number in [
-            if has_chunks {
-                VERSION_WITH_CHUNKS
-            } else {
-                VERSION
-            },
+            version,
             summary.first_index.0,
             summary.next_index.0,
             summary.base_offset.0,
@@ -648,8 +654,8 @@ impl SegmentIndex {
             size: reader.unsigned()?,
             ..SegmentSummary::default()
         };
-
         let time_us_max = reader.unsigned()?;
+
         let count = usize::try_from(reader.unsigned()?).ok()?;
         let mut blocks = Vec::with_capacity(count.min(reader.remaining().len()));
         for _ in 0..count {
@@ -666,8 +672,8 @@ impl SegmentIndex {
             summary.record_time(block.time_us_max);
             blocks.push(block);
         }
-
         summary.time_us_max = time_us_max;
+
         let topics = TopicIndex::decode(bytes, &mut reader)?;
         let mut corruptions = Vec::new();
         for _ in 0..reader.unsigned()? {
@@ -750,7 +756,7 @@ mod tests {
         assert!(found <= Offset(130) && found > Offset(120), "{found}");
         assert_eq!(index.next_with_topics(Offset(139), &rare), None);
         assert_eq!(
-            index.next_with_topics(Offset(104), &|t| t == "usual/b"),
+            index.next_with_topics(Offset(104), &|topic| topic == "usual/b"),
             Some(Offset(104))
         );
         assert_eq!(index.next_with_topics(Offset(100), &|_| false), None);

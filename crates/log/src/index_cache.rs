@@ -145,7 +145,8 @@ impl IndexCache {
         let position = last_read
             .binary_search_by_key(&index, |(index, _)| *index)
             .ok()?;
-        Some(last_read[position].1)
+        let (_, offset) = last_read[position];
+        Some(offset)
     }
 
     /// Returns the index of a sealed segment.
@@ -185,8 +186,11 @@ impl IndexCache {
 
     /// Returns the sparse index of a sealed segment if the cache holds the sparse index but not the full index.
     pub(crate) fn sparse_index_only(&self, segment: &Segment) -> Option<Arc<SparseIndex>> {
-        self.cached_sparse_index(segment)
-            .filter(|_| self.0.lock().indexes.get(segment).is_none())
+        let sparse = self.cached_sparse_index(segment)?;
+        if self.0.lock().indexes.get(segment).is_some() {
+            return None;
+        }
+        Some(sparse)
     }
 
     fn cached_sparse_index(&self, segment: &Segment) -> Option<Arc<SparseIndex>> {

@@ -15,7 +15,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -29,7 +29,7 @@ use crate::chunk::{BatchChunk, ChunkTimestamps};
 use crate::disk::Disk;
 use crate::error::{DiskSpaceError, LogError, OpenError, ReadError};
 use crate::format::Batch;
-use crate::open::open_recovered;
+use crate::open::{OpenedLog, open_recovered};
 use crate::open_report::OpenReport;
 use crate::options::{Fsync, LogOptions, Retention};
 use crate::recovery::recover;
@@ -76,8 +76,13 @@ impl Log {
         clock: SharedClock,
     ) -> Result<(Self, OpenReport), OpenError> {
         let recovered = recover(&*disk, dir, options.fsync != Fsync::Always)?;
-        let (shared, writer, queue, report, lock) =
-            open_recovered(recovered, disk, dir, options, clock, false)?;
+        let OpenedLog {
+            shared,
+            writer,
+            queue,
+            report,
+            lock,
+        } = open_recovered(recovered, disk, dir, options, clock, false)?;
         let writer_handle = WriterHandle::pooled(writer, lock).map_err(|source| OpenError::Io {
             operation: "start a writer thread for",
             path: dir.to_owned(),
@@ -101,20 +106,24 @@ impl Log {
         wake: WakeFn,
     ) -> Result<(Self, OpenReport, WriterDriver), OpenError> {
         let recovered = recover(&*disk, dir, options.fsync != Fsync::Always)?;
-        let (shared, writer, queue, report, lock) =
-            open_recovered(recovered, disk, dir, options, clock, true)?;
+        let OpenedLog {
+            shared,
+            writer,
+            queue,
+            report,
+            lock,
+        } = open_recovered(recovered, disk, dir, options, clock, true)?;
         let (writer_handle, driver) = WriterHandle::driven(writer, lock, wake);
         Ok((Self::new(shared, queue, writer_handle), report, driver))
     }
 
     fn new(shared: Arc<SharedLog>, queue: OpSender, writer_handle: WriterHandle) -> Self {
-        let (submit, checkpoint) = Default::default();
         let inner = LogInner {
             shared,
             queue,
-            submit,
+            submit: Mutex::new(false),
             writer_handle,
-            checkpoint,
+            checkpoint: Mutex::new(()),
         };
         Self {
             inner: Arc::new(inner),
@@ -172,15 +181,10 @@ impl Log {
     /// Returns how many calls of [`Self::append_inline`] wrote in the calling thread, and how many were queued instead.
     #[must_use]
     pub fn inline_hits_and_misses(&self) -> (u64, u64) {
-        let SharedLog {
-            inline_hits,
-            inline_misses,
-            ..
-        } = &*self.inner.shared;
-        (
-            inline_hits.load(Ordering::Relaxed),
-            inline_misses.load(Ordering::Relaxed),
-        )
+        let shared = &self.inner.shared;
+        let hits = shared.inline_hits.load(Ordering::Relaxed);
+        let misses = shared.inline_misses.load(Ordering::Relaxed);
+        (hits, misses)
     }
 
     /// Appends batches. The append is first offered to `try_inline`, which may perform it in the calling thread. Any
@@ -227,7 +231,8 @@ impl Log {
                 "a vote must have at most {VOTE_BYTES_MAX} bytes, not {}",
                 vote.len()
             );
-            return done(Err(io::Error::new(io::ErrorKind::InvalidInput, message)));
+            done(Err(io::Error::new(io::ErrorKind::InvalidInput, message)));
+            return;
         }
 
         let queued = {
@@ -250,6 +255,7 @@ impl Log {
             bytes.len() <= COMMITTED_BYTES_MAX,
             "the hint would not fit its slot"
         );
+
         let was_dirty = {
             let mut committed = self.inner.shared.committed.lock();
             committed.bytes = Some(bytes);
@@ -302,15 +308,16 @@ impl Log {
         let (applied_tx, applied_rx) = bounded(0);
         let queued = {
             let closed = self.inner.submit.lock();
-            let queued = self.enqueue(
-                *closed,
-                WriterOp::Truncate {
-                    last,
-                    done,
-                    applied_tx,
-                },
-            );
-            queued.inspect(|()| self.inner.writer_handle.wait_until_applied(&applied_rx))
+            let op = WriterOp::Truncate {
+                last,
+                done,
+                applied_tx,
+            };
+            let queued = self.enqueue(*closed, op);
+            if queued.is_ok() {
+                self.inner.writer_handle.wait_until_applied(&applied_rx);
+            }
+            queued
         };
         self.finish_submit(queued);
     }
@@ -375,30 +382,29 @@ impl Log {
     ) {
         let closed = self.inner.submit.lock();
         let last = self.inner.shared.state.read().last;
-        let is_past_end = last.is_none_or(|last| upto > last.1);
+        let is_past_end = last.is_none_or(|(_, last_index)| upto > last_index);
         if is_past_end && (term.is_none() || end_offset.is_none()) {
             drop(closed);
             let message = format!(
                 "cannot purge up to entry {upto}: the log ends before it, \
                  and its term and offset were not supplied"
             );
-            return done(Err(io::Error::new(io::ErrorKind::InvalidInput, message)));
+            done(Err(io::Error::new(io::ErrorKind::InvalidInput, message)));
+            return;
         }
 
         // A purge past the end of the log changes where the next append goes, so this function waits until that purge
         // has taken effect.
         let (applied_tx, applied_rx) = bounded(0);
         let applied_tx = is_past_end.then_some(applied_tx);
-        let queued = self.enqueue(
-            *closed,
-            WriterOp::Purge {
-                upto,
-                term,
-                end_offset,
-                done,
-                applied_tx,
-            },
-        );
+        let op = WriterOp::Purge {
+            upto,
+            term,
+            end_offset,
+            done,
+            applied_tx,
+        };
+        let queued = self.enqueue(*closed, op);
         if is_past_end && queued.is_ok() {
             self.inner.writer_handle.wait_until_applied(&applied_rx);
         }
@@ -425,14 +431,14 @@ impl Log {
             |status| status.flushed < Some(index) && status.failed.is_none(),
             timeout,
         );
+
         if status.flushed >= Some(index) {
             return Ok(true);
         }
-
-        status
-            .failed
-            .clone()
-            .map_or(Ok(false), |reason| Err(io::Error::other(reason)))
+        match &status.failed {
+            Some(reason) => Err(io::Error::other(reason.clone())),
+            None => Ok(false),
+        }
     }
 
     /// Reads entries from `from` up to, but not including, `to`. Returns at most as many entries as fit into
@@ -558,7 +564,7 @@ impl Log {
 
     /// Makes [`Self::check_space`] also keep this changing number of bytes free, for files that the owner must write
     /// before it can purge the log. Only the first call has an effect.
-    pub fn share_reserve(&self, bytes: Arc<std::sync::atomic::AtomicU64>) {
+    pub fn share_reserve(&self, bytes: Arc<AtomicU64>) {
         self.inner.shared.shared_reserve_bytes.get_or_init(|| bytes);
     }
 
@@ -582,6 +588,7 @@ impl Log {
     ) -> io::Result<()> {
         let (sender, receiver) = bounded(1);
         let done = Box::new(move |result| drop(sender.send(result)));
+
         let queued = {
             let closed = self.inner.submit.lock();
             if *closed {
@@ -591,6 +598,7 @@ impl Log {
         };
         self.finish_submit(queued);
         self.inner.writer_handle.drain();
+
         receiver
             .recv()
             .map_err(|_| io::Error::other(LogError::Closed))?
@@ -611,10 +619,9 @@ impl Log {
             return Err(op);
         }
         self.inner.queue.reserve();
-        self.inner
-            .queue
-            .push(op)
-            .inspect(|()| self.inner.writer_handle.schedule())
+        self.inner.queue.push(op)?;
+        self.inner.writer_handle.schedule();
+        Ok(())
     }
 
     /// Finishes the submission of an operation. If the operation was queued, lets the writer process it.

@@ -20,13 +20,14 @@ use crate::tail_cache::TailCache;
 use crate::watermarks::LogPosition;
 use crate::writer::{LogWriter, OpSender, op_queue};
 
-pub(crate) type OpenedLog = (
-    Arc<SharedLog>,
-    LogWriter,
-    OpSender,
-    OpenReport,
-    Box<dyn DiskLock>,
-);
+/// The parts of a log whose writer is not running yet.
+pub(crate) struct OpenedLog {
+    pub shared: Arc<SharedLog>,
+    pub writer: LogWriter,
+    pub queue: OpSender,
+    pub report: OpenReport,
+    pub lock: Box<dyn DiskLock>,
+}
 
 /// Creates the shared state and the writer from what recovery found on disk. A driven log does not share
 /// the budgets of the process.
@@ -65,26 +66,35 @@ pub(crate) fn open_recovered(
     };
     let size = open.summary().size;
     let is_dirty = synced < size;
+
     if report.missing_tail.is_none() && end > hint.acknowledged {
         // The commit hint is rarely synced, so it may be stale. Advance it to the last recovered entry, so that a later
         // loss of any recovered entry is detected.
         hint.acknowledged = end;
         // The hint must not become durable before the entries that it names.
-        let result = hint_file.write(&hint.encode());
-        let result = result.and_then(|()| if is_dirty { Ok(()) } else { hint_file.sync() });
+        let mut result = hint_file.write(&hint.encode());
+        if result.is_ok() && !is_dirty {
+            result = hint_file.sync();
+        }
         if let Err(error) = result {
             tracing::warn!(dir = %dir.display(), %error, "cannot record where the log ends");
         }
     }
 
-    let saved_vote = Some(vote.value().to_vec()).filter(|vote| !vote.is_empty());
-    let flushed = recovered.last.map(|last| last.1);
+    let saved_vote = if vote.value().is_empty() {
+        None
+    } else {
+        Some(vote.value().to_vec())
+    };
+    let flushed = recovered.last.map(|(_, index)| index);
     // `WriterHandle::drain_excess` limits the queue of a driven log.
-    let (sender, queue) = op_queue(if is_driven {
+    let queue_ops_max = if is_driven {
         usize::MAX
     } else {
         options.queue_ops_max
-    });
+    };
+    let (sender, queue) = op_queue(queue_ops_max);
+
     let shared = Arc::new_cyclic(|log: &Weak<SharedLog>| SharedLog {
         disk,
         dir: dir.to_owned(),
@@ -143,5 +153,11 @@ pub(crate) fn open_recovered(
         deferred: None,
         shared: shared.clone(),
     };
-    Ok((shared, writer, sender, report, lock))
+    Ok(OpenedLog {
+        shared,
+        writer,
+        queue: sender,
+        report,
+        lock,
+    })
 }

@@ -94,10 +94,10 @@ impl ThreadPool {
     }
 
     fn spawn(&'static self, idle_timeout: Option<Duration>) -> io::Result<()> {
-        let builder = std::thread::Builder::new().name(self.name.to_owned());
-        builder
-            .spawn(move || self.run_tasks(idle_timeout))
-            .map(drop)
+        std::thread::Builder::new()
+            .name(self.name.to_owned())
+            .spawn(move || self.run_tasks(idle_timeout))?;
+        Ok(())
     }
 
     fn run_tasks(&self, idle_timeout: Option<Duration>) {
@@ -106,7 +106,9 @@ impl ThreadPool {
         loop {
             let next = {
                 let mut state = self.state.lock();
-                state.tasks.extend(unfinished.take());
+                if let Some(task) = unfinished.take() {
+                    state.tasks.push_back(task);
+                }
                 let next = state.tasks.pop_front();
                 if next.is_none() {
                     state.idle.push(sender.clone());

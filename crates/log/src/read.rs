@@ -72,14 +72,25 @@ struct ReadBatches {
 }
 
 impl ReadBatches {
+    const fn new(limit: ReadLimit) -> Self {
+        Self {
+            batches: Vec::new(),
+            bytes: 0,
+            limit,
+        }
+    }
+
     /// Returns whether the next batch would exceed the size limit of the result. This is checked before the
     /// batch is read, so that no time is spent on reading a batch that is not returned. If the length of the
     /// batch's body is unknown, the function returns true when the result is more than half full.
     fn is_full_for(&self, body_len: Option<usize>) -> bool {
-        let bytes = self.bytes;
-        let bytes_max = self.limit.bytes_max;
-        !self.batches.is_empty()
-            && body_len.map_or(bytes > bytes_max / 2, |len| bytes + len > bytes_max)
+        if self.batches.is_empty() {
+            return false;
+        }
+        match body_len {
+            Some(len) => self.bytes + len > self.limit.bytes_max,
+            None => self.bytes > self.limit.bytes_max / 2,
+        }
     }
 
     /// Adds a batch to the result of the read. Returns `false`, without adding the batch, if the result is
@@ -92,6 +103,7 @@ impl ReadBatches {
         if self.limit.records_only && header.kind != BatchKind::Records {
             return true;
         }
+
         let bytes = self.bytes + batch.body.len();
         if !self.batches.is_empty() && bytes > self.limit.bytes_max {
             return false;
@@ -123,6 +135,7 @@ impl SharedLog {
         if from >= to {
             return Ok(Vec::new());
         }
+
         let from = {
             let state = self.state.read();
             let first = state.first_index();
@@ -162,6 +175,7 @@ impl SharedLog {
         if from >= to {
             return Ok(Vec::new());
         }
+
         {
             let state = self.state.read();
             if from < state.first_readable() {
@@ -188,12 +202,7 @@ impl SharedLog {
     }
 
     fn read(&self, start: ReadStart, limit: ReadLimit) -> Result<Vec<Batch>, ReadError> {
-        let new = || ReadBatches {
-            batches: Vec::new(),
-            bytes: 0,
-            limit,
-        };
-        let mut result = new();
+        let mut result = ReadBatches::new(limit);
         let mut seek = start;
         let mut from_disk = false;
         loop {
@@ -208,6 +217,7 @@ impl SharedLog {
                         .map_err(|source| ReadError::Io { path, source })?
                 }
             };
+
             match outcome {
                 SegmentReadOutcome::Done => {
                     if from_disk && matches!(start, ReadStart::Index(_)) {
@@ -216,7 +226,10 @@ impl SharedLog {
                     return Ok(result.batches);
                 }
                 SegmentReadOutcome::Continue(index) => seek = ReadStart::Index(index),
-                SegmentReadOutcome::Retry => (result, seek) = (new(), start),
+                SegmentReadOutcome::Retry => {
+                    result = ReadBatches::new(limit);
+                    seek = start;
+                }
                 SegmentReadOutcome::Corrupt(corruption) if result.batches.is_empty() => {
                     return Err(ReadError::Corrupt {
                         from: corruption.from,
@@ -242,22 +255,21 @@ impl SharedLog {
     /// Finds where the read begins. Batches in the tail cache are added to the result immediately.
     fn locate(&self, seek: ReadStart, result: &mut ReadBatches) -> BatchLocation {
         let state = self.state.read();
-        let in_tail = match seek {
-            ReadStart::Index(index) => state
-                .tail
-                .since_index(index)
-                .map(|tail| push_all(tail, result)),
-            ReadStart::Offset(offset) => state
-                .tail
-                .since_offset(offset)
-                .map(|tail| push_all(tail, result)),
-        };
-        if in_tail.is_some() {
+        if let ReadStart::Index(index) = seek
+            && let Some(tail) = state.tail.since_index(index)
+        {
+            push_all(tail, result);
+            return BatchLocation::Tail;
+        }
+        if let ReadStart::Offset(offset) = seek
+            && let Some(tail) = state.tail.since_offset(offset)
+        {
+            push_all(tail, result);
             return BatchLocation::Tail;
         }
 
         let is_past_end = match seek {
-            ReadStart::Index(index) => state.last.is_none_or(|last| index > last.1),
+            ReadStart::Index(index) => state.last.is_none_or(|(_, last_index)| index > last_index),
             ReadStart::Offset(offset) => offset >= state.end_offset,
         };
         if is_past_end {
@@ -302,6 +314,7 @@ impl SharedLog {
         let Some(file) = segment.file() else {
             return Ok(None);
         };
+
         let start = Some(BatchStart {
             index: block.index,
             offset: block.base_offset,
@@ -393,7 +406,7 @@ impl SegmentReader<'_> {
             });
         };
 
-        let (position, next) = match self.shared.find_block(segment, seek) {
+        let (position, start) = match self.shared.find_block(segment, seek) {
             Ok(Some(block)) => (
                 block.position,
                 BatchStart {
@@ -409,12 +422,13 @@ impl SegmentReader<'_> {
             .limit
             .bytes_max
             .clamp(READ_CHUNK_BYTES_MIN, READ_CHUNK_BYTES);
-        let mut cursor = BatchCursor::new(&**file, position, summary.size, Some(next), chunk);
+        let mut cursor = BatchCursor::new(&**file, position, summary.size, Some(start), chunk);
         loop {
             if result.is_full_for(cursor.peek_body_len()) {
                 return Ok(SegmentReadOutcome::Done);
             }
-            let (is_end, next) = match cursor.step()? {
+
+            let is_end = match cursor.step()? {
                 ScanStep::Batch(_, batch) => {
                     let is_before = match seek {
                         ReadStart::Index(index) => batch.header.index < index,
@@ -425,9 +439,10 @@ impl SegmentReader<'_> {
                     }
                     continue;
                 }
-                ScanStep::End => (true, cursor.next().unwrap_or(next)),
-                ScanStep::Invalid => (false, cursor.next().unwrap_or(next)),
+                ScanStep::End => true,
+                ScanStep::Invalid => false,
             };
+            let next = cursor.next().unwrap_or(start);
 
             if self.is_stale() {
                 return Ok(SegmentReadOutcome::Retry);

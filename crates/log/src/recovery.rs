@@ -38,9 +38,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use aklight_common::{Offset, RaftIndex, Term};
-use load_segment::LoadedSegment;
-pub(crate) use log_end::rewrite_range;
 
+use self::load_segment::LoadedSegment;
+pub(crate) use self::log_end::rewrite_range;
 use crate::disk::{Disk, DiskLock, remove_if_exists};
 use crate::double_write::{DoubleWriteFile, OpenedMetadata};
 use crate::error::OpenError;
@@ -99,8 +99,10 @@ fn recover_with(
             },
             _ => io_error("lock", dir)(source),
         })?;
+
     let names = disk.list(dir).map_err(io_error("list", dir))?;
-    let mut segments: Vec<SegmentName> = names.iter().filter_map(|n| n.parse().ok()).collect();
+    let mut segments: Vec<SegmentName> =
+        names.iter().filter_map(|name| name.parse().ok()).collect();
     segments.sort_unstable();
     remove_leftovers(disk, dir, &names, &segments)?;
 
@@ -132,11 +134,11 @@ fn recover_with(
         purged,
         report,
     };
-
     let mut loaded_segments = Vec::new();
     for (position, name) in segments.iter().enumerate() {
         let start = recovery.start_of(*name, loaded_segments.last());
-        loaded_segments.push(recovery.load(*name, start, position + 1 == segments.len())?);
+        let is_last = position + 1 == segments.len();
+        loaded_segments.push(recovery.load(*name, start, is_last)?);
     }
 
     if recovery.needs_hint_sync(&loaded_segments) {
@@ -153,17 +155,14 @@ fn recover_with(
     recovery.find_gaps(&mut loaded_segments);
 
     let end = recovery.resolve_end(&mut loaded_segments)?;
-    recovery.finish(
-        loaded_segments,
-        end,
-        MetadataFiles {
-            lock,
-            vote,
-            purge,
-            hint_file,
-            hint,
-        },
-    )
+    let files = MetadataFiles {
+        lock,
+        vote,
+        purge,
+        hint_file,
+        hint,
+    };
+    recovery.finish(loaded_segments, end, files)
 }
 
 /// The directory's lock and the files `vote`, `purged` and `committed`. Recovery opens them first, and returns them as
@@ -190,8 +189,10 @@ impl LogRecovery<'_> {
     /// Returns the entry index and the offset with which a segment should begin.
     fn start_of(&self, name: SegmentName, before: Option<&LoadedSegment>) -> BatchStart {
         let next_index = before.map(|before| before.summary.next_index);
-        let purged = self.purged.filter(|pos| pos.end_offset <= name.offset);
-        let purged = purged.map(|pos| pos.index.next());
+        let purged = self
+            .purged
+            .filter(|position| position.end_offset <= name.offset)
+            .map(|position| position.index.next());
         let index = name.index.or(next_index).max(purged).unwrap_or_default();
         BatchStart {
             index,
@@ -212,11 +213,11 @@ impl LogRecovery<'_> {
         let stored = loaded_segments
             .iter()
             .rev()
-            .find(|loaded| !loaded.is_empty());
-        let stored = stored.map(|loaded| loaded.summary.next_index);
-        let upto = stored.max(self.purged.map(|pos| pos.index.next()));
+            .find(|loaded| !loaded.is_empty())
+            .map(|loaded| loaded.summary.next_index);
+        let upto = stored.max(self.purged.map(|position| position.index.next()));
         self.acknowledged
-            .is_some_and(|pos| upto.is_none_or(|upto| pos.index >= upto))
+            .is_some_and(|position| upto.is_none_or(|upto| position.index >= upto))
     }
 
     /// Determines the first entry index of the last segment if that segment is empty. The segment's name may
@@ -231,11 +232,11 @@ impl LogRecovery<'_> {
             return;
         }
 
-        let before = self
+        let next_index = self
             .acknowledged
-            .filter(|pos| pos.end_offset <= tail.name.offset);
-        let next_index = before.map(|pos| pos.index.next());
-        let index = next_index.map_or(tail.summary.next_index, |b| b.max(tail.summary.next_index));
+            .filter(|position| position.end_offset <= tail.name.offset)
+            .map(|position| position.index.next());
+        let index = next_index.unwrap_or_default().max(tail.summary.next_index);
         let empty_index = SegmentIndex::new(index, tail.name.offset);
         tail.summary = *empty_index.summary();
         tail.index = Some(empty_index);
@@ -246,18 +247,25 @@ impl LogRecovery<'_> {
         let Some(purged) = self.purged else {
             return Ok(());
         };
+
         let first_retained = purged.index.next();
-        let is_purged = |loaded: &LoadedSegment, is_last: bool| match is_last {
-            false => loaded.summary.next_index <= first_retained,
+        let last = loaded_segments.len().saturating_sub(1);
+        let mut purged_count = 0;
+        for (position, loaded) in loaded_segments.iter().enumerate() {
             // The last segment is kept if it holds the first unpurged entry (`first_retained`) or will receive it next.
             // It is also kept if bytes are left over after its last valid batch, because recovery must examine them.
-            true => loaded.summary.next_index < first_retained && loaded.leftover == 0,
-        };
-        let last = loaded_segments.len().saturating_sub(1);
-        let retained =
-            (0..loaded_segments.len()).find(|n| !is_purged(&loaded_segments[*n], *n == last));
-        let obsolete = loaded_segments.drain(..retained.unwrap_or(loaded_segments.len()));
-        self.remove(obsolete)
+            let is_purged = if position == last {
+                loaded.summary.next_index < first_retained && loaded.leftover == 0
+            } else {
+                loaded.summary.next_index <= first_retained
+            };
+            if !is_purged {
+                break;
+            }
+            purged_count += 1;
+        }
+
+        self.remove(loaded_segments.drain(..purged_count))
     }
 
     /// Removes segments, the oldest first.

@@ -45,12 +45,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use advance_start::advance_start;
 use aklight_common::{Offset, RaftIndex, Term};
-use gaps::{MissingEntries, find_gaps, first_index};
-use log_matching::{GapReplacement, match_entries};
-use patch::{SegmentPatch, StagedFile};
 
+pub use self::advance_start::advance_start;
+use self::gaps::{MissingEntries, find_gaps, first_index};
+use self::log_matching::{GapReplacement, match_entries};
+use self::patch::{SegmentPatch, StagedFile};
 use crate::disk::{Disk, remove_if_exists};
 use crate::error::OpenError;
 use crate::format::Batch;
@@ -164,12 +164,14 @@ pub fn repair(
         let Some(first) = run.first().map(|batch| batch.header.index) else {
             continue;
         };
-        let mut candidates = gaps.iter().filter(|gap| !gap.has_no_missing_entries());
-        let gap = candidates.find(|gap| gap.corruption.from_index >= first);
-        match gap
-            .ok_or(RepairError::NoGap(first))
-            .and_then(|gap| match_entries(&recovered, gap, run, committed))
-        {
+        let gap = gaps
+            .iter()
+            .find(|gap| !gap.has_no_missing_entries() && gap.corruption.from_index >= first);
+        let result = match gap {
+            Some(gap) => match_entries(&recovered, gap, run, committed),
+            None => Err(RepairError::NoGap(first)),
+        };
+        match result {
             Ok(matched) => matches.extend(matched),
             Err(error) if matches.is_empty() => return Err(error),
             // This run does not match its gap, but the earlier runs can still be inserted.
@@ -201,18 +203,19 @@ pub fn repair(
                 .iter()
                 .any(|matched| gap.ranges.contains(&matched.corruption))
     };
-    let gaps_where = |repaired: bool| gaps.iter().filter(move |gap| is_repaired(gap) == repaired);
+    let (repaired, remaining): (Vec<_>, Vec<_>) = gaps.iter().partition(|gap| is_repaired(gap));
     let report = RepairReport {
-        repaired: gaps_where(true).map(|gap| gap.corruption.clone()).collect(),
+        repaired: repaired.iter().map(|gap| gap.corruption.clone()).collect(),
         replaced: end.and_then(|end| end.replaces),
-        remaining: gaps_where(false)
-            .map(|gap| gap.corruption.clone())
-            .collect(),
+        remaining: remaining.iter().map(|gap| gap.corruption.clone()).collect(),
         first: first_index(&recovered),
-        missing_tail: gaps_where(false).find_map(|gap| gap.missing_tail),
+        missing_tail: remaining.iter().find_map(|gap| gap.missing_tail),
     };
-    if let Some(last) = end.and_then(|end| end.run.last()).map(|batch| batch.header) {
-        record_end(dir, &mut recovered, LogPosition::of(&last))?;
+
+    if let Some(end) = end
+        && let Some(last) = end.run.last()
+    {
+        record_end(dir, &mut recovered, LogPosition::of(&last.header))?;
     }
     Ok(report)
 }
@@ -228,10 +231,11 @@ fn record_end(
         hint_file, hint, ..
     } = recovered;
     hint.acknowledged = Some(end);
+    let path = dir.join("committed");
     hint_file
         .write(&hint.encode())
-        .and_then(|()| hint_file.sync())
-        .map_err(io_error("write", &dir.join("committed")))
+        .map_err(io_error("write", &path))?;
+    hint_file.sync().map_err(io_error("write", &path))
 }
 
 fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RepairError {
@@ -261,6 +265,7 @@ impl LogRepair<'_> {
                 obsolete = &self.recovered.segments[next_segment..];
             }
         }
+
         let staged = self.write(&patches)?;
         self.install(&staged, obsolete)
     }
@@ -277,15 +282,17 @@ impl LogRepair<'_> {
             .iter()
             .position(|segment| segment.path == corruption.segment);
         let before = match own_segment {
-            Some(i) if is_before_segment(&segments[i], corruption) => i,
-            Some(i) if is_after_segment(&segments[i], corruption) => i + 1,
-            Some(i) => return Ok((SegmentPatch::in_segment(&segments[i], matched), i + 1)),
+            Some(own) if is_before_segment(&segments[own], corruption) => own,
+            Some(own) if is_after_segment(&segments[own], corruption) => own + 1,
+            Some(own) => return Ok((SegmentPatch::in_segment(&segments[own], matched), own + 1)),
             None => 0,
         };
 
         // The restored entries get a segment of their own, unless its file name would clash with that of the next
         // segment. No clash is possible if the repair discards all later segments (`truncates_after`).
-        let last = before.checked_sub(1).map(|i| segments[i].name);
+        let last = before
+            .checked_sub(1)
+            .map(|previous| segments[previous].name);
         let name = SegmentName::after(last, corruption.from, corruption.from_index);
         if matched.truncates_after || segments.get(before).is_none_or(|next| name < next.name) {
             return Ok((
@@ -295,7 +302,9 @@ impl LogRepair<'_> {
         }
 
         match own_segment {
-            Some(i) if i == before => Ok((SegmentPatch::in_segment(&segments[i], matched), i + 1)),
+            Some(own) if own == before => {
+                Ok((SegmentPatch::in_segment(&segments[own], matched), own + 1))
+            }
             _ => {
                 let reason = format!("no segment of {} can hold it", self.dir.display());
                 Err(RepairError::EntryMismatch {
@@ -311,6 +320,7 @@ impl LogRepair<'_> {
         let mut paths: Vec<&PathBuf> = patches.iter().map(|patch| &patch.path).collect();
         paths.sort_unstable();
         paths.dedup();
+
         let mut staged = Vec::new();
         for path in paths {
             let mut file_patches: Vec<_> =
@@ -343,6 +353,7 @@ impl LogRepair<'_> {
                 .map_err(io_error("remove the index of", path))?;
         }
         sync_dir()?;
+
         for StagedFile { path, temp_path } in staged {
             self.disk
                 .rename(temp_path, path)

@@ -194,10 +194,13 @@ impl<'a> BatchCursor<'a> {
 
     /// Returns the buffered bytes from the cursor's position on.
     fn buffered(&self) -> &[u8] {
-        let from = self.position.checked_sub(self.buffer_position);
-        let from = from.and_then(|from| usize::try_from(from).ok());
-        from.and_then(|from| self.buffer.get(from..))
-            .unwrap_or_default()
+        let Some(consumed) = self.position.checked_sub(self.buffer_position) else {
+            return &[];
+        };
+        let Ok(consumed) = usize::try_from(consumed) else {
+            return &[];
+        };
+        self.buffer.get(consumed..).unwrap_or_default()
     }
 
     /// Reads at least `len` bytes, or as many as there are.
@@ -218,13 +221,13 @@ impl<'a> BatchCursor<'a> {
         // The old buffer may hold the beginning of the next batch. Those bytes are copied instead of being read again.
         let carried = self.buffered().len();
         bytes[..carried].copy_from_slice(self.buffered());
-        let filled = carried
-            + read_up_to(
-                self.file,
-                &mut bytes[carried..],
-                self.position + carried as u64,
-            )?;
-        (self.buffer, self.buffer_position) = (buffer.into_bytes(filled), self.position);
+        let read = read_up_to(
+            self.file,
+            &mut bytes[carried..],
+            self.position + carried as u64,
+        )?;
+        self.buffer = buffer.into_bytes(carried + read);
+        self.buffer_position = self.position;
         Ok(())
     }
 }
@@ -293,11 +296,12 @@ pub(crate) fn next_valid_batch(
         .and_then(RawHeader::read)
         .filter(|raw| raw.header.index == next.index)
         .map(|raw| from + HEADER_BYTES + raw.header.body_len as usize);
-    if let Some(found) =
-        after_invalid.and_then(|position| valid_batch_at(rest, position, from, next))
+    if let Some(position) = after_invalid
+        && let Some(found) = valid_batch_at(rest, position, from, next)
     {
         return Some(found);
     }
+
     let searched = rest.get(from..)?;
     memchr::memmem::find_iter(searched, &MAGIC)
         .find_map(|position| valid_batch_at(rest, from + position, from, next))

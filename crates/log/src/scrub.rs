@@ -67,10 +67,9 @@ impl Log {
         };
 
         // A segment with known corruption is not read again, because the corruption was reported when it was found.
-        let file = segment
-            .file()
-            .filter(|_| segment.corruptions.lock().is_empty());
-        if let Some(file) = file {
+        if let Some(file) = segment.file()
+            && segment.corruptions.lock().is_empty()
+        {
             file.evict_cache();
             let corrupt_index = first_corrupt_index(&**file, summary);
             file.evict_cache();

@@ -149,11 +149,12 @@ impl SharedLog {
                 Err(_) => Some(offset),
             };
             let corruptions = segment.corruptions.lock();
-            let upcoming = corruptions
+            let corrupt_offset = corruptions
                 .iter()
-                .filter(|corruption| corruption.resume > offset);
-            let corrupt_offset = upcoming.map(|corruption| corruption.from.max(offset)).min();
-            if let Some(found) = found.into_iter().chain(corrupt_offset).min() {
+                .filter(|corruption| corruption.resume > offset)
+                .map(|corruption| corruption.from.max(offset))
+                .min();
+            if let Some(found) = [found, corrupt_offset].into_iter().flatten().min() {
                 return found.min(to.max(from));
             }
         }
@@ -184,11 +185,9 @@ impl SharedLog {
             }
 
             if ranges.is_empty() || summary.first_time_us < before_us {
-                let from = segment.base_offset;
-                let begin_us = summary.first_time_us;
                 ranges.push(TimestampRange {
-                    from: from.max(state.start_offset()),
-                    begin_us,
+                    from: segment.base_offset.max(state.start_offset()),
+                    begin_us: summary.first_time_us,
                 });
             }
             before_us = summary.time_us_max;
@@ -207,20 +206,18 @@ impl SharedLog {
             };
             let batch =
                 self.first_in_block(&segment, block, |batch| has_record_since(batch, time_us));
-            return batch
-                .ok()
-                .flatten()
-                .map_or(block.base_offset, |batch| first_record_at(&batch, time_us))
-                .max(start);
+            let offset = match batch {
+                Ok(Some(batch)) => first_record_at(&batch, time_us),
+                Ok(None) | Err(_) => block.base_offset,
+            };
+            return offset.max(start);
         }
 
         let state = self.state.read();
-        let candidates = state
+        let in_tail = state
             .tail
             .iter()
-            .filter(|batch| batch.header.end_offset() > start);
-        let in_tail = candidates
-            .into_iter()
+            .filter(|batch| batch.header.end_offset() > start)
             .find(|batch| has_record_since(batch, time_us));
         in_tail
             .map_or(state.end_offset, |batch| first_record_at(batch, time_us))
@@ -255,7 +252,9 @@ impl SharedLog {
     pub(crate) fn offset_of(&self, index: RaftIndex) -> Option<Offset> {
         {
             let state = self.state.read();
-            if index < state.first_index() || state.last.is_none_or(|last| index > last.1) {
+            if index < state.first_index()
+                || state.last.is_none_or(|(_, last_index)| index > last_index)
+            {
                 return None;
             }
             if let Some(mut batches) = state.tail.since_index(index) {
@@ -273,15 +272,12 @@ impl SharedLog {
 
     pub(crate) fn topic_counts_before(&self, upto: RaftIndex) -> Result<TopicCounts, ReadError> {
         let mut counts = TopicCounts::new();
-        let (segments, first, end) = {
-            let state = self.state.read();
-            let segments: Vec<_> = state.segments.iter().cloned().collect();
-            (
-                segments,
-                state.first_index(),
-                state.next_index().min(upto.next()),
-            )
-        };
+        let state = self.state.read();
+        let segments: Vec<_> = state.segments.iter().cloned().collect();
+        let first = state.first_index();
+        let end = state.next_index().min(upto.next());
+        drop(state);
+
         for (position, segment) in segments.iter().enumerate() {
             let from = segment.first_index().max(first);
             let next = segments
@@ -348,7 +344,11 @@ impl SharedLog {
         let segments = state.segments.iter().zip(summaries).zip(ages);
 
         let mut expired = None;
-        for ((segment, summary), age_us) in segments.filter(|((s, _), _)| s.is_sealed()) {
+        for ((segment, summary), age_us) in segments {
+            if !segment.is_sealed() {
+                continue;
+            }
+
             let too_large = retention
                 .bytes
                 .is_some_and(|bytes_max| retained_bytes > bytes_max);
@@ -365,10 +365,8 @@ impl SharedLog {
     }
 
     pub(crate) fn batch_at(&self, index: RaftIndex) -> Result<Option<Batch>, ReadError> {
-        Ok(self
-            .read_indexes(index, index.next(), 0)?
-            .into_iter()
-            .next())
+        let batches = self.read_indexes(index, index.next(), 0)?;
+        Ok(batches.into_iter().next())
     }
 }
 
@@ -382,7 +380,9 @@ fn ages_us(summaries: &[SegmentSummary]) -> Vec<u64> {
     let mut next_us = None;
     for (age, summary) in ages.iter_mut().zip(summaries).rev() {
         if summary.first_time_us > 0 {
-            age_us += next_us.map_or(0, |next_us| time_gap_us(summary.time_us_max, next_us));
+            if let Some(next_us) = next_us {
+                age_us += time_gap_us(summary.time_us_max, next_us);
+            }
             *age = age_us;
             age_us += summary.duration_us;
             next_us = Some(summary.first_time_us);

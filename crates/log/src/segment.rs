@@ -61,8 +61,10 @@ impl SegmentName {
 impl fmt::Display for SegmentName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:0DIGITS$}", self.offset.0)?;
-        self.index
-            .map_or(Ok(()), |index| write!(f, "-{:0DIGITS$}", index.0))
+        if let Some(index) = self.index {
+            write!(f, "-{:0DIGITS$}", index.0)?;
+        }
+        Ok(())
     }
 }
 
@@ -187,8 +189,8 @@ impl Segment {
     }
 
     pub(crate) fn set_file(&self, file: Arc<dyn DiskFile>) {
-        let first = self.file.set(file).is_ok();
-        debug_assert!(first, "a segment gets its file once");
+        let is_first = self.file.set(file).is_ok();
+        debug_assert!(is_first, "a segment gets its file once");
     }
 
     /// Returns a summary of the written batches.

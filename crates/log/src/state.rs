@@ -18,8 +18,8 @@
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use aklight_common::clock::SharedClock;
 use aklight_common::{Offset, RaftIndex, Term};
@@ -27,7 +27,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::disk::Disk;
 use crate::error::{DiskSpaceError, LogError};
-use crate::format::{Batch, BatchKind, HEADER_BYTES};
+use crate::format::{BODY_BYTES_MAX, Batch, BatchKind, HEADER_BYTES};
 use crate::index_cache::IndexCache;
 use crate::options::LogOptions;
 use crate::segment::{Segment, SegmentName};
@@ -106,7 +106,7 @@ pub(crate) struct SharedLog {
     /// The number of preallocated bytes after the batches in the file of the open segment.
     pub preallocated_bytes: AtomicU64,
     /// See [`crate::Log::share_reserve`].
-    pub shared_reserve_bytes: std::sync::OnceLock<Arc<AtomicU64>>,
+    pub shared_reserve_bytes: OnceLock<Arc<AtomicU64>>,
     pub indexes: IndexCache,
     /// Locked while a segment is compressed.
     pub compressing: Mutex<()>,
@@ -117,14 +117,14 @@ impl SharedLog {
         let flushed = self.status.lock().flushed;
         let state = self.state.read();
         LogBounds {
-            purged: state.purged.map(|pos| (pos.term, pos.index)),
+            purged: state.purged.map(|position| (position.term, position.index)),
             first: state.first_index(),
             last: state.last,
             start_offset: state.first_readable(),
             end_offset: state.end_offset,
             // `flushed` was read before `state` was locked. A truncation in between may have removed that entry, so the
             // value is limited to the log's last entry.
-            flushed: flushed.min(state.last.map(|last| last.1)),
+            flushed: flushed.min(state.last.map(|(_, index)| index)),
             written: state.written,
             bytes: state.stored_bytes + self.queued_bytes.load(Ordering::Relaxed),
             stored_bytes: state.stored_bytes,
@@ -136,11 +136,10 @@ impl SharedLog {
     }
 
     pub(crate) fn health(&self) -> LogHealth {
-        self.status
-            .lock()
-            .failed
-            .clone()
-            .map_or(LogHealth::Writable, LogHealth::Failed)
+        match &self.status.lock().failed {
+            Some(reason) => LogHealth::Failed(reason.clone()),
+            None => LogHealth::Writable,
+        }
     }
 
     /// Makes the log refuse all writes from now on.
@@ -216,12 +215,10 @@ impl LogState {
         last: Option<(Term, RaftIndex)>,
         end_offset: Offset,
     ) -> Self {
-        let times = segments
+        let last_time_us = segments
             .iter()
             .rev()
-            .map(|segment| segment.summary().time_us_max);
-        let last_time_us = times
-            .into_iter()
+            .map(|segment| segment.summary().time_us_max)
             .find(|time_us| *time_us > 0)
             .unwrap_or_default();
         let mut state = Self {
@@ -233,7 +230,7 @@ impl LogState {
             last,
             end_offset,
             last_time_us,
-            written: last.map(|last| last.1),
+            written: last.map(|(_, index)| index),
             stored_bytes: 0,
             truncations: 0,
         };
@@ -256,7 +253,7 @@ impl LogState {
             .front()
             .map_or(self.end_offset, |segment| segment.base_offset);
         self.purged
-            .map_or(first.min(self.end_offset), |pos| pos.end_offset)
+            .map_or(first.min(self.end_offset), |position| position.end_offset)
     }
 
     /// Returns the first offset that a reader may request.
@@ -277,31 +274,33 @@ impl LogState {
 
     /// Returns the index after the last entry.
     pub(crate) fn next_index(&self) -> RaftIndex {
-        self.last.map_or(self.first_index(), |last| last.1.next())
+        self.last
+            .map_or(self.first_index(), |(_, index)| index.next())
     }
 
     /// Returns the first entry of the last segment, or the next entry if that segment is empty.
     pub(crate) fn open_segment_start(&self) -> RaftIndex {
-        let open = self.segments.back().filter(|_| self.planned_bytes > 0);
-        open.map_or(self.next_index(), |open| open.first_index())
+        match self.segments.back() {
+            Some(open) if self.planned_bytes > 0 => open.first_index(),
+            _ => self.next_index(),
+        }
     }
 
     /// Makes the log end with an empty segment, unless it does already. Returns that segment.
     pub(crate) fn plan_roll(&mut self, dir: &Path) -> Arc<Segment> {
-        if let Some(empty) = self.segments.back().filter(|_| self.planned_bytes == 0) {
+        if self.planned_bytes == 0
+            && let Some(empty) = self.segments.back()
+        {
             return empty.clone();
         }
 
         // The segment may stay empty for long. Its name holds the index, because no batch shows where it begins.
         let index = self.next_index();
-        self.push_segment(
-            dir,
-            SegmentName {
-                offset: self.end_offset,
-                index: Some(index),
-            },
-            index,
-        )
+        let name = SegmentName {
+            offset: self.end_offset,
+            index: Some(index),
+        };
+        self.push_segment(dir, name, index)
     }
 
     fn push_segment(&mut self, dir: &Path, name: SegmentName, index: RaftIndex) -> Arc<Segment> {
@@ -334,7 +333,7 @@ impl LogState {
             if header.kind != BatchKind::Records && header.records > 0 {
                 return Err(LogError::NoRecordsInKind(actual));
             }
-            if body.len() > crate::format::BODY_BYTES_MAX {
+            if body.len() > BODY_BYTES_MAX {
                 return Err(LogError::TooLarge {
                     index: actual,
                     bytes: body.len(),
@@ -358,6 +357,7 @@ impl LogState {
             // The caller may have replaced the body, so the body length in the header is set again. `check` has
             // verified that the length fits into a `u32`.
             batch.header.body_len = batch.body.len() as u32;
+
             let segment = self.segment_for(&batch, dir, segment_bytes);
             let position = self.planned_bytes;
             self.planned_bytes += batch.header.stored_len();

@@ -42,6 +42,7 @@ pub(crate) fn call_after(delay: Duration, call: impl FnOnce() + Send + 'static) 
     let Some(deadline) = Instant::now().checked_add(delay) else {
         return;
     };
+
     let mut state = STATE.lock();
     let key = (deadline, state.next_id);
     state.next_id += 1;
@@ -54,16 +55,16 @@ pub(crate) fn call_after(delay: Duration, call: impl FnOnce() + Send + 'static) 
 fn run() {
     let mut state = STATE.lock();
     loop {
-        match state.calls.first_entry() {
-            None => FIRST_CALL_CHANGED.wait(&mut state),
-            Some(first) if first.key().0 <= Instant::now() => {
-                let call = first.remove();
-                MutexGuard::unlocked(&mut state, call);
-            }
-            Some(first) => {
-                let deadline = first.key().0;
-                FIRST_CALL_CHANGED.wait_until(&mut state, deadline);
-            }
+        let Some(first) = state.calls.first_entry() else {
+            FIRST_CALL_CHANGED.wait(&mut state);
+            continue;
+        };
+        let (deadline, _) = *first.key();
+        if deadline <= Instant::now() {
+            let call = first.remove();
+            MutexGuard::unlocked(&mut state, call);
+        } else {
+            FIRST_CALL_CHANGED.wait_until(&mut state, deadline);
         }
     }
 }

@@ -17,6 +17,7 @@
 //! because opening the log rebuilds them if necessary. The bodies of the batches are not interpreted.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
@@ -152,7 +153,8 @@ impl fmt::Display for LogProblem {
             )?,
         }
 
-        write!(f, ": from entry {} and offset {}", from.0, from.1)?;
+        let (from_index, from_offset) = from;
+        write!(f, ": from entry {from_index} and offset {from_offset}")?;
         match resume {
             Some((index, offset)) => {
                 write!(f, " up to entry {index} and offset {offset} (exclusive)")
@@ -216,19 +218,26 @@ fn verify_once(disk: &dyn Disk, dir: &Path) -> Result<(VerifyReport, Watermarks)
 
     report.problems.extend(check_metadata_files(disk, dir));
     report.committed = scanner.watermarks.hint.committed.clone();
+
     let purged = scanner.watermarks.purged;
     let end = scanner.end();
-    let start = purged.map_or(Offset(0), |pos| pos.end_offset);
+    let start = purged.map_or(Offset(0), |position| position.end_offset);
+    let first_index = match purged {
+        Some(purged) => purged.index.next(),
+        None => first.map_or(RaftIndex(0), |entry| entry.index),
+    };
     report.bounds = LogBounds {
-        purged: purged.map(|pos| (pos.term, pos.index)),
-        first: purged.map_or(first.map_or(RaftIndex(0), |entry| entry.index), |p| {
-            p.index.next()
-        }),
+        purged: purged.map(|position| (position.term, position.index)),
+        first: first_index,
         last: scanner.last,
         start_offset: start,
         end_offset: end.offset.max(start),
-        flushed: scanner.watermarks.hint.acknowledged.map(|pos| pos.index),
-        written: scanner.last.map(|last| last.1),
+        flushed: scanner
+            .watermarks
+            .hint
+            .acknowledged
+            .map(|position| position.index),
+        written: scanner.last.map(|(_, index)| index),
         bytes: scanner.bytes,
         stored_bytes: scanner.bytes,
     };
@@ -297,7 +306,8 @@ impl<'a> EntryScanner<'a> {
             source,
         };
         let names = disk.list(dir).map_err(open_error)?;
-        let mut segments: Vec<SegmentName> = names.iter().filter_map(|n| n.parse().ok()).collect();
+        let mut segments: Vec<SegmentName> =
+            names.iter().filter_map(|name| name.parse().ok()).collect();
         segments.sort_unstable();
         if segments.is_empty() && !names.iter().any(|name| name == "vote") {
             return Err(open_error(io::ErrorKind::NotFound.into()));
@@ -309,7 +319,9 @@ impl<'a> EntryScanner<'a> {
             segments: segments.into(),
             pending: VecDeque::new(),
             next: watermarks.purged.map(LogPosition::next),
-            last: watermarks.purged.map(|pos| (pos.term, pos.index)),
+            last: watermarks
+                .purged
+                .map(|position| (position.term, position.index)),
             watermarks,
             bytes: 0,
             end_position: (dir.to_owned(), 0),
@@ -334,7 +346,7 @@ impl<'a> EntryScanner<'a> {
             if error.kind() != io::ErrorKind::NotFound {
                 let next = self.end();
                 let problem = LogProblemKind::Unreadable(error.to_string());
-                self.report(problem, &path, (0, 0), next, None);
+                self.report(problem, &path, 0..0, next, None);
                 self.next = None;
             }
         }
@@ -348,11 +360,13 @@ impl<'a> EntryScanner<'a> {
         is_last: bool,
     ) -> io::Result<()> {
         let size = file.size()?;
-        let start = self.next.filter(|next| next.offset >= name.offset);
-        let start = start.unwrap_or(BatchStart {
-            index: self.end().index,
-            offset: name.offset,
-        });
+        let start = match self.next {
+            Some(next) if next.offset >= name.offset => next,
+            _ => BatchStart {
+                index: self.end().index,
+                offset: name.offset,
+            },
+        };
 
         let mut cursor = BatchCursor::new(file, 0, size, None, READ_CHUNK_BYTES);
         loop {
@@ -371,26 +385,21 @@ impl<'a> EntryScanner<'a> {
             let data_len = rest
                 .iter()
                 .rposition(|byte| *byte != 0)
-                .map_or(0, |i| i + 1);
+                .map_or(0, |last| last + 1);
             let rest = &rest[..data_len];
             let next = cursor.next().unwrap_or(start);
             if data_len == 0 || (is_last && self.may_be_torn(rest, next)) {
                 break;
             }
             let Some(found) = next_valid_batch(rest, 0, next) else {
-                self.report(
-                    LogProblemKind::Corrupt,
-                    path,
-                    (position, data_len as u64),
-                    next,
-                    None,
-                );
+                let range = position..position + data_len as u64;
+                self.report(LogProblemKind::Corrupt, path, range, next, None);
                 // No valid batch follows in this segment, so it is not known yet where the corruption ends. The end is
                 // determined later, from the beginning of the next segment or from the last acknowledged entry.
                 break;
             };
 
-            let range = (position, found.position as u64);
+            let range = position..position + found.position as u64;
             self.report(
                 LogProblemKind::Corrupt,
                 path,
@@ -408,7 +417,8 @@ impl<'a> EntryScanner<'a> {
     /// Returns whether the bytes at the end of the last segment may be a torn, unacknowledged write.
     fn may_be_torn(&self, rest: &[u8], next: BatchStart) -> bool {
         let acknowledged = self.watermarks.hint.acknowledged;
-        acknowledged.is_none_or(|pos| pos.index < next.index) && !is_known_synced(rest, next)
+        acknowledged.is_none_or(|position| position.index < next.index)
+            && !is_known_synced(rest, next)
     }
 
     /// Records an intact batch, and checks that it has the expected index and offset.
@@ -419,7 +429,7 @@ impl<'a> EntryScanner<'a> {
         let is_purged = self
             .watermarks
             .purged
-            .is_some_and(|pos| entry.index <= pos.index);
+            .is_some_and(|position| entry.index <= position.index);
         if is_purged {
             return;
         }
@@ -445,21 +455,23 @@ impl<'a> EntryScanner<'a> {
             (next, _) => next,
         };
 
-        if let Some(next) = expected.filter(|next| *next != actual) {
+        if let Some(next) = expected
+            && next != actual
+        {
             let is_ahead = actual.index >= next.index && actual.offset >= next.offset;
             let kind = if is_ahead {
                 LogProblemKind::Missing
             } else {
                 LogProblemKind::OutOfOrder
             };
-            self.report(kind, path, (position, 0), next, Some(actual));
+            self.report(kind, path, position..position, next, Some(actual));
         }
 
         if self.last.is_some_and(|(term, _)| entry.term < term) {
             self.report(
                 LogProblemKind::TermRegression,
                 path,
-                (position, 0),
+                position..position,
                 actual,
                 None,
             );
@@ -475,27 +487,32 @@ impl<'a> EntryScanner<'a> {
         &mut self,
         kind: LogProblemKind,
         path: &Path,
-        (position, bytes): (u64, u64),
+        range: Range<u64>,
         from: BatchStart,
         resume: Option<BatchStart>,
     ) {
         let current = Watermarks::read(self.disk, &self.dir);
         let upto = resume.map_or(from.index, |resume| RaftIndex(resume.index.0.max(1) - 1));
-        let is_purged = current.purged.is_some_and(|pos| upto <= pos.index);
+        let is_purged = current
+            .purged
+            .is_some_and(|position| upto <= position.index);
         let acked_before = self.watermarks.hint.acknowledged;
         let acked_now = current.hint.acknowledged;
-        let is_truncated =
-            acked_now < acked_before && acked_now.is_none_or(|pos| pos.index < from.index);
-        if is_purged || is_truncated {
-            self.is_done |= is_truncated;
+        let is_truncated = acked_now < acked_before
+            && acked_now.is_none_or(|position| position.index < from.index);
+        if is_truncated {
+            self.is_done = true;
+            return;
+        }
+        if is_purged {
             return;
         }
 
         self.pending.push_back(Err(LogProblem {
             kind,
             file: path.to_owned(),
-            position,
-            bytes,
+            position: range.start,
+            bytes: range.end - range.start,
             from: (from.index, from.offset),
             resume: resume.map(|resume| (resume.index, resume.offset)),
         }));
@@ -503,20 +520,23 @@ impl<'a> EntryScanner<'a> {
 
     /// Compares the end of the log with the last acknowledged entry.
     fn check_end(&mut self) {
-        let Some(pos) = self.watermarks.hint.acknowledged else {
+        let Some(acknowledged) = self.watermarks.hint.acknowledged else {
             return;
         };
-        if self.last.is_some_and(|last| last >= (pos.term, pos.index)) {
+        if self
+            .last
+            .is_some_and(|last| last >= (acknowledged.term, acknowledged.index))
+        {
             return;
         }
 
         let (path, position) = self.end_position.clone();
         let from = self.end();
-        let resume = Some(pos.next());
+        let resume = Some(acknowledged.next());
         self.report(
             LogProblemKind::MissingTail,
             &path,
-            (position, 0),
+            position..position,
             from,
             resume,
         );
@@ -559,36 +579,38 @@ fn read_metadata_file(disk: &dyn Disk, path: &Path) -> io::Result<OpenedMetadata
 
 /// Checks the files `vote`, `purged`, `committed` and `checkpoint`. Returns the problems.
 fn check_metadata_files(disk: &dyn Disk, dir: &Path) -> Vec<LogProblem> {
-    let files = ["vote", "purged", "committed"].into_iter().map(|name| {
-        let path = dir.join(name);
-        let read = read_metadata_file(disk, &path)
-            .map(|opened| matches!(opened, OpenedMetadata::Value(_)));
-        (path, read)
-    });
+    // The checkpoint is read before the other files, but is reported last.
     let path = checkpoint::path(dir);
     let checkpoint = match disk.open_read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
         Err(error) => Err(error),
         Ok(_) => checkpoint::read(disk, dir).map(|checkpoint| checkpoint.is_some()),
     };
-    let problem = |(file, read): (PathBuf, io::Result<bool>)| {
-        let kind = match read {
-            Ok(true) => return None,
-            Ok(false) => LogProblemKind::MetadataFile,
-            Err(error) => LogProblemKind::Unreadable(error.to_string()),
-        };
-        let from = (RaftIndex(0), Offset(0));
-        Some(LogProblem {
-            kind,
-            file,
-            position: 0,
-            bytes: 0,
-            from,
-            resume: None,
-        })
+
+    let mut problems = Vec::new();
+    for name in ["vote", "purged", "committed"] {
+        let file = dir.join(name);
+        let is_intact = read_metadata_file(disk, &file)
+            .map(|opened| matches!(opened, OpenedMetadata::Value(_)));
+        problems.extend(metadata_problem(file, is_intact));
+    }
+    problems.extend(metadata_problem(path, checkpoint));
+    problems
+}
+
+/// Returns the problem with a metadata file, if it is not intact or could not be read.
+fn metadata_problem(file: PathBuf, is_intact: io::Result<bool>) -> Option<LogProblem> {
+    let kind = match is_intact {
+        Ok(true) => return None,
+        Ok(false) => LogProblemKind::MetadataFile,
+        Err(error) => LogProblemKind::Unreadable(error.to_string()),
     };
-    files
-        .chain([(path, checkpoint)])
-        .filter_map(problem)
-        .collect()
+    Some(LogProblem {
+        kind,
+        file,
+        position: 0,
+        bytes: 0,
+        from: (RaftIndex(0), Offset(0)),
+        resume: None,
+    })
 }

@@ -62,10 +62,9 @@ pub(crate) fn encode_position(position: Option<LogPosition>) -> [u8; POSITION_BY
 pub(crate) fn decode_position(bytes: &[u8]) -> Option<LogPosition> {
     let bytes: &[u8; POSITION_BYTES] = bytes.first_chunk()?;
     let u64_at = |start: usize| {
-        bytes[start..start + 8]
-            .iter()
-            .rev()
-            .fold(0, |n, b| n << 8 | u64::from(*b))
+        let mut number = [0; 8];
+        number.copy_from_slice(&bytes[start..start + 8]);
+        u64::from_le_bytes(number)
     };
     (bytes[0] == 1).then(|| LogPosition {
         term: Term(u64_at(1)),

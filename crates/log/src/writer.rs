@@ -34,11 +34,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crossbeam_channel::TryRecvError;
-pub use op::DoneCallback;
-pub(crate) use op::{PendingCallback, WriterOp};
-pub(crate) use queue::{OpReceiver, OpSender, op_queue};
-pub(crate) use sync::{InFlightSync, SYNCERS};
 
+pub use self::op::DoneCallback;
+pub(crate) use self::op::{PendingCallback, WriterOp};
+pub(crate) use self::queue::{OpReceiver, OpSender, op_queue};
+pub(crate) use self::sync::{InFlightSync, SYNCERS};
 use crate::cache_budget::TAIL_BUDGET;
 use crate::compressed::write::StagedSegment;
 use crate::disk::write_all_at;
@@ -278,15 +278,16 @@ impl LogWriter {
         let flushed = self.try_or_fail("append", |writer| {
             writer.write(&writes)?;
             if writer.shared.options.fsync == Fsync::Always {
-                writer.sync()
-            } else {
-                Ok(())
+                writer.sync()?;
             }
+            Ok(())
         });
 
         drop(writes);
         self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        if let (Ok(()), Some(last)) = (&flushed, last) {
+        if flushed.is_ok()
+            && let Some(last) = last
+        {
             self.acknowledge(last);
         }
         let waiters = std::mem::take(&mut self.append_waiters);
@@ -351,14 +352,17 @@ impl LogWriter {
 
     fn write_run(&mut self, position: u64, run: &[PendingWrite]) -> io::Result<()> {
         let mut end = position;
-        let headers: Vec<_> = run
-            .iter()
-            .map(|write| {
-                let unsynced = u32::try_from(write.position - self.synced).unwrap_or(u32::MAX);
-                end = write.position + write.batch.header.stored_len();
-                encode_header(&write.batch.header, unsynced, &write.batch.body)
-            })
-            .collect();
+        let mut headers = Vec::with_capacity(run.len());
+        for write in run {
+            let unsynced = u32::try_from(write.position - self.synced).unwrap_or(u32::MAX);
+            headers.push(encode_header(
+                &write.batch.header,
+                unsynced,
+                &write.batch.body,
+            ));
+            end = write.position + write.batch.header.stored_len();
+        }
+
         let bodies = run.iter().map(|write| &write.batch.body);
         let mut parts: Vec<_> = headers
             .iter()
@@ -370,9 +374,9 @@ impl LogWriter {
             parts.iter().map(|part| part.len() as u64).sum::<u64>(),
             "batches of {HEADER_BYTES} bytes and a body, without a gap"
         );
+
         self.preallocate(end);
         self.is_dirty = true;
-
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?;
         write_all_at(&**file, &mut parts, position)?;
         self.allocated = self.allocated.max(end);
@@ -398,16 +402,12 @@ impl LogWriter {
         let target = (self.allocated + steps * step).min(self.shared.segment_bytes().max(end));
         let extra_bytes = target - self.allocated;
         let needed = extra_bytes + self.shared.options.reserve_bytes;
-        if self
-            .shared
-            .disk
-            .free_bytes(&self.shared.dir)
-            .is_ok_and(|free| free < needed)
-        {
+        let free_bytes = self.shared.disk.free_bytes(&self.shared.dir);
+        if free_bytes.is_ok_and(|free| free < needed) {
             return;
         }
-        let Some(file) = self.open.file() else { return };
 
+        let Some(file) = self.open.file() else { return };
         match file.preallocate(self.allocated, extra_bytes) {
             Ok(()) => self.allocated = target,
             // The disk is too full to preallocate. The error is ignored, because the batches themselves may still fit.
@@ -435,11 +435,9 @@ impl LogWriter {
             .sum();
         let mut state = self.shared.state.write();
         state.stored_bytes += bytes;
-        state.written = run
-            .last()
-            .map(|write| write.batch.header.index)
-            .or(state.written);
-
+        if let Some(last) = run.last() {
+            state.written = Some(last.batch.header.index);
+        }
         let written = state.written;
         state
             .tail
@@ -460,9 +458,13 @@ impl LogWriter {
             writer.seal()?;
             writer.create_segment(next)
         })?;
+
         // If all entries were purged before, the segment was kept only because it was open.
         let purged = self.shared.state.read().purged;
-        purged.map_or(Ok(()), |purged| self.drop_segments(purged))
+        if let Some(purged) = purged {
+            self.drop_segments(purged)?;
+        }
+        Ok(())
     }
 
     /// Creates the file of the next segment. From then on, the log is written to this segment.
@@ -489,6 +491,7 @@ impl LogWriter {
 
         self.is_dirty = true;
         self.sync()?;
+
         let mut index_state = self.open.index_state.write();
         let IndexState::Open(index) = &*index_state else {
             return Ok(());
@@ -531,6 +534,7 @@ impl LogWriter {
         let sealed = IndexState::Sealed(segment.summary());
         let dir = &self.shared.dir;
         let compressed = Segment::existing(dir, segment.name, sealed, file, Vec::new());
+
         let mut state = self.shared.state.write();
         if let Some(slot) = state
             .segments
@@ -539,7 +543,6 @@ impl LogWriter {
         {
             *slot = Arc::new(compressed);
         }
-
         state.recount_stored_bytes();
         drop(state);
         disk.sync_dir(dir)

@@ -33,8 +33,8 @@ use std::{fmt, io};
 
 use crossbeam_channel::Receiver;
 use parking_lot::{Mutex, MutexGuard};
-use pooled::PooledWriter;
 
+use self::pooled::PooledWriter;
 use crate::disk::DiskLock;
 use crate::writer::{LogWriter, PendingCallback, WriterOp};
 
@@ -84,20 +84,19 @@ impl WriterHandle {
         let queue_ops_max = writer.shared.options.queue_ops_max.max(1);
         let cell = Arc::new(WriterCell::new(writer, lock));
         let allows_inline = Arc::<AtomicBool>::default();
+
         let driver = WriterDriver {
             cell: cell.clone(),
             wake: wake.clone(),
             allows_inline: allows_inline.clone(),
         };
-        (
-            Self::Driven {
-                cell,
-                wake,
-                queue_ops_max,
-                allows_inline,
-            },
-            driver,
-        )
+        let handle = Self::Driven {
+            cell,
+            wake,
+            queue_ops_max,
+            allows_inline,
+        };
+        (handle, driver)
     }
 
     /// Runs an operation in the caller's thread if the writer is idle and the operation is quick. Returns the operation

@@ -70,12 +70,10 @@ pub(crate) fn stage_compressed(
         return Ok(None);
     };
     let temp_path = path.with_extension(format!("{now_us}.new"));
-    let written =
-        write(disk, &temp_path, source, header).inspect_err(|_| discard(disk, &temp_path));
-    let staged = StagedSegment {
-        file: written?,
-        temp_path,
-    };
+    let file =
+        write(disk, &temp_path, source, header).inspect_err(|_| discard(disk, &temp_path))?;
+
+    let staged = StagedSegment { file, temp_path };
     if saves_enough(staged.bytes(), bytes) {
         return Ok(Some(staged));
     }
@@ -129,16 +127,18 @@ pub(crate) fn estimate_size(source: &dyn DiskFile, bytes: u64) -> io::Result<Opt
     let Some(header) = CompressedHeader::for_len(bytes) else {
         return Ok(None);
     };
+
     let step = (u64::from(header.blocks) / SAMPLE_BLOCKS).max(1);
+    let step = usize::try_from(step).unwrap_or(usize::MAX);
     let mut block = BlockEncoder::default();
     let mut raw_bytes = 0_u64;
     let mut stored_bytes = 0_u64;
-    for number in (0..u64::from(header.blocks)).step_by(usize::try_from(step).unwrap_or(usize::MAX))
-    {
+    for number in (0..u64::from(header.blocks)).step_by(step) {
         let stored = block.encode(source, header, number)?.len() - BLOCK_HEADER_BYTES;
-        raw_bytes = raw_bytes + block.raw.len() as u64;
-        stored_bytes = stored_bytes + stored as u64;
+        raw_bytes += block.raw.len() as u64;
+        stored_bytes += stored as u64;
     }
+
     let saves_enough = saves_enough(stored_bytes, raw_bytes);
     Ok(saves_enough.then(|| bytes.saturating_mul(stored_bytes) / raw_bytes.max(1)))
 }
@@ -160,6 +160,7 @@ fn write(
         out.clear();
         io::Result::Ok(())
     };
+
     let mut position = HEADER_BYTES as u64;
     for number in 0..u64::from(header.blocks) {
         let stored = block.encode(source, header, number)?;
@@ -212,10 +213,9 @@ impl BlockEncoder {
             body[..len].copy_from_slice(&self.raw);
             len
         };
-        for (field, value) in block_header
-            .chunks_mut(4)
-            .zip([number, len as u64, stored as u64])
-        {
+
+        let values = [number, len as u64, stored as u64];
+        for (field, value) in block_header.chunks_mut(4).zip(values) {
             // Each value fits into a `u32`: `CompressedHeader::for_len` limits the block's `number`, and the two
             // lengths are at most `BLOCK_BYTES`.
             field.copy_from_slice(&(value as u32).to_le_bytes());

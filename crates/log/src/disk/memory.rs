@@ -25,9 +25,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use change::{DirEntryChange, FileChange, FileState, SeededRng};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use self::change::{DirEntryChange, FileChange, FileState, SeededRng};
 use super::{Disk, DiskFile, DiskLock};
 
 /// An in-memory disk. Clones share it.
@@ -251,12 +251,10 @@ impl MemoryDisk {
 
     /// Makes a following [`Self::crash`] lose every write so far that is not synced.
     pub fn discard_unsynced_writes(&self) {
-        self.shared
-            .inner
-            .lock()
-            .files
-            .values_mut()
-            .for_each(|file| file.pending.clear());
+        let mut inner = self.shared.inner.lock();
+        for file in inner.files.values_mut() {
+            file.pending.clear();
+        }
     }
 
     /// Returns the disk that is found after a power loss at this point. `seed` decides which unsynced changes have
@@ -324,11 +322,8 @@ impl SharedDisk {
         inner.syncs_waiting += 1;
         while inner.syncs_blocked {
             self.sync_condvar.notify_all();
-            if self
-                .sync_condvar
-                .wait_for(inner, BLOCKED_SYNC_TIMEOUT)
-                .timed_out()
-            {
+            let waited = self.sync_condvar.wait_for(inner, BLOCKED_SYNC_TIMEOUT);
+            if waited.timed_out() {
                 inner.syncs_blocked = false;
             }
         }
@@ -390,12 +385,11 @@ impl Disk for MemoryDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let inner = self.shared.inner.lock();
-        let descendants = inner
+        let mut names: Vec<_> = inner
             .names
             .keys()
-            .filter_map(|path| path.strip_prefix(dir).ok());
-        let children = descendants.filter_map(|path| path.components().next());
-        let mut names: Vec<_> = children
+            .filter_map(|path| path.strip_prefix(dir).ok())
+            .filter_map(|relative| relative.components().next())
             .map(|name| name.as_os_str().to_string_lossy().into_owned())
             .collect();
 
@@ -416,6 +410,7 @@ impl Disk for MemoryDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let mut inner = self.shared.inner.lock();
         inner.check_and_trace(DiskOp::Create(name_of(path)), path)?;
+
         // Emptying an existing file is simulated by replacing it with a new one.
         let id = inner.next_id;
         inner.next_id += 1;
@@ -472,9 +467,10 @@ impl Disk for MemoryDisk {
 
     fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
         let inner = self.shared.inner.lock();
-        Ok(inner.capacity.map_or(u64::MAX, |capacity| {
-            capacity.saturating_sub(inner.used_bytes())
-        }))
+        match inner.capacity {
+            Some(capacity) => Ok(capacity.saturating_sub(inner.used_bytes())),
+            None => Ok(u64::MAX),
+        }
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
@@ -552,10 +548,13 @@ impl DiskFile for MemoryFile {
 
     fn write_at(&self, parts: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
         let mut bytes = Vec::with_capacity(parts.iter().map(|part| part.len()).sum());
-        parts.iter().for_each(|part| bytes.extend_from_slice(part));
+        for part in parts {
+            bytes.extend_from_slice(part);
+        }
         if let Some(max) = self.shared.inner.lock().write_bytes_max {
             bytes.truncate(max);
         }
+
         let written = bytes.len();
         self.change(
             |name| DiskOp::Write(name, position, written),
@@ -575,10 +574,10 @@ impl DiskFile for MemoryFile {
         let path = inner.file(self.id)?.path.clone();
         let allowed = inner.check_and_trace(DiskOp::Sync(name_of(&path)), &path);
         let file = inner.file(self.id)?;
-        let later = file.pending.split_off(
-            end.saturating_sub(file.synced_changes)
-                .min(file.pending.len()),
-        );
+        let covered = end
+            .saturating_sub(file.synced_changes)
+            .min(file.pending.len());
+        let later = file.pending.split_off(covered);
         let mut pending = std::mem::replace(&mut file.pending, later);
         file.synced_changes += pending.len();
         if let Err(error) = allowed {
@@ -715,6 +714,7 @@ impl InjectedFaults {
         if self.one_shot.is_empty() && self.permanent.is_empty() {
             return Ok(());
         }
+
         let text = op.to_string();
         let failed = |error| Err(io::Error::new(error, format!("injected fault: {text}")));
         let mut triggered = None;
@@ -728,19 +728,19 @@ impl InjectedFaults {
             }
             fault.operations_before -= 1;
         }
-
         if let Some(position) = triggered {
             return failed(self.one_shot.remove(position).error);
         }
+
         let path = path.to_string_lossy();
         let applies = |fault: &&PermanentFault| {
             (fault.kinds.is_empty() || fault.kinds.contains(&op.kind()))
                 && path.contains(&fault.path_contains)
         };
-        self.permanent
-            .iter()
-            .find(applies)
-            .map_or(Ok(()), |fault| failed(fault.error))
+        match self.permanent.iter().find(applies) {
+            Some(fault) => failed(fault.error),
+            None => Ok(()),
+        }
     }
 }
 

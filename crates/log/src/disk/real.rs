@@ -33,7 +33,7 @@ impl RealDisk {
 /// # Errors
 /// Returns the file system's error.
 pub fn disk_bytes(path: &Path) -> io::Result<u64> {
-    let ancestors = path.ancestors().map(|path| {
+    let mut ancestors = path.ancestors().map(|path| {
         if path == Path::new("") {
             Path::new(".")
         } else {
@@ -41,7 +41,6 @@ pub fn disk_bytes(path: &Path) -> io::Result<u64> {
         }
     });
     let existing = ancestors
-        .into_iter()
         .find(|path| path.exists())
         .unwrap_or(Path::new("/"));
     let stat = nix::sys::statvfs::statvfs(existing)?;
@@ -58,17 +57,19 @@ impl Disk for RealDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().into_string()));
-        // Names that are not UTF-8 are skipped, because the log creates no such files.
-        names
-            .filter_map(|name| name.map(Result::ok).transpose())
-            .collect()
+        let mut names = Vec::new();
+        for entry in fs::read_dir(dir)? {
+            // Names that are not UTF-8 are skipped, because the log creates no such files.
+            if let Ok(name) = entry?.file_name().into_string() {
+                names.push(name);
+            }
+        }
+        Ok(names)
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(RealFile(
-            OpenOptions::new().read(true).write(true).open(path)?,
-        )))
+        let file = OpenOptions::new().read(true).write(true).open(path)?;
+        Ok(Arc::new(RealFile(file)))
     }
 
     fn open_read(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -170,12 +171,8 @@ impl DiskFile for RealFile {
         let too_large = |_| io::ErrorKind::FileTooLarge;
         let from = i64::try_from(from).map_err(too_large)?;
         let bytes = i64::try_from(bytes).map_err(too_large)?;
-        Ok(nix::fcntl::fallocate(
-            &self.0,
-            FallocateFlags::empty(),
-            from,
-            bytes,
-        )?)
+        nix::fcntl::fallocate(&self.0, FallocateFlags::empty(), from, bytes)?;
+        Ok(())
     }
 }
 

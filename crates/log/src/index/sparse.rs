@@ -22,23 +22,20 @@ struct BlockStart {
 
 impl SparseIndex {
     pub(crate) fn from_index(index: &SegmentIndex) -> Self {
-        let start = |&IndexBlock {
-                         position,
-                         index,
-                         base_offset,
-                         time_us_max,
-                         ..
-                     }| BlockStart {
-            position,
-            index,
-            base_offset,
-            time_us_max,
-        };
-
-        let blocks = index.blocks.iter().filter(|block| block.begins_batch());
+        let starts = index
+            .blocks
+            .iter()
+            .filter(|block| block.begins_batch())
+            .map(|block| BlockStart {
+                position: block.position,
+                index: block.index,
+                base_offset: block.base_offset,
+                time_us_max: block.time_us_max,
+            })
+            .collect();
         Self {
             summary: index.summary,
-            starts: blocks.map(start).collect(),
+            starts,
         }
     }
 
@@ -48,19 +45,18 @@ impl SparseIndex {
 
     /// Returns the block at which to start searching for `time_us`, like [`SegmentIndex::block_of_time`].
     pub(crate) fn block_of_time(&self, time_us: u64) -> Option<IndexBlock> {
-        self.block(
-            self.starts
-                .partition_point(|start| start.time_us_max < time_us),
-        )
+        let nth = self
+            .starts
+            .partition_point(|start| start.time_us_max < time_us);
+        self.block(nth)
     }
 
     /// Returns the block at which to start searching for `offset`, like [`SegmentIndex::block_of_offset`].
     pub(crate) fn block_of_offset(&self, offset: Offset) -> Option<IndexBlock> {
-        self.block(
-            self.starts
-                .partition_point(|start| start.base_offset <= offset)
-                .checked_sub(1)?,
-        )
+        let after = self
+            .starts
+            .partition_point(|start| start.base_offset <= offset);
+        self.block(after.checked_sub(1)?)
     }
 
     fn block(&self, nth: usize) -> Option<IndexBlock> {

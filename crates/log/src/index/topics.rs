@@ -126,6 +126,7 @@ impl TopicIndex {
     pub(super) fn encode(&self, bytes: &mut Vec<u8>) {
         let mut topics: Vec<_> = self.iter().collect();
         topics.sort_unstable_by_key(|(topic, _)| *topic);
+
         put_varint(bytes, topics.len() as u64);
         for (topic, postings) in topics {
             put_length_prefixed(bytes, topic.as_bytes());
@@ -142,6 +143,7 @@ impl TopicIndex {
             let end = bytes.len() - reader.remaining().len();
             end - len..end
         };
+
         let mut entries = Vec::new();
         for _ in 0..reader.unsigned()? {
             let len = reader.text()?.len();
@@ -172,15 +174,10 @@ fn topic_str(name: &[u8]) -> &str {
 
 impl PostingsBuf {
     fn postings(&self) -> Postings<'_> {
-        let Self {
-            records,
-            last_block,
-            deltas,
-        } = self;
         Postings {
-            records: *records,
-            last_block: *last_block,
-            deltas,
+            records: self.records,
+            last_block: self.last_block,
+            deltas: &self.deltas,
         }
     }
 }
@@ -210,46 +207,32 @@ impl TopicTable {
 
 impl From<&EncodedTopics> for TopicTable {
     fn from(stored: &EncodedTopics) -> Self {
-        let postings_buf = |(topic, postings): (&str, Postings<'_>)| {
-            let Postings {
-                records,
-                last_block,
-                deltas,
-            } = postings;
-            (
-                topic.as_bytes().into(),
-                PostingsBuf {
-                    records,
-                    last_block,
-                    deltas: deltas.to_vec(),
-                },
-            )
-        };
-        Self(stored.iter().map(postings_buf).collect())
+        let table = stored
+            .iter()
+            .map(|(topic, postings)| {
+                let postings_buf = PostingsBuf {
+                    records: postings.records,
+                    last_block: postings.last_block,
+                    deltas: postings.deltas.to_vec(),
+                };
+                (topic.as_bytes().into(), postings_buf)
+            })
+            .collect();
+        Self(table)
     }
 }
 
 impl EncodedTopics {
     fn iter(&self) -> impl Iterator<Item = (&str, Postings<'_>)> {
-        self.entries.iter().map(
-            |TopicEntry {
-                 name,
-                 records,
-                 last_block,
-                 deltas,
-             }| {
-                let name = topic_str(&self.bytes[name.clone()]);
-                let deltas = &self.bytes[deltas.clone()];
-                (
-                    name,
-                    Postings {
-                        records: *records,
-                        last_block: *last_block,
-                        deltas,
-                    },
-                )
-            },
-        )
+        self.entries.iter().map(|entry| {
+            let name = topic_str(&self.bytes[entry.name.clone()]);
+            let postings = Postings {
+                records: entry.records,
+                last_block: entry.last_block,
+                deltas: &self.bytes[entry.deltas.clone()],
+            };
+            (name, postings)
+        })
     }
 }
 
@@ -264,8 +247,8 @@ impl<'a> Postings<'a> {
 
     /// Returns the positions, in the segment's list of blocks, of the blocks that hold records of the topic.
     pub(super) fn blocks(self) -> impl Iterator<Item = usize> + use<'a> {
-        let mut deltas = VarintReader::new(self.deltas);
-        let deltas = std::iter::from_fn(move || deltas.unsigned());
+        let mut reader = VarintReader::new(self.deltas);
+        let deltas = std::iter::from_fn(move || reader.unsigned());
         deltas.scan(0_usize, |ordinal, delta| {
             *ordinal += usize::try_from(delta).unwrap_or(usize::MAX);
             Some(*ordinal)

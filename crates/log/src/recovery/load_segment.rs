@@ -128,11 +128,11 @@ impl LogRecovery<'_> {
         }
 
         let mut first_cursor = BatchCursor::new(file, 0, summary.size, Some(summary.start()), 0);
-        let mut end = BatchCursor::new(file, summary.last_position, summary.size, None, 0);
+        let mut last_cursor = BatchCursor::new(file, summary.last_position, summary.size, None, 0);
         let is_consistent = matches!(first_cursor.step()?, ScanStep::Batch(..))
-            && matches!(end.step()?, ScanStep::Batch(..))
-            && end.next() == Some(summary.end())
-            && end.position() == summary.size;
+            && matches!(last_cursor.step()?, ScanStep::Batch(..))
+            && last_cursor.next() == Some(summary.end())
+            && last_cursor.position() == summary.size;
         Ok(is_consistent.then_some(index))
     }
 
@@ -169,7 +169,7 @@ impl LogRecovery<'_> {
             let data_len = rest
                 .iter()
                 .rposition(|byte| *byte != 0)
-                .map_or(0, |i| i + 1);
+                .map_or(0, |last| last + 1);
             let next = cursor.next().unwrap_or(start);
             let found = next_valid_batch(&rest[..data_len], 0, next);
             let was_durable = || {
@@ -217,7 +217,8 @@ impl LogRecovery<'_> {
     }
 
     fn is_acknowledged(&self, next: BatchStart) -> bool {
-        self.acknowledged.is_some_and(|pos| pos.index >= next.index)
+        self.acknowledged
+            .is_some_and(|position| position.index >= next.index)
     }
 
     pub(super) fn write_index_file(&self, loaded: &LoadedSegment) {

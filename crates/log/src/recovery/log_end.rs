@@ -72,15 +72,17 @@ impl LogRecovery<'_> {
         from: BatchStart,
         resume: BatchStart,
     ) -> Corruption {
+        let is_before_segment = bytes == 0 && from.index < segment.summary.first_index;
+        let position = if is_before_segment {
+            0
+        } else {
+            segment.summary.size
+        };
         let range = CorruptRange {
             disk: self.disk,
             segment: &segment.path,
             file: &*segment.file,
-            position: if bytes == 0 && from.index < segment.summary.first_index {
-                0
-            } else {
-                segment.summary.size
-            },
+            position,
             end: segment.summary.size + bytes,
             from,
             segment_end: resume,
@@ -98,14 +100,20 @@ impl LogRecovery<'_> {
         let stored = loaded_segments
             .iter()
             .rev()
-            .find(|loaded| !loaded.is_empty());
-        let stored = stored.map(|l| (l.summary.last_term, l.summary.next_index));
-        let known = self.purged.into_iter().chain(self.acknowledged);
-        let known = known.map(|pos| (pos.term, pos.index.next()));
-        let before = known
-            .chain(stored)
-            .filter(|(_, next_index)| *next_index <= next.index);
-        let (term, _) = before.max_by_key(|(_, next_index)| *next_index)?;
+            .find(|loaded| !loaded.is_empty())
+            .map(|loaded| (loaded.summary.last_term, loaded.summary.next_index));
+        let purged = self
+            .purged
+            .map(|position| (position.term, position.index.next()));
+        let acknowledged = self
+            .acknowledged
+            .map(|position| (position.term, position.index.next()));
+
+        let (term, _) = [purged, acknowledged, stored]
+            .into_iter()
+            .flatten()
+            .filter(|(_, next_index)| *next_index <= next.index)
+            .max_by_key(|(_, next_index)| *next_index)?;
         Some((term, RaftIndex(next.index.0.checked_sub(1)?)))
     }
 
@@ -126,14 +134,13 @@ impl LogRecovery<'_> {
         let last = self.last_before(next, loaded_segments);
         // Terms never decrease. So if the log's last entry has a later term than the last acknowledged entry,
         // the log was truncated or repaired after the acknowledgement. In that case nothing is lost.
-        let is_lost = |pos: &LogPosition| {
-            pos.index >= next.index && last.is_none_or(|(term, _)| term <= pos.term)
+        let is_lost = |position: &LogPosition| {
+            position.index >= next.index && last.is_none_or(|(term, _)| term <= position.term)
         };
         let lost = self.acknowledged.filter(is_lost);
 
-        if let Some(tail) = loaded_segments
-            .last_mut()
-            .filter(|tail| tail.leftover > 0 || lost.is_some())
+        if let Some(tail) = loaded_segments.last_mut()
+            && (tail.leftover > 0 || lost.is_some())
         {
             let position = tail.summary.size;
             if let Some(lost) = lost {
@@ -148,19 +155,7 @@ impl LogRecovery<'_> {
                     return Ok(Self::end_after_loss(lost, next));
                 }
             } else {
-                let file = tail.leftover_holds_batches.then(|| {
-                    quarantine(self.disk, &tail.path, &*tail.file, position, tail.leftover)
-                });
-                let segment = tail.path.clone();
-                let bytes = tail.leftover;
-                tracing::warn!(segment = %segment.display(), position, bytes,
-                    "removed an unfinished write from the end of the log");
-                self.report.torn = Some(TornTail {
-                    segment,
-                    position,
-                    bytes,
-                    file,
-                });
+                self.report_torn_tail(tail);
             }
 
             tail.file
@@ -193,6 +188,25 @@ impl LogRecovery<'_> {
         })
     }
 
+    /// Reports the bytes after the last valid batch as a torn write, and quarantines them if they hold whole batches.
+    fn report_torn_tail(&mut self, tail: &LoadedSegment) {
+        let position = tail.summary.size;
+        let bytes = tail.leftover;
+        let file = tail
+            .leftover_holds_batches
+            .then(|| quarantine(self.disk, &tail.path, &*tail.file, position, bytes));
+
+        let segment = tail.path.clone();
+        tracing::warn!(segment = %segment.display(), position, bytes,
+            "removed an unfinished write from the end of the log");
+        self.report.torn = Some(TornTail {
+            segment,
+            position,
+            bytes,
+            file,
+        });
+    }
+
     /// Returns the end of a log whose last acknowledged entries are lost. The log continues after them, in a new
     /// segment.
     fn end_after_loss(lost: LogPosition, next: BatchStart) -> LogEnd {
@@ -211,27 +225,15 @@ impl LogRecovery<'_> {
         end: LogEnd,
         mut files: MetadataFiles,
     ) -> Result<RecoveredLog, OpenError> {
-        let mut synced = 0;
-        if let Some(tail) = loaded_segments.last() {
-            let size = tail.summary.size;
-            // `is_truncated` means that the file ends exactly with its last batch. This recovery, or a process that
-            // then died, may have truncated such a file without a sync. The file is synced now, because later steps
-            // need the truncation to be durable.
-            let is_truncated = tail.file.size().map_err(io_error("read", &tail.path))? <= size;
-            synced = tail.synced_upto.min(size);
-            if !self.defers_sync || is_truncated || end.new_segment {
-                let rewritten = rewrite_range(&*tail.file, synced, size);
-                rewritten
-                    .and_then(|()| tail.file.sync())
-                    .map_err(io_error("sync", &tail.path))?;
-                synced = size;
-            }
-        }
-
+        let synced = match loaded_segments.last() {
+            Some(tail) => self.sync_tail(tail, &end)?,
+            None => 0,
+        };
         for (file, name) in [(&mut files.vote, "vote"), (&mut files.purge, "purged")] {
             file.rewrite()
                 .map_err(io_error("sync", &self.dir.join(name)))?;
         }
+
         let before = loaded_segments.last().map(|loaded| loaded.name);
         let mut allocated = 0;
         let open_segment = if end.new_segment {
@@ -245,29 +247,17 @@ impl LogRecovery<'_> {
             if end.new_segment && Some(loaded.name) == before {
                 self.write_index_file(&loaded);
             }
-            let LoadedSegment {
-                name,
-                file,
-                compressed_bytes,
-                summary,
-                corruptions,
-                ..
-            } = loaded;
             let file = SegmentFile {
-                file,
-                compressed_bytes,
+                file: loaded.file,
+                compressed_bytes: loaded.compressed_bytes,
             };
-            let sealed = IndexState::Sealed(summary);
-            segments.push(Arc::new(Segment::existing(
-                self.dir,
-                name,
-                sealed,
-                file,
-                corruptions,
-            )));
+            let sealed = IndexState::Sealed(loaded.summary);
+            let segment =
+                Segment::existing(self.dir, loaded.name, sealed, file, loaded.corruptions);
+            segments.push(Arc::new(segment));
         }
 
-        segments.push(match open_segment {
+        let last_segment = match open_segment {
             Some(LoadedSegment {
                 name,
                 path,
@@ -284,11 +274,13 @@ impl LogRecovery<'_> {
                 let open = IndexState::Open(index);
                 Arc::new(Segment::existing(self.dir, name, open, file, corruptions))
             }
-            _ => self.create(
-                SegmentName::after(before, end.next.offset, end.next.index),
-                end.next,
-            )?,
-        });
+            _ => {
+                let name = SegmentName::after(before, end.next.offset, end.next.index);
+                self.create(name, end.next)?
+            }
+        };
+        segments.push(last_segment);
+
         self.report.segments = segments.len();
         self.report.missing_tail = self.missing_tail(end.next);
 
@@ -315,12 +307,29 @@ impl LogRecovery<'_> {
         })
     }
 
+    /// Syncs the last segment, unless the sync can be deferred. Returns how many of its bytes are durable.
+    fn sync_tail(&self, tail: &LoadedSegment, end: &LogEnd) -> Result<u64, OpenError> {
+        let size = tail.summary.size;
+        // `is_truncated` means that the file ends exactly with its last batch. This recovery, or a process that
+        // then died, may have truncated such a file without a sync. The file is synced now, because later steps
+        // need the truncation to be durable.
+        let is_truncated = tail.file.size().map_err(io_error("read", &tail.path))? <= size;
+        let synced = tail.synced_upto.min(size);
+        if self.defers_sync && !is_truncated && !end.new_segment {
+            return Ok(synced);
+        }
+
+        rewrite_range(&*tail.file, synced, size).map_err(io_error("sync", &tail.path))?;
+        tail.file.sync().map_err(io_error("sync", &tail.path))?;
+        Ok(size)
+    }
+
     /// Returns the range of entries that were acknowledged but are missing at the end of the log, if any. This includes
     /// a loss that an earlier recovery found and that has not been repaired since.
     fn missing_tail(&self, next: BatchStart) -> Option<MissingTail> {
-        let pos = self
+        let acknowledged = self
             .acknowledged
-            .filter(|pos| pos.index.next() == next.index)?;
+            .filter(|acknowledged| acknowledged.index.next() == next.index)?;
         let gap = self
             .report
             .corruptions
@@ -328,8 +337,8 @@ impl LogRecovery<'_> {
             .find(|gap| gap.resume_index == next.index)?;
         Some(MissingTail {
             from_index: gap.from_index,
-            upto_index: pos.index,
-            term: pos.term,
+            upto_index: acknowledged.index,
+            term: acknowledged.term,
         })
     }
 

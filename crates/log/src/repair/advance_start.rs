@@ -49,10 +49,10 @@ pub fn advance_start(
 
     // The segments before the purge mark are removed when the log is next opened.
     let mark = &mut recovered.purge;
-    let written = mark
-        .write(&encode_position(Some(purged)))
-        .and_then(|()| mark.sync());
-    written.map_err(io_error("write", &dir.join("purged")))
+    let path = dir.join("purged");
+    mark.write(&encode_position(Some(purged)))
+        .map_err(io_error("write", &path))?;
+    mark.sync().map_err(io_error("write", &path))
 }
 
 /// Removes the segments up to and including the one that holds the entry after `purged`. Removes all segments if the

@@ -20,8 +20,9 @@ pub(super) struct MissingEntries {
 pub(super) fn find_gaps(recovered: &RecoveredLog) -> Vec<MissingEntries> {
     let mut corruptions = recovered.report.corruptions.clone();
     if let Some(purged) = recovered.purged {
-        corruptions
-            .retain(|d| d.resume_index > purged.index.next() || d.resume > purged.end_offset);
+        corruptions.retain(|corruption| {
+            corruption.resume_index > purged.index.next() || corruption.resume > purged.end_offset
+        });
     }
 
     corruptions.sort_by_key(|corruption| {
@@ -58,7 +59,7 @@ pub(super) fn find_gaps(recovered: &RecoveredLog) -> Vec<MissingEntries> {
 pub(super) fn first_index(recovered: &RecoveredLog) -> RaftIndex {
     recovered
         .purged
-        .map_or(RaftIndex(0), |pos| pos.index.next())
+        .map_or(RaftIndex(0), |position| position.index.next())
 }
 
 impl MissingEntries {

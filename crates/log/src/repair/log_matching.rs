@@ -73,7 +73,6 @@ pub(super) fn match_entries<'a>(
     let Corruption {
         from,
         from_index,
-        resume,
         resume_index,
         ..
     } = gap.corruption;
@@ -82,6 +81,7 @@ pub(super) fn match_entries<'a>(
         .index
         .min(RaftIndex(from_index.0.saturating_sub(1)));
     let local_entries = read_entries(recovered, local_from, resume_index)?;
+
     let overlap = run.partition_point(|batch| batch.header.index < from_index);
     for (position, Batch { header, .. }) in run[..overlap].iter().enumerate() {
         let Some(local) = local_entries.get(&header.index) else {
@@ -127,9 +127,8 @@ pub(super) fn match_entries<'a>(
         return mismatch(&first, "the preceding entry must be supplied too");
     }
 
-    if let Some(purged) = recovered
-        .purged
-        .filter(|purged| purged.index.next() == first.index)
+    if let Some(purged) = recovered.purged
+        && purged.index.next() == first.index
     {
         check_term(&first, purged.term)?;
     }
@@ -143,31 +142,59 @@ pub(super) fn match_entries<'a>(
         )]);
     }
 
+    match_gap_end(
+        recovered,
+        gap,
+        fills,
+        local_entries.get(&resume_index),
+        committed,
+    )
+}
+
+/// Checks that `fills`, the given entries from the start of a gap on, reach the end of the gap. `local_next` is this
+/// log's entry after the gap. If it conflicts with the given entries, the repaired log ends with them.
+fn match_gap_end<'a>(
+    recovered: &RecoveredLog,
+    gap: &MissingEntries,
+    fills: &'a [Batch],
+    local_next: Option<&LocalEntry<'_>>,
+    committed: RaftIndex,
+) -> Result<Vec<GapReplacement<'a>>, RepairError> {
+    let Corruption {
+        from,
+        from_index,
+        resume,
+        resume_index,
+        ..
+    } = gap.corruption;
+    let upto = fills.last().map_or(from_index, |batch| batch.header.index);
     let count = fills.partition_point(|batch| batch.header.index < resume_index);
     let (fills, trailing) = fills.split_at(count);
     let last = fills.last().map(|batch| batch.header);
     let end = last.map_or(from, |last| last.end_offset());
-    let upto = run.last().map_or(from_index, |batch| batch.header.index);
-    let does_not_fill = || RepairError::GapNotFilled {
-        upto,
-        end,
-        resume_index,
-        resume,
+    let last = match last {
+        Some(last) if last.index.next() == resume_index && trailing.len() <= 1 => last,
+        _ => {
+            return Err(RepairError::GapNotFilled {
+                upto,
+                end,
+                resume_index,
+                resume,
+            });
+        }
     };
-    let last = last.filter(|last| last.index.next() == resume_index && trailing.len() <= 1);
-    let last = last.ok_or_else(does_not_fill)?;
-    let differs = match local_entries.get(&resume_index) {
+
+    let differs = match local_next {
         Some(local) => {
             let differs = trailing
                 .first()
-                .is_some_and(|b| !is_same(&local.header, &b.header));
+                .is_some_and(|batch| !is_same(&local.header, &batch.header));
             differs || end != resume || last.term > local.header.term
         }
         // No readable entry follows the lost range, so there is no header to compare. The only possible check is that
         // the replacement entries end at the same offset as the lost range (`resume`).
         None => end != resume,
     };
-
     if !differs {
         return Ok(split_by_segment(recovered, gap, fills));
     }
@@ -202,10 +229,12 @@ fn split_by_segment<'a>(
         .iter()
         .map(base_offset)
         .chain([Offset(u64::MAX)]);
+
     let mut rest = run;
     let mut matches = Vec::new();
     for (range, end) in gap.ranges.iter().zip(ends) {
-        let (run, remaining) = rest.split_at(rest.partition_point(|b| b.header.base_offset < end));
+        let count = rest.partition_point(|batch| batch.header.base_offset < end);
+        let (run, remaining) = rest.split_at(count);
         rest = remaining;
         matches.push(GapReplacement::filling(range.clone(), run));
     }
@@ -272,16 +301,14 @@ fn check_end(gap: &MissingEntries, run: &[Batch]) -> Result<(), RepairError> {
     }
 
     let resume = gap.corruption.resume;
-    let acknowledged = run.iter().map(|batch| batch.header);
-    let mut acknowledged =
-        acknowledged.filter(|h| (h.term, h.index) == (lost.term, lost.upto_index));
-    match acknowledged.find(|header| header.end_offset() != resume) {
-        Some(header) => {
+    for Batch { header, .. } in run {
+        let is_acknowledged = header.term == lost.term && header.index == lost.upto_index;
+        if is_acknowledged && header.end_offset() != resume {
             let reason = format!("it ends with offset {}, not {resume}", header.end_offset());
-            mismatch(&header, reason)
+            return mismatch(header, reason);
         }
-        None => Ok(()),
     }
+    Ok(())
 }
 
 fn is_same(local: &BatchHeader, given: &BatchHeader) -> bool {

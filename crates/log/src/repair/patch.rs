@@ -24,9 +24,16 @@ pub(super) struct SegmentPatch<'a> {
     run: &'a [Batch],
     /// Whether the inserted entries are the last ones in the repaired file.
     truncates_after: bool,
-    /// The segment file before the repair, and the total size of its batches in bytes. `None` if the entries go into a
-    /// new segment.
-    source: Option<(Arc<dyn DiskFile>, u64)>,
+    /// `None` if the entries go into a new segment.
+    source: Option<SourceFile>,
+}
+
+/// A segment file before the repair.
+#[derive(Clone)]
+struct SourceFile {
+    file: Arc<dyn DiskFile>,
+    /// The total size of the file's batches in bytes.
+    size: u64,
 }
 
 impl<'a> SegmentPatch<'a> {
@@ -38,10 +45,10 @@ impl<'a> SegmentPatch<'a> {
             bytes: matched.corruption.bytes,
             run: matched.run,
             truncates_after: matched.truncates_after,
-            source: segment
-                .file()
-                .cloned()
-                .map(|file| (file, segment.summary().size)),
+            source: segment.file().map(|file| SourceFile {
+                file: file.clone(),
+                size: segment.summary().size,
+            }),
         }
     }
 
@@ -94,17 +101,18 @@ pub(super) fn write_staged(
 
     let mut read = 0;
     for patch in patches {
-        if let Some((source, _)) = &source {
-            copier.copy_range(&**source, read, patch.position)?;
+        if let Some(source) = &source {
+            copier.copy_range(&*source.file, read, patch.position)?;
         }
         copier.write_batches(patch.run)?;
         read = patch.position + patch.bytes;
     }
 
     let truncates_after = patches.iter().any(|patch| patch.truncates_after);
-    if let Some((source, size)) = source.as_ref().filter(|_| !truncates_after) {
-        copier.copy_range(&**source, read, *size)?;
+    if !truncates_after && let Some(source) = &source {
+        copier.copy_range(&*source.file, read, source.size)?;
     }
+
     file.sync()?;
     Ok(StagedFile {
         path: path.to_owned(),

@@ -61,6 +61,7 @@ impl LogWriter {
 
         self.handle_op(op);
         self.flush();
+
         let elapsed_us = self.shared.clock.monotonic_us().saturating_sub(now);
         if elapsed_us > SLOW_WRITE_US {
             self.slow_until_us = now + INLINE_BACKOFF_US;
@@ -94,7 +95,10 @@ impl LogWriter {
             .clock
             .monotonic_us()
             .saturating_sub(self.last_sync_us);
-        since_us >= BACK_TO_BACK_US && self.avg_sync_us.is_some_and(|us| us <= FAST_SYNC_US)
+        since_us >= BACK_TO_BACK_US
+            && self
+                .avg_sync_us
+                .is_some_and(|average_us| average_us <= FAST_SYNC_US)
     }
 }
 

@@ -34,13 +34,11 @@ pub(crate) fn op_queue(ops_max: usize) -> (OpSender, OpReceiver) {
         ops_max: ops_max.max(1),
         space: AtomicUsize::new(0),
     };
-    (
-        sender,
-        OpReceiver {
-            ops: ops_rx,
-            taken: taken_tx,
-        },
-    )
+    let receiver = OpReceiver {
+        ops: ops_rx,
+        taken: taken_tx,
+    };
+    (sender, receiver)
 }
 
 impl OpSender {

@@ -96,23 +96,19 @@ impl LogWriter {
             return None;
         }
 
-        let since = self
-            .shared
-            .clock
-            .monotonic_us()
-            .saturating_sub(self.last_sync_us);
-        Some(interval.saturating_sub(Duration::from_micros(since)))
+        Some(interval.saturating_sub(Duration::from_micros(self.since_last_sync_us())))
     }
 
     /// Returns whether the running sync has taken too long. If so, nothing more is written until it is finished.
     pub(super) fn is_sync_stalled(&self) -> bool {
-        let since_us = || {
-            self.shared
-                .clock
-                .monotonic_us()
-                .saturating_sub(self.last_sync_us)
-        };
-        self.sync_in_flight.is_some() && since_us() >= SYNC_STALL_US
+        self.sync_in_flight.is_some() && self.since_last_sync_us() >= SYNC_STALL_US
+    }
+
+    fn since_last_sync_us(&self) -> u64 {
+        self.shared
+            .clock
+            .monotonic_us()
+            .saturating_sub(self.last_sync_us)
     }
 
     /// Makes everything that is written durable.
@@ -123,11 +119,8 @@ impl LogWriter {
         }
 
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?.clone();
-        rewrite_range(
-            &*file,
-            self.synced,
-            std::mem::take(&mut self.recovered_bytes),
-        )?;
+        let recovered_bytes = std::mem::take(&mut self.recovered_bytes);
+        rewrite_range(&*file, self.synced, recovered_bytes)?;
 
         let start_us = self.shared.clock.monotonic_us();
         file.sync()?;
@@ -136,10 +129,10 @@ impl LogWriter {
         self.last_sync_us = self.shared.clock.monotonic_us();
 
         let elapsed_us = self.last_sync_us.saturating_sub(start_us);
-        self.avg_sync_us = Some(
-            self.avg_sync_us
-                .map_or(elapsed_us, |us| (7 * us + elapsed_us) / 8),
-        );
+        self.avg_sync_us = match self.avg_sync_us {
+            Some(average_us) => Some((7 * average_us + elapsed_us) / 8),
+            None => Some(elapsed_us),
+        };
         Ok(())
     }
 
@@ -162,28 +155,28 @@ impl LogWriter {
 
     /// Begins a background sync, or syncs in the current thread if the log does not sync in the background.
     fn begin_sync(&mut self) -> io::Result<()> {
-        let Some(wake) = self.wake_after_sync.clone().filter(|_| self.is_dirty) else {
-            return self.sync();
+        let wake = match &self.wake_after_sync {
+            Some(wake) if self.is_dirty => wake.clone(),
+            _ => return self.sync(),
         };
+
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?.clone();
         // The first `recovered_bytes` bytes were already in the file when the log was opened. They may not be durable,
         // so they are written again before the sync. This is done here and not in the background, where it could race
         // with a truncation and bring back the truncated bytes.
-        rewrite_range(
-            &*file,
-            self.synced,
-            std::mem::take(&mut self.recovered_bytes),
-        )?;
+        let recovered_bytes = std::mem::take(&mut self.recovered_bytes);
+        rewrite_range(&*file, self.synced, recovered_bytes)?;
 
         // The start time is taken before the sync is requested, because this thread may be scheduled again only after
         // the sync has run for a long time.
         let start_us = self.shared.clock.monotonic_us();
         let (result_tx, result) = bounded(1);
-        let task = Arc::new(SyncTask(Mutex::new(Some(SyncRequest {
+        let request = SyncRequest {
             file,
             result_tx,
             wake,
-        }))));
+        };
+        let task = Arc::new(SyncTask(Mutex::new(Some(request))));
         SYNCERS.submit(task.clone());
 
         let size = self.open.summary().size;
@@ -206,6 +199,7 @@ impl LogWriter {
         let Some(InFlightSync { size, waiters, .. }) = self.sync_in_flight.take() else {
             return Ok(());
         };
+
         let outcome = self.try_or_fail("sync", |writer| {
             result?;
             writer.synced = size;

@@ -33,13 +33,11 @@ use crate::watermarks::{LogPosition, encode_position};
 impl LogWriter {
     /// Removes every entry after `last`.
     pub(super) fn truncate(&mut self, last: Option<RaftIndex>) -> io::Result<()> {
-        let (end, purged) = {
-            let state = self.shared.state.read();
-            (
-                state.last.map(|last| last.1),
-                state.purged.map(|position| position.index),
-            )
-        };
+        let state = self.shared.state.read();
+        let end = state.last.map(|(_, index)| index);
+        let purged = state.purged.map(|position| position.index);
+        drop(state);
+
         if last >= end {
             return Ok(());
         }
@@ -61,6 +59,7 @@ impl LogWriter {
             let obsolete: Vec<_> = state.segments.range(next_segment..).cloned().collect();
             (state.segments[next_segment - 1].clone(), obsolete)
         };
+
         let index = build_index(&retained, last)?;
         let size = index.summary().size;
         let mut file = retained.file().ok_or(io::ErrorKind::NotFound)?.clone();
@@ -74,14 +73,11 @@ impl LogWriter {
         }
 
         let position = self.publish_truncation(&retained, index, file.clone());
-        self.hint.acknowledged = self
-            .hint
-            .acknowledged
-            .and_then(|acknowledged| match position {
-                Some(position) if position.index < acknowledged.index => Some(position),
-                Some(_) => Some(acknowledged),
-                None => None,
-            });
+        if let Some(acknowledged) = self.hint.acknowledged
+            && position.is_none_or(|position| position.index < acknowledged.index)
+        {
+            self.hint.acknowledged = position;
+        }
         self.take_committed();
         self.hint_file.write(&self.hint.encode())?;
         self.hint_file.sync()?;
@@ -120,6 +116,7 @@ impl LogWriter {
         let dir = &self.shared.dir;
         let open = IndexState::Open(index);
         let segment = Arc::new(Segment::existing(dir, name, open, file, corruptions));
+
         let mut state = self.shared.state.write();
         while state.segments.back().is_some_and(|last| last.name >= name) {
             state.segments.pop_back();
@@ -133,24 +130,27 @@ impl LogWriter {
         };
         let purged = state.purged.map(|position| (position.term, position.index));
         let last = match (last, purged) {
-            (Some(last), Some(purged)) if last.1 <= purged.1 => Some(purged),
+            (Some((_, last_index)), Some((_, purged_index))) if last_index <= purged_index => {
+                purged
+            }
             (Some(last), _) => Some(last),
             (None, purged) => purged,
         };
+
         state.segments.push_back(segment.clone());
         state.planned_bytes = summary.size;
         state.tail.clear();
         state.last = last;
         state.end_offset = summary.end_offset;
         state.last_time_us = summary.time_us_max;
-        state.written = last.map(|last| last.1);
+        state.written = last.map(|(_, index)| index);
         state.truncations += 1;
         state.recount_stored_bytes();
         drop(state);
         self.shared.indexes.set_last_read(Vec::new());
 
         let mut status = self.shared.status.lock();
-        status.flushed = status.flushed.min(last.map(|last| last.1));
+        status.flushed = status.flushed.min(last.map(|(_, index)| index));
         drop(status);
         self.open = segment;
         last.map(|(term, index)| LogPosition {
@@ -168,15 +168,16 @@ impl LogWriter {
         term: Option<Term>,
         requested: Option<Offset>,
     ) -> io::Result<()> {
-        let (purged, last) = {
-            let state = self.shared.state.read();
-            (state.purged.map(|position| position.index), state.last)
-        };
+        let state = self.shared.state.read();
+        let purged = state.purged.map(|position| position.index);
+        let last = state.last;
+        drop(state);
+
         if Some(upto) <= purged {
             return Ok(());
         }
 
-        let is_past_end = last.is_none_or(|last| upto > last.1);
+        let is_past_end = last.is_none_or(|(_, last_index)| upto > last_index);
         let position = if is_past_end {
             let end_offset = self.prepare_purge_past_end(requested)?;
             LogPosition {
@@ -186,7 +187,9 @@ impl LogWriter {
             }
         } else {
             let (local_term, end_offset) = self.end_of(upto)?;
-            if let Some(requested) = requested.filter(|requested| *requested != end_offset) {
+            if let Some(requested) = requested
+                && requested != end_offset
+            {
                 return Err(invalid_input(format!(
                     "cannot purge up to entry {upto}: the log has offset {end_offset} after it, \
                      not {requested}"
@@ -218,14 +221,12 @@ impl LogWriter {
     /// If the log has uncommitted records beyond that offset, it is truncated first. Without this truncation, an old
     /// segment could sort after the new empty one, because segments are sorted by their first offset.
     fn prepare_purge_past_end(&mut self, requested: Option<Offset>) -> io::Result<Offset> {
-        let (purged, start, end) = {
-            let state = self.shared.state.read();
-            (
-                state.purged.map(|position| position.index),
-                state.start_offset(),
-                state.end_offset,
-            )
-        };
+        let state = self.shared.state.read();
+        let purged = state.purged.map(|position| position.index);
+        let start = state.start_offset();
+        let end = state.end_offset;
+        drop(state);
+
         let requested = requested.unwrap_or(end);
         if requested < start {
             return Err(invalid_input(format!(
@@ -246,17 +247,22 @@ impl LogWriter {
             if index < state.first_index() {
                 return Ok((None, state.start_offset()));
             }
-            if let Some(last) = state.last.filter(|last| last.1 == index) {
-                return Ok((Some(last.0), state.end_offset));
+            if let Some((last_term, last_index)) = state.last
+                && last_index == index
+            {
+                return Ok((Some(last_term), state.end_offset));
             }
-            let mut sealed = state.segments.iter().filter(|segment| segment.is_sealed());
-            sealed
-                .find(|s| s.summary().next_index == index.next())
-                .map(|s| s.summary())
+            state
+                .segments
+                .iter()
+                .filter(|segment| segment.is_sealed())
+                .map(|segment| segment.summary())
+                .find(|summary| summary.next_index == index.next())
         };
         if let Some(summary) = ends_with {
             return Ok((Some(summary.last_term), summary.end_offset));
         }
+
         let batch = self.shared.batch_at(index).map_err(io::Error::other)?;
         let header = batch.ok_or(io::ErrorKind::NotFound)?.header;
         Ok((Some(header.term), header.end_offset()))
@@ -272,6 +278,7 @@ impl LogWriter {
             next,
             purged.end_offset,
         ));
+
         self.seal()?;
         self.create_segment(&segment)?;
 
@@ -284,6 +291,7 @@ impl LogWriter {
         state.written = Some(purged.index);
         state.truncations += 1;
         drop(state);
+
         let mut status = self.shared.status.lock();
         status.flushed = Some(purged.index);
         Ok(())

@@ -123,7 +123,8 @@ impl PooledWriter {
                 .any(|id| id == current);
             if is_cycle {
                 drop(waits_for);
-                return self.schedule();
+                self.schedule();
+                return;
             }
             waits_for.insert(current, self.id());
         }

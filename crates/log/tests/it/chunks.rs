@@ -117,7 +117,7 @@ fn check(log: &Log) -> (usize, usize) {
                 "the chunk ends after the limit"
             );
 
-            chunks = chunks + 1;
+            chunks += 1;
             longest = longest.max(chunk.bytes.len());
             pos = chunk.end_offset;
         }

@@ -190,7 +190,7 @@ fn batch_at_byte(
             if number == segment && (start..end).contains(&byte) {
                 return Some(position);
             }
-            position = position + 1;
+            position += 1;
             start = end;
         }
     }

@@ -481,7 +481,8 @@ fn a_reused_search_finds_newly_appended_records() {
             (&mut from_start, 0),
             (&mut from_end, 2 * index.saturating_sub(3)),
         ] {
-            let (from, expected) = (Offset(from), log.next_with_topics(Offset(from), end, &rare));
+            let from = Offset(from);
+            let expected = log.next_with_topics(from, end, &rare);
             assert_eq!(search.next(from, end), expected, "from {from} to {end}");
         }
     }

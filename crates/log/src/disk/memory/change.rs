@@ -85,7 +85,8 @@ impl DirEntryChange {
 
 pub(super) fn write_at(bytes: &mut Vec<u8>, position: usize, data: &[u8]) {
     if position == bytes.len() {
-        return bytes.extend_from_slice(data);
+        bytes.extend_from_slice(data);
+        return;
     }
     if bytes.len() < position + data.len() {
         bytes.resize(position + data.len(), 0);
