@@ -14,9 +14,16 @@ use crate::message::{QueueTopic, SendOptions, group_of, size};
 use crate::select::RESPONSE_BYTES_MAX;
 use crate::table::QueueTable;
 
-/// The messages in an unwritten batch that one queue can deliver immediately. Each item holds a message's index in the
-/// batch and its size in bytes.
-pub struct EarlyAssigner(VecDeque<(u64, u32)>);
+/// The messages in an unwritten batch that one queue can deliver immediately.
+pub struct EarlyAssigner {
+    candidates: VecDeque<Candidate>,
+}
+
+struct Candidate {
+    /// The index of the message in the batch.
+    position: u64,
+    bytes: u32,
+}
 
 impl EarlyAssigner {
     /// Finds up to `max` messages in `batch` that the queue `name` can deliver immediately. The caller must ensure that
@@ -24,35 +31,38 @@ impl EarlyAssigner {
     #[must_use]
     pub fn new(table: &QueueTable, name: &QueueName, batch: &RecordBatch, max: u64) -> Self {
         let queue = table.get(name.as_str());
-        let max = match queue.map(|queue| &queue.ranges) {
+        let max = match queue {
             // No message is chosen while older ones are ready, because those must be delivered first.
-            Some(ranges) if !ranges.ready.is_empty() => 0,
-            ranges => {
-                max.min(IN_FLIGHT_MAX.saturating_sub(ranges.map_or(0, |r| r.counts.in_flight)))
-            }
+            Some(queue) if !queue.ranges.ready.is_empty() => 0,
+            Some(queue) => max.min(IN_FLIGHT_MAX.saturating_sub(queue.ranges.counts.in_flight)),
+            None => max.min(IN_FLIGHT_MAX),
         };
         let delay_ms = queue.map_or(0, |queue| queue.settings().delay_ms);
         let has_messages =
-            |group| queue.is_some_and(|q| q.ranges.group_ranges(group).next().is_some());
+            |group| queue.is_some_and(|queue| queue.ranges.group_ranges(group).next().is_some());
+
         let mut candidates = VecDeque::new();
         let mut groups = BTreeSet::new();
-        let records = (0..).zip(batch.records().map_while(Result::ok));
-        let queue_topic = Some((name.as_str(), QueueTopic::Messages));
-        for (position, record) in
-            records.filter(|(_, record)| QueueTopic::parse(record.topic) == queue_topic)
-        {
+        for (position, record) in (0..).zip(batch.records().map_while(Result::ok)) {
+            if QueueTopic::parse(record.topic) != Some((name.as_str(), QueueTopic::Messages)) {
+                continue;
+            }
             let options = SendOptions::from_attributes(record.attributes);
             // The search stops at a message with a deduplication id, which may later turn out to be a duplicate.
             if candidates.len() as u64 == max || options.dedup.is_some() {
                 break;
             }
+
             let group = group_of(record.key);
-            let is_first = group == 0 || groups.insert(group) && !has_messages(group);
+            let is_first = group == 0 || (groups.insert(group) && !has_messages(group));
             if is_first && options.delay_ms.unwrap_or(delay_ms) == 0 {
-                candidates.push_back((position, size(&record)));
+                candidates.push_back(Candidate {
+                    position,
+                    bytes: size(&record),
+                });
             }
         }
-        Self(candidates)
+        Self { candidates }
     }
 
     /// Returns the positions of up to `max` messages for one worker.
@@ -60,11 +70,11 @@ impl EarlyAssigner {
         let mut picked = Vec::new();
         let mut bytes = 0;
         for _ in 0..max {
-            let Some((position, size)) = self.0.pop_front() else {
+            let Some(candidate) = self.candidates.pop_front() else {
                 break;
             };
-            IdRange(position, 1).add_to(&mut picked);
-            bytes += u64::from(size);
+            IdRange(candidate.position, 1).add_to(&mut picked);
+            bytes += u64::from(candidate.bytes);
             if bytes >= RESPONSE_BYTES_MAX {
                 break;
             }
@@ -75,6 +85,6 @@ impl EarlyAssigner {
     /// Whether no message is left.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.candidates.is_empty()
     }
 }

@@ -105,16 +105,20 @@ impl IdRange {
     /// Returns the ids.
     #[must_use]
     pub fn range(self) -> Range<u64> {
-        self.0..self.0.saturating_add(self.1.into())
+        let Self(first, count) = self;
+        first..first.saturating_add(count.into())
     }
 
     /// Appends these ids to a list. They are merged with the list's last item if they directly follow it.
     pub fn add_to(self, list: &mut Vec<Self>) {
-        match list.last_mut() {
-            Some(last) if last.range().end == self.0 && last.1.checked_add(self.1).is_some() => {
-                last.1 += self.1;
-            }
-            _ => list.push(self),
+        let Self(first, count) = self;
+        if let Some(last) = list.last_mut()
+            && last.range().end == first
+            && let Some(total) = last.1.checked_add(count)
+        {
+            last.1 = total;
+        } else {
+            list.push(self);
         }
     }
 }

@@ -27,12 +27,14 @@ impl FailureLog {
             let lines = self.lines.entry(id).or_default();
             self.bytes -= lines.len();
             if lines.lines().count() == LINES_MAX {
-                lines.drain(..lines.find('\n').map_or(0, |end| end + 1));
+                let first_line_len = lines.find('\n').map_or(0, |end| end + 1);
+                lines.drain(..first_line_len);
             }
 
             // Writing to a `String` does not fail.
             let _ = writeln!(lines, "{attempt} {time_ms} {reason}");
             self.bytes += lines.len();
+
             while self.bytes > BYTES_MAX
                 && let Some((_, oldest)) = self.lines.pop_first()
             {
@@ -49,6 +51,8 @@ impl FailureLog {
     /// Returns the history of a message, and the reason for its last failure.
     pub fn get(&self, id: u64) -> Option<(&str, &str)> {
         let lines = self.lines.get(&id)?.strip_suffix('\n')?;
-        Some((lines, lines.rsplit('\n').next()?.splitn(3, ' ').nth(2)?))
+        let last_line = lines.rsplit('\n').next()?;
+        let reason = last_line.splitn(3, ' ').nth(2)?;
+        Some((lines, reason))
     }
 }

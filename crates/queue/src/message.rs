@@ -38,8 +38,10 @@ impl QueueTopic {
     pub fn parse(topic: &str) -> Option<(&str, Self)> {
         let rest = topic.strip_prefix(TOPIC_PREFIX)?;
         let (queue, suffix) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let mut kinds = [Self::Messages, Self::State].into_iter();
-        Some((queue, kinds.find(|kind| kind.suffix() == suffix)?))
+        let kind = [Self::Messages, Self::State]
+            .into_iter()
+            .find(|kind| kind.suffix() == suffix)?;
+        Some((queue, kind))
     }
 }
 
@@ -59,9 +61,10 @@ impl<'a> SendOptions<'a> {
     /// When a value is not valid, or a header is reserved for the broker.
     pub fn check(record_attributes: RecordAttributes<'a>) -> Result<(), QueueError> {
         let mut options = Self::default();
-        record_attributes
-            .headers()
-            .try_for_each(|(name, value)| options.set(name, value))
+        for (name, value) in record_attributes.headers() {
+            options.set(name, value)?;
+        }
+        Ok(())
     }
 
     /// Reads the headers of a stored message.
@@ -121,19 +124,19 @@ pub fn moved_headers(
     record_attributes: RecordAttributes<'_>,
     added: &[(&str, String)],
 ) -> RecordAttributesBuf {
-    let attributes = record_attributes
-        .headers()
-        .filter(|(name, _)| !name.starts_with('$'));
-    let added = added.iter().map(|(name, value)| (*name, value.as_bytes()));
-
     let mut moved = RecordAttributesBuf::default();
     moved.set_nulls(
         record_attributes.has_null_key(),
         record_attributes.has_null_payload(),
     );
-    attributes
-        .chain(added)
-        .for_each(|(name, value)| moved.push(name, value));
+    for (name, value) in record_attributes.headers() {
+        if !name.starts_with('$') {
+            moved.push(name, value);
+        }
+    }
+    for (name, value) in added {
+        moved.push(name, value.as_bytes());
+    }
     moved
 }
 

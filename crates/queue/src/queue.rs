@@ -53,9 +53,17 @@ struct QueueMeta {
     dead_lettered: u64,
 }
 
-/// A queue in a checkpoint. The settings are JSON, so that a later release can add to them.
+/// A queue in a checkpoint, which holds the fields in this order.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct QueueCheckpoint<R>(QueueName, Vec<u8>, QueueMeta, FailureLog, Vec<(u64, R)>);
+pub(crate) struct QueueCheckpoint<R> {
+    name: QueueName,
+    /// The settings as JSON, so that a later release can add to them.
+    settings: Vec<u8>,
+    meta: QueueMeta,
+    failures: FailureLog,
+    /// The ranges of messages, each with the id of its first message.
+    ranges: Vec<(u64, R)>,
+}
 
 /// A range of messages with consecutive ids. The id of a message is the offset of its record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,27 +78,22 @@ pub struct MessageSlice {
 
 impl Queue {
     pub(crate) fn new(name: QueueName, offset: u64, time_ms: u64) -> Self {
-        let created = offset;
-        let changed = offset;
-        let created_ms = time_ms;
-        let changed_ms = time_ms;
         let meta = QueueMeta {
-            created,
-            created_ms,
-            changed,
-            changed_ms,
+            created: offset,
+            created_ms: time_ms,
+            changed: offset,
+            changed_ms: time_ms,
             sent: 0,
             moves: 0,
             dead_lettered: 0,
         };
 
-        let (ranges, failures) = Default::default();
         let mut queue = Self {
             name,
             settings: Arc::default(),
             meta,
-            ranges,
-            failures,
+            ranges: RangeIndex::default(),
+            failures: FailureLog::default(),
             purged: 0,
             grace_until_ms: None,
         };
@@ -106,16 +109,26 @@ impl Queue {
             .iter()
             .map(|(id, range)| (*id, range))
             .collect();
-        let name = self.name.clone();
-        let meta = self.meta.clone();
-        QueueCheckpoint(name, settings, meta, self.failures.clone(), ranges)
+        QueueCheckpoint {
+            name: self.name.clone(),
+            settings,
+            meta: self.meta.clone(),
+            failures: self.failures.clone(),
+            ranges,
+        }
     }
 
     pub(crate) fn restore(
         saved: QueueCheckpoint<MessageRange>,
         now: ClockReading,
     ) -> serde_json::Result<Self> {
-        let QueueCheckpoint(name, settings, meta, failures, mut ranges) = saved;
+        let QueueCheckpoint {
+            name,
+            settings,
+            meta,
+            failures,
+            mut ranges,
+        } = saved;
         let settings = serde_json::from_slice(&settings)?;
         let mut queue = Self {
             name,
@@ -127,18 +140,21 @@ impl Queue {
             grace_until_ms: None,
         };
 
-        ranges
-            .iter_mut()
-            .for_each(|(_, range)| range.meta.start_timer(now));
+        for (_, range) in &mut ranges {
+            range.meta.start_timer(now);
+        }
         queue.ranges = RangeIndex::new(queue.limits(), ranges);
         Ok(queue)
     }
 
     fn limits(&self) -> QueueLimits {
-        let attempts = self
-            .settings
-            .dead_letter_queue_for(&self.name)
-            .and(self.settings.max_attempts);
+        // Attempts are limited only if there is a dead-letter queue to move the messages to.
+        let has_dead_letter_queue = self.settings.dead_letter_queue_for(&self.name).is_some();
+        let attempts = if has_dead_letter_queue {
+            self.settings.max_attempts
+        } else {
+            None
+        };
         QueueLimits {
             attempts,
             ttl_ms: self.settings.ttl_ms,
@@ -243,15 +259,14 @@ impl Queue {
         };
         meta.set_delay(time_ms, options.delay_ms.unwrap_or(self.settings.delay_ms));
         meta.start_timer(now);
+
         self.meta.sent += 1;
-        self.ranges.insert(
-            id,
-            MessageRange {
-                count: 1,
-                bytes,
-                meta,
-            },
-        );
+        let range = MessageRange {
+            count: 1,
+            bytes,
+            meta,
+        };
+        self.ranges.insert(id, range);
     }
 
     pub(crate) fn configure(&mut self, settings: QueueSettings, offset: u64, time_ms: u64) {
@@ -297,8 +312,8 @@ impl Queue {
             }
             QueueEvent::Ack(messages) => {
                 for receipt in messages {
-                    self.remove(receipt.ids(), |e| {
-                        e.attempts >= receipt.attempt && !e.is_moving()
+                    self.remove(receipt.ids(), |meta| {
+                        meta.attempts >= receipt.attempt && !meta.is_moving()
                     });
                 }
             }
@@ -307,18 +322,8 @@ impl Queue {
                 delay_ms,
                 reason,
             } => {
-                let reason = if reason.is_empty() {
-                    "returned"
-                } else {
-                    &reason
-                };
                 for receipt in messages {
-                    let predicate = is_in_flight_for(receipt);
-                    self.update(receipt.ids(), predicate, now, |this, ids, meta| {
-                        this.failures.add(ids, receipt.attempt, time_ms, reason);
-                        meta.state = MessageState::Waiting;
-                        meta.set_delay(time_ms, delay_ms);
-                    });
+                    self.nack(receipt, delay_ms, &reason, time_ms, now);
                 }
             }
             QueueEvent::ChangeVisibility {
@@ -346,20 +351,11 @@ impl Queue {
                 }
             }
             QueueEvent::Remove { messages, .. } => {
-                messages
-                    .into_iter()
-                    .for_each(|ids| self.remove(ids.range(), |_| true));
+                for ids in messages {
+                    self.remove(ids.range(), |_| true);
+                }
             }
-            QueueEvent::Purge {} => {
-                self.purged = self
-                    .ranges
-                    .by_id
-                    .values()
-                    .map(|range| u64::from(range.count))
-                    .sum();
-                self.ranges = RangeIndex::new(self.limits(), []);
-                self.failures = FailureLog::default();
-            }
+            QueueEvent::Purge {} => self.purge(),
             // `QueueTable::apply` handles these two events, because they create and delete queues.
             QueueEvent::Settings { .. } | QueueEvent::Delete {} => {}
         }
@@ -375,8 +371,9 @@ impl Queue {
         // Two `Assign` events can have the same attempt number. This happens if the leader timed out waiting for the
         // commit of the first one. Only the second record then delivers the messages to a worker, so its timeout
         // applies.
-        let predicate = |e: &MessageMeta| {
-            e.attempts < receipt.attempt && !e.is_moving() || is_in_flight_for(receipt)(e)
+        let predicate = |meta: &MessageMeta| {
+            (meta.attempts < receipt.attempt && !meta.is_moving())
+                || is_in_flight_for(receipt)(meta)
         };
         self.update(receipt.ids(), predicate, now, |this, ids, meta| {
             if meta.is_in_flight() && meta.attempts < receipt.attempt {
@@ -395,12 +392,44 @@ impl Queue {
         });
     }
 
+    fn nack(
+        &mut self,
+        receipt: Receipt,
+        delay_ms: u32,
+        reason: &str,
+        time_ms: u64,
+        now: ClockReading,
+    ) {
+        let reason = if reason.is_empty() {
+            "returned"
+        } else {
+            reason
+        };
+        let predicate = is_in_flight_for(receipt);
+        self.update(receipt.ids(), predicate, now, |this, ids, meta| {
+            this.failures.add(ids, receipt.attempt, time_ms, reason);
+            meta.state = MessageState::Waiting;
+            meta.set_delay(time_ms, delay_ms);
+        });
+    }
+
+    fn purge(&mut self) {
+        self.purged = self
+            .ranges
+            .by_id
+            .values()
+            .map(|range| u64::from(range.count))
+            .sum();
+        self.ranges = RangeIndex::new(self.limits(), []);
+        self.failures = FailureLog::default();
+    }
+
     fn start_move(
         &mut self,
         ids: IdRange,
         to: Option<&QueueName>,
         is_dead_letter: bool,
-        ms: u64,
+        time_ms: u64,
         now: ClockReading,
     ) {
         let predicate = |meta: &MessageMeta| !meta.is_moving();
@@ -409,7 +438,8 @@ impl Queue {
             let first_sequence = this.meta.moves + 1;
             this.meta.moves += ids.end - ids.start;
             if meta.is_in_flight() {
-                this.failures.add(ids, meta.attempts, ms, TIMEOUT_REASON);
+                this.failures
+                    .add(ids, meta.attempts, time_ms, TIMEOUT_REASON);
             }
 
             let moving = MessageMove {
@@ -439,7 +469,9 @@ impl Queue {
     fn remove(&mut self, ids: Range<u64>, predicate: impl Fn(&MessageMeta) -> bool) {
         for (id, range) in self.ranges.extract(ids, predicate) {
             self.failures.remove(IdRange(id, range.count).range());
-            if matches!(&range.meta.state, MessageState::Moving(it) if it.is_dead_letter) {
+            if let MessageState::Moving(moving) = &range.meta.state
+                && moving.is_dead_letter
+            {
                 self.meta.dead_lettered += u64::from(range.count);
             }
         }
@@ -454,12 +486,15 @@ impl Queue {
                 .sum::<u32>()
         };
         match event {
-            QueueEvent::Ack(messages) => {
-                messages.iter().map(|r| count(r, &|_| true) == 0).collect()
-            }
+            QueueEvent::Ack(messages) => messages
+                .iter()
+                .map(|receipt| count(receipt, &|_| true) == 0)
+                .collect(),
             QueueEvent::Nack { messages, .. } => messages
                 .iter()
-                .map(|r| count(r, &|e| e.attempts == r.attempt) == r.count)
+                .map(|receipt| {
+                    count(receipt, &|meta| meta.attempts == receipt.attempt) == receipt.count
+                })
                 .collect(),
             QueueEvent::ChangeVisibility {
                 messages,
@@ -470,19 +505,19 @@ impl Queue {
                     |receipt| can_change_visibility(receipt, *visibility_timeout_ms, *any_attempt);
                 messages
                     .iter()
-                    .map(|r| count(r, &predicate(*r)) == r.count)
+                    .map(|receipt| count(receipt, &predicate(*receipt)) == receipt.count)
                     .collect()
             }
             QueueEvent::Move { messages, .. } => {
-                let receipt = |&IdRange(id, count)| Receipt {
+                let to_receipt = |&IdRange(id, count)| Receipt {
                     id,
                     count,
                     attempt: 0,
                 };
                 messages
                     .iter()
-                    .map(receipt)
-                    .map(|r| count(&r, &MessageMeta::is_moving) == r.count)
+                    .map(to_receipt)
+                    .map(|receipt| count(&receipt, &MessageMeta::is_moving) == receipt.count)
                     .collect()
             }
             QueueEvent::Settings { settings, .. } => vec![*settings == *self.settings],
@@ -522,21 +557,25 @@ impl Queue {
     pub fn in_flight(&self, receipts: &[Receipt]) -> Vec<MessageSlice> {
         receipts
             .iter()
-            .flat_map(|r| self.slices(r.ids(), is_in_flight_for(*r)))
+            .flat_map(|receipt| self.slices(receipt.ids(), is_in_flight_for(*receipt)))
             .collect()
     }
 
     /// Returns the first `count` unacknowledged messages whose id is at least `from`, each with whether it is in flight.
     #[must_use]
     pub fn peek(&self, from: u64, count: usize) -> Vec<(MessageSlice, bool)> {
-        let ranges = self.ranges.overlapping(from..u64::MAX);
-        let ids = ranges.flat_map(|(first, range)| {
-            (first.max(from)..first + u64::from(range.count))
-                .map(|id| (id, range.meta.is_in_flight()))
-        });
-        let slice =
-            |(id, is_in_flight)| Some((self.slices(id..id + 1, |_| true).next()?, is_in_flight));
-        ids.take(count).filter_map(slice).collect()
+        let mut messages = Vec::new();
+        for (first, range) in self.ranges.overlapping(from..u64::MAX) {
+            for id in first.max(from)..first + u64::from(range.count) {
+                if messages.len() == count {
+                    return messages;
+                }
+                if let Some(slice) = self.slices(id..id + 1, |_| true).next() {
+                    messages.push((slice, range.meta.is_in_flight()));
+                }
+            }
+        }
+        messages
     }
 
     /// Returns the number of messages that the last purge has removed.
@@ -573,6 +612,7 @@ impl Queue {
             if count == 0 {
                 break;
             }
+
             bytes_left = bytes_left.saturating_sub(range.bytes_of(count).into());
             slices.extend(self.slices(IdRange(id, count).range(), |_| true));
             if count < range.count {
@@ -588,8 +628,8 @@ impl Queue {
         self.failures.get(id)
     }
 
-    /// Ends the delays and timeouts that have passed. Messages are normally removed as they expire, so one that has expired long
-    /// ago may show a wrong clock. It gets a grace period of a tenth of that time.
+    /// Ends the delays and timeouts that have passed. Messages are normally removed as they expire, so one that has
+    /// expired long ago may show a wrong clock. It gets a grace period of a tenth of that time.
     pub(crate) fn advance(&mut self, now: ClockReading) {
         /// Unsynchronized clocks differ by minutes.
         const OVERDUE_MS_MIN: u64 = 10 * 60_000;
@@ -626,7 +666,7 @@ impl Queue {
         &self,
         now: ClockReading,
     ) -> impl Iterator<Item = QueueEvent> + use<> {
-        let expired = self
+        let expired_ids = self
             .ranges
             .expiries
             .range(..=(now.log_ms, u64::MAX))
@@ -634,12 +674,13 @@ impl Queue {
         let expired = if self.grace_left_ms(now) > 0 {
             None
         } else {
-            self.id_ranges(expired)
+            self.id_ranges(expired_ids)
         };
         let remove = expired.map(|messages| QueueEvent::Remove {
             messages,
             reason: RemovalReason::Expired,
         });
+
         let exhausted = self
             .id_ranges(self.ranges.exhausted.iter().copied())
             .map(|messages| QueueEvent::Move {
@@ -647,7 +688,7 @@ impl Queue {
                 to: self.settings.dead_letter_queue_for(&self.name),
                 is_dead_letter: true,
             });
-        remove.into_iter().chain(exhausted)
+        [remove, exhausted].into_iter().flatten()
     }
 
     /// Returns the next messages for a redrive, which moves dead letters out of this queue. These are the ready or
@@ -664,9 +705,9 @@ impl Queue {
 
     fn id_ranges(&self, ranges: impl Iterator<Item = u64>) -> Option<Vec<IdRange>> {
         let mut list = Vec::new();
-        ranges
-            .take(RANGES_MAX)
-            .for_each(|id| IdRange(id, self.ranges.by_id[&id].count).add_to(&mut list));
+        for id in ranges.take(RANGES_MAX) {
+            IdRange(id, self.ranges.by_id[&id].count).add_to(&mut list);
+        }
         (!list.is_empty()).then_some(list)
     }
 
@@ -684,7 +725,7 @@ impl Queue {
                 .saturating_sub(now.log_ms)
                 .max(self.grace_left_ms(now))
         });
-        timer.into_iter().chain(expiry).min()
+        [timer, expiry].into_iter().flatten().min()
     }
 }
 
@@ -701,8 +742,13 @@ fn can_change_visibility(
     any_attempt: bool,
 ) -> impl Fn(&MessageMeta) -> bool {
     move |meta| {
-        let is_longer = matches!(meta.state, MessageState::InFlight { visibility_timeout_ms } if visibility_timeout_ms <= new_ms);
+        let is_longer = match meta.state {
+            MessageState::InFlight {
+                visibility_timeout_ms,
+            } => visibility_timeout_ms <= new_ms,
+            _ => false,
+        };
         is_in_flight_for(receipt)(meta)
-            || any_attempt && meta.attempts > receipt.attempt && is_longer
+            || (any_attempt && meta.attempts > receipt.attempt && is_longer)
     }
 }

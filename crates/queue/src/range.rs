@@ -33,7 +33,11 @@ impl ClockReading {
     /// Returns the monotonic time by which `ms` milliseconds have surely passed. The clock is rounded down, so a timer
     /// needs one millisecond more.
     fn deadline_after(self, ms: u64) -> u64 {
-        self.monotonic_ms + ms + u64::from(ms > 0)
+        if ms == 0 {
+            self.monotonic_ms
+        } else {
+            self.monotonic_ms + ms + 1
+        }
     }
 }
 

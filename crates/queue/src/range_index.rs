@@ -38,7 +38,7 @@ impl QueueLimits {
         let queue_expiry = self
             .ttl_ms
             .map(|ttl_ms| ttl_ms.saturating_add((meta.sent_s + 1) * 1000));
-        message_expiry.into_iter().chain(queue_expiry).min()
+        [message_expiry, queue_expiry].into_iter().flatten().min()
     }
 }
 
@@ -70,16 +70,19 @@ impl RangeIndex {
             limits,
             ..Self::default()
         };
-        ranges
-            .into_iter()
-            .for_each(|(id, range)| this.insert(id, range));
+        for (id, range) in ranges {
+            this.insert(id, range);
+        }
         this
     }
 
     /// Returns the ranges that contain a message with an id in `ids`.
     pub fn overlapping(&self, ids: Range<u64>) -> impl Iterator<Item = (u64, &MessageRange)> {
-        let previous = self.by_id.range(..ids.start).next_back();
-        let previous = previous.filter(|(id, range)| **id + u64::from(range.count) > ids.start);
+        let previous = self
+            .by_id
+            .range(..ids.start)
+            .next_back()
+            .filter(|(id, range)| **id + u64::from(range.count) > ids.start);
         previous
             .into_iter()
             .chain(self.by_id.range(ids))
@@ -101,19 +104,21 @@ impl RangeIndex {
     ) -> Vec<(u64, MessageRange)> {
         let found = self
             .overlapping(ids.clone())
-            .filter(|(_, range)| predicate(&range.meta));
-        let found: Vec<_> = found.map(|(id, _)| id).collect();
+            .filter(|(_, range)| predicate(&range.meta))
+            .map(|(id, _)| id)
+            .collect::<Vec<_>>();
+
         let mut extracted = Vec::with_capacity(found.len());
         for mut id in found {
             let Some(mut range) = self.remove(id) else {
                 continue;
             };
+
             if id < ids.start {
                 let rest = range.split((ids.start - id) as u32);
                 self.insert(id, std::mem::replace(&mut range, rest));
                 id = ids.start;
             }
-
             if id + u64::from(range.count) > ids.end {
                 let rest = range.split((ids.end - id) as u32);
                 self.insert(ids.end, rest);
@@ -127,6 +132,7 @@ impl RangeIndex {
     pub fn insert(&mut self, id: u64, range: MessageRange) {
         *self.counter_mut(range.meta.visibility) += u64::from(range.count);
         self.bytes += u64::from(range.bytes);
+
         if let Some((first, previous)) = self.by_id.range_mut(..id).next_back()
             && first + u64::from(previous.count) == id
             && previous.is_continued_by(&range)
@@ -142,7 +148,7 @@ impl RangeIndex {
         if group != 0 {
             let first = self.group_ranges(group).next().map(|(first, _)| first);
             is_first = first.is_none_or(|first| id < first);
-            if let Some(first) = first.filter(|_| is_first) {
+            if is_first && let Some(first) = first {
                 self.ready.remove(&first);
             }
             self.groups.insert((group, id));
@@ -160,11 +166,15 @@ impl RangeIndex {
         self.bytes -= u64::from(range.bytes);
         self.update_indexes(id, &range.meta, false);
         self.ready.remove(&id);
+
+        // The next range of the group may now be the first one.
         if self.groups.remove(&(range.meta.group, id)) {
             let first = self.group_ranges(range.meta.group).next();
-            let first = first.filter(|(_, first)| self.limits.is_ready(&first.meta));
-            let first = first.map(|(first, _)| first);
-            self.ready.extend(first);
+            if let Some((first_id, first_range)) = first
+                && self.limits.is_ready(&first_range.meta)
+            {
+                self.ready.insert(first_id);
+            }
         }
         Some(range)
     }
@@ -173,11 +183,11 @@ impl RangeIndex {
     /// The caller updates `ready` and `groups`.
     fn update_indexes(&mut self, id: u64, meta: &MessageMeta, is_added: bool) {
         fn set<T: Ord>(index: &mut BTreeSet<T>, key: T, is_added: bool) {
-            let _ = if is_added {
-                index.insert(key)
+            if is_added {
+                index.insert(key);
             } else {
-                index.remove(&key)
-            };
+                index.remove(&key);
+            }
         }
 
         if let Visibility::DelayedUntil(until) | Visibility::InFlightUntil(until) = meta.visibility

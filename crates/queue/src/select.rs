@@ -23,11 +23,18 @@ pub struct MessageSelector<'a> {
     ranges: &'a RangeIndex,
     now: ClockReading,
     ready: btree_set::Iter<'a, u64>,
-    /// Where picking continues: the id of a range, and the number of its
-    /// messages that are already picked.
-    next: Option<(u64, u32)>,
+    /// Where picking continues.
+    next: Option<RangeCursor>,
     /// How many more messages may be delivered before `IN_FLIGHT_MAX` messages are in flight.
     capacity: u64,
+}
+
+/// A position in a range of messages.
+struct RangeCursor {
+    /// The id of the range.
+    id: u64,
+    /// The number of its messages that are already picked.
+    used: u32,
 }
 
 /// The messages for one worker.
@@ -44,7 +51,11 @@ impl MessageSelection {
         let fitting = self.bytes_left.div_ceil(range.bytes_of(1).max(1).into());
         let mut count = fitting.min(self.count_left).min(count.into()) as u32;
         if attempt >= ISOLATE_FROM_ATTEMPT {
-            count = count.min(self.receipts.is_empty().into());
+            count = if self.receipts.is_empty() {
+                count.min(1)
+            } else {
+                0
+            };
             self.count_left = count.into();
         }
 
@@ -81,20 +92,25 @@ impl<'a> MessageSelector<'a> {
             count_left: count,
             bytes_left: RESPONSE_BYTES_MAX,
         };
-        while let Some((id, used)) = self.next.take().or_else(|| self.next_range()) {
+
+        while let Some(RangeCursor { id, used }) = self.next.take().or_else(|| self.next_range()) {
             let range = &self.ranges.by_id[&id];
             let (added, is_consumed) = if range.meta.group == 0 {
                 let added = selection.add(id + u64::from(used), range, range.count - used);
                 (added, used + added == range.count)
             } else {
-                let added = selection.add(id, range, if whole_groups { range.count } else { 1 });
+                let wanted = if whole_groups { range.count } else { 1 };
+                let added = selection.add(id, range, wanted);
                 if whole_groups && added == range.count {
                     self.add_rest_of_group(range.meta.group, &mut selection);
                 }
                 (added, added > 0)
             };
             if !is_consumed {
-                self.next = Some((id, used + added));
+                self.next = Some(RangeCursor {
+                    id,
+                    used: used + added,
+                });
                 break;
             }
         }
@@ -118,12 +134,12 @@ impl<'a> MessageSelector<'a> {
         }
     }
 
-    fn next_range(&mut self) -> Option<(u64, u32)> {
+    fn next_range(&mut self) -> Option<RangeCursor> {
         loop {
             let id = *self.ready.next()?;
             let meta = &self.ranges.by_id[&id].meta;
             if self.is_deliverable(meta) && !self.has_in_flight(meta.group) {
-                return Some((id, 0));
+                return Some(RangeCursor { id, used: 0 });
             }
         }
     }

@@ -37,58 +37,83 @@ pub struct QueueTable {
 impl QueueTable {
     /// Applies a committed record. Records of other topics, and events that this release does not know, are ignored.
     pub fn apply(&mut self, offset: u64, record: &Record<'_>, now: ClockReading) {
-        let Some((name, topic)) = QueueTopic::parse(record.topic).filter(|_| offset >= self.end)
-        else {
+        let Some((name, topic)) = QueueTopic::parse(record.topic) else {
             return;
         };
+        if offset < self.end {
+            return;
+        }
 
         self.end = offset + 1;
         let time_ms = record.time_us / 1000;
         self.dedup.evict_expired(time_ms);
         match topic {
-            QueueTopic::Messages => {
-                let queue = match self.queues.get_mut(name) {
-                    Some(queue) => Some(queue),
-                    None => create_queue(&mut self.queues, name, offset, time_ms),
-                };
-                let options = SendOptions::from_attributes(record.attributes);
-                let mut is_new = |queue, id| self.dedup.try_insert(queue, id, time_ms, offset);
-                if let Some(queue) = queue
-                    && options.dedup.is_none_or(|id| is_new(queue.created(), id))
-                {
-                    queue.add(offset, record, options, now);
+            QueueTopic::Messages => self.apply_message(name, record, offset, time_ms, now),
+            QueueTopic::State => {
+                if let Ok(event) = serde_json::from_slice(record.payload) {
+                    self.apply_event(name, event, offset, time_ms, now);
                 }
             }
-            QueueTopic::State => {
-                match (
-                    serde_json::from_slice(record.payload),
-                    self.queues.get_mut(name),
-                ) {
-                    (
-                        Ok(QueueEvent::Settings {
-                            settings,
-                            expected_offset: None,
-                        }),
-                        None,
-                    ) => {
-                        if let Some(queue) = create_queue(&mut self.queues, name, offset, time_ms) {
-                            queue.configure(settings, offset, time_ms);
-                        }
+        }
+    }
+
+    /// Adds a message to its queue, unless it is a duplicate. The queue is created if it does not exist.
+    fn apply_message(
+        &mut self,
+        name: &str,
+        record: &Record<'_>,
+        offset: u64,
+        time_ms: u64,
+        now: ClockReading,
+    ) {
+        let queue = match self.queues.get_mut(name) {
+            Some(queue) => Some(queue),
+            None => create_queue(&mut self.queues, name, offset, time_ms),
+        };
+        let Some(queue) = queue else {
+            return;
+        };
+
+        let options = SendOptions::from_attributes(record.attributes);
+        if let Some(dedup) = options.dedup
+            && !self
+                .dedup
+                .try_insert(queue.created(), dedup, time_ms, offset)
+        {
+            return;
+        }
+        queue.add(offset, record, options, now);
+    }
+
+    fn apply_event(
+        &mut self,
+        name: &str,
+        event: QueueEvent,
+        offset: u64,
+        time_ms: u64,
+        now: ClockReading,
+    ) {
+        match event {
+            QueueEvent::Settings {
+                settings,
+                expected_offset,
+            } => {
+                if let Some(queue) = self.queues.get_mut(name) {
+                    if expected_offset == Some(queue.changed()) {
+                        queue.configure(settings, offset, time_ms);
                     }
-                    (
-                        Ok(QueueEvent::Settings {
-                            settings,
-                            expected_offset,
-                        }),
-                        Some(queue),
-                    ) => {
-                        if expected_offset == Some(queue.changed()) {
-                            queue.configure(settings, offset, time_ms);
-                        }
-                    }
-                    (Ok(QueueEvent::Delete {}), _) => drop(self.queues.remove(name)),
-                    (Ok(event), Some(queue)) => queue.apply(event, offset, time_ms, now),
-                    (Ok(_), None) | (Err(_), _) => {}
+                } else if expected_offset.is_none()
+                    && let Some(queue) = create_queue(&mut self.queues, name, offset, time_ms)
+                {
+                    queue.configure(settings, offset, time_ms);
+                }
+            }
+            QueueEvent::Delete {} => {
+                self.queues.remove(name);
+            }
+            event => {
+                if let Some(queue) = self.queues.get_mut(name) {
+                    queue.apply(event, offset, time_ms, now);
                 }
             }
         }
@@ -126,17 +151,17 @@ impl QueueTable {
 
     /// Marks messages as ready if their delay or visibility timeout has passed.
     pub fn advance(&mut self, now: ClockReading) {
-        self.queues
-            .values_mut()
-            .for_each(|queue| queue.advance(now));
+        for queue in self.queues.values_mut() {
+            queue.advance(now);
+        }
     }
 
     /// Restarts the visibility timeout of every in-flight message. A new leader does this, because it does not know
     /// when the previous leader delivered the messages.
     pub fn restart_timeouts(&mut self, now: ClockReading) {
-        self.queues
-            .values_mut()
-            .for_each(|queue| queue.ranges.restart_timeouts(now));
+        for queue in self.queues.values_mut() {
+            queue.ranges.restart_timeouts(now);
+        }
     }
 
     /// Returns the size of all unacknowledged messages.
@@ -165,21 +190,30 @@ impl QueueTable {
         let total_bytes = self.bytes() + pending_bytes;
         let remedy =
             "let workers finish messages, or give the broker more space (--retention-size)";
-        Err(if queue.is_none() && self.queues.len() >= QUEUES_MAX {
-            format!("the partition of {name} has {QUEUES_MAX} queues: delete some")
-        } else if queue_bytes >= retention_bytes / 4 {
-            format!(
+
+        if queue.is_none() && self.queues.len() >= QUEUES_MAX {
+            return Err(format!(
+                "the partition of {name} has {QUEUES_MAX} queues: delete some"
+            ));
+        }
+        if queue_bytes >= retention_bytes / 4 {
+            return Err(format!(
                 "queue {name} holds {queue_bytes} bytes, a quarter of what its partition keeps: {remedy}"
-            )
-        } else if total_bytes >= retention_bytes / 2 {
-            format!("the queues in the partition of {name} hold half of what it keeps: {remedy}")
-        } else if self.checkpoint_bytes(now) >= CHECKPOINT_BYTES_MAX {
-            format!(
-                "the partition of {name} tracks about a million single messages and deduplication ids, which is its limit: let workers finish messages"
-            )
-        } else {
-            return Ok((retention_bytes / 4 - queue_bytes).min(retention_bytes / 2 - total_bytes));
-        })
+            ));
+        }
+        if total_bytes >= retention_bytes / 2 {
+            return Err(format!(
+                "the queues in the partition of {name} hold half of what it keeps: {remedy}"
+            ));
+        }
+        if self.checkpoint_bytes(now) >= CHECKPOINT_BYTES_MAX {
+            return Err(format!(
+                "the partition of {name} tracks about a million single messages and deduplication ids, \
+                 which is its limit: let workers finish messages"
+            ));
+        }
+
+        Ok((retention_bytes / 4 - queue_bytes).min(retention_bytes / 2 - total_bytes))
     }
 
     fn checkpoint_bytes(&self, now: ClockReading) -> usize {
@@ -214,14 +248,15 @@ impl QueueTable {
         if saved.is_empty() {
             return Ok(Self::default());
         }
-        let (end, dedup_entries, queues): (u64, _, Vec<QueueCheckpoint<_>>) =
+
+        let (end, dedup_entries, checkpoints): (u64, _, Vec<QueueCheckpoint<_>>) =
             postcard::from_bytes(saved).map_err(invalid_data_error)?;
-        let queues = queues.into_iter().map(|saved| {
-            Queue::restore(saved, now)
-                .map(|queue| (queue.name().clone(), queue))
-                .map_err(invalid_data_error)
-        });
-        let queues = queues.collect::<io::Result<_>>()?;
+        let mut queues = BTreeMap::new();
+        for checkpoint in checkpoints {
+            let queue = Queue::restore(checkpoint, now).map_err(invalid_data_error)?;
+            queues.insert(queue.name().clone(), queue);
+        }
+
         Ok(Self {
             queues,
             dedup: DedupWindow::new(dedup_entries),
@@ -237,11 +272,10 @@ fn create_queue<'a>(
     time_ms: u64,
 ) -> Option<&'a mut Queue> {
     let name: QueueName = name.parse().ok()?;
-    Some(
-        queues
-            .entry(name.clone())
-            .or_insert_with(|| Queue::new(name, offset, time_ms)),
-    )
+    let queue = queues
+        .entry(name.clone())
+        .or_insert_with(|| Queue::new(name, offset, time_ms));
+    Some(queue)
 }
 
 fn invalid_data_error(error: impl std::fmt::Display) -> io::Error {
