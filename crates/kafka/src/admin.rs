@@ -90,7 +90,7 @@ fn check_assignments<'a>(
     for brokers in assignments {
         let distinct = running
             .iter()
-            .filter(|id| brokers.clone().any(|it| it == **id))
+            .filter(|id| brokers.clone().any(|broker| broker == **id))
             .count();
         if distinct == 0 || distinct != brokers.len() {
             return invalid(format!(
@@ -124,9 +124,9 @@ fn new_stream(client: &KafkaClient, topic: CreatableTopic<'_>) -> Result<NewStre
             return Err(KafkaError::new(INVALID_REQUEST, text));
         }
         partitions = assignments.len() as i32;
-        let indexes: BTreeSet<_> = assignments.clone().map(|it| it.0).collect();
+        let indexes: BTreeSet<_> = assignments.clone().map(|(index, _)| index).collect();
         let valid = indexes.range(0..partitions).count();
-        check_assignments(client, assignments.map(|it| it.1), valid)?;
+        check_assignments(client, assignments.map(|(_, brokers)| brokers), valid)?;
         replicas = brokers;
     }
 
@@ -176,11 +176,11 @@ pub(super) async fn create_topics(
         let mut creations = Vec::new();
         for requested in topics.by_ref().take(CONCURRENT_CHANGES_MAX) {
             let topic = to_topic(requested.name).and_then(|topic| {
-                let is_unique = counts.get(topic.as_str()) == Some(&1);
-                let text = "the request names this topic more than once";
-                is_unique
-                    .then_some(topic)
-                    .ok_or_else(|| KafkaError::new(INVALID_REQUEST, text))
+                if counts.get(topic.as_str()) != Some(&1) {
+                    let text = "the request names this topic more than once";
+                    return Err(KafkaError::new(INVALID_REQUEST, text));
+                }
+                Ok(topic)
             });
             names.push(requested.name);
             let stream = new_stream(client, requested);
@@ -214,20 +214,16 @@ async fn create_topic(
     // their topics were created for them, for example with fewer replicas than they request.
     let definition = stream.clone().unwrap_or_default();
     let validate_only = validate_only || stream.is_err();
-    if Box::pin(
-        client
-            .handle
-            .create_topic(&topic, definition, validate_only),
-    )
-    .await?
-    {
-        return stream.map(drop);
+    let creating = client
+        .handle
+        .create_topic(&topic, definition, validate_only);
+    let is_new = Box::pin(creating).await?;
+    if !is_new {
+        let text = format!("the topic {topic} exists");
+        return Err(KafkaError::new(TOPIC_ALREADY_EXISTS, text));
     }
-
-    Err(KafkaError::new(
-        TOPIC_ALREADY_EXISTS,
-        format!("the topic {topic} exists"),
-    ))
+    stream?;
+    Ok(())
 }
 
 /// Handles DeleteTopics.
@@ -246,11 +242,12 @@ pub(super) async fn delete_topics(
 
         let results = join_all(deletions).await;
         for (name, deleted) in chunk.zip(results) {
-            out.string(name).i16(match deleted {
+            let code = match deleted {
                 Ok(true) => NONE,
                 Ok(false) => UNKNOWN_TOPIC_OR_PARTITION,
                 Err(_) => code_and_message(&deleted, INVALID_TOPIC).0,
-            });
+            };
+            out.string(name).i16(code);
         }
         consume_budget().await;
     }
@@ -315,7 +312,7 @@ pub(super) async fn delete_records(
                 Err(error) => Err(error.clone()),
             };
             out.i32(requested.index)
-                .i64(start.as_ref().map_or(-1, |it| it.0.cast_signed()));
+                .i64(start.as_ref().map_or(-1, |offset| offset.0.cast_signed()));
             out.i16(error::code_and_message(&start).0);
             consume_budget().await;
         }

@@ -46,9 +46,25 @@ const BROKER_DEFAULTS: [(&str, &str); 7] = [
 /// The settings of a topic or a broker.
 #[derive(Default)]
 struct ResourceConfigs {
-    /// Maps a name to the value, and to whether a user has set it.
-    entries: BTreeMap<String, (String, bool)>,
+    entries: BTreeMap<String, ConfigEntry>,
     is_read_only: bool,
+}
+
+/// The value of one setting.
+#[derive(Default)]
+struct ConfigEntry {
+    value: String,
+    /// Whether a user has set the value.
+    is_set: bool,
+}
+
+impl ConfigEntry {
+    fn new(value: impl Into<String>, is_set: bool) -> Self {
+        Self {
+            value: value.into(),
+            is_set,
+        }
+    }
 }
 
 /// The facts that decide which settings a topic can have.
@@ -91,7 +107,7 @@ pub(super) fn apply(
         || settings
             .kafka_configs
             .get("remote.storage.enable")
-            .is_some_and(|it| it == "true");
+            .is_some_and(|enabled| enabled == "true");
     if is_tiered && settings.cleanup.compacts() {
         let text = "a compacted topic stays on the local disk: omit remote.storage.enable and local.retention.bytes";
         return Err(KafkaError::new(INVALID_CONFIG, text));
@@ -101,13 +117,14 @@ pub(super) fn apply(
 
 fn apply_change(
     settings: &mut StreamSettings,
-    ConfigChange {
+    change: ConfigChange<'_>,
+    limits: TopicLimits,
+) -> Result<(), String> {
+    let ConfigChange {
         name,
         operation,
         value,
-    }: ConfigChange<'_>,
-    limits: TopicLimits,
-) -> Result<(), String> {
+    } = change;
     let listed = value.unwrap_or_default();
     let policies = match operation {
         ConfigOperation::Set => return set(settings, name, value.map(str::trim), limits),
@@ -115,7 +132,8 @@ fn apply_change(
         _ if name != "cleanup.policy" => return Err("this setting is not a list".to_owned()),
         ConfigOperation::Append => format!("{},{listed}", settings.cleanup.as_str()),
         ConfigOperation::Subtract => {
-            let is_kept = |policy: &&str| listed.split(',').all(|it| it.trim() != *policy);
+            let is_kept =
+                |policy: &&str| listed.split(',').all(|removed| removed.trim() != *policy);
             settings
                 .cleanup
                 .as_str()
@@ -137,7 +155,7 @@ fn set(
 ) -> Result<(), String> {
     let at_least = |min: i64| {
         value
-            .map(|it| parse_integer(it, min..=i64::MAX))
+            .map(|text| parse_integer(text, min..=i64::MAX))
             .transpose()
     };
     let number = |min: i64| at_least(min).map(|number| number.map(i64::cast_unsigned));
@@ -158,9 +176,12 @@ fn set(
         "retention.bytes" => settings.retention_bytes = at_least(UNLIMITED)?.map(to_limit),
         // -2 stands for the value of `retention.bytes`, so it keeps all records on the local disk too.
         "local.retention.bytes" if limits.has_object_store => {
-            settings.local_retention_bytes = at_least(-2)?.map(|it| to_limit(it.max(UNLIMITED)));
+            settings.local_retention_bytes =
+                at_least(-2)?.map(|bytes| to_limit(bytes.max(UNLIMITED)));
         }
-        "segment.bytes" => settings.segment_bytes = number(1)?.map(|it| it.max(SEGMENT_BYTES_MIN)),
+        "segment.bytes" => {
+            settings.segment_bytes = number(1)?.map(|bytes| bytes.max(SEGMENT_BYTES_MIN))
+        }
         "delete.retention.ms" => settings.tombstone_retention_ms = number(0)?,
         "min.compaction.lag.ms" => settings.compaction_lag_ms_min = number(0)?,
         "max.compaction.lag.ms" => settings.compaction_lag_ms_max = number(1)?,
@@ -179,11 +200,14 @@ fn set(
 /// Checks the value of a setting that is kept in `kafka_configs`, and returns it in its canonical spelling. Returns
 /// `None` if the name is unknown.
 fn normalize(name: &str, value: &str, limits: TopicLimits) -> Option<Result<String, String>> {
-    let integer = |range: RangeInclusive<i64>| parse_integer(value, range).map(|it| it.to_string());
+    let integer =
+        |range: RangeInclusive<i64>| parse_integer(value, range).map(|number| number.to_string());
     let one_of = |allowed: &[&str]| {
-        let found = allowed.iter().find(|it| it.eq_ignore_ascii_case(value));
+        let found = allowed
+            .iter()
+            .find(|choice| choice.eq_ignore_ascii_case(value));
         let invalid = || format!("the value must be {}", allowed.join(" or "));
-        found.map(|it| (*it).to_owned()).ok_or_else(invalid)
+        found.map(|choice| (*choice).to_owned()).ok_or_else(invalid)
     };
     let because = |checked: Result<String, String>, reason: &str| {
         checked.map_err(|error| format!("{error}, because {reason}"))
@@ -256,26 +280,25 @@ fn parse_integer(text: &str, range: RangeInclusive<i64>) -> Result<i64, String> 
 }
 
 /// Returns the settings of the stream to which `topic` is written.
-fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, (String, bool)> {
+fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, ConfigEntry> {
     let stream = client.handle.stream_of(topic);
     let given = stream.settings;
     let effective = stream.effective;
     let number = |given: Option<u64>, effective: Option<u64>| {
-        (
-            given.or(effective).unwrap_or_default().to_string(),
-            given.is_some(),
-        )
+        let value = given.or(effective).unwrap_or_default();
+        ConfigEntry::new(value.to_string(), given.is_some())
     };
     let limit = |given: Option<u64>, effective: Option<u64>| match given.or(effective) {
-        Some(0) => (UNLIMITED.to_string(), given.is_some()),
+        Some(0) => ConfigEntry::new(UNLIMITED.to_string(), given.is_some()),
         _ => number(given, effective),
     };
-    let default = |value: &str| (value.to_owned(), false);
+    let default = |value: &str| ConfigEntry::new(value, false);
+
     let has_cleanup = given.cleanup != CleanupPolicy::default();
     let entries = [
         (
             "cleanup.policy",
-            (given.cleanup.as_str().to_owned(), has_cleanup),
+            ConfigEntry::new(given.cleanup.as_str(), has_cleanup),
         ),
         (
             "retention.ms",
@@ -325,20 +348,17 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, (String
         entries.insert("local.retention.bytes".to_owned(), local_bytes);
     }
 
-    entries.extend(
-        given
-            .kafka_configs
-            .into_iter()
-            .map(|(name, value)| (name, (value, true))),
-    );
+    for (name, value) in given.kafka_configs {
+        entries.insert(name, ConfigEntry::new(value, true));
+    }
     entries
 }
 
-fn broker_configs(client: &KafkaClient) -> BTreeMap<String, (String, bool)> {
+fn broker_configs(client: &KafkaClient) -> BTreeMap<String, ConfigEntry> {
     // No claim matches the empty name, so these are the settings of the stream `default`.
     let mut defaults = stream_configs(client, "");
     let defaults = BROKER_DEFAULTS
-        .map(|(name, in_topic)| (name, defaults.remove(in_topic).unwrap_or_default().0));
+        .map(|(name, in_topic)| (name, defaults.remove(in_topic).unwrap_or_default().value));
     let others = [
         ("auto.create.topics.enable", "true".to_owned()),
         (
@@ -351,9 +371,10 @@ fn broker_configs(client: &KafkaClient) -> BTreeMap<String, (String, bool)> {
             topics::default_partitions(client).to_string(),
         ),
     ];
-    let entries = defaults.into_iter().chain(others);
-    entries
-        .map(|(name, value)| (name.to_owned(), (value, false)))
+    defaults
+        .into_iter()
+        .chain(others)
+        .map(|(name, value)| (name.to_owned(), ConfigEntry::new(value, false)))
         .collect()
 }
 
@@ -409,12 +430,14 @@ pub(super) async fn describe(
         }
 
         out.count(entries.len());
-        for (key, (value, is_set)) in entries {
-            let source = match is_set {
+        for (key, ConfigEntry { value, is_set }) in entries {
+            let source = if out.version == 0 {
                 // Version 0 has the flag `is_default` in this place.
-                _ if out.version == 0 => i8::from(!is_set),
-                true => DYNAMIC_TOPIC_CONFIG,
-                false => DEFAULT_CONFIG,
+                i8::from(!is_set)
+            } else if is_set {
+                DYNAMIC_TOPIC_CONFIG
+            } else {
+                DEFAULT_CONFIG
             };
             out.string(&key)
                 .string(&value)

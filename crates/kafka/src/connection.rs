@@ -91,17 +91,14 @@ pub async fn serve_connection(
     permit.set_busy(true);
     input.set_authenticated(REQUEST_BYTES_MAX);
 
-    let host = permit.peer_ip().to_string();
-    let first_sequences = Default::default();
-    let request_epoch = Default::default();
     let client = KafkaClient {
         server,
         handle,
         listener,
-        host,
-        first_sequences,
+        host: permit.peer_ip().to_string(),
+        first_sequences: Default::default(),
         position,
-        request_epoch,
+        request_epoch: Default::default(),
     };
 
     let (queue, queued) = mpsc::channel(QUEUED_MAX);
@@ -113,7 +110,7 @@ pub async fn serve_connection(
             queue,
             memory: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
             cache: ProduceCache::default(),
-            unthrottled: (0, 0),
+            unthrottled: Usage::default(),
         };
         let mut stopped = pin!(store.stopping().cancelled());
 
@@ -153,8 +150,15 @@ struct RequestReader {
     queue: mpsc::Sender<RequestWithPermit>,
     memory: Arc<Semaphore>,
     cache: ProduceCache,
-    /// The number of requests and bytes of the last item, which the account's rate limits have not counted yet.
-    unthrottled: (u64, u64),
+    /// The last item, which the account's rate limits have not counted yet.
+    unthrottled: Usage,
+}
+
+/// What an item of the queue counts towards the rate limits.
+#[derive(Default)]
+struct Usage {
+    requests: u64,
+    bytes: u64,
 }
 
 impl RequestReader {
@@ -169,7 +173,9 @@ impl RequestReader {
             unthrottled,
         } = self;
         let principal = client.handle.principal();
-        principal.throttle(unthrottled.0, unthrottled.1).await;
+        principal
+            .throttle(unthrottled.requests, unthrottled.bytes)
+            .await;
 
         if frames.is_empty() {
             // An idle connection keeps no memory for frames.
@@ -185,7 +191,10 @@ impl RequestReader {
                     let (slot, permit) = reserve_slot(queue, memory, response.len()).await?;
                     slot.send((QueuedRequest::Refused(response), permit));
                     client.server.shared.store.stats().commands_refused.inc();
-                    *unthrottled = (1, length as u64);
+                    *unthrottled = Usage {
+                        requests: 1,
+                        bytes: length as u64,
+                    };
                     return Ok(());
                 }
                 frame => frame?,
@@ -215,13 +224,8 @@ impl RequestReader {
             .take(count)
             .map(|frame| frame.bytes.len())
             .sum();
-        client
-            .server
-            .shared
-            .store
-            .stats()
-            .bytes_received
-            .inc_by(bytes as u64);
+        let stats = client.server.shared.store.stats();
+        stats.bytes_received.inc_by(bytes as u64);
 
         if requests.is_empty() {
             drop(requests);
@@ -231,7 +235,7 @@ impl RequestReader {
             let (slot, permit) = reserve_slot(queue, memory, bytes).await?;
             slot.send((queued, permit));
         } else {
-            let pending_bytes: usize = requests.iter().map(|it| it.pending_bytes).sum();
+            let pending_bytes: usize = requests.iter().map(|request| request.pending_bytes).sum();
             let reserving = reserve_slot(queue, memory, pending_bytes);
             // A large frame holds memory that other producers need. So its wait for a slot in the queue has a time
             // limit.
@@ -245,7 +249,11 @@ impl RequestReader {
             slot.send((QueuedRequest::Produced(pending), permit));
             frames.drain(..count);
         }
-        *unthrottled = (count as u64, bytes as u64);
+
+        *unthrottled = Usage {
+            requests: count as u64,
+            bytes: bytes as u64,
+        };
         Ok(())
     }
 }
@@ -259,13 +267,15 @@ fn decode_produce_requests(
     let mut decoded = frames
         .iter()
         .take(count_max)
-        .map(|it| ProduceRequest::decode(&it.bytes));
+        .map(|frame| ProduceRequest::decode(&frame.bytes));
     let Some(first) = decoded.next().transpose()?.flatten() else {
         return Ok(Vec::new());
     };
     let mut requests = vec![first];
     if requests[0].is_small() {
-        requests.extend(decoded.map_while(|it| it.ok().flatten().filter(ProduceRequest::is_small)));
+        requests.extend(
+            decoded.map_while(|result| result.ok().flatten().filter(ProduceRequest::is_small)),
+        );
     }
     Ok(requests)
 }
@@ -280,10 +290,8 @@ async fn reserve_slot<'a>(
         .clone()
         .acquire_many_owned(bytes.min(QUEUED_BYTES_MAX) as u32)
         .await;
-    Ok((
-        queue.reserve().await.map_err(io::Error::other)?,
-        permit.map_err(io::Error::other)?,
-    ))
+    let slot = queue.reserve().await.map_err(io::Error::other)?;
+    Ok((slot, permit.map_err(io::Error::other)?))
 }
 
 /// Waits for the next item of the queue. The caller must be polled after each change of the queue, because this

@@ -152,14 +152,17 @@ impl ConsumerGroup {
     fn begin_generation(&mut self, now_ms: u64) {
         self.generation = self.generation.checked_add(1).unwrap_or(1);
         self.revision += 1;
-        let mut names = self
+        let is_shared = |name: &str| {
+            self.members
+                .iter()
+                .all(|member| member.metadata(name).is_some())
+        };
+        let shared = self
             .members
-            .iter()
-            .take(1)
-            .flat_map(|leader| &leader.protocols);
-        let shared =
-            names.find(|(name, _)| self.members.iter().all(|it| it.metadata(name).is_some()));
+            .first()
+            .and_then(|leader| leader.protocols.iter().find(|(name, _)| is_shared(name)));
         self.protocol = shared.map(|(name, _)| name.clone()).unwrap_or_default();
+
         for member in &mut self.members {
             member.has_joined = false;
             member.assignment = OpaqueBytes::default();
@@ -174,13 +177,8 @@ impl ConsumerGroup {
     }
 
     fn deadline(&self, now_ms: u64) -> u64 {
-        now_ms
-            + self
-                .members
-                .iter()
-                .map(|member| member.rebalance_ms)
-                .max()
-                .unwrap_or_default()
+        let timeouts = self.members.iter().map(|member| member.rebalance_ms);
+        now_ms + timeouts.max().unwrap_or_default()
     }
 
     fn rebalance(&mut self, now_ms: u64) {
@@ -292,7 +290,7 @@ impl ConsumerGroup {
         let is_restart = identity.member.is_empty() && self.phase == GroupPhase::Stable;
         let has_same_topics = |old: &GroupMember| {
             old.topics(&self.protocol)
-                .is_some_and(|it| Some(it) == member.topics(&self.protocol))
+                .is_some_and(|topics| Some(topics) == member.topics(&self.protocol))
         };
         match existing {
             Some(index)
@@ -333,7 +331,8 @@ impl ConsumerGroup {
                     member.assignment = OpaqueBytes(bytes.to_vec());
                 }
             }
-            (self.phase, self.assigned_generation) = (GroupPhase::Stable, self.generation);
+            self.phase = GroupPhase::Stable;
+            self.assigned_generation = self.generation;
         }
 
         match self.phase {

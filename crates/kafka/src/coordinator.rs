@@ -71,10 +71,9 @@ impl GroupCoordinator {
         });
         let (id, mut group) = loaded.groups.remove_entry(id).unwrap_or_else(|| {
             let mut group = load().unwrap_or_default();
-            group
-                .members
-                .iter_mut()
-                .for_each(|member| member.last_heartbeat_ms = loaded.since_ms);
+            for member in &mut group.members {
+                member.last_heartbeat_ms = loaded.since_ms;
+            }
             (id.to_owned(), group)
         });
 
@@ -105,11 +104,9 @@ impl GroupCoordinator {
                 group.tick(now_ms);
                 for member in &group.members {
                     used += member.bytes();
-                    own += if member.account == account {
-                        member.bytes()
-                    } else {
-                        0
-                    };
+                    if member.account == account {
+                        own += member.bytes();
+                    }
                 }
                 !group.members.is_empty()
             });
@@ -150,7 +147,12 @@ mod tests {
         let members = |term| {
             let mut epoch = CoordinatorEpoch::default();
             epoch.term = term;
-            coordinator.with_group("g", || Ok(epoch), || saved(0), |it, _| Ok(it.members.len()))
+            coordinator.with_group(
+                "g",
+                || Ok(epoch),
+                || saved(0),
+                |group, _| Ok(group.members.len()),
+            )
         };
         assert_eq!(members(1), Ok(1));
         tokio::time::advance(Duration::from_secs(11)).await;

@@ -8,6 +8,7 @@
 //! of aborted transactions, and a control batch only in place of aborted records at the end. A pattern is always read with the level `read_committed`.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::time::Duration;
 
 use aklight_common::limits::FETCH_WAIT_MS_MAX;
@@ -45,7 +46,7 @@ const PAUSE_BELOW_MIN_BYTES: Duration = Duration::from_millis(20);
 pub(super) struct FetchScanState {
     /// For each pattern and partition, the range of offsets that is known to have no matching record. The range begins
     /// at the client's position.
-    scanned: HashMap<(Pattern, PartitionId), (Offset, Offset)>,
+    scanned: HashMap<(Pattern, PartitionId), Range<Offset>>,
 }
 
 /// One attempt to build a Fetch response.
@@ -96,7 +97,7 @@ fn local_replica(handle: &StoreHandle, id: PartitionId) -> Result<PartitionView,
     let text = "the partition is on other brokers, or is being created or deleted";
     handle
         .partition(id)
-        .filter(|it| it.is_local)
+        .filter(|partition| partition.is_local)
         .ok_or_else(|| KafkaError::new(NOT_LEADER_OR_FOLLOWER, text))
 }
 
@@ -121,36 +122,37 @@ impl FetchScanState {
             .count(fetch.topics.len());
 
         let header_len = out.bytes.len();
-        let items = fetch.topics.clone().map(|it| 1 + it.1.len()).sum::<usize>();
+        let items: usize = fetch
+            .topics
+            .clone()
+            .map(|(_, partitions)| 1 + partitions.len())
+            .sum();
         loop {
-            let found = readable_partitions(client, fetch.topics.clone(), |it| it.index).await;
+            let found =
+                readable_partitions(client, fetch.topics.clone(), |partition| partition.index)
+                    .await;
             let permit = client
                 .server
                 .fetch_budget
                 .clone()
                 .try_acquire_many_owned(BYTES_MAX as u32)
                 .ok();
-            let remaining = to_usize(fetch.bytes_max).clamp(
-                1,
-                if permit.is_some() {
-                    BYTES_MAX
-                } else {
-                    BYTES_MIN
-                },
-            );
+            let bytes_max = if permit.is_some() {
+                BYTES_MAX
+            } else {
+                BYTES_MIN
+            };
+            let remaining = to_usize(fetch.bytes_max).clamp(1, bytes_max);
 
             let mut found = found.into_iter();
-            let isolation = fetch.isolation;
-            let ends = BTreeMap::new();
             let mut attempt = FetchAttempt {
                 client,
-                isolation,
-                ends,
+                isolation: fetch.isolation,
+                ends: BTreeMap::new(),
                 remaining,
                 records: 0,
                 is_complete: false,
             };
-
             for (name, requested) in fetch.topics.clone() {
                 out.string(name).count(requested.len());
                 for (requested, found) in requested.zip(&mut found) {
@@ -163,14 +165,13 @@ impl FetchScanState {
             let has_enough =
                 attempt.is_complete || remaining - attempt.remaining >= to_usize(fetch.bytes_min);
             if has_enough || Instant::now() >= deadline || stopping.is_cancelled() {
-                client
-                    .server
-                    .shared
-                    .store
-                    .stats()
-                    .records_pushed
-                    .inc_by(attempt.records);
-                return permit.filter(|_| out.bytes.len() > BYTES_MIN);
+                let stats = client.server.shared.store.stats();
+                stats.records_pushed.inc_by(attempt.records);
+                return if out.bytes.len() > BYTES_MIN {
+                    permit
+                } else {
+                    None
+                };
             }
 
             drop(permit);
@@ -200,28 +201,17 @@ impl FetchScanState {
         &mut self,
         attempt: &mut FetchAttempt<'_>,
         found: Result<TopicPartition, ErrorCode>,
-        FetchPartition {
+        requested: FetchPartition,
+        out: &mut Encoder,
+    ) {
+        let FetchPartition {
             index,
             offset,
             bytes_max,
-        }: FetchPartition,
-        out: &mut Encoder,
-    ) {
-        let header_start = out.i32(index).bytes.len();
-        let put_header =
-            |out: &mut Encoder, read: Result<ReportedOffsets, ErrorCode>, length: usize| {
-                let offsets = read.map(|it| {
-                    [it.high_watermark, it.last_stable, it.start].map(|it| it.0.cast_signed())
-                });
-                let [high_watermark, last_stable, start] = offsets.unwrap_or([-1; 3]);
-                out.i16(read.err().unwrap_or(NONE))
-                    .i64(high_watermark)
-                    .i64(last_stable)
-                    .since(5)
-                    .i64(start);
-                out.count(0).since(11).i32(-1).count(length);
-            };
-        put_header(out, Err(NONE), 0);
+        } = requested;
+        out.i32(index);
+        let header_start = out.bytes.len();
+        put_partition_header(out, Err(NONE), 0);
         if out.is_full() {
             attempt.is_complete = true;
             return;
@@ -249,7 +239,7 @@ impl FetchScanState {
         let length = out.bytes.len() - records_start;
         attempt.remaining = attempt.remaining.saturating_sub(length);
         let mut header = Encoder::new(out.version);
-        put_header(&mut header, read, length);
+        put_partition_header(&mut header, read, length);
         out.bytes[header_start..records_start].copy_from_slice(&header.bytes[4..]);
     }
 
@@ -302,11 +292,10 @@ impl FetchScanState {
         };
 
         let is_pattern = pattern.as_literal().is_none();
-        let scanned = self
-            .scanned
-            .get(&(pattern.clone(), id))
-            .filter(|it| it.0 == offset);
-        let from = scanned.map_or(offset, |it| it.1);
+        let from = match self.scanned.get(&(pattern.clone(), id)) {
+            Some(scanned) if scanned.start == offset => scanned.end,
+            _ => offset,
+        };
 
         // For a pattern, the bounds of the whole partition are used unless retention may have deleted requested
         // records. Computing the exact range would visit every matching topic.
@@ -349,7 +338,7 @@ impl FetchScanState {
                 if !is_truncated {
                     batches.push(out, offset.0, record, is_pattern);
                     end = offset.next();
-                    attempt.records = attempt.records + 1;
+                    attempt.records += 1;
                 }
                 !is_truncated
             });
@@ -376,20 +365,33 @@ impl FetchScanState {
             if self.scanned.len() >= SCANNED_MAX {
                 self.scanned.clear();
             }
-            self.scanned
-                .insert((pattern.clone(), id), (end, scanned_to));
+            self.scanned.insert((pattern.clone(), id), end..scanned_to);
         }
 
-        attempt.is_complete |= is_truncated;
-        Ok(report(
-            start,
-            if is_truncated {
-                range.end.max(scanned_to.next())
-            } else {
-                end
-            },
-        ))
+        if is_truncated {
+            attempt.is_complete = true;
+            end = range.end.max(scanned_to.next());
+        }
+        Ok(report(start, end))
     }
+}
+
+/// Writes the fields of a partition that precede its `length` bytes of records. Their size depends only on the version.
+fn put_partition_header(
+    out: &mut Encoder,
+    read: Result<ReportedOffsets, ErrorCode>,
+    length: usize,
+) {
+    match read {
+        Ok(offsets) => out
+            .i16(NONE)
+            .i64(offsets.high_watermark.0.cast_signed())
+            .i64(offsets.last_stable.0.cast_signed())
+            .since(5)
+            .i64(offsets.start.0.cast_signed()),
+        Err(code) => out.i16(code).i64(-1).i64(-1).since(5).i64(-1),
+    };
+    out.count(0).since(11).i32(-1).count(length);
 }
 
 /// Replaces the partitions that are on other brokers by the error that sends a client to their leaders.
@@ -399,21 +401,20 @@ fn on_this_broker(
 ) -> Vec<Result<TopicPartition, ErrorCode>> {
     found
         .into_iter()
-        .map(|it| {
-            it.and_then(|it| {
-                if client.handle.is_remote(it.id) {
-                    Err(NOT_LEADER_OR_FOLLOWER)
-                } else {
-                    Ok(it)
-                }
-            })
+        .map(|result| match result {
+            Ok(partition) if client.handle.is_remote(partition.id) => Err(NOT_LEADER_OR_FOLLOWER),
+            result => result,
         })
         .collect()
 }
 
 /// Returns the distinct partitions among the results of [`readable_partitions`].
 fn partition_ids(found: &[Result<TopicPartition, ErrorCode>]) -> Vec<PartitionId> {
-    let mut ids: Vec<_> = found.iter().flatten().map(|it| it.id).collect();
+    let mut ids: Vec<_> = found
+        .iter()
+        .flatten()
+        .map(|partition| partition.id)
+        .collect();
     ids.sort_unstable();
     ids.dedup();
     ids
@@ -427,7 +428,7 @@ pub(super) async fn list_offsets(
 ) {
     let found = on_this_broker(
         client,
-        readable_partitions(client, topics.clone(), |it| it.index).await,
+        readable_partitions(client, topics.clone(), |partition| partition.index).await,
     );
 
     // This broker catches up with the log first. An outdated end offset would make a new consumer begin too early.
@@ -447,7 +448,8 @@ pub(super) async fn list_offsets(
                 Ok(found) if found.is_deleted => Ok((-1, if time_ms < 0 { 0 } else { -1 })),
                 Ok(found) => offset_for_timestamp(
                     client,
-                    (&found.pattern, found.id),
+                    &found.pattern,
+                    found.id,
                     found.isolation(isolation),
                     time_ms,
                 )
@@ -486,7 +488,8 @@ pub(super) async fn offset_for_leader_epoch(
         out.string(name).count(requested.len());
         for (index, found) in requested.zip(&mut found) {
             let end = found.and_then(|found| {
-                let replica = caught_up.map(|()| client.handle.partition(found.id))?;
+                caught_up?;
+                let replica = client.handle.partition(found.id);
                 Ok(replica.map_or(0, |replica| replica.high_watermark.0.cast_signed()))
             });
             out.i16(end.err().unwrap_or(NONE))

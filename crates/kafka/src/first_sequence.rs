@@ -33,7 +33,7 @@ impl FirstSequences {
             .0
             .get(&key)
             .filter(|(_, received_at)| received_at.elapsed() < BLOCK_TIMEOUT)
-            .map(|it| it.0);
+            .map(|(lowest, _)| *lowest);
         if lowest.is_none_or(|lowest| sequence <= lowest) {
             if lowest.is_none() && self.0.len() >= PRODUCERS_MAX {
                 self.0.clear();

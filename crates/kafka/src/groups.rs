@@ -1,6 +1,7 @@
 //! The group membership APIs. For access control, a group's id counts as an AKLight consumer id, so the
 //! client needs permission to use that id.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use aklight_auth::SharedResource;
@@ -67,10 +68,12 @@ impl KafkaClient {
 
     /// Checks that this broker has been the only coordinator since the request began, as far as its metadata shows.
     pub(super) fn check_coordinator(&self) -> Result<CoordinatorEpoch, ErrorCode> {
-        let (began, store) = (*self.request_epoch.lock(), &self.server.shared.store);
-        began
-            .filter(|_| began == store.coordinator_epoch() && !store.stopping().is_cancelled())
-            .ok_or(NOT_COORDINATOR)
+        let began = *self.request_epoch.lock();
+        let store = &self.server.shared.store;
+        if began != store.coordinator_epoch() || store.stopping().is_cancelled() {
+            return Err(NOT_COORDINATOR);
+        }
+        began.ok_or(NOT_COORDINATOR)
     }
 
     /// Calls `action` with a group and the time, if this broker is the coordinator and the client may see the group.
@@ -91,20 +94,18 @@ impl KafkaClient {
 
     /// Checks that the coordinator has memory for `bytes` more bytes. If not, the error makes the client retry.
     fn check_capacity(&self, bytes: usize) -> Result<(), ErrorCode> {
+        if bytes == 0 {
+            return Ok(());
+        }
+
         let principal = self.handle.principal();
         let bytes = bytes as u64;
-        let has_capacity = bytes == 0 || {
-            let usage = self.server.coordinator.usage(principal.name());
-            principal
-                .check_quota(SharedResource::GroupMembers, usage, bytes)
-                .is_ok()
-                && usage.used + bytes <= usage.limit
-        };
-        if has_capacity {
-            Ok(())
-        } else {
-            Err(COORDINATOR_NOT_AVAILABLE)
+        let usage = self.server.coordinator.usage(principal.name());
+        let quota = principal.check_quota(SharedResource::GroupMembers, usage, bytes);
+        if quota.is_err() || usage.used + bytes > usage.limit {
+            return Err(COORDINATOR_NOT_AVAILABLE);
         }
+        Ok(())
     }
 
     /// Calls `poll` with a group until it returns a value.
@@ -136,10 +137,12 @@ impl KafkaClient {
             // The former members stay saved, so that the group's offsets cannot be reset during the rebalance.
             _ => Err(REBALANCE_IN_PROGRESS),
         })?;
-        let Some((revision, value)) = unsaved.filter(|(_, value)| old.is_some() || value.is_some())
-        else {
+        let Some((revision, value)) = unsaved else {
             return Ok(());
         };
+        if old.is_none() && value.is_none() {
+            return Ok(());
+        }
 
         let new = value.map(|value| ClientState {
             value,
@@ -227,13 +230,16 @@ pub(super) async fn find_coordinator(
 
 /// A guard that removes a new member if its connection ends before it has received its id. Otherwise the member would
 /// be assigned partitions that nobody reads.
-struct NewMemberGuard<'a>(&'a KafkaClient, Option<MemberIdentity<'a>>);
+struct NewMemberGuard<'a> {
+    client: &'a KafkaClient,
+    identity: Option<MemberIdentity<'a>>,
+}
 
 impl Drop for NewMemberGuard<'_> {
     fn drop(&mut self) {
-        if let Some(identity) = self.1 {
-            let _ = self.0.with_group(identity.group, |group, now| {
-                Ok(group.remove(now, |it| it.id == identity.member))
+        if let Some(identity) = self.identity {
+            let _ = self.client.with_group(identity.group, |group, now| {
+                Ok(group.remove(now, |member| member.id == identity.member))
             });
         }
     }
@@ -256,10 +262,14 @@ pub(super) async fn join(
         member: &id,
         ..join.identity
     };
-    let mut guard = NewMemberGuard(client, None);
+
+    let mut guard = NewMemberGuard {
+        client,
+        identity: None,
+    };
     let joined = async {
         add_member(client, client_id, &join, &id)?;
-        guard.1 = is_new.then_some(identity);
+        guard.identity = is_new.then_some(identity);
         let respond = |group: &mut ConsumerGroup, now_ms| {
             let index = group.touch(identity, now_ms)?;
             if group.members[index].has_joined {
@@ -284,7 +294,7 @@ pub(super) async fn join(
     };
 
     match joined.await {
-        Ok(()) => guard.1 = None,
+        Ok(()) => guard.identity = None,
         Err(code) => {
             out.throttle(2).i16(code).i32(-1).string("");
             out.string("").string(join.identity.member).count(0);
@@ -352,7 +362,7 @@ pub(super) async fn sync(
 
         let excess = assignments
             .clone()
-            .map(|it| it.1.len().saturating_sub(RESERVED_BYTES));
+            .map(|(_, bytes)| bytes.len().saturating_sub(RESERVED_BYTES));
         client.check_capacity(excess.sum())?;
         let sync =
             |group: &mut ConsumerGroup, now_ms| group.sync(identity, assignments.clone(), now_ms);
@@ -379,15 +389,8 @@ pub(super) async fn heartbeat(
         let offsets = client.state_handle(OFFSETS, identity.group)?;
         let (result, session_ms) = client.with_group(identity.group, |group, now_ms| {
             let result = group.heartbeat(identity, now_ms);
-            Ok((
-                result,
-                group
-                    .members
-                    .iter()
-                    .map(|it| it.session_ms)
-                    .max()
-                    .unwrap_or_default(),
-            ))
+            let session_ms = group.members.iter().map(|member| member.session_ms).max();
+            Ok((result, session_ms.unwrap_or_default()))
         })?;
         if matches!(result, Ok(()) | Err(REBALANCE_IN_PROGRESS)) {
             // A failure is ignored, because the next heartbeat tries again.
@@ -430,9 +433,10 @@ pub(super) async fn leave(
         Ok(codes)
     };
 
-    let (code, codes) = result
-        .await
-        .map_or_else(|code| (code, Vec::new()), |codes| (NONE, codes));
+    let (code, codes) = match result.await {
+        Ok(codes) => (NONE, codes),
+        Err(code) => (code, Vec::new()),
+    };
     if out.version < 3 {
         out.throttle(1).i16(codes.first().copied().unwrap_or(code));
         return;
@@ -449,10 +453,17 @@ pub(super) fn list(client: &KafkaClient, out: &mut Encoder) {
     let coordinator = client.coordinator().map(|node| node.id);
     let is_local = client.check_coordinator().is_ok();
     let is_remote = coordinator != Some(client.own_node_id())
-        && client.nodes().iter().any(|it| Some(it.id) == coordinator);
-    let kinds = [MEMBERS, OFFSETS].into_iter().filter(|_| is_local);
-    let ids = kinds.flat_map(|kind| client.handle.consumers_with_state(kind).unwrap_or_default());
-    let ids: std::collections::BTreeSet<_> = ids.collect();
+        && client
+            .nodes()
+            .iter()
+            .any(|node| Some(node.id) == coordinator);
+
+    let mut ids = BTreeSet::new();
+    if is_local {
+        for kind in [MEMBERS, OFFSETS] {
+            ids.extend(client.handle.consumers_with_state(kind).unwrap_or_default());
+        }
+    }
 
     // Without an error, the client would report that there are no groups.
     let code = if is_local || is_remote {

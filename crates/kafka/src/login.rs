@@ -46,12 +46,12 @@ pub(super) async fn send(output: &mut FrameWriter, out: Encoder) -> io::Result<(
 /// Handles ApiVersions. If the request's version is too new (`is_supported` is false), the response is written in the
 /// format of version 0. The client then retries with an older version.
 pub(super) fn api_versions(is_supported: bool, out: &mut Encoder) {
-    out.i16(if is_supported {
+    let code = if is_supported {
         NONE
     } else {
         UNSUPPORTED_VERSION
-    })
-    .count(SUPPORTED_APIS.len());
+    };
+    out.i16(code).count(SUPPORTED_APIS.len());
     for api in SUPPORTED_APIS {
         out.i16(api.key as i16)
             .i16(*api.versions.start())
@@ -103,9 +103,8 @@ pub(super) async fn authenticate(
                     let authenticated = authenticate_plain(shared, peer_ip, &token[4..])
                         .await
                         .map_err(to_io_error)?;
-                    return send(output, Encoder::new(0))
-                        .await
-                        .map(|()| (authenticated, None));
+                    send(output, Encoder::new(0)).await?;
+                    return Ok((authenticated, None));
                 }
             }
             Request::SaslAuthenticate(token) => {

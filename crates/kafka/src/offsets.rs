@@ -66,14 +66,11 @@ fn parse_offsets<P: Ord>(
 
 /// Waits for a permit if a group has many offsets. Even a request of a few bytes then has to parse all of them.
 async fn permit_for(client: &KafkaClient, state: Option<&ClientState>) -> Option<AccountPermit> {
-    state.filter(|state| state.value.len() > LARGE_BYTES)?;
-    Some(
-        client
-            .server
-            .large_groups
-            .acquire(client.handle.principal().name())
-            .await,
-    )
+    if state?.value.len() <= LARGE_BYTES {
+        return None;
+    }
+    let account = client.handle.principal().name();
+    Some(client.server.large_groups.acquire(account).await)
 }
 
 /// Runs `work`, as a blocking operation if it needed a permit.
@@ -101,9 +98,10 @@ pub(super) async fn resolve_commit(
     client: &KafkaClient,
     topics: TopicList<'_, OffsetCommitPartition<'_>>,
 ) -> (GroupOffsets<u32>, Vec<ErrorCode>) {
-    let (mut new, mut codes) = (GroupOffsets::<u32>::new(), Vec::new());
-    let found = readable_partitions(client, topics.clone(), |it| it.index).await;
-    for (requested, found) in topics.flat_map(|topic| topic.1).zip(found) {
+    let mut new = GroupOffsets::<u32>::new();
+    let mut codes = Vec::new();
+    let found = readable_partitions(client, topics.clone(), |partition| partition.index).await;
+    for (requested, found) in topics.flat_map(|(_, partitions)| partitions).zip(found) {
         codes.push(match found {
             // This is the code after which clients repeat a commit.
             Err(NOT_LEADER_OR_FOLLOWER) => COORDINATOR_NOT_AVAILABLE,
@@ -205,7 +203,7 @@ pub(super) async fn fetch(
     let permit = permit_for(client, state.as_deref()).await;
     run_with_permit(permit.as_ref(), || {
         let offsets = parse_offsets(client, state.as_deref(), |index, _| index);
-        put_offsets(client, (&offsets, &unstable), topics, failure, out);
+        put_offsets(client, &offsets, &unstable, topics, failure, out);
     });
 }
 
@@ -230,21 +228,26 @@ fn unstable_partitions(client: &KafkaClient, group: &str) -> BTreeSet<(String, i
 
 fn put_offsets(
     client: &KafkaClient,
-    (offsets, unstable): (&GroupOffsets<i32>, &BTreeSet<(String, i32)>),
+    offsets: &GroupOffsets<i32>,
+    unstable: &BTreeSet<(String, i32)>,
     topics: Option<TopicList<'_, i32>>,
     failure: Option<ErrorCode>,
     out: &mut Encoder,
 ) {
     let put = |out: &mut Encoder, topic: Result<&str, ErrorCode>, index| {
-        let found = topic.and_then(
-            |topic| match unstable.contains(&(topic.to_owned(), index)) {
-                true => Err(UNSTABLE_OFFSET_COMMIT),
-                false => Ok(offsets.get(topic).and_then(|it| it.get(&index))),
-            },
-        );
-        let (offset, metadata) = found
-            .unwrap_or(None)
-            .map_or((-1, ""), |(offset, metadata)| (*offset, metadata));
+        let found = match topic {
+            Ok(topic) if unstable.contains(&(topic.to_owned(), index)) => {
+                Err(UNSTABLE_OFFSET_COMMIT)
+            }
+            Ok(topic) => Ok(offsets
+                .get(topic)
+                .and_then(|partitions| partitions.get(&index))),
+            Err(code) => Err(code),
+        };
+        let (offset, metadata) = match found {
+            Ok(Some((offset, metadata))) => (*offset, metadata.as_str()),
+            _ => (-1, ""),
+        };
         out.i32(index).i64(offset).since(5).i32(-1).string(metadata);
         out.i16(found.err().unwrap_or(NONE)).tagged_fields();
     };
@@ -254,19 +257,21 @@ fn put_offsets(
         out.count(topics.len());
         for (name, partitions) in topics {
             let pattern = authorize_read(client, name);
-            let topic = failure.map_or(
-                pattern.as_ref().map(Pattern::as_str).map_err(|code| *code),
-                Err,
-            );
+            let topic = match (failure, &pattern) {
+                (Some(code), _) | (None, &Err(code)) => Err(code),
+                (None, Ok(pattern)) => Ok(pattern.as_str()),
+            };
             out.string(name).count(partitions.len());
-            partitions.for_each(|index| put(out, topic, index));
+            for index in partitions {
+                put(out, topic, index);
+            }
             out.tagged_fields();
         }
     } else {
         let acl = client.handle.principal().acl().ok();
-        let may_read = |topic: &str| {
-            let checked = acl.as_ref().zip(Pattern::new(topic).ok());
-            checked.is_some_and(|(acl, pattern)| !acl.readable(&pattern).is_empty())
+        let may_read = |topic: &str| match (&acl, Pattern::new(topic)) {
+            (Some(acl), Ok(pattern)) => !acl.readable(&pattern).is_empty(),
+            _ => false,
         };
         let authorized_offsets: Vec<_> = offsets
             .iter()
@@ -275,9 +280,9 @@ fn put_offsets(
         out.count(authorized_offsets.len());
         for (topic, partitions) in authorized_offsets {
             out.string(&to_kafka_name(topic)).count(partitions.len());
-            partitions
-                .keys()
-                .for_each(|index| put(out, Ok(topic), *index));
+            for index in partitions.keys() {
+                put(out, Ok(topic), *index);
+            }
             out.tagged_fields();
         }
     }

@@ -68,7 +68,10 @@ pub(super) async fn refuse(
 
     out.throttle(1);
     let is_at_end = frame.read(&mut [0]).await? == 0;
-    Ok(out.finish().filter(|_| acks != 0 && is_at_end))
+    if acks == 0 || !is_at_end {
+        return Ok(None);
+    }
+    Ok(out.finish())
 }
 
 /// Reads a string. Null becomes the empty string.

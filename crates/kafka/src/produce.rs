@@ -92,7 +92,8 @@ impl<'a> ProduceRequest<'a> {
         let mut is_compressed = false;
         for (name, mut partitions) in topics.clone() {
             pending_bytes += name.len() + (1 + partitions.len()) * ITEM_BYTES;
-            is_compressed |= partitions.any(|it| ProducedBatch::is_compressed(it.batch));
+            is_compressed |=
+                partitions.any(|partition| ProducedBatch::is_compressed(partition.batch));
         }
 
         Ok(Some(Self {
@@ -159,18 +160,11 @@ async fn refresh_once(
     client: &KafkaClient,
     refreshed: &mut Option<Result<(), KafkaError>>,
 ) -> Result<(), KafkaError> {
-    match refreshed {
-        Some(result) => result.clone(),
-        None => refreshed
-            .insert(
-                client
-                    .handle
-                    .refresh_states()
-                    .await
-                    .map_err(KafkaError::from),
-            )
-            .clone(),
+    if let Some(result) = refreshed {
+        return result.clone();
     }
+    let result = client.handle.refresh_states().await;
+    refreshed.insert(result.map_err(KafkaError::from)).clone()
 }
 
 /// A Kafka batch that is not decoded yet.
@@ -254,17 +248,12 @@ pub(super) async fn begin(
 
     // Routing may wait for the metadata, so it is done before the permits that other clients need are acquired.
     let batches = route(client, cache, requests, &mut pending).await;
-    let _decompression = match is_compressed {
-        true => Some(
-            client
-                .server
-                .decompressions
-                .acquire(client.handle.principal().name())
-                .await,
-        ),
-        false => None,
+    let _decompression = if is_compressed {
+        let account = client.handle.principal().name();
+        Some(client.server.decompressions.acquire(account).await)
+    } else {
+        None
     };
-
     let _decode = if is_small {
         None
     } else {
@@ -285,7 +274,7 @@ pub(super) async fn begin(
         run_blocking(|| {
             pending
                 .batches
-                .extend(batches.into_iter().map(|it| appender.add(it)))
+                .extend(batches.into_iter().map(|batch| appender.add(batch)))
         });
     } else {
         for batch in batches {
@@ -345,9 +334,10 @@ async fn route<'a>(
 
         for (name, partitions) in topics {
             let mut topic = allowed.clone().and_then(|()| cache.topic(client, name));
-            let shared_name = topic
-                .as_ref()
-                .map_or_else(|_| name.into(), |it| it.name.clone());
+            let shared_name = match &topic {
+                Ok(cached) => cached.name.clone(),
+                Err(_) => name.into(),
+            };
             pending.topics.push((shared_name, partitions.len()));
 
             for ProducePartition { index, batch } in partitions {
@@ -355,7 +345,7 @@ async fn route<'a>(
                 // The client may know the topic or the partition from a broker that is further ahead.
                 if destination
                     .as_ref()
-                    .is_err_and(|it| it.code == UNKNOWN_TOPIC_OR_PARTITION)
+                    .is_err_and(|error| error.code == UNKNOWN_TOPIC_OR_PARTITION)
                 {
                     if refreshed.is_none() {
                         refreshed = Some(refresh(client).await);
@@ -368,10 +358,13 @@ async fn route<'a>(
 
                 let producer = ProducedBatch::transactional_producer(batch);
                 if transactional_id.is_some() || producer.is_some() {
-                    let transaction = transactional_id
-                        .clone()
-                        .zip(producer)
-                        .map(|(id, producer)| BatchTransaction { id, producer });
+                    let transaction = match (&transactional_id, producer) {
+                        (Some(id), Some(producer)) => Some(BatchTransaction {
+                            id: id.clone(),
+                            producer,
+                        }),
+                        _ => None,
+                    };
                     destination = Box::pin(with_transaction(
                         client,
                         destination,
@@ -450,7 +443,8 @@ impl BatchAppender<'_> {
         let remaining = self.remaining;
         let mut added = destination.and_then(|destination| self.add_records(&destination, bytes));
         self.bytes += remaining - self.remaining;
-        if remaining < STORED_BYTES_MAX && added.as_ref().is_err_and(|it| *it == too_large()) {
+        if remaining < STORED_BYTES_MAX && added.as_ref().is_err_and(|error| *error == too_large())
+        {
             added = Err(retriable(
                 "other batches of the request have used up its size limit",
             ));
@@ -491,14 +485,10 @@ impl BatchAppender<'_> {
         });
 
         self.remaining = remaining.saturating_sub(cost.max(batch.decompress_cost));
-        checked.and_then(|()| {
-            if cost <= remaining {
-                Ok(())
-            } else {
-                Err(too_large())
-            }
-        })?;
-
+        checked?;
+        if cost > remaining {
+            return Err(too_large());
+        }
         if !without_key.is_empty() {
             let error = KafkaError::new(
                 INVALID_RECORD,
@@ -533,13 +523,14 @@ impl BatchAppender<'_> {
                 }
             });
             let [first_buffer, second_buffer] = &mut self.attributes;
-            let attributes = match entry.timestamp_ms.filter(|_| !uses_log_append_time) {
-                Some(time_ms) => entry.attributes.with_timestamp(time_ms, first_buffer),
-                None => entry.attributes,
-            };
-            let attributes = branch.map_or(attributes, |branch| {
-                attributes.with_branch(branch, second_buffer)
-            });
+            let mut attributes = entry.attributes;
+            if !uses_log_append_time && let Some(time_ms) = entry.timestamp_ms {
+                attributes = attributes.with_timestamp(time_ms, first_buffer);
+            }
+            if let Some(branch) = branch {
+                attributes = attributes.with_branch(branch, second_buffer);
+            }
+
             let record = Record::new(topic.as_str(), entry.key.unwrap_or_default(), entry.payload);
             self.writer.add_to_partition(
                 partition,
@@ -560,13 +551,12 @@ impl BatchAppender<'_> {
         }
 
         added?;
-        let count = batch.count;
-        let producer = sequence;
+
         Ok(BatchPosition {
             partition,
             first,
-            count,
-            producer,
+            count: batch.count,
+            producer: sequence,
             uses_log_append_time,
             transaction,
         })
@@ -596,10 +586,8 @@ impl BatchAppender<'_> {
             ));
         }
 
-        Ok((
-            id,
-            unwrap_sequence(producer.sequence, highest.unwrap_or_default()),
-        ))
+        let sequence = unwrap_sequence(producer.sequence, highest.unwrap_or_default());
+        Ok((id, sequence))
     }
 }
 
@@ -658,10 +646,11 @@ impl PendingProduce {
                     let outcome = async {
                         let added = added?;
                         let position = partitions.binary_search(&added.partition).ok();
-                        let offset = base_offset(&added, position.map(|it| &results[it]));
+                        let offset =
+                            base_offset(&added, position.map(|position| &results[position]));
                         if offset
                             .as_ref()
-                            .is_err_and(|it| it.code == OUT_OF_ORDER_SEQUENCE_NUMBER)
+                            .is_err_and(|error| error.code == OUT_OF_ORDER_SEQUENCE_NUMBER)
                         {
                             let confirming =
                                 confirm_gap(client, &added, &partitions, &mut is_caught_up);
@@ -671,7 +660,7 @@ impl PendingProduce {
                         if let Some(transaction) = &added.transaction
                             && offset
                                 .as_ref()
-                                .is_err_and(|it| it.code == NOT_LEADER_OR_FOLLOWER)
+                                .is_err_and(|error| error.code == NOT_LEADER_OR_FOLLOWER)
                         {
                             // The leader may have refused the batch because its transaction has ended.
                             Box::pin(refresh_once(client, &mut refreshed)).await?;
@@ -697,36 +686,20 @@ impl PendingProduce {
                     };
 
                     let stored = outcome.await;
-                    let (code, text) = error::code_and_message(&stored);
-                    let (offset, time_ms) = *stored.as_ref().unwrap_or(&(-1, NO_TIMESTAMP));
-                    out.i32(index).i16(code).i64(offset).since(2).i64(time_ms);
-
-                    // Without a log start offset, the Java client repeats a batch for ever after this error.
-                    let log_start = if code == error::UNKNOWN_PRODUCER_ID {
-                        0
-                    } else {
-                        -1
-                    };
-                    let records = stored.as_ref().err().map_or(&[][..], |it| &it.records);
-                    out.since(5).i64(log_start).since(8).count(records.len());
-                    for (position, record) in records.iter().enumerate() {
-                        // A reason for each record could make the response larger than the request.
-                        out.since(8)
-                            .i32(*record)
-                            .since(8)
-                            .nullable_string(text.filter(|_| position == 0));
+                    put_partition_response(index, &stored, &mut out);
+                    if first_error.is_none()
+                        && let Err(error) = stored
+                        && error.code != DUPLICATE_SEQUENCE_NUMBER
+                    {
+                        first_error = Some(error);
                     }
-
-                    out.since(8).nullable_string(text);
-                    let error = stored
-                        .err()
-                        .filter(|it| it.code != DUPLICATE_SEQUENCE_NUMBER);
-                    first_error = first_error.or(error);
                 }
             }
 
             out.throttle(1);
-            stats.commands_refused.inc_by(first_error.is_some().into());
+            if first_error.is_some() {
+                stats.commands_refused.inc();
+            }
             if expects_response && !out.is_full() {
                 let length = (out.bytes.len() - start - 4) as u32;
                 out.bytes[start..start + 4].copy_from_slice(&length.to_be_bytes());
@@ -747,6 +720,33 @@ impl PendingProduce {
         }
         (out.bytes, Ok(()))
     }
+}
+
+/// Writes the part of a response for one partition. `stored` has the base offset and the log append time.
+fn put_partition_response(index: i32, stored: &Result<(i64, i64), KafkaError>, out: &mut Encoder) {
+    let (code, text) = error::code_and_message(stored);
+    let (offset, time_ms) = *stored.as_ref().unwrap_or(&(-1, NO_TIMESTAMP));
+    out.i32(index).i16(code).i64(offset).since(2).i64(time_ms);
+
+    // Without a log start offset, the Java client repeats a batch for ever after this error.
+    let log_start = if code == error::UNKNOWN_PRODUCER_ID {
+        0
+    } else {
+        -1
+    };
+    out.since(5).i64(log_start);
+
+    let records = match stored {
+        Ok(_) => &[][..],
+        Err(error) => &error.records[..],
+    };
+    out.since(8).count(records.len());
+    for (position, record) in records.iter().enumerate() {
+        // A reason for each record could make the response larger than the request.
+        let reason = if position == 0 { text } else { None };
+        out.since(8).i32(*record).since(8).nullable_string(reason);
+    }
+    out.since(8).nullable_string(text);
 }
 
 /// Confirms a reported gap in a producer's sequence numbers, or else returns a retriable error. A former leader may

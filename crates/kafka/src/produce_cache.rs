@@ -60,10 +60,15 @@ impl ProduceCache {
         client: &KafkaClient,
         name: &str,
     ) -> Result<Arc<CachedTopic>, KafkaError> {
-        if let Some(cached) = self.topics.get(name).filter(|it| exists(client, &it.topic)) {
+        if let Some(cached) = self
+            .topics
+            .get(name)
+            .filter(|cached| exists(client, &cached.topic))
+        {
             client.handle.authorize_write(cached.topic.as_str())?;
             return Ok(cached.clone());
         }
+
         let topic = to_pattern(name)?;
         if topic
             .as_literal()
@@ -96,6 +101,7 @@ impl ProduceCache {
         if let Some(cached) = self.producers.get(&key) {
             return cached.clone();
         }
+
         let hash = u128::from_be_bytes(Md5::digest(topic.as_str()).into()) as u64;
         let scoped =
             handle.scoped_producer_id(format_args!("k.{id:x}.{epoch}.{hash:x}{GAPLESS_SUFFIX}"));

@@ -74,18 +74,16 @@ impl KafkaServer {
     /// Reserves memory for a request or a response without records, if it is large. The bytes are already in memory,
     /// so waiting would not help. An error closes the connection instead, and the client retries.
     pub(super) fn reserve(&self, bytes: usize) -> io::Result<Option<OwnedSemaphorePermit>> {
-        let acquire = || {
-            self.other_budget
-                .clone()
-                .try_acquire_many_owned(bytes as u32)
+        if bytes <= LARGE_BYTES {
+            return Ok(None);
+        }
+
+        let budget = self.other_budget.clone();
+        let Ok(permit) = budget.try_acquire_many_owned(bytes as u32) else {
+            let text = "other clients use all memory for large requests and responses";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         };
-        (bytes > LARGE_BYTES)
-            .then(acquire)
-            .transpose()
-            .map_err(|_| {
-                let text = "other clients use all memory for large requests and responses";
-                io::Error::new(io::ErrorKind::InvalidData, text)
-            })
+        Ok(Some(permit))
     }
 }
 

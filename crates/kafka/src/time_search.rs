@@ -53,7 +53,7 @@ impl TimeIndex {
 
     /// Adds the range that follows the last one, and forgets those before the log start offset.
     fn push(&mut self, range: CreateTimeRange, start: Offset) {
-        let deleted = self.ranges.partition_point(|it| it.end <= start);
+        let deleted = self.ranges.partition_point(|range| range.end <= start);
         self.ranges.drain(..deleted);
         match self.ranges.last_mut() {
             Some(last) if last.bytes < READ_BYTES << self.doublings => *last = merge(*last, range),
@@ -71,7 +71,7 @@ impl TimeIndex {
 
     /// Returns the first offsets from `from` on that may have a timestamp at or after `time_ms`.
     fn find(&self, mut from: Offset, time_ms: i64) -> Option<Range<Offset>> {
-        for range in &self.ranges[self.ranges.partition_point(|it| it.end <= from)..] {
+        for range in &self.ranges[self.ranges.partition_point(|range| range.end <= from)..] {
             if range.time_ms_max >= time_ms {
                 return Some(from..range.end);
             }
@@ -81,20 +81,30 @@ impl TimeIndex {
     }
 }
 
-/// The indexes of the partitions that were searched, and the version of the streams when they were last checked.
+/// The indexes of the partitions that were searched.
 #[derive(Default)]
-pub(super) struct TimeIndexes(Mutex<(HashMap<PartitionId, TimeIndex>, u64)>);
+pub(super) struct TimeIndexes(Mutex<TimeIndexesState>);
+
+#[derive(Default)]
+struct TimeIndexesState {
+    indexes: HashMap<PartitionId, TimeIndex>,
+    /// The version of the streams when the indexes of deleted partitions were last removed.
+    streams_version: u64,
+}
 
 impl TimeIndexes {
     fn with_index<T>(&self, id: PartitionId, access: impl FnOnce(&mut TimeIndex) -> T) -> T {
-        access(self.0.lock().0.entry(id).or_default())
+        access(self.0.lock().indexes.entry(id).or_default())
     }
 
     fn remove_deleted(&self, handle: &StoreHandle) {
         let version = handle.streams_version();
         let mut state = self.0.lock();
-        if std::mem::replace(&mut state.1, version) != version {
-            state.0.retain(|id, _| handle.partition(*id).is_some());
+        if state.streams_version != version {
+            state.streams_version = version;
+            state
+                .indexes
+                .retain(|id, _| handle.partition(*id).is_some());
         }
     }
 
@@ -115,7 +125,7 @@ impl TimeIndexes {
                 (index.find(offsets.start, time_ms), index.end())
             });
             if let Some(found) = found {
-                return Ok(Some(found).filter(|found| found.start < offsets.end));
+                return Ok((found.start < offsets.end).then_some(found));
             }
 
             offsets.start = offsets.start.max(end);
@@ -146,7 +156,8 @@ impl TimeIndexes {
 /// there is none.
 pub(super) async fn offset_for_timestamp(
     client: &KafkaClient,
-    (pattern, partition): (&Pattern, PartitionId),
+    pattern: &Pattern,
+    partition: PartitionId,
     isolation: IsolationLevel,
     time_ms: i64,
 ) -> Result<(i64, i64), KafkaError> {
@@ -157,7 +168,7 @@ pub(super) async fn offset_for_timestamp(
     if isolation == IsolationLevel::ReadUncommitted {
         range.end = handle
             .partition(partition)
-            .map_or(range.end, |it| it.high_watermark);
+            .map_or(range.end, |replica| replica.high_watermark);
     }
 
     match time_ms {

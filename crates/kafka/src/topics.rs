@@ -61,10 +61,11 @@ pub(super) fn exists(client: &KafkaClient, pattern: &Pattern) -> bool {
 pub(super) fn layout(client: &KafkaClient, pattern: &Pattern) -> Result<TopicLayout, KafkaError> {
     // In the other order, a topic that is deleted between the two steps would get the layout of `default`.
     let layout = client.handle.topic_layout(pattern);
-    exists(client, pattern).then_some(layout).ok_or_else(|| {
+    if !exists(client, pattern) {
         let text = format!("there is no topic {pattern}: create it first");
-        KafkaError::new(UNKNOWN_TOPIC_OR_PARTITION, text)
-    })
+        return Err(KafkaError::new(UNKNOWN_TOPIC_OR_PARTITION, text));
+    }
+    Ok(layout)
 }
 
 /// Returns the id of the partition that has the number `index`.
@@ -101,7 +102,7 @@ pub(super) async fn readable_partitions<T>(
         found.extend(look_up(client, &pattern, requested.clone().map(index_of)));
         if found[first..]
             .iter()
-            .any(|it| matches!(it, Err(UNKNOWN_TOPIC_OR_PARTITION)))
+            .any(|result| matches!(result, Err(UNKNOWN_TOPIC_OR_PARTITION)))
         {
             if refreshed.is_none() {
                 refreshed = Some(refresh(client).await.map_err(|error| error.code));
@@ -194,10 +195,9 @@ async fn list_topics(client: &KafkaClient) -> Vec<(String, Result<Pattern, Error
         .listed_topics(&Pattern::all())
         .await
         .unwrap_or_default();
-    let named = topics
+    topics
         .keys()
-        .filter_map(|it| Some((to_kafka_name(it), Ok(Pattern::new(it).ok()?))));
-    named
+        .filter_map(|topic| Some((to_kafka_name(topic), Ok(Pattern::new(topic).ok()?))))
         .filter(|(name, _)| name.len() <= NAME_BYTES_MAX)
         .collect()
 }
@@ -212,23 +212,21 @@ async fn find_topics(
     let mut missing = BTreeSet::new();
     for name in names {
         let pattern = authorize_use(client, name).map_err(|error| error.code);
-        missing.extend(
-            pattern
-                .clone()
-                .ok()
-                .filter(|pattern| !exists(client, pattern)),
-        );
+        if let Ok(pattern) = &pattern
+            && !exists(client, pattern)
+        {
+            missing.insert(pattern.clone());
+        }
         topics.push((name.to_owned(), pattern));
     }
 
     if !missing.is_empty() {
         let codes = resolve_missing(client, missing, auto_create).await;
         for (_, topic) in &mut topics {
-            let code = topic
-                .as_ref()
-                .ok()
-                .and_then(|pattern| codes.get(pattern).copied());
-            if let Some(code) = code.filter(|code| *code != NONE) {
+            if let Ok(pattern) = topic
+                && let Some(&code) = codes.get(&*pattern)
+                && code != NONE
+            {
                 *topic = Err(code);
             }
         }
@@ -244,7 +242,12 @@ async fn resolve_missing(
     auto_create: bool,
 ) -> BTreeMap<Pattern, ErrorCode> {
     let is_current = refresh(client).await.is_ok();
-    let acl = client.handle.principal().acl().ok().filter(|_| auto_create);
+    let acl = if auto_create {
+        client.handle.principal().acl().ok()
+    } else {
+        None
+    };
+
     let mut codes = BTreeMap::new();
     let mut creations = Vec::new();
     for pattern in missing
@@ -344,29 +347,30 @@ pub(super) async fn metadata(
                 let leader = client
                     .handle
                     .partition(id)
-                    .and_then(|it| it.leader)
+                    .and_then(|partition| partition.leader)
                     .map(node_id);
-                let mut candidates = leader
+                let leader = leader
                     .into_iter()
                     .chain([own_id])
-                    .chain(replicas.iter().copied());
-                (
-                    candidates.find(|id| replicas.contains(id) && is_alive(id)),
-                    replicas,
-                )
+                    .chain(replicas.iter().copied())
+                    .find(|id| replicas.contains(id) && is_alive(id));
+                (leader, replicas)
             });
 
-            out.i16(if leader.is_some() {
+            let code = if leader.is_some() {
                 NONE
             } else {
                 LEADER_NOT_AVAILABLE
-            });
+            };
+            out.i16(code);
             out.i32(index).i32(leader.unwrap_or(-1)).since(7).i32(-1);
 
             let (in_sync, offline): (Vec<_>, Vec<_>) = replicas.iter().copied().partition(is_alive);
             for (since, ids) in [(0, replicas), (0, &in_sync), (5, &offline)] {
                 out.since(since).count(ids.len());
-                ids.iter().for_each(|id| _ = out.since(since).i32(*id));
+                for id in ids {
+                    out.since(since).i32(*id);
+                }
             }
         }
         out.since(8).i32(OPERATIONS_OMITTED);

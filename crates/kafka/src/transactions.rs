@@ -164,7 +164,7 @@ pub(super) async fn init_producer_id(
 ) {
     let timeout_ms = u32::try_from(timeout_ms)
         .ok()
-        .filter(|it| (1..=TRANSACTION_TIMEOUT_MS_MAX).contains(it));
+        .filter(|timeout_ms| (1..=TRANSACTION_TIMEOUT_MS_MAX).contains(timeout_ms));
     let result = match (transactional_id, timeout_ms) {
         (None, _) => Ok(ProducerEpoch {
             id: rand::random::<i64>() & i64::MAX,
@@ -176,7 +176,7 @@ pub(super) async fn init_producer_id(
                 .coordinate(
                     id,
                     || false,
-                    async |it| it.init_producer(current, timeout_ms).await,
+                    async |transaction| transaction.init_producer(current, timeout_ms).await,
                 )
                 .await
         }
@@ -210,7 +210,7 @@ pub(super) async fn add_partitions(
                 .coordinate(
                     id,
                     || false,
-                    async |it| it.add_partitions(producer, &ids).await,
+                    async |transaction| transaction.add_partitions(producer, &ids).await,
                 )
                 .await
         }
@@ -268,7 +268,11 @@ pub(super) async fn add_group(
     let added = match client.state_handle(OFFSETS, group) {
         Ok(_) => {
             client
-                .coordinate(id, || false, async |it| it.add_group(producer, group).await)
+                .coordinate(
+                    id,
+                    || false,
+                    async |transaction| transaction.add_group(producer, group).await,
+                )
                 .await
         }
         Err(code) => Err(code),
@@ -299,8 +303,8 @@ pub(super) async fn commit_offsets(
         client.state_handle(OFFSETS, member.group)?;
         check_member()?;
         client
-            .coordinate(id, is_superseded, async |it| {
-                it.add_offsets(producer, member.group, &new).await
+            .coordinate(id, is_superseded, async |transaction| {
+                transaction.add_offsets(producer, member.group, &new).await
             })
             .await?;
         // If the partitions have got a new owner in the meantime, it may have fetched their offsets without seeing these.
@@ -332,9 +336,9 @@ pub(super) async fn end(
 ) -> io::Result<()> {
     let is_superseded = || client.is_superseded(producer, ApiKey::EndTxn);
     let ending = client.coordinate(id, is_superseded, async |transaction| {
-        let offsets_guard = match transaction.offsets_key().filter(|_| commits) {
-            Some(key) => Some(client.server.shared.lock_state(&key).await),
-            None => None,
+        let offsets_guard = match transaction.offsets_key() {
+            Some(key) if commits => Some(client.server.shared.lock_state(&key).await),
+            _ => None,
         };
         transaction.end(producer, commits, offsets_guard).await
     });

@@ -80,6 +80,47 @@ pub struct KafkaRecord<'a> {
     pub timestamp_ms: Option<i64>,
 }
 
+/// The fields of a batch's header that the broker uses.
+struct BatchHeader {
+    crc: i32,
+    attributes: i16,
+    base_time_ms: i64,
+    producer: BatchProducer,
+    count: u32,
+}
+
+impl BatchHeader {
+    /// Reads the header of a batch. Returns `None` unless `r` holds exactly one batch, which has records.
+    fn parse(r: &mut Decoder<'_>) -> Option<Self> {
+        let _offset = r.i64()?;
+        let length = r.i32()?;
+        if usize::try_from(length) != Ok(r.rest.len()) {
+            return None;
+        }
+
+        let _epoch = r.i32()?;
+        let _magic = r.i8()?;
+        let crc = r.i32()?;
+        let attributes = r.i16()?;
+        let _last_offset = r.i32()?;
+        let base_time_ms = r.i64()?;
+        let _time_ms_max = r.i64()?;
+        let producer = BatchProducer {
+            id: r.i64()?,
+            epoch: r.i16()?,
+            sequence: r.i32()?,
+        };
+        let count = u32::try_from(r.i32()?).ok().filter(|count| *count > 0)?;
+        Some(Self {
+            crc,
+            attributes,
+            base_time_ms,
+            producer,
+            count,
+        })
+    }
+}
+
 fn invalid(text: &str) -> KafkaError {
     KafkaError::new(INVALID_RECORD, text)
 }
@@ -101,12 +142,13 @@ impl<'a> ProducedBatch<'a> {
     pub(crate) fn transactional_producer(bytes: &[u8]) -> Option<ProducerEpoch> {
         let attributes = Decoder::new(bytes.get(CRC_START..)?).i16()?;
         let mut r = Decoder::new(bytes.get(PRODUCER_POSITION..)?);
-        let is_transactional = bytes[MAGIC_POSITION] == 2 && attributes & TRANSACTIONAL != 0;
+        if bytes[MAGIC_POSITION] != 2 || attributes & TRANSACTIONAL == 0 {
+            return None;
+        }
         Some(ProducerEpoch {
             id: r.i64()?,
             epoch: r.i16()?,
         })
-        .filter(|_| is_transactional)
     }
 
     /// Checks and decompresses a batch, to at most `bytes_max` bytes.
@@ -120,33 +162,13 @@ impl<'a> ProducedBatch<'a> {
         }
 
         let mut r = Decoder::new(bytes);
-        let mut parse_header = || {
-            let _offset = r.i64()?;
-            let length = r.i32()?;
-            let _epoch = r.i32()?;
-            let _magic = r.i8()?;
-            let crc = r.i32()?;
-            let attributes = r.i16()?;
-            let _last_offset = r.i32()?;
-            let base_time_ms = r.i64()?;
-            let _time_ms_max = r.i64()?;
-            let producer = BatchProducer {
-                id: r.i64()?,
-                epoch: r.i16()?,
-                sequence: r.i32()?,
-            };
-            let count = u32::try_from(r.i32()?).ok().filter(|count| *count > 0)?;
-            (usize::try_from(length) == Ok(bytes.len() - 12)).then_some((
-                crc,
-                attributes,
-                base_time_ms,
-                producer,
-                count,
-            ))
-        };
-
-        let (crc, attributes, base_time_ms, producer, count) =
-            parse_header().ok_or_else(malformed)?;
+        let BatchHeader {
+            crc,
+            attributes,
+            base_time_ms,
+            producer,
+            count,
+        } = BatchHeader::parse(&mut r).ok_or_else(malformed)?;
         if crc32c::crc32c(&bytes[CRC_START..]) != crc.cast_unsigned() {
             return Err(KafkaError::new(
                 CORRUPT_MESSAGE,
@@ -156,7 +178,7 @@ impl<'a> ProducedBatch<'a> {
         if attributes & CONTROL != 0 {
             return Err(invalid("a producer cannot send a control batch"));
         }
-        let producer = Some(producer).filter(|it| it.id >= 0 && it.sequence >= 0);
+        let producer = (producer.id >= 0 && producer.sequence >= 0).then_some(producer);
         if attributes & TRANSACTIONAL != 0 && producer.is_none() {
             return Err(invalid(
                 "the batch of a transaction must have a producer id and a sequence number",
@@ -236,11 +258,10 @@ fn parse_record<'a>(
     for _ in 0..headers {
         let name = r.var_bytes()??;
         let value = r.var_bytes()?;
-        let name = std::str::from_utf8(name).ok();
-        match (
-            name.filter(|name| (1..=HEADER_NAME_BYTES_MAX).contains(&name.len())),
-            value,
-        ) {
+        let name = std::str::from_utf8(name)
+            .ok()
+            .filter(|name| (1..=HEADER_NAME_BYTES_MAX).contains(&name.len()));
+        match (name, value) {
             (Some(name), Some(value)) => attributes.push(name, value),
             (Some(name), None) => attributes.push(NULL_HEADER, name.as_bytes()),
             (None, _) => {
@@ -253,7 +274,8 @@ fn parse_record<'a>(
 
     attributes.set_nulls(false, payload.is_none());
     // A client's subtraction of the base timestamp wraps around in the same way.
-    let timestamp_ms = Some(base_time_ms.wrapping_add(delta_ms)).filter(|it| *it != NO_TIMESTAMP);
+    let time_ms = base_time_ms.wrapping_add(delta_ms);
+    let timestamp_ms = (time_ms != NO_TIMESTAMP).then_some(time_ms);
     let payload = payload.unwrap_or_default();
     let attributes = attributes.get();
     Some(Ok(KafkaRecord {
@@ -310,15 +332,13 @@ pub(crate) fn put_gap_batch(out: &mut Vec<u8>, offset: u64, is_control: bool) {
 
     let mut header = Encoder::new(0);
     let mut body = Encoder::new(0);
-    // The attributes and the last offset delta, no timestamps, no producer, and the number of records.
-    body.i16(if is_control {
+    let attributes = if is_control {
         TRANSACTIONAL | CONTROL
     } else {
         0
-    })
-    .i32(0)
-    .i64(-1)
-    .i64(-1);
+    };
+    // The attributes and the last offset delta, no timestamps, no producer, and the number of records.
+    body.i16(attributes).i32(0).i64(-1).i64(-1);
     body.i64(-1).i16(-1).i32(-1).count(is_control.into());
 
     if is_control {
@@ -380,19 +400,18 @@ impl BatchEncoder {
         let open = self.open.get_or_insert_with(|| {
             let position = out.len();
             out.resize(position + HEADER_BYTES, 0);
-            let base_time_ms = time_ms;
-            let time_ms_max = time_ms;
             OpenBatch {
                 position,
                 first: offset,
                 last: offset,
-                base_time_ms,
-                time_ms_max,
+                base_time_ms: time_ms,
+                time_ms_max: time_ms,
                 count: 0,
                 is_log_append_time,
             }
         });
-        (open.last, open.count) = (offset, open.count + 1);
+        open.last = offset;
+        open.count += 1;
         open.time_ms_max = open.time_ms_max.max(time_ms);
 
         let bytes = &mut self.record;
@@ -440,17 +459,14 @@ impl BatchEncoder {
             ..
         } = open;
 
-        let attributes = if open.is_log_append_time {
-            LOG_APPEND_TIME
-        } else {
-            0
-        };
-        let attributes = attributes
-            | if self.is_transactional {
-                TRANSACTIONAL
-            } else {
-                0
-            };
+        let mut attributes = 0;
+        if open.is_log_append_time {
+            attributes |= LOG_APPEND_TIME;
+        }
+        if self.is_transactional {
+            attributes |= TRANSACTIONAL;
+        }
+
         let batch = &mut out[position..];
         let producer = self.producer.unwrap_or(BatchProducer {
             id: -1,

@@ -405,7 +405,7 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
             let timeout_ms = r.i32()?;
             let current = r
                 .since(3, |r| producer_epoch(r).map(Some))?
-                .filter(|it| it.id >= 0);
+                .filter(|producer| producer.id >= 0);
             Request::InitProducerId {
                 transactional_id,
                 timeout_ms,
@@ -441,7 +441,8 @@ fn topic<'a, T>(
     partition: fn(&mut Decoder<'a>) -> Option<T>,
 ) -> Option<(&'a str, List<'a, T>)> {
     let topic = (r.string()?, r.list(partition)?);
-    r.tagged_fields().map(|()| topic)
+    r.tagged_fields()?;
+    Some(topic)
 }
 
 const fn isolation_level(number: i8) -> Option<IsolationLevel> {
@@ -476,7 +477,8 @@ fn decode_transactional_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
             offset,
             metadata: r.string()?,
         };
-        r.tagged_fields().map(|()| partition)
+        r.tagged_fields()?;
+        Some(partition)
     }
 
     let id = r.string()?;
@@ -492,8 +494,9 @@ fn decode_transactional_commit<'a>(r: &mut Decoder<'a>) -> Option<Request<'a>> {
         instance: None,
     };
     if r.version >= 3 {
-        (member.generation, member.member, member.instance) =
-            (r.i32()?, r.string()?, r.nullable_string()?);
+        member.generation = r.i32()?;
+        member.member = r.string()?;
+        member.instance = r.nullable_string()?;
     }
 
     Some(Request::TxnOffsetCommit(
@@ -710,9 +713,10 @@ fn decode_alter_configs<'a>(r: &mut Decoder<'a>, is_incremental: bool) -> Option
         })
     }
 
-    let resources = match is_incremental {
-        true => r.list(|r| resource(r, config_change))?,
-        false => r.list(|r| resource(r, config_value))?,
+    let resources = if is_incremental {
+        r.list(|r| resource(r, config_change))?
+    } else {
+        r.list(|r| resource(r, config_value))?
     };
     let validate_only = r.i8()? != 0;
     Some(Request::AlterConfigs(AlterConfigsRequest {

@@ -108,12 +108,13 @@ impl<'a> Decoder<'a> {
 
     /// Skips the tagged fields at the end of a structure, if the version is flexible.
     pub fn tagged_fields(&mut self) -> Option<()> {
+        if !self.is_flexible {
+            return Some(());
+        }
+
         // Each field takes at least two bytes, so a large count ends with the message.
-        for _ in 0..if self.is_flexible {
-            self.unsigned_varint()?
-        } else {
-            0
-        } {
+        let count = self.unsigned_varint()?;
+        for _ in 0..count {
             let _tag = self.unsigned_varint()?;
             let size = self.unsigned_varint()?;
             self.take(usize::try_from(size).ok()?)?;
@@ -162,7 +163,10 @@ impl<'a> Decoder<'a> {
     /// Reads bytes whose length is a varint. A negative length stands for null.
     #[inline]
     pub(crate) fn var_bytes(&mut self) -> Option<Option<&'a [u8]>> {
-        usize::try_from(self.varint()?).map_or(Some(None), |length| self.take(length).map(Some))
+        let Ok(length) = usize::try_from(self.varint()?) else {
+            return Some(None);
+        };
+        self.take(length).map(Some)
     }
 
     /// Reads a field that was added in a given version. Returns its default in older versions.
