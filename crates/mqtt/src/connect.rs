@@ -164,7 +164,7 @@ async fn accept(
     };
     let ttl_ms = session_ttl_ms(&handle, expiry);
     let (owner, resumed) =
-        OwnedSession::acquire(server, &handle, (&client_id, clean_start), ttl_ms, will).await?;
+        OwnedSession::acquire(server, &handle, &client_id, clean_start, ttl_ms, will).await?;
 
     let mut connack_properties = Vec::new();
     let mut put_number =
@@ -175,7 +175,6 @@ async fn accept(
     if ttl_ms / 1000 < expiry.into() {
         put_number(SESSION_EXPIRY, (ttl_ms / 1000) as u32);
     }
-
     if encoder.is_v5
         && server.config.keep_alive_max > 0
         && !(1..=server.config.keep_alive_max).contains(&keep_alive)
@@ -183,11 +182,11 @@ async fn accept(
         keep_alive = server.config.keep_alive_max;
         put_number(SERVER_KEEP_ALIVE, keep_alive.into());
     }
-
     if is_id_empty {
         let assigned = PropertyValue::Bytes(client_id.as_bytes());
         put_property(&mut connack_properties, ASSIGNED_CLIENT_ID, assigned);
     }
+
     let is_resumed = resumed.is_some();
     let mut session = resumed.unwrap_or_default();
     let mut resent = Vec::new();

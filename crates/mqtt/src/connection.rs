@@ -194,7 +194,7 @@ impl MqttConnection {
             keep_alive_timeout,
             safe_bytes: 0,
             is_unsaved: false,
-            statistics_at: Some(Instant::now()).filter(|_| has_statistics),
+            statistics_at: has_statistics.then(Instant::now),
         }))
     }
 
@@ -218,10 +218,15 @@ impl MqttConnection {
                 .map(|interval| last_packet_at + interval);
             let ticks =
                 self.session.has_changed && self.owner.ttl_ms > 0 || !self.groups.is_empty();
-            let wake_at = keep_alive_deadline
+            let statistics_at = if self.output.bytes.is_empty() {
+                self.statistics_at
+            } else {
+                None
+            };
+            let tick_at = ticks.then(|| last_tick + TICK_INTERVAL);
+            let wake_at = [keep_alive_deadline, statistics_at, tick_at]
                 .into_iter()
-                .chain(self.statistics_at.filter(|_| self.output.bytes.is_empty()))
-                .chain(ticks.then(|| last_tick + TICK_INTERVAL))
+                .flatten()
                 .min();
             let unsent_bytes = self.output.bytes.len();
 
@@ -233,13 +238,11 @@ impl MqttConnection {
                     .can_deliver(&self.session, &self.encoder, &self.output.bytes);
             let has_groups = !self.groups.is_empty();
             let groups = async {
-                select_all(
-                    self.groups
-                        .iter_mut()
-                        .map(|group| Box::pin(group.changed())),
-                )
-                .await
-                .1
+                let changes = self
+                    .groups
+                    .iter_mut()
+                    .map(|group| Box::pin(group.changed()));
+                select_all(changes).await;
             };
 
             let mut frame = None;
@@ -253,7 +256,7 @@ impl MqttConnection {
                 },
                 () = yield_now(), if has_work => {}
                 () = self.sender.subscriptions.changed() => {}
-                _ = groups, if has_groups => {}
+                () = groups, if has_groups => {}
                 () = self.owner.watch.changed() => if let Err(reason) = self.owner.state() {
                     return DisconnectReason::ByServer(reason);
                 },
@@ -267,9 +270,9 @@ impl MqttConnection {
             if ticks && now >= last_tick + TICK_INTERVAL {
                 last_tick = now;
                 self.session.must_save |= self.session.has_changed;
-                self.groups
-                    .iter_mut()
-                    .for_each(|group| group.needs_update = true);
+                for group in &mut self.groups {
+                    group.needs_update = true;
+                }
             }
 
             let has_read = frame.is_some();
@@ -304,14 +307,11 @@ impl MqttConnection {
             ..
         } = self;
         if sender.can_deliver(session, encoder, &output.bytes) {
-            let _permit = match sender.may_search() {
-                true => Some(
-                    self.server
-                        .searches
-                        .acquire(handle.principal().name())
-                        .await,
-                ),
-                false => None,
+            let _permit = if sender.may_search() {
+                let account = handle.principal().name();
+                Some(self.server.searches.acquire(account).await)
+            } else {
+                None
             };
             let count = sender
                 .deliver(handle, session, encoder, &mut output.bytes)
@@ -327,8 +327,13 @@ impl MqttConnection {
 
         self.save().await?;
         if self.statistics_at.is_some_and(|at| at <= Instant::now()) {
-            let out = (&mut self.encoder, &mut self.output.bytes);
-            let is_subscribed = statistics::publish(&self.server, &self.handle, &self.session, out);
+            let is_subscribed = statistics::publish(
+                &self.server,
+                &self.handle,
+                &self.session,
+                &mut self.encoder,
+                &mut self.output.bytes,
+            );
             self.statistics_at = is_subscribed.then(|| Instant::now() + statistics::INTERVAL);
         }
         Ok(())
@@ -357,7 +362,11 @@ impl MqttConnection {
             result = self.process_packet(&frame.bytes, &mut caught_up).await;
             let continues =
                 result.is_ok() && deadline.is_none_or(|deadline| Instant::now() < deadline);
-            next = continues.then(|| self.input.buffered()).flatten();
+            next = if continues {
+                self.input.buffered()
+            } else {
+                None
+            };
         }
 
         self.server
@@ -399,7 +408,7 @@ impl MqttConnection {
                 kind: PUBREL, id, ..
             } => publishes.release(session, id),
             Packet::Ack { kind, id, reason } => {
-                sender.acknowledge(session, (encoder, &mut output.bytes), (kind, id, reason))
+                sender.acknowledge(session, encoder, &mut output.bytes, kind, id, reason)
             }
             Packet::Subscribe {
                 id,
@@ -443,12 +452,12 @@ impl MqttConnection {
             Packet::Disconnect { reason, expiry } => {
                 // The pending messages are stored first, while the session still has its old expiry interval.
                 let stored = self.store().await;
-                self.owner.ttl_ms = expiry.map_or(self.owner.ttl_ms, |it| {
-                    connect::session_ttl_ms(&self.handle, it)
-                });
-                stored.unwrap_or_else(
-                    |error| tracing::debug!(%error, "a client's last messages may be lost"),
-                );
+                if let Some(expiry) = expiry {
+                    self.owner.ttl_ms = connect::session_ttl_ms(&self.handle, expiry);
+                }
+                if let Err(error) = stored {
+                    tracing::debug!(%error, "a client's last messages may be lost");
+                }
                 return Err(DisconnectReason::ByClient(reason));
             }
         }
@@ -466,7 +475,8 @@ impl MqttConnection {
         let existing = self.session.subscriptions.get(filter);
         let checked = parse_filter(filter).and_then(|(kind, pattern)| {
             self.handle.authorize_read(std::slice::from_ref(&pattern))?;
-            let is_full = self.session.subscriptions.len() >= SUBSCRIPTIONS_MAX || kind == FilterKind::Shared && self.groups.len() >= SHARED_MAX;
+let is_full = self.session.subscriptions.len() >= SUBSCRIPTIONS_MAX
+                || kind == FilterKind::Shared && self.groups.len() >= SHARED_MAX;
             if is_full && existing.is_none() {
                 let text = format!("a client must have at most {SUBSCRIPTIONS_MAX} subscriptions, and {SHARED_MAX} shared ones");
                 return Err(Reason::new(QUOTA_EXCEEDED, text));
@@ -477,6 +487,7 @@ impl MqttConnection {
             Ok(checked) => checked,
             Err(reason) => return Ok(Err(reason)),
         };
+
         let patterns = std::slice::from_ref(&pattern);
         let covering = self.handle.covering_partitions(patterns);
         if !covering
@@ -507,8 +518,10 @@ impl MqttConnection {
             }
             // QoS 2 is lowered to 1, because a shared subscription may deliver a message again to another member.
             subscription.options -= subscription.qos() / 2;
-            self.groups
-                .extend(is_new.then(|| GroupMembership::new(&self.handle, filter, pattern)));
+            if is_new {
+                self.groups
+                    .push(GroupMembership::new(&self.handle, filter, pattern));
+            }
         } else {
             if self.encoder.is_bridge {
                 subscription.options |= Subscription::BRIDGE_OPTIONS;
@@ -522,7 +535,7 @@ impl MqttConnection {
             let added =
                 self.sender
                     .subscriptions
-                    .add(&self.handle, (kind, &pattern), &subscription, &next);
+                    .add(&self.handle, kind, &pattern, &subscription, &next);
             if let Err(error) = added {
                 return Ok(Err(error.into()));
             }
@@ -554,14 +567,15 @@ impl MqttConnection {
                 self.update_group(index, MemberStatus::Left).await?;
                 self.groups.swap_remove(index);
             } else if existed && let Ok((kind, pattern)) = parse_filter(filter) {
-                self.sender.subscriptions.remove((kind, &pattern));
+                self.sender.subscriptions.remove(kind, &pattern);
             }
 
-            results.push(Ok(if existed {
+            let code = if existed {
                 SUCCESS
             } else {
                 NO_SUBSCRIPTION_EXISTED
-            }));
+            };
+            results.push(Ok(code));
         }
 
         self.encoder
@@ -590,9 +604,14 @@ impl MqttConnection {
     async fn update_group(&mut self, index: usize, status: MemberStatus) -> Result<(), Reason> {
         let group = &mut self.groups[index];
         if group.needs_update || status != MemberStatus::Connected {
-            let context = (&self.server.shared, &self.handle);
             let assigned = group
-                .update(context, &self.member, status, self.owner.ttl_ms)
+                .update(
+                    &self.server.shared,
+                    &self.handle,
+                    &self.member,
+                    status,
+                    self.owner.ttl_ms,
+                )
                 .await?;
             if let Some(subscription) = self.session.subscriptions.get(&group.filter) {
                 for position in assigned {
@@ -667,10 +686,11 @@ impl MqttConnection {
         }
         if self.session.must_save {
             self.update_positions();
-            self.owner.save(&mut self.session).await.inspect_err(|_| {
+            if let Err(reason) = self.owner.save(&mut self.session).await {
                 self.output.bytes.truncate(self.safe_bytes);
                 self.is_unsaved = true;
-            })?;
+                return Err(reason);
+            }
         }
         self.safe_bytes = self.output.bytes.len();
         Ok(())
@@ -700,11 +720,9 @@ impl MqttConnection {
                 unconstrained(self.input.next()).now_or_never()?.ok()
             });
             let Some(frame) = frame else { break };
-            disconnect = self
-                .process_packets(frame)
-                .await
-                .err()
-                .unwrap_or(disconnect);
+            if let Err(reason) = self.process_packets(frame).await {
+                disconnect = reason;
+            }
         }
 
         let status = if self.owner.ttl_ms > 0 {
@@ -731,9 +749,8 @@ impl MqttConnection {
         } = *self;
 
         let keeps_will = !matches!(disconnect, DisconnectReason::ByClient(SUCCESS));
-        let released = owner
-            .release(&handle, Some(&session).filter(|_| !is_unsaved), keeps_will)
-            .await;
+        let session_to_save = if is_unsaved { None } else { Some(&session) };
+        let released = owner.release(&handle, session_to_save, keeps_will).await;
         if session.must_save && !matches!(released, Ok(true)) {
             output.bytes.truncate(safe_bytes);
         }

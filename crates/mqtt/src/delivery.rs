@@ -103,13 +103,10 @@ impl MessageSender {
                 parse_filter(filter)
             {
                 this.subscriptions
-                    .add(handle, (kind, &pattern), subscription, &session.next)?;
-                this.pending_retained.extend(
-                    subscription
-                        .pending_retained
-                        .as_ref()
-                        .map(|_| filter.clone()),
-                );
+                    .add(handle, kind, &pattern, subscription, &session.next)?;
+                if subscription.pending_retained.is_some() {
+                    this.pending_retained.insert(filter.clone());
+                }
             }
         }
         Ok(this)
@@ -153,11 +150,13 @@ impl MessageSender {
 
     /// Whether the next call of [`Self::deliver`] may search for a filter with a wildcard, which can visit every topic.
     pub(super) fn may_search(&self) -> bool {
-        let unfinished = self.listing.iter().filter(|_| self.unlisted.is_some());
-        let mut filters = self.pending_retained.iter().chain(unfinished);
-        self.loaded.is_empty()
-            && self.listed.is_empty()
-            && filters.any(|filter| filter.contains(['+', '#']))
+        if !self.loaded.is_empty() || !self.listed.is_empty() {
+            return false;
+        }
+
+        let has_wildcard = |filter: &String| filter.contains(['+', '#']);
+        self.pending_retained.iter().any(has_wildcard)
+            || self.unlisted.is_some() && self.listing.as_ref().is_some_and(has_wildcard)
     }
 
     /// Whether [`Self::deliver`] may have something to do.
@@ -209,14 +208,17 @@ impl MessageSender {
         while out.len() < OUTPUT_BYTES && in_flight_count < encoder.window {
             self.prefers_new = !self.prefers_new;
             let takes_new = !is_catching_up && (self.prefers_new || self.loaded.is_empty());
-            let new = takes_new.then(|| self.subscriptions.pop(handle)).flatten();
-            let next = new
-                .map(|loaded| (SendReason::New, loaded))
-                .or_else(|| self.loaded.pop_front());
+            let next = if takes_new && let Some(loaded) = self.subscriptions.pop(handle) {
+                Some((SendReason::New, loaded))
+            } else {
+                self.loaded.pop_front()
+            };
             let Some((reason, loaded)) = next else { break };
-            in_flight_count +=
-                usize::from(self.send(session, (encoder, out), reason, loaded, now_us));
-            count = count + 1;
+
+            if self.send(session, encoder, out, reason, loaded, now_us) {
+                in_flight_count += 1;
+            }
+            count += 1;
             session.has_changed = true;
         }
 
@@ -237,12 +239,15 @@ impl MessageSender {
             return Ok(());
         }
         if let Some(done) = self.listing.take() {
-            self.pending_retained
-                .extend(self.unlisted.map(|_| done.clone()));
-            session.subscriptions.entry(done).and_modify(|done| {
-                let rest = done.pending_retained.take().zip(self.unlisted);
-                done.pending_retained = rest.map(|(rest, from)| PendingRetained { from, ..rest });
-            });
+            if self.unlisted.is_some() {
+                self.pending_retained.insert(done.clone());
+            }
+            if let Some(subscription) = session.subscriptions.get_mut(&done)
+                && let Some(rest) = subscription.pending_retained.take()
+                && let Some(from) = self.unlisted
+            {
+                subscription.pending_retained = Some(PendingRetained { from, ..rest });
+            }
             self.listed = VecDeque::new();
         }
 
@@ -251,7 +256,8 @@ impl MessageSender {
             return Ok(());
         };
         let subscription = session.subscriptions.get(&filter);
-        let pending_retained = subscription.and_then(|it| it.pending_retained.as_ref());
+        let pending_retained =
+            subscription.and_then(|subscription| subscription.pending_retained.as_ref());
         let (Some(pending_retained), Some(subscription), Ok((kind, pattern))) =
             (pending_retained, subscription, parse_filter(&filter))
         else {
@@ -280,11 +286,11 @@ impl MessageSender {
         // A record is skipped if the subscription will still get it as a new record (its backlog). Sending it now
         // would let it overtake older records of its topic. The backlog has no records before the log start offset.
         let is_in_backlog = |id: PartitionId, offset: Offset| {
-            offset
-                >= subscription
-                    .start
-                    .get(id)
-                    .max(self.subscriptions.unsent(id))
+            let backlog_start = subscription
+                .start
+                .get(id)
+                .max(self.subscriptions.unsent(id));
+            offset >= backlog_start
                 && handle
                     .partition(id)
                     .is_some_and(|partition| offset >= partition.start)
@@ -324,7 +330,7 @@ impl MessageSender {
         let positions: Vec<_> = list
             .iter()
             .take(READ_RECORDS)
-            .map(|(_, it)| to_log_position(it.at))
+            .map(|(_, delivery)| to_log_position(delivery.at))
             .collect();
         let Some(first) = positions.first() else {
             return Ok(());
@@ -362,7 +368,8 @@ impl MessageSender {
     fn send(
         &mut self,
         session: &mut Session,
-        (encoder, out): (&mut PacketEncoder, &mut Vec<u8>),
+        encoder: &mut PacketEncoder,
+        out: &mut Vec<u8>,
         reason: SendReason,
         loaded: LoadedRecord,
         now_us: u64,
@@ -379,33 +386,31 @@ impl MessageSender {
         let qos = delivery.qos.min(headers::qos(attributes));
         let resent = match reason {
             SendReason::Resend(id) => {
-                match session
+                let index = session
                     .sent
                     .iter()
-                    .position(|sent| sent.id == id && !sent.is_current)
-                {
-                    None => return false,
-                    found => found,
+                    .position(|sent| sent.id == id && !sent.is_current);
+                if index.is_none() {
+                    return false;
                 }
+                index
             }
             _ => None,
         };
 
         if reason == SendReason::Retained
-            && let Some(pending_retained) = self.listing.as_ref().and_then(|filter| {
-                session
-                    .subscriptions
-                    .get_mut(filter)?
-                    .pending_retained
-                    .as_mut()
-            })
+            && let Some(filter) = &self.listing
+            && let Some(subscription) = session.subscriptions.get_mut(filter)
+            && let Some(pending_retained) = &mut subscription.pending_retained
         {
             pending_retained.from = (delivery.at.0, delivery.at.1 + 1);
         }
 
-        let id = resent
-            .map(|index| session.sent[index].id)
-            .or_else(|| (qos > 0).then(|| self.new_id(session)));
+        let id = match resent {
+            Some(index) => Some(session.sent[index].id),
+            None if qos > 0 => Some(self.new_id(session)),
+            None => None,
+        };
         let retain = delivery.retain == RetainMode::Always
             || delivery.retain == RetainMode::AsPublished
                 && attributes.header(RETAIN_HEADER).is_some();
@@ -419,9 +424,9 @@ impl MessageSender {
         } else {
             Vec::new()
         };
-        delivery.ids.iter().for_each(|id| {
-            put_property(&mut properties, SUBSCRIPTION_ID, PropertyValue::Number(*id))
-        });
+        for id in &delivery.ids {
+            put_property(&mut properties, SUBSCRIPTION_ID, PropertyValue::Number(*id));
+        }
 
         let flags = u8::from(resent.is_some()) << 3 | qos << 1 | u8::from(retain);
         let packet = OutgoingPublish {
@@ -434,20 +439,22 @@ impl MessageSender {
         let is_sent = (resent.is_some() || !headers::has_expired(attributes, age_us))
             && as_valid_str(name.as_bytes()).is_some_and(|name| !name.is_empty())
             && encoder.publish(out, packet);
-        match (id.filter(|_| is_sent), resent) {
-            (None, _) => self.drop_message(session, reason, delivery),
-            (Some(_), Some(index)) => session.sent[index].is_current = true,
-            (Some(id), None) => {
-                let sent = InFlightMessage {
+
+        if is_sent && let Some(id) = id {
+            if let Some(index) = resent {
+                session.sent[index].is_current = true;
+            } else {
+                session.sent.push_back(InFlightMessage {
                     id,
                     delivery: Some(delivery),
                     is_current: true,
-                };
-                session.sent.push_back(sent);
+                });
                 session.must_save |= qos == 2;
             }
+            return true;
         }
-        is_sent && id.is_some()
+        self.drop_message(session, reason, delivery);
+        false
     }
 
     /// Drops a message that needs no acknowledgement, or cannot be sent.
@@ -477,27 +484,34 @@ impl MessageSender {
     pub(super) fn acknowledge(
         &mut self,
         session: &mut Session,
-        (encoder, out): (&PacketEncoder, &mut Vec<u8>),
-        (kind, id, reason): (u8, u16, u8),
+        encoder: &PacketEncoder,
+        out: &mut Vec<u8>,
+        kind: u8,
+        id: u16,
+        reason: u8,
     ) {
-        let index = session.sent.iter().position(|sent| sent.id == id);
         session.has_changed = true;
-        let delivery = if kind == PUBREC && reason < UNSPECIFIED_ERROR {
-            let unknown = index
-                .is_none()
-                .then(|| Reason::new(PACKET_IDENTIFIER_NOT_FOUND, "no such message is in flight"));
-            encoder.ack(out, PUBREL, id, unknown.as_ref());
-            session.must_save |= index.is_some();
-            index.and_then(|index| {
-                session.sent[index].is_current = true;
-                session.sent[index].delivery.take()
-            })
-        } else {
-            index.and_then(|index| session.sent.remove(index)?.delivery)
+        let needs_release = kind == PUBREC && reason < UNSPECIFIED_ERROR;
+        let Some(index) = session.sent.iter().position(|sent| sent.id == id) else {
+            if needs_release {
+                let unknown =
+                    Reason::new(PACKET_IDENTIFIER_NOT_FOUND, "no such message is in flight");
+                encoder.ack(out, PUBREL, id, Some(&unknown));
+            }
+            return;
         };
-        delivery
-            .into_iter()
-            .for_each(|delivery| self.finish(delivery));
+
+        let delivery = if needs_release {
+            encoder.ack(out, PUBREL, id, None);
+            session.must_save = true;
+            session.sent[index].is_current = true;
+            session.sent[index].delivery.take()
+        } else {
+            session.sent.remove(index).and_then(|sent| sent.delivery)
+        };
+        if let Some(delivery) = delivery {
+            self.finish(delivery);
+        }
     }
 }
 

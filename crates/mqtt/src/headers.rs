@@ -49,7 +49,7 @@ pub(super) fn from_message(
         let seconds = message
             .properties
             .number(MESSAGE_EXPIRY)
-            .map(|it| it.to_string());
+            .map(|seconds| seconds.to_string());
         attributes.push(RETAIN_HEADER, seconds.unwrap_or_default().as_bytes());
     }
 
@@ -126,13 +126,15 @@ pub(super) fn properties(attributes: RecordAttributes<'_>, age_us: u64) -> Vec<u
             RESPONSE_TOPIC if !is_topic_name(bytes) => None,
             _ => as_valid_str(bytes).map(|_| PropertyValue::Bytes(bytes)),
         };
-        value
-            .into_iter()
-            .for_each(|value| put_property(&mut out, id, value));
+        if let Some(value) = value {
+            put_property(&mut out, id, value);
+        }
     }
 
     for (name, value) in attributes.headers().filter(|(name, _)| !is_reserved(name)) {
-        if let Some((name, value)) = as_valid_str(name.as_bytes()).zip(as_valid_str(value)) {
+        if let Some(name) = as_valid_str(name.as_bytes())
+            && let Some(value) = as_valid_str(value)
+        {
             put_property(&mut out, USER_PROPERTY, PropertyValue::Pair(name, value));
         }
     }

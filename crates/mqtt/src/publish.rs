@@ -76,7 +76,11 @@ impl PendingPublishes {
             sequence: highest,
             ..
         } = &*publisher.session;
-        let existing = received.get(&id).copied().filter(|_| message.qos == 2);
+        let existing = if message.qos == 2 {
+            received.get(&id).copied()
+        } else {
+            None
+        };
         let sequence = (message.qos == 2).then(|| existing.unwrap_or(highest + 1));
         if sequence.is_some() && existing.is_none() && received.len() >= RECEIVE_MAX {
             let text = format!("at most {RECEIVE_MAX} messages with QoS 2 may wait for PUBREL");
@@ -151,14 +155,22 @@ impl PendingPublishes {
             .is_no_local(&topic)
             .then(|| name.to_string());
         let attributes = headers::from_message(message, sender.as_deref())?;
-        let sequence = sequence.filter(|_| publisher.is_persistent);
-        let producer = sequence.map(|_| {
-            publisher
+
+        let producer;
+        let sequence = if publisher.is_persistent
+            && let Some(sequence) = sequence
+        {
+            producer = publisher
                 .handle
-                .scoped_producer_id(format_args!("mqtt.{name:x}"))
-        });
-        let sequence = producer.as_deref().zip(sequence);
-        let sequence = sequence.map(|(producer, sequence)| ProducerSequence { producer, sequence });
+                .scoped_producer_id(format_args!("mqtt.{name:x}"));
+            Some(ProducerSequence {
+                producer: &producer,
+                sequence,
+            })
+        } else {
+            None
+        };
+
         let record = Record::new(&topic, b"", message.payload);
         let record = Record {
             sequence,
@@ -176,14 +188,15 @@ impl PendingPublishes {
     /// Handles a PUBREL packet.
     pub(super) fn release(&mut self, session: &mut Session, id: u16) {
         let is_known = session.received.remove(&id).is_some();
-        session.must_save |= is_known;
-        let unknown = || {
-            Reason::new(
+        let result = if is_known {
+            session.must_save = true;
+            Ok(None)
+        } else {
+            Err(Reason::new(
                 PACKET_IDENTIFIER_NOT_FOUND,
                 "the message was released before",
-            )
+            ))
         };
-        let result = is_known.then_some(None).ok_or_else(unknown);
         self.acks.push(PendingAck {
             kind: PUBCOMP,
             id,
@@ -213,7 +226,10 @@ impl PendingPublishes {
         }
 
         for PendingAck { kind, id, result } in acks {
-            if matches!(&result, Ok(Some(partition)) if failed.iter().any(|it| it.0 == *partition))
+            if let Ok(Some(partition)) = &result
+                && failed
+                    .iter()
+                    .any(|(failed_partition, _)| failed_partition == partition)
             {
                 break;
             }
@@ -221,8 +237,9 @@ impl PendingPublishes {
         }
 
         let records = std::mem::take(&mut self.records);
-        failed
-            .pop()
-            .map_or(Ok(records), |(_, error)| Err(error.into()))
+        match failed.pop() {
+            Some((_, error)) => Err(error.into()),
+            None => Ok(records),
+        }
     }
 }

@@ -48,7 +48,8 @@ impl OwnedSession {
     pub(super) async fn acquire(
         server: &Arc<MqttServer>,
         handle: &StoreHandle,
-        (client_id, clean_start): (&str, bool),
+        client_id: &str,
+        clean_start: bool,
         ttl_ms: u64,
         will: Option<Will>,
     ) -> Result<(Self, Option<Session>), Reason> {
@@ -119,7 +120,7 @@ impl OwnedSession {
                 .as_ref()
                 .and_then(|old| old.will.as_ref())
                 .filter(should_publish);
-            if let Some(will) = will_to_publish.filter(|_| !has_stored_will) {
+            if !has_stored_will && let Some(will) = will_to_publish {
                 handle.store_will(will).await?;
                 has_stored_will = true;
             }
@@ -188,12 +189,13 @@ impl OwnedSession {
         }
 
         let old = self.state()?;
-        let mut will = old.will.clone().filter(|_| keeps_will);
+        let mut will = if keeps_will { old.will.clone() } else { None };
         if let Some(will) = will.take_if(|will| will.delay_ms.min(self.ttl_ms) == 0) {
             handle.store_will(&will).await?;
         }
         if self.ttl_ms == 0 {
-            return self.replace(&old, None).await.map(|()| true);
+            self.replace(&old, None).await?;
+            return Ok(true);
         }
 
         let released = ClientState {
@@ -202,19 +204,17 @@ impl OwnedSession {
             keep_ms: self.ttl_ms,
             ..(*old).clone()
         };
-        match session {
-            Some(session)
-                if self
-                    .replace(&old, Some(with_session(session, &released)))
-                    .await
-                    .is_ok() =>
-            {
-                Ok(true)
+        if let Some(session) = session {
+            let new = with_session(session, &released);
+            if self.replace(&old, Some(new)).await.is_ok() {
+                return Ok(true);
             }
-            // There is no new session to save, or saving it failed, for example for lack of space. The session is then
-            // released with its old content, because the change to the will must be saved in any case.
-            _ => self.replace(&old, Some(released)).await.map(|()| false),
         }
+
+        // There is no new session to save, or saving it failed, for example for lack of space. The session is then
+        // released with its old content, because the change to the will must be saved in any case.
+        self.replace(&old, Some(released)).await?;
+        Ok(false)
     }
 }
 
@@ -228,7 +228,7 @@ fn used_partitions(handle: &StoreHandle, session: &Session) -> Vec<PartitionId> 
     let sent = session
         .sent
         .iter()
-        .filter_map(|it| Some(PartitionId(it.delivery.as_ref()?.at.0)));
+        .filter_map(|message| Some(PartitionId(message.delivery.as_ref()?.at.0)));
     let partitions: BTreeSet<_> = sent.chain(handle.covering_partitions(&patterns)).collect();
     partitions.into_iter().collect()
 }

@@ -137,7 +137,8 @@ impl GroupMembership {
     /// Returns the records that are newly assigned to this member.
     pub(super) async fn update(
         &mut self,
-        (shared, handle): (&FramedServerState, &StoreHandle),
+        shared: &FramedServerState,
+        handle: &StoreHandle,
         own_member: &SharedMember,
         status: MemberStatus,
         ttl_ms: u64,
@@ -159,11 +160,13 @@ impl GroupMembership {
             let needs_renewal = |old: &ClientState| {
                 old.has_expired((handle.now_us() / 1000).saturating_add(keep_ms / 2))
             };
-            let is_same = (&group.members, &group.returned) == (&before.members, &before.returned);
+            let is_same = group.members == before.members && group.returned == before.returned;
             if !is_same || old.as_deref().is_some_and(needs_renewal) {
-                let value = serde_json::to_string(&group)
-                    .ok()
-                    .filter(|_| !group.members.is_empty());
+                let value = if group.members.is_empty() {
+                    None
+                } else {
+                    serde_json::to_string(&group).ok()
+                };
                 let new = value.map(|value| ClientState {
                     value,
                     keep_ms,
@@ -175,19 +178,26 @@ impl GroupMembership {
             }
 
             self.needs_update = false;
-            self.finished
-                .drain(..)
-                .for_each(|position| _ = self.dispatched.remove(&position));
-            let own = group
+            for position in self.finished.drain(..) {
+                self.dispatched.remove(&position);
+            }
+            let new: Vec<_> = group
                 .members
                 .iter()
-                .filter(|member| member.client_id == own_member.client_id);
-            let assigned = own.flat_map(|it| &it.assigned).copied();
-            let new: Vec<_> = assigned.filter(|it| self.dispatched.insert(*it)).collect();
+                .filter(|member| member.client_id == own_member.client_id)
+                .flat_map(|member| &member.assigned)
+                .copied()
+                .filter(|position| self.dispatched.insert(*position))
+                .collect();
+
             let mut missing: Vec<_> = new
                 .iter()
                 .map(|position| to_log_position(*position))
-                .filter(|(id, offset)| handle.partition(*id).is_none_or(|it| *offset >= it.end))
+                .filter(|(id, offset)| {
+                    handle
+                        .partition(*id)
+                        .is_none_or(|partition| *offset >= partition.end)
+                })
                 .map(|(id, _)| id)
                 .collect();
             missing.dedup();
@@ -203,10 +213,13 @@ impl GroupMembership {
 
         // All attempts have failed. That is not an error for a connected member, which tries again in its next
         // iteration.
-        let busy = || Reason::new(SERVER_BUSY, "the members of the group keep changing it");
-        (status == MemberStatus::Connected)
-            .then(Vec::new)
-            .ok_or_else(busy)
+        if status == MemberStatus::Connected {
+            return Ok(Vec::new());
+        }
+        Err(Reason::new(
+            SERVER_BUSY,
+            "the members of the group keep changing it",
+        ))
     }
 
     /// Returns `group` after removing this member's finished records and applying its `status`.
@@ -250,8 +263,8 @@ impl GroupMembership {
             (None, MemberStatus::Connected) => group.members.push(own_member.clone()),
             (None, _) => {}
             (Some(index), MemberStatus::Connected) => {
-                (group.members[index].token, group.members[index].window) =
-                    (own_member.token, own_member.window)
+                group.members[index].token = own_member.token;
+                group.members[index].window = own_member.window;
             }
             (Some(index), MemberStatus::Disconnected) => {
                 group.members[index].token = None;
@@ -294,9 +307,9 @@ impl GroupMembership {
         group
             .next
             .retain(|id, _| is_covered(id) || Some(&id) > covering.last());
-        self.scanned
-            .iter()
-            .for_each(|(id, offset)| group.next.raise(id, offset));
+        for (id, offset) in self.scanned.iter() {
+            group.next.raise(id, offset);
+        }
 
         // The loop begins at a random partition. Otherwise a busy partition 0 could starve the others. It then visits
         // all of them in order, so a partition that has waited for a fence comes after the partition of that fence.

@@ -19,21 +19,20 @@ pub(super) fn publish(
     server: &MqttServer,
     handle: &StoreHandle,
     session: &Session,
-    (encoder, out): (&mut PacketEncoder, &mut Vec<u8>),
+    encoder: &mut PacketEncoder,
+    out: &mut Vec<u8>,
 ) -> bool {
-    let filters = session
+    let patterns: Vec<_> = session
         .subscriptions
         .keys()
-        .filter(|filter| filter.starts_with("$SYS/"));
-    let patterns: Vec<_> = filters
+        .filter(|filter| filter.starts_with("$SYS/"))
         .filter_map(|filter| parse_filter(filter).ok())
         .collect();
     if patterns.is_empty() {
         return false;
     }
 
-    let length = out.len();
-    for (topic, payload) in [
+    let statistics = [
         (
             "$SYS/broker/uptime",
             format!("{} seconds", server.started.elapsed().as_secs()),
@@ -46,27 +45,26 @@ pub(super) fn publish(
             "$SYS/broker/clients/connected",
             server.connection_count().to_string(),
         ),
-    ] {
-        if patterns
+    ];
+
+    let length = out.len();
+    for (topic, payload) in statistics {
+        let is_subscribed = patterns
             .iter()
-            .any(|(kind, pattern)| *kind == FilterKind::Plain && pattern.matches(topic))
-            && handle
-                .principal()
-                .acl()
-                .is_ok_and(|acl| acl.can_read(topic.as_bytes()))
-        {
-            let properties = Vec::new();
-            let payload = payload.as_bytes();
-            encoder.publish(
-                out,
-                OutgoingPublish {
-                    flags: 0,
-                    id: None,
-                    topic,
-                    properties,
-                    payload,
-                },
-            );
+            .any(|(kind, pattern)| *kind == FilterKind::Plain && pattern.matches(topic));
+        let may_read = || {
+            let acl = handle.principal().acl();
+            acl.is_ok_and(|acl| acl.can_read(topic.as_bytes()))
+        };
+        if is_subscribed && may_read() {
+            let packet = OutgoingPublish {
+                flags: 0,
+                id: None,
+                topic,
+                properties: Vec::new(),
+                payload: payload.as_bytes(),
+            };
+            encoder.publish(out, packet);
         }
     }
     out.len() > length

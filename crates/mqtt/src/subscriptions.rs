@@ -80,16 +80,18 @@ impl Subscriptions {
     pub(super) fn add(
         &mut self,
         handle: &StoreHandle,
-        (kind, pattern): (FilterKind, &Pattern),
+        kind: FilterKind,
+        pattern: &Pattern,
         subscription: &Subscription,
         next: &PartitionOffsets,
     ) -> Result<(), StoreError> {
         // The session's position may be 0 or outdated in a partition that only this filter overlaps.
-        let covering = handle
+        let start = handle
             .covering_partitions(std::slice::from_ref(pattern))
-            .into_iter();
-        let start = covering.map(|id| (id, next.get(id).max(subscription.start.get(id))));
-        let start = start.filter(|(_, offset)| offset.0 > 0).collect();
+            .into_iter()
+            .map(|id| (id, next.get(id).max(subscription.start.get(id))))
+            .filter(|(_, offset)| offset.0 > 0)
+            .collect();
         handle.subscribe(&mut self.subscription_set, pattern, start)?;
         self.trees[usize::from(kind == FilterKind::Last)]
             .insert(pattern, Box::new(subscription.clone()));
@@ -108,7 +110,7 @@ impl Subscriptions {
     }
 
     /// Removes a subscription. Records that were read ahead for it are still delivered, as the standard allows.
-    pub(super) fn remove(&mut self, (kind, pattern): (FilterKind, &Pattern)) {
+    pub(super) fn remove(&mut self, kind: FilterKind, pattern: &Pattern) {
         self.trees[usize::from(kind == FilterKind::Last)].remove(pattern);
         if self.trees.iter().all(|tree| tree.get(pattern).is_none()) {
             self.subscription_set.unsubscribe(pattern);
@@ -133,12 +135,17 @@ impl Subscriptions {
 
     /// Writes to the session the position at which delivery continues in each partition.
     pub(super) fn update_positions(&self, session: &mut Session, default_partitions: usize) {
-        let partitions = self.subscription_set.positions().iter();
-        let next: PartitionOffsets = partitions
-            .filter(|_| !self.subscription_set.is_empty())
-            .map(|(id, _)| (id, self.unsent(id)))
-            .filter(|(id, offset)| offset.0 > 0 || (id.0 as usize) < default_partitions)
-            .collect();
+        let next: PartitionOffsets = if self.subscription_set.is_empty() {
+            PartitionOffsets::default()
+        } else {
+            self.subscription_set
+                .positions()
+                .iter()
+                .map(|(id, _)| (id, self.unsent(id)))
+                .filter(|(id, offset)| offset.0 > 0 || (id.0 as usize) < default_partitions)
+                .collect()
+        };
+
         session
             .half_sent
             .retain(|(id, offset)| next.get(PartitionId(*id)).0 == *offset);
@@ -178,14 +185,13 @@ impl Subscriptions {
             _ if self.has_more || self.subscription_set.is_empty() => std::future::pending().await,
             // The sender lives as long as the store.
             Some(commits) => drop(commits.changed().await),
-            None => drop(
-                select_all(
-                    self.watches
-                        .iter_mut()
-                        .map(|watch| Box::pin(watch.changed())),
-                )
-                .await,
-            ),
+            None => {
+                let changes = self
+                    .watches
+                    .iter_mut()
+                    .map(|watch| Box::pin(watch.changed()));
+                select_all(changes).await;
+            }
         }
         self.has_more = true;
     }
@@ -226,7 +232,8 @@ impl Subscriptions {
             read_ahead: &mut self.read_ahead,
             name: session.name,
             half_sent: &session.half_sent,
-            bytes: (PartitionId(0), 0),
+            partition: PartitionId(0),
+            bytes: 0,
         };
         let deliver =
             &mut |pending: &PendingRecords<'_>, batch: &Batch| reader.read_batch(pending, batch);
@@ -247,8 +254,10 @@ struct ReadAheadBuilder<'a> {
     read_ahead: &'a mut Vec<VecDeque<LoadedRecord>>,
     name: u64,
     half_sent: &'a [RecordPosition],
-    /// The partition that is being read, and the memory that its records take.
-    bytes: (PartitionId, usize),
+    /// The partition that is being read.
+    partition: PartitionId,
+    /// The memory that the records of that partition take.
+    bytes: usize,
 }
 
 impl ReadAheadBuilder<'_> {
@@ -257,13 +266,15 @@ impl ReadAheadBuilder<'_> {
         pending: &PendingRecords<'_>,
         batch: &Batch,
     ) -> Result<(u64, Offset), StoreError> {
-        if self.bytes.0 != pending.partition {
-            self.bytes = (pending.partition, 0);
+        if self.partition != pending.partition {
+            self.partition = pending.partition;
+            self.bytes = 0;
         }
+
         let records = (batch.header.base_offset.0..).zip(batch.records());
         for (offset, record) in records.skip_while(|(offset, _)| *offset < pending.from.0) {
             if offset > pending.from.0
-                && (self.bytes.1 >= READ_AHEAD_BYTES || pending.is_over_budget())
+                && (self.bytes >= READ_AHEAD_BYTES || pending.is_over_budget())
             {
                 return Ok((0, Offset(offset)));
             }
@@ -277,7 +288,7 @@ impl ReadAheadBuilder<'_> {
 
     fn buffer_record(&mut self, partition: PartitionId, offset: u64, record: &Record<'_>) {
         let sender = record.attributes.header(SENDER);
-        let is_own = sender.is_some_and(|it| it == self.name.to_string().as_bytes());
+        let is_own = sender.is_some_and(|sender| sender == self.name.to_string().as_bytes());
         for (tree, source) in self
             .trees
             .iter()
@@ -308,7 +319,7 @@ impl ReadAheadBuilder<'_> {
                     Some(queue) if queue[0].delivery.at.0 == partition.0 => queue.push_back(loaded),
                     _ => self.read_ahead.push(VecDeque::from([loaded])),
                 }
-                self.bytes.1 += LoadedRecord::bytes(record);
+                self.bytes += LoadedRecord::bytes(record);
             }
         }
     }

@@ -81,7 +81,7 @@ async fn upgrade(
             request
                 .headers()
                 .get(name)
-                .map(|it| it.to_str().unwrap_or_default())
+                .map(|header| header.to_str().unwrap_or_default())
         };
         let host = text(header::HOST).unwrap_or_default();
         if let Some(origin) = text(header::ORIGIN)
@@ -103,7 +103,7 @@ async fn upgrade(
         let offered = text(header::SEC_WEBSOCKET_PROTOCOL)
             .unwrap_or_default()
             .split(',');
-        let is_offered = |name: &&str| offered.clone().any(|it| it.trim() == *name);
+        let is_offered = |name: &&str| offered.clone().any(|protocol| protocol.trim() == *name);
         if let Some(name) = ["mqtt", "mqttv3.1"].into_iter().find(is_offered) {
             response.headers_mut().insert(
                 header::SEC_WEBSOCKET_PROTOCOL,
@@ -150,7 +150,7 @@ fn is_allowed(origin: &str, host: &str, listed: &[String], allows_anonymous: boo
     let is_same_host = !name.is_empty() && name.eq_ignore_ascii_case(host_of(host));
     listed
         .iter()
-        .any(|it| it == "*" || it.eq_ignore_ascii_case(origin))
+        .any(|allowed| allowed == "*" || allowed.eq_ignore_ascii_case(origin))
         || is_same_host && (!allows_anonymous || is_private_host(name))
 }
 

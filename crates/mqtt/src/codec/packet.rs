@@ -112,14 +112,13 @@ impl<'a> Iterator for TopicFilters<'a> {
     type Item = (&'a str, u8);
 
     fn next(&mut self) -> Option<Self::Item> {
-        Some((
-            self.rest.string()?,
-            if self.has_options {
-                self.rest.byte()?
-            } else {
-                0
-            },
-        ))
+        let filter = self.rest.string()?;
+        let options = if self.has_options {
+            self.rest.byte()?
+        } else {
+            0
+        };
+        Some((filter, options))
     }
 }
 
@@ -153,7 +152,8 @@ struct PacketBody<'a> {
 impl<'a> PacketBody<'a> {
     fn from_frame(frame: &'a [u8], is_v5: bool) -> Result<(u8, Self), Reason> {
         let mut r = Decoder(frame);
-        let (first, _length) = r.byte().zip(r.varint()).ok_or_else(malformed)?;
+        let first = r.byte().ok_or_else(malformed)?;
+        let _length = r.varint().ok_or_else(malformed)?;
         Ok((first, Self { r, is_v5 }))
     }
 
@@ -243,16 +243,25 @@ fn decode_connect_body<'a>(
     let flags = body.read(Decoder::byte)?;
     let keep_alive = body.read(Decoder::u16)?;
     let has = |bit: u8| flags & 1 << bit != 0;
+    let is_reserved_set = has(0);
+    let clean_start = has(1);
+    let has_will = has(2);
     let qos = flags >> 3 & 3;
     let retain = has(5);
-    if has(0) || qos == 3 || !has(2) && (qos > 0 || retain) || !body.is_v5 && has(6) && !has(7) {
+    let has_password = has(6);
+    let has_user = has(7);
+    if is_reserved_set
+        || qos == 3
+        || !has_will && (qos > 0 || retain)
+        || !body.is_v5 && has_password && !has_user
+    {
         return Err(Reason::malformed("the flags of CONNECT are not valid"));
     }
 
     let properties = body.properties(&CONNECT_PROPERTIES)?;
     let client_id = body.read(Decoder::string)?;
     let mut will = None;
-    if has(2) {
+    if has_will {
         let [a, b, c, d, e] = MESSAGE_PROPERTIES;
         let properties = body.properties(&[a, b, c, d, e, WILL_DELAY])?;
         let topic = body.read(Decoder::string)?;
@@ -266,11 +275,19 @@ fn decode_connect_body<'a>(
         });
     }
 
-    let user = has(7).then(|| body.read(Decoder::string)).transpose()?;
-    let password = has(6).then(|| body.read(Decoder::binary)).transpose()?;
+    let user = if has_user {
+        Some(body.read(Decoder::string)?)
+    } else {
+        None
+    };
+    let password = if has_password {
+        Some(body.read(Decoder::binary)?)
+    } else {
+        None
+    };
     body.end(ConnectPacket {
         is_bridge,
-        clean_start: has(1),
+        clean_start,
         keep_alive,
         properties,
         client_id,
@@ -386,7 +403,8 @@ mod tests {
             ),
         ];
         for (name, body, is_v5) in cases {
-            let decoded = decode_connect(&frame(CONNECT, body)).map(|(v5, it)| (v5, it.is_ok()));
+            let decoded =
+                decode_connect(&frame(CONNECT, body)).map(|(v5, connect)| (v5, connect.is_ok()));
             assert_eq!(decoded, Some((is_v5, true)), "{name}");
         }
     }

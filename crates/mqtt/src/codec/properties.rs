@@ -45,8 +45,10 @@ const fn width(id: u8) -> Option<usize> {
 /// Returns the bytes as text if every client accepts them as a string. A receiver may close the connection for a
 /// control character or a non-character (section 1.5.4), and Mosquitto's library does.
 pub(crate) fn as_valid_str(bytes: &[u8]) -> Option<&str> {
-    let is_disallowed = |c: char| {
-        c.is_control() || ('\u{fdd0}'..='\u{fdef}').contains(&c) || u32::from(c) & 0xfffe == 0xfffe
+    let is_disallowed = |character: char| {
+        character.is_control()
+            || ('\u{fdd0}'..='\u{fdef}').contains(&character)
+            || u32::from(character) & 0xfffe == 0xfffe
     };
     let text = std::str::from_utf8(bytes).ok()?;
     (text.len() <= u16::MAX.into() && !text.contains(is_disallowed)).then_some(text)
@@ -92,7 +94,11 @@ impl<'a> Decoder<'a> {
         let value = match (id, width(id)) {
             (_, Some(width)) => {
                 let bytes = self.0.split_off(..width)?;
-                PropertyValue::Number(bytes.iter().fold(0, |n, byte| n << 8 | u32::from(*byte)))
+                PropertyValue::Number(
+                    bytes
+                        .iter()
+                        .fold(0, |number, byte| number << 8 | u32::from(*byte)),
+                )
             }
             (SUBSCRIPTION_ID, _) => PropertyValue::Number(self.varint()?),
             (CORRELATION_DATA | AUTHENTICATION_DATA, _) => PropertyValue::Bytes(self.binary()?),

@@ -43,11 +43,11 @@ pub(crate) struct OutgoingPublish<'a> {
 impl PacketEncoder {
     /// Reads the properties of CONNECT.
     pub(crate) fn new(is_v5: bool, connect: Option<&ConnectPacket<'_>>) -> Self {
-        let properties = connect.map(|it| it.properties).unwrap_or_default();
+        let properties = connect.map(|packet| packet.properties).unwrap_or_default();
         let limit = |id| properties.number(id).unwrap_or(u32::MAX) as usize;
         Self {
             is_v5,
-            is_bridge: connect.is_some_and(|it| it.is_bridge),
+            is_bridge: connect.is_some_and(|packet| packet.is_bridge),
             window: limit(RECEIVE_MAXIMUM).min(WINDOW_MAX),
             packet_bytes_max: limit(MAXIMUM_PACKET_SIZE),
             wants_reasons: properties.number(REQUEST_PROBLEM) != Some(0),
@@ -142,12 +142,12 @@ impl PacketEncoder {
     /// Appends PUBACK, PUBREC, PUBREL or PUBCOMP.
     pub(crate) fn ack(&self, out: &mut Vec<u8>, kind: u8, id: u16, error: Option<&Reason>) {
         let [high, low] = id.to_be_bytes();
-        match error.filter(|_| self.is_v5) {
-            None => out.extend_from_slice(&[kind, 2, high, low]),
-            Some(Reason { code, text }) => {
-                let text = Some(text.as_str()).filter(|_| self.wants_reasons);
+        match error {
+            Some(Reason { code, text }) if self.is_v5 => {
+                let text = self.wants_reasons.then_some(text.as_str());
                 self.put_with_reason(out, kind, &[high, low, *code], text, &[]);
             }
+            _ => out.extend_from_slice(&[kind, 2, high, low]),
         }
     }
 
@@ -164,15 +164,16 @@ impl PacketEncoder {
             Err(reason) if self.is_v5 => reason.code,
             Err(_) => UNSPECIFIED_ERROR,
         };
-        let codes: Vec<_> = results
-            .iter()
-            .filter(|_| self.is_v5 || kind == SUBACK)
-            .map(code)
-            .collect();
-        let error = results.iter().find_map(|result| result.as_ref().err());
-        let text = error
-            .filter(|_| self.wants_reasons)
-            .map(|reason| reason.text.as_str());
+        let codes = if self.is_v5 || kind == SUBACK {
+            results.iter().map(code).collect()
+        } else {
+            Vec::new()
+        };
+
+        let text = match results.iter().find_map(|result| result.as_ref().err()) {
+            Some(reason) if self.wants_reasons => Some(reason.text.as_str()),
+            _ => None,
+        };
         self.put_with_reason(out, kind, &id.to_be_bytes(), text, &codes);
     }
 
@@ -194,26 +195,23 @@ impl PacketEncoder {
             payload,
         } = packet;
         let existing = self.aliases.get(topic).copied();
-        let new = Some(self.aliases.len() as u32 + 1)
-            .filter(|next| existing.is_none() && *next <= self.aliases_max);
+        let next = self.aliases.len() as u32 + 1;
+        let new = (existing.is_none() && next <= self.aliases_max).then_some(next);
         if let Some(alias) = existing.or(new) {
             put_property(&mut properties, TOPIC_ALIAS, PropertyValue::Number(alias));
         }
 
         let mut header = Vec::with_capacity(topic.len() + 4);
-        put_binary(
-            &mut header,
-            if existing.is_some() {
-                b""
-            } else {
-                topic.as_bytes()
-            },
-        );
-        header.extend(id.into_iter().flat_map(u16::to_be_bytes));
+        let name = if existing.is_some() { "" } else { topic };
+        put_binary(&mut header, name.as_bytes());
+        if let Some(id) = id {
+            header.extend_from_slice(&id.to_be_bytes());
+        }
 
         let fits = self.put(out, PUBLISH | flags, &header, &properties, payload);
-        self.aliases
-            .extend(new.filter(|_| fits).map(|alias| (topic.to_owned(), alias)));
+        if fits && let Some(alias) = new {
+            self.aliases.insert(topic.to_owned(), alias);
+        }
         fits
     }
 }
