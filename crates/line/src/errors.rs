@@ -48,12 +48,12 @@ pub(super) fn reject_http(start: &[u8]) -> Option<WireError> {
     const METHODS: [&str; 8] = [
         "GET ", "HEAD ", "POST ", "PUT ", "PATCH ", "DELETE ", "OPTIONS ", "CONNECT ",
     ];
-    METHODS
+    if !METHODS
         .iter()
         .any(|method| start.starts_with(method.as_bytes()))
-        .then(|| {
-            ErrorCode::BadCommand.with_message(
-                "this port does not serve HTTP: use the port of --listen-http, 7070 by default",
-            )
-        })
+    {
+        return None;
+    }
+    let text = "this port does not serve HTTP: use the port of --listen-http, 7070 by default";
+    Some(ErrorCode::BadCommand.with_message(text))
 }

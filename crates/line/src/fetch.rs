@@ -45,14 +45,12 @@ impl FetchRequest {
             let covering = store.covering_partitions(std::slice::from_ref(&self.pattern));
             let visible = covering.into_iter().filter(|id| store.is_visible(*id));
             let position = |id| {
-                (
-                    id,
-                    if next.contains(id) {
-                        next.get(id)
-                    } else {
-                        self.offset
-                    },
-                )
+                let offset = if next.contains(id) {
+                    next.get(id)
+                } else {
+                    self.offset
+                };
+                (id, offset)
             };
             *next = visible.map(position).collect();
         }
@@ -119,9 +117,9 @@ pub(crate) async fn fetch(
                 continue;
             }
 
-            let mut cursor = (partition, from);
-            let scanned = scan(store, &filter, &mut cursor, max - sent, out).await;
-            next.set(partition, cursor.1);
+            let mut cursor = from;
+            let scanned = scan(store, &filter, partition, &mut cursor, max - sent, out).await;
+            next.set(partition, cursor);
             match scanned {
                 Ok(found) => {
                     sent += found;
@@ -144,7 +142,9 @@ pub(crate) async fn fetch(
 
         // The error is returned only if no records were sent. Otherwise, the reply ends with the last record before the
         // error, and the next FETCH starts after that record and reports the error.
-        if let Some(error) = refused.filter(|_| sent == 0) {
+        if sent == 0
+            && let Some(error) = refused
+        {
             return Err(error.into());
         }
         if sent > 0 || max == 0 || request.wait_ms == 0 {
@@ -177,13 +177,14 @@ pub(crate) async fn fetch(
 async fn scan(
     store: &StoreHandle,
     filter: &TopicFilter,
-    (partition, next): &mut (PartitionId, Offset),
+    partition: PartitionId,
+    next: &mut Offset,
     max: u64,
     out: &mut WriteBuffer,
 ) -> Result<u64, CommandError> {
-    let mut lines = MessageLineEncoder::new(*partition, out.shows_headers());
+    let mut lines = MessageLineEncoder::new(partition, out.shows_headers());
     let mut remaining = max;
-    let mut scan = store.scan(*partition, *next, filter)?;
+    let mut scan = store.scan(partition, *next, filter)?;
     while remaining > 0 {
         let chunk = scan.next().await;
         *next = scan.position();
@@ -258,9 +259,12 @@ pub(crate) async fn last(
         .await?;
     let mut count = 0;
     let shows_headers = out.shows_headers();
-    let attributes_of = |record: &Record<'_>| match shows_headers {
-        true => record.attributes.to_buf(),
-        false => RecordAttributes::NONE.to_buf(),
+    let attributes_of = |record: &Record<'_>| {
+        if shows_headers {
+            record.attributes.to_buf()
+        } else {
+            RecordAttributes::NONE.to_buf()
+        }
     };
 
     let mut topics = store
@@ -304,14 +308,12 @@ pub(crate) async fn last(
             } else {
                 let latest = [latest];
                 let reading = store.read_latest(&latest, |partition, offset, record| {
-                    out.push(&message(
-                        partition,
-                        offset,
-                        &Record {
-                            attributes: attributes_of(record).get(),
-                            ..*record
-                        },
-                    ));
+                    let attributes = attributes_of(record);
+                    let record = Record {
+                        attributes: attributes.get(),
+                        ..*record
+                    };
+                    out.push(&message(partition, offset, &record));
                 });
                 count += reading.await?;
                 tokio::task::yield_now().await;

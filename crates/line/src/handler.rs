@@ -263,7 +263,8 @@ impl CommandHandler {
         let is_stalled = self
             .stalled_since
             .is_some_and(|since| since.elapsed() >= STALL_DELAY);
-        if std::mem::replace(&mut self.has_reported_stall, is_stalled) != is_stalled {
+        if self.has_reported_stall != is_stalled {
+            self.has_reported_stall = is_stalled;
             let reason = error.unwrap_or_default().replace(
                 |character: char| character == '|' || character.is_control(),
                 " ",
@@ -278,12 +279,11 @@ impl CommandHandler {
         if self.worker.has_pending_done()
             && !matches!(&work, WorkItem::Done(queue, receipts) if self.worker.can_batch_done(queue, receipts))
         {
-            self.flush_done(if let WorkItem::Command(line) = &work {
-                line
-            } else {
-                b""
-            })
-            .await;
+            let next: &[u8] = match &work {
+                WorkItem::Command(line) => line,
+                _ => b"",
+            };
+            self.flush_done(next).await;
         }
 
         match work {
@@ -303,8 +303,9 @@ impl CommandHandler {
     }
 
     fn reply_error(&mut self, error: WireError) {
-        self.has_refusal
-            .fetch_or(error.code == ErrorCode::Unavailable, Ordering::Relaxed);
+        if error.code == ErrorCode::Unavailable {
+            self.has_refusal.store(true, Ordering::Relaxed);
+        }
         self.server.store.stats().commands_refused.inc();
         self.out.push(&Reply::Err(error));
     }
@@ -443,7 +444,9 @@ impl CommandHandler {
             Command::Unsubscribe { pattern } => {
                 self.subscriptions.unsubscribe(&parse_pattern(pattern)?);
                 self.save_patterns();
-                self.subscriber.take_if(|_| self.subscriptions.is_empty());
+                if self.subscriptions.is_empty() {
+                    self.subscriber = None;
+                }
                 self.out.push(&Reply::Ok);
             }
             Command::Ack {
@@ -570,8 +573,8 @@ impl CommandHandler {
 
         let patterns = std::slice::from_ref(pattern);
         self.store.authorize_read(patterns)?;
-        let is_known = self.consumer.as_ref().is_some_and(|it| {
-            it.positions().is_some() || self.store.is_local(ReadScope::Patterns(patterns))
+        let is_known = self.consumer.as_ref().is_some_and(|consumer| {
+            consumer.positions().is_some() || self.store.is_local(ReadScope::Patterns(patterns))
         });
         if !is_known && self.has_new_partitions(patterns) {
             // A new subscription starts at the end of the log. This broker's replica may lag, so wait
@@ -613,7 +616,9 @@ impl CommandHandler {
         let ack_number = consumer
             .acknowledge(&mut self.subscriptions, partition, offset)
             .await?;
-        self.last_ack = ack_number.unwrap_or(self.last_ack);
+        if let Some(ack_number) = ack_number {
+            self.last_ack = ack_number;
+        }
         Ok(())
     }
 }

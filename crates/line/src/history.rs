@@ -33,29 +33,35 @@ const DAY_MS: i64 = 86_400_000;
 struct Rows {
     /// The names and the payloads.
     bytes: Vec<u8>,
-    /// For each row, the length of its name, its time, and the length of its payload.
-    rows: Vec<(usize, u64, usize)>,
+    rows: Vec<Row>,
+}
+
+/// The time of a row, and the lengths of its parts in [`Rows::bytes`].
+struct Row {
+    name_bytes: usize,
+    ms: u64,
+    payload_bytes: usize,
 }
 
 impl Rows {
     fn push(&mut self, name: &str, ms: i64, payload: &[u8]) {
         self.bytes.extend_from_slice(name.as_bytes());
         self.bytes.extend_from_slice(payload);
-        self.rows
-            .push((name.len(), ms.try_into().unwrap_or_default(), payload.len()));
+        self.rows.push(Row {
+            name_bytes: name.len(),
+            ms: ms.try_into().unwrap_or_default(),
+            payload_bytes: payload.len(),
+        });
     }
 }
 
 impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
         match error {
-            Error::Querier(error) => error
-                .downcast()
-                .map_or_else(
-                    |error| StoreError::Internal(error.to_string()),
-                    |error| *error,
-                )
-                .into(),
+            Error::Querier(error) => match error.downcast::<StoreError>() {
+                Ok(error) => (*error).into(),
+                Err(error) => StoreError::Internal(error.to_string()).into(),
+            },
             error => ErrorCode::BadCommand
                 .with_message(&format!("{:.4096}", error.to_string()))
                 .into(),
@@ -64,8 +70,8 @@ impl From<Error> for CommandError {
 }
 
 fn signed(times: RangeInclusive<u64>) -> RangeInclusive<i64> {
-    let [from_ms, to_ms] =
-        <[u64; 2]>::from(times.into_inner()).map(|ms| ms.min(MS_MAX).cast_signed());
+    let from_ms = MS_MAX.min(*times.start()).cast_signed();
+    let to_ms = MS_MAX.min(*times.end()).cast_signed();
     from_ms..=to_ms
 }
 
@@ -113,9 +119,9 @@ fn query(
     )? {
         let name = series.labels.to_string();
         for (ms, value) in steps.times().zip(&series.values) {
-            value
-                .as_ref()
-                .inspect(|value| rows.push(&name, ms, &value_to_json(value)));
+            if let Some(value) = value {
+                rows.push(&name, ms, &value_to_json(value));
+            }
             if rows.bytes.len() + size_of_val(&rows.rows[..]) > QUERY_BYTES_MAX {
                 let text = format!(
                     "the result has over {} MiB: select fewer series, or a shorter time",
@@ -138,15 +144,15 @@ pub(crate) async fn handle(
     command: Command<'_>,
     out: &mut WriteBuffer,
 ) -> Result<(), CommandError> {
-    let pattern = parse_pattern(if let Command::History { pattern, .. } = command {
-        pattern
-    } else {
-        "#"
-    })?;
-    let sources = series::split_pattern(&pattern).map(|(sources, _)| sources);
-    store.authorize_read(&Vec::from_iter(
-        [pattern.clone()].into_iter().chain(sources),
-    ))?;
+    let pattern = match command {
+        Command::History { pattern, .. } => parse_pattern(pattern)?,
+        _ => parse_pattern("#")?,
+    };
+    let mut patterns = vec![pattern.clone()];
+    if let Some((sources, _)) = series::split_pattern(&pattern) {
+        patterns.push(sources);
+    }
+    store.authorize_read(&patterns)?;
 
     let Rows { bytes, rows } = match command {
         Command::Query {
@@ -180,7 +186,9 @@ pub(crate) async fn handle(
                         reader.last_rows(&pattern, signed(times), &|_, _| true)?
                     }
                 };
-                after.inspect(|(topic, ms)| found.skip_to(topic, *ms));
+                if let Some((topic, ms)) = after {
+                    found.skip_to(&topic, ms);
+                }
                 Ok(found.read(&mut |topic, ms, payload| {
                     rows.push(topic, ms, payload);
                     rows.bytes.len() < HISTORY_PAGE_BYTES
@@ -203,10 +211,9 @@ pub(crate) async fn handle(
         }
         _ => {
             let days = read(store, input_closed, |reader, rows| {
-                reader
-                    .days()?
-                    .into_iter()
-                    .for_each(|day| rows.push("", day * DAY_MS, b""));
+                for day in reader.days()? {
+                    rows.push("", day * DAY_MS, b"");
+                }
                 Ok(())
             });
             days.await?
@@ -215,7 +222,12 @@ pub(crate) async fn handle(
 
     let count = rows.len() as u64;
     let mut rest = &bytes[..];
-    for (name_bytes, ms, payload_bytes) in rows {
+    for Row {
+        name_bytes,
+        ms,
+        payload_bytes,
+    } in rows
+    {
         let (row, later) = rest.split_at(name_bytes + payload_bytes);
         out.push(&Reply::Row {
             name: row[..name_bytes].into(),

@@ -19,10 +19,15 @@ const RECEIPTS_RETAINED: usize = RECEIVE_MAX as usize;
 /// The receipts of one connection.
 #[derive(Default)]
 pub(super) struct InFlightReceipts {
-    /// The key is the queue and the first message id of a receipt. The value is the receipt and a serial number, which
-    /// is used to evict the oldest receipts first.
-    receipts: BTreeMap<(QueueName, u64), (Receipt, usize)>,
+    /// The key is the queue and the first message id of a receipt.
+    receipts: BTreeMap<(QueueName, u64), TrackedReceipt>,
     inserted: usize,
+}
+
+struct TrackedReceipt {
+    receipt: Receipt,
+    /// The order of insertion, which is used to evict the oldest receipts first.
+    serial: usize,
 }
 
 impl InFlightReceipts {
@@ -39,7 +44,12 @@ impl InFlightReceipts {
     /// Removes the messages of a receipt, whatever their attempt.
     pub(super) fn remove(&mut self, queue: &QueueName, receipt: Receipt) {
         let removed = receipt.ids();
-        while let Some(((name, _), &(existing, _))) = self
+        while let Some((
+            (name, _),
+            &TrackedReceipt {
+                receipt: existing, ..
+            },
+        )) = self
             .receipts
             .range(..(queue.clone(), removed.end))
             .next_back()
@@ -61,21 +71,25 @@ impl InFlightReceipts {
             count,
             attempt,
         };
-        self.receipts
-            .insert((queue.clone(), ids.start), (receipt, self.inserted));
+        let tracked = TrackedReceipt {
+            receipt,
+            serial: self.inserted,
+        };
+        self.receipts.insert((queue.clone(), ids.start), tracked);
         self.inserted += 1;
+
         if self.receipts.len() > 2 * RECEIPTS_RETAINED {
             let oldest_retained = self.inserted - RECEIPTS_RETAINED;
             self.receipts
-                .retain(|_, (_, serial)| *serial >= oldest_retained);
+                .retain(|_, tracked| tracked.serial >= oldest_retained);
         }
     }
 
     /// Returns the receipts of each queue.
     pub(super) fn into_queues(self) -> BTreeMap<QueueName, Vec<Receipt>> {
         let mut queues = BTreeMap::<_, Vec<_>>::new();
-        for ((queue, _), (receipt, _)) in self.receipts {
-            receipt.add_to(queues.entry(queue).or_default());
+        for ((queue, _), tracked) in self.receipts {
+            tracked.receipt.add_to(queues.entry(queue).or_default());
         }
         queues
     }

@@ -131,15 +131,16 @@ impl ConnectionHandler for LineConnectionHandler {
 
 /// Serves a new connection. If authentication is required, it holds `pre_auth_permit` until it logs in.
 async fn serve_socket(
-    AcceptedConnection {
+    connection: AcceptedConnection,
+    acceptor: &MaybeTlsAcceptor,
+    server: Arc<LineServer>,
+) -> io::Result<()> {
+    let AcceptedConnection {
         socket,
         permit,
         pre_auth_permit,
         ..
-    }: AcceptedConnection,
-    acceptor: &MaybeTlsAcceptor,
-    server: Arc<LineServer>,
-) -> io::Result<()> {
+    } = connection;
     let permit = Arc::new(permit);
     // The future is boxed, so that the memory of the handshake and the login is freed when they are over.
     let connecting = Box::pin(handshake(socket, acceptor, &server, &permit));
@@ -184,21 +185,26 @@ async fn handshake(
                 .record_denial(peer_ip, "connect in plain text", &denial);
 
             let refused = send_error_and_close(socket, ErrorCode::Unauthorized.with_message(text))?;
-            return timeout(LINGER, drain(refused))
-                .await
-                .unwrap_or(Ok(()))
-                .map(|()| None);
+            timeout(LINGER, drain(refused)).await.unwrap_or(Ok(()))?;
+            return Ok(None);
         }
         // A plain socket is split directly, to avoid a second `Box` that every read and write would pass through.
-        MaybeTlsStream::Plain(socket) => track_activity(socket_writer::split(socket), permit),
-        encrypted @ MaybeTlsStream::Tls(_) => track_activity(encrypted.split(), permit),
+        MaybeTlsStream::Plain(socket) => {
+            let (reader, writer) = socket_writer::split(socket);
+            track_activity(reader, writer, permit)
+        }
+        encrypted @ MaybeTlsStream::Tls(_) => {
+            let (reader, writer) = encrypted.split();
+            track_activity(reader, writer, permit)
+        }
     };
     log_in(reader, writer, server, permit).await
 }
 
 /// Makes both halves of a connection record the client's activity in the connection's permit.
 fn track_activity<R, W>(
-    (reader, writer): (R, W),
+    reader: R,
+    writer: W,
     permit: &Arc<ConnectionPermit>,
 ) -> (BoxedReader, BoxedWriter)
 where
@@ -209,13 +215,11 @@ where
         inner: reader,
         permit: permit.clone(),
     });
-    (
-        reader,
-        Box::new(ActivityTracker {
-            inner: writer,
-            permit: permit.clone(),
-        }),
-    )
+    let writer = Box::new(ActivityTracker {
+        inner: writer,
+        permit: permit.clone(),
+    });
+    (reader, writer)
 }
 
 /// Serves one client over any bidirectional byte stream. Returns when either side ends the connection, or
@@ -259,10 +263,8 @@ async fn log_in(
     };
     let Some(login) = login else {
         let closed = async { writer.shutdown().await.and(drain(reader).await) };
-        return timeout(LINGER, closed)
-            .await
-            .unwrap_or(Ok(()))
-            .map(|()| None);
+        timeout(LINGER, closed).await.unwrap_or(Ok(()))?;
+        return Ok(None);
     };
 
     permit.set_busy(true);

@@ -91,15 +91,22 @@ impl LoginExchange<'_> {
                 break;
             };
             if let Some(error) = errors::reject_http(&line) {
-                return self.send(&Reply::Err(error)).await.map(|()| None);
+                self.send(&Reply::Err(error)).await?;
+                return Ok(None);
             }
 
             match Command::decode(&line) {
                 Ok(Command::Auth { token, restriction }) => {
                     return self.auth(token, restriction).await;
                 }
-                Ok(Command::Join { token }) => return self.join(token).await.map(|()| None),
-                Ok(Command::Quit) => return self.send(&Reply::Bye).await.map(|()| None),
+                Ok(Command::Join { token }) => {
+                    self.join(token).await?;
+                    return Ok(None);
+                }
+                Ok(Command::Quit) => {
+                    self.send(&Reply::Bye).await?;
+                    return Ok(None);
+                }
                 // The line is valid, so its first field is the name of a command and cannot be a secret.
                 Ok(_) => {
                     let name = line.split(|byte| *byte == b'|').next().unwrap_or_default();
@@ -123,14 +130,13 @@ impl LoginExchange<'_> {
             }
 
             if self.remaining == 0 {
-                return self.refuse("a long line").await.map(|()| None);
+                self.refuse("a long line").await?;
+                return Ok(None);
             }
+
             self.buffer.reserve_exact(self.remaining);
-            match (&mut *reader)
-                .take(self.remaining as u64)
-                .read_buf(&mut self.buffer)
-                .await?
-            {
+            let mut limited = (&mut *reader).take(self.remaining as u64);
+            match limited.read_buf(&mut self.buffer).await? {
                 0 => return Ok(None),
                 read => self.remaining -= read,
             }
@@ -161,11 +167,15 @@ impl LoginExchange<'_> {
             });
 
         match client {
-            Ok(client) => self.send(&Reply::Ok).await.map(|()| Some(client)),
-            Err(auth_error) => self
-                .send(&Reply::Err(errors::from_auth_error(&auth_error)))
-                .await
-                .map(|()| None),
+            Ok(client) => {
+                self.send(&Reply::Ok).await?;
+                Ok(Some(client))
+            }
+            Err(auth_error) => {
+                let error = errors::from_auth_error(&auth_error);
+                self.send(&Reply::Err(error)).await?;
+                Ok(None)
+            }
         }
     }
 

@@ -152,10 +152,10 @@ impl QueueWorker {
     }
 
     fn queue(&self, name: &str) -> Result<QueueHandle, WireError> {
-        let name = name.parse::<QueueName>();
-        Ok(self
-            .store
-            .queue(name.map_err(|error| ErrorCode::BadTopic.with_message(&error.0))?))
+        let name = name
+            .parse::<QueueName>()
+            .map_err(|error| ErrorCode::BadTopic.with_message(&error.0))?;
+        Ok(self.store.queue(name))
     }
 
     /// Handles a RECEIVE. Returns `None` if the client has disconnected.
@@ -210,11 +210,11 @@ impl QueueWorker {
             message.receipt.add_to(&mut receipts);
             bytes += message_bytes(&message);
         }
-
-        receipts
-            .into_iter()
-            .for_each(|receipt| self.in_flight.add(queue, receipt));
+        for receipt in receipts {
+            self.in_flight.add(queue, receipt);
+        }
         budget_permit.resize(bytes);
+
         let writing = async {
             for message in messages.iter() {
                 out.push_task(queue.as_str(), &message);
@@ -263,9 +263,10 @@ impl QueueWorker {
         &self,
         line: &[u8],
     ) -> Option<Result<(DeliveredMessages, BudgetPermit), WireError>> {
-        let command = Command::decode(line)
-            .ok()
-            .filter(|_| !self.closed.is_cancelled())?;
+        if self.closed.is_cancelled() {
+            return None;
+        }
+        let command = Command::decode(line).ok()?;
         let Command::Receive {
             queue,
             max,
@@ -311,10 +312,13 @@ impl QueueWorker {
             Ok(effects) => effects,
             Err(error) => {
                 let reply = Reply::Err(to_wire_error(error));
-                counts.iter().for_each(|_| out.push(&reply));
+                for _ in &counts {
+                    out.push(&reply);
+                }
                 return counts.len() as u64;
             }
         };
+
         let mut results = receipts.into_iter().zip(effects);
         let mut error_count = 0;
         for count in counts {
@@ -327,12 +331,15 @@ impl QueueWorker {
                 }
             }
 
-            error_count += u64::from(stale.is_some());
-            out.push(&stale.map_or(Reply::Ok, |receipt| {
-                Reply::Err(ErrorCode::StaleReceipt.with_message(&format!(
+            if let Some(receipt) = stale {
+                error_count += 1;
+                let text = format!(
                     "{receipt} cannot be finished: there is no such queue, the message is moving to another one, or it was not delivered with this receipt"
-                )))
-            }));
+                );
+                out.push(&Reply::Err(ErrorCode::StaleReceipt.with_message(&text)));
+            } else {
+                out.push(&Reply::Ok);
+            }
         }
         error_count
     }
