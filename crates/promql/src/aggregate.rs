@@ -36,23 +36,24 @@ pub fn reduce(
     annotations: &mut Annotations,
 ) -> Vec<ResultSeries> {
     let mut floats = Vec::new();
-    let series = |(labels, vector): (Labels, Vec<ResultSeries>)| {
-        let value = |(step, parameter): (usize, &f64)| {
-            let values = values_at(&vector, step);
-            if !statistic.accepts_histograms() && values.clone().any(|it| it.float().is_none()) {
+    let mut results = Vec::new();
+    for (labels, group) in group_series(vector, grouping) {
+        let mut combined = Vec::with_capacity(parameters.len());
+        for (step, &parameter) in parameters.iter().enumerate() {
+            let values = values_at(&group, step);
+            if !statistic.accepts_histograms()
+                && values.clone().any(|value| value.float().is_none())
+            {
                 annotations.info(IGNORED_HISTOGRAMS);
             }
-            statistic.evaluate(values, *parameter, &mut floats, annotations)
-        };
-        ResultSeries {
-            labels,
-            values: parameters.iter().enumerate().map(value).collect(),
+            combined.push(statistic.evaluate(values, parameter, &mut floats, annotations));
         }
-    };
-    group_series(vector, grouping)
-        .into_iter()
-        .map(series)
-        .collect()
+        results.push(ResultSeries {
+            labels,
+            values: combined,
+        });
+    }
+    results
 }
 
 /// Evaluates PromQL's `topk` and `bottomk`, which keep the highest or lowest values of each group of series. `counts`
@@ -73,6 +74,7 @@ pub fn top_k(
     if remove_histograms(&mut vector) {
         annotations.info(IGNORED_HISTOGRAMS);
     }
+
     let mut selected = Vec::new();
     for mut vector in group_series(vector, grouping).into_values() {
         for (step, count) in counts.iter().enumerate() {
@@ -80,11 +82,10 @@ pub fn top_k(
             let mut present: Vec<_> = values
                 .filter_map(|slot| Some((slot.as_ref()?.float()?, slot)))
                 .collect();
-            present.sort_by(|a, b| rank_order(a.0, b.0, is_top));
-            present
-                .into_iter()
-                .skip(*count as usize)
-                .for_each(|(_, slot)| *slot = None);
+            present.sort_by(|(a, _), (b, _)| rank_order(*a, *b, is_top));
+            for (_, slot) in present.into_iter().skip(*count as usize) {
+                *slot = None;
+            }
         }
         sort(&mut vector, is_top);
         selected.append(&mut vector);
@@ -94,11 +95,13 @@ pub fn top_k(
 
 /// Removes the values that are histograms. Returns whether there were any.
 fn remove_histograms(vector: &mut [ResultSeries]) -> bool {
-    let values = vector.iter_mut().flat_map(|series| &mut series.values);
-    values
-        .filter_map(|slot| slot.take_if(|value| value.float().is_none()))
-        .count()
-        > 0
+    let mut has_removed = false;
+    for slot in vector.iter_mut().flat_map(|series| &mut series.values) {
+        if slot.take_if(|value| value.float().is_none()).is_some() {
+            has_removed = true;
+        }
+    }
+    has_removed
 }
 
 /// Sorts series by their value at the first time step, and removes histograms. The order matters only for an instant
@@ -123,6 +126,7 @@ pub fn count_values(
     mut charge: impl SeriesAccountingFn,
 ) -> Result<Vec<ResultSeries>, Error> {
     check_label_name(label)?;
+
     // The counts are found by group and then by value, so that long labels are not compared for each sample.
     let mut groups = BTreeMap::<Labels, BTreeMap<String, ResultSeries>>::new();
     for series in vector {
@@ -146,10 +150,9 @@ pub fn count_values(
                     })
                 }
             };
-            let count = &mut counts.values[step];
-            *count = Some(Value::Float(
-                count.as_ref().and_then(Value::float).unwrap_or_default() + 1.0,
-            ));
+            let slot = &mut counts.values[step];
+            let count = slot.as_ref().and_then(Value::float).unwrap_or_default();
+            *slot = Some(Value::Float(count + 1.0));
         }
     }
 

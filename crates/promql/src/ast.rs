@@ -110,7 +110,7 @@ impl Expr {
             Self::Range(..) | Self::Subquery(..) => ValueType::Range,
             Self::Negation(inner) => inner.kind(),
             Self::Call(Function::Time | Function::Scalar | Function::Pi, _) => ValueType::Scalar,
-            Self::Binary(it) if it.left.kind() == ValueType::Scalar => it.right.kind(),
+            Self::Binary(binary) if binary.left.kind() == ValueType::Scalar => binary.right.kind(),
             _ => ValueType::Vector,
         }
     }
@@ -129,8 +129,8 @@ impl Grouping {
     /// Returns the labels by which a series is grouped or matched.
     pub fn key(&self, labels: &Labels) -> Labels {
         labels.filter(|name| match self {
-            Self::Only(names) => names.iter().any(|it| it == name),
-            Self::Without(names) => name != NAME && names.iter().all(|it| it != name),
+            Self::Only(names) => names.iter().any(|listed| listed == name),
+            Self::Without(names) => name != NAME && names.iter().all(|listed| listed != name),
         })
     }
 }

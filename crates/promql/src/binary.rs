@@ -36,14 +36,19 @@ impl BinaryExpr {
     /// it is true, and `None` otherwise.
     pub fn apply(
         &self,
-        [left, right, value]: [&Value; 3],
+        left: &Value,
+        right: &Value,
+        value: &Value,
         annotations: &mut Annotations,
     ) -> Option<Value> {
         use Value::{Float, Histogram};
 
-        let filter = |is_true: bool| match self.is_bool {
-            true => Some(Float(is_true.into())),
-            false => is_true.then(|| value.clone()),
+        let filter = |is_true: bool| {
+            if self.is_bool {
+                Some(Float(is_true.into()))
+            } else {
+                is_true.then(|| value.clone())
+            }
         };
         match (self.operator, left, right) {
             (Operator::Arithmetic(function), Float(a), Float(b)) => {
@@ -58,12 +63,13 @@ impl BinaryExpr {
 
         match (self.symbol.as_str(), left, right) {
             ("*", Histogram(a), Float(b)) | ("*", Float(b), Histogram(a)) => {
-                Some(scale(a, *b, |it| it * b).into())
+                Some(scale(a, *b, |amount| amount * b).into())
             }
             ("/", Histogram(a), Float(b)) => {
-                let mut quotient = scale(a, *b, |it| it / b);
+                let mut quotient = scale(a, *b, |amount| amount / b);
                 if *b == 0.0 {
-                    (quotient.positive, quotient.negative) = Default::default();
+                    quotient.positive = Default::default();
+                    quotient.negative = Default::default();
                 }
                 Some(quotient.into())
             }
@@ -82,9 +88,10 @@ impl BinaryExpr {
 
     /// Removes the metric's name, unless the operator only filters.
     fn drop_name(&self, labels: &Labels) -> Labels {
-        match self.is_bool || matches!(self.operator, Operator::Arithmetic(_)) {
-            true => labels.with(NAME, ""),
-            false => labels.clone(),
+        if self.is_bool || matches!(self.operator, Operator::Arithmetic(_)) {
+            labels.with(NAME, "")
+        } else {
+            labels.clone()
         }
     }
 
@@ -99,10 +106,14 @@ impl BinaryExpr {
         for series in &mut vector {
             series.labels = self.drop_name(&series.labels);
             for (slot, &scalar) in series.values.iter_mut().zip(scalar) {
-                *slot = slot.as_ref().and_then(|value| match is_scalar_left {
-                    true => self.apply([&scalar.into(), value, value], annotations),
-                    false => self.apply([value, &scalar.into(), value], annotations),
-                });
+                let Some(value) = slot.as_ref() else {
+                    continue;
+                };
+                *slot = if is_scalar_left {
+                    self.apply(&scalar.into(), value, value, annotations)
+                } else {
+                    self.apply(value, &scalar.into(), value, annotations)
+                };
             }
         }
         vector
@@ -111,7 +122,8 @@ impl BinaryExpr {
     /// Applies the operator to two vectors, as in `x / y`.
     pub fn with_vectors(
         &self,
-        [left, right]: [Vec<ResultSeries>; 2],
+        left: Vec<ResultSeries>,
+        right: Vec<ResultSeries>,
         charge: impl SeriesAccountingFn,
         annotations: &mut Annotations,
     ) -> Result<Vec<ResultSeries>, Error> {
@@ -132,22 +144,18 @@ impl BinaryExpr {
     fn match_groups<'a>(&self, vector: &'a [ResultSeries]) -> HashMap<Labels, MatchGroup<'a>> {
         let mut groups = HashMap::default();
         for series in vector {
-            let new = || MatchGroup {
+            let key = self.matching.key(&series.labels);
+            let match_group = groups.entry(key).or_insert_with(|| MatchGroup {
                 vector: Vec::new(),
                 by_step: vec![StepMatch::NoMatch; series.values.len()],
-            };
-            let match_group = groups
-                .entry(self.matching.key(&series.labels))
-                .or_insert_with(new);
+            });
             let unique = StepMatch::One(match_group.vector.len() as u32);
             match_group.vector.push(series);
 
-            for (step_match, _) in match_group
-                .by_step
-                .iter_mut()
-                .zip(&series.values)
-                .filter(|it| it.1.is_some())
-            {
+            for (step_match, value) in match_group.by_step.iter_mut().zip(&series.values) {
+                if value.is_none() {
+                    continue;
+                }
                 *step_match = if *step_match == StepMatch::NoMatch {
                     unique
                 } else {
@@ -171,8 +179,10 @@ impl BinaryExpr {
             let match_group = others.get(&self.matching.key(&series.labels));
             for (step, value) in series.values.iter_mut().enumerate() {
                 let is_matched =
-                    match_group.is_some_and(|it| it.by_step[step] != StepMatch::NoMatch);
-                value.take_if(|_| is_matched != keep_matched);
+                    match_group.is_some_and(|group| group.by_step[step] != StepMatch::NoMatch);
+                if is_matched != keep_matched {
+                    *value = None;
+                }
             }
         }
         vector
@@ -189,24 +199,21 @@ impl BinaryExpr {
         annotations: &mut Annotations,
     ) -> Result<Vec<ResultSeries>, Error> {
         let one_side = self.match_groups(one_side);
-        let mut joined = Vec::new();
-        for (matching, group) in self
-            .group_modifier
-            .is_none()
-            .then(|| self.match_groups(vector))
-            .into_iter()
-            .flatten()
-        {
-            let mut steps = one_side
-                .get(&matching)
-                .into_iter()
-                .flat_map(|other| other.by_step.iter().zip(&group.by_step));
-            if steps.any(|(other, own)| *other != StepMatch::NoMatch && *own == StepMatch::Several)
-            {
-                return Err(duplicate_series_error(&matching, true));
+        if self.group_modifier.is_none() {
+            for (matching, group) in self.match_groups(vector) {
+                let Some(other_group) = one_side.get(&matching) else {
+                    continue;
+                };
+                let mut steps = other_group.by_step.iter().zip(&group.by_step);
+                let is_ambiguous = steps
+                    .any(|(other, own)| *other != StepMatch::NoMatch && *own == StepMatch::Several);
+                if is_ambiguous {
+                    return Err(duplicate_series_error(&matching, true));
+                }
             }
         }
 
+        let mut joined = Vec::new();
         for series in vector {
             let matching = self.matching.key(&series.labels);
             let Some(match_group) = one_side.get(&matching) else {
@@ -229,11 +236,6 @@ impl BinaryExpr {
                     continue;
                 };
 
-                let (left, right) = if is_swapped {
-                    (other, value)
-                } else {
-                    (value, other)
-                };
                 let result = match results.entry(index) {
                     Entry::Occupied(entry) => entry.into_mut(),
                     Entry::Vacant(new) => {
@@ -245,7 +247,11 @@ impl BinaryExpr {
                         })
                     }
                 };
-                result.values[step] = self.apply([left, right, left], annotations);
+                result.values[step] = if is_swapped {
+                    self.apply(other, value, other, annotations)
+                } else {
+                    self.apply(value, other, value, annotations)
+                };
             }
             joined.extend(results.into_values());
         }
@@ -260,8 +266,10 @@ impl BinaryExpr {
                 .include
                 .iter()
                 .fold(labels, |labels, name| labels.with(name, matched.get(name))),
-            (None, Only(names)) => labels.filter(|name| names.iter().any(|it| it == name)),
-            (None, Without(names)) => labels.filter(|name| names.iter().all(|it| it != name)),
+            (None, Only(names)) => labels.filter(|name| names.iter().any(|listed| listed == name)),
+            (None, Without(names)) => {
+                labels.filter(|name| names.iter().all(|listed| listed != name))
+            }
         }
     }
 }

@@ -62,6 +62,7 @@ impl BoundedRegex {
         if text.len() > TEXT_BYTES_MAX {
             return Err(RegexError::TooLarge);
         }
+
         let text = with_ascii_classes(text);
         let folded_classes = folded_classes(&text);
         if folded_classes > FOLDED_CLASSES_MAX {
@@ -69,8 +70,9 @@ impl BoundedRegex {
         }
 
         for size_bytes in SIZE_LIMITS {
-            budget
-                .charge(COPIES * size_bytes + text.len() + folded_classes * FOLDED_CLASS_BYTES)?;
+            let memory_bytes =
+                COPIES * size_bytes + text.len() + folded_classes * FOLDED_CLASS_BYTES;
+            budget.charge(memory_bytes)?;
             let built = RegexBuilder::new(&text)
                 .size_limit(size_bytes)
                 .dfa_size_limit(2 * size_bytes)

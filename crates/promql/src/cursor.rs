@@ -55,8 +55,8 @@ impl ChunkBuffer {
             self.reset(chunks.start);
         } else if chunks.start > self.chunks.start {
             let first_ms = series.infos()[chunks.start].first_ms;
-            self.samples
-                .drain(..self.samples.partition_point(|sample| sample.ms < first_ms));
+            let earlier = self.samples.partition_point(|sample| sample.ms < first_ms);
+            self.samples.drain(..earlier);
             self.chunks.start = chunks.start;
         }
 
@@ -72,13 +72,13 @@ impl ChunkBuffer {
                     .extract_if(start.., |sample| sample.value.is_stale())
                     .for_each(drop);
             }
-
             self.chunks.end += 1;
+
             let histogram_bytes = self
                 .samples
                 .last()
-                .and_then(|it| it.value.histogram())
-                .map(|it| it.memory_bytes());
+                .and_then(|sample| sample.value.histogram())
+                .map(|histogram| histogram.memory_bytes());
             let bytes = self.samples.len()
                 * (2 * size_of::<Sample>() + histogram_bytes.unwrap_or_default());
             querier.charge(bytes.saturating_sub(self.charged))?;
@@ -112,11 +112,11 @@ impl<'a> SeriesCursor<'a> {
         querier: &'a dyn Querier,
         buffers: &'a mut CursorBuffers,
     ) -> Self {
-        buffers
-            .edges
-            .iter_mut()
-            .chain([&mut buffers.window])
-            .for_each(|buffer| buffer.reset(0));
+        for buffer in &mut buffers.edges {
+            buffer.reset(0);
+        }
+        buffers.window.reset(0);
+
         Self {
             series,
             infos: series.infos(),
@@ -140,7 +140,9 @@ impl<'a> SeriesCursor<'a> {
     pub fn latest(&mut self, ms: i64) -> Result<Option<Sample>, Error> {
         let start_ms = ms - self.series.lookback_ms();
         for index in self.chunks(start_ms, ms).rev() {
-            if let Some(summary) = self.infos[index].summary.filter(|it| it.last_ms <= ms) {
+            if let Some(summary) = self.infos[index].summary
+                && summary.last_ms <= ms
+            {
                 return Ok(Some(Sample {
                     ms: summary.last_ms,
                     value: Value::Float(summary.last),
@@ -197,19 +199,18 @@ impl<'a> SeriesCursor<'a> {
                 }
                 _ => {
                     let buffer = &mut self.buffers.edges[usize::from(index > chunks.start)];
-                    let samples = within(
-                        buffer.load(self.series, index..index + 1, false, self.querier)?,
-                        start_ms,
-                        end_ms,
-                    );
-                    Summary::from_samples(
-                        samples
-                            .iter()
-                            .map(|it| (it.ms, it.value.float().unwrap_or(f64::NAN))),
-                    )
+                    let samples =
+                        buffer.load(self.series, index..index + 1, false, self.querier)?;
+                    let floats = within(samples, start_ms, end_ms)
+                        .iter()
+                        .map(|sample| (sample.ms, sample.value.float().unwrap_or(f64::NAN)));
+                    Summary::from_samples(floats)
                 }
             };
-            total = total.into_iter().chain(summary).reduce(Summary::merge);
+            total = match (total, summary) {
+                (Some(earlier), Some(later)) => Some(earlier.merge(later)),
+                (earlier, later) => earlier.or(later),
+            };
         }
         Ok(total.filter(Summary::is_reliable))
     }

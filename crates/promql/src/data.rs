@@ -86,23 +86,28 @@ impl EvalSteps {
     }
 
     fn with_limit(steps_max: i64, start_ms: i64, end_ms: i64, step_ms: i64) -> Result<Self, Error> {
-        let reason = if !(-MS_MAX..=MS_MAX).contains(&start_ms) || end_ms > MS_MAX {
-            "a time is out of range: write Unix seconds"
-        } else if end_ms < start_ms {
-            "the end must not be before the start"
-        } else if !(1..=MS_MAX).contains(&step_ms) {
-            "the step must be at least a millisecond"
-        } else if (end_ms - start_ms) / step_ms > steps_max {
-            &format!("there are over {steps_max} steps: use a longer step")
-        } else {
-            let count = (end_ms - start_ms) / step_ms + 1;
-            return Ok(Self {
-                first_ms: start_ms,
-                step_ms,
-                count,
-            });
-        };
-        Err(Error::Invalid(reason.to_owned()))
+        let invalid = |reason: &str| Err(Error::Invalid(reason.to_owned()));
+        if !(-MS_MAX..=MS_MAX).contains(&start_ms) || end_ms > MS_MAX {
+            return invalid("a time is out of range: write Unix seconds");
+        }
+        if end_ms < start_ms {
+            return invalid("the end must not be before the start");
+        }
+        if !(1..=MS_MAX).contains(&step_ms) {
+            return invalid("the step must be at least a millisecond");
+        }
+        let intervals = (end_ms - start_ms) / step_ms;
+        if intervals > steps_max {
+            return invalid(&format!(
+                "there are over {steps_max} steps: use a longer step"
+            ));
+        }
+
+        Ok(Self {
+            first_ms: start_ms,
+            step_ms,
+            count: intervals + 1,
+        })
     }
 
     /// Returns the time of the first step.
@@ -189,15 +194,16 @@ impl DecodedChunk {
     pub fn new(mut samples: Vec<Sample>) -> Self {
         samples.sort_by_key(|sample| sample.ms);
         samples.dedup_by_key(|sample| sample.ms);
-        let info = |(first, last): (&Sample, &Sample)| ChunkInfo {
-            first_ms: first.ms,
-            last_ms: last.ms,
-            summary: None,
+
+        let info = match (samples.first(), samples.last()) {
+            (Some(first), Some(last)) => Some(ChunkInfo {
+                first_ms: first.ms,
+                last_ms: last.ms,
+                summary: None,
+            }),
+            _ => None,
         };
-        Self {
-            info: samples.first().zip(samples.last()).map(info),
-            samples,
-        }
+        Self { info, samples }
     }
 }
 
@@ -274,6 +280,15 @@ impl Annotations {
 
     pub(crate) fn info(&mut self, text: &str) {
         add_limited(&mut self.infos, text);
+    }
+
+    pub(crate) fn merge(&mut self, other: &Self) {
+        for text in &other.warnings {
+            self.warn(text);
+        }
+        for text in &other.infos {
+            self.info(text);
+        }
     }
 }
 

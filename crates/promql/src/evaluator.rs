@@ -45,7 +45,10 @@ pub struct Evaluator<'a> {
 fn unlabelled(values: Vec<f64>) -> ResultSeries {
     ResultSeries {
         labels: Labels::default(),
-        values: values.into_iter().map(|it| Some(it.into())).collect(),
+        values: values
+            .into_iter()
+            .map(|number| Some(number.into()))
+            .collect(),
     }
 }
 
@@ -54,10 +57,11 @@ fn unlabelled(values: Vec<f64>) -> ResultSeries {
 fn merge_duplicates(results: Vec<ResultSeries>) -> Result<Vec<ResultSeries>, Error> {
     let mut merged = Vec::<ResultSeries>::with_capacity(results.len());
     let mut indexes = HashMap::default();
-    for result in results
-        .into_iter()
-        .filter(|it| it.values.iter().any(Option::is_some))
-    {
+    for result in results {
+        if result.values.iter().all(Option::is_none) {
+            continue;
+        }
+
         let existing = match indexes.entry(result.labels.clone()) {
             Entry::Occupied(index) => &mut merged[*index.get()],
             Entry::Vacant(new) => {
@@ -66,14 +70,17 @@ fn merge_duplicates(results: Vec<ResultSeries>) -> Result<Vec<ResultSeries>, Err
                 continue;
             }
         };
-        let mut pairs = existing.values.iter_mut().zip(result.values);
-        if pairs
-            .any(|(existing, value)| value.is_some_and(|value| existing.replace(value).is_some()))
-        {
-            return Err(Error::Failed(format!(
-                "several series of the result have the labels {}: aggregate them, or use group_left or group_right",
-                result.labels
-            )));
+        for (slot, value) in existing.values.iter_mut().zip(result.values) {
+            let Some(value) = value else {
+                continue;
+            };
+            if slot.is_some() {
+                return Err(Error::Failed(format!(
+                    "several series of the result have the labels {}: aggregate them, or use group_left or group_right",
+                    result.labels
+                )));
+            }
+            *slot = Some(value);
         }
     }
     Ok(merged)
@@ -81,23 +88,28 @@ fn merge_duplicates(results: Vec<ResultSeries>) -> Result<Vec<ResultSeries>, Err
 
 /// Adds the size of a new series to the query's memory use. Fails if the query has used up its memory or its time.
 fn charge(querier: &dyn Querier, labels: &Labels, steps: EvalSteps) -> Result<(), Error> {
-    querier
-        .charge(SERIES_BYTES + labels.encoded().len() + steps.count() * size_of::<Option<Value>>())
+    let values_bytes = steps.count() * size_of::<Option<Value>>();
+    querier.charge(SERIES_BYTES + labels.encoded().len() + values_bytes)
 }
 
 /// A subquery may repeat or skip samples, so their hints about the previous sample do not hold in its result.
 fn without_reset_hint(value: Value) -> Value {
-    match value
-        .histogram()
-        .filter(|it| matches!(it.reset_hint, ResetHint::Reset | ResetHint::NotReset))
+    if let Some(histogram) = value.histogram()
+        && matches!(histogram.reset_hint, ResetHint::Reset | ResetHint::NotReset)
     {
-        Some(histogram) => Histogram {
+        return Value::from(Histogram {
             reset_hint: ResetHint::Unknown,
             ..histogram.clone()
-        }
-        .into(),
-        None => value,
+        });
     }
+    value
+}
+
+/// Whether a series has numbers, but a name that is not usual for a counter.
+fn may_not_be_counter(name: &str, values: &[Option<Value>]) -> bool {
+    !name.is_empty()
+        && !COUNTER_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
+        && values.iter().flatten().any(|value| value.float().is_some())
 }
 
 fn histogram_bytes(series: &ResultSeries) -> usize {
@@ -119,12 +131,12 @@ impl Evaluator<'_> {
             ValueType::Text => QueryResult::Text(expr.text().to_owned()),
             ValueType::Scalar => QueryResult::Scalar(self.scalar(expr, steps)?[0]),
             ValueType::Vector => {
-                let vector = self.vector(expr, steps)?.into_iter();
-                QueryResult::Vector(
-                    vector
-                        .filter_map(|mut it| Some((it.labels, it.values.pop()??)))
-                        .collect(),
-                )
+                let vector = self.vector(expr, steps)?;
+                let samples = vector.into_iter().filter_map(|mut series| {
+                    let value = series.values.pop().flatten()?;
+                    Some((series.labels, value))
+                });
+                QueryResult::Vector(samples.collect())
             }
             ValueType::Range => {
                 let (ends, range_ms) = self.windows(expr, steps)?;
@@ -136,7 +148,9 @@ impl Evaluator<'_> {
                     let samples = cursor
                         .window(ends.first_ms() - range_ms, ends.first_ms())?
                         .to_vec();
-                    series.extend((!samples.is_empty()).then_some(Series { labels, samples }));
+                    if !samples.is_empty() {
+                        series.push(Series { labels, samples });
+                    }
                     Ok(())
                 })?;
                 series.sort_by(|one, other| one.labels.cmp(&other.labels));
@@ -163,29 +177,31 @@ impl Evaluator<'_> {
             Expr::Negation(inner) => self
                 .scalar(inner, steps)?
                 .into_iter()
-                .map(|it| -it)
+                .map(|number| -number)
                 .collect(),
             Expr::Call(Function::Pi, _) => vec![std::f64::consts::PI; steps.count()],
             Expr::Call(Function::Scalar, args) => {
                 let results = self.vector(&args[0], steps)?;
                 let single_value = |step| {
                     let mut values = values_at(&results, step).filter_map(Value::float);
-                    values
-                        .next()
-                        .filter(|_| values.next().is_none())
-                        .unwrap_or(f64::NAN)
+                    match (values.next(), values.next()) {
+                        (Some(value), None) => value,
+                        _ => f64::NAN,
+                    }
                 };
                 (0..steps.count()).map(single_value).collect()
             }
-            Expr::Binary(it) => {
+            Expr::Binary(binary) => {
                 let pairs = self
-                    .scalar(&it.left, steps)?
+                    .scalar(&binary.left, steps)?
                     .into_iter()
-                    .zip(self.scalar(&it.right, steps)?);
-                let apply = |(left, right): (f64, f64)| {
-                    let [left, right] = [left, right].map(Value::Float);
-                    it.apply([&left, &right, &left], self.annotations)
-                        .and_then(|it| it.float())
+                    .zip(self.scalar(&binary.right, steps)?);
+                let apply = |(left, right)| {
+                    let left = Value::Float(left);
+                    let right = Value::Float(right);
+                    binary
+                        .apply(&left, &right, &left, self.annotations)
+                        .and_then(|result| result.float())
                         .unwrap_or(f64::NAN)
                 };
                 pairs.map(apply).collect()
@@ -204,7 +220,9 @@ impl Evaluator<'_> {
             }
             Expr::Negation(inner) => map(self.vector(inner, steps)?, |_, value| match value {
                 Value::Float(value) => Some(Value::Float(-value)),
-                Value::Histogram(histogram) => Some(scale(&histogram, -1.0, |it| -it).into()),
+                Value::Histogram(histogram) => {
+                    Some(scale(&histogram, -1.0, |amount| -amount).into())
+                }
             }),
             Expr::Call(function, args) => self.call(*function, args, steps)?,
             Expr::Aggregate(aggregation, grouping, args) => {
@@ -252,12 +270,11 @@ impl Evaluator<'_> {
             Some(AtTime::End) => steps.pinned_to(self.query_steps.last_ms()),
             None => steps,
         };
-        let offset_ms = modifiers
-            .offset
-            .as_ref()
-            .map(|offset| self.duration_ms(offset, -MS_MAX))
-            .transpose()?;
-        Ok(steps.earlier_by(offset_ms.unwrap_or_default()))
+        let offset_ms = match &modifiers.offset {
+            Some(offset) => self.duration_ms(offset, -MS_MAX)?,
+            None => 0,
+        };
+        Ok(steps.earlier_by(offset_ms))
     }
 
     /// Evaluates an instant selector. `value` selects what is returned of each sample.
@@ -270,29 +287,27 @@ impl Evaluator<'_> {
     ) -> Result<Vec<ResultSeries>, Error> {
         let querier = self.querier;
         let steps = self.modified_steps(modifiers, steps)?;
-        let range = steps.first_ms() - LOOKBACK_MS + 1..=steps.last_ms();
-        let is_last_only = steps.first_ms() == steps.last_ms();
+        let request = SelectRequest {
+            matchers,
+            range: steps.first_ms() - LOOKBACK_MS + 1..=steps.last_ms(),
+            is_last_only: steps.first_ms() == steps.last_ms(),
+        };
+
         let mut results = Vec::new();
         let mut buffers = CursorBuffers::default();
-        querier.select(
-            &SelectRequest {
-                matchers,
-                range,
-                is_last_only,
-            },
-            &mut |labels, chunks| {
-                charge(querier, &labels, steps)?;
-                let mut cursor = SeriesCursor::new(chunks, querier, &mut buffers);
-                let mut values = Vec::with_capacity(steps.count());
-                for ms in steps.times() {
-                    values.push(cursor.latest(ms)?.map(value));
-                }
-                let series = ResultSeries { labels, values };
-                querier
-                    .charge(histogram_bytes(&series))
-                    .map(|()| results.push(series))
-            },
-        )?;
+        querier.select(&request, &mut |labels, chunks| {
+            charge(querier, &labels, steps)?;
+            let mut cursor = SeriesCursor::new(chunks, querier, &mut buffers);
+            let mut values = Vec::with_capacity(steps.count());
+            for ms in steps.times() {
+                values.push(cursor.latest(ms)?.map(value));
+            }
+
+            let series = ResultSeries { labels, values };
+            querier.charge(histogram_bytes(&series))?;
+            results.push(series);
+            Ok(())
+        })?;
         Ok(results)
     }
 
@@ -318,14 +333,14 @@ impl Evaluator<'_> {
     ) -> Result<(), Error> {
         let range = ends.first_ms() - range_ms + 1..=ends.last_ms();
         match expr {
-            Expr::Range(matchers, ..) => self.querier.select(
-                &SelectRequest {
+            Expr::Range(matchers, ..) => {
+                let request = SelectRequest {
                     matchers,
                     range,
                     is_last_only: false,
-                },
-                visit,
-            ),
+                };
+                self.querier.select(&request, visit)
+            }
             Expr::Subquery(inner, [_, step], _) => {
                 let step_ms = self.duration_ms(step, 1)?;
                 let first_ms = range.start() + (-range.start()).rem_euclid(step_ms);
@@ -334,17 +349,8 @@ impl Evaluator<'_> {
                 }
 
                 let steps = EvalSteps::for_subquery(first_ms, *range.end(), step_ms)?;
-                self.vector(inner, steps)?.into_iter().try_for_each(
-                    |ResultSeries { labels, values }| {
-                        let samples = steps.times().zip(values).filter_map(|(ms, value)| {
-                            Some(Sample {
-                                ms,
-                                value: without_reset_hint(value?),
-                            })
-                        });
-                        visit(labels, &DecodedChunk::new(samples.collect()))
-                    },
-                )
+                let results = self.vector(inner, steps)?;
+                visit_subquery_results(results, steps, visit)
             }
             _ => Ok(()),
         }
@@ -356,7 +362,12 @@ impl Evaluator<'_> {
         args: &[Expr],
         steps: EvalSteps,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let range_arg = usize::from(args[0].kind() != ValueType::Range);
+        // The scalar argument, if there is one, is on either side of the range vector.
+        let range_arg = if args[0].kind() == ValueType::Range {
+            0
+        } else {
+            1
+        };
         let parameters =
             self.scalar(args.get(1 - range_arg).unwrap_or(&Expr::Number(0.0)), steps)?;
         if matches!(function, RangeFunction::Statistic(Statistic::Quantile)) {
@@ -376,17 +387,32 @@ impl Evaluator<'_> {
             let mut values = Vec::with_capacity(steps.count());
             let uses_summaries = function.accepts_summary() && cursor.has_summaries(range_ms);
             for ((now_ms, end_ms), parameter) in steps.times().zip(ends.times()).zip(&parameters) {
-                let window = RangeWindow { start_ms: end_ms - range_ms, end_ms, now_ms };
-                let summary = if uses_summaries { cursor.summary(window.start_ms, end_ms)? } else { None };
-                let (value, read) = match summary {
-                    Some(summary) => (function.of_summary(&summary, window).map(Value::Float), summary.count as usize),
-                    None => {
-                        let samples = cursor.window(window.start_ms, end_ms)?;
-                        (function.evaluate(samples, window, *parameter, &mut floats, &mut annotations), samples.len())
-                    }
+                let window = RangeWindow {
+                    start_ms: end_ms - range_ms,
+                    end_ms,
+                    now_ms,
                 };
-                values.push(value);
-                reads += read;
+                let summary = if uses_summaries {
+                    cursor.summary(window.start_ms, end_ms)?
+                } else {
+                    None
+                };
+                if let Some(summary) = summary {
+                    values.push(function.of_summary(&summary, window).map(Value::Float));
+                    reads += summary.count as usize;
+                } else {
+                    let samples = cursor.window(window.start_ms, end_ms)?;
+                    let value = function.evaluate(
+                        samples,
+                        window,
+                        *parameter,
+                        &mut floats,
+                        &mut annotations,
+                    );
+                    values.push(value);
+                    reads += samples.len();
+                }
+
                 if reads >= READS_PER_CHECK {
                     reads = 0;
                     querier.charge(0)?;
@@ -394,26 +420,33 @@ impl Evaluator<'_> {
             }
 
             let name = labels.get(NAME);
-            if matches!(function, RangeFunction::Delta { is_counter: true, .. })
-                && !name.is_empty()
-                && !COUNTER_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
-                && values.iter().flatten().any(|value| value.float().is_some())
-            {
-                annotations.info(&format!("{name} may not be a counter: its name does not end in _total, _sum, _count or _bucket"));
+            let expects_counter = matches!(
+                function,
+                RangeFunction::Delta {
+                    is_counter: true,
+                    ..
+                }
+            );
+            if expects_counter && may_not_be_counter(name, &values) {
+                annotations.info(&format!(
+                    "{name} may not be a counter: \
+                     its name does not end in _total, _sum, _count or _bucket"
+                ));
             }
 
             let keeps_name = matches!(function, RangeFunction::First | RangeFunction::Last);
-            let series = ResultSeries { labels: if keeps_name { labels } else { labels.with(NAME, "") }, values };
-            querier.charge(histogram_bytes(&series)).map(|()| results.push(series))
+            let labels = if keeps_name {
+                labels
+            } else {
+                labels.with(NAME, "")
+            };
+            let series = ResultSeries { labels, values };
+            querier.charge(histogram_bytes(&series))?;
+            results.push(series);
+            Ok(())
         })?;
-        annotations
-            .warnings
-            .iter()
-            .for_each(|text| self.annotations.warn(text));
-        annotations
-            .infos
-            .iter()
-            .for_each(|text| self.annotations.info(text));
+
+        self.annotations.merge(&annotations);
         Ok(results)
     }
 
@@ -438,8 +471,9 @@ impl Evaluator<'_> {
                 return Ok(vec![unlabelled(self.scalar(scalar, steps)?)]);
             }
             (Function::Timestamp, [Expr::Selector(matchers, modifiers)]) => {
-                let results =
-                    self.select(matchers, modifiers, steps, |it| seconds(it.ms).into())?;
+                let results = self.select(matchers, modifiers, steps, |sample| {
+                    seconds(sample.ms).into()
+                })?;
                 return Ok(map(results, |_, time| Some(time)));
             }
             (Function::AbsentOverTime, _) => {
@@ -457,12 +491,13 @@ impl Evaluator<'_> {
         let scalar =
             |index: usize, step: usize| scalars.get(index).map_or(1.0, |values| values[step]);
         let string_args: Vec<_> = args.iter().skip(1).map(Expr::text).collect();
+
         Ok(match function {
             Function::Math { apply, .. } => map_floats(results, |step, value| {
                 apply(value, &[scalar(0, step), scalar(1, step)])
             }),
-            Function::Round => map_floats(results, |step, it| {
-                Some(functions::round(it, scalar(0, step)))
+            Function::Round => map_floats(results, |step, number| {
+                Some(functions::round(number, scalar(0, step)))
             }),
             Function::Date(part) => {
                 map_floats(results, |_, time| Some(functions::date(part, time)))
@@ -494,12 +529,14 @@ impl Evaluator<'_> {
                 )
             }
             Function::LabelJoin => {
-                functions::label_join(&mut results, &string_args, |it| charge(querier, it, steps))?;
+                functions::label_join(&mut results, &string_args, |labels| {
+                    charge(querier, labels, steps)
+                })?;
                 results
             }
             Function::LabelReplace => {
-                functions::label_replace(&mut results, &string_args, querier.budget(), |it| {
-                    charge(querier, it, steps)
+                functions::label_replace(&mut results, &string_args, querier.budget(), |labels| {
+                    charge(querier, labels, steps)
                 })?;
                 results
             }
@@ -542,8 +579,8 @@ impl Evaluator<'_> {
                 aggregate::top_k(results, grouping, &parameters, is_top, self.annotations)
             }
             Aggregation::CountValues => {
-                aggregate::count_values(results, grouping, args[0].text(), |it| {
-                    charge(querier, it, steps)
+                aggregate::count_values(results, grouping, args[0].text(), |labels| {
+                    charge(querier, labels, steps)
                 })
             }
         }
@@ -568,13 +605,32 @@ impl Evaluator<'_> {
             return Ok(binary.with_scalar(results, &scalar, false, self.annotations));
         }
 
-        let operands = [results, self.vector(right, steps)?];
+        let right_results = self.vector(right, steps)?;
         binary.with_vectors(
-            operands,
+            results,
+            right_results,
             |labels| charge(querier, labels, steps),
             self.annotations,
         )
     }
+}
+
+/// Passes each series that a subquery has computed at `steps` to `visit`.
+fn visit_subquery_results(
+    results: Vec<ResultSeries>,
+    steps: EvalSteps,
+    visit: SeriesVisitor<'_>,
+) -> Result<(), Error> {
+    for ResultSeries { labels, values } in results {
+        let samples = steps.times().zip(values).filter_map(|(ms, value)| {
+            Some(Sample {
+                ms,
+                value: without_reset_hint(value?),
+            })
+        });
+        visit(labels, &DecodedChunk::new(samples.collect()))?;
+    }
+    Ok(())
 }
 
 /// Evaluates PromQL's `absent`: returns a series that is 1 at each time step at which none of `results` has a value.
@@ -582,23 +638,17 @@ impl Evaluator<'_> {
 fn absent(expr: &Expr, results: &[ResultSeries], steps: EvalSteps) -> ResultSeries {
     let mut labels = Labels::default();
     if let Expr::Selector(matchers, _) | Expr::Range(matchers, ..) = expr {
-        for matcher in matchers.iter().filter(|it| it.name != NAME) {
-            if matchers
-                .iter()
-                .filter(|other| other.name == matcher.name)
-                .count()
-                == 1
-            {
+        for matcher in matchers.iter().filter(|matcher| matcher.name != NAME) {
+            let with_same_name = matchers.iter().filter(|other| other.name == matcher.name);
+            if with_same_name.count() == 1 {
                 labels = labels.with(&matcher.name, matcher.written_value().unwrap_or_default());
             }
         }
     }
 
     let values = (0..steps.count()).map(|step| {
-        values_at(results, step)
-            .next()
-            .is_none()
-            .then_some(Value::Float(1.0))
+        let is_absent = values_at(results, step).next().is_none();
+        is_absent.then_some(Value::Float(1.0))
     });
     ResultSeries {
         labels,

@@ -80,31 +80,31 @@ impl Function {
             "deg" => math(0, |x, _| Some(x.to_degrees())),
             "rad" => math(0, |x, _| Some(x.to_radians())),
             "sgn" => math(0, |x, _| Some(if x == 0.0 { x } else { x.signum() })),
-            "clamp_min" => math(1, |x, it| Some(clamp(x, it[0], f64::INFINITY))),
-            "clamp_max" => math(1, |x, it| Some(clamp(x, f64::NEG_INFINITY, it[0]))),
-            "clamp" => math(2, |x, it| {
-                if it[1] < it[0] {
+            "clamp_min" => math(1, |x, bounds| Some(clamp(x, bounds[0], f64::INFINITY))),
+            "clamp_max" => math(1, |x, bounds| Some(clamp(x, f64::NEG_INFINITY, bounds[0]))),
+            "clamp" => math(2, |x, bounds| {
+                if bounds[1] < bounds[0] {
                     None
                 } else {
-                    Some(clamp(x, it[0], it[1]))
+                    Some(clamp(x, bounds[0], bounds[1]))
                 }
             }),
             "round" => Self::Round,
-            "minute" => Self::Date(|it| it.minute().into()),
-            "hour" => Self::Date(|it| it.hour().into()),
-            "day_of_week" => Self::Date(|it| it.weekday().to_sunday_zero_offset().into()),
-            "day_of_month" => Self::Date(|it| it.day().into()),
+            "minute" => Self::Date(|date| date.minute().into()),
+            "hour" => Self::Date(|date| date.hour().into()),
+            "day_of_week" => Self::Date(|date| date.weekday().to_sunday_zero_offset().into()),
+            "day_of_month" => Self::Date(|date| date.day().into()),
             "day_of_year" => Self::Date(DateTime::day_of_year),
-            "days_in_month" => Self::Date(|it| it.days_in_month().into()),
-            "month" => Self::Date(|it| it.month().into()),
+            "days_in_month" => Self::Date(|date| date.days_in_month().into()),
+            "month" => Self::Date(|date| date.month().into()),
             "year" => Self::Date(DateTime::year),
             "absent" => Self::Absent,
             "absent_over_time" => Self::AbsentOverTime,
-            "histogram_count" => Self::OfHistogram(|it| it.count),
-            "histogram_sum" => Self::OfHistogram(|it| it.sum),
-            "histogram_avg" => Self::OfHistogram(|it| it.sum / it.count),
+            "histogram_count" => Self::OfHistogram(|histogram| histogram.count),
+            "histogram_sum" => Self::OfHistogram(|histogram| histogram.sum),
+            "histogram_avg" => Self::OfHistogram(|histogram| histogram.sum / histogram.count),
             "histogram_stdvar" => Self::OfHistogram(variance),
-            "histogram_stddev" => Self::OfHistogram(|it| variance(it).sqrt()),
+            "histogram_stddev" => Self::OfHistogram(|histogram| variance(histogram).sqrt()),
             "histogram_fraction" => Self::HistogramFraction,
             "histogram_quantile" => Self::HistogramQuantile,
             "label_join" => Self::LabelJoin,
@@ -154,7 +154,7 @@ impl Function {
 }
 
 fn clamp(value: f64, low: f64, high: f64) -> f64 {
-    if [value, low, high].iter().any(|it| it.is_nan()) {
+    if value.is_nan() || low.is_nan() || high.is_nan() {
         f64::NAN
     } else {
         value.min(high).max(low)
@@ -170,12 +170,13 @@ pub fn round(value: f64, unit: f64) -> f64 {
 
 /// Converts a Unix time in seconds to a date in UTC, and returns the field that `part` selects, such as the hour.
 pub fn date(part: fn(DateTime) -> i16, seconds: f64) -> f64 {
-    let time = Timestamp::from_second(seconds as i64)
-        .ok()
-        .filter(|_| seconds.is_finite());
-    time.map_or(f64::NAN, |time| {
+    if seconds.is_finite()
+        && let Ok(time) = Timestamp::from_second(seconds as i64)
+    {
         part(TimeZone::UTC.to_datetime(time)).into()
-    })
+    } else {
+        f64::NAN
+    }
 }
 
 /// Replaces each value by the result of `function`, which also gets the step index. Drops the metric name.
@@ -223,6 +224,7 @@ pub fn label_replace(
     let regex =
         BoundedRegex::anchored(regex, budget).map_err(|error| Error::Failed(error.to_string()))?;
     let groups = replacement.matches('$').count();
+
     relabel(vector, target, charge, |labels| {
         let Some(captures) = regex.captures(labels.get(source))? else {
             return Ok(None);
@@ -277,10 +279,9 @@ pub fn check_length(bytes: usize) -> Result<(), Error> {
 /// Checks the name of a label that a query creates. As in Prometheus 3, it may have any characters.
 pub fn check_label_name(name: &str) -> Result<(), Error> {
     if name.is_empty() {
-        Err(Error::Failed(
+        return Err(Error::Failed(
             "the name of a label must not be empty".to_owned(),
-        ))
-    } else {
-        Ok(())
+        ));
     }
+    Ok(())
 }

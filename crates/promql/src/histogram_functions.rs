@@ -26,6 +26,22 @@ pub enum HistogramEstimate {
     Fraction(f64, f64),
 }
 
+/// A bucket of a classic histogram at one time step. Its count includes those of all lower buckets.
+#[derive(Clone, Copy)]
+struct ClassicBucket {
+    upper: f64,
+    count: f64,
+}
+
+/// The series that belong to one histogram.
+#[derive(Default)]
+struct HistogramSeries<'a> {
+    /// The upper bound of each classic bucket, and its count at each time step.
+    classic: Vec<(f64, &'a [Option<Value>])>,
+    /// The native sample at each time step. It is empty if there are none.
+    native: &'a [Option<Value>],
+}
+
 /// Returns `one + factor * other`, unless the histograms are not compatible.
 pub fn add(
     one: &Histogram,
@@ -49,25 +65,19 @@ pub fn estimate(
     vector: Vec<ResultSeries>,
     annotations: &mut Annotations,
 ) -> Vec<ResultSeries> {
-    // For each histogram: the series of its classic buckets, and its native samples.
-    let mut histograms = BTreeMap::<_, (Vec<_>, Vec<_>)>::new();
+    let mut histograms = BTreeMap::<_, HistogramSeries<'_>>::new();
     for ResultSeries { labels, values } in &vector {
         let values_present = || values.iter().flatten();
         if values_present().any(|value| value.histogram().is_some()) {
-            histograms
-                .entry(labels.clone())
-                .or_default()
-                .1
-                .clone_from(values);
+            histograms.entry(labels.clone()).or_default().native = values;
         }
 
         if values_present().any(|value| value.float().is_some()) {
             match labels.get("le").parse::<f64>() {
-                Ok(bound) => histograms
-                    .entry(labels.with("le", ""))
-                    .or_default()
-                    .0
-                    .push((bound, values)),
+                Ok(bound) => {
+                    let series = histograms.entry(labels.with("le", "")).or_default();
+                    series.classic.push((bound, values));
+                }
                 Err(_) => annotations.warn(
                     "series were left out, because their label le is missing or not a number",
                 ),
@@ -75,40 +85,83 @@ pub fn estimate(
         }
     }
 
-    let series = histograms.into_iter().map(|(labels, (classic, native))| {
-        let value = |(step, estimate): (usize, &HistogramEstimate)| {
-            let buckets = classic.iter().filter_map(|(bound, counts)| Some((*bound, counts[step].as_ref()?.float()?)));
-            let buckets: Vec<_> = buckets.collect();
-            let native = native.get(step).and_then(|value| value.as_ref()?.histogram());
-            Some(Value::Float(match (native, buckets.is_empty(), *estimate) {
-                (None, true, _) => return None,
-                (Some(_), false, _) => {
-                    annotations.warn("a result was left out, because it has both a classic and a native histogram");
-                    return None;
-                }
-                (Some(native), _, HistogramEstimate::Quantile(phi)) => native_quantile(phi, native, annotations),
-                (Some(native), _, HistogramEstimate::Fraction(lower, upper)) => native_fraction(lower, upper, native, annotations),
-                (None, _, HistogramEstimate::Quantile(phi)) => classic_quantile(phi, merge_bounds(buckets), annotations),
-                (None, _, HistogramEstimate::Fraction(lower, upper)) => classic_fraction(lower, upper, &merge_bounds(buckets)),
-            }))
+    let mut results = Vec::with_capacity(histograms.len());
+    for (labels, series) in histograms {
+        let values = estimates
+            .iter()
+            .enumerate()
+            .map(|(step, estimate)| series.estimate(step, *estimate, annotations))
+            .collect();
+        results.push(ResultSeries {
+            labels: labels.with(NAME, ""),
+            values,
+        });
+    }
+    results
+}
+
+impl HistogramSeries<'_> {
+    /// Returns the estimate at one time step, if there is either a classic or a native histogram.
+    fn estimate(
+        &self,
+        step: usize,
+        estimate: HistogramEstimate,
+        annotations: &mut Annotations,
+    ) -> Option<Value> {
+        let buckets: Vec<_> = self
+            .classic
+            .iter()
+            .filter_map(|&(upper, counts)| {
+                let count = counts[step].as_ref()?.float()?;
+                Some(ClassicBucket { upper, count })
+            })
+            .collect();
+        let native = self
+            .native
+            .get(step)
+            .and_then(|value| value.as_ref()?.histogram());
+
+        let result = match (native, estimate) {
+            (None, _) if buckets.is_empty() => return None,
+            (Some(_), _) if !buckets.is_empty() => {
+                annotations.warn(
+                    "a result was left out, because it has both a classic and a native histogram",
+                );
+                return None;
+            }
+            (Some(native), HistogramEstimate::Quantile(phi)) => {
+                native_quantile(phi, native, annotations)
+            }
+            (Some(native), HistogramEstimate::Fraction(lower, upper)) => {
+                native_fraction(lower, upper, native, annotations)
+            }
+            (None, HistogramEstimate::Quantile(phi)) => {
+                classic_quantile(phi, merge_bounds(buckets), annotations)
+            }
+            (None, HistogramEstimate::Fraction(lower, upper)) => {
+                classic_fraction(lower, upper, &merge_bounds(buckets))
+            }
         };
-        ResultSeries { labels: labels.with(NAME, ""), values: estimates.iter().enumerate().map(value).collect() }
-    });
-    series.collect()
+        Some(Value::Float(result))
+    }
 }
 
 /// Sorts classic buckets, and merges those with the same bound, such as `le="1"` and `le="1.0"`.
-fn merge_bounds(mut buckets: Vec<(f64, f64)>) -> Vec<(f64, f64)> {
-    buckets.sort_unstable_by(|a, b| ascending(a.0, b.0));
+fn merge_bounds(mut buckets: Vec<ClassicBucket>) -> Vec<ClassicBucket> {
+    buckets.sort_unstable_by(|a, b| ascending(a.upper, b.upper));
     buckets.dedup_by(|next, previous| {
-        let is_same = next.0 == previous.0;
-        previous.1 += if is_same { next.1 } else { 0.0 };
+        let is_same = next.upper == previous.upper;
+        previous.count += if is_same { next.count } else { 0.0 };
         is_same
     });
     buckets
 }
 
-fn classic_quantile(phi: f64, mut buckets: Vec<(f64, f64)>, annotations: &mut Annotations) -> f64 {
+fn classic_quantile(
+    phi: f64,
+    mut buckets: Vec<ClassicBucket>,
+    annotations: &mut Annotations,
+) -> f64 {
     if let Some(result) = out_of_range(phi) {
         return result;
     }
@@ -116,8 +169,8 @@ fn classic_quantile(phi: f64, mut buckets: Vec<(f64, f64)>, annotations: &mut An
     // A bucket includes all lower buckets, so its count should not be smaller than theirs. It can be smaller if the
     // counts were read at different times, and is then raised.
     for index in 1..buckets.len() {
-        let previous = buckets[index - 1].1;
-        let count = &mut buckets[index].1;
+        let previous = buckets[index - 1].count;
+        let count = &mut buckets[index].count;
         if (*count - previous).abs() < ROUNDING_TOLERANCE * (count.abs() + previous.abs()) {
             *count = previous;
         } else if *count < previous {
@@ -126,49 +179,57 @@ fn classic_quantile(phi: f64, mut buckets: Vec<(f64, f64)>, annotations: &mut An
         }
     }
 
-    let [.., (highest, _), (f64::INFINITY, total)] = buckets[..] else {
+    let [.., highest_finite, last] = buckets[..] else {
         return f64::NAN;
     };
-    if total == 0.0 {
+    if last.upper != f64::INFINITY || last.count == 0.0 {
         return f64::NAN;
     }
 
-    let rank = phi * total;
+    let rank = phi * last.count;
     let finite = &buckets[..buckets.len() - 1];
-    let Some(index) = finite.iter().position(|(_, count)| *count >= rank) else {
-        return highest;
+    let Some(index) = finite.iter().position(|bucket| bucket.count >= rank) else {
+        return highest_finite.upper;
     };
-    let (upper, count) = finite[index];
-    let (lower, below) = match index.checked_sub(1) {
+    let ClassicBucket { upper, count } = finite[index];
+    let below = match index.checked_sub(1) {
         Some(previous) => finite[previous],
         None if upper <= 0.0 => return upper,
-        None => (0.0, 0.0),
+        None => ClassicBucket {
+            upper: 0.0,
+            count: 0.0,
+        },
     };
-    lower + (upper - lower) * ((rank - below) / (count - below))
+    let lower = below.upper;
+    lower + (upper - lower) * ((rank - below.count) / (count - below.count))
 }
 
-fn classic_fraction(lower: f64, upper: f64, cumulative: &[(f64, f64)]) -> f64 {
-    let [.., (f64::INFINITY, total)] = *cumulative else {
-        return f64::NAN;
+fn classic_fraction(lower: f64, upper: f64, cumulative: &[ClassicBucket]) -> f64 {
+    let total = match cumulative.last() {
+        Some(last) if last.upper == f64::INFINITY => last.count,
+        _ => return f64::NAN,
     };
-    let mut previous = (
-        if cumulative[0].0 > 0.0 {
-            0.0
-        } else {
-            f64::NEG_INFINITY
-        },
-        0.0,
-    );
-    let buckets = cumulative.iter().map(|&(upper, count)| {
-        let (lower, below) = std::mem::replace(&mut previous, (upper, count));
-        EstimatedBucket {
-            lower,
-            upper,
-            count: count - below,
+
+    let lowest_bound = if cumulative[0].upper > 0.0 {
+        0.0
+    } else {
+        f64::NEG_INFINITY
+    };
+    let mut below = ClassicBucket {
+        upper: lowest_bound,
+        count: 0.0,
+    };
+    let mut buckets = Vec::with_capacity(cumulative.len());
+    for &bucket in cumulative {
+        buckets.push(EstimatedBucket {
+            lower: below.upper,
+            upper: bucket.upper,
+            count: bucket.count - below.count,
             is_linear: true,
-        }
-    });
-    fraction(lower, upper, &buckets.collect::<Vec<_>>(), total, total)
+        });
+        below = bucket;
+    }
+    fraction(lower, upper, &buckets, total, total)
 }
 
 /// A bucket, with what is assumed about the observations in it.
@@ -184,20 +245,19 @@ struct EstimatedBucket {
 /// Returns the buckets of a histogram. If all its other buckets are on one side of zero, the bucket around zero is
 /// assumed to have no observations on the other side.
 fn estimated_buckets(histogram: &Histogram) -> Vec<EstimatedBucket> {
-    let [has_negative, has_positive] =
-        [&histogram.negative, &histogram.positive].map(|side| !side.is_empty());
-    let estimate = |Bucket {
-                        mut lower,
-                        mut upper,
-                        count,
-                    }| {
+    let has_negative = !histogram.negative.is_empty();
+    let has_positive = !histogram.positive.is_empty();
+    let estimate = |bucket: Bucket| {
+        let Bucket {
+            mut lower,
+            mut upper,
+            count,
+        } = bucket;
         let is_linear = histogram.is_custom() || lower <= 0.0 && upper >= 0.0;
         if histogram.is_custom() {
-            lower = if lower == f64::NEG_INFINITY && upper > 0.0 && upper.is_finite() {
-                0.0
-            } else {
-                lower
-            };
+            if lower == f64::NEG_INFINITY && upper > 0.0 && upper.is_finite() {
+                lower = 0.0;
+            }
         } else if is_linear && has_positive && !has_negative {
             lower = 0.0;
         } else if is_linear && has_negative && !has_positive {
@@ -251,18 +311,49 @@ impl EstimatedBucket {
             self.value_at(0.5)
         }
     }
+
+    /// Returns the part of the bucket below `limit` or, if `keeps_lower` is false, above it.
+    fn trim(mut self, limit: f64, keeps_lower: bool) -> Self {
+        let is_whole = if keeps_lower {
+            limit >= self.upper
+        } else {
+            limit <= self.lower
+        };
+        let is_unbounded = self.lower.is_infinite() && self.upper.is_infinite();
+        let share = if is_whole {
+            1.0
+        } else if is_unbounded {
+            0.0
+        } else if keeps_lower {
+            self.share_below(limit)
+        } else {
+            1.0 - self.share_below(limit)
+        };
+
+        self.count *= share;
+        if keeps_lower {
+            self.upper = self.upper.min(limit);
+        } else {
+            self.lower = self.lower.max(limit);
+        }
+        self
+    }
 }
 
 fn native_quantile(phi: f64, histogram: &Histogram, annotations: &mut Annotations) -> f64 {
-    if let Some(result) = out_of_range(phi).or((histogram.count == 0.0).then_some(f64::NAN)) {
+    if let Some(result) = out_of_range(phi) {
         return result;
     }
+    if histogram.count == 0.0 {
+        return f64::NAN;
+    }
+
     let mut buckets = estimated_buckets(histogram);
     buckets.retain(|bucket| bucket.count != 0.0);
 
     // Observations of NaN are in no bucket, and count as higher than all others.
     let has_nan =
-        histogram.sum.is_nan() && sum(buckets.iter().map(|it| it.count)) < histogram.count;
+        histogram.sum.is_nan() && sum(buckets.iter().map(|bucket| bucket.count)) < histogram.count;
 
     // A high quantile is more precise if it is counted from the top.
     let is_from_top = phi >= 0.5 && !histogram.sum.is_nan();
@@ -279,18 +370,19 @@ fn native_quantile(phi: f64, histogram: &Histogram, annotations: &mut Annotation
         count += bucket.count;
         if count >= rank {
             let share_after = (count.min(histogram.count) - rank) / bucket.count;
-            return bucket.value_at(if is_from_top {
+            let share = if is_from_top {
                 share_after
             } else {
                 1.0 - share_after
-            });
+            };
+            return bucket.value_at(share);
         }
     }
 
-    buckets
-        .last()
-        .filter(|_| !has_nan)
-        .map_or(f64::NAN, |bucket| bucket.value_at(1.0))
+    match buckets.last() {
+        Some(bucket) if !has_nan => bucket.value_at(1.0),
+        _ => f64::NAN,
+    }
 }
 
 fn native_fraction(
@@ -301,7 +393,7 @@ fn native_fraction(
 ) -> f64 {
     let buckets = estimated_buckets(histogram);
     let in_buckets = if histogram.sum.is_nan() {
-        sum(buckets.iter().map(|it| it.count))
+        sum(buckets.iter().map(|bucket| bucket.count))
     } else {
         histogram.count
     };
@@ -322,10 +414,12 @@ fn fraction(
     if total == 0.0 || lower.is_nan() || upper.is_nan() {
         return f64::NAN;
     }
+
     let rank = |value: f64| match buckets.last() {
-        Some(last) if value < last.upper => {
-            sum(buckets.iter().map(|it| it.count * it.share_below(value))).min(in_buckets)
-        }
+        Some(last) if value < last.upper => sum(buckets
+            .iter()
+            .map(|bucket| bucket.count * bucket.share_below(value)))
+        .min(in_buckets),
         _ => in_buckets,
     };
     if lower >= upper {
@@ -341,75 +435,41 @@ pub fn variance(histogram: &Histogram) -> f64 {
     let squares = histogram
         .buckets()
         .into_iter()
-        .filter(|it| it.count != 0.0)
-        .map(
-            |Bucket {
-                 lower,
-                 upper,
-                 count,
-             }| {
-                let value = match histogram.is_custom() || lower <= 0.0 && upper >= 0.0 {
-                    true => lower.midpoint(upper),
-                    false => (lower * upper).sqrt().copysign(upper),
-                };
-                count * (value - mean).powi(2)
-            },
-        );
+        .filter(|bucket| bucket.count != 0.0)
+        .map(|bucket| {
+            let Bucket { lower, upper, .. } = bucket;
+            let is_linear = histogram.is_custom() || lower <= 0.0 && upper >= 0.0;
+            let value = if is_linear {
+                lower.midpoint(upper)
+            } else {
+                (lower * upper).sqrt().copysign(upper)
+            };
+            bucket.count * (value - mean).powi(2)
+        });
     sum(squares) / histogram.count
 }
 
 /// Removes the observations above `limit` or, if `keeps_lower` is false, below it. If any are removed, the sum is
 /// estimated from the others.
 pub fn trim(histogram: &Histogram, limit: f64, keeps_lower: bool) -> Histogram {
-    let trim_bucket = |bucket: EstimatedBucket| {
-        let (is_whole, share, lower, upper) = match keeps_lower {
-            true => (
-                limit >= bucket.upper,
-                bucket.share_below(limit),
-                bucket.lower,
-                bucket.upper.min(limit),
-            ),
-            false => (
-                limit <= bucket.lower,
-                1.0 - bucket.share_below(limit),
-                bucket.lower.max(limit),
-                bucket.upper,
-            ),
-        };
-        let is_unbounded = bucket.lower.is_infinite() && bucket.upper.is_infinite();
-        let share = if is_whole {
-            1.0
-        } else if is_unbounded {
-            0.0
-        } else {
-            share
-        };
-
-        EstimatedBucket {
-            lower,
-            upper,
-            count: bucket.count * share,
-            ..bucket
-        }
-    };
-
-    let mut trimmed = histogram.clone();
     let buckets = estimated_buckets(histogram);
-    let kept: Vec<_> = buckets.iter().copied().map(trim_bucket).collect();
-    if kept
+    let kept: Vec<_> = buckets
+        .iter()
+        .map(|bucket| bucket.trim(limit, keeps_lower))
+        .collect();
+    let has_removed = kept
         .iter()
         .zip(&buckets)
-        .any(|(kept, bucket)| kept.count != bucket.count)
-    {
-        trimmed
-            .bucket_counts_mut()
-            .zip(&kept)
-            .for_each(|(count, bucket)| *count = bucket.count);
+        .any(|(kept, bucket)| kept.count != bucket.count);
+
+    let mut trimmed = histogram.clone();
+    if has_removed {
+        for (count, bucket) in trimmed.bucket_counts_mut().zip(&kept) {
+            *count = bucket.count;
+        }
         trimmed.count = sum(kept.iter().map(|bucket| bucket.count));
-        trimmed.sum = sum(kept
-            .iter()
-            .filter(|it| it.count != 0.0)
-            .map(|it| it.count * it.midpoint()));
+        let non_empty = kept.iter().filter(|bucket| bucket.count != 0.0);
+        trimmed.sum = sum(non_empty.map(|bucket| bucket.count * bucket.midpoint()));
     }
     trimmed
 }
@@ -421,18 +481,18 @@ pub fn describe(histogram: &Histogram) -> String {
         format_float(histogram.count),
         format_float(histogram.sum)
     );
-    for Bucket {
-        lower,
-        upper,
-        count,
-    } in histogram.buckets().into_iter().filter(|it| it.count != 0.0)
-    {
-        let [open, close] = match histogram.includes_bounds(lower, upper) {
-            [true, true] => ['[', ']'],
-            [true, false] => ['[', ')'],
-            _ => ['(', ']'],
+    for bucket in histogram.buckets() {
+        if bucket.count == 0.0 {
+            continue;
+        }
+        let (open, close) = match histogram.includes_bounds(bucket.lower, bucket.upper) {
+            [true, true] => ('[', ']'),
+            [true, false] => ('[', ')'),
+            _ => ('(', ']'),
         };
-        let [lower, upper, count] = [lower, upper, count].map(format_float);
+        let lower = format_float(bucket.lower);
+        let upper = format_float(bucket.upper);
+        let count = format_float(bucket.count);
         text += &format!(", {open}{lower},{upper}{close}:{count}");
     }
     text + "}"

@@ -30,25 +30,30 @@ pub enum Token<'a> {
     End,
 }
 
-/// Splits a query into tokens, and returns each with its byte position. The last token is [`Token::End`]. An error
-/// consists of a byte position and a message.
-pub fn tokenize(text: &str) -> Result<Vec<(usize, Token<'_>)>, (usize, String)> {
+/// The reason why a query cannot be split into tokens.
+pub struct LexError {
+    /// The position in the query, in bytes.
+    pub position: usize,
+    pub reason: String,
+}
+
+/// Splits a query into tokens, and returns each with its byte position. The last token is [`Token::End`].
+pub fn tokenize(text: &str) -> Result<Vec<(usize, Token<'_>)>, LexError> {
     let mut tokens = Vec::new();
     let mut rest = text;
     let mut in_brackets = false;
     loop {
         rest = rest.trim_start();
         let position = text.len() - rest.len();
+        let error = |reason| LexError { position, reason };
         let (token, length) = match rest.chars().next() {
             None => (Token::End, 0),
             Some('#') => {
                 rest = rest.split_once('\n').map_or("", |(_, next_line)| next_line);
                 continue;
             }
-            Some(quote @ ('"' | '\'' | '`')) => {
-                lex_string(rest, quote).map_err(|reason| (position, reason))?
-            }
-            Some('0'..='9' | '.') => lex_number(rest).map_err(|reason| (position, reason))?,
+            Some(quote @ ('"' | '\'' | '`')) => lex_string(rest, quote).map_err(error)?,
+            Some('0'..='9' | '.') => lex_number(rest).map_err(error)?,
             // In `[5m:1m]` the colon is punctuation. Elsewhere it is a part of a name.
             Some(first) if is_identifier_char(first) && !(first == ':' && in_brackets) => {
                 let length = rest.find(|c| !is_identifier_char(c)).unwrap_or(rest.len());
@@ -56,11 +61,15 @@ pub fn tokenize(text: &str) -> Result<Vec<(usize, Token<'_>)>, (usize, String)> 
             }
             Some(other) => match SYMBOLS.into_iter().find(|symbol| rest.starts_with(symbol)) {
                 Some(symbol) => (Token::Symbol(symbol), symbol.len()),
-                None => return Err((position, format!("unexpected character {other:?}"))),
+                None => return Err(error(format!("unexpected character {other:?}"))),
             },
         };
 
-        in_brackets = (in_brackets || token == Token::Symbol("[")) && token != Token::Symbol("]");
+        match token {
+            Token::Symbol("[") => in_brackets = true,
+            Token::Symbol("]") => in_brackets = false,
+            _ => {}
+        }
         tokens.push((position, token));
         if length == 0 {
             return Ok(tokens);
@@ -83,17 +92,22 @@ fn lex_number(rest: &str) -> Result<(Token<'static>, usize), String> {
         !(c.is_ascii_alphanumeric() || c == '.' || c == '_' || is_exponent)
     };
     let text = &rest[..rest.find(ends).unwrap_or(rest.len())];
+
     let digits = text.replace('_', "");
-    let integer = |digits, radix| u64::from_str_radix(digits, radix).ok().map(|it| it as f64);
+    let integer = |digits, radix| {
+        u64::from_str_radix(digits, radix)
+            .ok()
+            .map(|number| number as f64)
+    };
     let number = match digits.strip_prefix('0') {
         Some(digits) if is_hex => integer(&digits[1..], 16),
         octal => octal
             .and_then(|digits| integer(digits, 8))
             .or_else(|| digits.parse().ok()),
     };
-    let number = number.or_else(|| Some(duration_ms(text)? as f64 / 1000.0));
-    let number =
-        number.ok_or_else(|| format!("{text} is not a number, or a duration such as 1h30m"))?;
+    let number = number
+        .or_else(|| Some(duration_ms(text)? as f64 / 1000.0))
+        .ok_or_else(|| format!("{text} is not a number, or a duration such as 1h30m"))?;
     Ok((Token::Number(number), text.len()))
 }
 
@@ -138,10 +152,19 @@ fn lex_escape(chars: &mut std::str::Chars<'_>, out: &mut Vec<u8>) -> Option<()> 
         'x' => out.push(code(0, 2, 16)? as u8),
         '0'..='3' => out.push(code(first.to_digit(8)?, 2, 8)? as u8),
         'u' | 'U' => {
-            let c = char::from_u32(code(0, if first == 'u' { 4 } else { 8 }, 16)?)?;
-            out.extend(c.encode_utf8(&mut [0; 4]).bytes());
+            let digits = if first == 'u' { 4 } else { 8 };
+            let character = char::from_u32(code(0, digits, 16)?)?;
+            out.extend(character.encode_utf8(&mut [0; 4]).bytes());
         }
-        _ => out.push(b"\x07\x08\x0c\n\r\t\x0b\\\"'"["abfnrtv\\\"'".find(first)?]),
+        'a' => out.push(0x07),
+        'b' => out.push(0x08),
+        'f' => out.push(0x0c),
+        'n' => out.push(b'\n'),
+        'r' => out.push(b'\r'),
+        't' => out.push(b'\t'),
+        'v' => out.push(0x0b),
+        '\\' | '"' | '\'' => out.push(first as u8),
+        _ => return None,
     }
     Some(())
 }

@@ -37,15 +37,16 @@ use std::collections::BTreeSet;
 
 use aklight_common::budget::Budget;
 use aklight_common::labels::NAME;
-use ast::{Expr, TimeModifiers, ValueType};
-pub use bounded_regex::{BoundedRegex, RegexError};
-pub use data::{
+
+use crate::ast::{Expr, TimeModifiers, ValueType};
+pub use crate::bounded_regex::{BoundedRegex, RegexError};
+pub use crate::data::{
     Annotations, DecodedChunk, Error, EvalSteps, LOOKBACK_MS, Querier, QueryResult, ResultSeries,
     Sample, SelectRequest, Series, SeriesChunks, SeriesVisitor,
 };
-use evaluator::Evaluator;
-pub use lexer::duration_ms;
-pub use matcher::Matcher;
+use crate::evaluator::Evaluator;
+pub use crate::lexer::duration_ms;
+pub use crate::matcher::Matcher;
 
 /// The maximum length of a query in bytes. It keeps every label that a query can create within the limit of `Labels`.
 const TEXT_BYTES_MAX: usize = 1 << 20;
@@ -92,8 +93,11 @@ impl Query {
             match expr {
                 Expr::Number(_) | Expr::Text(_) => {}
                 Expr::Selector(matchers, _) | Expr::Range(matchers, ..) => {
-                    let of_name = matchers.iter().filter(|it| it.name == NAME);
-                    names.extend(of_name.filter_map(|it| it.only_value().map(str::to_owned)));
+                    let exact_names = matchers
+                        .iter()
+                        .filter(|matcher| matcher.name == NAME)
+                        .filter_map(Matcher::only_value);
+                    names.extend(exact_names.map(str::to_owned));
                 }
                 Expr::Subquery(inner, ..) | Expr::Negation(inner) => unvisited.push(inner),
                 Expr::Call(_, arguments) | Expr::Aggregate(.., arguments) => {
@@ -122,12 +126,12 @@ impl Query {
         annotations: &mut Annotations,
     ) -> Result<QueryResult, Error> {
         let query_steps = EvalSteps::new(ms, ms, 1)?.pinned_to(ms);
-        let result = Evaluator {
+        let mut evaluator = Evaluator {
             querier,
             query_steps,
             annotations,
-        }
-        .instant(&self.0)?;
+        };
+        let result = evaluator.instant(&self.0)?;
         querier.budget().check()?;
         Ok(result)
     }
@@ -142,12 +146,12 @@ impl Query {
         querier: &dyn Querier,
         annotations: &mut Annotations,
     ) -> Result<Vec<ResultSeries>, Error> {
-        let mut vector = Evaluator {
+        let mut evaluator = Evaluator {
             querier,
             query_steps: steps,
             annotations,
-        }
-        .range(&self.0)?;
+        };
+        let mut vector = evaluator.range(&self.0)?;
         querier.budget().check()?;
         vector.sort_by(|one, other| one.labels.cmp(&other.labels));
         Ok(vector)

@@ -61,7 +61,11 @@ impl Matcher {
 
     /// Returns the matcher's value if it was written with a plain `=`.
     pub(crate) fn written_value(&self) -> Option<&str> {
-        self.only_value().filter(|_| !self.is_written_as_regex)
+        if self.is_written_as_regex {
+            None
+        } else {
+            self.only_value()
+        }
     }
 
     /// Whether the label may have this value. The result is meaningless once the query's budget is exhausted.
@@ -108,7 +112,9 @@ fn literal_alternatives(text: &str) -> Option<BTreeSet<String>> {
     let mut value = String::new();
     while let Some(character) = characters.next() {
         match character {
-            '|' => _ = values.insert(std::mem::take(&mut value)),
+            '|' => {
+                values.insert(std::mem::take(&mut value));
+            }
             '\\' => value.push(characters.next().filter(char::is_ascii_punctuation)?),
             _ if ".+*?()[]{}^$".contains(character) => return None,
             _ => value.push(character),

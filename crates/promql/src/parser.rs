@@ -43,7 +43,9 @@ struct Parser<'a> {
 
 pub fn parse(text: &str, budget: &Budget) -> Result<Expr, Error> {
     budget.charge(text.len() * size_of::<(usize, Token<'_>)>())?;
-    let tokens = tokenize(text).map_err(|(pos, reason)| parse_error(text, pos, &reason))?;
+    let tokens =
+        tokenize(text).map_err(|error| parse_error(text, error.position, &error.reason))?;
+
     let mut parser = Parser {
         text,
         budget,
@@ -96,6 +98,15 @@ fn lookup_operator(token: &Token<'_>) -> Option<(Operator, u8)> {
     })
 }
 
+/// Returns the lowest precedence of the operators that belong to the right operand of an operator.
+fn right_precedence(precedence: u8) -> u8 {
+    if precedence == POWER_PRECEDENCE {
+        precedence
+    } else {
+        precedence + 1
+    }
+}
+
 /// Returns the aggregation with this name, and the types of its arguments.
 fn lookup_aggregation(name: &str) -> Option<(Aggregation, &'static [ValueType])> {
     use ValueType::{Scalar, Text, Vector};
@@ -111,14 +122,22 @@ fn lookup_aggregation(name: &str) -> Option<(Aggregation, &'static [ValueType])>
 
 impl<'a> Parser<'a> {
     fn peek(&self) -> &Token<'a> {
-        &self.tokens[self.next].1
+        let (_, token) = &self.tokens[self.next];
+        token
     }
 
     /// Skips the next token if it is this symbol or keyword.
     fn eat(&mut self, expected: &str) -> bool {
         let found = self.is_next(expected);
-        self.next += usize::from(found);
+        if found {
+            self.next += 1;
+        }
         found
+    }
+
+    /// Skips the next token if it is one of these symbols or keywords, and returns which.
+    fn eat_any(&mut self, expected: &[&'static str]) -> Option<&'static str> {
+        expected.iter().copied().find(|text| self.eat(text))
     }
 
     fn is_next(&self, expected: &str) -> bool {
@@ -138,14 +157,15 @@ impl<'a> Parser<'a> {
     }
 
     fn fail<T>(&self, token: usize, reason: &str) -> Result<T, Error> {
-        Err(parse_error(self.text, self.tokens[token].0, reason))
+        let (position, _) = self.tokens[token];
+        Err(parse_error(self.text, position, reason))
     }
 
     /// Parses operands that are joined by operators of at least this precedence.
     fn parse_expr(&mut self, min_precedence: u8) -> Result<Expr, Error> {
         let mut left = self.parse_operand()?;
-        while let Some((operator, precedence)) =
-            lookup_operator(self.peek()).filter(|(_, precedence)| *precedence >= min_precedence)
+        while let Some((operator, precedence)) = lookup_operator(self.peek())
+            && precedence >= min_precedence
         {
             let pos = self.next;
             let (Token::Symbol(symbol) | Token::Identifier(symbol)) = self.peek() else {
@@ -161,11 +181,8 @@ impl<'a> Parser<'a> {
             } else {
                 None
             };
-            let right = self.parse_expr(if precedence == POWER_PRECEDENCE {
-                precedence
-            } else {
-                precedence + 1
-            })?;
+            let right = self.parse_expr(right_precedence(precedence))?;
+
             let has_matching = matching.is_some();
             let matching = matching.unwrap_or(Grouping::Without(Vec::new()));
             let binary = BinaryExpr {
@@ -210,7 +227,7 @@ impl<'a> Parser<'a> {
 
     fn parse_label_list(&mut self) -> Result<Vec<String>, Error> {
         let pos = self.next;
-        let names = self.parse_list(["(", ")"], Self::parse_label)?;
+        let names = self.parse_list("(", ")", Self::parse_label)?;
         if names.len() > NAMES_MAX {
             return self.fail(pos, &format!("a list must have at most {NAMES_MAX} labels"));
         }
@@ -230,7 +247,8 @@ impl<'a> Parser<'a> {
     /// Parses a list of items between two brackets. A comma may follow the last item.
     fn parse_list<T>(
         &mut self,
-        [open, close]: [&str; 2],
+        open: &str,
+        close: &str,
         item: impl Fn(&mut Self) -> Result<T, Error>,
     ) -> Result<Vec<T>, Error> {
         self.expect(open)?;
@@ -238,7 +256,8 @@ impl<'a> Parser<'a> {
         while !self.eat(close) {
             items.push(item(self)?);
             if !self.eat(",") {
-                return self.expect(close).map(|()| items);
+                self.expect(close)?;
+                break;
             }
         }
         Ok(items)
@@ -248,7 +267,10 @@ impl<'a> Parser<'a> {
         let pos = self.next;
         self.count_operand()?;
         let token = self.peek().clone();
-        self.next += usize::from(!matches!(token, Token::End | Token::Symbol("{")));
+        if !matches!(token, Token::End | Token::Symbol("{")) {
+            self.next += 1;
+        }
+
         let expr = match token {
             Token::Symbol(symbol @ ("+" | "-")) => {
                 return self.parse_unary(pos, symbol == "-");
@@ -295,10 +317,11 @@ impl<'a> Parser<'a> {
         if word.eq_ignore_ascii_case("inf") || word.eq_ignore_ascii_case("nan") {
             return Ok(Expr::Number(word.parse().unwrap_or(f64::NAN)));
         }
+
         let is_applied = ["(", "by", "without"].iter().any(|next| self.is_next(next));
-        if let Some((aggregation, types)) = lookup_aggregation(word).filter(|_| is_applied) {
+        if is_applied && let Some((aggregation, types)) = lookup_aggregation(word) {
             let before = self.parse_grouping("by", "without")?;
-            let args = self.parse_list(["(", ")"], |parser| parser.parse_expr(0))?;
+            let args = self.parse_list("(", ")", |parser| parser.parse_expr(0))?;
             self.check_arguments(pos, word, &args, types, types.len())?;
             let grouping = if before.is_some() {
                 before
@@ -319,7 +342,7 @@ impl<'a> Parser<'a> {
             );
         };
 
-        let args = self.parse_list(["(", ")"], |parser| parser.parse_expr(0))?;
+        let args = self.parse_list("(", ")", |parser| parser.parse_expr(0))?;
         let (types, required) = function.arguments(args.len());
         self.check_arguments(pos, word, &args, &types, required)?;
         Ok(Expr::Call(function, args))
@@ -352,7 +375,7 @@ impl<'a> Parser<'a> {
 
     fn parse_selector(&mut self, pos: usize, name: Option<&str>) -> Result<Expr, Error> {
         let mut matchers = if self.is_next("{") {
-            self.parse_list(["{", "}"], Self::parse_matcher)?
+            self.parse_list("{", "}", Self::parse_matcher)?
         } else {
             Vec::new()
         };
@@ -360,7 +383,11 @@ impl<'a> Parser<'a> {
             return self.fail(pos, "the name of the metric is given twice");
         }
 
-        matchers.extend(name.and_then(|name| Matcher::new(NAME, "=", name, self.budget).ok()));
+        if let Some(name) = name
+            && let Ok(matcher) = Matcher::new(NAME, "=", name, self.budget)
+        {
+            matchers.push(matcher);
+        }
         if matchers.iter().all(|matcher| matcher.accepts("")) {
             return self.fail(
                 pos,
@@ -385,10 +412,8 @@ impl<'a> Parser<'a> {
             return Matcher::new(NAME, "=", &name, self.budget)
                 .or_else(|error| self.fail(self.next, &error.to_string()));
         }
-        let Some(symbol) = ["=", "!=", "=~", "!~"]
-            .into_iter()
-            .find(|symbol| self.eat(symbol))
-        else {
+
+        let Some(symbol) = self.eat_any(&["=", "!=", "=~", "!~"]) else {
             return self.expected("=, !=, =~ or !~");
         };
         let Token::Text(value) = self.peek() else {
@@ -409,6 +434,7 @@ impl<'a> Parser<'a> {
                 expr = self.parse_range(pos, expr)?;
                 continue;
             }
+
             let is_offset = self.eat("offset");
             if !is_offset && !self.eat("@") {
                 return Ok(expr);
@@ -420,12 +446,11 @@ impl<'a> Parser<'a> {
                 return self.fail(pos, "offset and @ must follow a selector or a range");
             };
 
-            let is_repeated = match is_offset {
-                true => modifiers
-                    .offset
-                    .replace(self.parse_duration_operand(false)?)
-                    .is_some(),
-                false => modifiers.at.replace(self.parse_at()?).is_some(),
+            let is_repeated = if is_offset {
+                let offset = self.parse_duration_operand(false)?;
+                modifiers.offset.replace(offset).is_some()
+            } else {
+                modifiers.at.replace(self.parse_at()?).is_some()
             };
             if is_repeated {
                 return self.fail(pos, "this modifier is given twice");
@@ -436,22 +461,20 @@ impl<'a> Parser<'a> {
     fn parse_at(&mut self) -> Result<AtTime, Error> {
         for (name, time) in [("start", AtTime::Start), ("end", AtTime::End)] {
             if self.eat(name) {
-                return self
-                    .expect("(")
-                    .and_then(|()| self.expect(")"))
-                    .map(|()| time);
+                self.expect("(")?;
+                self.expect(")")?;
+                return Ok(time);
             }
         }
 
-        let sign = if !self.eat("+") && self.eat("-") {
-            -1000.0
-        } else {
-            1000.0
+        let ms_per_second = match self.eat_any(&["+", "-"]) {
+            Some("-") => -1000.0,
+            _ => 1000.0,
         };
         match *self.peek() {
             Token::Number(seconds) if seconds * 1000.0 <= MS_MAX as f64 => {
                 self.next += 1;
-                Ok(AtTime::Ms((sign * seconds).round() as i64))
+                Ok(AtTime::Ms((ms_per_second * seconds).round() as i64))
             }
             _ => self.expected("Unix seconds, start() or end()"),
         }
@@ -459,10 +482,12 @@ impl<'a> Parser<'a> {
 
     fn parse_range(&mut self, pos: usize, expr: Expr) -> Result<Expr, Error> {
         let range = self.parse_positive_duration()?;
-        let step = match self.eat(":") {
-            true if self.is_next("]") => Some(DurationExpr::Seconds(DEFAULT_SUBQUERY_STEP_SECONDS)),
-            true => Some(self.parse_positive_duration()?),
-            false => None,
+        let step = if !self.eat(":") {
+            None
+        } else if self.is_next("]") {
+            Some(DurationExpr::Seconds(DEFAULT_SUBQUERY_STEP_SECONDS))
+        } else {
+            Some(self.parse_positive_duration()?)
         };
         self.expect("]")?;
 
@@ -500,13 +525,12 @@ impl<'a> Parser<'a> {
     /// Parses durations that are joined by arithmetic operators of at least this precedence.
     fn parse_duration(&mut self, min_precedence: u8) -> Result<DurationExpr, Error> {
         let mut left = self.parse_duration_operand(true)?;
-        while let Some((Operator::Arithmetic(function), precedence)) =
-            lookup_operator(self.peek()).filter(|(_, precedence)| *precedence >= min_precedence)
+        while let Some((Operator::Arithmetic(function), precedence)) = lookup_operator(self.peek())
+            && precedence >= min_precedence
         {
             self.next += 1;
             self.count_operand()?;
-            let right =
-                self.parse_duration(precedence + u8::from(precedence != POWER_PRECEDENCE))?;
+            let right = self.parse_duration(right_precedence(precedence))?;
             left = DurationExpr::Binary(function, Box::new([left, right]));
         }
         Ok(left)
@@ -521,10 +545,8 @@ impl<'a> Parser<'a> {
         }
 
         self.count_operand()?;
-        if let Some((_, sign)) = [("+", 1.0), ("-", -1.0)]
-            .into_iter()
-            .find(|it| self.eat(it.0))
-        {
+        if let Some(symbol) = self.eat_any(&["+", "-"]) {
+            let sign = if symbol == "-" { -1.0 } else { 1.0 };
             let operand = if is_in_expression {
                 self.parse_duration(POWER_PRECEDENCE)
             } else {
@@ -537,15 +559,13 @@ impl<'a> Parser<'a> {
         }
 
         let pos = self.next;
-        let name = ["step", "range", "min_of", "max_of"]
-            .into_iter()
-            .find(|it| self.eat(it));
+        let name = self.eat_any(&["step", "range", "min_of", "max_of"]);
         if !self.is_next("(") {
             return self.expected("a duration such as 5m");
         }
 
         let mut args = self
-            .parse_list(["(", ")"], |parser| parser.parse_duration(SUM_PRECEDENCE))?
+            .parse_list("(", ")", |parser| parser.parse_duration(SUM_PRECEDENCE))?
             .into_iter();
         Ok(match (name, args.next(), args.next(), args.next()) {
             (None, Some(inner), None, _) => inner,
@@ -575,26 +595,24 @@ fn type_error(binary: &BinaryExpr, has_matching: bool) -> Option<&'static str> {
         binary.operator,
         Operator::And | Operator::Or | Operator::Unless
     );
-    Some(
-        if kinds
-            .iter()
-            .any(|kind| matches!(kind, ValueType::Range | ValueType::Text))
-        {
-            "an operator needs scalars or instant vectors: apply a function such as rate to a range"
-        } else if binary.is_bool && !is_comparison {
-            "bool must follow a comparison"
-        } else if is_comparison && !binary.is_bool && kinds == [ValueType::Scalar; 2] {
-            "a comparison of two scalars needs bool, as in 1 > bool 2"
-        } else if (is_set || has_matching) && kinds != [ValueType::Vector; 2] {
-            "and, or, unless, on and ignoring need instant vectors on both sides"
-        } else if matches!(binary.operator, Operator::Trim { .. })
-            && kinds == [ValueType::Scalar; 2]
-        {
-            "</ and >/ need a histogram on the left side"
-        } else if is_set && binary.group_modifier.is_some() {
-            "and, or and unless take no group_left or group_right"
-        } else {
-            return None;
-        },
-    )
+    let has_range_or_text = kinds
+        .iter()
+        .any(|kind| matches!(kind, ValueType::Range | ValueType::Text));
+
+    let reason = if has_range_or_text {
+        "an operator needs scalars or instant vectors: apply a function such as rate to a range"
+    } else if binary.is_bool && !is_comparison {
+        "bool must follow a comparison"
+    } else if is_comparison && !binary.is_bool && kinds == [ValueType::Scalar; 2] {
+        "a comparison of two scalars needs bool, as in 1 > bool 2"
+    } else if (is_set || has_matching) && kinds != [ValueType::Vector; 2] {
+        "and, or, unless, on and ignoring need instant vectors on both sides"
+    } else if matches!(binary.operator, Operator::Trim { .. }) && kinds == [ValueType::Scalar; 2] {
+        "</ and >/ need a histogram on the left side"
+    } else if is_set && binary.group_modifier.is_some() {
+        "and, or and unless take no group_left or group_right"
+    } else {
+        return None;
+    };
+    Some(reason)
 }

@@ -37,6 +37,21 @@ pub struct RangeWindow {
     pub now_ms: i64,
 }
 
+/// The first value of a counter in a window and its increase, from which the time when it was 0 is estimated.
+#[derive(Clone, Copy)]
+struct CounterGrowth {
+    first: f64,
+    increase: f64,
+}
+
+/// A straight line through samples.
+struct Regression {
+    /// The change per second.
+    slope: f64,
+    /// The value at the reference time.
+    intercept: f64,
+}
+
 pub fn seconds(ms: i64) -> f64 {
     ms as f64 / 1000.0
 }
@@ -101,13 +116,17 @@ impl RangeFunction {
                 is_counter,
                 is_per_second,
             } => {
-                let delta =
-                    summary.last - summary.first + if is_counter { summary.reset_sum } else { 0.0 };
-                let origin = is_counter.then_some((summary.first, delta));
+                let reset_sum = if is_counter { summary.reset_sum } else { 0.0 };
+                let delta = summary.last - summary.first + reset_sum;
+                let growth = is_counter.then_some(CounterGrowth {
+                    first: summary.first,
+                    increase: delta,
+                });
                 let factor = window.extrapolation(
-                    [summary.first_ms, summary.last_ms],
+                    summary.first_ms,
+                    summary.last_ms,
                     summary.count,
-                    origin,
+                    growth,
                 )?;
                 Some(delta * window.per_unit(factor, is_per_second))
             }
@@ -137,7 +156,7 @@ impl RangeFunction {
 
         match self {
             Self::Statistic(statistic) => statistic.evaluate(
-                samples.iter().map(|it| &it.value),
+                samples.iter().map(|sample| &sample.value),
                 parameter,
                 floats,
                 annotations,
@@ -146,38 +165,24 @@ impl RangeFunction {
                 is_counter,
                 is_per_second,
             } => {
-                let (delta, origin) = delta(samples, is_counter, annotations)?;
+                let (delta, growth) = delta(samples, is_counter, annotations)?;
                 let factor =
-                    window.extrapolation([first.ms, last.ms], samples.len() as u64, origin)?;
+                    window.extrapolation(first.ms, last.ms, samples.len() as u64, growth)?;
                 Some(multiply(delta, window.per_unit(factor, is_per_second)))
             }
-            Self::InstantDelta { is_counter } => {
-                let pair @ [previous, _] = samples.last_chunk::<2>()?;
-                let (delta, _) = delta(pair, is_counter, annotations)?;
-                Some(match (delta, &last.value) {
-                    (Value::Float(_), Value::Float(value))
-                        if is_counter && is_reset(&previous.value, &last.value) =>
-                    {
-                        Value::Float(value / seconds(last.ms - previous.ms))
-                    }
-                    (Value::Float(delta), _) if is_counter => {
-                        Value::Float(delta / seconds(last.ms - previous.ms))
-                    }
-                    (delta, _) if is_counter => {
-                        multiply(delta, 1.0 / seconds(last.ms - previous.ms))
-                    }
-                    (delta, _) => delta,
-                })
-            }
-            Self::CountPairs(predicate) => Some(Value::Float(
-                samples
+            Self::InstantDelta { is_counter } => instant_delta(samples, is_counter, annotations),
+            Self::CountPairs(predicate) => {
+                let count = samples
                     .array_windows()
-                    .filter(|[a, b]| predicate(&a.value, &b.value))
-                    .count() as f64,
-            )),
-            Self::Derivative => Some(linear_regression(samples, first.ms)?.0.into()),
-            Self::PredictLinear => linear_regression(samples, window.now_ms)
-                .map(|(slope, now)| (now + slope * parameter).into()),
+                    .filter(|[previous, current]| predicate(&previous.value, &current.value))
+                    .count();
+                Some(Value::Float(count as f64))
+            }
+            Self::Derivative => Some(linear_regression(samples, first.ms)?.slope.into()),
+            Self::PredictLinear => {
+                let line = linear_regression(samples, window.now_ms)?;
+                Some(Value::Float(line.intercept + line.slope * parameter))
+            }
             Self::First => Some(first.value.clone()),
             Self::Last => Some(last.value.clone()),
         }
@@ -187,23 +192,47 @@ impl RangeFunction {
 fn is_mixed(samples: &[Sample]) -> bool {
     samples
         .iter()
-        .any(|it| it.value.float().is_some() != samples[0].value.float().is_some())
+        .any(|sample| sample.value.float().is_some() != samples[0].value.float().is_some())
 }
 
 fn multiply(value: Value, factor: f64) -> Value {
     match value {
         Value::Float(value) => Value::Float(value * factor),
-        Value::Histogram(histogram) => Histogram::clone(&histogram).map(|it| it * factor).into(),
+        Value::Histogram(histogram) => Histogram::clone(&histogram)
+            .map(|amount| amount * factor)
+            .into(),
     }
 }
 
+/// Returns the change between the last two samples. For a counter, it is the change per second.
+fn instant_delta(
+    samples: &[Sample],
+    is_counter: bool,
+    annotations: &mut Annotations,
+) -> Option<Value> {
+    let pair @ [previous, last] = samples.last_chunk::<2>()?;
+    let (delta, _) = delta(pair, is_counter, annotations)?;
+    if !is_counter {
+        return Some(delta);
+    }
+
+    let interval = seconds(last.ms - previous.ms);
+    Some(match (delta, &last.value) {
+        (Value::Float(_), Value::Float(value)) if is_reset(&previous.value, &last.value) => {
+            Value::Float(value / interval)
+        }
+        (Value::Float(delta), _) => Value::Float(delta / interval),
+        (delta, _) => multiply(delta, 1.0 / interval),
+    })
+}
+
 /// Returns the change from the first sample to the last. For a counter it includes what resets have removed, and comes
-/// with the first value and the change as numbers, from which the counter's start is estimated.
+/// with the counter's growth.
 fn delta(
     samples: &[Sample],
     is_counter: bool,
     annotations: &mut Annotations,
-) -> Option<(Value, Option<(f64, f64)>)> {
+) -> Option<(Value, Option<CounterGrowth>)> {
     let [first, .., last] = samples else {
         return None;
     };
@@ -214,25 +243,32 @@ fn delta(
 
     if let (Value::Float(first), Value::Float(last)) = (&first.value, &last.value) {
         let mut delta = last - first;
+        if !is_counter {
+            return Some((delta.into(), None));
+        }
+
         let mut previous = *first;
-        for value in samples
-            .iter()
-            .filter(|_| is_counter)
-            .filter_map(|it| it.value.float())
-        {
+        for value in samples.iter().filter_map(|sample| sample.value.float()) {
             delta += if value < previous { previous } else { 0.0 };
             previous = value;
         }
-        return Some((delta.into(), is_counter.then_some((*first, delta))));
+        let growth = CounterGrowth {
+            first: *first,
+            increase: delta,
+        };
+        return Some((delta.into(), Some(growth)));
     }
 
     let histograms: Vec<_> = samples
         .iter()
-        .filter_map(|it| it.value.histogram())
+        .filter_map(|sample| sample.value.histogram())
         .collect();
     let delta = histogram_delta(&histograms, is_counter, annotations)?;
-    let origin = is_counter.then_some((histograms[0].count, delta.count));
-    Some((delta.into(), origin))
+    let growth = is_counter.then_some(CounterGrowth {
+        first: histograms[0].count,
+        increase: delta.count,
+    });
+    Some((delta.into(), growth))
 }
 
 fn histogram_delta(
@@ -256,17 +292,21 @@ fn histogram_delta(
     } else {
         add(last, first, -1.0, annotations)?
     };
-    for [previous, current] in histograms[usize::from(skips_first)..]
-        .array_windows()
-        .filter(|_| is_counter)
-    {
-        if previous.is_custom() != last.is_custom() {
-            annotations.warn(MIXED_SCHEMAS);
-            return None;
-        }
-        delta.reduce_schema(previous.schema);
-        if current.is_reset(previous) {
-            delta = add(&delta, previous, 1.0, annotations)?;
+    if is_counter {
+        let counted = if skips_first {
+            &histograms[1..]
+        } else {
+            histograms
+        };
+        for [previous, current] in counted.array_windows() {
+            if previous.is_custom() != last.is_custom() {
+                annotations.warn(MIXED_SCHEMAS);
+                return None;
+            }
+            delta.reduce_schema(previous.schema);
+            if current.is_reset(previous) {
+                delta = add(&delta, previous, 1.0, annotations)?;
+            }
         }
     }
 
@@ -278,27 +318,38 @@ fn histogram_delta(
 
 impl RangeWindow {
     /// Returns the factor that extrapolates the change between the first and the last of `count` samples to the whole
-    /// window. For a counter, `origin` holds the first value and the change.
+    /// window. `growth` is given for a counter.
     ///
     /// If the gap to an end of the window is clearly longer than the sampling interval, the series probably begins or
     /// ends inside the window, so it is extended by only half an interval. A counter is not extended back to below 0.
     fn extrapolation(
         self,
-        [first_ms, last_ms]: [i64; 2],
+        first_ms: i64,
+        last_ms: i64,
         count: u64,
-        origin: Option<(f64, f64)>,
+        growth: Option<CounterGrowth>,
     ) -> Option<f64> {
+        if count < 2 {
+            return None;
+        }
+
         let sampled = seconds(last_ms - first_ms);
-        let interval = sampled / count.checked_sub(1).filter(|gaps| *gaps > 0)? as f64;
+        let interval = sampled / (count - 1) as f64;
         let extend = |gap_ms| {
-            Some(seconds(gap_ms))
-                .filter(|gap| *gap < interval * 1.1)
-                .unwrap_or(interval / 2.0)
+            let gap = seconds(gap_ms);
+            if gap < interval * 1.1 {
+                gap
+            } else {
+                interval / 2.0
+            }
         };
+
         let mut start_gap = extend(first_ms - self.start_ms);
-        if let Some((first, delta)) = origin.filter(|(first, delta)| *delta > 0.0 && *first >= 0.0)
+        if let Some(CounterGrowth { first, increase }) = growth
+            && increase > 0.0
+            && first >= 0.0
         {
-            start_gap = start_gap.min(sampled * (first / delta));
+            start_gap = start_gap.min(sampled * (first / increase));
         }
         Some((sampled + start_gap + extend(self.end_ms - last_ms)) / sampled)
     }
@@ -312,17 +363,20 @@ impl RangeWindow {
     }
 }
 
-/// Fits a straight line to the numbers by least squares. Returns its slope per second, and its value at `ms`.
-fn linear_regression(samples: &[Sample], ms: i64) -> Option<(f64, f64)> {
+/// Fits a straight line to the numbers by least squares. `ms` is the reference time.
+fn linear_regression(samples: &[Sample], ms: i64) -> Option<Regression> {
     let floats = samples
         .iter()
-        .filter_map(|it| Some((seconds(it.ms - ms), it.value.float()?)));
+        .filter_map(|sample| Some((seconds(sample.ms - ms), sample.value.float()?)));
     let count = floats.clone().count() as f64;
     let (_, first) = floats.clone().next()?;
     let points = floats.map(|(x, y)| (x, y - first));
-    let x = sum(points.clone().map(|it| it.0)) / count;
-    let y = sum(points.clone().map(|it| it.1)) / count;
-    let slope = sum(points.clone().map(|it| (it.0 - x) * (it.1 - y)))
-        / sum(points.map(|it| (it.0 - x).powi(2)));
-    (count > 1.0).then_some((slope, first + y - slope * x))
+
+    let mean_x = sum(points.clone().map(|(x, _)| x)) / count;
+    let mean_y = sum(points.clone().map(|(_, y)| y)) / count;
+    let sum_of_products = sum(points.clone().map(|(x, y)| (x - mean_x) * (y - mean_y)));
+    let sum_of_squares = sum(points.map(|(x, _)| (x - mean_x).powi(2)));
+    let slope = sum_of_products / sum_of_squares;
+    let intercept = first + mean_y - slope * mean_x;
+    (count > 1.0).then_some(Regression { slope, intercept })
 }

@@ -54,10 +54,12 @@ impl Statistic {
         annotations: &mut Annotations,
     ) -> Option<Value> {
         floats.clear();
-        let count = values
-            .clone()
-            .inspect(|value| floats.extend(value.float()))
-            .count();
+        let mut count = 0;
+        for value in values.clone() {
+            floats.extend(value.float());
+            count += 1;
+        }
+
         Some(Value::Float(match self {
             Self::Count if count > 0 => count as f64,
             Self::Present if count > 0 => 1.0,
@@ -89,12 +91,12 @@ impl Statistic {
     /// Returns the function that computes the statistic from a summary, if a summary is enough.
     pub fn of_summary(self) -> Option<fn(&Summary) -> f64> {
         Some(match self {
-            Self::Sum => |it| it.sum,
-            Self::Mean => |it| it.sum / it.count as f64,
-            Self::Count => |it| it.count as f64,
+            Self::Sum => |summary| summary.sum,
+            Self::Mean => |summary| summary.sum / summary.count as f64,
+            Self::Count => |summary| summary.count as f64,
             Self::Present => |_| 1.0,
-            Self::Min => |it| it.min,
-            Self::Max => |it| it.max,
+            Self::Min => |summary| summary.min,
+            Self::Max => |summary| summary.max,
             Self::Variance | Self::Deviation | Self::Quantile => return None,
         })
     }
@@ -130,25 +132,28 @@ fn sum_histograms<'a>(
     divisor: f64,
     annotations: &mut Annotations,
 ) -> Option<Histogram> {
-    let has_hint = |hint| histograms.clone().any(|it| it.reset_hint == hint);
+    let has_hint = |hint| {
+        histograms
+            .clone()
+            .any(|histogram| histogram.reset_hint == hint)
+    };
     if has_hint(ResetHint::Reset) && has_hint(ResetHint::NotReset) {
         annotations.warn("histograms were added although only some of them are counter resets");
     }
-    let first = histograms.clone().next()?.clone();
-    let layout = histograms
-        .clone()
-        .skip(1)
-        .try_fold(first, |sum, it| add(&sum, it, 1.0, annotations))?;
+
+    let mut layout = histograms.clone().next()?.clone();
+    for histogram in histograms.clone().skip(1) {
+        layout = add(&layout, histogram, 1.0, annotations)?;
+    }
 
     // Each count is added again with compensation, now that the buckets of the result are known.
     let mut result = layout.map(|_| 0.0);
     let mut columns = vec![Vec::new(); result.amounts_mut().count()];
     for histogram in histograms {
         let mut aligned = result.add(histogram, 1.0)?;
-        columns
-            .iter_mut()
-            .zip(aligned.amounts_mut())
-            .for_each(|(column, amount)| column.push(*amount));
+        for (column, amount) in columns.iter_mut().zip(aligned.amounts_mut()) {
+            column.push(*amount);
+        }
     }
 
     for (amount, column) in result.amounts_mut().zip(&columns) {
@@ -184,11 +189,14 @@ pub fn out_of_range(phi: f64) -> Option<f64> {
 
 /// Returns the quantile, interpolated between the two nearest values.
 fn quantile(phi: f64, values: &mut [f64]) -> f64 {
-    out_of_range(phi).unwrap_or_else(|| {
-        values.sort_unstable_by(|a, b| ascending(*a, *b));
-        let rank = phi * (values.len() - 1) as f64;
-        let below = rank as usize;
-        let weight = rank.fract();
-        values[below] * (1.0 - weight) + values[(below + 1).min(values.len() - 1)] * weight
-    })
+    if let Some(result) = out_of_range(phi) {
+        return result;
+    }
+
+    values.sort_unstable_by(|a, b| ascending(*a, *b));
+    let rank = phi * (values.len() - 1) as f64;
+    let below = rank as usize;
+    let above = (below + 1).min(values.len() - 1);
+    let weight = rank.fract();
+    values[below] * (1.0 - weight) + values[above] * weight
 }

@@ -46,29 +46,36 @@ impl SeriesChunks for Chunks<'_> {
 
 impl Querier for MemoryQuerier<'_> {
     fn select(&self, request: &SelectRequest<'_>, visit: SeriesVisitor<'_>) -> Result<(), Error> {
-        let is_selected =
-            |series: &&Series| request.matchers.iter().all(|it| it.matches(&series.labels));
+        let is_selected = |series: &&Series| {
+            request
+                .matchers
+                .iter()
+                .all(|matcher| matcher.matches(&series.labels))
+        };
         self.series
             .iter()
             .filter(is_selected)
             .try_for_each(|Series { labels, samples }| {
                 let samples =
-                    &samples[..samples.partition_point(|it| it.ms <= *request.range.end())];
-                let samples =
-                    &samples[samples.partition_point(|it| it.ms < *request.range.start())..];
+                    &samples[..samples.partition_point(|sample| sample.ms <= *request.range.end())];
+                let samples = &samples
+                    [samples.partition_point(|sample| sample.ms < *request.range.start())..];
                 let samples = &samples[if request.is_last_only {
                     samples.len().saturating_sub(1)
                 } else {
                     0
                 }..];
-                self.has_read_histogram
-                    .update(|had| had || samples.iter().any(|it| it.value.histogram().is_some()));
+                self.has_read_histogram.update(|had| {
+                    had || samples
+                        .iter()
+                        .any(|sample| sample.value.histogram().is_some())
+                });
 
                 let chunks: Vec<_> = samples.chunks(self.chunk_samples).collect();
                 let info = |chunk: &&[Sample]| {
                     let floats = chunk
                         .iter()
-                        .map(|it| (it.ms, it.value.float().unwrap_or(f64::NAN)));
+                        .map(|sample| (sample.ms, sample.value.float().unwrap_or(f64::NAN)));
                     let summary = Summary::from_samples(floats).filter(Summary::is_reliable);
                     ChunkInfo {
                         first_ms: chunk[0].ms,

@@ -66,17 +66,17 @@ fn parse_value(text: &str) -> Value {
 
     let fields = fields.replace(": ", ":");
     let fields: BTreeMap<_, _> = split_words(&fields)
-        .map(|it| it.split_once(':').expect(it))
+        .map(|field| field.split_once(':').expect(field))
         .collect();
     let list = |name| {
         fields
             .get(name)
             .into_iter()
-            .flat_map(|it| it.trim_matches(['[', ']']).split_whitespace())
+            .flat_map(|field| field.trim_matches(['[', ']']).split_whitespace())
     };
     let list = |name| {
         list(name)
-            .map(|it| it.parse::<f64>().expect(it))
+            .map(|number| number.parse::<f64>().expect(number))
             .collect::<Vec<_>>()
     };
     let number = |name| list(name).first().copied().unwrap_or_default();
@@ -160,7 +160,7 @@ fn parse_series(line: &str, first_ms: i64, step_ms: i64) -> Series {
     );
     let values = (0..).zip(split_words(&values).flat_map(parse_values));
     Series {
-        labels: Labels::new(labels.iter().map(|it| (&*it.0, &*it.1))),
+        labels: Labels::new(labels.iter().map(|(name, value)| (&**name, &**value))),
         samples: values
             .filter_map(|(step, value)| {
                 Some(Sample {
@@ -202,7 +202,7 @@ fn to_native(classic: &[Series]) -> Vec<Series> {
                 .zip(
                     buckets
                         .iter()
-                        .map(|it| it.1 - std::mem::replace(&mut below, it.1)),
+                        .map(|bucket| bucket.1 - std::mem::replace(&mut below, bucket.1)),
                 )
                 .collect();
 
@@ -305,9 +305,9 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
             };
             let result = query.range_query(steps, querier, annotations)?.into_iter();
             return Ok(result
-                .map(|it| Series {
-                    labels: it.labels,
-                    samples: samples(it.values).collect(),
+                .map(|series| Series {
+                    labels: series.labels,
+                    samples: samples(series.values).collect(),
                 })
                 .collect());
         }
@@ -361,9 +361,9 @@ fn check(command: &str, lines: &[&str], querier: &MemoryQuerier<'_>) -> Result<(
         .map(|line| parse_series(line, first_ms, step_ms))
         .collect();
     if expects("ordered").is_none() {
-        [&mut actual, &mut expected]
-            .into_iter()
-            .for_each(|it| it.sort_by(|one, other| one.labels.cmp(&other.labels)));
+        for series in [&mut actual, &mut expected] {
+            series.sort_by(|one, other| one.labels.cmp(&other.labels));
+        }
     }
 
     let is_equal = |(a, b): (&Series, &Series)| {
@@ -402,7 +402,7 @@ fn the_scripts_of_prometheus_pass() {
         let lines: Vec<_> = script
             .lines()
             .map(str::trim)
-            .filter(|it| !it.is_empty() && !it.starts_with('#'))
+            .filter(|line| !line.is_empty() && !line.starts_with('#'))
             .collect();
         let is_command = |line: &str| {
             ["eval", "eval_fail", "load", "load_with_nhcb", "clear"]
@@ -411,7 +411,7 @@ fn the_scripts_of_prometheus_pass() {
         for section in lines.chunk_by(|_, next| !is_command(next)) {
             let command = section[0];
             let lines = &section[1..];
-            if FLAGGED_SCRIPTS.split(' ').any(|it| it == name) {
+            if FLAGGED_SCRIPTS.split(' ').any(|flagged| flagged == name) {
                 *counts.entry("behind a flag, not run").or_default() +=
                     usize::from(command.starts_with("eval"));
             } else if command == "clear" {
@@ -431,8 +431,8 @@ fn the_scripts_of_prometheus_pass() {
                 for mut series in new {
                     series.samples.extend(
                         loaded
-                            .extract_if(.., |it| it.labels == series.labels)
-                            .flat_map(|it| it.samples),
+                            .extract_if(.., |earlier| earlier.labels == series.labels)
+                            .flat_map(|earlier| earlier.samples),
                     );
                     series.samples.sort_by_key(|sample| sample.ms);
                     series.samples.dedup_by_key(|sample| sample.ms);
@@ -448,7 +448,7 @@ fn the_scripts_of_prometheus_pass() {
                 let is_flagged = |error: &String| {
                     FLAGGED_FUNCTIONS
                         .split(' ')
-                        .any(|it| error.contains(&format!("the function {it}")))
+                        .any(|function| error.contains(&format!("the function {function}")))
                 };
                 let result = result.map_err(|error| {
                     format!("{name}: {command}\n  {}\n  got {error}", lines.join("\n  "))

@@ -110,9 +110,9 @@ fn each_step_of_a_range_query_over_summaries_equals_the_instant_query_over_sampl
             let single_step =
                 run(EvalSteps::new(ms, ms, 1).expect("valid"), usize::MAX).expect("a result");
             let describe = |results: &[ResultSeries], step: usize| {
-                let present = results
-                    .iter()
-                    .filter_map(|it| Some((&it.labels, it.values[step].as_ref()?.float())));
+                let present = results.iter().filter_map(|series| {
+                    Some((&series.labels, series.values[step].as_ref()?.float()))
+                });
                 format!("{:.10?}", present.collect::<Vec<_>>())
             };
             assert_eq!(
