@@ -48,10 +48,11 @@ fn decompress<T: Number>(bytes: &[u8], out: &mut [T]) -> Option<()> {
 
 /// Appends the differences between consecutive integers.
 pub fn put_differences(values: impl Iterator<Item = i64>, out: &mut Vec<u8>) {
-    values.fold(0, |previous: i64, value| {
+    let mut previous = 0;
+    for value in values {
         put_signed(out, value.wrapping_sub(previous));
-        value
-    });
+        previous = value;
+    }
 }
 
 pub fn put_integers(values: &[i64], out: &mut Vec<u8>) {
@@ -67,13 +68,14 @@ pub fn get_integers(bytes: &[u8], out: &mut [i64]) -> Option<()> {
     if out.len() > SHORT_COLUMN {
         return decompress(bytes, out);
     }
+
     let mut reader = VarintReader::new(bytes);
     let mut previous = 0_i64;
-    out.iter_mut().try_for_each(|value| {
+    for value in out {
         previous = previous.wrapping_add(reader.signed()?);
         *value = previous;
-        Some(())
-    })
+    }
+    Some(())
 }
 
 fn to_decimals(values: &[f64]) -> Option<(u8, Vec<i64>)> {
@@ -90,14 +92,17 @@ fn to_decimals(values: &[f64]) -> Option<(u8, Vec<i64>)> {
 }
 
 pub fn put_numbers(values: &[f64], out: &mut Vec<u8>) {
-    let decimals = to_decimals(values);
-    out.push(decimals.as_ref().map_or(NOT_DECIMAL, |it| it.0));
-    match decimals {
-        Some((_, integers)) => put_integers(&integers, out),
-        None if values.len() <= SHORT_COLUMN => {
-            out.extend(values.iter().flat_map(|value| value.to_le_bytes()))
-        }
-        None => compress(values, out),
+    if let Some((exponent, integers)) = to_decimals(values) {
+        out.push(exponent);
+        put_integers(&integers, out);
+        return;
+    }
+
+    out.push(NOT_DECIMAL);
+    if values.len() <= SHORT_COLUMN {
+        out.extend(values.iter().flat_map(|value| value.to_le_bytes()));
+    } else {
+        compress(values, out);
     }
 }
 
@@ -106,19 +111,20 @@ pub fn get_numbers(bytes: &[u8], out: &mut [f64]) -> Option<()> {
     match bytes.split_first()? {
         (&NOT_DECIMAL, bytes) if out.len() > SHORT_COLUMN => decompress(bytes, out),
         (&NOT_DECIMAL, bytes) => {
-            let floats = bytes.as_chunks().0.get(..out.len())?;
-            out.iter_mut()
-                .zip(floats)
-                .for_each(|(value, bytes)| *value = f64::from_le_bytes(*bytes));
+            let (floats, _) = bytes.as_chunks();
+            let floats = floats.get(..out.len())?;
+            for (value, bytes) in out.iter_mut().zip(floats) {
+                *value = f64::from_le_bytes(*bytes);
+            }
             Some(())
         }
         (exponent, bytes) => {
             let scale = POWERS_OF_TEN.get(usize::from(*exponent))?;
             let mut integers = vec![0; out.len()];
             get_integers(bytes, &mut integers)?;
-            out.iter_mut()
-                .zip(integers)
-                .for_each(|(value, integer)| *value = integer as f64 / scale);
+            for (value, integer) in out.iter_mut().zip(integers) {
+                *value = integer as f64 / scale;
+            }
             Some(())
         }
     }

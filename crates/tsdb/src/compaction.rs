@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use aklight_common::budget::Budget;
 use aklight_common::labels::Labels;
 
-use crate::block::{Block, BlockDir, BlockMeta, BlockWriter};
+use crate::block::{Block, BlockDir, BlockMeta, BlockWriter, SeriesCursor};
 use crate::select::{SelectedSeries, SeriesPart};
 use crate::tsdb::ConflictCounts;
 use crate::{DAY_MS, TOPIC, TsdbError};
@@ -51,36 +51,58 @@ pub fn due_blocks(day: &[Arc<Block>], now_ms: i64) -> Option<&[Arc<Block>]> {
     let [first, .., last] = day else { return None };
     let quiet_ms = now_ms.saturating_sub(last.meta.flushed_ms);
     let has_grown = bytes(&day[1..]) >= first.meta.bytes / GROWTH_DIVISOR;
-    let is_complete = first.meta.day() < now_ms.div_euclid(DAY_MS)
-        && quiet_ms >= if has_grown { COMPLETE_AFTER_MS } else { DAY_MS };
+    let quiet_ms_min = if has_grown { COMPLETE_AFTER_MS } else { DAY_MS };
+    let is_complete = first.meta.day() < now_ms.div_euclid(DAY_MS) && quiet_ms >= quiet_ms_min;
 
-    // A large block is left out until the later ones are as large, so a sample is rewritten only a few times.
-    let start = || {
-        (0..day.len() - 2)
-            .find(|index| day[*index].meta.bytes <= bytes(&day[index + 1..]))
-            .unwrap_or(day.len() - 2)
-    };
     let blocks = if is_complete {
         day
+    } else if day.len() >= BLOCKS_MAX {
+        // A large block is left out until the later ones are as large, so a sample is rewritten only a few times.
+        let start = (0..day.len() - 2)
+            .find(|index| day[*index].meta.bytes <= bytes(&day[index + 1..]))
+            .unwrap_or(day.len() - 2);
+        &day[start..]
     } else {
-        (day.len() >= BLOCKS_MAX).then(|| &day[start()..])?
+        return None;
     };
-    blocks
+
+    let is_intact = blocks
         .iter()
-        .all(|block| !block.is_corrupt.load(Ordering::Relaxed))
-        .then_some(blocks)
+        .all(|block| !block.is_corrupt.load(Ordering::Relaxed));
+    is_intact.then_some(blocks)
 }
 
 /// Fails if `is_cancelled` returns true.
 pub fn check_cancelled(is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
     if is_cancelled() {
-        Err(io::Error::new(
+        return Err(io::Error::new(
             io::ErrorKind::Interrupted,
             "the work was cancelled",
-        ))
-    } else {
-        Ok(())
+        ));
     }
+    Ok(())
+}
+
+/// The next series of an input that is to be merged.
+struct NextSeries {
+    labels: Labels,
+    id: u32,
+}
+
+/// Reads the series with this id, unless the block ends before it.
+fn read_series(
+    block: &Block,
+    cursor: &mut SeriesCursor<'_>,
+    id: u32,
+) -> Result<Option<NextSeries>, TsdbError> {
+    if id >= block.meta.series {
+        return Ok(None);
+    }
+    let (labels, _) = cursor.get(id)?;
+    Ok(Some(NextSeries {
+        labels: Labels::from_encoded(labels),
+        id,
+    }))
 }
 
 impl Compaction {
@@ -115,63 +137,40 @@ impl Compaction {
             .map(|block| block.meta.flushed_ms)
             .max()
             .unwrap_or_default();
-        let mut writer = BlockWriter::create(
-            &self.dir,
-            TEMPORARY_NAME,
-            self.inputs[0].meta.day(),
-            flushed_ms,
-        )?;
-        let start_ms = self.inputs[0].meta.day() * DAY_MS;
-        let day = start_ms..=start_ms + DAY_MS - 1;
+        let day = self.inputs[0].meta.day();
+        let mut writer = BlockWriter::create(&self.dir, TEMPORARY_NAME, day, flushed_ms)?;
+
         let mut cursors = self
             .inputs
             .iter()
             .map(|block| block.cursor())
             .collect::<Result<Vec<_>, _>>()?;
-        let mut read = |input: usize, id: u32| {
-            let labels = (id < self.inputs[input].meta.series)
-                .then(|| cursors[input].get(id))
-                .transpose()?;
-            Ok::<_, TsdbError>(labels.map(|(labels, _)| (Labels::from_encoded(labels), id)))
-        };
-        let mut next = (0..self.inputs.len())
-            .map(|input| read(input, 0))
-            .collect::<Result<Vec<_>, _>>()?;
-        while let Some((labels, _)) = next
+        let mut next_by_input = Vec::with_capacity(cursors.len());
+        for (block, cursor) in self.inputs.iter().zip(&mut cursors) {
+            next_by_input.push(read_series(block, cursor, 0)?);
+        }
+
+        while let Some(lowest) = next_by_input
             .iter()
             .flatten()
-            .min_by_key(|(labels, _)| labels.encoded())
-            .cloned()
+            .min_by_key(|next| next.labels.encoded())
         {
             check_cancelled(is_cancelled)?;
             let mut series = SelectedSeries {
-                labels,
+                labels: lowest.labels.clone(),
                 parts: Vec::new(),
             };
-            for (input, next) in next.iter_mut().enumerate() {
-                if let Some((_, id)) = next.take_if(|(labels, _)| *labels == series.labels) {
-                    series
-                        .parts
-                        .push(SeriesPart::Block(self.inputs[input].clone(), id));
-                    *next = read(input, id + 1)?;
+            for (input, slot) in next_by_input.iter_mut().enumerate() {
+                if let Some(next) = slot.take_if(|next| next.labels == series.labels) {
+                    let block = &self.inputs[input];
+                    series.parts.push(SeriesPart::Block(block.clone(), next.id));
+                    *slot = read_series(block, &mut cursors[input], next.id + 1)?;
                 }
             }
 
-            if self.removed_topics.contains(series.labels.get(TOPIC)) {
-                continue;
+            if !self.removed_topics.contains(series.labels.get(TOPIC)) {
+                self.write_series(&series, day, &mut writer, is_cancelled)?;
             }
-            let mut rest = day.clone();
-            while !rest.is_empty() {
-                check_cancelled(is_cancelled)?;
-                let end_ms = series.window_end(&rest, WINDOW_BYTES)?;
-                let samples =
-                    series.samples_within(&(*rest.start()..=end_ms), &Budget::unlimited())?;
-                rest = end_ms + 1..=*day.end();
-                self.conflicts
-                    .add(series.labels.encoded(), samples.conflicts.len());
-                writer.add_samples(&samples, 0..samples.times.len())?;
-            }
-            writer.finish_series(series.labels.encoded())?;
         }
 
         writer.finish()?;
@@ -180,5 +179,28 @@ impl Compaction {
             inputs: self.inputs,
             writer,
         })
+    }
+
+    /// Merges the parts of one series, a window at a time.
+    fn write_series(
+        &self,
+        series: &SelectedSeries,
+        day: i64,
+        writer: &mut BlockWriter,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<(), TsdbError> {
+        let mut start_ms = day * DAY_MS;
+        let last_ms = start_ms + DAY_MS - 1;
+        while start_ms <= last_ms {
+            check_cancelled(is_cancelled)?;
+            let end_ms = series.window_end(&(start_ms..=last_ms), WINDOW_BYTES)?;
+            let samples = series.samples_within(&(start_ms..=end_ms), &Budget::unlimited())?;
+            self.conflicts
+                .add(series.labels.encoded(), samples.conflicts.len());
+            writer.add_samples(&samples, 0..samples.times.len())?;
+            start_ms = end_ms + 1;
+        }
+        writer.finish_series(series.labels.encoded())?;
+        Ok(())
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use aklight_common::varint::{VarintReader, put_length_prefixed, put_signed, put_varint};
 use foldhash::HashMap;
 
-use crate::block::{ChunkMeta, FrameRef, decode_chunk};
+use crate::block::{Block, ChunkMeta, FrameRef, decode_chunk};
 use crate::head_chunk::HeadChunk;
 use crate::select::SeriesPart;
 use crate::{DAY_MS, Samples, SelectRange, SelectedSeries, SeriesSet, TsdbError};
@@ -46,12 +46,20 @@ impl ImportedChunks {
     }
 }
 
+/// Identifies a frame among those of all blocks.
+#[derive(PartialEq, Eq, Hash)]
+struct FrameKey {
+    day: i64,
+    block_crc: u32,
+    position: u64,
+}
+
 /// Encodes series for [`SeriesSet::import`].
 #[derive(Default)]
 pub struct SeriesExporter {
     frames: Vec<u8>,
-    /// The frames that were copied, by the checksum of their block and their position. The series of a scrape share times.
-    copied: HashMap<(i64, u32, u64), FrameRef>,
+    /// The frames that were copied. The series of a scrape share times.
+    copied: HashMap<FrameKey, FrameRef>,
     series: Vec<u8>,
 }
 
@@ -69,41 +77,18 @@ impl SeriesExporter {
     pub fn add(&mut self, series: &SelectedSeries, range: &SelectRange) -> Result<(), TsdbError> {
         let mut chunks = Vec::new();
         let mut samples = Samples::default();
-        for part in series.parts.iter().filter(|_| !range.is_last_only) {
-            match part {
-                SeriesPart::Head(chunk) => chunk.decode(&mut samples),
-                SeriesPart::Block(block, id) => {
-                    for chunk in block.chunks(block.cursor()?.get(*id)?.1) {
-                        let mut chunk = chunk?;
-                        if !range.overlaps(chunk.info.first_ms, chunk.info.last_ms) {
-                            continue;
-                        }
-
-                        for frame in chunk.frames_mut() {
-                            let key = (block.meta.day(), block.meta.crc, frame.position);
-                            if !self.copied.contains_key(&key) {
-                                let content = block.frame_content(*frame)?;
-                                let position = self.frames.len() as u64;
-                                self.copied.insert(
-                                    key,
-                                    FrameRef {
-                                        position,
-                                        length: content.len() as u32,
-                                    },
-                                );
-                                self.frames.extend(content);
-                            }
-                            *frame = self.copied[&key];
-                        }
-                        chunks.push(chunk);
-                    }
-                }
-                SeriesPart::Imported(_) => return Err(invalid()),
-            }
-        }
-
         if range.is_last_only {
             samples = series.last(&range.times)?;
+        } else {
+            for part in &series.parts {
+                match part {
+                    SeriesPart::Head(chunk) => chunk.decode(&mut samples),
+                    SeriesPart::Block(block, id) => {
+                        self.copy_chunks(block, *id, range, &mut chunks)?
+                    }
+                    SeriesPart::Imported(_) => return Err(invalid()),
+                }
+            }
         }
         samples.normalize();
         samples.retain(&range.times);
@@ -119,17 +104,61 @@ impl SeriesExporter {
         put_varint(out, samples.times.len() as u64);
         let mut previous_ms = 0;
         for (ms, value) in samples.iter() {
-            put_signed(
-                out,
-                ms.wrapping_sub(std::mem::replace(&mut previous_ms, ms)),
-            );
-            out.push((!samples.objects.is_empty()).into());
-            match samples.objects.is_empty() {
-                true => out.extend(value.to_le_bytes()),
-                false => put_length_prefixed(out, samples.object(value)),
+            put_signed(out, ms.wrapping_sub(previous_ms));
+            previous_ms = ms;
+            if samples.objects.is_empty() {
+                out.push(0);
+                out.extend(value.to_le_bytes());
+            } else {
+                out.push(1);
+                put_length_prefixed(out, samples.object(value));
             }
         }
         Ok(())
+    }
+
+    /// Copies the frames of a series' chunks that overlap `range`, and appends the chunks to `out`.
+    fn copy_chunks(
+        &mut self,
+        block: &Block,
+        id: u32,
+        range: &SelectRange,
+        out: &mut Vec<ChunkMeta>,
+    ) -> Result<(), TsdbError> {
+        let mut cursor = block.cursor()?;
+        let (_, encoded_chunks) = cursor.get(id)?;
+        for chunk in block.chunks(encoded_chunks) {
+            let mut chunk = chunk?;
+            if !range.overlaps(chunk.info.first_ms, chunk.info.last_ms) {
+                continue;
+            }
+            for frame in chunk.frames_mut() {
+                *frame = self.copy_frame(block, *frame)?;
+            }
+            out.push(chunk);
+        }
+        Ok(())
+    }
+
+    /// Copies a frame, unless that was done before. Returns where the copy is.
+    fn copy_frame(&mut self, block: &Block, frame: FrameRef) -> Result<FrameRef, TsdbError> {
+        let key = FrameKey {
+            day: block.meta.day(),
+            block_crc: block.meta.crc,
+            position: frame.position,
+        };
+        if let Some(copy) = self.copied.get(&key) {
+            return Ok(*copy);
+        }
+
+        let content = block.frame_content(frame)?;
+        let copy = FrameRef {
+            position: self.frames.len() as u64,
+            length: content.len() as u32,
+        };
+        self.frames.extend(content);
+        self.copied.insert(key, copy);
+        Ok(copy)
     }
 
     /// Returns the encoded series.
@@ -142,27 +171,39 @@ impl SeriesExporter {
     }
 }
 
-fn read_series<'a>(reader: &mut VarintReader<'a>) -> Option<(&'a str, Vec<ChunkMeta>, HeadChunk)> {
+/// One series of an export.
+struct ExportedSeries<'a> {
+    labels: &'a str,
+    chunks: Vec<ChunkMeta>,
+    head: HeadChunk,
+}
+
+fn read_series<'a>(reader: &mut VarintReader<'a>) -> Option<ExportedSeries<'a>> {
     let labels = reader.text()?;
+
     let mut chunks = Vec::new();
-    let mut head = HeadChunk::default();
-    let mut ms = 0_i64;
     for _ in 0..reader.unsigned()? {
         let day = reader.signed()?;
         chunks.push(ChunkMeta::decode(reader, day)?);
     }
 
+    let mut head = HeadChunk::default();
+    let mut ms = 0_i64;
     for _ in 0..reader.unsigned()? {
         ms = ms.wrapping_add(reader.signed()?);
-        match reader.unsigned()? {
-            0 => head.push(
-                ms,
-                f64::from_le_bytes(reader.take(size_of::<f64>())?.try_into().ok()?),
-            ),
-            _ => drop(head.push_object(ms, reader.bytes()?)),
+        let is_number = reader.unsigned()? == 0;
+        if is_number {
+            let bytes = reader.take(size_of::<f64>())?.try_into().ok()?;
+            head.push(ms, f64::from_le_bytes(bytes));
+        } else {
+            head.push_object(ms, reader.bytes()?);
         }
     }
-    Some((labels, chunks, head))
+    Some(ExportedSeries {
+        labels,
+        chunks,
+        head,
+    })
 }
 
 impl SeriesSet {
@@ -174,19 +215,21 @@ impl SeriesSet {
         let mut reader = VarintReader::new(exported);
         let frames = Arc::<[u8]>::from(reader.bytes().ok_or_else(invalid)?);
         self.budget.charge(frames.len())?;
+
         while !reader.is_empty() {
-            let (labels, chunks, head) = read_series(&mut reader).ok_or_else(invalid)?;
+            let ExportedSeries {
+                labels,
+                chunks,
+                head,
+            } = read_series(&mut reader).ok_or_else(invalid)?;
             self.budget.charge(size_of_val(&chunks[..]))?;
             if !chunks.is_empty() || head.count == 0 {
-                self.add(
-                    labels,
-                    SeriesPart::Imported(Arc::new(ImportedChunks {
-                        frames: frames.clone(),
-                        chunks,
-                    })),
-                )?;
+                let imported = ImportedChunks {
+                    frames: frames.clone(),
+                    chunks,
+                };
+                self.add(labels, SeriesPart::Imported(Arc::new(imported)))?;
             }
-
             if head.count > 0 {
                 self.add(labels, SeriesPart::Head(Arc::new(head)))?;
             }

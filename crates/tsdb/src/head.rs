@@ -80,7 +80,9 @@ impl SubAssign for SeriesSize {
 impl Sum for SeriesSize {
     fn sum<I: Iterator<Item = Self>>(sizes: I) -> Self {
         let mut total = Self::default();
-        sizes.for_each(|size| total += size);
+        for size in sizes {
+            total += size;
+        }
         total
     }
 }
@@ -133,6 +135,12 @@ pub struct AppendedSeries {
     pub times: RangeInclusive<i64>,
 }
 
+/// The samples of a series that a flush writes.
+pub struct FrozenSeries {
+    pub labels: Labels,
+    pub chunks: Vec<Arc<HeadChunk>>,
+}
+
 #[derive(Default)]
 pub struct Head {
     /// The id of a series is its index.
@@ -168,8 +176,9 @@ impl HeadSeries {
                 .then(|| Arc::new(chunk.only_newest()))
         };
         let closed = self.closed.iter().filter(move |chunk| is_needed(chunk));
-        let open = Some(&self.open).filter(|chunk| is_needed(chunk));
-        let open = open.map(|chunk| newest(chunk).unwrap_or_else(|| Arc::new(chunk.clone())));
+
+        let open = is_needed(&self.open)
+            .then(|| newest(&self.open).unwrap_or_else(|| Arc::new(self.open.clone())));
         closed
             .map(move |chunk| newest(chunk).unwrap_or_else(|| chunk.clone()))
             .chain(open)
@@ -189,15 +198,18 @@ impl HeadSeries {
         let chunks = self
             .all_chunks()
             .filter(|chunk| (chunk.min_ms..=chunk.max_ms).contains(&ms));
-        let differs = chunks.take(SEARCHED_CHUNKS_MAX).find_map(|chunk| {
+        for chunk in chunks.take(SEARCHED_CHUNKS_MAX) {
             if chunk.max_ms == ms {
-                return Some(chunk.newest() != value);
+                return chunk.newest() != value;
             }
+
             let mut samples = Samples::default();
             chunk.decode(&mut samples);
-            samples.value_at(ms).map(|stored| stored != value)
-        });
-        differs == Some(true)
+            if let Some(stored) = samples.value_at(ms) {
+                return stored != value;
+            }
+        }
+        false
     }
 
     fn close_chunk(&mut self) {
@@ -223,7 +235,8 @@ impl Head {
     }
 
     pub fn get(&self, encoded: &str) -> Option<&HeadSeries> {
-        Some(&self.series[self.id(self.hasher.hash_one(encoded), encoded)? as usize])
+        let id = self.id(self.hasher.hash_one(encoded), encoded)?;
+        Some(&self.series[id as usize])
     }
 
     pub fn has_label(&self, name: &str, value: &str) -> bool {
@@ -240,18 +253,17 @@ impl Head {
             ..
         } = self;
         let id = series.len() as u32;
-        let labels = Labels::from_encoded(encoded);
-        let (open, closed) = Default::default();
         series.push(HeadSeries {
-            labels,
-            open,
-            closed,
+            labels: Labels::from_encoded(encoded),
+            open: HeadChunk::default(),
+            closed: Vec::new(),
             frozen: 0,
             seen_minute: 0,
             newest_ms: i64::MIN,
             appended_min_ms: i64::MAX,
             appended_max_ms: i64::MIN,
         });
+
         ids.insert_unique(hash, id, |id| {
             hasher.hash_one(series[*id as usize].labels.encoded())
         });
@@ -261,6 +273,7 @@ impl Head {
                 .or_default()
                 .push(id);
         }
+
         self.new.memory_bytes += SERIES_OVERHEAD_BYTES + encoded.len();
         id
     }
@@ -273,7 +286,10 @@ impl Head {
             .id(hash, encoded)
             .unwrap_or_else(|| self.insert(hash, encoded));
         let series = &mut self.series[id as usize];
-        if std::mem::replace(&mut series.seen_minute, minute(now_ms)) == 0 {
+
+        let was_active = series.is_active();
+        series.seen_minute = minute(now_ms);
+        if !was_active {
             let size = SeriesSize::of(encoded);
             self.active += size;
             *self
@@ -291,7 +307,9 @@ impl Head {
         if series.open.count == 0 || series.open.previous_ms.div_euclid(DAY_MS) != day {
             // The block of each day has the labels in its table of series and in its postings.
             self.new.disk_bytes += ENTRY_BYTES + 2 * encoded.len();
-            self.new.disk_bytes += FILE_BYTES_MIN * usize::from(self.new_days.insert(day));
+            if self.new_days.insert(day) {
+                self.new.disk_bytes += FILE_BYTES_MIN;
+            }
             // A chunk of the head stores a repeated object once, but each block has a copy.
             if let SampleValue::Object(object) = value {
                 self.new.disk_bytes += object.len();
@@ -304,7 +322,6 @@ impl Head {
             SampleValue::Number(bits) => series.open.push(ms, f64::from_bits(bits)),
             SampleValue::Object(object) => bytes = series.open.push_object(ms, object),
         }
-
         bytes += series.open.len() - length;
         self.new.memory_bytes += bytes;
         self.new.disk_bytes += bytes;
@@ -312,6 +329,7 @@ impl Head {
         series.newest_ms = series.newest_ms.max(ms);
         series.appended_min_ms = series.appended_min_ms.min(ms);
         series.appended_max_ms = series.appended_max_ms.max(ms);
+
         if series.open.count >= CHUNK_SAMPLES_MAX {
             series.close_chunk();
         }
@@ -360,41 +378,55 @@ impl Head {
     }
 
     /// Begins a flush. Returns all samples, which stay readable until [`Self::remove_frozen`].
-    pub fn freeze(&mut self) -> Vec<(Labels, Vec<Arc<HeadChunk>>)> {
+    pub fn freeze(&mut self) -> Vec<FrozenSeries> {
         let new = std::mem::take(&mut self.new);
         self.frozen.memory_bytes += new.memory_bytes;
         self.frozen.disk_bytes += new.disk_bytes;
         self.new_samples = 0;
         self.new_days.clear();
 
-        let freeze = |series: &mut HeadSeries| {
+        let mut frozen = Vec::new();
+        for series in &mut self.series {
             series.close_chunk();
             series.frozen = series.closed.len() as u32;
-            (series.frozen > 0).then(|| (series.labels.clone(), series.closed.clone()))
-        };
-        self.series.iter_mut().filter_map(freeze).collect()
+            if series.frozen > 0 {
+                frozen.push(FrozenSeries {
+                    labels: series.labels.clone(),
+                    chunks: series.closed.clone(),
+                });
+            }
+        }
+        frozen
     }
 
     /// Ends a flush. Removes its samples, and the series that are no longer needed.
     pub fn remove_frozen(&mut self) {
         self.frozen = UnflushedSize::default();
+
         let mut new_ids = Vec::with_capacity(self.series.len());
         let mut count = 0;
         self.series.retain_mut(|series| {
-            series.closed = series
-                .closed
-                .split_off(std::mem::take(&mut series.frozen) as usize);
+            series.closed = series.closed.split_off(series.frozen as usize);
+            series.frozen = 0;
             let is_needed =
                 series.is_active() || series.open.count > 0 || !series.closed.is_empty();
             new_ids.push(is_needed.then_some(count));
-            count += u32::from(is_needed);
+            if is_needed {
+                count += 1;
+            }
             is_needed
         });
         if count as usize == new_ids.len() {
             return;
         }
 
-        let renumber = |id: &mut u32| new_ids[*id as usize].map(|new| *id = new).is_some();
+        let renumber = |id: &mut u32| {
+            let Some(new_id) = new_ids[*id as usize] else {
+                return false;
+            };
+            *id = new_id;
+            true
+        };
         self.series.shrink_to(2 * self.series.len());
         self.ids.retain(renumber);
         self.postings.retain(|_, ids| {
@@ -417,19 +449,12 @@ impl Head {
         chunks.any(|chunk| range.overlaps(chunk.min_ms, chunk.max_ms))
     }
 
-    /// Returns the first and the last day of each chunk.
-    pub fn day_ranges(&self) -> foldhash::HashSet<(i64, i64)> {
-        let chunks = self
-            .series
+    /// Returns the days of each chunk.
+    pub fn day_ranges(&self) -> foldhash::HashSet<RangeInclusive<i64>> {
+        self.series
             .iter()
-            .flat_map(|it| it.closed.iter().map(Arc::as_ref).chain([&it.open]));
-        chunks
-            .filter(|chunk| chunk.count > 0)
-            .map(|chunk| {
-                [chunk.min_ms, chunk.max_ms]
-                    .map(|ms| ms.div_euclid(DAY_MS))
-                    .into()
-            })
+            .flat_map(HeadSeries::all_chunks)
+            .map(|chunk| chunk.min_ms.div_euclid(DAY_MS)..=chunk.max_ms.div_euclid(DAY_MS))
             .collect()
     }
 }

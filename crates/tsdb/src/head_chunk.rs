@@ -57,47 +57,41 @@ impl HeadChunk {
         let trailing = (xor.trailing_zeros() / 8 % 8) as u8;
         let length = 8 - (xor.leading_zeros() / 8) as u8 - trailing;
         let has_changed = interval_ms != self.interval_ms;
-        self.bytes
-            .push(if has_changed { INTERVAL_CHANGED } else { 0 } | trailing << 4 | length);
+        let flag = if has_changed { INTERVAL_CHANGED } else { 0 };
+
+        self.bytes.push(flag | trailing << 4 | length);
         if has_changed {
             put_signed(&mut self.bytes, interval_ms.wrapping_sub(self.interval_ms));
         }
-
         let end = self.bytes.len() + usize::from(length);
         self.bytes.extend((xor >> (8 * trailing)).to_le_bytes());
         self.bytes.truncate(end);
-        if self.count == 0 || ms > self.max_ms {
+
+        let is_first = self.count == 0;
+        if is_first || ms > self.max_ms {
             self.max_ms = ms;
             self.newest = value;
         }
-
-        self.min_ms = if self.count == 0 {
-            ms
-        } else {
-            self.min_ms.min(ms)
-        };
-        self.interval_ms = if self.count == 0 { 0 } else { interval_ms };
-        (self.previous_ms, self.previous_bits, self.count) = (ms, value.to_bits(), self.count + 1);
+        self.min_ms = if is_first { ms } else { self.min_ms.min(ms) };
+        self.interval_ms = if is_first { 0 } else { interval_ms };
+        self.previous_ms = ms;
+        self.previous_bits = value.to_bits();
+        self.count += 1;
     }
 
     /// Appends an object. Returns how much memory it has taken, in bytes.
     pub fn push_object(&mut self, ms: i64, object: &[u8]) -> usize {
         let objects = self.objects.get_or_insert_default();
-        let known = objects
-            .iter()
-            .enumerate()
-            .rev()
-            .take(OBJECTS_COMPARED)
-            .find(|(_, it)| ***it == *object);
-        let (index, bytes) = known.map_or(
-            (objects.len(), OBJECT_OVERHEAD_BYTES + object.len()),
-            |it| (it.0, 0),
-        );
-        if index == objects.len() {
-            objects.push(object.into());
+        let mut recent = (0..objects.len()).rev().take(OBJECTS_COMPARED);
+        if let Some(index) = recent.find(|index| *objects[*index] == *object) {
+            self.push(ms, index as f64);
+            return 0;
         }
+
+        let index = objects.len();
+        objects.push(object.into());
         self.push(ms, index as f64);
-        bytes
+        OBJECT_OVERHEAD_BYTES + object.len()
     }
 
     /// Returns the size of the encoded times and values, in bytes.
@@ -107,11 +101,8 @@ impl HeadChunk {
 
     /// Returns the memory that a clone allocates, in bytes. It shares the objects.
     pub fn copy_bytes(&self) -> usize {
-        self.len()
-            + self
-                .objects
-                .as_ref()
-                .map_or(0, |objects| size_of_val(&objects[..]))
+        let objects = self.objects.as_ref();
+        self.len() + objects.map_or(0, |objects| size_of_val(&objects[..]))
     }
 
     /// Returns the value at `max_ms`.
@@ -149,18 +140,20 @@ impl HeadChunk {
             if header & INTERVAL_CHANGED != 0 {
                 interval_ms = interval_ms.wrapping_add(reader.signed().unwrap_or_default());
             }
-            let xor = reader.take(usize::from(header & 15)).unwrap_or_default();
-            bits ^= xor
+            ms = ms.wrapping_add(interval_ms);
+            if out.times.len() == start {
+                interval_ms = 0;
+            }
+
+            let length = usize::from(header & 15);
+            let trailing = header >> 4 & 7;
+            let xor_bytes = reader.take(length).unwrap_or_default();
+            let xor = xor_bytes
                 .iter()
                 .rev()
-                .fold(0, |xor, byte| xor << 8 | u64::from(*byte))
-                << (8 * (header >> 4 & 7));
-            ms = ms.wrapping_add(interval_ms);
-            interval_ms = if out.times.len() == start {
-                0
-            } else {
-                interval_ms
-            };
+                .fold(0, |xor, byte| xor << 8 | u64::from(*byte));
+            bits ^= xor << (8 * trailing);
+
             out.times.push(ms);
             out.values.push(f64::from_bits(bits));
         }

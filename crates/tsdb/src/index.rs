@@ -53,9 +53,10 @@ impl<'a> LabelMatcher<'a> {
     /// Whether a label with this value matches.
     #[must_use]
     pub fn accepts(&self, value: &str) -> bool {
-        self.predicate.map_or(value == self.prefix, |predicate| {
-            value.starts_with(self.prefix) && predicate(value)
-        })
+        match self.predicate {
+            Some(predicate) => value.starts_with(self.prefix) && predicate(value),
+            None => value == self.prefix,
+        }
     }
 
     /// Whether a value that follows this one in order may be accepted. The value must not precede the prefix.
@@ -69,10 +70,10 @@ pub type PostingsVisitor<'a> = &'a mut dyn FnMut(&str, &[u32]) -> bool;
 
 /// Returns the ids that two ordered lists share.
 fn intersection<'a>(one: &'a [u32], other: &'a [u32]) -> impl Iterator<Item = &'a u32> {
-    let [shorter, longer] = if one.len() < other.len() {
-        [one, other]
+    let (shorter, longer) = if one.len() < other.len() {
+        (one, other)
     } else {
-        [other, one]
+        (other, one)
     };
     shorter.iter().filter(|id| longer.binary_search(id).is_ok())
 }

@@ -29,14 +29,14 @@ mod tsdb;
 
 use std::io;
 
-pub use block::{BLOCK_SUFFIX, BlockCache, BlockMeta};
-pub use compaction::{CompactedBlock, Compaction};
-pub use export::SeriesExporter;
-pub use head::{AppendedSeries, SeriesSize};
-pub use index::LabelMatcher;
-pub use samples::{HashedSample, SampleValue, Samples};
-pub use select::{DECODED_BYTES_MAX, SelectRange, SelectedSeries, SeriesChunks, SeriesSet};
-pub use tsdb::{Appender, Manifest, Tsdb, TsdbStats};
+pub use crate::block::{BLOCK_SUFFIX, BlockCache, BlockMeta};
+pub use crate::compaction::{CompactedBlock, Compaction};
+pub use crate::export::SeriesExporter;
+pub use crate::head::{AppendedSeries, SeriesSize};
+pub use crate::index::LabelMatcher;
+pub use crate::samples::{HashedSample, SampleValue, Samples};
+pub use crate::select::{DECODED_BYTES_MAX, SelectRange, SelectedSeries, SeriesChunks, SeriesSet};
+pub use crate::tsdb::{Appender, Manifest, Tsdb, TsdbStats};
 
 /// The label that holds the topic of a series. Active series are counted by it.
 pub const TOPIC: &str = "__topic__";

@@ -98,9 +98,9 @@ impl Samples {
     pub(crate) fn add_objects(&mut self, start: usize, objects: &[Arc<[u8]>]) {
         if !objects.is_empty() {
             let shift = self.objects.len() as f64;
-            self.values[start..]
-                .iter_mut()
-                .for_each(|value| *value += shift);
+            for value in &mut self.values[start..] {
+                *value += shift;
+            }
             self.objects.extend_from_slice(objects);
         }
     }
@@ -110,8 +110,9 @@ impl Samples {
         if self.times.is_sorted_by(|a, b| a < b) {
             return;
         }
+
         let mut samples: Vec<_> = self.iter().collect();
-        samples.sort_by_key(|sample| sample.0);
+        samples.sort_by_key(|(ms, _)| *ms);
         samples.dedup_by(|(ms, value), (first_ms, first_value)| {
             if ms == first_ms && self.resolve(*value) != self.resolve(*first_value) {
                 self.conflicts.push(*ms);
@@ -126,6 +127,7 @@ impl Samples {
         if self.times.iter().all(|ms| range.contains(ms)) {
             return;
         }
+
         let mut times = self.times.iter();
         self.values
             .retain(|_| times.next().is_some_and(|ms| range.contains(ms)));

@@ -86,6 +86,7 @@ impl SeriesSet {
         if let SeriesPart::Head(chunk) = &part {
             bytes += size_of::<HeadChunk>() + chunk.copy_bytes();
         }
+
         match self.indexes.get(labels) {
             Some(index) => {
                 let parts = &mut self.series[*index].parts;
@@ -94,7 +95,10 @@ impl SeriesSet {
                     && self.range.is_last_only
                     && block.meta.max_ms <= *self.range.times.end()
                 {
-                    let is_earlier = |part: &mut SeriesPart| matches!(part, SeriesPart::Block(it, _) if it.meta.max_ms < block.meta.min_ms);
+                    let is_earlier = |part: &mut SeriesPart| match part {
+                        SeriesPart::Block(other, _) => other.meta.max_ms < block.meta.min_ms,
+                        _ => false,
+                    };
                     if parts.extract_if(.., is_earlier).count() > 0 {
                         bytes = 0;
                     }
@@ -141,12 +145,20 @@ impl ChunkSource<'_> {
     }
 }
 
+/// A chunk as it is stored. It may overlap others.
+struct StoredChunk<'a> {
+    /// Of two samples with the same time, the one from the chunk with the lower number is read.
+    precedence: usize,
+    info: ChunkInfo,
+    source: ChunkSource<'a>,
+}
+
 /// The samples of a series, in chunks that are ordered by time and do not overlap.
 pub struct SeriesChunks<'a> {
     /// Describes the chunks.
     pub infos: Vec<ChunkInfo>,
-    /// The stored chunks, ordered by their first time. Each comes with its precedence for equal times.
-    sources: Vec<(usize, ChunkInfo, ChunkSource<'a>)>,
+    /// The stored chunks, ordered by their first time.
+    sources: Vec<StoredChunk<'a>>,
     /// For each chunk, the end of its stored chunks in `sources`. It has several if they overlap.
     ends: Vec<usize>,
     head: Samples,
@@ -160,6 +172,14 @@ impl SelectedSeries {
     pub fn chunks(&self, range: &RangeInclusive<i64>) -> Result<SeriesChunks<'_>, TsdbError> {
         let range = SelectRange::from(range.clone());
         let mut sources = Vec::new();
+        let mut add_source = |info, source| {
+            sources.push(StoredChunk {
+                precedence: sources.len(),
+                info,
+                source,
+            });
+        };
+
         let mut head = Samples::default();
         for part in &self.parts {
             match part {
@@ -169,28 +189,20 @@ impl SelectedSeries {
                 SeriesPart::Block(block, id)
                     if range.overlaps(block.meta.min_ms, block.meta.max_ms) =>
                 {
-                    for chunk in block.chunks(block.cursor()?.get(*id)?.1) {
+                    let mut cursor = block.cursor()?;
+                    let (_, encoded_chunks) = cursor.get(*id)?;
+                    for chunk in block.chunks(encoded_chunks) {
                         let chunk = chunk?;
                         if range.overlaps(chunk.info.first_ms, chunk.info.last_ms) {
-                            sources.push((
-                                sources.len(),
-                                chunk.info,
-                                ChunkSource::Block(block, chunk),
-                            ));
+                            add_source(chunk.info, ChunkSource::Block(block, chunk));
                         }
                     }
                 }
                 SeriesPart::Imported(imported) => {
-                    for chunk in imported
-                        .chunks
-                        .iter()
-                        .filter(|it| range.overlaps(it.info.first_ms, it.info.last_ms))
-                    {
-                        sources.push((
-                            sources.len(),
-                            chunk.info,
-                            ChunkSource::Imported(imported, *chunk),
-                        ));
+                    for chunk in &imported.chunks {
+                        if range.overlaps(chunk.info.first_ms, chunk.info.last_ms) {
+                            add_source(chunk.info, ChunkSource::Imported(imported, *chunk));
+                        }
                     }
                 }
                 _ => {}
@@ -206,37 +218,9 @@ impl SelectedSeries {
                 last_ms: head.times[indexes.end - 1],
                 summary: None,
             };
-            sources.push((sources.len(), info, ChunkSource::Head(indexes)));
+            add_source(info, ChunkSource::Head(indexes));
         }
-
-        sources.sort_by_key(|(_, info, _)| info.first_ms);
-        let mut infos = Vec::<ChunkInfo>::new();
-        let mut ends = Vec::new();
-        for (index, (_, info, _)) in sources.iter().enumerate() {
-            match infos
-                .last_mut()
-                .filter(|last| last.last_ms >= info.first_ms)
-            {
-                // The summaries of overlapping chunks would count equal times twice.
-                Some(last) => {
-                    *last = ChunkInfo {
-                        last_ms: last.last_ms.max(info.last_ms),
-                        summary: None,
-                        ..*last
-                    }
-                }
-                None => infos.push(*info),
-            }
-            ends.truncate(infos.len() - 1);
-            ends.push(index + 1);
-        }
-
-        Ok(SeriesChunks {
-            infos,
-            sources,
-            ends,
-            head,
-        })
+        Ok(SeriesChunks::new(sources, head))
     }
 
     /// Returns a time in a range before which the series has no sample there, or `None` if it has none at all there.
@@ -250,9 +234,9 @@ impl SelectedSeries {
                     .chunks
                     .iter()
                     .map(|chunk| chunk.info)
-                    .filter(|it| it.last_ms >= *range.start());
+                    .filter(|info| info.last_ms >= *range.start());
                 infos
-                    .map(|it| (it.first_ms, it.last_ms))
+                    .map(|info| (info.first_ms, info.last_ms))
                     .min()
                     .unwrap_or((i64::MAX, i64::MIN))
             }
@@ -308,7 +292,7 @@ impl SelectedSeries {
         bytes_max: usize,
     ) -> Result<i64, TsdbError> {
         let mut bytes = 0;
-        for (_, info, source) in self.chunks(range)?.sources {
+        for StoredChunk { info, source, .. } in self.chunks(range)?.sources {
             if info.first_ms > *range.start() {
                 bytes += source.decoded_bytes();
             }
@@ -330,8 +314,8 @@ impl SelectedSeries {
     /// Returns the time of [`Self::last`].
     pub(crate) fn last_ms(&self, range: &RangeInclusive<i64>) -> Result<Option<i64>, TsdbError> {
         let mut chunks = self.chunks(range)?;
-        for (.., source) in &mut chunks.sources {
-            if let ChunkSource::Block(_, chunk) = source {
+        for stored in &mut chunks.sources {
+            if let ChunkSource::Block(_, chunk) = &mut stored.source {
                 chunk.omit_values();
             }
         }
@@ -350,15 +334,42 @@ pub fn days(times: &[i64]) -> impl Iterator<Item = Range<usize>> {
     })
 }
 
-impl SeriesChunks<'_> {
+impl<'a> SeriesChunks<'a> {
+    /// Orders the stored chunks, and combines those that overlap.
+    fn new(mut sources: Vec<StoredChunk<'a>>, head: Samples) -> Self {
+        sources.sort_by_key(|stored| stored.info.first_ms);
+
+        let mut infos = Vec::<ChunkInfo>::new();
+        let mut ends = Vec::new();
+        for (index, stored) in sources.iter().enumerate() {
+            if let Some(last) = infos.last_mut()
+                && last.last_ms >= stored.info.first_ms
+            {
+                last.last_ms = last.last_ms.max(stored.info.last_ms);
+                // The summaries of overlapping chunks would count equal times twice.
+                last.summary = None;
+                ends.pop();
+            } else {
+                infos.push(stored.info);
+            }
+            ends.push(index + 1);
+        }
+
+        Self {
+            infos,
+            sources,
+            ends,
+            head,
+        }
+    }
+
     /// Replaces the content of `out` by the samples of a chunk.
     ///
     /// # Errors
     /// When a block cannot be read, or the samples exceed [`DECODED_BYTES_MAX`].
     pub fn decode(&self, index: usize, out: &mut Samples) -> Result<(), TsdbError> {
-        let sources = index
-            .checked_sub(1)
-            .map_or(0, |previous| self.ends[previous])..self.ends[index];
+        let start = if index == 0 { 0 } else { self.ends[index - 1] };
+        let sources = start..self.ends[index];
         if self.decoded_bytes(sources.clone()) > DECODED_BYTES_MAX {
             return Err(BudgetError::Memory(DECODED_BYTES_MAX).into());
         }
@@ -382,15 +393,15 @@ impl SeriesChunks<'_> {
     fn decoded_bytes(&self, sources: Range<usize>) -> usize {
         self.sources[sources]
             .iter()
-            .map(|(.., source)| source.decoded_bytes())
+            .map(|stored| stored.source.decoded_bytes())
             .sum()
     }
 
     fn append(&self, sources: Range<usize>, out: &mut Samples) -> Result<(), TsdbError> {
         let mut sources: Vec<_> = self.sources[sources].iter().collect();
-        sources.sort_unstable_by_key(|(precedence, ..)| *precedence);
-        for (.., source) in &sources {
-            match source {
+        sources.sort_unstable_by_key(|stored| stored.precedence);
+        for stored in &sources {
+            match &stored.source {
                 ChunkSource::Block(block, chunk) => block.decode(chunk, out)?,
                 ChunkSource::Imported(imported, chunk) => imported.decode(chunk, out)?,
                 ChunkSource::Head(indexes) => {

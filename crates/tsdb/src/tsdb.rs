@@ -4,8 +4,8 @@
 //! [`Tsdb::remove_unused`] at a time. It saves the manifest after a change, and only then calls `remove_unused`. So a
 //! crash at any moment leaves the files that the saved manifest names.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::{Bound, RangeInclusive};
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::block::{BLOCK_SUFFIX, Block, BlockCache, BlockDir, BlockMeta, BlockWriter, ChunkMeta};
 use crate::compaction::{CompactedBlock, Compaction, check_cancelled, due_blocks};
-use crate::head::{AppendedSeries, Head, IndexKey, SeriesSize};
+use crate::head::{AppendedSeries, FrozenSeries, Head, IndexKey, SeriesSize};
 use crate::head_chunk::HeadChunk;
 use crate::index::{CandidateSeries, LabelMatcher};
 use crate::samples::{HashedSample, SampleValue, Samples};
@@ -45,6 +45,8 @@ const DAYS_AT_ONCE: i64 = 8;
 /// A query copies this many entries of the head at a time, and tests them after it has released the lock.
 const PAGE_ENTRIES: usize = 512;
 
+const FLUSH_SUFFIX: &str = ".flush";
+
 /// The number of samples that were dropped because their series has another value at that time, by topic.
 #[derive(Default)]
 pub(crate) struct ConflictCounts(Mutex<BTreeMap<String, u64>>);
@@ -57,8 +59,6 @@ impl ConflictCounts {
         }
     }
 }
-
-const FLUSH_SUFFIX: &str = ".flush";
 
 /// What a start needs besides the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,7 +143,9 @@ impl SeriesLookup {
     fn find(self, encoded: &str) -> Result<SelectedSeries, TsdbError> {
         let mut parts = Vec::new();
         for block in self.blocks {
-            parts.extend(block.find(encoded)?.map(|id| SeriesPart::Block(block, id)));
+            if let Some(id) = block.find(encoded)? {
+                parts.push(SeriesPart::Block(block, id));
+            }
         }
         parts.extend(self.chunks.into_iter().map(SeriesPart::Head));
         Ok(SelectedSeries {
@@ -181,6 +183,7 @@ impl TsdbState {
         // Two blocks with the same content share a file, so only the first is listed.
         let mut names = foldhash::HashSet::default();
         blocks.retain(|block| names.insert((block.meta.day(), block.meta.bytes, block.meta.crc)));
+
         for old in std::mem::replace(&mut self.blocks, blocks) {
             if !self.blocks.iter().any(|block| Arc::ptr_eq(block, &old)) {
                 self.removed
@@ -339,13 +342,11 @@ impl Tsdb {
         let mut state = self.state.write();
         let mut blocks = state.blocks.clone();
         for block in blocks.iter_mut().filter(|block| block.meta == *uploaded) {
-            *block = Block::new(
-                &self.dir,
-                BlockMeta {
-                    is_remote: true,
-                    ..*uploaded
-                },
-            );
+            let meta = BlockMeta {
+                is_remote: true,
+                ..*uploaded
+            };
+            *block = Block::new(&self.dir, meta);
         }
         state.set_blocks(blocks);
     }
@@ -354,20 +355,24 @@ impl Tsdb {
     pub fn restore(&self, manifest: &Manifest) {
         let _append_guard = self.append_lock.write();
         let mut state = self.state.write();
-        state.set_blocks(
-            manifest
-                .blocks
-                .iter()
-                .map(|meta| Block::new(&self.dir, *meta))
-                .collect(),
-        );
+        let blocks = manifest
+            .blocks
+            .iter()
+            .map(|meta| Block::new(&self.dir, *meta))
+            .collect();
+        state.set_blocks(blocks);
+        if !manifest.blocks.is_empty() {
+            state.may_have_unused_files = true;
+        }
 
         let generation = state.head.generation + 1;
-        (state.head, state.first_unflushed, state.first_unfrozen) = Default::default();
+        state.head = Head::default();
         state.head.generation = generation;
         state.head.add_untracked(&manifest.blocks);
+
+        state.first_unflushed = None;
+        state.first_unfrozen = None;
         state.next_offset = manifest.next_offset;
-        state.may_have_unused_files |= !manifest.blocks.is_empty();
     }
 
     /// Returns the manifest. The files that it names are synced.
@@ -385,25 +390,19 @@ impl Tsdb {
     /// Returns the size of the store.
     pub fn stats(&self) -> TsdbStats {
         let state = self.read_briefly();
-        let sum = |field: fn(&BlockMeta) -> u64| {
-            state.blocks.iter().map(|block| field(&block.meta)).sum()
-        };
-        let block_bytes = sum(|meta| meta.bytes);
-        let block_samples = sum(|meta| meta.samples);
+        let head = &state.head;
+        let metas = || state.blocks.iter().map(|block| &block.meta);
         TsdbStats {
-            local_block_bytes: state
-                .blocks
-                .iter()
-                .filter(|it| !it.meta.is_remote)
-                .map(|it| it.meta.bytes)
-                .sum(),
-            active_series: state.head.active,
-            unflushed_memory_bytes: (state.head.new.memory_bytes + state.head.frozen.memory_bytes)
-                as u64,
-            unflushed_disk_bytes: (state.head.new.disk_bytes + state.head.frozen.disk_bytes) as u64,
+            active_series: head.active,
+            unflushed_memory_bytes: (head.new.memory_bytes + head.frozen.memory_bytes) as u64,
+            unflushed_disk_bytes: (head.new.disk_bytes + head.frozen.disk_bytes) as u64,
             blocks: state.blocks.len(),
-            block_bytes,
-            block_samples,
+            block_bytes: metas().map(|meta| meta.bytes).sum(),
+            local_block_bytes: metas()
+                .filter(|meta| !meta.is_remote)
+                .map(|meta| meta.bytes)
+                .sum(),
+            block_samples: metas().map(|meta| meta.samples).sum(),
         }
     }
 
@@ -642,20 +641,18 @@ impl Tsdb {
             set.add(labels.encoded(), SeriesPart::Head(chunk))?;
         }
         for block in blocks {
-            let is_within = [block.meta.min_ms, block.meta.max_ms]
-                .iter()
-                .all(|ms| range.times.contains(ms));
+            let is_within = range.times.contains(&block.meta.min_ms)
+                && range.times.contains(&block.meta.max_ms);
             block.select(matchers, &budget, |id, labels, chunks| {
-                // An error is reported when the series is read.
-                let overlaps = |chunk: Result<ChunkMeta, _>| {
-                    chunk
-                        .ok()
-                        .is_none_or(|it| range.overlaps(it.info.first_ms, it.info.last_ms))
+                let may_overlap = |chunk: Result<ChunkMeta, _>| match chunk {
+                    Ok(chunk) => range.overlaps(chunk.info.first_ms, chunk.info.last_ms),
+                    // The error is reported when the series is read.
+                    Err(_) => true,
                 };
-                match is_within || block.chunks(chunks).any(overlaps) {
-                    true => set.add(labels, SeriesPart::Block(block.clone(), id)),
-                    false => Ok(()),
+                if is_within || block.chunks(chunks).any(may_overlap) {
+                    set.add(labels, SeriesPart::Block(block.clone(), id))?;
                 }
+                Ok(())
             })?;
         }
         Ok(budget.check()?)
@@ -675,8 +672,11 @@ impl Tsdb {
                     && (*key.value == *matcher.prefix || matcher.may_accept_after(&key.value))
             };
             let from = IndexKey::new(matcher.name, matcher.prefix);
-            let mut entries = self.head_postings(from, is_needed, |_, ids| ids.to_vec());
-            entries.all(|(key, ids)| visit(&key.value, &ids));
+            for (key, ids) in self.head_postings(from, is_needed, |_, ids| ids.to_vec()) {
+                if !visit(&key.value, &ids) {
+                    break;
+                }
+            }
             Ok(())
         })?;
 
@@ -717,26 +717,19 @@ impl Tsdb {
                 .take(PAGE_ENTRIES)
                 .map(|(key, ids)| (key.clone(), read(head, ids)))
                 .collect();
-            from = Bound::Excluded(page.last()?.0.clone());
+            let (last_key, _) = page.last()?;
+            from = Bound::Excluded(last_key.clone());
             Some(page)
         });
         pages.flatten()
     }
 
     /// Returns the days that may have samples, counted from the Unix epoch.
-    pub fn days(&self) -> std::collections::BTreeSet<i64> {
+    pub fn days(&self) -> BTreeSet<i64> {
         let state = self.state.read();
-        let blocks = state
-            .blocks_in(&(i64::MIN..=i64::MAX).into())
-            .map(|block| block.meta.day())
-            .collect::<Vec<_>>();
-        state
-            .head
-            .day_ranges()
-            .into_iter()
-            .flat_map(|(first, last)| first..=last)
-            .chain(blocks)
-            .collect()
+        let head_days = state.head.day_ranges().into_iter().flatten();
+        let block_days = state.blocks.iter().map(|block| block.meta.day());
+        head_days.chain(block_days).collect()
     }
 
     /// Passes the values of a label to `visit`, or the names of all labels if there is no `name`. Only the indexes are
@@ -776,15 +769,13 @@ impl Tsdb {
 
     /// Whether the head is large or old enough to be flushed at the time `now_ms`.
     pub fn needs_flush(&self, now_ms: i64) -> bool {
-        let TsdbState {
-            head,
-            first_unflushed,
-            ..
-        } = &*self.read_briefly();
-        first_unflushed
-            .is_some_and(|first| now_ms.abs_diff(first.time_ms) >= FLUSH_INTERVAL_MS as u64)
-            || head.new_samples >= FLUSH_SAMPLES.max(FLUSH_SERIES_SAMPLES * head.active.count)
-            || head.new.memory_bytes >= FLUSH_BYTES
+        let state = self.read_briefly();
+        let head = &state.head;
+        let is_old = state
+            .first_unflushed
+            .is_some_and(|first| now_ms.abs_diff(first.time_ms) >= FLUSH_INTERVAL_MS as u64);
+        let samples_max = FLUSH_SAMPLES.max(FLUSH_SERIES_SAMPLES * head.active.count);
+        is_old || head.new_samples >= samples_max || head.new.memory_bytes >= FLUSH_BYTES
     }
 
     /// Writes the head to new blocks, one for each day. Appends and queries continue meanwhile.
@@ -802,11 +793,11 @@ impl Tsdb {
             state.may_have_unused_files = true;
             state.head.freeze()
         };
-        series.sort_unstable_by(|one, other| one.0.encoded().cmp(other.0.encoded()));
+        series.sort_unstable_by(|a, b| a.labels.encoded().cmp(b.labels.encoded()));
 
         let first_ms = series
             .iter()
-            .flat_map(|it| &it.1)
+            .flat_map(|frozen| &frozen.chunks)
             .map(|chunk| chunk.min_ms)
             .min();
         let mut next_day = first_ms.map(|ms| ms.div_euclid(DAY_MS));
@@ -814,8 +805,8 @@ impl Tsdb {
         while let Some(first_day) = next_day {
             next_day = self.write_days(&series, first_day, now_ms, &mut blocks, is_cancelled)?;
         }
-
         self.dir.disk.sync_dir(&self.dir.path)?;
+
         let mut state = self.state.write();
         let blocks = [state.blocks.clone(), blocks].concat();
         state.set_blocks(blocks);
@@ -827,7 +818,7 @@ impl Tsdb {
     /// Writes the blocks of [`DAYS_AT_ONCE`] days. Returns the next day that has samples.
     fn write_days(
         &self,
-        series: &[(Labels, Vec<Arc<HeadChunk>>)],
+        series: &[FrozenSeries],
         first_day: i64,
         now_ms: i64,
         blocks: &mut Vec<Arc<Block>>,
@@ -838,19 +829,24 @@ impl Tsdb {
         let mut writers = BTreeMap::new();
         let mut samples = Samples::default();
         let mut next_ms = None::<i64>;
-        for (labels, chunks) in series {
+
+        for FrozenSeries { labels, chunks } in series {
             check_cancelled(is_cancelled)?;
             samples.clear();
             let chunks = chunks.iter().filter(|chunk| chunk.max_ms >= start_ms);
-            chunks
-                .clone()
-                .filter(|chunk| chunk.min_ms < end_ms)
-                .for_each(|chunk| chunk.decode(&mut samples));
+            for chunk in chunks.clone() {
+                if chunk.min_ms < end_ms {
+                    chunk.decode(&mut samples);
+                }
+            }
 
-            let later = chunks
+            let times = chunks
                 .map(|chunk| chunk.min_ms)
                 .chain(samples.times.iter().copied());
-            next_ms = later.filter(|ms| *ms >= end_ms).chain(next_ms).min();
+            if let Some(later_ms) = times.filter(|ms| *ms >= end_ms).min() {
+                next_ms = Some(next_ms.map_or(later_ms, |ms| ms.min(later_ms)));
+            }
+
             samples.normalize();
             samples.retain(&(start_ms..=end_ms - 1));
             self.conflicts
@@ -860,12 +856,10 @@ impl Tsdb {
                 let day = samples.times[indexes.start].div_euclid(DAY_MS);
                 let writer = match writers.entry(day) {
                     Entry::Occupied(entry) => entry.into_mut(),
-                    Entry::Vacant(new) => new.insert(BlockWriter::create(
-                        &self.dir,
-                        &format!("{day}{FLUSH_SUFFIX}"),
-                        day,
-                        now_ms,
-                    )?),
+                    Entry::Vacant(new) => {
+                        let name = format!("{day}{FLUSH_SUFFIX}");
+                        new.insert(BlockWriter::create(&self.dir, &name, day, now_ms)?)
+                    }
                 };
                 writer.add_samples(&samples, indexes)?;
                 writer.finish_series(labels.encoded())?;
@@ -885,8 +879,9 @@ impl Tsdb {
         let days = state
             .blocks
             .chunk_by(|one, next| one.meta.day() == next.meta.day());
-        let due = days.filter_map(|day| due_blocks(day, now_ms));
-        due.map(|inputs| self.compaction(inputs)).collect()
+        days.filter_map(|day| due_blocks(day, now_ms))
+            .map(|inputs| self.compaction(inputs))
+            .collect()
     }
 
     /// Returns a compaction of each single block, with which series can be removed from it.
@@ -903,7 +898,7 @@ impl Tsdb {
             dir: self.dir.clone(),
             inputs: inputs.to_vec(),
             conflicts: self.conflicts.clone(),
-            removed_topics: Default::default(),
+            removed_topics: BTreeSet::new(),
         }
     }
 
@@ -911,7 +906,8 @@ impl Tsdb {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn install(&self, CompactedBlock { inputs, writer }: CompactedBlock) -> io::Result<()> {
+    pub fn install(&self, compacted: CompactedBlock) -> io::Result<()> {
+        let CompactedBlock { inputs, writer } = compacted;
         let mut blocks = self.state.read().blocks.clone();
         let is_inputs =
             |window: &[Arc<Block>]| window.iter().zip(&inputs).all(|(a, b)| Arc::ptr_eq(a, b));
@@ -950,8 +946,8 @@ impl Tsdb {
         self.read_briefly()
             .blocks
             .iter()
-            .filter(|it| it.is_corrupt.load(Ordering::Relaxed))
-            .map(|it| it.meta)
+            .filter(|block| block.is_corrupt.load(Ordering::Relaxed))
+            .map(|block| block.meta)
             .collect()
     }
 
@@ -962,9 +958,11 @@ impl Tsdb {
             .blocks
             .iter()
             .find(|block| block.meta.file_name() == file_name);
-        block
-            .inspect(|block| block.is_corrupt.store(true, Ordering::Relaxed))
-            .is_some()
+        let Some(block) = block else {
+            return false;
+        };
+        block.is_corrupt.store(true, Ordering::Relaxed);
+        true
     }
 
     /// Whether [`Self::remove_unused`] may find a file.
@@ -980,20 +978,18 @@ impl Tsdb {
         let mut state = self.state.write();
         state.removed.retain(|(_, block)| block.strong_count() > 0);
         let pinned = state.removed.iter().map(|(name, _)| name.clone());
-        let blocks = state.blocks.iter();
-        let used: foldhash::HashSet<_> = pinned
-            .chain(
-                blocks
-                    .filter(|block| !block.meta.is_remote)
-                    .map(|block| block.meta.file_name()),
-            )
-            .collect();
-
+        let local = state
+            .blocks
+            .iter()
+            .filter(|block| !block.meta.is_remote)
+            .map(|block| block.meta.file_name());
+        let used: foldhash::HashSet<_> = pinned.chain(local).collect();
         let has_pinned = !state.removed.is_empty();
         drop(state);
+
         for name in self.dir.disk.list(&self.dir.path)? {
-            if name.ends_with(FLUSH_SUFFIX) || name.ends_with(BLOCK_SUFFIX) && !used.contains(&name)
-            {
+            let is_unused_block = name.ends_with(BLOCK_SUFFIX) && !used.contains(&name);
+            if is_unused_block || name.ends_with(FLUSH_SUFFIX) {
                 remove_if_exists(&*self.dir.disk, &self.dir.path.join(name))?;
             }
         }

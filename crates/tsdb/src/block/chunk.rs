@@ -21,6 +21,11 @@ pub const SAMPLES_MAX: usize = 2048;
 /// A chunk ends with the sample at which its objects reach this size in bytes.
 pub const OBJECTS_BYTES_MAX: usize = 1 << 20;
 
+const KIND_CONSTANT: u64 = 0;
+const KIND_NUMBERS: u64 = 1;
+const KIND_NUMBERS_WITH_SUMMARY: u64 = 2;
+const KIND_OBJECTS: u64 = 3;
+
 /// Where a frame is in its file. The length includes the checksum.
 #[derive(Debug, Clone, Copy)]
 pub struct FrameRef {
@@ -90,13 +95,9 @@ impl ChunkMeta {
             last_ms,
             summary,
         } = self.info;
-        for number in [
-            self.count as i64,
-            first_ms.rem_euclid(DAY_MS),
-            last_ms - first_ms,
-        ] {
-            put_varint(out, number.cast_unsigned());
-        }
+        put_varint(out, self.count as u64);
+        put_varint(out, first_ms.rem_euclid(DAY_MS).cast_unsigned());
+        put_varint(out, (last_ms - first_ms).cast_unsigned());
 
         match self.times {
             Some(frame) => frame.encode(out),
@@ -104,21 +105,28 @@ impl ChunkMeta {
         }
         match self.values {
             ChunkValues::Constant(value) => {
-                out.push(0);
+                put_varint(out, KIND_CONSTANT);
                 put_float(out, value);
             }
             ChunkValues::Numbers(frame) => {
-                out.push(1 + u8::from(summary.is_some()));
+                let kind = if summary.is_some() {
+                    KIND_NUMBERS_WITH_SUMMARY
+                } else {
+                    KIND_NUMBERS
+                };
+                put_varint(out, kind);
                 frame.encode(out);
-                let numbers =
-                    summary.map(|it| [it.first, it.last, it.min, it.max, it.sum, it.reset_sum]);
-                numbers
-                    .into_iter()
-                    .flatten()
-                    .for_each(|number| put_float(out, number));
+                if let Some(summary) = summary {
+                    put_float(out, summary.first);
+                    put_float(out, summary.last);
+                    put_float(out, summary.min);
+                    put_float(out, summary.max);
+                    put_float(out, summary.sum);
+                    put_float(out, summary.reset_sum);
+                }
             }
             ChunkValues::Objects { frame, bytes } => {
-                out.push(3);
+                put_varint(out, KIND_OBJECTS);
                 frame.encode(out);
                 put_varint(out, bytes.into());
             }
@@ -127,48 +135,53 @@ impl ChunkMeta {
 
     pub fn decode(reader: &mut VarintReader<'_>, day: i64) -> Option<Self> {
         let mut below = |limit: i64| {
-            reader
-                .unsigned()
-                .and_then(|it| i64::try_from(it).ok())
-                .filter(|it| *it < limit)
+            let number = i64::try_from(reader.unsigned()?).ok()?;
+            (number < limit).then_some(number)
         };
         let count = below(SAMPLES_MAX as i64 + 1).filter(|count| *count > 0)?;
         let start_ms = below(DAY_MS)?;
         let first_ms = day.checked_mul(DAY_MS)?.checked_add(start_ms)?;
         let last_ms = first_ms.checked_add(below(DAY_MS - start_ms)?)?;
+
         let times = FrameRef::decode(reader)?;
         let kind = reader.unsigned()?;
         let values = match kind {
-            0 => ChunkValues::Constant(reader.float()?),
-            1 | 2 => ChunkValues::Numbers(FrameRef::decode(reader)??),
-            3 => ChunkValues::Objects {
+            KIND_CONSTANT => ChunkValues::Constant(reader.float()?),
+            KIND_NUMBERS | KIND_NUMBERS_WITH_SUMMARY => {
+                ChunkValues::Numbers(FrameRef::decode(reader)??)
+            }
+            KIND_OBJECTS => ChunkValues::Objects {
                 frame: FrameRef::decode(reader)??,
                 bytes: reader.unsigned()?.try_into().ok()?,
             },
             _ => return None,
         };
 
-        let numbers = match values {
-            ChunkValues::Constant(value) => {
-                Some([value, value, value, value, value * count as f64, 0.0])
-            }
-            _ if kind == 2 => {
-                let mut next = || reader.float();
-                Some([next()?, next()?, next()?, next()?, next()?, next()?])
-            }
+        let summary = match values {
+            ChunkValues::Constant(value) => Some(Summary {
+                count: count as u64,
+                first_ms,
+                last_ms,
+                first: value,
+                last: value,
+                min: value,
+                max: value,
+                sum: value * count as f64,
+                reset_sum: 0.0,
+            }),
+            _ if kind == KIND_NUMBERS_WITH_SUMMARY => Some(Summary {
+                count: count as u64,
+                first_ms,
+                last_ms,
+                first: reader.float()?,
+                last: reader.float()?,
+                min: reader.float()?,
+                max: reader.float()?,
+                sum: reader.float()?,
+                reset_sum: reader.float()?,
+            }),
             _ => None,
         };
-        let summary = numbers.map(|[first, last, min, max, sum, reset_sum]| Summary {
-            count: count as u64,
-            first_ms,
-            last_ms,
-            first,
-            last,
-            min,
-            max,
-            sum,
-            reset_sum,
-        });
 
         let info = ChunkInfo {
             first_ms,

@@ -23,14 +23,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use aklight_log::{Disk, DiskFile};
-pub use chunk::{ChunkMeta, FrameRef};
 use foldhash::fast::FixedState;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{UnitWeighter, Weighter};
-pub use reader::decode_chunk;
 use serde::{Deserialize, Serialize};
-pub use writer::BlockWriter;
 
+pub use self::chunk::{ChunkMeta, FrameRef};
+pub use self::reader::{SeriesCursor, decode_chunk};
+pub use self::writer::BlockWriter;
 use crate::DAY_MS;
 
 /// The end of the name of every block's file.
@@ -114,11 +114,17 @@ impl BlockMeta {
     }
 }
 
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct PageKey {
+    block_id: u64,
+    position: u64,
+}
+
 #[derive(Clone)]
 struct PageWeighter;
 
-impl Weighter<(u64, u64), Arc<[u8]>> for PageWeighter {
-    fn weight(&self, _: &(u64, u64), page: &Arc<[u8]>) -> u64 {
+impl Weighter<PageKey, Arc<[u8]>> for PageWeighter {
+    fn weight(&self, _: &PageKey, page: &Arc<[u8]>) -> u64 {
         page.len() as u64 + 64
     }
 }
@@ -126,8 +132,7 @@ impl Weighter<(u64, u64), Arc<[u8]>> for PageWeighter {
 /// The decompressed index pages and the open files that all blocks of a broker share. Columns are not cached here,
 /// because the operating system caches the files.
 pub struct BlockCache {
-    /// The pages by the block's id and their position.
-    pages: Cache<(u64, u64), Arc<[u8]>, PageWeighter, FixedState>,
+    pages: Cache<PageKey, Arc<[u8]>, PageWeighter, FixedState>,
     files: Cache<u64, Arc<dyn DiskFile>, UnitWeighter, FixedState>,
     next_id: AtomicU64,
 }

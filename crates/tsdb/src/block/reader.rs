@@ -12,7 +12,7 @@ use aklight_common::varint::VarintReader;
 use aklight_log::disk::read_exact_at;
 
 use super::chunk::{ChunkMeta, ChunkValues, FrameRef};
-use super::{Block, MAGIC, PAGE_ENTRY_BYTES, SEPARATOR, TRAILER_BYTES, frame_crc};
+use super::{Block, MAGIC, PAGE_ENTRY_BYTES, PageKey, SEPARATOR, TRAILER_BYTES, frame_crc};
 use crate::codec::{get_integers, get_numbers};
 use crate::index::{CandidateSeries, LabelMatcher};
 use crate::samples::Samples;
@@ -26,22 +26,25 @@ const FOOTER_POSITION: u64 = u64::MAX;
 
 type PageEntry = [u8; PAGE_ENTRY_BYTES];
 
-/// Returns the number of a page's first entry, and its frame.
-fn split_page_entry(entry: &PageEntry) -> (u32, FrameRef) {
-    let number = u128::from_le_bytes(*entry);
-    (
-        number as u32,
-        FrameRef {
-            length: (number >> 32) as u32,
-            position: (number >> 64) as u64,
-        },
-    )
+/// Returns the number of a page's first entry.
+fn first_number(entry: &PageEntry) -> u32 {
+    u128::from_le_bytes(*entry) as u32
+}
+
+fn page_frame(entry: &PageEntry) -> FrameRef {
+    let bits = u128::from_le_bytes(*entry);
+    FrameRef {
+        length: (bits >> 32) as u32,
+        position: (bits >> 64) as u64,
+    }
 }
 
 fn decompress(bytes: &[u8]) -> Option<Vec<u8>> {
     let (size, compressed) = lz4_flex::block::uncompressed_size(bytes).ok()?;
-    (size <= compressed.len() * LZ4_RATIO_MAX)
-        .then(|| lz4_flex::decompress(compressed, size).ok())?
+    if size > compressed.len() * LZ4_RATIO_MAX {
+        return None;
+    }
+    lz4_flex::decompress(compressed, size).ok()
 }
 
 /// Reads the series of a block in the order of their ids, and may skip some.
@@ -60,36 +63,40 @@ impl SeriesCursor<'_> {
     pub fn get(&mut self, id: u32) -> Result<(&str, &[u8]), TsdbError> {
         let block = self.block;
         if !(self.next_id..self.end_id).contains(&id) {
-            let [pages, _] = block.check(tables(&self.footer))?;
-            let after = pages.partition_point(|entry| split_page_entry(entry).0 <= id);
-            let (first_id, frame) = split_page_entry(block.check(pages[..after].last())?);
-            self.end_id = pages
-                .get(after)
-                .map_or(block.meta.series, |entry| split_page_entry(entry).0);
-            self.page = block.page(frame)?;
+            let pages = block.check(tables(&self.footer))?.series;
+            let after = pages.partition_point(|entry| first_number(entry) <= id);
+            let entry = block.check(pages[..after].last())?;
+            self.end_id = pages.get(after).map_or(block.meta.series, first_number);
+            self.page = block.page(page_frame(entry))?;
             self.position = 0;
-            self.next_id = first_id;
+            self.next_id = first_number(entry);
         }
 
         let mut reader = VarintReader::new(&self.page[self.position..]);
         for _ in self.next_id..id {
-            block.check(reader.bytes().and(reader.bytes()))?;
+            block.check(reader.bytes())?;
+            block.check(reader.bytes())?;
         }
-        let entry = block.check(reader.text().zip(reader.bytes()))?;
+        let labels = block.check(reader.text())?;
+        let chunks = block.check(reader.bytes())?;
+
         self.position = self.page.len() - reader.remaining().len();
         self.next_id = id.saturating_add(1);
-        Ok(entry)
+        Ok((labels, chunks))
     }
 }
 
-/// Returns the pages of the series and those of the postings.
-fn tables(footer: &[u8]) -> Option<[&[PageEntry]; 2]> {
-    let (count, pages) = footer.split_first_chunk()?;
-    pages
-        .as_chunks()
-        .0
-        .split_at_checked(u32::from_le_bytes(*count) as usize)
-        .map(Into::into)
+/// The pages of the two tables of a block.
+struct Tables<'a> {
+    series: &'a [PageEntry],
+    postings: &'a [PageEntry],
+}
+
+fn tables(footer: &[u8]) -> Option<Tables<'_>> {
+    let (count, entries) = footer.split_first_chunk()?;
+    let (pages, _) = entries.as_chunks();
+    let (series, postings) = pages.split_at_checked(u32::from_le_bytes(*count) as usize)?;
+    Some(Tables { series, postings })
 }
 
 impl Block {
@@ -102,11 +109,8 @@ impl Block {
     }
 
     fn read(&self, position: u64, length: u64) -> Result<Vec<u8>, TsdbError> {
-        self.check(
-            position
-                .checked_add(length)
-                .filter(|end| *end <= self.meta.bytes),
-        )?;
+        let end = position.checked_add(length);
+        self.check(end.filter(|end| *end <= self.meta.bytes))?;
 
         let open = || match &self.dir.open_remote {
             Some(open_remote) if self.meta.is_remote => Ok(open_remote(&self.meta)),
@@ -118,8 +122,9 @@ impl Block {
         let mut bytes = vec![0; length as usize];
         let file = self.dir.cache.files.get_or_insert_with(&self.id, open);
         match file.and_then(|file| read_exact_at(&*file, &mut bytes, position)) {
+            Ok(()) => Ok(bytes),
             Err(error) if is_corruption(&error) => self.check(None),
-            result => Ok(result.map(|()| bytes)?),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -137,31 +142,35 @@ impl Block {
     }
 
     fn page(&self, frame: FrameRef) -> Result<Arc<[u8]>, TsdbError> {
+        let key = PageKey {
+            block_id: self.id,
+            position: frame.position,
+        };
         self.dir
             .cache
             .pages
-            .get_or_insert_with(&(self.id, frame.position), || {
-                self.frame(frame, decompress).map(Arc::from)
-            })
+            .get_or_insert_with(&key, || self.frame(frame, decompress).map(Arc::from))
     }
 
     fn footer(&self) -> Result<Arc<[u8]>, TsdbError> {
+        let key = PageKey {
+            block_id: self.id,
+            position: FOOTER_POSITION,
+        };
         self.dir
             .cache
             .pages
-            .get_or_insert_with(&(self.id, FOOTER_POSITION), || {
-                let end = self.meta.bytes.saturating_sub(TRAILER_BYTES);
-                let trailer = self.read(end, TRAILER_BYTES)?;
-                let length = self.check(
-                    trailer
-                        .strip_suffix(&MAGIC)
-                        .and_then(|it| it.try_into().ok())
-                        .map(u32::from_le_bytes),
-                )?;
-                let position = self.check(end.checked_sub(length.into()))?;
-                self.frame(FrameRef { position, length }, decompress)
-                    .map(Arc::from)
-            })
+            .get_or_insert_with(&key, || self.read_footer())
+    }
+
+    fn read_footer(&self) -> Result<Arc<[u8]>, TsdbError> {
+        let end = self.meta.bytes.saturating_sub(TRAILER_BYTES);
+        let trailer = self.read(end, TRAILER_BYTES)?;
+        let length_bytes = self.check(trailer.strip_suffix(&MAGIC))?;
+        let length = u32::from_le_bytes(self.check(length_bytes.try_into().ok())?);
+        let position = self.check(end.checked_sub(length.into()))?;
+        self.frame(FrameRef { position, length }, decompress)
+            .map(Arc::from)
     }
 
     /// Passes the entries of a table to `visit`, from the first whose key is at least `from` until it breaks. It also
@@ -176,19 +185,22 @@ impl Block {
         let mut high = pages.len();
         while high - low > 1 {
             let middle = low.midpoint(high);
-            let page = self.page(split_page_entry(&pages[middle]).1)?;
-            *(if self.check(VarintReader::new(&page).bytes())? <= from {
-                &mut low
+            let page = self.page(page_frame(&pages[middle]))?;
+            let first_key = self.check(VarintReader::new(&page).bytes())?;
+            if first_key <= from {
+                low = middle;
             } else {
-                &mut high
-            }) = middle;
+                high = middle;
+            }
         }
 
-        for (mut number, frame) in pages[low..].iter().map(split_page_entry) {
-            let page = self.page(frame)?;
+        for entry in &pages[low..] {
+            let page = self.page(page_frame(entry))?;
             let mut reader = VarintReader::new(&page);
+            let mut number = first_number(entry);
             while !reader.is_empty() {
-                let (key, value) = self.check(reader.bytes().zip(reader.bytes()))?;
+                let key = self.check(reader.bytes())?;
+                let value = self.check(reader.bytes())?;
                 if key >= from && self.check(visit(number, key, value))?.is_break() {
                     return Ok(());
                 }
@@ -206,8 +218,9 @@ impl Block {
         mut visit: impl FnMut(&str, &[u8]) -> Option<bool>,
     ) -> Result<(), TsdbError> {
         let footer = self.footer()?;
+        let pages = self.check(tables(&footer))?.postings;
         let from = [name.as_bytes(), &[SEPARATOR], from.as_bytes()].concat();
-        self.scan(self.check(tables(&footer))?[1], &from, |_, key, ids| {
+        self.scan(pages, &from, |_, key, ids| {
             let continues = match key.strip_prefix(&from[..=name.len()]) {
                 Some(value) => visit(std::str::from_utf8(value).ok()?, ids)?,
                 None => false,
@@ -281,22 +294,19 @@ impl Block {
                 .or_default();
             bytes.entries += (encoded.len() + chunks.len()) as u64;
             for chunk in self.chunks(chunks) {
-                for frame in chunk?
-                    .frames_mut()
-                    .filter(|frame| counted.insert(frame.position))
-                {
-                    bytes.columns += u64::from(frame.length);
+                for frame in chunk?.frames_mut() {
+                    if counted.insert(frame.position) {
+                        bytes.columns += u64::from(frame.length);
+                    }
                 }
             }
             Ok(())
         })?;
 
-        let index_bytes = self
-            .meta
-            .bytes
-            .saturating_sub(topics.values().map(|bytes| bytes.columns).sum());
-        let ratio =
-            index_bytes as f64 / topics.values().map(|bytes| bytes.entries).sum::<u64>() as f64;
+        let column_bytes = topics.values().map(|bytes| bytes.columns).sum();
+        let entry_bytes: u64 = topics.values().map(|bytes| bytes.entries).sum();
+        let index_bytes = self.meta.bytes.saturating_sub(column_bytes);
+        let ratio = index_bytes as f64 / entry_bytes as f64;
         let total = |bytes: TopicBytes| bytes.columns + (bytes.entries as f64 * ratio) as u64;
         Ok(topics
             .into_iter()
@@ -307,15 +317,12 @@ impl Block {
     /// Returns the id of the series with these encoded labels.
     pub fn find(&self, encoded: &str) -> Result<Option<u32>, TsdbError> {
         let footer = self.footer()?;
+        let pages = self.check(tables(&footer))?.series;
         let mut found = None;
-        self.scan(
-            self.check(tables(&footer))?[0],
-            encoded.as_bytes(),
-            |id, key, _| {
-                found = (key == encoded.as_bytes()).then_some(id);
-                Some(ControlFlow::Break(()))
-            },
-        )?;
+        self.scan(pages, encoded.as_bytes(), |id, key, _| {
+            found = (key == encoded.as_bytes()).then_some(id);
+            Some(ControlFlow::Break(()))
+        })?;
         Ok(found)
     }
 
@@ -333,12 +340,16 @@ impl Block {
         }
 
         let footer = self.footer()?;
+        let pages = self.check(tables(&footer))?.postings;
         let mut from = Some(Vec::new());
         while let Some(key) = from.take() {
-            self.scan(self.check(tables(&footer))?[1], &key, |_, found, _| {
+            self.scan(pages, &key, |_, found, _| {
                 let name = found.split(|byte| *byte == SEPARATOR).next()?;
                 visit(std::str::from_utf8(name).ok()?);
-                from = Some([name, &[SEPARATOR; 2]].concat()).filter(|next| *next > key);
+                let next = [name, &[SEPARATOR; 2]].concat();
+                if next > key {
+                    from = Some(next);
+                }
                 Some(ControlFlow::Break(()))
             })?;
         }
@@ -361,9 +372,10 @@ impl Block {
 
     /// Appends the samples of a chunk to `out`.
     pub fn decode(&self, chunk: &ChunkMeta, out: &mut Samples) -> Result<(), TsdbError> {
-        self.check(decode_chunk(chunk, out, |frame, decode| {
+        let decoded = decode_chunk(chunk, out, |frame, decode| {
             self.frame(frame, decode).map(Some)
-        })?)
+        })?;
+        self.check(decoded)
     }
 }
 
@@ -382,14 +394,11 @@ pub fn decode_chunk(
         .unwrap_or_default();
     out.times
         .extend((0..chunk.count as i64).map(|index| first_ms + index * interval_ms));
-    out.values.resize(
-        start + chunk.count,
-        if let ChunkValues::Constant(value) = chunk.values {
-            value
-        } else {
-            0.0
-        },
-    );
+    let initial_value = match chunk.values {
+        ChunkValues::Constant(value) => value,
+        _ => 0.0,
+    };
+    out.values.resize(start + chunk.count, initial_value);
 
     let times = &mut out.times[start..];
     let values = &mut out.values[start..];
@@ -398,9 +407,8 @@ pub fn decode_chunk(
     {
         return Ok(None);
     }
-    if (times[0], times[times.len() - 1]) != (first_ms, last_ms)
-        || !times.is_sorted_by(|a, b| a < b)
-    {
+    let has_expected_ends = times[0] == first_ms && times[times.len() - 1] == last_ms;
+    if !has_expected_ends || !times.is_sorted_by(|a, b| a < b) {
         return Ok(None);
     }
 
@@ -409,7 +417,8 @@ pub fn decode_chunk(
         ChunkValues::Constant(_) => Some(()),
         ChunkValues::Numbers(frame) => with_frame(frame, &mut |bytes| get_numbers(bytes, values))?,
         ChunkValues::Objects { frame, .. } => with_frame(frame, &mut |bytes| {
-            get_objects(&decompress(bytes)?, values).map(|it| objects = it)
+            objects = get_objects(&decompress(bytes)?, values)?;
+            Some(())
         })?,
     };
     out.add_objects(start, &objects);
@@ -427,14 +436,13 @@ fn get_objects(bytes: &[u8], values: &mut [f64]) -> Option<Vec<Arc<[u8]>>> {
         get_integers(reader.remaining(), &mut indexes)?;
     }
 
-    values
-        .iter_mut()
-        .zip(&indexes)
-        .for_each(|(value, index)| *value = *index as f64);
-    indexes
+    for (value, index) in values.iter_mut().zip(&indexes) {
+        *value = *index as f64;
+    }
+    let is_valid = indexes
         .iter()
-        .all(|index| (0..objects.len() as i64).contains(index))
-        .then_some(objects)
+        .all(|index| (0..objects.len() as i64).contains(index));
+    is_valid.then_some(objects)
 }
 
 /// Whether an error means that the file is missing or too short. Other errors may be temporary.

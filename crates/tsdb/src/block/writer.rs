@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -59,14 +60,21 @@ struct TableWriter {
     pages: Vec<u8>,
 }
 
+/// The ids of the series that have one label.
+#[derive(Default)]
+struct Postings {
+    last_id: u32,
+    /// The differences between the ids, as varints.
+    encoded: Vec<u8>,
+}
+
 /// Writes a block under a temporary name. Dropping it removes that file.
 pub struct BlockWriter {
     dir: Arc<BlockDir>,
     path: PathBuf,
     frames: FrameWriter,
     series: TableWriter,
-    /// The last id and the encoded postings of each label.
-    postings: HashMap<Box<[u8]>, (u32, Vec<u8>)>,
+    postings: HashMap<Box<[u8]>, Postings>,
     times: KnownColumns,
     values: KnownColumns,
     /// The encoded chunks of the current series.
@@ -115,9 +123,11 @@ impl KnownColumns {
         let mut bytes = Vec::new();
         encode(&self.key, &mut bytes);
         let frame = frames.push(&bytes)?;
+
         self.bytes += self.key.len() + size_of::<(Box<[u8]>, FrameRef)>();
         if self.bytes > KNOWN_COLUMNS_BYTES {
-            (self.frames, self.bytes) = Default::default();
+            self.frames = HashMap::default();
+            self.bytes = 0;
         }
         self.frames.insert(self.key[..].into(), frame);
         Ok(frame)
@@ -134,24 +144,18 @@ impl TableWriter {
         put_length_prefixed(&mut self.page, value);
         self.entries += 1;
         if self.page.len() >= PAGE_BYTES {
-            self.finish_page(frames)
-        } else {
-            Ok(())
+            self.finish_page(frames)?;
         }
+        Ok(())
     }
 
     fn finish_page(&mut self, frames: &mut FrameWriter) -> io::Result<()> {
         if !self.page.is_empty() {
             let frame = frames.push(&lz4_flex::compress_prepend_size(&self.page))?;
-            self.pages
-                .extend(std::mem::replace(&mut self.page_start, self.entries).to_le_bytes());
-            self.pages.extend(
-                frame
-                    .length
-                    .to_le_bytes()
-                    .into_iter()
-                    .chain(frame.position.to_le_bytes()),
-            );
+            self.pages.extend(self.page_start.to_le_bytes());
+            self.pages.extend(frame.length.to_le_bytes());
+            self.pages.extend(frame.position.to_le_bytes());
+            self.page_start = self.entries;
             self.page.clear();
         }
         Ok(())
@@ -184,122 +188,123 @@ impl BlockWriter {
             flushed_ms,
         };
 
-        let (series, postings, times, values, chunks) = Default::default();
         Ok(Self {
             dir: dir.clone(),
             path,
             frames,
-            series,
-            postings,
-            times,
-            values,
-            chunks,
+            series: TableWriter::default(),
+            postings: HashMap::default(),
+            times: KnownColumns::default(),
+            values: KnownColumns::default(),
+            chunks: Vec::new(),
             meta,
         })
     }
 
     /// Adds the samples at `indexes` to the current series. They are ordered by time, follow those that were added
     /// before, and belong to the block's day.
-    pub fn add_samples(
-        &mut self,
-        samples: &Samples,
-        indexes: std::ops::Range<usize>,
-    ) -> io::Result<()> {
+    pub fn add_samples(&mut self, samples: &Samples, indexes: Range<usize>) -> io::Result<()> {
         self.split(samples, indexes, &CHUNK_MINUTES[1..])
     }
 
     fn split(
         &mut self,
         samples: &Samples,
-        indexes: std::ops::Range<usize>,
+        indexes: Range<usize>,
         minutes: &[i64],
     ) -> io::Result<()> {
         let mut start = indexes.start;
         while start < indexes.end {
             let times = &samples.times[start..indexes.end];
-            let end = match minutes
-                .split_first()
-                .filter(|_| indexes.len() > SAMPLES_MAX)
+            let values = &samples.values[start..indexes.end];
+            if indexes.len() > SAMPLES_MAX
+                && let Some((period, shorter)) = minutes.split_first()
             {
-                Some((period, shorter)) => {
-                    let number = |ms: &i64| ms.div_euclid(period * 60_000);
-                    let end = start + times.partition_point(|ms| number(ms) == number(&times[0]));
-                    self.split(samples, start..end, shorter).map(|()| end)?
-                }
-                None => {
-                    let end = start + chunk_length(samples, &samples.values[start..indexes.end]);
-                    self.add_chunk(
-                        samples,
-                        &samples.times[start..end],
-                        &samples.values[start..end],
-                    )
-                    .map(|()| end)?
-                }
-            };
-            start = end;
+                let period_of = |ms: &i64| ms.div_euclid(period * 60_000);
+                let length = times.partition_point(|ms| period_of(ms) == period_of(&times[0]));
+                self.split(samples, start..start + length, shorter)?;
+                start += length;
+            } else {
+                let length = chunk_length(samples, values);
+                self.add_chunk(samples, &times[..length], &values[..length])?;
+                start += length;
+            }
         }
         Ok(())
     }
 
-    fn add_chunk(&mut self, samples: &Samples, times: &[i64], values: &[f64]) -> io::Result<()> {
-        let first_ms = times[0];
-        let last_ms = times[times.len() - 1];
-        let mut summary = None;
+    /// Writes a column of times, unless they are evenly spaced.
+    fn write_times(&mut self, times: &[i64]) -> io::Result<Option<FrameRef>> {
         let is_even = times
             .array_windows()
-            .all(|[a, b]| b - a == times[1] - first_ms);
-        let time_frame = (!is_even).then(|| {
-            let describe = |key: &mut _| put_differences(times.iter().copied(), key);
-            self.times.frame(&mut self.frames, describe, |_, out| {
-                put_integers(times, out)
-            })
-        });
-        let values = if !samples.objects.is_empty() {
+            .all(|[a, b]| b - a == times[1] - times[0]);
+        if is_even {
+            return Ok(None);
+        }
+
+        let describe = |key: &mut _| put_differences(times.iter().copied(), key);
+        let encode = |_: &[u8], out: &mut Vec<u8>| put_integers(times, out);
+        self.times
+            .frame(&mut self.frames, describe, encode)
+            .map(Some)
+    }
+
+    /// Writes a column of values of `samples`, unless they are all the same number.
+    fn write_values(&mut self, samples: &Samples, values: &[f64]) -> io::Result<ChunkValues> {
+        if !samples.objects.is_empty() {
             let describe =
                 |key: &mut _| put_objects(values.iter().map(|value| samples.object(*value)), key);
             let encode =
                 |key: &[u8], out: &mut Vec<u8>| *out = lz4_flex::compress_prepend_size(&key[1..]);
             let frame = self.values.frame(&mut self.frames, describe, encode)?;
-            ChunkValues::Objects {
-                frame,
-                bytes: self.values.key[1..].len() as u32,
-            }
-        } else if values
-            .iter()
-            .all(|value| value.to_bits() == values[0].to_bits())
-        {
-            ChunkValues::Constant(values[0])
-        } else {
-            if values.len() >= SUMMARY_SAMPLES_MIN {
-                summary = Summary::from_samples(times.iter().copied().zip(values.iter().copied()));
-            }
-            let describe = |key: &mut Vec<u8>| {
-                key.push(0);
-                values
-                    .iter()
-                    .for_each(|value| key.extend(value.to_le_bytes()));
-            };
-            ChunkValues::Numbers(self.values.frame(&mut self.frames, describe, |_, out| {
-                put_numbers(values, out)
-            })?)
-        };
+            let bytes = self.values.key[1..].len() as u32;
+            return Ok(ChunkValues::Objects { frame, bytes });
+        }
 
+        let is_constant = values
+            .iter()
+            .all(|value| value.to_bits() == values[0].to_bits());
+        if is_constant {
+            return Ok(ChunkValues::Constant(values[0]));
+        }
+
+        let describe = |key: &mut Vec<u8>| {
+            key.push(0);
+            for value in values {
+                key.extend(value.to_le_bytes());
+            }
+        };
+        let encode = |_: &[u8], out: &mut Vec<u8>| put_numbers(values, out);
+        let frame = self.values.frame(&mut self.frames, describe, encode)?;
+        Ok(ChunkValues::Numbers(frame))
+    }
+
+    fn add_chunk(&mut self, samples: &Samples, times: &[i64], values: &[f64]) -> io::Result<()> {
+        let time_frame = self.write_times(times)?;
+        let chunk_values = self.write_values(samples, values)?;
+
+        let has_summary =
+            matches!(chunk_values, ChunkValues::Numbers(_)) && values.len() >= SUMMARY_SAMPLES_MIN;
+        let summary = if has_summary {
+            Summary::from_samples(times.iter().copied().zip(values.iter().copied()))
+        } else {
+            None
+        };
         let info = ChunkInfo {
-            first_ms,
-            last_ms,
+            first_ms: times[0],
+            last_ms: times[times.len() - 1],
             summary: summary.filter(Summary::is_reliable),
         };
-        ChunkMeta {
+        let chunk = ChunkMeta {
             count: times.len(),
             info,
-            times: time_frame.transpose()?,
-            values,
-        }
-        .encode(&mut self.chunks);
-        (self.meta.min_ms, self.meta.max_ms) = (
-            self.meta.min_ms.min(first_ms),
-            self.meta.max_ms.max(last_ms),
-        );
+            times: time_frame,
+            values: chunk_values,
+        };
+        chunk.encode(&mut self.chunks);
+
+        self.meta.min_ms = self.meta.min_ms.min(info.first_ms);
+        self.meta.max_ms = self.meta.max_ms.max(info.last_ms);
         self.meta.samples += times.len() as u64;
         Ok(())
     }
@@ -311,11 +316,12 @@ impl BlockWriter {
         for (name, value) in labels::decode(encoded) {
             key.clear();
             key.extend(name.bytes().chain([SEPARATOR]).chain(value.bytes()));
-            let (last, postings) = match self.postings.get_mut(&key[..]) {
+            let postings = match self.postings.get_mut(&key[..]) {
                 Some(known) => known,
                 None => self.postings.entry(key[..].into()).or_default(),
             };
-            put_varint(postings, (id - std::mem::replace(last, id)).into());
+            put_varint(&mut postings.encoded, (id - postings.last_id).into());
+            postings.last_id = id;
         }
 
         self.series
@@ -326,13 +332,14 @@ impl BlockWriter {
 
     /// Writes the index, and syncs the file.
     pub fn finish(&mut self) -> io::Result<BlockMeta> {
-        let mut postings = TableWriter::default();
         self.series.finish_page(&mut self.frames)?;
-        for (key, (_, ids)) in BTreeMap::from_iter(std::mem::take(&mut self.postings)) {
-            postings.push(&mut self.frames, &key, &ids)?;
-        }
 
+        let mut postings = TableWriter::default();
+        for (key, ids) in BTreeMap::from_iter(std::mem::take(&mut self.postings)) {
+            postings.push(&mut self.frames, &key, &ids.encoded)?;
+        }
         postings.finish_page(&mut self.frames)?;
+
         let series_pages = (self.series.pages.len() / PAGE_ENTRY_BYTES) as u32;
         let footer = [
             &series_pages.to_le_bytes()[..],
@@ -343,12 +350,13 @@ impl BlockWriter {
         let footer = self
             .frames
             .push(&lz4_flex::compress_prepend_size(&footer))?;
-        self.frames
-            .buffer
-            .extend(footer.length.to_le_bytes().into_iter().chain(MAGIC));
+        self.frames.buffer.extend(footer.length.to_le_bytes());
+        self.frames.buffer.extend(MAGIC);
         self.frames.write()?;
         self.frames.file.sync()?;
-        (self.times, self.values) = Default::default();
+
+        self.times = KnownColumns::default();
+        self.values = KnownColumns::default();
         self.meta = BlockMeta {
             series: self.series.entries,
             bytes: self.frames.written,
@@ -360,10 +368,9 @@ impl BlockWriter {
 
     /// Gives a finished file its name. The caller syncs the directory.
     pub fn rename(self) -> io::Result<BlockMeta> {
-        self.dir
-            .disk
-            .rename(&self.path, &self.dir.path.join(self.meta.file_name()))
-            .map(|()| self.meta)
+        let path = self.dir.path.join(self.meta.file_name());
+        self.dir.disk.rename(&self.path, &path)?;
+        Ok(self.meta)
     }
 }
 
@@ -376,13 +383,16 @@ impl Drop for BlockWriter {
 
 /// Returns how many of these values of `samples` fit into one chunk.
 fn chunk_length(samples: &Samples, values: &[f64]) -> usize {
+    let mut length = 0;
     let mut bytes = 0;
-    let fits = |value: &&f64| {
-        let has_room = bytes < OBJECTS_BYTES_MAX;
-        bytes += samples.object(**value).len();
-        has_room
-    };
-    values.iter().take(SAMPLES_MAX).take_while(fits).count()
+    for value in values.iter().take(SAMPLES_MAX) {
+        if bytes >= OBJECTS_BYTES_MAX {
+            break;
+        }
+        length += 1;
+        bytes += samples.object(*value).len();
+    }
+    length
 }
 
 /// Appends a byte that sets the column apart from one of numbers, the distinct objects, and the index of each sample.
@@ -397,6 +407,7 @@ fn put_objects<'a>(objects: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
         })
     };
     let indexes: Vec<_> = objects.map(index).collect();
+
     out.push(1);
     put_varint(out, known.len() as u64);
     out.extend(distinct);

@@ -35,11 +35,12 @@ fn a_flush_or_compaction_that_fails_at_any_step_loses_nothing() {
 
         let restarted = open(&disk.crash(operations as u64));
         restarted.restore(&tsdb.manifest());
-        append(
-            &restarted,
-            &labels("m", 1),
-            wave(100).filter(|_| !is_flushed),
-        );
+        let unflushed = if is_flushed {
+            Vec::new()
+        } else {
+            wave(100).collect()
+        };
+        append(&restarted, &labels("m", 1), unflushed);
         assert_eq!(content(&restarted).expect("readable"), expected);
 
         flush(&tsdb);

@@ -139,7 +139,7 @@ proptest! {
                     disk = disk.crash(seed);
                     tsdb = open(&disk);
                     tsdb.restore(&saved);
-                    (0..).zip(&log).skip(saved.next_offset as usize).for_each(|(offset, it)| it.append(&tsdb, offset));
+                    (0..).zip(&log).skip(saved.next_offset as usize).for_each(|(offset, entry)| entry.append(&tsdb, offset));
                 }
             }
             prop_assert!(content(&tsdb)? == expected);

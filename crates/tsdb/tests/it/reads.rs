@@ -197,7 +197,7 @@ fn a_series_stops_counting_after_an_hour_and_leaves_the_head_at_a_flush() {
         [1.0, 2.0, 3.0]
     );
     assert_eq!(
-        [0, 2].map(|it| tsdb.newest_ms(labels("m", it).encoded())),
+        [0, 2].map(|instance| tsdb.newest_ms(labels("m", instance).encoded())),
         [None, Some(START_MS + 2)]
     );
 }
