@@ -14,7 +14,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use aklight_auth::{AuthConfig, Authenticator, ClusterSecrets, SECRET_FILE, SecretError};
+use aklight_auth::{
+    AuthConfig, Authenticator, ClusterSecrets, SECRET_FILE, SETTINGS_SECRET_FILE, SecretError,
+};
 use aklight_common::clock::SharedClock;
 use aklight_log::RealDisk;
 use aklight_net::host_of;
@@ -94,17 +96,21 @@ impl AuthMode {
             (None, _) if !file.exists() => None,
             (None, _) => ClusterSecrets::read(&file)?,
         };
+
         let sources = CertificateSources {
             secret_file: secrets.is_some().then_some(file),
             user_cert_files: args.tls_cert.clone().zip(args.tls_key.clone()),
             hosts: certificate_hosts(config, advertised),
         };
+        let settings_secret_file = match &args.settings_secret_file {
+            None if is_single_broker => Some(dir.join(SETTINGS_SECRET_FILE)),
+            configured => configured.clone(),
+        };
         let auth_config = AuthConfig {
             allows_anonymous: auth_disabled,
             secrets,
             logins_per_minute: args.max_logins,
-            settings_secret_file: (args.settings_secret_file.clone())
-                .or_else(|| is_single_broker.then(|| dir.join(aklight_auth::SETTINGS_SECRET_FILE))),
+            settings_secret_file,
         };
 
         let authenticator = Authenticator::new(auth_config, clock);
@@ -131,10 +137,9 @@ impl AuthMode {
         }
 
         let is_loopback_only = listen_addresses(config).all(|address| is_loopback(address.ip()));
-        if let Some(host) = config
-            .advertise
-            .as_ref()
-            .filter(|host| is_loopback_only && !is_local(host))
+        if is_loopback_only
+            && let Some(host) = &config.advertise
+            && !is_local(host)
         {
             let text = format!(
                 "the advertised address is {host}, but only this host can connect to {client}: to allow other hosts, add --listen 0.0.0.0:{}",
@@ -150,14 +155,12 @@ impl AuthMode {
     /// clients can read. No link is written if the cluster has a user. A broker that has peers writes none either,
     /// because it may not know the users yet.
     pub(crate) fn log_login_link(&self, url: &str, now: u64) {
-        let Some(file) = self
-            .sources
-            .secret_file
-            .as_ref()
-            .filter(|_| !self.authenticator.allows_anonymous())
-        else {
+        let Some(file) = &self.sources.secret_file else {
             return;
         };
+        if self.authenticator.allows_anonymous() {
+            return;
+        }
 
         let command = format!(
             "aklight users login-link --cluster-secret-file {} --public-url {url}",
@@ -190,25 +193,28 @@ fn listen_addresses(config: &BrokerConfig) -> impl Iterator<Item = SocketAddr> {
 
 /// Returns the host names and addresses under which clients may reach this broker.
 fn certificate_hosts(config: &BrokerConfig, advertised: &str) -> Vec<String> {
-    let hostname = nix::unistd::gethostname()
-        .ok()
-        .and_then(|name| name.into_string().ok());
-    let addresses = listen_addresses(config)
-        .map(|address| address.ip())
-        .filter(|ip| !ip.is_unspecified());
-    let names = ["localhost", "127.0.0.1", "::1", host_of(advertised)].into_iter();
-    let configured = config
+    let mut hosts: Vec<_> = ["localhost", "127.0.0.1", "::1", host_of(advertised)]
+        .map(str::to_owned)
+        .into();
+    for configured in config
         .http
         .hosts
         .iter()
-        .chain(&config.listeners.kafka_advertise);
-    let names = names
-        .chain(configured.map(|host| host_of(host)))
-        .map(str::to_owned);
-    let mut hosts: Vec<_> = names
-        .chain(hostname)
-        .chain(addresses.map(|ip| ip.to_string()))
-        .collect();
+        .chain(&config.listeners.kafka_advertise)
+    {
+        hosts.push(host_of(configured).to_owned());
+    }
+    if let Ok(name) = nix::unistd::gethostname()
+        && let Ok(name) = name.into_string()
+    {
+        hosts.push(name);
+    }
+    for address in listen_addresses(config) {
+        if !address.ip().is_unspecified() {
+            hosts.push(address.ip().to_string());
+        }
+    }
+
     hosts.sort();
     hosts.dedup();
     hosts

@@ -56,17 +56,16 @@ const RESERVED_FDS: u64 = 256;
 /// The number of files that a partition keeps open, without its sealed segments.
 const PARTITION_FDS: u64 = 3;
 
-/// By default, at most `1 / PARTITION_FDS_DIVISOR` of the limit on open files is reserved for partitions that do not exist yet. Few
-/// clusters have thousands, and a low limit must still leave room for clients.
+/// By default, at most `1 / PARTITION_FDS_DIVISOR` of the limit on open files is reserved for partitions that do not
+/// exist yet. Few clusters have thousands, and a low limit must still leave room for clients.
 const PARTITION_FDS_DIVISOR: u64 = 3;
 
 /// How long a shutdown waits for the HTTP server to stop, and then for the peer server. The time is short, because
 /// containers are killed if they do not stop in time.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The length of the accept queue. It equals the
-/// default limit of open connections. So even if all clients reconnect at once after a restart, none has to
-/// retry.
+/// The length of the accept queue. It equals the default limit of open connections. So even if all clients reconnect at
+/// once after a restart, none has to retry.
 const LISTEN_BACKLOG: u32 = 4096;
 
 /// Why a broker does not start.
@@ -93,11 +92,16 @@ pub enum StartError {
     /// The object store is configured wrongly.
     #[error("--object-store cannot be used: {0}")]
     ObjectStore(io::Error),
-    /// The limit on open files, which is the second number, is below the first one.
+    /// The limit on open files is too low.
     #[error(
-        "--max-replicas needs more than {0} open files, and the system allows {1}: lower it, or raise `ulimit -Hn`"
+        "--max-replicas needs more than {required} open files, and the system allows {limit}: lower it, or raise `ulimit -Hn`"
     )]
-    OpenFiles(u64, u64),
+    OpenFiles {
+        /// The number of files that the configured replicas need.
+        required: u64,
+        /// The number of files that the system allows.
+        limit: u64,
+    },
     /// The node (the store with its replication) does not start.
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -127,19 +131,14 @@ impl Broker {
         telemetry: Telemetry,
     ) -> Result<Self, StartError> {
         // The limit is raised first, because the node opens the files of all partitions.
-        let fd_limit = raise_fd_limit();
-        let replicas_max = config.replicas_max.map(u64::from);
-        let required_fds = replicas_max.map_or(0, |it| it * PARTITION_FDS + RESERVED_FDS);
-        if required_fds >= fd_limit {
-            return Err(StartError::OpenFiles(required_fds, fd_limit));
-        }
+        let fd_budget = FdBudget::raise_limit(config.replicas_max)?;
 
         let listener = listen("--listen", config.listen)?;
         let http_listener = listen("--listen-http", config.listen_http)?;
-        let peer_listener = config
-            .listen_peer
-            .map(|address| listen("--listen-peer", address))
-            .transpose()?;
+        let peer_listener = match config.listen_peer {
+            Some(address) => Some(listen("--listen-peer", address)?),
+            None => None,
+        };
         let protocols = ProtocolListeners::listen(&config)?;
         let address = bound_address(&listener);
         let http_address = bound_address(&http_listener);
@@ -149,6 +148,7 @@ impl Broker {
             client: advertised,
             kafka: protocols.advertised.clone(),
         };
+
         let events = telemetry.events.clone();
         let auth_mode = AuthMode::from_config(&config, &addresses.client, clock.clone())?;
         let sources = auth_mode.sources.clone();
@@ -167,27 +167,16 @@ impl Broker {
             ) as _),
             None => None,
         };
+
         let store = Arc::new(OnceLock::new());
         let http_handler = http::HttpServer::new(
             store.clone(),
             telemetry.clone(),
-            http::HttpConfig {
-                line_address: addresses.client.clone(),
-                kafka_address: protocols.advertised.first().cloned(),
-                mqtt_address: protocols.mqtt.first().map(|listener| {
-                    config
-                        .http
-                        .mqtt_address
-                        .clone()
-                        .unwrap_or_else(|| format!(":{}", bound_address(listener).port()))
-                }),
-                ..config.http.clone()
-            },
+            http_config(&config, &addresses, &protocols),
             clock.clone(),
             stopping.clone(),
             authenticator.clone(),
         );
-
         let http_server = http::serve(
             http_listener,
             acceptor.clone(),
@@ -195,6 +184,7 @@ impl Broker {
             clock.clone(),
         );
         let http_server = tokio::spawn(http_server.map(Ok));
+
         let faults = Arc::new(FaultInjector::new(config.allow_faults));
         let handler = Arc::new(PeerRpcHandler::new(config.store.broker, faults));
         let peers = peer_listener.map(|listener| {
@@ -207,6 +197,7 @@ impl Broker {
         } else {
             Arc::new(NoPeers)
         };
+
         let environment = NodeEnvironment {
             object_storage,
             ..build_environment(clock.clone(), transport, authenticator)
@@ -235,22 +226,15 @@ impl Broker {
         drop(reject_task);
 
         let partitions = node.store().default_partitions();
-        let reserved = RESERVED_FDS
-            + http::CONNECTIONS_MAX as u64
-            + segments * partitions as u64
-            + reserve_partition_fds(fd_limit, replicas_max, node.store(), &events);
-        let connections_max = fit_connections_to_fd_limit(
+        let allowed = fd_budget.limit_connections(
             limits.connections_max,
             protocols.protocol_count(),
-            (fd_limit, reserved, required_fds),
+            segments * partitions as u64,
+            node.store(),
             &events,
         );
-        let needed = (connections_max * protocols.protocol_count()) as u64 + reserved;
-        let messaging_fds = fd_limit
-            .saturating_sub(needed)
-            .min(http::MESSAGING_MAX as u64);
-        http_handler.set_messaging_fd_budget(messaging_fds as usize);
-
+        http_handler.set_messaging_fd_budget(allowed.messaging);
+        let connections_max = allowed.per_protocol;
         let limits = ClientLimits {
             connections_max,
             ..limits
@@ -265,15 +249,15 @@ impl Broker {
 
         let handler = LineServer::new(node.store().clone(), limits, clock.clone());
         let protocols = protocols.serve(node.store(), limits, &acceptor, &clock);
-        let listeners = vec![listener];
         let listener = ClientListener {
-            listeners,
+            listeners: vec![listener],
             acceptor,
             connections_max,
             clock: clock.clone(),
         };
         let line_server = line::serve(listener, handler);
         let client_servers = tokio::spawn(join(line_server, protocols).map(drop));
+
         let text = format!(
             "broker {id} serves clients on {address} and HTTP on {http_address}, {partitions} partitions in {dir}"
         );
@@ -281,10 +265,10 @@ impl Broker {
         auth_mode.log_login_link(&ui_url, clock.wall_ms() / 1000);
 
         let trim_task = AbortOnDropHandle::new(tokio::spawn(malloc::trim_periodically()));
-        let _background = [reload_task, trim_task]
-            .into_iter()
-            .chain(self_scrape.map(AbortOnDropHandle::new))
-            .collect();
+        let mut background = vec![reload_task, trim_task];
+        if let Some(task) = self_scrape {
+            background.push(AbortOnDropHandle::new(task));
+        }
         Ok(Self {
             node,
             events,
@@ -292,7 +276,7 @@ impl Broker {
             client_servers,
             http_server,
             peers,
-            _background,
+            _background: background,
         })
     }
 
@@ -358,7 +342,11 @@ impl ProtocolListeners {
     /// Returns the number of protocols that `--max-connections` applies to: the line protocol, plus Kafka and MQTT if
     /// they are enabled.
     fn protocol_count(&self) -> usize {
-        1 + usize::from(!self.kafka.is_empty()) + usize::from(!self.mqtt.is_empty())
+        let optional = [&self.kafka, &self.mqtt];
+        1 + optional
+            .iter()
+            .filter(|listeners| !listeners.is_empty())
+            .count()
     }
 
     /// Returns the future that serves Kafka and MQTT clients until the broker stops.
@@ -404,6 +392,25 @@ impl ProtocolListeners {
     }
 }
 
+/// Completes the settings of the HTTP server with the addresses of the other protocols.
+fn http_config(
+    config: &BrokerConfig,
+    addresses: &AdvertisedAddresses,
+    protocols: &ProtocolListeners,
+) -> http::HttpConfig {
+    let mqtt_address = match (protocols.mqtt.first(), &config.http.mqtt_address) {
+        (None, _) => None,
+        (Some(_), Some(configured)) => Some(configured.clone()),
+        (Some(listener), None) => Some(format!(":{}", bound_address(listener).port())),
+    };
+    http::HttpConfig {
+        line_address: addresses.client.clone(),
+        kafka_address: protocols.advertised.first().cloned(),
+        mqtt_address,
+        ..config.http.clone()
+    }
+}
+
 /// Returns an environment with the real disk and the given clock, network and authenticator.
 fn build_environment(
     clock: SharedClock,
@@ -446,9 +453,11 @@ pub fn run(args: BrokerArgs) -> anyhow::Result<ExitCode> {
             return Ok(ExitCode::from(EXIT_USAGE));
         }
     };
+
     data_dir::check_format(&RealDisk, &config.store.data_dir)?;
     file_mode::set_private_umask();
     file_mode::restrict(&config.store.data_dir, data_dir::is_expected_entry);
+
     runtime::start()?.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
@@ -463,12 +472,16 @@ pub fn run(args: BrokerArgs) -> anyhow::Result<ExitCode> {
                 _ = terminate.recv() => return Ok(ExitCode::from(EXIT_SUCCESS)),
                 _ = interrupt.recv() => return Ok(ExitCode::from(EXIT_INTERRUPTED)),
             };
+
             let mut shutdown_reason = broker.node.store().shutdown_reason();
             let mut reason = None;
             let code = tokio::select! {
                 _ = terminate.recv() => Some(EXIT_SUCCESS),
                 _ = interrupt.recv() => Some(EXIT_INTERRUPTED),
-                Ok(shutdown_reason) = shutdown_reason.wait_for(Option::is_some) => { reason = *shutdown_reason; None }
+                Ok(shutdown_reason) = shutdown_reason.wait_for(Option::is_some) => {
+                    reason = *shutdown_reason;
+                    None
+                }
             };
 
             // A second signal exits at once. This is safe, because acknowledged records are already written
@@ -506,10 +519,10 @@ fn listen(flag: &'static str, address: SocketAddr) -> Result<TcpListener, StartE
 
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() {
-        TcpSocket::new_v4()
+        TcpSocket::new_v4()?
     } else {
-        TcpSocket::new_v6()
-    }?;
+        TcpSocket::new_v6()?
+    };
     // A restarted broker must be able to bind its port while old connections are in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
@@ -566,52 +579,115 @@ fn raise_fd_limit() -> u64 {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
         return u64::MAX;
     };
-    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).map_or(soft, |()| hard)
+    match setrlimit(Resource::RLIMIT_NOFILE, hard, hard) {
+        Ok(()) => hard,
+        Err(_) => soft,
+    }
 }
 
-/// Returns the number of file descriptors that clients must leave to the open partitions and to future ones, and limits
-/// the partitions to that number.
-fn reserve_partition_fds(
-    fd_limit: u64,
-    configured: Option<u64>,
-    store: &aklight_store::Store,
-    events: &EventLog,
-) -> u64 {
-    let partitions_max = u64::from(aklight_store::PARTITIONS_MAX);
-    let affordable = configured.unwrap_or(fd_limit / PARTITION_FDS_DIVISOR / PARTITION_FDS);
-    let partitions = affordable
-        .min(partitions_max)
-        .max(store.open_partitions() as u64);
-    store.set_partitions_max(partitions as usize);
-    if partitions < partitions_max && configured.is_none() {
-        events.info(
-            "limits",
-            format!("the system allows {fd_limit} open files, of which this broker reserves enough for {partitions} replicas of partitions: raise `ulimit -Hn` or set --max-replicas before you create more"),
+/// Divides the limit on open files between partitions and connections.
+struct FdBudget {
+    limit: u64,
+    /// The value of `--max-replicas`.
+    replicas_max: Option<u64>,
+    /// The number of file descriptors that `replicas_max` needs.
+    required: u64,
+}
+
+/// The numbers of connections that the limit on open files allows.
+struct ConnectionLimits {
+    per_protocol: usize,
+    /// For messaging over HTTP, which gets what the protocols leave.
+    messaging: usize,
+}
+
+impl FdBudget {
+    /// Raises the limit on open files, and checks that it is enough for `replicas_max`.
+    fn raise_limit(replicas_max: Option<u32>) -> Result<Self, StartError> {
+        let limit = raise_fd_limit();
+        let replicas_max = replicas_max.map(u64::from);
+        let required = replicas_max.map_or(0, |replicas| replicas * PARTITION_FDS + RESERVED_FDS);
+        if required >= limit {
+            return Err(StartError::OpenFiles { required, limit });
+        }
+        Ok(Self {
+            limit,
+            replicas_max,
+            required,
+        })
+    }
+
+    /// Reserves file descriptors for the partitions and for `segments` log segments, and leaves the rest to
+    /// connections. Each of the `protocols` gets up to `connections`.
+    fn limit_connections(
+        &self,
+        connections: usize,
+        protocols: usize,
+        segments: u64,
+        store: &Store,
+        events: &EventLog,
+    ) -> ConnectionLimits {
+        let reserved = RESERVED_FDS
+            + http::CONNECTIONS_MAX as u64
+            + segments
+            + self.reserve_for_partitions(store, events);
+        let per_protocol = self.fit_connections(connections, protocols, reserved, events);
+        let needed = (per_protocol * protocols) as u64 + reserved;
+        let messaging = self
+            .limit
+            .saturating_sub(needed)
+            .min(http::MESSAGING_MAX as u64);
+        ConnectionLimits {
+            per_protocol,
+            messaging: messaging as usize,
+        }
+    }
+
+    /// Returns the number of file descriptors that clients must leave to the open partitions and to future ones, and
+    /// limits the partitions to that number.
+    fn reserve_for_partitions(&self, store: &Store, events: &EventLog) -> u64 {
+        let limit = self.limit;
+        let partitions_max = u64::from(aklight_store::PARTITIONS_MAX);
+        let affordable = self
+            .replicas_max
+            .unwrap_or(limit / PARTITION_FDS_DIVISOR / PARTITION_FDS);
+        let partitions = affordable
+            .min(partitions_max)
+            .max(store.open_partitions() as u64);
+        store.set_partitions_max(partitions as usize);
+
+        if partitions < partitions_max && self.replicas_max.is_none() {
+            let text = format!(
+                "the system allows {limit} open files, of which this broker reserves enough for {partitions} replicas of partitions: raise `ulimit -Hn` or set --max-replicas before you create more"
+            );
+            events.info("limits", text);
+        }
+        partitions * PARTITION_FDS
+    }
+
+    /// Returns the number of connections that the limit allows for each of the `protocols`, up to `connections`.
+    fn fit_connections(
+        &self,
+        connections: usize,
+        protocols: usize,
+        reserved: u64,
+        events: &EventLog,
+    ) -> usize {
+        let limit = self.limit;
+        if (connections * protocols) as u64 + reserved <= limit {
+            return connections;
+        }
+
+        // `reserved` is the number of file descriptors needed for anything but connections. It is only an estimate, so
+        // at most half of the limit on open files is reserved for it, unless the configuration requires more.
+        let available = limit - reserved.min(limit / 2).max(self.required);
+        let allowed = usize::try_from(available)
+            .map_or(1, |files| files / protocols)
+            .max(1);
+        let text = format!(
+            "the system allows {limit} open files, so this broker accepts at most {allowed} connections for each protocol instead of {connections}: raise `ulimit -n`"
         );
+        events.warn("limits", text);
+        allowed
     }
-    partitions * PARTITION_FDS
-}
-
-/// Returns the number of connections that the limit of open files allows for each protocol, up to `connections`.
-/// `protocols` is the number of protocols.
-fn fit_connections_to_fd_limit(
-    connections: usize,
-    protocols: usize,
-    (soft, reserved, required): (u64, u64, u64),
-    events: &EventLog,
-) -> usize {
-    if (connections * protocols) as u64 + reserved <= soft {
-        return connections;
-    }
-
-    // `reserved` is the number of file descriptors needed for anything but connections. It is only an estimate, so at
-    // most half of the limit on open files is reserved for it, unless the configuration requires more.
-    let allowed = usize::try_from(soft - reserved.min(soft / 2).max(required))
-        .map_or(1, |files| files / protocols)
-        .max(1);
-    events.warn(
-        "limits",
-        format!("the system allows {soft} open files, so this broker accepts at most {allowed} connections for each protocol instead of {connections}: raise `ulimit -n`"),
-    );
-    allowed
 }

@@ -21,11 +21,11 @@ use aklight_store::{ElectionTimeout, PlacementConfig, SeriesConfig, StoreConfig,
 use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
 use humantime::parse_duration;
-pub use listeners::{ListenerArgs, ListenerConfig};
-use listeners::{parse_address, port_of, split_list};
 
+pub use self::listeners::{ListenerArgs, ListenerConfig};
+use self::listeners::{parse_address, port_of, split_list};
+pub use self::security::{SecurityArgs, TlsMode};
 use crate::object_storage::ObjectStoreUrl;
-pub use security::{SecurityArgs, TlsMode};
 
 /// The maximum number of partitions of the stream `default`. Every read of a pattern covers all of them.
 const PARTITIONS_MAX: u32 = 256;
@@ -350,16 +350,42 @@ impl BrokerArgs {
     /// # Errors
     /// When a setting is invalid. The error lists all such settings, each with advice on how to correct it.
     pub fn resolve(&self) -> Result<BrokerConfig, ConfigErrors> {
+        let mut errors = self.validate();
+
+        let listen = parse_address("--listen", &self.listen, &mut errors);
+        let listen_http = match (&self.listen_http, listen) {
+            (Some(http), _) => parse_address("--listen-http", http, &mut errors),
+            (None, listen) => listen.and_then(|listen| default_http_address(listen, &mut errors)),
+        };
+        let peers = self.resolve_peers(&mut errors);
+        let listen_peer = self.resolve_listen_peer(listen, &peers, &mut errors);
+        let listeners = self.listeners.resolve(&mut errors);
+        let object_store = self.resolve_object_store(&mut errors);
+
+        match (listen, listen_http) {
+            (Some(listen), Some(listen_http)) if errors.is_empty() => Ok(BrokerConfig {
+                listen_peer,
+                listeners,
+                object_store,
+                ..self.build_config(listen, listen_http, peers)
+            }),
+            _ => Err(ConfigErrors(errors)),
+        }
+    }
+
+    /// Returns the errors in the settings that need no further parsing.
+    fn validate(&self) -> Vec<String> {
         let mut errors = self.security.validate();
         let mut check = |is_valid: bool, text: &str| {
             if !is_valid {
                 errors.push(text.to_owned());
             }
         };
+
         check(self.node_id > 0, "--node-id must be at least 1");
         check(
             self.partitions
-                .is_none_or(|n| (1..=PARTITIONS_MAX).contains(&n)),
+                .is_none_or(|partitions| (1..=PARTITIONS_MAX).contains(&partitions)),
             "--partitions must be a number from 1 to 256",
         );
         check(
@@ -390,31 +416,32 @@ impl BrokerArgs {
             self.replica_rebuild_delay.as_secs() >= 5,
             "--replica-rebuild-delay must be at least 5s",
         );
+        let is_valid_rack = |rack: &str| {
+            rack.len() <= RACK_BYTES_MAX && rack.bytes().all(|byte| byte.is_ascii_graphic())
+        };
         check(
-            self.rack.as_ref().is_none_or(|it| {
-                it.len() <= RACK_BYTES_MAX && it.bytes().all(|it| it.is_ascii_graphic())
-            }),
+            self.rack.as_deref().is_none_or(is_valid_rack),
             "--rack must have at most 63 ASCII characters, without spaces",
         );
+
+        let has_tiering_settings = self.local_retention_size.is_some()
+            || self.object_store_cache_size.is_some()
+            || self.local_series_retention.is_some();
         check(
-            self.object_store.as_ref().is_some_and(|it| !it.is_empty())
-                || self
-                    .local_retention_size
-                    .or(self.object_store_cache_size)
-                    .is_none()
-                    && self.local_series_retention.is_none(),
+            self.object_store_url().is_some() || !has_tiering_settings,
             "--local-retention-size, --local-series-retention and --object-store-cache-size need --object-store: without one, use --retention-size and --series-retention to limit the disk space",
         );
         check(
             self.local_retention_size
-                .is_none_or(|it| it >= ByteSize::mib(1)),
+                .is_none_or(|size| size >= ByteSize::mib(1)),
             "--local-retention-size must be at least 1MiB",
         );
         check(
             self.object_store_cache_size
-                .is_none_or(|it| it >= ByteSize::mib(16)),
+                .is_none_or(|size| size >= ByteSize::mib(16)),
             "--object-store-cache-size must be at least 16MiB",
         );
+
         check(
             self.fsync_interval.as_millis() > 0,
             "--fsync-interval must be at least 1ms",
@@ -437,53 +464,57 @@ impl BrokerArgs {
                 .is_some_and(|time| time.is_zero() || time >= Duration::from_secs(1)),
             "--consumer-expiry must be a time of at least 1s, such as 12h or 30d, or 0 for no expiry",
         );
+        errors
+    }
 
-        let listen = parse_address("--listen", &self.listen, &mut errors);
-        let listen_http = match (&self.listen_http, listen) {
-            (Some(http), _) => parse_address("--listen-http", http, &mut errors),
-            (None, listen) => listen.and_then(|listen| default_http_address(listen, &mut errors)),
+    fn resolve_peers(&self, errors: &mut Vec<String>) -> Vec<Peer> {
+        let Some(text) = &self.peers else {
+            return Vec::new();
         };
-        let peers = self.peers.as_deref().map_or_else(Vec::new, |text| {
-            parse_peers(text, BrokerId(self.node_id)).unwrap_or_else(|text| {
-                errors.push(text);
+        match parse_peers(text, BrokerId(self.node_id)) {
+            Ok(peers) => peers,
+            Err(error) => {
+                errors.push(error);
                 Vec::new()
-            })
-        });
-        let listen_peer = match (&self.listen_peer, listen) {
-            // Without `--peers`, the broker opens no peer port.
-            _ if peers.is_empty() => None,
-            (Some(peer), _) => parse_address("--listen-peer", peer, &mut errors),
-            (None, listen) => {
-                let own = peers.iter().find(|peer| peer.id.0 == self.node_id);
-                let own = own.and_then(|peer| port_of(&peer.address));
-                let derived = listen
-                    .zip(own)
-                    .map(|(address, port)| SocketAddr::new(address.ip(), port));
-                errors.extend(derived.and_then(|derived| unreachable_peer_error(derived, &peers)));
-                derived
             }
-        };
-
-        let listeners = self.listeners.resolve(&mut errors);
-        let object_store = self
-            .object_store
-            .as_deref()
-            .filter(|it| !it.is_empty())
-            .and_then(|url| {
-                url.parse()
-                    .map_err(|error| errors.push(format!("--object-store is invalid: {error}")))
-                    .ok()
-            });
-
-        match (listen, listen_http) {
-            (Some(listen), Some(listen_http)) if errors.is_empty() => Ok(BrokerConfig {
-                listen_peer,
-                listeners,
-                object_store,
-                ..self.build_config(listen, listen_http, peers)
-            }),
-            _ => Err(ConfigErrors(errors)),
         }
+    }
+
+    fn resolve_listen_peer(
+        &self,
+        listen: Option<SocketAddr>,
+        peers: &[Peer],
+        errors: &mut Vec<String>,
+    ) -> Option<SocketAddr> {
+        // Without `--peers`, the broker opens no peer port.
+        if peers.is_empty() {
+            return None;
+        }
+        if let Some(text) = &self.listen_peer {
+            return parse_address("--listen-peer", text, errors);
+        }
+
+        let own = peers.iter().find(|peer| peer.id.0 == self.node_id)?;
+        let derived = SocketAddr::new(listen?.ip(), port_of(&own.address)?);
+        if let Some(error) = unreachable_peer_error(derived, peers) {
+            errors.push(error);
+        }
+        Some(derived)
+    }
+
+    fn resolve_object_store(&self, errors: &mut Vec<String>) -> Option<ObjectStoreUrl> {
+        match self.object_store_url()?.parse() {
+            Ok(url) => Some(url),
+            Err(error) => {
+                errors.push(format!("--object-store is invalid: {error}"));
+                None
+            }
+        }
+    }
+
+    /// Returns the value of `--object-store`, unless it is empty.
+    fn object_store_url(&self) -> Option<&str> {
+        self.object_store.as_deref().filter(|url| !url.is_empty())
     }
 
     /// Returns the value of `--consumer-expiry`, or `None` if it is not a valid duration.
@@ -500,16 +531,7 @@ impl BrokerArgs {
     }
 
     fn series_config(&self) -> SeriesConfig {
-        let memory_bytes = sysinfo::System::new().ok().and_then(|mut system| {
-            system.refresh_memory();
-            let cgroup_bytes = system.cgroup_limits().map(|limits| limits.total_memory);
-            cgroup_bytes
-                .into_iter()
-                .chain([system.total_memory()])
-                .filter(|bytes| *bytes > 0)
-                .min()
-        });
-        let memory_bytes = memory_bytes.unwrap_or(u64::MAX);
+        let memory_bytes = memory_bytes().unwrap_or(u64::MAX);
         let share = |divisor| to_usize(ByteSize(memory_bytes / divisor));
         let defaults = SeriesConfig::default();
         SeriesConfig {
@@ -585,7 +607,10 @@ impl BrokerArgs {
                 requires_tls: self.security.tls == TlsMode::Required,
                 has_own_certificate: self.security.tls_cert.is_some(),
                 expects_consumer: self.expect_consumer,
-                mqtt_address: self.mqtt_advertise.clone().filter(|it| !it.is_empty()),
+                mqtt_address: self
+                    .mqtt_advertise
+                    .clone()
+                    .filter(|address| !address.is_empty()),
                 ..HttpConfig::default()
             },
             client_keys_dir: self.client_keys_dir.clone(),
@@ -605,6 +630,19 @@ impl BrokerArgs {
             },
         }
     }
+}
+
+/// Returns the memory of the host, or the limit of the process's control group if that is lower.
+fn memory_bytes() -> Option<u64> {
+    let mut system = sysinfo::System::new().ok()?;
+    system.refresh_memory();
+    let cgroup_bytes = system
+        .cgroup_limits()
+        .map_or(0, |limits| limits.total_memory);
+    [cgroup_bytes, system.total_memory()]
+        .into_iter()
+        .filter(|bytes| *bytes > 0)
+        .min()
 }
 
 fn to_usize(size: ByteSize) -> usize {
@@ -640,13 +678,13 @@ fn default_http_address(listen: SocketAddr, errors: &mut Vec<String>) -> Option<
     } else {
         HTTP_PORT_OFFSET
     };
-    let port = listen.port().checked_add(offset);
-    if port.is_none() {
+    let Some(port) = listen.port().checked_add(offset) else {
         errors.push(format!(
             "--listen {listen} leaves no port for HTTP, whose default is {HTTP_PORT_OFFSET} higher: set one with --listen-http HOST:PORT"
         ));
-    }
-    port.map(|port| SocketAddr::new(listen.ip(), port))
+        return None;
+    };
+    Some(SocketAddr::new(listen.ip(), port))
 }
 
 /// Parses a list of brokers such as `1@host:7090,2@host:7090`. The list must contain `own_id`.
@@ -656,21 +694,12 @@ fn default_http_address(listen: SocketAddr, errors: &mut Vec<String>) -> Option<
 pub fn parse_peers(text: &str, own_id: BrokerId) -> Result<Vec<Peer>, String> {
     let mut peers: Vec<Peer> = Vec::new();
     for part in split_list(Some(text)) {
-        let peer = part.split_once('@').and_then(|(id, address)| {
-            let id = id.parse().ok().filter(|id| *id > 0)?;
-            let valid = !address.rsplit_once(':')?.0.is_empty() && port_of(address).is_some();
-            valid.then(|| Peer {
-                id: BrokerId(id),
-                address: address.to_owned(),
-            })
-        });
-        let peer = peer.ok_or_else(|| {
+        let peer = parse_peer(part).ok_or_else(|| {
             format!("--peers: {part} is not a broker: write ID@HOST:PORT, as in 1@broker1:7090")
         })?;
         if peers.iter().any(|other| other.id == peer.id) {
             return Err(format!("--peers names broker {} twice", peer.id));
         }
-
         if let Some(other) = peers.iter().find(|other| other.address == peer.address) {
             return Err(format!(
                 "--peers gives brokers {} and {} the same address, {}: each broker needs its own address",
@@ -692,6 +721,20 @@ pub fn parse_peers(text: &str, own_id: BrokerId) -> Result<Vec<Peer>, String> {
     }
     peers.sort_by_key(|peer| peer.id);
     Ok(peers)
+}
+
+/// Parses `ID@HOST:PORT`.
+fn parse_peer(text: &str) -> Option<Peer> {
+    let (id, address) = text.split_once('@')?;
+    let id = id.parse().ok().filter(|id| *id > 0)?;
+    let (host, _) = address.rsplit_once(':')?;
+    if host.is_empty() || port_of(address).is_none() {
+        return None;
+    }
+    Some(Peer {
+        id: BrokerId(id),
+        address: address.to_owned(),
+    })
 }
 
 /// Returns an error text if some peers are on other hosts, but only this host can connect to `listen_peer`.

@@ -159,8 +159,8 @@ impl ObjectStoreClient {
         } else {
             receiver.recv()
         };
-        let Ok(response) = response.map_err(|_| io::Error::other("the broker is shutting down"))?
-        else {
+        let response = response.map_err(|_| io::Error::other("the broker is shutting down"))?;
+        let Ok(response) = response else {
             *self.timed_out_at.lock() = Some(Instant::now());
             return Err(timed_out());
         };
@@ -170,10 +170,8 @@ impl ObjectStoreClient {
 
 fn read_part(content: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut part = Vec::new();
-    content
-        .take(PART_BYTES)
-        .read_to_end(&mut part)
-        .map(|_| part)
+    content.take(PART_BYTES).read_to_end(&mut part)?;
+    Ok(part)
 }
 
 impl ObjectStorage for ObjectStoreClient {
@@ -188,17 +186,18 @@ impl ObjectStorage for ObjectStoreClient {
         let mut upload = self.request(async move { store.put_multipart(&path).await })?;
         let mut put_parts = || {
             while !part.is_empty() {
-                self.request(
-                    upload.put_part(std::mem::replace(&mut part, read_part(content)?).into()),
-                )?;
+                let next = read_part(content)?;
+                let current = std::mem::replace(&mut part, next);
+                self.request(upload.put_part(current.into()))?;
             }
             io::Result::Ok(())
         };
         match put_parts() {
             Ok(()) => self.request(async move { upload.complete().await.map(drop) }),
-            Err(error) => self
-                .request(async move { upload.abort().await })
-                .and(Err(error)),
+            Err(error) => {
+                self.request(async move { upload.abort().await })?;
+                Err(error)
+            }
         }
     }
 
@@ -224,7 +223,7 @@ impl ObjectStorage for ObjectStoreClient {
         let paths = listed
             .common_prefixes
             .iter()
-            .chain(listed.objects.iter().map(|it| &it.location));
+            .chain(listed.objects.iter().map(|object| &object.location));
         Ok(paths
             .filter_map(Path::filename)
             .map(str::to_owned)

@@ -56,13 +56,13 @@ fn no_frame_makes_a_decoder_panic_or_reserve_memory() {
         if let Ok((_, Request::Produce { topics, .. })) = decoded {
             for ProducePartition { batch: bytes, .. } in topics.flat_map(|topic| topic.1) {
                 // A decompressor has buffers of its own.
-                allowed += if bytes.get(22).is_some_and(|it| it & 7 != 0) {
+                allowed += if bytes.get(22).is_some_and(|attributes| attributes & 7 != 0) {
                     16 << 20
                 } else {
                     0
                 };
                 let batch = ProducedBatch::parse(bytes, 1 << 20);
-                valid[1] += u64::from(batch.and_then(|it| it.for_each(|_| Ok(()))).is_ok());
+                valid[1] += u64::from(batch.and_then(|batch| batch.for_each(|_| Ok(()))).is_ok());
             }
         }
 

@@ -57,11 +57,12 @@ impl ListenerArgs {
     pub fn resolve(&self, errors: &mut Vec<String>) -> ListenerConfig {
         let mut addresses = |flag, list| {
             split_list(list)
-                .filter_map(|it| parse_address(flag, it, errors))
+                .filter_map(|text| parse_address(flag, text, errors))
                 .collect()
         };
         let kafka: Vec<_> = addresses("--listen-kafka", self.listen_kafka.as_deref());
         let mqtt = addresses("--listen-mqtt", self.listen_mqtt.as_deref());
+
         let kafka_advertise: Vec<_> = split_list(self.kafka_advertise.as_deref())
             .map(str::to_owned)
             .collect();
@@ -81,15 +82,10 @@ impl ListenerArgs {
             }
         }
 
-        let origins = split_list(self.mqtt_origins.as_deref());
-        let origins: Vec<_> = origins
-            .map(|it| it.trim_end_matches('/').to_owned())
+        let origins: Vec<_> = split_list(self.mqtt_origins.as_deref())
+            .map(|origin| origin.trim_end_matches('/').to_owned())
             .collect();
-        let is_origin = |it: &str| {
-            it.split_once("://")
-                .is_some_and(|(_, host)| !host.contains('/'))
-        };
-        for invalid in origins.iter().filter(|it| *it != "*" && !is_origin(it)) {
+        for invalid in origins.iter().filter(|origin| !is_valid_origin(origin)) {
             errors.push(format!("--mqtt-origins has '{invalid}': write a scheme and a host, as in https://dashboard.example.com"));
         }
 
@@ -106,24 +102,29 @@ impl ListenerArgs {
     }
 }
 
+fn is_valid_origin(origin: &str) -> bool {
+    origin == "*"
+        || origin
+            .split_once("://")
+            .is_some_and(|(_, host)| !host.contains('/'))
+}
+
 fn parse_packet_size(text: &str) -> Result<usize, &'static str> {
     let bytes = text
         .parse::<bytesize::ByteSize>()
         .ok()
-        .and_then(|it| usize::try_from(it.0).ok());
+        .and_then(|size| usize::try_from(size.0).ok());
     bytes
-        .filter(|it| (64 << 10..=16 << 20).contains(it))
+        .filter(|bytes| (64 << 10..=16 << 20).contains(bytes))
         .ok_or("write a size from 64KiB to 16MiB")
 }
 
 /// Returns the duration in seconds, the unit of MQTT.
 fn parse_keep_alive(text: &str) -> Result<u16, &'static str> {
-    let duration = humantime::parse_duration(&with_default_unit(text, "s")).ok();
-    let seconds = duration
-        .filter(|it| it.subsec_nanos() == 0)
-        .map(|it| it.as_secs());
-    seconds
-        .and_then(|it| it.try_into().ok())
+    humantime::parse_duration(&with_default_unit(text, "s"))
+        .ok()
+        .filter(|duration| duration.subsec_nanos() == 0)
+        .and_then(|duration| duration.as_secs().try_into().ok())
         .ok_or("write whole seconds up to 65535s, as in 90s or 5m")
 }
 
@@ -154,10 +155,6 @@ pub(super) fn parse_address(
 
 /// Returns the port of `HOST:PORT`, unless it is missing or 0.
 pub(super) fn port_of(address: &str) -> Option<u16> {
-    address
-        .rsplit_once(':')?
-        .1
-        .parse()
-        .ok()
-        .filter(|port| *port > 0)
+    let (_, port) = address.rsplit_once(':')?;
+    port.parse().ok().filter(|port| *port > 0)
 }

@@ -73,22 +73,20 @@ pub struct SecurityArgs {
 impl SecurityArgs {
     /// Returns the errors in these settings.
     pub(super) fn validate(&self) -> Vec<String> {
-        let checks = [
-            (
-                !(self.require_auth && self.insecure),
-                "--require-auth and --insecure contradict each other: remove one of them",
-            ),
-            (
-                self.tls_cert.is_some() == self.tls_key.is_some(),
-                "--tls-cert and --tls-key belong together: give both or neither",
-            ),
-            (
-                self.public_url.is_none() || self.public_host().is_some(),
-                "--public-url must be http:// or https:// and a host, as in https://mon.example.com:7070",
-            ),
-        ];
-        let failed = checks.into_iter().filter(|(is_valid, _)| !is_valid);
-        failed.map(|(_, text)| text.to_owned()).collect()
+        let mut errors = Vec::new();
+        if self.require_auth && self.insecure {
+            let text = "--require-auth and --insecure contradict each other: remove one of them";
+            errors.push(text.to_owned());
+        }
+        if self.tls_cert.is_some() != self.tls_key.is_some() {
+            let text = "--tls-cert and --tls-key belong together: give both or neither";
+            errors.push(text.to_owned());
+        }
+        if self.public_url.is_some() && self.public_host().is_none() {
+            let text = "--public-url must be http:// or https:// and a host, as in https://mon.example.com:7070";
+            errors.push(text.to_owned());
+        }
+        errors
     }
 
     /// Returns the host of `--public-url`, or `None` if there is no valid one.

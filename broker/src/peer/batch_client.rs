@@ -119,6 +119,7 @@ impl CallTable {
         state.unsent.insert(id, request);
         state.callers.insert(id, caller);
         drop(state);
+
         self.has_unsent.notify_one();
         Ok(CallGuard {
             table: self.clone(),
@@ -130,20 +131,13 @@ impl CallTable {
     fn pop_unsent(&self) -> Option<CallRequest> {
         let mut state = self.state.lock();
         loop {
-            let (
-                id,
-                UnsentRequest {
-                    envelope,
-                    started,
-                    ttl,
-                },
-            ) = state.unsent.pop_first()?;
-            if let Some(remaining) = ttl.checked_sub(started.elapsed()) {
+            let (id, request) = state.unsent.pop_first()?;
+            if let Some(remaining) = request.ttl.checked_sub(request.started.elapsed()) {
                 // The time is rounded up, so that the receiver does not give up before the caller.
                 let timeout_ms = u32::try_from(remaining.as_millis() + 1).unwrap_or(u32::MAX);
                 return Some(CallRequest {
                     id,
-                    envelope: Some(envelope),
+                    envelope: Some(request.envelope),
                     timeout_ms,
                 });
             }

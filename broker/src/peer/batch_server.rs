@@ -85,6 +85,7 @@ async fn read_requests(
             let bytes = permit_count(request.encoded_len().max(CALL_BYTES_MIN));
             let permit = request_bytes.clone().acquire_many_owned(bytes).await;
             let permit = permit.map_err(|error| Status::internal(error.to_string()))?;
+
             let CallRequest {
                 id,
                 envelope,
@@ -95,14 +96,12 @@ async fn read_requests(
 
             // A slice would keep the whole batch in memory, which the permit does not cover.
             envelope.body = Bytes::copy_from_slice(&envelope.body);
-            let responses = responses.clone();
-            let response_bytes = response_bytes.clone();
             let call = Call {
                 id,
                 timeout_ms,
                 permit,
-                responses,
-                response_bytes,
+                responses: responses.clone(),
+                response_bytes: response_bytes.clone(),
             };
             tokio::spawn(call.run(respond(envelope)));
         }
@@ -140,6 +139,7 @@ impl Call {
             // The caller has given up, but the response shows that the connection works.
             Err(_) => unknown_outcome("the request was not handled within its time limit"),
         };
+
         let bytes = permit_count(reply.encoded_len().saturating_sub(CALL_BYTES_MIN));
         let response_permit = response_bytes.try_acquire_many_owned(bytes).ok();
         if response_permit.is_none() {

@@ -121,8 +121,11 @@ fn until_oversized(
 ) -> impl Stream<Item = wire::Envelope> + Send {
     // The stream ends at the first message that is too long, so `oversize_error` is set only once.
     messages.scan(oversize_error, |oversize_error, message| {
-        let checked = check_length(&message).map_err(|error| oversize_error.set(error));
-        ready(checked.is_ok().then(|| wire::Envelope::from(message)))
+        if let Err(error) = check_length(&message) {
+            let _ = oversize_error.set(error);
+            return ready(None);
+        }
+        ready(Some(wire::Envelope::from(message)))
     })
 }
 

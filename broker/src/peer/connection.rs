@@ -116,6 +116,7 @@ async fn connect(
         stream: socket,
         revoked,
     } = open(&address, tls).await?;
+
     let mut builder = h2::client::Builder::new();
     builder
         .initial_window_size(STREAM_WINDOW)
@@ -125,8 +126,8 @@ async fn connect(
         .max_concurrent_reset_streams(STREAMS_MAX as usize)
         .max_local_error_reset_streams(Some(ERROR_RESETS_MAX))
         .enable_push(false);
-
     let (sender, mut connection) = builder.handshake(socket).await.map_err(io::Error::other)?;
+
     let pings = connection.ping_pong();
     tokio::spawn(async move {
         let _broken_guard = broken_guard;
@@ -175,10 +176,10 @@ async fn dial(address: &str) -> io::Result<TcpStream> {
     let addresses: Vec<_> = addresses
         .map_err(|_| timed_out("its name is not resolved in time"))??
         .collect();
+
     let mut last_error = io::Error::new(io::ErrorKind::NotFound, "its name has no address");
     let attempt_timeout =
         CONNECT_TIMEOUT / u32::try_from(addresses.len().max(1)).unwrap_or(u32::MAX);
-
     for address in addresses {
         match timeout(attempt_timeout, TcpStream::connect(address)).await {
             Ok(Ok(socket)) => {
@@ -245,6 +246,7 @@ async fn send(
         .ready()
         .await?
         .send_request(Request::from_parts(parts, ()), false)?;
+
     let ended = CancellationToken::new();
     let guard = ended.clone().drop_guard();
     tokio::spawn(async move {

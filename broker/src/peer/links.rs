@@ -101,13 +101,11 @@ impl LinkPool {
         }
 
         let link = Arc::new(PeerLink::new(address, lane, self.tls.clone(), now)?);
-        state.links.insert(
-            key,
-            PoolEntry {
-                link: link.clone(),
-                last_used: use_counter,
-            },
-        );
+        let entry = PoolEntry {
+            link: link.clone(),
+            last_used: use_counter,
+        };
+        state.links.insert(key, entry);
         if state.links.len() > LINKS_MAX {
             let oldest = state.links.iter().min_by_key(|(_, entry)| entry.last_used);
             if let Some(key) = oldest.map(|(key, _)| key.clone()) {
@@ -122,6 +120,7 @@ impl LinkPool {
         if link.connection.record_timeout(now) < UNRESPONSIVE_TIMEOUT {
             return;
         }
+
         let key = (link.address.clone(), link.lane);
         let mut state = self.state.lock();
         if state

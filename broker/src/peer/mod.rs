@@ -45,9 +45,10 @@ mod wire;
 use std::time::Duration;
 
 use aklight_store::transport::MESSAGE_BYTES_MAX;
-pub use client::GrpcTransport;
-pub use server::{PeerRpcServer, serve, serve_connection};
 use tonic::Status;
+
+pub use self::client::GrpcTransport;
+pub use self::server::{PeerRpcServer, serve, serve_connection};
 
 /// The length in bytes at which a batch is complete. A longer one would save nothing, and would delay its first call.
 const BATCH_BYTES: usize = 64 << 10;

@@ -120,9 +120,8 @@ pub async fn serve(
     let failure = Arc::new(Mutex::new(None));
     // Closes all connections when this function ends, even if its future is dropped.
     let _abort_guard = abort.clone().drop_guard();
-    let listeners = vec![Arc::new(listener)];
     let accept_loop = AcceptLoop {
-        listeners,
+        listeners: vec![Arc::new(listener)],
         admission,
         stopping,
         drain_timeout: DRAIN_TIMEOUT,
@@ -139,7 +138,10 @@ pub async fn serve(
     if remaining > 0 {
         tracing::debug!(remaining, "closing peer connections");
     }
-    failure.lock().take().map_or(Ok(()), Err)
+    match failure.lock().take() {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
 }
 
 struct PeerConnectionHandler {
@@ -194,8 +196,11 @@ async fn authenticate(
     };
 
     let from = socket.peer_addr()?.ip();
-    let authenticating =
-        async { Some((tls.accept(socket, from).await?, limiter.acquire(from).await)) };
+    let authenticating = async {
+        let stream = tls.accept(socket, from).await?;
+        let broker_permit = limiter.acquire(from).await;
+        Some((stream, broker_permit))
+    };
     let authenticated = tokio::select! {
         authenticated = Box::pin(authenticating) => authenticated,
         () = permit.evicted().cancelled() => None,
@@ -243,12 +248,12 @@ pub async fn serve_connection(
         inner: tokio::io::join(reader, writer),
         permit: permit.clone(),
     };
-    let has_batch_stream = AtomicBool::new(false);
+
     let peer_service = PeerService {
         handler,
         stopping: stopping.clone(),
         permit,
-        has_batch_stream,
+        has_batch_stream: AtomicBool::new(false),
     };
     let has_message = Arc::new(AtomicBool::new(false));
     let peer = PeerServer::new(peer_service).max_decoding_message_size(WIRE_BYTES_MAX);
@@ -275,13 +280,13 @@ pub async fn serve_connection(
     let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
     let mut first_message_timer = pin!(sleep(first_message_timeout));
     let mut is_timer_armed = true;
-    let mut open = true;
+    let mut is_open = true;
     loop {
         tokio::select! {
             ended = connection.as_mut() => return ended.map_err(io::Error::other),
             () = first_message_timer.as_mut(), if is_timer_armed => is_timer_armed = false,
-            () = stopping.cancelled(), if open => {
-                open = false;
+            () = stopping.cancelled(), if is_open => {
+                is_open = false;
                 connection.as_mut().graceful_shutdown();
             }
         }
@@ -332,11 +337,8 @@ impl Peer for PeerService {
         let respond_to = move |message: wire::Envelope| {
             respond(handler.clone(), permit.clone(), message).boxed()
         };
-        Ok(Response::new(serve_batches(
-            request.into_inner(),
-            respond_to,
-            self.stopping.clone(),
-        )))
+        let batches = serve_batches(request.into_inner(), respond_to, self.stopping.clone());
+        Ok(Response::new(batches))
     }
 
     async fn stream(
@@ -352,9 +354,9 @@ impl Peer for PeerService {
                 permit.mark_valid();
             }
         });
-        let responses = responses.boxed();
+
         let replies = ReplyStream {
-            responses,
+            responses: responses.boxed(),
             read_error,
             stopping: self.stopping.clone(),
         };
@@ -386,14 +388,13 @@ fn until_error(
     messages: Streaming<wire::Envelope>,
     read_error: Arc<OnceLock<Status>>,
 ) -> impl Stream<Item = Envelope> + Send {
-    messages.scan(read_error, |read_error, message| {
-        // The stream ends at the first error, so `read_error` is set only once.
-        ready(
-            message
-                .map_err(|status| read_error.set(status))
-                .ok()
-                .map(Envelope::from),
-        )
+    messages.scan(read_error, |read_error, message| match message {
+        Ok(message) => ready(Some(Envelope::from(message))),
+        Err(status) => {
+            // The stream ends at the first error, so `read_error` is set only once.
+            let _ = read_error.set(status);
+            ready(None)
+        }
     })
 }
 

@@ -445,7 +445,7 @@ async fn unread_responses_make_the_handler_wait() {
     assert_eq!(
         responses
             .take(20)
-            .map(|it| it.expect("a response"))
+            .map(|response| response.expect("a response"))
             .count()
             .await,
         20

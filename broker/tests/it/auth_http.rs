@@ -244,7 +244,8 @@ fn route_name(route: &Route) -> String {
 
 /// Returns headers with credentials that must get status 401. All of them claim to be an administrator's.
 fn invalid_credentials(fixture: &TestBroker) -> Vec<(&'static str, String)> {
-    let (root, foreign) = (fixture.root(), ClusterSecrets::random().key("root", 0));
+    let root = fixture.root();
+    let foreign = ClusterSecrets::random().key("root", 0);
     let deleted_user = fixture.create_user("gone", &["admin"]);
     let deleted = fixture.create_key("deleted", &["admin"]);
     fixture
@@ -620,10 +621,8 @@ fn a_link_opens_one_session_and_a_logout_ends_it() {
     let login = use_link().expect_status(200);
     use_link().expect_status(401);
 
-    let (cookie, set) = (
-        login.cookie(),
-        login.header("set-cookie").expect("a cookie"),
-    );
+    let cookie = login.cookie();
+    let set = login.header("set-cookie").expect("a cookie");
     let cluster = fixture.request("GET /cluster", &cookie).field("cluster");
     assert!(set.starts_with(&format!("aklight_{cluster}=")), "{set}");
     assert!(
@@ -768,8 +767,9 @@ fn a_scrape_shows_what_may_be_read() {
             &bearer(&fixture.create_key(id, &[permission])),
         )
     };
-    let visible =
-        |text: &str| ["\"mine\"", "\"theirs\"", "aklight_build"].map(|it| text.contains(it));
+    let visible = |text: &str| {
+        ["\"mine\"", "\"theirs\"", "aklight_build"].map(|fragment| text.contains(fragment))
+    };
     assert_eq!(visible(&scrape("all", "read #").text), [true; 3]);
     assert_eq!(
         visible(&scrape("one", "read metrics/docker/mine/#").text),
@@ -988,7 +988,7 @@ fn a_starting_broker_shows_its_events_to_root() {
 fn files_with(dir: &Path, text: &str) -> Vec<String> {
     let paths = std::fs::read_dir(dir)
         .expect("a directory")
-        .map(|it| it.expect("listed").path());
+        .map(|entry| entry.expect("listed").path());
     let found = paths.flat_map(|path| match path.is_dir() {
         true => files_with(&path, text),
         false if file_contains(&path, text.as_bytes()) => vec![path.display().to_string()],

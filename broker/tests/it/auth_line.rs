@@ -142,7 +142,7 @@ impl AuthFixture {
         wait_until(&entry, || {
             root.listing("FETCH|$SYS/audit|0")
                 .iter()
-                .any(|it| it.contains(&entry))
+                .any(|line| line.contains(&entry))
         });
     }
 
@@ -562,7 +562,7 @@ fn the_key_of_a_host_writes_only_about_that_host() {
     let sample = |instance| line(&series(instance), &series(instance));
 
     // The topic of such an instance is truncated before the host's name.
-    let [own, foreign] = ["web1", "db1"].map(|it| format!("{}@{it}:80", "container".repeat(6)));
+    let [own, foreign] = ["web1", "db1"].map(|host| format!("{}@{host}:80", "container".repeat(6)));
     let topics = [
         "metrics/docker/web1/c/cpu",
         "info/docker/web1/c",

@@ -52,7 +52,7 @@ impl Api<'_> {
     /// Waits until the lag of a consumer is known, and returns the consumer.
     fn counted(&self, id: &str) -> ConsumerView {
         wait_until("the lag is known", || {
-            Some(self.show(id)).filter(|it| it.lag.is_some())
+            Some(self.show(id)).filter(|consumer| consumer.lag.is_some())
         })
     }
 
@@ -141,7 +141,8 @@ fn the_lag_of_each_kind_counts_only_its_own_messages() {
     let (server, ids) = start_with_consumers();
     let api = Api(&server, "-");
     let _not_persistent = server.mqtt_client(session("passing", &[]));
-    let row = |it: &ConsumerView| format!("{} {} {:?}", it.kind, it.id, it.lag);
+    let row =
+        |consumer: &ConsumerView| format!("{} {} {:?}", consumer.kind, consumer.id, consumer.lag);
     assert_eq!(
         api.list().iter().map(row).collect::<Vec<_>>(),
         [
@@ -159,7 +160,10 @@ fn the_lag_of_each_kind_counts_only_its_own_messages() {
         r#"aklight_consumer_pattern_lag{kind="mqtt",consumer="device",pattern="shop/+"} 3"#,
         r#"aklight_consumer_connected{kind="native",consumer="reader"} 0"#,
     ] {
-        assert!(metrics.lines().any(|it| it == line), "{line}\n{metrics}");
+        assert!(
+            metrics.lines().any(|exported| exported == line),
+            "{line}\n{metrics}"
+        );
     }
 
     // The counts so far are cached, and a new stream is counted from its start.
@@ -278,7 +282,7 @@ fn a_native_consumer_has_the_patterns_of_its_last_connection() {
             let lags = consumer
                 .subscriptions
                 .iter()
-                .map(|it| (it.pattern.as_str(), it.lag));
+                .map(|subscription| (subscription.pattern.as_str(), subscription.lag));
             lags.eq(expected.iter().copied()) && consumer.lag == Some(total)
         });
     };
@@ -385,7 +389,14 @@ fn an_account_sees_and_changes_only_what_it_may() {
     });
 
     let lags = |api: &Api<'_>| {
-        let row = |it: ConsumerView| format!("{} {:?} {}", it.id, it.lag, it.subscriptions.len());
+        let row = |consumer: ConsumerView| {
+            format!(
+                "{} {:?} {}",
+                consumer.id,
+                consumer.lag,
+                consumer.subscriptions.len()
+            )
+        };
         api.list().into_iter().map(row).collect::<Vec<_>>()
     };
     assert_eq!(lags(&viewer), ["c Some(7) 2", "device Some(1) 1"]);

@@ -910,7 +910,7 @@ fn records_that_do_not_fit_into_a_response_are_not_buffered() {
         .as_array()
         .expect("a list")
         .iter()
-        .map(|it| &it["topic"]);
+        .map(|record| &record["topic"]);
     assert_eq!(
         json!(topics.collect::<Vec<_>>()),
         json!(["t/55", "t/56", "t/57", "t/58", "t/59"])

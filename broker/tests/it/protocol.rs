@@ -677,7 +677,7 @@ fn last_finds_a_topic_that_is_being_written() {
                 let lines = batch
                     .iter()
                     .zip(&mut sequences)
-                    .map(|(it, n)| it.replace("{}", &n));
+                    .map(|(line, n)| line.replace("{}", &n));
                 writer.send_bytes(lines.collect::<String>().as_bytes());
                 batch
                     .iter()
@@ -699,7 +699,7 @@ fn a_partition_of_another_stream_is_named_once_it_has_records() {
         let cluster = client.listing("CLUSTER");
         let ids = cluster
             .iter()
-            .filter_map(|it| it.strip_prefix("PARTITION|")?.split('|').next());
+            .filter_map(|line| line.strip_prefix("PARTITION|")?.split('|').next());
         [
             ids.collect::<Vec<_>>().join(","),
             client.request("REGISTER_CONSUMER|c|0"),

@@ -707,7 +707,7 @@ fn a_limit_that_is_reached_within_a_batch_is_named() {
     assert!(
         refusal
             .as_ref()
-            .is_some_and(|it| it.contains("a quarter of")),
+            .is_some_and(|message| message.contains("a quarter of")),
         "{refusal:?}"
     );
 }

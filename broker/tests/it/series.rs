@@ -60,8 +60,8 @@ fn promql(http: SocketAddr, path: &str, query: &str) -> Value {
 /// Returns the values of an instant query, in the order of their labels.
 fn instant_query(http: SocketAddr, query: &str, ms: u64) -> Vec<f64> {
     let response = promql(http, &format!("query?time={}", ms as f64 / 1000.0), query);
-    let number = |it: &Value| {
-        it["value"][1]
+    let number = |series: &Value| {
+        series["value"][1]
             .as_str()
             .and_then(|text| text.parse().ok())
             .expect("a number")
@@ -364,7 +364,7 @@ fn samples_outlive_their_records() {
         );
         json(broker.http, "/api/records?match=metrics/%23&limit=1000")["records"]
             .as_array()
-            .is_some_and(|it| it.iter().all(|it| it["payload"].is_string()))
+            .is_some_and(|records| records.iter().all(|record| record["payload"].is_string()))
     });
     broker.kill();
 

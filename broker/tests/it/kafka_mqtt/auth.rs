@@ -57,9 +57,9 @@ impl KafkaMqttBroker {
             .as_array()
             .expect("records")
             .iter()
-            .map(|it| &it["payload"]);
+            .map(|record| &record["payload"]);
         entries
-            .filter(|it| it["action"] == action && it["allowed"] == allowed)
+            .filter(|entry| entry["action"] == action && entry["allowed"] == allowed)
             .count()
     }
 }

@@ -22,8 +22,12 @@ fn no_frame_makes_the_broker_panic() {
         // partitions take long to create.
         let is_non_blocking = |frame: &Vec<u8>| match request::decode(frame) {
             Ok((_, Request::Fetch(fetch))) => fetch.wait_ms < 10,
-            Ok((_, Request::CreateTopics { mut topics, .. })) => topics.all(|it| it.partitions < 9),
-            Ok((_, Request::CreatePartitions { mut topics, .. })) => topics.all(|it| it.count < 9),
+            Ok((_, Request::CreateTopics { mut topics, .. })) => {
+                topics.all(|topic| topic.partitions < 9)
+            }
+            Ok((_, Request::CreatePartitions { mut topics, .. })) => {
+                topics.all(|topic| topic.count < 9)
+            }
             Ok((
                 _,
                 Request::JoinGroup(_) | Request::SaslHandshake(_) | Request::SaslAuthenticate(_),

@@ -77,7 +77,7 @@ fn produced(socket: &mut TcpStream) -> (i16, i64) {
 fn produce_all(socket: &mut TcpStream, topic: &str, batches: &[Vec<u8>]) -> Vec<(i16, i64)> {
     let requests: Vec<_> = batches
         .iter()
-        .map(|it| produce(&[(topic, &it[..])]))
+        .map(|batch| produce(&[(topic, &batch[..])]))
         .collect();
     socket.write_all(&requests.concat()).expect("sent");
     batches.iter().map(|_| produced(socket)).collect()
@@ -174,7 +174,10 @@ fn a_compacted_topic_refuses_a_batch_with_a_null_key() {
     let response = ReferenceClient::connect(server.kafka).call(&request);
     let named = &response.responses[0].partition_responses[0].record_errors;
     assert_eq!(
-        named.iter().map(|it| it.batch_index).collect::<Vec<_>>(),
+        named
+            .iter()
+            .map(|error| error.batch_index)
+            .collect::<Vec<_>>(),
         [1]
     );
 }

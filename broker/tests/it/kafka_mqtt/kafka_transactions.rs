@@ -119,7 +119,7 @@ fn an_entry_with_committed_and_aborted_records_is_split() {
     let committed = |from| {
         all.split(' ')
             .skip(from)
-            .filter(|it| it.ends_with(['a', 'c']))
+            .filter(|record| record.ends_with(['a', 'c']))
             .collect::<Vec<_>>()
             .join(" ")
     };
@@ -248,7 +248,7 @@ fn a_transaction_that_times_out_is_aborted_and_only_its_own_producer_may_continu
     assert_eq!(
         client
             .try_init("p", 3000, Some(&producer))
-            .map(|it| it.epoch),
+            .map(|initialized| initialized.epoch),
         Ok(renewed.epoch),
         "a repeat"
     );
@@ -305,8 +305,8 @@ fn offsets_are_stored_only_by_a_commit_and_only_for_a_current_member() {
     let mut client = ReferenceClient::connect(server.kafka);
     assert_eq!(client.add_group(&producer, "g"), 0);
     assert_eq!(
-        [former, member].map(|it| client
-            .send_offset(&producer, &it, ("t", 5))
+        [former, member].map(|sender| client
+            .send_offset(&producer, &sender, ("t", 5))
             .expect("a response")),
         [IllegalGeneration.code(), 0]
     );

@@ -127,7 +127,7 @@ fn create_topic(client: &mut ReferenceClient, name: &str, port: u16) {
     let leaders: Vec<_> = metadata.topics[0]
         .partitions
         .iter()
-        .map(|it| it.leader_id)
+        .map(|partition| partition.leader_id)
         .collect();
     assert_eq!(
         (metadata.brokers[0].port, leaders),
@@ -175,7 +175,10 @@ fn create_topic(client: &mut ReferenceClient, name: &str, port: u16) {
         .remove(0)
         .configs;
     assert_eq!(
-        configs.into_iter().map(|it| it.value).collect::<Vec<_>>(),
+        configs
+            .into_iter()
+            .map(|config| config.value)
+            .collect::<Vec<_>>(),
         [Some(text("9000000")), Some(text("7000000"))]
     );
 }

@@ -172,15 +172,17 @@ fn a_retained_message_is_replaced_and_cleared_after_its_topic_was_claimed() {
             .publish(0, "r/end", "");
         let received = std::iter::repeat_with(|| reader.receive());
         assert_eq!(
-            received.take_while(|it| it != "r/end=").collect::<Vec<_>>(),
+            received
+                .take_while(|message| message != "r/end=")
+                .collect::<Vec<_>>(),
             expected
         );
     };
 
     let mut writer = server.mqtt_client(ConnectOptions::default());
-    ["r/kept", "r/replaced", "r/cleared"]
-        .iter()
-        .for_each(|it| writer.publish(RETAIN, it, "old"));
+    for topic in ["r/kept", "r/replaced", "r/cleared"] {
+        writer.publish(RETAIN, topic, "old");
+    }
     create_stream(&server.broker, "r", "r/#");
     writer.publish(RETAIN, "r/replaced", "new");
     writer.publish(RETAIN, "r/cleared", "");
@@ -204,7 +206,7 @@ fn a_retained_message_beyond_the_quota_is_refused() {
     let mut responses =
         (0..20).map(|n| writer.call(&publish(QOS_1 | RETAIN, &format!("r/{n}"), &large)));
     let refusal = responses
-        .find(|it| *it != ack(PUBACK, 1))
+        .find(|response| *response != ack(PUBACK, 1))
         .expect("a refusal");
     assert_eq!(
         [refusal[0], refusal[4 + usize::from(refusal[1] >> 7)]],

@@ -153,7 +153,8 @@ impl ReferenceClient {
         let request = InitProducerIdRequest::default()
             .with_transactional_id(Some(text(id)))
             .with_transaction_timeout_ms(timeout_ms);
-        let (producer_id, epoch) = current.map_or((-1, -1), |it| (it.id, it.epoch));
+        let (producer_id, epoch) =
+            current.map_or((-1, -1), |producer| (producer.id, producer.epoch));
         let response = self.call(
             &request
                 .with_producer_id(producer_id.into())
@@ -419,14 +420,14 @@ impl ReferenceClient {
 
         let batches = RecordBatchDecoder::decode_all(&mut partition.records.unwrap_or_default())
             .expect("valid batches");
-        let show = |it: Record| {
-            if it.control {
-                return format!("({})", it.offset);
+        let show = |record: Record| {
+            if record.control {
+                return format!("({})", record.offset);
             }
             format!(
                 "{}={:.8}",
-                it.offset,
-                String::from_utf8_lossy(&it.value.unwrap_or_default())
+                record.offset,
+                String::from_utf8_lossy(&record.value.unwrap_or_default())
             )
         };
         let records = batches

@@ -16,7 +16,10 @@ fn blocks(dir: &Path) -> Vec<PathBuf> {
         .expect("a directory")
         .flatten();
     let mut blocks: Vec<_> = files.map(|file| file.path()).collect();
-    blocks.retain(|path| path.extension().is_some_and(|it| it == "block"));
+    blocks.retain(|path| {
+        path.extension()
+            .is_some_and(|extension| extension == "block")
+    });
     blocks.sort();
     blocks
 }
@@ -33,7 +36,7 @@ fn the_block_of_another_day_is_an_error_only_for_queries_of_that_day() {
     let (dir, broker) = start_broker(&[]);
     let ms = now_ms();
     let points = [(3, 100), (2, 101), (1, 102), (0, 103)]
-        .map(|(days, it)| point(ms - days * DAY_MS, it, "a"));
+        .map(|(days, total)| point(ms - days * DAY_MS, total, "a"));
     export(broker.http, &orders_request("shop", 2, &points));
     flush(broker.http);
     broker.kill();
@@ -62,7 +65,7 @@ fn deltas_are_counted_once_if_their_total_is_lost_or_in_another_partition() {
 
     let saved: Vec<_> = blocks(dir.path())
         .into_iter()
-        .map(|it| (fs::read(&it).expect("read"), it))
+        .map(|path| (fs::read(&path).expect("read"), path))
         .collect();
     saved
         .iter()

@@ -15,7 +15,10 @@ fn base_files(data_dir: &Path, partition: u64) -> Vec<PathBuf> {
         .into_iter()
         .map(|(path, _)| path);
     let files: Vec<_> = files
-        .filter(|it| it.extension().is_some_and(|it| it == "base"))
+        .filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "base")
+        })
         .collect();
     assert!(!files.is_empty(), "partition {partition} has no base");
     files
@@ -116,7 +119,7 @@ fn a_broker_that_lacks_the_compacted_records_gets_the_files_of_another() {
     assert!(
         reply
             .last()
-            .is_some_and(|it| it.starts_with("ERR|unavailable|")),
+            .is_some_and(|line| line.starts_with("ERR|unavailable|")),
         "{reply:?}"
     );
 

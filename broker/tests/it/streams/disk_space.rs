@@ -185,7 +185,7 @@ fn a_full_compacted_stream_leaves_others_their_share_and_shrinks_by_tombstones()
     wait_within(LONG_TIMEOUT, "the records are in the base", || {
         partition_files(&data, table)
             .iter()
-            .any(|it| it.0.extension() == Some("base".as_ref()))
+            .any(|(path, _)| path.extension() == Some("base".as_ref()))
     });
 
     let keys = fill_from(&mut client, keys);

@@ -66,13 +66,13 @@ fn every_broker_has_the_replicas_of_exactly_the_existing_streams() {
         let count = |voters: usize| {
             groups
                 .iter()
-                .filter(|it| it["voters"].as_array().map(Vec::len) == Some(voters))
+                .filter(|group| group["voters"].as_array().map(Vec::len) == Some(voters))
                 .count()
         };
-        let held = groups.iter().filter(|it| {
-            it["voters"]
+        let held = groups.iter().filter(|group| {
+            group["voters"]
                 .as_array()
-                .is_some_and(|it| it.contains(&json!(4)))
+                .is_some_and(|voters| voters.contains(&json!(4)))
         });
         (count(4), count(3), held.count()) == (4, 4, 7)
     });
@@ -115,15 +115,16 @@ fn a_single_broker_keeps_its_streams_when_its_metadata_is_moved_away() {
 
     broker.connect().acked("PRODUCE|kept/a|d|before");
     wait_until("the data directory lists the stream", || {
-        fs::read_to_string(dir.path().join("streams.json")).is_ok_and(|it| it.contains("kept/#"))
+        fs::read_to_string(dir.path().join("streams.json"))
+            .is_ok_and(|text| text.contains("kept/#"))
     });
     let definitions = |broker: &BrokerProcess| -> Vec<_> {
         let streams = request(broker.http, "GET /streams", Value::Null);
-        let definition = |it: &Value| {
+        let definition = |stream: &Value| {
             (
-                it["name"].clone(),
-                it["settings"].clone(),
-                partition_field(it, "id"),
+                stream["name"].clone(),
+                stream["settings"].clone(),
+                partition_field(stream, "id"),
             )
         };
         streams["streams"]
@@ -155,7 +156,7 @@ fn quiescent_partitions(cluster: &Cluster, id: u64) -> u64 {
     let (_, metrics) = cluster.get(id, "/metrics");
     let value = metrics
         .lines()
-        .find_map(|it| it.strip_prefix("aklight_quiescent_partitions "));
+        .find_map(|line| line.strip_prefix("aklight_quiescent_partitions "));
     value.and_then(|value| value.parse().ok()).expect(&metrics)
 }
 
@@ -193,7 +194,7 @@ fn a_quiescent_partition_accepts_records_without_an_election_and_replaces_a_dead
         || {
             partitions
                 .iter()
-                .all(|it| cluster.leader(1, &group(it)) == Some(it % 3 + 1))
+                .all(|partition| cluster.leader(1, &group(partition)) == Some(partition % 3 + 1))
         },
     );
     wait_until_quiescent(&cluster);

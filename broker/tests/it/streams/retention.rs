@@ -70,7 +70,7 @@ fn a_flood_deletes_only_its_own_records() {
         let entries = fetch(&mut client, "$SYS/audit", 2, 0);
         entries
             .iter()
-            .any(|it| it.contains("create the stream devices"))
+            .any(|entry| entry.contains("create the stream devices"))
             .then_some(entries)
     });
     let listings = LISTINGS.map(|command| client.listing(command));

@@ -80,7 +80,7 @@ pub fn log_range(client: &mut LineClient) -> std::ops::Range<u64> {
     let field = |nth| {
         line.split('|')
             .nth(nth)
-            .and_then(|it| it.parse::<u64>().ok())
+            .and_then(|text| text.parse::<u64>().ok())
             .expect(line)
     };
     field(3)..field(4)
