@@ -64,7 +64,9 @@ impl Clock for SystemClock {
     fn wall_us(&self) -> u64 {
         SystemTime::now()
             .duration_since(UNIX_EPOCH)
-            .map_or(0, |d| u64::try_from(d.as_micros()).unwrap_or(u64::MAX))
+            .map_or(0, |elapsed| {
+                u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)
+            })
     }
 
     fn monotonic_us(&self) -> u64 {

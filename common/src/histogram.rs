@@ -91,42 +91,47 @@ impl Histogram {
     /// # Errors
     /// The rule that it violates.
     pub fn validate(&self) -> Result<(), &'static str> {
+        if !self.is_custom() && !EXPONENTIAL_SCHEMAS.contains(&self.schema) {
+            return Err("the schema of a histogram must be from -4 to 8, or -53");
+        }
+
         let sides = [&self.positive, &self.negative];
         let buckets = || sides.into_iter().flatten();
-        let mut amounts =
-            buckets()
-                .map(|it| it.1)
-                .chain([self.count, self.zero_count, self.zero_threshold]);
+        if buckets().count().max(self.bounds.len()) > BUCKETS_MAX {
+            return Err("a histogram must have at most 4096 buckets");
+        }
+
+        let mut amounts = buckets().map(|(_, count)| *count).chain([
+            self.count,
+            self.zero_count,
+            self.zero_threshold,
+        ]);
+        if !amounts.all(|amount| amount.is_finite() && amount >= 0.0) {
+            return Err("the counts of a histogram must be finite, and not negative");
+        }
 
         // The highest index of an exponential schema is that of the bucket for infinity.
-        let indexes = match self.is_custom() {
-            true => 0..=self.bounds.len().min(BUCKETS_MAX) as i32,
-            false => -(1075 << 8)..=1025 << 8,
+        let indexes = if self.is_custom() {
+            0..=self.bounds.len().min(BUCKETS_MAX) as i32
+        } else {
+            -(1075 << 8)..=1025 << 8
         };
-        let has_foreign_fields = match self.is_custom() {
-            true => {
-                !self.negative.is_empty() || self.zero_count != 0.0 || self.zero_threshold != 0.0
-            }
-            false => !self.bounds.is_empty(),
+        let has_foreign_fields = if self.is_custom() {
+            !self.negative.is_empty() || self.zero_count != 0.0 || self.zero_threshold != 0.0
+        } else {
+            !self.bounds.is_empty()
         };
-        Err(
-            if !self.is_custom() && !EXPONENTIAL_SCHEMAS.contains(&self.schema) {
-                "the schema of a histogram must be from -4 to 8, or -53"
-            } else if buckets().count().max(self.bounds.len()) > BUCKETS_MAX {
-                "a histogram must have at most 4096 buckets"
-            } else if !amounts.all(|amount| amount.is_finite() && amount >= 0.0) {
-                "the counts of a histogram must be finite, and not negative"
-            } else if has_foreign_fields
-                || !buckets().all(|(index, _)| indexes.contains(index))
-                || !sides.iter().all(|side| side.is_sorted_by(|a, b| a.0 < b.0))
-                || !self.bounds.is_sorted_by(|a, b| a < b)
-                || !self.bounds.iter().all(|bound| bound.is_finite())
-            {
-                "the buckets of a histogram must be in ascending order, and fit its schema"
-            } else {
-                return Ok(());
-            },
-        )
+        if has_foreign_fields
+            || !buckets().all(|(index, _)| indexes.contains(index))
+            || !sides.iter().all(|side| side.is_sorted_by(|a, b| a.0 < b.0))
+            || !self.bounds.is_sorted_by(|a, b| a < b)
+            || !self.bounds.iter().all(|bound| bound.is_finite())
+        {
+            return Err(
+                "the buckets of a histogram must be in ascending order, and fit its schema",
+            );
+        }
+        Ok(())
     }
 
     /// Returns the upper bound of the positive or custom bucket with this index.
@@ -161,10 +166,10 @@ impl Histogram {
             }
         };
 
-        let mirror = |it: Bucket| Bucket {
-            lower: -it.upper,
-            upper: -it.lower,
-            ..it
+        let mirror = |positive: Bucket| Bucket {
+            lower: -positive.upper,
+            upper: -positive.lower,
+            ..positive
         };
         let zero = Bucket {
             lower: -floor,
@@ -182,16 +187,15 @@ impl Histogram {
     /// Returns the counts of the buckets, in the order of [`Self::buckets`].
     pub fn bucket_counts_mut(&mut self) -> impl Iterator<Item = &mut f64> {
         let zero = Some(&mut self.zero_count).filter(|count| **count != 0.0);
-        let negative = self.negative.iter_mut().rev().map(|bucket| &mut bucket.1);
-        negative
-            .chain(zero)
-            .chain(self.positive.iter_mut().map(|bucket| &mut bucket.1))
+        let negative = self.negative.iter_mut().rev().map(|(_, count)| count);
+        let positive = self.positive.iter_mut().map(|(_, count)| count);
+        negative.chain(zero).chain(positive)
     }
 
     /// Removes the buckets that have no observations.
     pub fn compact(&mut self) {
-        self.positive.retain(|bucket| bucket.1 != 0.0);
-        self.negative.retain(|bucket| bucket.1 != 0.0);
+        self.positive.retain(|(_, count)| *count != 0.0);
+        self.negative.retain(|(_, count)| *count != 0.0);
     }
 
     /// Returns whether a bucket includes its lower bound, and whether it includes its upper one.
@@ -210,15 +214,16 @@ impl Histogram {
             .positive
             .iter_mut()
             .chain(&mut self.negative)
-            .map(|bucket| &mut bucket.1);
+            .map(|(_, count)| count);
         counts.chain([&mut self.count, &mut self.sum, &mut self.zero_count])
     }
 
     /// Applies a function to the sum and to every count.
     #[must_use]
     pub fn map(mut self, function: impl Fn(f64) -> f64) -> Self {
-        self.amounts_mut()
-            .for_each(|amount| *amount = function(*amount));
+        for amount in self.amounts_mut() {
+            *amount = function(*amount);
+        }
         self
     }
 
@@ -236,22 +241,23 @@ impl Histogram {
         if threshold <= self.zero_threshold {
             return;
         }
-        let populated = self
+        let last_absorbed = self
             .positive
             .iter()
             .chain(&self.negative)
-            .filter(|it| it.1 != 0.0);
-        let split = populated
-            .map(|it| it.0)
-            .filter(|index| self.upper_bound(index - 1) < threshold);
-        let Some(last) = split.max() else {
-            return self.zero_threshold = threshold;
+            .filter(|(_, count)| *count != 0.0)
+            .map(|(index, _)| *index)
+            .filter(|index| self.upper_bound(index - 1) < threshold)
+            .max();
+        let Some(last) = last_absorbed else {
+            self.zero_threshold = threshold;
+            return;
         };
 
         threshold = threshold.max(self.upper_bound(last));
         for side in [&mut self.positive, &mut self.negative] {
-            let end = side.partition_point(|bucket| bucket.0 <= last);
-            self.zero_count += side.drain(..end).map(|bucket| bucket.1).sum::<f64>();
+            let end = side.partition_point(|(index, _)| *index <= last);
+            self.zero_count += side.drain(..end).map(|(_, count)| count).sum::<f64>();
         }
         self.zero_threshold = threshold;
     }
@@ -266,13 +272,13 @@ impl Histogram {
             let is_common = |bound: &f64| {
                 other
                     .bounds
-                    .binary_search_by(|it| it.total_cmp(bound))
+                    .binary_search_by(|candidate| candidate.total_cmp(bound))
                     .is_ok()
             };
             let common: Vec<_> = self.bounds.iter().copied().filter(is_common).collect();
             for (aligned, original) in pair.iter_mut().zip([self, other]) {
                 let position =
-                    |index| common.partition_point(|it| *it < original.upper_bound(index));
+                    |index| common.partition_point(|bound| *bound < original.upper_bound(index));
                 remap(&mut aligned.to_mut().positive, |index| {
                     position(index) as i32
                 });
@@ -286,12 +292,16 @@ impl Histogram {
             .is_some_and(Ordering::is_ne)
         {
             let threshold = pair[0].zero_threshold.max(pair[1].zero_threshold);
-            pair.iter_mut()
-                .for_each(|it| it.to_mut().widen_zero_bucket(threshold));
+            for histogram in &mut pair {
+                histogram.to_mut().widen_zero_bucket(threshold);
+            }
         }
 
         let schema = self.schema.min(other.schema);
-        for finer in pair.iter_mut().filter(|it| it.schema > schema) {
+        for finer in pair
+            .iter_mut()
+            .filter(|histogram| histogram.schema > schema)
+        {
             finer.to_mut().reduce_schema(schema);
         }
         Some(pair)
@@ -308,7 +318,7 @@ impl Histogram {
             (&mut sum.negative, &other.negative),
         ] {
             side.extend(other.iter().map(|(index, count)| (*index, factor * count)));
-            side.sort_by_key(|bucket| bucket.0);
+            side.sort_by_key(|(index, _)| *index);
             remap(side, |index| index);
         }
 
@@ -387,25 +397,25 @@ impl Histogram {
         put_signed(&mut out, self.schema.into());
         put_float(&mut out, self.zero_threshold);
         put_varint(&mut out, self.bounds.len() as u64);
-        self.bounds
-            .iter()
-            .for_each(|bound| put_float(&mut out, *bound));
-        for side in [&self.positive, &self.negative] {
-            put_varint(&mut out, side.len() as u64);
-            side.iter().fold(0, |previous, (index, _)| {
-                put_signed(&mut out, i64::from(*index) - previous);
-                i64::from(*index)
-            });
+        for bound in &self.bounds {
+            put_float(&mut out, *bound);
         }
 
-        let counts = self
-            .positive
-            .iter()
-            .chain(&self.negative)
-            .map(|bucket| bucket.1);
-        counts
-            .chain([self.zero_count, self.count, self.sum])
-            .for_each(|it| put_float(&mut out, it));
+        for side in [&self.positive, &self.negative] {
+            put_varint(&mut out, side.len() as u64);
+            let mut previous = 0;
+            for (index, _) in side {
+                put_signed(&mut out, i64::from(*index) - previous);
+                previous = i64::from(*index);
+            }
+        }
+
+        for (_, count) in self.positive.iter().chain(&self.negative) {
+            put_float(&mut out, *count);
+        }
+        put_float(&mut out, self.zero_count);
+        put_float(&mut out, self.count);
+        put_float(&mut out, self.sum);
         out
     }
 
@@ -433,8 +443,8 @@ impl Histogram {
 
         let mut positive = side()?;
         let mut negative = side()?;
-        for bucket in positive.iter_mut().chain(&mut negative) {
-            bucket.1 = reader.float()?;
+        for (_, count) in positive.iter_mut().chain(&mut negative) {
+            *count = reader.float()?;
         }
 
         let zero_count = reader.float()?;
@@ -457,14 +467,15 @@ impl Histogram {
 
 /// Gives each bucket a new index, and merges the buckets that get the same one. The function must keep their order.
 fn remap(buckets: &mut Vec<(i32, f64)>, new_index: impl Fn(i32) -> i32) {
-    buckets
-        .iter_mut()
-        .for_each(|bucket| bucket.0 = new_index(bucket.0));
-    buckets.dedup_by(|next, previous| {
-        if next.0 == previous.0 {
-            previous.1 += next.1;
+    for (index, _) in buckets.iter_mut() {
+        *index = new_index(*index);
+    }
+    buckets.dedup_by(|(index, count), (previous_index, previous_count)| {
+        let is_same = index == previous_index;
+        if is_same {
+            *previous_count += *count;
         }
-        next.0 == previous.0
+        is_same
     });
 }
 

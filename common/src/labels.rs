@@ -67,8 +67,8 @@ pub fn decode(mut encoded: &str) -> impl Iterator<Item = (&str, &str)> + Clone {
     }
     std::iter::from_fn(move || {
         let (name, rest) = split(encoded)?;
-        let value;
-        (value, encoded) = split(rest)?;
+        let (value, rest) = split(rest)?;
+        encoded = rest;
         Some((name, value))
     })
 }
@@ -78,8 +78,8 @@ pub fn decode(mut encoded: &str) -> impl Iterator<Item = (&str, &str)> + Clone {
 #[must_use]
 pub fn value<'a>(encoded: &'a str, name: &str) -> &'a str {
     decode(encoded)
-        .find(|label| label.0 == name)
-        .map_or("", |label| label.1)
+        .find(|(label, _)| *label == name)
+        .map_or("", |(_, value)| value)
 }
 
 impl Labels {
@@ -94,7 +94,9 @@ impl Labels {
 
     fn from_sorted<'a>(labels: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let mut encoded = String::with_capacity(128);
-        labels.for_each(|(name, value)| encode(&mut encoded, name, value));
+        for (name, value) in labels {
+            encode(&mut encoded, name, value);
+        }
         Self(encoded.into())
     }
 
@@ -127,15 +129,15 @@ impl Labels {
         if self.get(name) == value {
             return self.clone();
         }
-        let before = self.iter().take_while(|label| label.0 < name);
-        let after = self.iter().skip_while(|label| label.0 <= name);
+        let before = self.iter().take_while(|(label, _)| *label < name);
+        let after = self.iter().skip_while(|(label, _)| *label <= name);
         Self::from_sorted(before.chain([(name, value)]).chain(after))
     }
 
     /// Returns the labels whose names satisfy `predicate`.
     #[must_use]
     pub fn filter(&self, predicate: impl Fn(&str) -> bool) -> Self {
-        Self::from_sorted(self.iter().filter(|label| predicate(label.0)))
+        Self::from_sorted(self.iter().filter(|(name, _)| predicate(name)))
     }
 }
 
@@ -164,7 +166,7 @@ impl fmt::Display for Labels {
         put_text(
             &mut text,
             self.get(NAME),
-            self.iter().filter(|label| label.0 != NAME),
+            self.iter().filter(|(name, _)| *name != NAME),
         );
         f.write_str(&text)
     }
@@ -244,11 +246,11 @@ pub fn put_text<'a>(
         put_quoted(out, value);
     }
 
-    out.push_str(match separator {
-        ',' => "}",
-        _ if name.is_empty() => "{}",
-        _ => "",
-    });
+    if separator == ',' {
+        out.push('}');
+    } else if name.is_empty() {
+        out.push_str("{}");
+    }
 }
 
 fn put_quoted(out: &mut String, mut text: &str) {
@@ -312,11 +314,11 @@ pub fn parse_text<'a>(text: &'a str, labels: &mut Vec<ParsedLabel<'a>>) -> Optio
 }
 
 fn split_name(text: &str) -> (&str, &str) {
-    text.split_at(
-        text.bytes()
-            .position(|byte| !is_name_byte(byte))
-            .unwrap_or(text.len()),
-    )
+    let end = text
+        .bytes()
+        .position(|byte| !is_name_byte(byte))
+        .unwrap_or(text.len());
+    text.split_at(end)
 }
 
 /// Returns the string in quotes at the beginning of `text`, and the text after it.

@@ -282,10 +282,11 @@ pub fn field<'a>(payload: &'a [u8], name: &str) -> Option<&'a str> {
             (b'}' | b']', false) => depth = depth.saturating_sub(1),
             (b'"', false) => {
                 is_in_string = true;
-                let rest = payload[index + 1..]
-                    .strip_prefix(name.as_bytes())
-                    .filter(|_| depth == 1)?;
-                return rest
+                if depth != 1 {
+                    return None;
+                }
+                return payload[index + 1..]
+                    .strip_prefix(name.as_bytes())?
                     .strip_prefix(b"\"")?
                     .trim_ascii_start()
                     .strip_prefix(b":");
@@ -294,7 +295,9 @@ pub fn field<'a>(payload: &'a [u8], name: &str) -> Option<&'a str> {
         }
         None
     })?;
-    std::str::from_utf8(value[..memchr::memchr2(b',', b'}', value)?].trim_ascii()).ok()
+
+    let end = memchr::memchr2(b',', b'}', value)?;
+    std::str::from_utf8(value[..end].trim_ascii()).ok()
 }
 
 /// Whether the field `ts` of a sample in `topic` is Unix milliseconds. AKLight's own formats always use that unit. In
@@ -304,7 +307,7 @@ pub fn is_unix_ms(topic: &str, ts: u64) -> bool {
     (100_000_000_000..100_000_000_000_000).contains(&ts)
         || ["metrics/docker/", "metrics/series/"]
             .iter()
-            .any(|it| topic.starts_with(it))
+            .any(|prefix| topic.starts_with(prefix))
 }
 
 /// Returns the number in a field of a payload.

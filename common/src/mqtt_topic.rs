@@ -80,28 +80,22 @@ pub fn to_mqtt_name(topic: &str) -> Cow<'_, str> {
 /// # Errors
 /// The reason why the filter is not valid.
 pub fn parse_filter(filter: &str) -> Result<(FilterKind, Pattern), String> {
-    let (kind, pattern) = match (
-        filter.strip_prefix(LAST_PREFIX),
-        filter.strip_prefix(SHARE_PREFIX),
-    ) {
-        (Some(pattern), _) => (FilterKind::Last, pattern),
-        (_, Some(rest)) => {
-            let is_name =
-                |group: &str| (1..=255).contains(&group.len()) && !group.contains(['+', '#']);
-            let parts = rest.split_once('/').filter(|(group, _)| is_name(group));
-            (
-                FilterKind::Shared,
-                parts.ok_or("write $share/GROUP/FILTER")?.1,
-            )
-        }
-        _ => (FilterKind::Plain, filter),
+    let (kind, pattern) = if let Some(pattern) = filter.strip_prefix(LAST_PREFIX) {
+        (FilterKind::Last, pattern)
+    } else if let Some(rest) = filter.strip_prefix(SHARE_PREFIX) {
+        let is_name = |group: &str| (1..=255).contains(&group.len()) && !group.contains(['+', '#']);
+        let (_, pattern) = rest
+            .split_once('/')
+            .filter(|(group, _)| is_name(group))
+            .ok_or("write $share/GROUP/FILTER")?;
+        (FilterKind::Shared, pattern)
+    } else {
+        (FilterKind::Plain, filter)
     };
 
     if pattern.is_empty() {
         return Err("a topic filter must not be empty".to_owned());
     }
-    Ok((
-        kind,
-        Pattern::new(&escape(pattern)).map_err(|error| error.to_string())?,
-    ))
+    let pattern = Pattern::new(&escape(pattern)).map_err(|error| error.to_string())?;
+    Ok((kind, pattern))
 }

@@ -89,9 +89,9 @@ impl PartitionOffsets {
 impl FromIterator<(PartitionId, Offset)> for PartitionOffsets {
     fn from_iter<I: IntoIterator<Item = (PartitionId, Offset)>>(entries: I) -> Self {
         let mut positions = Self::default();
-        entries
-            .into_iter()
-            .for_each(|(partition, offset)| positions.set(partition, offset));
+        for (partition, offset) in entries {
+            positions.set(partition, offset);
+        }
         positions
     }
 }
@@ -99,11 +99,10 @@ impl FromIterator<(PartitionId, Offset)> for PartitionOffsets {
 impl fmt::Display for PartitionOffsets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (partition, offset)) in self.iter().enumerate() {
-            write!(
-                f,
-                "{}{partition}:{offset}",
-                if index > 0 { "," } else { "" }
-            )?;
+            if index > 0 {
+                f.write_str(",")?;
+            }
+            write!(f, "{partition}:{offset}")?;
         }
         Ok(())
     }
@@ -128,6 +127,7 @@ impl<'de> Deserialize<'de> for PartitionOffsets {
             // An untagged enum cannot read numbers as keys.
             Sparse(BTreeMap<String, u64>),
         }
+
         match StoredPositions::deserialize(deserializer)? {
             StoredPositions::Dense(offsets) => Ok((0..)
                 .map(PartitionId)

@@ -15,8 +15,8 @@ use crate::PartitionId;
 /// Returns the DJB2 hash of a key's unescaped bytes.
 #[must_use]
 pub fn djb2(key: &[u8]) -> u32 {
-    key.iter().fold(5381_u32, |h, byte| {
-        h.wrapping_mul(33).wrapping_add(u32::from(*byte))
+    key.iter().fold(5381_u32, |hash, byte| {
+        hash.wrapping_mul(33).wrapping_add(u32::from(*byte))
     })
 }
 

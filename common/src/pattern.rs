@@ -99,8 +99,16 @@ impl Pattern {
         let mut both = Vec::new();
         loop {
             match (left.next(), right.next()) {
-                (Some("#"), level) => break both.extend(level.into_iter().chain(right)),
-                (level, Some("#")) => break both.extend(level.into_iter().chain(left)),
+                (Some("#"), level) => {
+                    both.extend(level);
+                    both.extend(right);
+                    break;
+                }
+                (level, Some("#")) => {
+                    both.extend(level);
+                    both.extend(left);
+                    break;
+                }
                 (None, None) => break,
                 (Some("+"), Some(level)) | (Some(level), Some("+")) => both.push(level),
                 (Some(level), Some(same)) if level == same => both.push(level),
@@ -130,7 +138,7 @@ impl Pattern {
             match (pattern.next(), topic.next()) {
                 (Some("#"), _) | (None, None) => return true,
                 (Some("+"), Some(_)) => {}
-                (Some(p), Some(t)) if p == t => {}
+                (Some(expected), Some(level)) if expected == level => {}
                 _ => return false,
             }
         }
@@ -175,7 +183,11 @@ impl std::str::FromStr for Pattern {
 /// The reason why the bytes are not a valid pattern.
 pub fn check_pattern(text: &[u8]) -> Result<&str, PatternError> {
     let checked = check_levels(text)?;
-    if text.iter().any(|b| *b < 0x20 || matches!(*b, 0x7f | b'|')) || has_c1(text) {
+    if text
+        .iter()
+        .any(|byte| *byte < 0x20 || matches!(*byte, 0x7f | b'|'))
+        || has_c1(text)
+    {
         return Err(TopicError::Forbidden.into());
     }
 

@@ -100,11 +100,12 @@ impl QueueName {
         let is_valid = (1..=NAME_BYTES_MAX).contains(&stem.len())
             && stem[0] != b'.'
             && stem.iter().all(is_allowed);
-        std::str::from_utf8(name).ok().filter(|_| is_valid).ok_or_else(|| {
-            QueueError(format!(
-                "a queue name must have 1 to {NAME_BYTES_MAX} letters, digits, '_', '-' and '.', and must not begin with '.'"
-            ))
-        })
+        if is_valid && let Ok(name) = std::str::from_utf8(name) {
+            return Ok(name);
+        }
+        Err(QueueError(format!(
+            "a queue name must have 1 to {NAME_BYTES_MAX} letters, digits, '_', '-' and '.', and must not begin with '.'"
+        )))
     }
 
     /// Returns the name as text.
@@ -194,7 +195,8 @@ impl Receipt {
     /// attempt is the same.
     pub fn add_to(self, list: &mut Vec<Self>) {
         if let Some(last) = list.last_mut()
-            && (last.ids().end, last.attempt) == (self.id, self.attempt)
+            && last.ids().end == self.id
+            && last.attempt == self.attempt
             && let Some(count) = last.count.checked_add(self.count)
         {
             last.count = count;
@@ -209,7 +211,10 @@ impl FromStr for Receipt {
 
     fn from_str(text: &str) -> Result<Self, QueueError> {
         let parse = || {
-            let (ids, attempt) = text.split_once('.').filter(|_| !text.contains('+'))?;
+            if text.contains('+') {
+                return None;
+            }
+            let (ids, attempt) = text.split_once('.')?;
             let (id, last) = ids.split_once('-').unwrap_or((ids, ids));
             let id = id.parse::<u64>().ok()?;
             let last = last.parse::<u64>().ok()?;
@@ -286,14 +291,13 @@ pub struct QueueSettings {
 
 impl Default for QueueSettings {
     fn default() -> Self {
-        let labels = BTreeMap::new();
         Self {
             visibility_timeout_ms: 30_000,
             delay_ms: 0,
             ttl_ms: None,
             max_attempts: Some(5),
             dead_letter_queue: None,
-            labels,
+            labels: BTreeMap::new(),
         }
     }
 }
@@ -334,11 +338,10 @@ impl QueueSettings {
     /// Returns the queue that gets the dead letters of the queue `name`, if there is one.
     #[must_use]
     pub fn dead_letter_queue_for(&self, name: &QueueName) -> Option<QueueName> {
-        self.max_attempts.and_then(|_| {
-            self.dead_letter_queue
-                .clone()
-                .or_else(|| name.dead_letter_queue())
-        })
+        self.max_attempts?;
+        self.dead_letter_queue
+            .clone()
+            .or_else(|| name.dead_letter_queue())
     }
 }
 

@@ -157,8 +157,8 @@ impl RecordBatchBuilder {
             self.first_time_us = record.time_us;
             self.last_time_us = record.time_us;
         }
-
         self.last_time_us = self.last_time_us.max(record.time_us);
+
         let mut flags = 0;
         if self.bytes.len() - self.part_start >= PART_BYTES {
             self.part_start = self.bytes.len();
@@ -188,6 +188,7 @@ impl RecordBatchBuilder {
         if !attributes.is_empty() {
             flags |= HAS_ATTRIBUTES;
         }
+
         self.bytes.push(flags);
         put_varint(&mut self.bytes, self.last_time_us - self.first_time_us);
         self.topics.put(&mut self.bytes, topic, record.topic);
@@ -313,25 +314,16 @@ impl<'a> Records<'a> {
                 Some(None)
             }
         })?;
-        Some(read.map(
-            |RawRecord {
-                 time_us,
-                 topic,
-                 key,
-                 payload,
-                 sequence,
-                 attributes,
-             }| {
-                topic.map(|topic| Record {
-                    time_us,
-                    topic,
-                    key,
-                    payload,
-                    sequence,
-                    attributes,
-                })
-            },
-        ))
+        Some(read.map(|raw| {
+            raw.topic.map(|topic| Record {
+                time_us: raw.time_us,
+                topic,
+                key: raw.key,
+                payload: raw.payload,
+                sequence: raw.sequence,
+                attributes: raw.attributes,
+            })
+        }))
     }
 }
 

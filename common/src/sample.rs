@@ -113,7 +113,9 @@ impl CompensatedSum {
 impl FromIterator<f64> for CompensatedSum {
     fn from_iter<T: IntoIterator<Item = f64>>(values: T) -> Self {
         let mut sum = Self::default();
-        values.into_iter().for_each(|value| sum.add(value));
+        for value in values {
+            sum.add(value);
+        }
         sum
     }
 }
@@ -146,16 +148,15 @@ impl Summary {
     #[inline]
     #[must_use]
     pub const fn new(ms: i64, value: f64) -> Self {
-        let [first, last, min, max, sum] = [value; 5];
         Self {
             count: 1,
             first_ms: ms,
             last_ms: ms,
-            first,
-            last,
-            min,
-            max,
-            sum,
+            first: value,
+            last: value,
+            min: value,
+            max: value,
+            sum: value,
             reset_sum: 0.0,
         }
     }

@@ -96,7 +96,7 @@ pub struct MetricMetadata {
 pub fn family_names(name: &str) -> impl Iterator<Item = &str> {
     ["", "_bucket", "_sum", "_count", "_total"]
         .into_iter()
-        .filter_map(|it| name.strip_suffix(it))
+        .filter_map(|suffix| name.strip_suffix(suffix))
 }
 
 /// The reason why a series cannot be stored.
@@ -127,26 +127,25 @@ pub fn normalize<T: AsRef<str>>(labels: &mut Vec<(T, T)>) -> Result<(), SeriesEr
             .iter()
             .map(|(name, value)| (name.as_ref(), value.as_ref()))
     };
-    if pairs()
-        .map(|(name, value)| name.len() + value.len())
-        .sum::<usize>()
-        > LABELS_BYTES_MAX
-    {
+    let bytes: usize = pairs().map(|(name, value)| name.len() + value.len()).sum();
+    if bytes > LABELS_BYTES_MAX {
         return Err(SeriesError::TooLong);
-    } else if pairs().all(|(name, _)| name != NAME) {
+    }
+    if pairs().all(|(name, _)| name != NAME) {
         return Err(SeriesError::NoName);
-    } else if pairs().any(|(name, _)| name.is_empty() || name.starts_with(RESERVED_PREFIX)) {
+    }
+    if pairs().any(|(name, _)| name.is_empty() || name.starts_with(RESERVED_PREFIX)) {
         return Err(SeriesError::LabelName);
     }
 
-    labels.sort_unstable_by(|one, other| one.0.as_ref().cmp(other.0.as_ref()));
-    match labels
+    labels.sort_unstable_by(|(a, _), (b, _)| a.as_ref().cmp(b.as_ref()));
+    let has_duplicate = labels
         .array_windows()
-        .any(|[one, other]| one.0.as_ref() == other.0.as_ref())
-    {
-        true => Err(SeriesError::DuplicateLabel),
-        false => Ok(()),
+        .any(|[(a, _), (b, _)]| a.as_ref() == b.as_ref());
+    if has_duplicate {
+        return Err(SeriesError::DuplicateLabel);
     }
+    Ok(())
 }
 
 /// Returns the topic of a source.
@@ -166,10 +165,9 @@ pub fn rules_topic(group: &str) -> String {
 pub fn split_pattern(pattern: &Pattern) -> Option<(Pattern, Option<String>)> {
     let pattern = pattern.intersection(&Pattern::new(&format!("{PREFIX}+/+/+/+")).ok()?)?;
     let [job, instance, name, _] = parts(pattern.as_str())?;
-    Some((
-        Pattern::new(&format!("{PREFIX}{job}/{instance}")).ok()?,
-        level_value(name).filter(|_| name != "+"),
-    ))
+    let sources = Pattern::new(&format!("{PREFIX}{job}/{instance}")).ok()?;
+    let name = if name == "+" { None } else { level_value(name) };
+    Some((sources, name))
 }
 
 /// Returns the series topic of a series.
@@ -179,7 +177,7 @@ pub fn series_topic(labels: &Labels) -> String {
     let mut topic = join_levels(&[labels.get("job"), labels.get("instance"), name]);
     let others = labels
         .iter()
-        .filter(|label| label.0 != NAME)
+        .filter(|(name, _)| *name != NAME)
         .flat_map(<[_; 2]>::from);
     // Writing to a string cannot fail.
     let _ = write!(topic, "/{:016x}", hash([name].into_iter().chain(others)));
@@ -200,7 +198,9 @@ fn join_levels(job_instance_name: &[&str]) -> String {
     let mut out = String::with_capacity(128) + PREFIX;
     for (text, bytes_max) in job_instance_name.iter().zip(LEVEL_BYTES_MAX) {
         let end = out.len() + bytes_max;
-        out += if text.is_empty() { MISSING_LABEL } else { "" };
+        if text.is_empty() {
+            out.push_str(MISSING_LABEL);
+        }
         for byte in text.bytes() {
             if out.len() + "%00~".len() > end {
                 out.push(TRUNCATION_MARK);
@@ -254,14 +254,12 @@ pub fn source(topic: &str) -> Option<&str> {
 #[must_use]
 pub fn display_name(topic: &str) -> Option<String> {
     let [job, instance, name, _] = parts(topic)?;
-    let present = [("", name), (" of ", job), (" on ", instance)]
+    let text = [("", name), (" of ", job), (" on ", instance)]
         .into_iter()
-        .filter(|it| it.1 != MISSING_LABEL);
-    Some(
-        present
-            .map(|(word, level)| format!("{word}{}", String::from_utf8_lossy(&unescape(level))))
-            .collect(),
-    )
+        .filter(|(_, level)| *level != MISSING_LABEL)
+        .map(|(word, level)| format!("{word}{}", String::from_utf8_lossy(&unescape(level))))
+        .collect();
+    Some(text)
 }
 
 /// Converts the name of a metric or label to a valid Prometheus name. ASCII letters and digits are kept, and each run

@@ -79,10 +79,11 @@ fn fitting_len(
 ) -> usize {
     let mut bytes = 0;
     for c in chars {
-        match max_width.checked_sub(width(c)) {
-            Some(remaining) => (max_width, bytes) = (remaining, bytes + c.len_utf8()),
-            None => break,
-        }
+        let Some(remaining) = max_width.checked_sub(width(c)) else {
+            break;
+        };
+        max_width = remaining;
+        bytes += c.len_utf8();
     }
     bytes
 }

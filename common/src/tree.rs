@@ -99,7 +99,9 @@ impl<T> TopicTree<T> {
         }
 
         let previous = node.value.replace(value);
-        self.len += usize::from(previous.is_none());
+        if previous.is_none() {
+            self.len += 1;
+        }
         previous
     }
 
@@ -237,7 +239,9 @@ impl<T> TopicNode<T> {
     /// Calls `visit` for this node's topic, unless the search has visited it before. That is the case if `from` is not
     /// empty, which means that an interrupted search is resuming below this node.
     fn visit_value<'a>(&'a self, from: &[&str], name: &str, walk: &mut TopicWalk<'_, 'a, T>) {
-        if let Some(value) = self.value.as_ref().filter(|_| from.is_empty()) {
+        if from.is_empty()
+            && let Some(value) = &self.value
+        {
             (walk.visit)(name, value);
         }
     }
@@ -260,14 +264,14 @@ impl<T> TopicNode<T> {
 fn with_level(
     name: &mut String,
     level: &str,
-    f: impl FnOnce(&mut String) -> ControlFlow<()>,
+    visit: impl FnOnce(&mut String) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
     let len = name.len();
     if len > 0 {
         name.push('/');
     }
     name.push_str(level);
-    f(name)?;
+    visit(name)?;
     name.truncate(len);
     ControlFlow::Continue(())
 }
@@ -349,7 +353,9 @@ impl<T> PatternTree<T> {
             &mut node.value
         };
         let previous = slot.replace(value);
-        self.len += usize::from(previous.is_none());
+        if previous.is_none() {
+            self.len += 1;
+        }
         previous
     }
 
@@ -418,8 +424,9 @@ impl<T> PatternNode<T> {
 
     fn child_or_insert(&mut self, level: &str) -> &mut Self {
         let index = self.search(level).unwrap_or_else(|index| {
-            self.children
-                .reserve_exact(usize::from(self.children.is_empty()));
+            if self.children.is_empty() {
+                self.children.reserve_exact(1);
+            }
             self.children.insert(index, (level.into(), Box::default()));
             index
         });
@@ -462,16 +469,18 @@ impl<T> PatternNode<T> {
     }
 
     fn for_each_mut(&mut self, update: &mut dyn FnMut(&mut T)) {
-        self.value
-            .iter_mut()
-            .chain(&mut self.multi_level)
-            .for_each(&mut *update);
-        self.single_level
-            .iter_mut()
-            .for_each(|child| child.for_each_mut(update));
-        self.children
-            .iter_mut()
-            .for_each(|(_, child)| child.for_each_mut(update));
+        if let Some(value) = &mut self.value {
+            update(value);
+        }
+        if let Some(value) = &mut self.multi_level {
+            update(value);
+        }
+        if let Some(child) = &mut self.single_level {
+            child.for_each_mut(update);
+        }
+        for (_, child) in &mut self.children {
+            child.for_each_mut(update);
+        }
     }
 
     fn matches<'a>(

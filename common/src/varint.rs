@@ -43,16 +43,14 @@ pub fn scale_to_integer(value: f64, scale: f64) -> Option<i64> {
 
 /// Writes a float without loss. A number with few decimal digits takes few bytes, and any other nine.
 pub fn put_float(bytes: &mut Vec<u8>, value: f64) {
-    let mut scaled = POWERS_OF_TEN.into_iter().zip(0..);
-    match scaled
-        .find_map(|(scale, exponent)| Some(zigzag(scale_to_integer(value, scale)?) << 4 | exponent))
-    {
-        Some(decimal) => put_varint(bytes, decimal),
-        None => {
-            put_varint(bytes, RAW_FLOAT);
-            bytes.extend(value.to_le_bytes());
+    for (scale, exponent) in POWERS_OF_TEN.into_iter().zip(0..) {
+        if let Some(integer) = scale_to_integer(value, scale) {
+            put_varint(bytes, zigzag(integer) << 4 | exponent);
+            return;
         }
     }
+    put_varint(bytes, RAW_FLOAT);
+    bytes.extend(value.to_le_bytes());
 }
 
 /// Appends the length of `value`, and then its bytes.

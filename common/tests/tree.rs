@@ -57,9 +57,11 @@ proptest! {
         for topic in &topics {
             prop_assert_eq!(tree.insert(topic, topic.clone()).is_some(), !names.insert(topic.clone()));
         }
-        for index in removed.iter().filter(|_| !topics.is_empty()) {
-            let topic = index.get(&topics);
-            prop_assert_eq!(tree.remove(topic).is_some(), names.remove(topic));
+        if !topics.is_empty() {
+            for index in &removed {
+                let topic = index.get(&topics);
+                prop_assert_eq!(tree.remove(topic).is_some(), names.remove(topic));
+            }
         }
         prop_assert_eq!(tree.len(), names.len());
         let mut found = Vec::new();
@@ -97,9 +99,11 @@ proptest! {
                 !inserted.insert(pattern.clone())
             );
         }
-        for index in removed.iter().filter(|_| !patterns.is_empty()) {
-            let pattern = index.get(&patterns);
-            prop_assert_eq!(tree.remove(pattern).is_some(), inserted.remove(pattern));
+        if !patterns.is_empty() {
+            for index in &removed {
+                let pattern = index.get(&patterns);
+                prop_assert_eq!(tree.remove(pattern).is_some(), inserted.remove(pattern));
+            }
         }
         prop_assert_eq!(tree.len(), inserted.len());
         let mut found = Vec::new();

@@ -73,10 +73,10 @@ impl<'a> RecordAttributes<'a> {
     #[inline]
     #[must_use]
     pub fn timestamp_ms(self) -> Option<i64> {
-        let (_, rest) = self
-            .0
-            .split_first()
-            .filter(|(flags, _)| **flags & HAS_TIMESTAMP != 0)?;
+        let (flags, rest) = self.0.split_first()?;
+        if flags & HAS_TIMESTAMP == 0 {
+            return None;
+        }
         BodyReader(rest).varint().map(u64::cast_signed)
     }
 
@@ -197,7 +197,13 @@ impl RecordAttributesBuf {
     /// Sets whether the key and the payload are null.
     pub fn set_nulls(&mut self, key: bool, payload: bool) {
         if key || payload || !self.0.is_empty() {
-            let nulls = u8::from(key) * NULL_KEY + u8::from(payload) * NULL_PAYLOAD;
+            let mut nulls = 0;
+            if key {
+                nulls |= NULL_KEY;
+            }
+            if payload {
+                nulls |= NULL_PAYLOAD;
+            }
             match self.0.first_mut() {
                 Some(first) => *first = nulls,
                 None => self.0.push(nulls),

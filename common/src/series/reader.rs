@@ -37,9 +37,8 @@ impl SeriesRecord {
             ..Self::default()
         };
         let mut json = serde_json::Deserializer::from_str(std::str::from_utf8(payload).ok()?);
-        json.deserialize_map(&mut record)
-            .and_then(|()| json.end())
-            .ok()?;
+        json.deserialize_map(&mut record).ok()?;
+        json.end().ok()?;
         record.source_topic = topic
             .strip_prefix(OWN_PREFIX)
             .map_or_else(|| topic.to_owned(), |broker| source_topic(OWN_JOB, broker));
@@ -65,10 +64,9 @@ impl SeriesRecord {
     /// Returns the name of each field that is a sample, and its value if that is valid.
     pub fn samples(&self) -> impl Iterator<Item = (&str, Option<&Value>)> {
         self.samples.iter().scan(0, |start, (end, value)| {
-            Some((
-                &self.fields[std::mem::replace(start, *end)..*end],
-                value.as_ref(),
-            ))
+            let field = &self.fields[*start..*end];
+            *start = *end;
+            Some((field, value.as_ref()))
         })
     }
 
@@ -161,7 +159,7 @@ pub fn value_from_json(json: &str) -> Option<Value> {
         }
         b'{' => serde_json::from_str::<Histogram>(json)
             .ok()
-            .filter(|it| it.validate().is_ok())
+            .filter(|histogram| histogram.validate().is_ok())
             .map(Value::from),
         _ => json
             .parse()

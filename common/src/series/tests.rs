@@ -29,7 +29,7 @@ fn read(topic: &str, payload: &[u8]) -> Option<Vec<(Labels, u64)>> {
         let mut labels = Vec::new();
         record.parse_labels(field, &mut labels).then_some(())?;
         Some((
-            Labels::new(labels.iter().map(|it| (&*it.0, &*it.1))),
+            Labels::new(labels.iter().map(|(name, value)| (&**name, &**value))),
             value?.float()?.to_bits(),
         ))
     };
@@ -100,7 +100,7 @@ fn a_large_scrape_is_divided_into_records() {
     let (topic, payloads) = write(&Labels::new([(NAME, &*"n".repeat(1000))]), &[1.0; 600]);
     let counts: Vec<_> = payloads
         .iter()
-        .map(|it| read(&topic, it).expect("valid").len())
+        .map(|payload| read(&topic, payload).expect("valid").len())
         .collect();
     assert_eq!(counts, [261, 261, 78]);
 }

@@ -61,13 +61,12 @@ pub fn put_field<'a>(out: &mut String, labels: impl Iterator<Item = (&'a str, &'
     let start = out.len();
     let name = labels
         .clone()
-        .find(|label| label.0 == NAME)
-        .unwrap_or_default()
-        .1;
+        .find(|(name, _)| *name == NAME)
+        .map_or("", |(_, value)| value);
     put_text(
         out,
         name,
-        labels.filter(|label| !matches!(label.0, NAME | "job" | "instance")),
+        labels.filter(|(name, _)| !matches!(*name, NAME | "job" | "instance")),
     );
     if HEADER_FIELDS.contains(&&out[start..]) {
         out.push_str("{}");
@@ -121,9 +120,10 @@ impl RecordWriter {
         let mut payloads = Vec::new();
         while metadata.peek().is_some() {
             let mut bytes = 0;
-            while let Some((name, it)) = metadata.next_if(|_| bytes < PAYLOAD_BYTES / 4) {
-                bytes += name.len() + it.help.len() + it.unit.len() + size_of::<MetricMetadata>();
-                header.metadata.insert(name, it);
+            while let Some((name, entry)) = metadata.next_if(|_| bytes < PAYLOAD_BYTES / 4) {
+                bytes +=
+                    name.len() + entry.help.len() + entry.unit.len() + size_of::<MetricMetadata>();
+                header.metadata.insert(name, entry);
             }
             payloads.push(encode(&header));
             header.metadata.clear();
@@ -148,7 +148,9 @@ impl RecordWriter {
             .payloads
             .last()
             .is_none_or(|payload| payload.len() >= PAYLOAD_BYTES);
-        self.payloads.extend(is_full.then(|| self.header.clone()));
+        if is_full {
+            self.payloads.push(self.header.clone());
+        }
 
         let Some(payload) = self.payloads.last_mut() else {
             return 0;
@@ -165,9 +167,9 @@ impl RecordWriter {
     /// Returns the topic and the payloads.
     #[must_use]
     pub fn finish(mut self) -> (String, Vec<Vec<u8>>) {
-        self.payloads
-            .iter_mut()
-            .for_each(|payload| payload.push(b'}'));
+        for payload in &mut self.payloads {
+            payload.push(b'}');
+        }
         (self.topic, self.payloads)
     }
 }

@@ -90,7 +90,8 @@ fn verify_trusted(
     // The common name counts only if there are no alternative names (RFC 6125, section 6.4.4).
     let common_name = certificate.subject().common_name().ok().flatten();
     if matches!(certificate.get_extension::<SubjectAltName>(), Ok(None))
-        && common_name.is_some_and(|it| it.value().eq_ignore_ascii_case(&name.to_str()))
+        && common_name
+            .is_some_and(|common_name| common_name.value().eq_ignore_ascii_case(&name.to_str()))
     {
         return Ok(());
     }
@@ -101,8 +102,10 @@ fn verify_trusted(
 /// such certificates. Only the signature schemes of TLS 1.3 can be verified with the key, but TLS 1.2 has them too.
 fn version_1_key(der: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfoDer<'static>> {
     let certificate = Certificate::from_der(der).ok()?;
-    let certificate =
-        Some(certificate.tbs_certificate()).filter(|it| it.version() == Version::V1)?;
+    let certificate = certificate.tbs_certificate();
+    if certificate.version() != Version::V1 {
+        return None;
+    }
     certificate
         .subject_public_key_info()
         .to_der()
@@ -119,7 +122,7 @@ impl ServerCertVerifier for CertificateVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.trusted.iter().any(|it| it == end_entity) {
+        if self.trusted.iter().any(|trusted| trusted == end_entity) {
             verify_trusted(end_entity, name, now)?;
         } else if !self.skips_verification {
             let parsed = ParsedCertificate::try_from(end_entity)?;
