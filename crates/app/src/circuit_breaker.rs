@@ -31,8 +31,8 @@ pub struct BreakerPolicy {
 
 impl BreakerPolicy {
     fn backoff(&self) -> ExponentialBackoff {
-        let backoff = ExponentialBuilder::new().with_min_delay(self.pause);
-        backoff
+        ExponentialBuilder::new()
+            .with_min_delay(self.pause)
             .with_max_delay(self.pause_max)
             .without_max_times()
             .build()
@@ -78,11 +78,10 @@ impl CircuitBreaker {
     /// Returns a closed breaker.
     #[must_use]
     pub fn new(policy: BreakerPolicy) -> Self {
-        let state = CircuitState::Closed { failures: 0 };
         Self {
             policy,
             backoff: policy.backoff(),
-            state,
+            state: CircuitState::Closed { failures: 0 },
             generation: 0,
         }
     }
@@ -147,7 +146,9 @@ impl CircuitBreaker {
                 _,
             ) => {
                 *is_probing = false;
-                *successes += u32::from(outcome == AttemptOutcome::Success);
+                if outcome == AttemptOutcome::Success {
+                    *successes += 1;
+                }
                 if *successes == self.policy.successes_to_close {
                     self.backoff = self.policy.backoff();
                     self.transition(CircuitState::Closed { failures: 0 });

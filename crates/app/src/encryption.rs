@@ -15,10 +15,9 @@ fn derive_key(secret: &[u8], context: &str) -> RandomizedNonceKey {
     let mut bytes = [0; 32];
     let info = [context.as_bytes()];
     let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(secret);
-    let expanded = extracted
+    extracted
         .expand(&info, hkdf::HKDF_SHA256)
-        .and_then(|key| key.fill(&mut bytes));
-    expanded
+        .and_then(|key| key.fill(&mut bytes))
         .and_then(|()| RandomizedNonceKey::new(&AES_256_GCM, &bytes))
         .expect("one SHA-256 digest is a key for AES-256")
 }
@@ -39,12 +38,10 @@ pub fn decrypt(secret: &[u8], context: &str, text: &str) -> Option<Vec<u8>> {
     let mut bytes = STANDARD.decode(text).ok()?;
     let (nonce, ciphertext) = bytes.split_at_mut_checked(NONCE_LEN)?;
     let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
-    Some(
-        derive_key(secret, context)
-            .open_in_place(nonce, Aad::empty(), ciphertext)
-            .ok()?
-            .to_vec(),
-    )
+    let plaintext = derive_key(secret, context)
+        .open_in_place(nonce, Aad::empty(), ciphertext)
+        .ok()?;
+    Some(plaintext.to_vec())
 }
 
 #[cfg(test)]

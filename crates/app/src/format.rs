@@ -31,15 +31,12 @@ pub fn format_duration_in_words(duration: Duration) -> String {
         (60_000, "minute"),
         (1000, "second"),
     ];
-    let unit = units
+    let (unit_ms, unit) = units
         .into_iter()
-        .find(|(unit_ms, _)| ms.is_multiple_of(*unit_ms));
-    let (unit_ms, unit) = unit.unwrap_or((1, "millisecond"));
-    format!(
-        "{} {unit}{}",
-        ms / unit_ms,
-        if ms == unit_ms { "" } else { "s" }
-    )
+        .find(|(unit_ms, _)| ms.is_multiple_of(*unit_ms))
+        .unwrap_or((1, "millisecond"));
+    let plural = if ms == unit_ms { "" } else { "s" };
+    format!("{} {unit}{plural}", ms / unit_ms)
 }
 
 /// Formats a number with its unit: `93.1 %`, `1.5 MB/s`.
@@ -77,7 +74,7 @@ fn format_bytes(value: f64) -> String {
     let mut value = value;
     for unit in ["B", "kB", "MB", "GB"] {
         if value.abs() < STEP {
-            let digits = usize::from(unit != "B");
+            let digits = if unit == "B" { 0 } else { 1 };
             return format!("{value:.digits$} {unit}");
         }
         value /= STEP;

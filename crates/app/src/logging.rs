@@ -110,9 +110,9 @@ impl LogArgs {
             }
         };
         if result.is_ok() {
-            settings::secret_warnings()
-                .iter()
-                .for_each(|warning| tracing::warn!("{warning}"));
+            for warning in settings::secret_warnings() {
+                tracing::warn!("{warning}");
+            }
         }
     }
 }
@@ -228,10 +228,10 @@ fn check_level(text: &str) -> Result<String, String> {
 struct UtcTimer(SystemClock);
 
 impl FormatTime for UtcTimer {
-    fn format_time(&self, w: &mut Writer<'_>) -> fmt::Result {
+    fn format_time(&self, writer: &mut Writer<'_>) -> fmt::Result {
         let us = i64::try_from(self.0.wall_us()).unwrap_or(i64::MAX);
         let timestamp = jiff::Timestamp::from_microsecond(us).map_err(|_| fmt::Error)?;
-        write!(w, "{timestamp:.6}")
+        write!(writer, "{timestamp:.6}")
     }
 }
 

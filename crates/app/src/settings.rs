@@ -114,18 +114,21 @@ pub fn parse_from<T: Parser>(
 /// `--webhook-url-file`.
 fn secrets_on_command_line(command: &Command, matches: &ArgMatches) -> Vec<String> {
     let longs: Vec<&str> = command.get_arguments().filter_map(Arg::get_long).collect();
-    let own_warnings = command.get_arguments().filter_map(|arg| {
-        let long = arg.get_long()?;
+    let mut warnings = Vec::new();
+    for arg in command.get_arguments() {
+        let Some(long) = arg.get_long() else {
+            continue;
+        };
         let file = format!("{long}-file");
-        let is_on_command_line = matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
-        let variable = arg.get_env().unwrap_or_default().to_string_lossy();
-        (is_on_command_line && longs.contains(&file.as_str())).then(|| {
-            format!(
+        let source = matches.value_source(arg.get_id().as_str());
+        if source == Some(ValueSource::CommandLine) && longs.contains(&file.as_str()) {
+            let variable = arg.get_env().unwrap_or_default().to_string_lossy();
+            warnings.push(format!(
                 "every user of this host can read --{long} in the process list: specify a file with --{file}, or set {variable}"
-            )
-        })
-    });
-    let mut warnings: Vec<String> = own_warnings.collect();
+            ));
+        }
+    }
+
     if let Some((name, matches)) = matches.subcommand()
         && let Some(command) = command.find_subcommand(name)
     {
@@ -179,7 +182,7 @@ fn config_file(args: &[OsString]) -> Option<PathBuf> {
 
     path.or_else(|| {
         env::var_os(CONFIG_ENV)
-            .filter(|v| !v.is_empty())
+            .filter(|path| !path.is_empty())
             .map(PathBuf::from)
     })
 }
@@ -255,7 +258,8 @@ fn read_file(commands: &[&Command], file: &Path) -> Result<DefaultOverrides, Vec
 
         let checked = to_arg_values(value.get_ref()).and_then(|list| {
             let list = join_for_arg(arg, list);
-            check_values(owner, arg, &list).map(|()| list)
+            check_values(owner, arg, &list)?;
+            Ok(list)
         });
         match checked {
             Ok(list) if values.contains_key(&long) => errors.push(format!(
@@ -380,11 +384,11 @@ pub fn nearest<'a>(input: &str, candidates: &[&'a str]) -> Option<&'a str> {
 fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.chars().enumerate() {
+    for (i, a_char) in a.chars().enumerate() {
         let mut diagonal = row[0];
         row[0] = i + 1;
-        for (j, y) in b.iter().enumerate() {
-            let change = diagonal + usize::from(x != *y);
+        for (j, b_char) in b.iter().enumerate() {
+            let change = diagonal + usize::from(a_char != *b_char);
             diagonal = row[j + 1];
             row[j + 1] = change.min(diagonal + 1).min(row[j] + 1);
         }

@@ -43,12 +43,16 @@ pub fn duration(ms: u64) -> String {
     let minutes = seconds / 60;
     let hours = seconds / 3600;
     let days = seconds / 86_400;
-    match () {
-        () if minutes == 0 => format!("{seconds}s"),
-        () if hours == 0 => format!("{minutes}m"),
-        () if days == 0 => format!("{hours}h{:02}m", minutes % 60),
-        () if days < 100 => format!("{days}d{:02}h", hours % 24),
-        () => format!("{days}d"),
+    if minutes == 0 {
+        format!("{seconds}s")
+    } else if hours == 0 {
+        format!("{minutes}m")
+    } else if days == 0 {
+        format!("{hours}h{:02}m", minutes % 60)
+    } else if days < 100 {
+        format!("{days}d{:02}h", hours % 24)
+    } else {
+        format!("{days}d")
     }
 }
 

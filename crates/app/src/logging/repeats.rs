@@ -38,8 +38,8 @@ impl RepeatLimiter {
         is_problem: bool,
         now_ms: u64,
     ) -> String {
-        let has_ended = |it: &RepeatEntry| {
-            now_ms >= it.since_ms + WINDOW_MS || !is_problem && it.module == module
+        let has_ended = |entry: &RepeatEntry| {
+            now_ms >= entry.since_ms + WINDOW_MS || !is_problem && entry.module == module
         };
         let ended: Vec<_> = self.0.extract_if(.., |_, entry| has_ended(entry)).collect();
         let key = line.replace(|c: char| c.is_ascii_digit(), "");
@@ -52,14 +52,7 @@ impl RepeatLimiter {
             } else {
                 (&*entry.last, entry.suppressed)
             };
-            out += &match last
-                .trim_end()
-                .strip_suffix('}')
-                .filter(|_| last.starts_with('{'))
-            {
-                Some(fields) => format!("{fields},\"repeated\":{count}}}\n"),
-                None => format!("{} repeated={count}\n", last.trim_end()),
-            };
+            out += &with_repeat_count(last, count);
             if continues {
                 entry.since_ms = now_ms;
                 entry.suppressed = 0;
@@ -80,14 +73,28 @@ impl RepeatLimiter {
                 last: String::new(),
             });
             let text = line.split_once('Z').map_or(line, |(_timestamp, text)| text);
-            if entry.written.len() == VARIANTS_MAX || entry.written.iter().any(|it| it == text) {
-                entry.suppressed = entry.suppressed + 1;
+            if entry.written.len() == VARIANTS_MAX
+                || entry.written.iter().any(|written| written == text)
+            {
+                entry.suppressed += 1;
                 entry.last = line.to_owned();
                 return out;
             }
             entry.written.push(text.to_owned());
         }
         out + line
+    }
+}
+
+/// Adds the field `repeated` to a log line, which is either JSON or text.
+fn with_repeat_count(line: &str, count: u64) -> String {
+    let line = line.trim_end();
+    if line.starts_with('{')
+        && let Some(fields) = line.strip_suffix('}')
+    {
+        format!("{fields},\"repeated\":{count}}}\n")
+    } else {
+        format!("{line} repeated={count}\n")
     }
 }
 
