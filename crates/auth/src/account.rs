@@ -73,17 +73,16 @@ impl Account {
     }
 
     fn initial(name: String, kind: AccountKind) -> Self {
-        let (grants, limits, created_by, acl) = Default::default();
         Self {
             name,
             kind,
-            grants,
-            limits,
-            created_by,
+            grants: Vec::new(),
+            limits: AccountLimits::default(),
+            created_by: None,
             generation: 0,
             revision: 0,
             password: None,
-            acl,
+            acl: OnceLock::new(),
         }
     }
 
@@ -115,7 +114,7 @@ impl Account {
 
 impl PartialEq for Account {
     fn eq(&self, other: &Self) -> bool {
-        (&self.name, self.revision) == (&other.name, other.revision)
+        self.name == other.name && self.revision == other.revision
     }
 }
 
@@ -132,11 +131,12 @@ fn random_number() -> u64 {
 /// When the text is not a valid name. The error does not repeat the text, which may be a password in the wrong field.
 pub(crate) fn normalize_name(text: &str) -> Result<String, AuthError> {
     let name = text.trim().to_ascii_lowercase();
-    is_account_name(&name).then_some(name).ok_or_else(|| {
-        AuthError::Invalid(format!(
+    if !is_account_name(&name) {
+        return Err(AuthError::Invalid(format!(
             "a name must begin with a letter or digit, and have at most {NAME_BYTES_MAX} letters, digits and the characters . _ - @"
-        ))
-    })
+        )));
+    }
+    Ok(name)
 }
 
 #[cfg(test)]

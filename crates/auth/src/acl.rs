@@ -142,7 +142,7 @@ impl AclEntry {
             ),
             Some(permission) => Ok(Self::Topics(
                 permission,
-                Pattern::new(object).map_err(|e| e.to_string())?,
+                Pattern::new(object).map_err(|error| error.to_string())?,
             )),
             None if keyword == "producer" => ids().map(Self::Producer),
             None if keyword == "consumer" => ids().map(Self::Consumer),
@@ -190,8 +190,7 @@ impl FromStr for PermissionGrant {
         if let Some((name, entries)) = ROLES.iter().find(|(name, _)| *name == text) {
             return Ok(Self(GrantKind::Role(name, entries)));
         }
-        let entry = AclEntry::parse(text);
-        let entry = entry.map_err(|reason| {
+        let entry = AclEntry::parse(text).map_err(|reason| {
             AuthError::Invalid(format!("'{text}' is not a permission: {reason}"))
         })?;
         Ok(Self(GrantKind::Entry(entry)))
@@ -251,12 +250,12 @@ impl Acl {
     pub(crate) fn from_grants(name: &str, grants: &[PermissionGrant]) -> Self {
         let mut entries: Vec<_> = grants.iter().flat_map(PermissionGrant::entries).collect();
         // An account that may submit jobs has topics of its own for their results.
-        if granted_patterns(&entries, Permission::Write).any(|it| it.matches(jobs::COMMANDS))
+        if granted_patterns(&entries, Permission::Write)
+            .any(|pattern| pattern.matches(jobs::COMMANDS))
             && let Ok(own) = Pattern::new(&format!("{}/{name}/#", jobs::PRIVATE))
         {
-            entries.extend(
-                [Permission::Read, Permission::Write].map(|it| AclEntry::Topics(it, own.clone())),
-            );
+            entries.push(AclEntry::Topics(Permission::Read, own.clone()));
+            entries.push(AclEntry::Topics(Permission::Write, own));
         }
         Self::from_entries(format!("{name}:"), entries)
     }
@@ -279,18 +278,17 @@ impl Acl {
         let mut entries: Vec<_> = own
             .entries
             .iter()
-            .filter(|it| matches!(it, AclEntry::Producer(_) | AclEntry::Consumer(_)))
+            .filter(|entry| matches!(entry, AclEntry::Producer(_) | AclEntry::Consumer(_)))
             .cloned()
             .collect();
-        entries.extend(
-            own.is_administrator
-                .then(|| AclEntry::Producer(IdPattern("jobs.*".to_owned()))),
-        );
+        if own.is_administrator {
+            entries.push(AclEntry::Producer(IdPattern("jobs.*".to_owned())));
+        }
         for permission in Permission::ALL {
             for pattern in granted_patterns(&other.entries, permission) {
                 let common = granted_patterns(&own.entries, permission)
-                    .filter_map(|it| it.intersection(pattern));
-                entries.extend(common.map(|it| AclEntry::Topics(permission, it)));
+                    .filter_map(|granted| granted.intersection(pattern));
+                entries.extend(common.map(|topics| AclEntry::Topics(permission, topics)));
             }
         }
         Self::from_entries(own.own_id_prefix.clone(), entries)
@@ -457,8 +455,7 @@ impl Acl {
     pub fn readable(&self, requested: &Pattern) -> Vec<Pattern> {
         match &self.0 {
             Some(acl) if !self.has(Permission::Read, requested) => {
-                let allowed = granted_patterns(&acl.entries, Permission::Read);
-                allowed
+                granted_patterns(&acl.entries, Permission::Read)
                     .filter_map(|allowed| allowed.intersection(requested))
                     .collect()
             }

@@ -42,21 +42,23 @@ impl AccountEdit {
     /// Describes the edit for the audit log, without the password.
     #[must_use]
     pub fn summary(&self) -> String {
-        let grants = self.grants.as_ref().map(|grants| {
+        let mut parts = Vec::new();
+        if self.password.is_some() {
+            parts.push("a password".to_owned());
+        }
+        if self.rotate_credentials {
+            parts.push("new credentials".to_owned());
+        }
+        if let Some(limits) = &self.limits
+            && let Ok(limits) = serde_json::to_string(limits)
+        {
+            parts.push(format!("limits {limits}"));
+        }
+        if let Some(grants) = &self.grants {
             let texts: Vec<_> = grants.iter().map(PermissionGrant::to_string).collect();
-            format!("permissions [{}]", texts.join(", "))
-        });
-        let limits = self
-            .limits
-            .and_then(|limits| serde_json::to_string(&limits).ok());
-        let parts = [
-            self.password.as_ref().map(|_| "a password".to_owned()),
-            self.rotate_credentials
-                .then(|| "new credentials".to_owned()),
-            limits.map(|limits| format!("limits {limits}")),
-            grants,
-        ];
-        parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
+            parts.push(format!("permissions [{}]", texts.join(", ")));
+        }
+        parts.join("; ")
     }
 }
 
@@ -118,8 +120,8 @@ impl Principal {
         }
 
         let account = self.state.snapshot().directory()?.account(&name).cloned();
-        let account = account.filter(|account| account.kind == kind);
         let account = account
+            .filter(|account| account.kind == kind)
             .ok_or_else(|| AuthError::NotFound(format!("there is no {} {name}", kind.name())))?;
         let action = format!("{verb} the {} {name}", kind.name());
         self.authorize(action, "admin", |acl| self.manages(acl, &account))?;
@@ -194,15 +196,11 @@ impl Principal {
     ) -> Result<(DirectoryChange, String), AuthError> {
         let old = self.managed_account("change", AccountKind::Key, id)?;
         self.require_secret()?;
-        let account = self
-            .apply_edit(
-                old.revised(),
-                AccountEdit {
-                    rotate_credentials: true,
-                    ..edit
-                },
-            )
-            .await?;
+        let edit = AccountEdit {
+            rotate_credentials: true,
+            ..edit
+        };
+        let account = self.apply_edit(old.revised(), edit).await?;
         old.check_replacement(Some(&account))?;
 
         let key = self
@@ -210,13 +208,11 @@ impl Principal {
             .snapshot()
             .secrets
             .key(&account.name, account.generation);
-        Ok((
-            DirectoryChange::Put {
-                account,
-                replaces: Some(old.revision),
-            },
-            key,
-        ))
+        let change = DirectoryChange::Put {
+            account,
+            replaces: Some(old.revision),
+        };
+        Ok((change, key))
     }
 
     /// Prepares a change of the principal's own password. The principal must have logged in with the old one just now.
@@ -228,8 +224,11 @@ impl Principal {
             .identity
             .as_ref()
             .is_some_and(|own| own.secret.is_none());
-        let old = self.account()?.filter(|_| by_password);
-        let old = old.ok_or_else(|| AuthError::unauthorized("the current password is required"))?;
+        let old = match self.account()? {
+            Some(account) if by_password => account,
+            _ => return Err(AuthError::unauthorized("the current password is required")),
+        };
+
         let edit = AccountEdit {
             password: Some(password),
             ..AccountEdit::default()
@@ -253,10 +252,8 @@ impl Principal {
                 return Err(AuthError::Invalid(text));
             }
 
-            if let Some(creator) = account
-                .created_by
-                .as_ref()
-                .filter(|name| *name != self.name())
+            if let Some(creator) = &account.created_by
+                && creator != self.name()
             {
                 return Err(AuthError::Conflict(format!(
                     "{creator} has created {0} and may know its credentials: to give {0} other permissions, delete it and create it again",
@@ -411,9 +408,8 @@ impl Principal {
     /// # Errors
     /// When the principal has presented a token itself.
     pub fn access_token(&self) -> Result<String, AuthError> {
-        Ok(self
-            .new_claims(TokenPurpose::Access)?
-            .sign(&self.state.snapshot().secrets))
+        let claims = self.new_claims(TokenPurpose::Access)?;
+        Ok(claims.sign(&self.state.snapshot().secrets))
     }
 
     /// Prepares a session for the principal. `link` is the login link that it redeems.
@@ -463,12 +459,13 @@ impl Principal {
         let is_admin = self.acl()?.has(Permission::Admin, &Pattern::all());
         let snapshot = self.state.snapshot();
         let now = self.state.now();
-        let active = snapshot
+        let mut visible: Vec<_> = snapshot
             .directory()?
             .sessions()
-            .filter(|session| session.until > now);
-        let visible = active.filter(|session| is_admin || session.name == self.name());
-        let mut visible: Vec<_> = visible.cloned().collect();
+            .filter(|session| session.until > now)
+            .filter(|session| is_admin || session.name == self.name())
+            .cloned()
+            .collect();
         visible.sort_by_key(|session| session.since);
         Ok(visible)
     }

@@ -134,6 +134,10 @@ impl Authenticator {
         } = config;
         let has_secret = secrets.is_some();
         let secrets = Arc::new(secrets.unwrap_or_else(ClusterSecrets::random));
+        let (snapshot, _) = watch::channel(AuthSnapshot {
+            secrets,
+            directory: None,
+        });
         let per_address = logins_per_minute.saturating_mul(USERS_PER_ADDRESS);
         Arc::new(Self {
             allows_anonymous,
@@ -141,11 +145,7 @@ impl Authenticator {
             logins_per_name: KeyedRateLimiter::new(Quota::per_minute(logins_per_minute), &clock),
             logins_per_address: KeyedRateLimiter::new(Quota::per_minute(per_address), &clock),
             state: Arc::new(AuthState {
-                snapshot: watch::channel(AuthSnapshot {
-                    secrets,
-                    directory: None,
-                })
-                .0,
+                snapshot,
                 has_secret,
                 audit: AuditLog::new(clock.clone()),
                 limiters: AccountLimiters::new(clock.clone()),
@@ -255,13 +255,15 @@ impl Authenticator {
             return self.identify(request);
         }
         let is_root = matches!(request.credential, Credential::Key { id: ROOT, .. });
-        let root = is_root.then(|| self.identify(request).ok()).flatten();
-        Ok(root.unwrap_or_else(|| Principal {
+        if is_root && let Ok(root) = self.identify(request) {
+            return Ok(root);
+        }
+        Ok(Principal {
             state: self.state.clone(),
             address: request.from,
             identity: None,
             restriction: None,
-        }))
+        })
     }
 
     /// Returns the principal of an account, for a write that the account has requested earlier. Returns `None` if there is
@@ -347,7 +349,8 @@ impl Authenticator {
             identity,
             restriction: None,
         };
-        principal.acl().map(|_| principal)
+        principal.acl()?;
+        Ok(principal)
     }
 
     fn token_identity(
@@ -375,13 +378,16 @@ impl Authenticator {
 
     /// Returns the account name in a rejected credential, if the account exists or the token has a valid signature.
     fn claimed_name(&self, credential: Credential<'_>) -> Option<String> {
-        let signed = |token, purpose| Claims::verify(token, purpose, &self.secrets(), 0).ok();
+        let subject = |token, purpose| {
+            let (claims, _) = Claims::verify(token, purpose, &self.secrets(), 0).ok()?;
+            Some(claims.sub)
+        };
         match credential {
             Credential::None => None,
             Credential::Key { id, .. } => self.existing_name(id),
             Credential::Signed(signature) => self.existing_name(&signature.id),
-            Credential::Token(token) => Some(signed(token, TokenPurpose::Access)?.0.sub),
-            Credential::Session { token, .. } => Some(signed(token, TokenPurpose::Session)?.0.sub),
+            Credential::Token(token) => subject(token, TokenPurpose::Access),
+            Credential::Session { token, .. } => subject(token, TokenPurpose::Session),
         }
     }
 
@@ -393,12 +399,13 @@ impl Authenticator {
                 .state
                 .snapshot()
                 .directory
-                .is_some_and(|it| it.account(name).is_none())
+                .is_some_and(|directory| directory.account(name).is_none())
     }
 
     fn existing_name(&self, name: &str) -> Option<String> {
         let directory = self.state.snapshot().directory;
-        let exists = name == ROOT || directory.is_some_and(|it| it.account(name).is_some());
+        let exists =
+            name == ROOT || directory.is_some_and(|directory| directory.account(name).is_some());
         exists.then(|| name.to_owned())
     }
 
@@ -435,8 +442,8 @@ impl Authenticator {
         name: &str,
         password: &str,
     ) -> Result<Principal, AuthError> {
-        let acquired = self.logins_per_address.try_acquire(&network(from));
-        acquired
+        self.logins_per_address
+            .try_acquire(&network(from))
             .and_then(|()| self.logins_per_name.try_acquire(&name.to_owned()))
             .map_err(|wait| {
                 let text = format!("too many attempts to log in: wait {} s", wait.as_secs() + 1);
@@ -451,19 +458,18 @@ impl Authenticator {
             .as_ref()
             .and_then(|account| account.password.as_deref());
         let matches = self.state.hasher.verify(password, hash).await?;
-        let account = account.filter(|_| matches);
-        let account = account.ok_or_else(|| AuthError::unauthorized("wrong name or password"))?;
-        let name = account.name.clone();
-        let generation = account.generation;
-        self.new_principal(
-            Identity {
-                name,
-                generation,
-                secret: None,
-                token: None,
-            },
-            from,
-        )
+        let account = match account {
+            Some(account) if matches => account,
+            _ => return Err(AuthError::unauthorized("wrong name or password")),
+        };
+
+        let identity = Identity {
+            name: account.name.clone(),
+            generation: account.generation,
+            secret: None,
+            token: None,
+        };
+        self.new_principal(identity, from)
     }
 
     /// Authenticates a client by the token of a login link. The link must then be redeemed by
@@ -487,16 +493,11 @@ impl Authenticator {
             let link = link
                 .filter(|link| !directory.is_link_used(&link.id))
                 .ok_or_else(RedeemedLoginLink::already_used)?;
-            Ok((
-                self.new_principal(
-                    Identity {
-                        token: None,
-                        ..identity
-                    },
-                    from,
-                )?,
-                link,
-            ))
+            let identity = Identity {
+                token: None,
+                ..identity
+            };
+            Ok((self.new_principal(identity, from)?, link))
         };
         redeem().inspect_err(|error| self.record_denial(from, "log in with a link", error))
     }
@@ -514,31 +515,29 @@ impl Authenticator {
         let redeem = || {
             let snapshot = self.state.snapshot();
             let identity = self.token_identity(&snapshot, token, TokenPurpose::Join)?;
-            let old = snapshot.directory()?.account(&identity.name);
-            let old = old.filter(|it| it.generation == identity.generation).ok_or_else(|| {
-                AuthError::unauthorized(
+            let old = snapshot
+                .directory()?
+                .account(&identity.name)
+                .filter(|account| account.generation == identity.generation);
+            let Some(old) = old else {
+                return Err(AuthError::unauthorized(
                     "the join token was used, or its key was deleted: `aklight hosts add` prints a new one",
-                )
-            })?;
+                ));
+            };
+
             let mut account = old.revised();
             account.rotate_credentials();
-
             let key = snapshot.secrets.key(&account.name, account.generation);
             let change = DirectoryChange::Put {
                 account,
                 replaces: Some(old.revision),
             };
-            Ok((
-                self.new_principal(
-                    Identity {
-                        token: None,
-                        ..identity
-                    },
-                    from,
-                )?,
-                change,
-                key,
-            ))
+
+            let identity = Identity {
+                token: None,
+                ..identity
+            };
+            Ok((self.new_principal(identity, from)?, change, key))
         };
         redeem().inspect_err(|error| self.record_denial(from, "JOIN", error))
     }
@@ -563,11 +562,11 @@ fn check_session_secret(
         .secrets
         .all()
         .iter()
-        .find(|it| Some(&it.id) == session.secret.as_ref());
-    let expected = signer
-        .zip(session.token.as_ref())
-        .map(|(signer, token)| signer.session_secret(&token.id));
-    if expected.is_some_and(|expected| is_same_secret(&expected, presented)) {
+        .find(|secret| Some(&secret.id) == session.secret.as_ref());
+    if let Some(signer) = signer
+        && let Some(token) = &session.token
+        && is_same_secret(&signer.session_secret(&token.id), presented)
+    {
         return Ok(());
     }
     Err(AuthError::unauthorized(
@@ -590,20 +589,22 @@ fn key_identity(
     let generation = if id == ROOT {
         Some(0)
     } else {
-        let key = snapshot
+        snapshot
             .directory()?
             .account(id)
-            .filter(|it| it.kind == AccountKind::Key);
-        key.map(|key| key.generation)
+            .filter(|account| account.kind == AccountKind::Key)
+            .map(|key| key.generation)
     };
-    let mut secrets = snapshot.secrets.all().iter();
-    let secret = secrets.find(|secret| {
+    let secret = snapshot.secrets.all().iter().find(|secret| {
         let derived = secret.key_secret(id, generation.unwrap_or_default());
         matches(&derived) || matches(&derived[..SHORT_SECRET_CHARS])
     });
-    let (secret, generation) = secret.zip(generation).ok_or_else(|| {
-        AuthError::unauthorized("the key is wrong, was deleted, or belongs to another cluster")
-    })?;
+    let (Some(secret), Some(generation)) = (secret, generation) else {
+        return Err(AuthError::unauthorized(
+            "the key is wrong, was deleted, or belongs to another cluster",
+        ));
+    };
+
     Ok(Identity {
         name: id.to_owned(),
         generation,

@@ -73,10 +73,8 @@ impl ClusterSecrets {
         let valid = hosts
             .iter()
             .filter(|host| ServerName::try_from(host.as_str()).is_ok());
-        let names: Vec<_> = [BROKER_NAME.to_owned()]
-            .into_iter()
-            .chain(valid.cloned())
-            .collect();
+        let mut names = vec![BROKER_NAME.to_owned()];
+        names.extend(valid.cloned());
         let mut params = CertificateParams::new(names).expect("valid names are ASCII");
         params.distinguished_name = common_name("AKLight broker");
         params.not_before = date_time_ymd(1970, 1, 1);

@@ -10,8 +10,7 @@ use std::sync::Arc;
 pub use aklight_protocol::api::Session;
 use serde::{Deserialize, Serialize};
 
-use crate::account::ANONYMOUS;
-use crate::account::{Account, CONSUMER_KEY, PRODUCER_KEY};
+use crate::account::{ANONYMOUS, Account, CONSUMER_KEY, PRODUCER_KEY};
 
 /// The maximum number of sessions of one account. A further login evicts the oldest.
 const SESSIONS_MAX: usize = 32;
@@ -126,13 +125,17 @@ impl AccountDirectory {
                 }
             }
             DirectoryChange::LogIn { session, link } => {
-                let is_unused =
-                    |(id, until)| until > now && self.used_links.insert(id, until).is_none();
-                if link.is_none_or(is_unused) {
+                let is_allowed = match link {
+                    Some((id, until)) => until > now && self.used_links.insert(id, until).is_none(),
+                    None => true,
+                };
+                if is_allowed {
                     self.open_session(session);
                 }
             }
-            DirectoryChange::LogOut { id } => drop(self.sessions.remove(&id)),
+            DirectoryChange::LogOut { id } => {
+                self.sessions.remove(&id);
+            }
         }
     }
 

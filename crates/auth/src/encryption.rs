@@ -26,11 +26,9 @@ impl Authenticator {
                     .to_owned(),
             )
         })?;
-        let secrets = ClusterSecrets::read_or_create(file);
-        Ok(secrets
-            .map_err(|error| AuthError::Unavailable(error.to_string()))?
-            .current()
-            .clone())
+        let secrets = ClusterSecrets::read_or_create(file)
+            .map_err(|error| AuthError::Unavailable(error.to_string()))?;
+        Ok(secrets.current().clone())
     }
 
     /// Encrypts the secrets of the setting `key`.
@@ -39,20 +37,21 @@ impl Authenticator {
     /// `Conflict` if the brokers share no secret, and `Unavailable` if its file cannot be created.
     pub fn encrypt(&self, key: &str, plaintext: &[u8]) -> Result<String, AuthError> {
         let secret = self.encryption_secret()?;
-        Ok(format!(
-            "{}.{}",
-            secret.id,
-            encrypt(&secret.derive(LABEL), key, plaintext)
-        ))
+        let ciphertext = encrypt(&secret.derive(LABEL), key, plaintext);
+        Ok(format!("{}.{ciphertext}", secret.id))
     }
 
     /// Reverses [`Self::encrypt`]. Returns `None` if this broker does not have the secret that was used.
     #[must_use]
     pub fn decrypt(&self, key: &str, ciphertext: &str) -> Option<Vec<u8>> {
         let (id, text) = ciphertext.split_once('.')?;
-        let find = |secrets: &ClusterSecrets| secrets.all().iter().find(|it| it.id == id).cloned();
-        let secret = find(&self.secrets())
-            .or_else(|| find(&ClusterSecrets::read(self.settings_secret_file.as_ref()?).ok()??))?;
+        let find =
+            |secrets: &ClusterSecrets| secrets.all().iter().find(|secret| secret.id == id).cloned();
+        let secret = find(&self.secrets()).or_else(|| {
+            let file = self.settings_secret_file.as_ref()?;
+            let secrets = ClusterSecrets::read(file).ok().flatten()?;
+            find(&secrets)
+        })?;
         decrypt(&secret.derive(LABEL), key, text)
     }
 

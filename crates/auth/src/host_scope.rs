@@ -22,9 +22,12 @@ impl HostScope {
             && name
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
-        is_valid.then(|| Self(name.to_owned())).ok_or_else(|| {
-            format!("a host name must have 1 to {NAME_BYTES_MAX} letters, digits and the characters . _ -")
-        })
+        if !is_valid {
+            return Err(format!(
+                "a host name must have 1 to {NAME_BYTES_MAX} letters, digits and the characters . _ -"
+            ));
+        }
+        Ok(Self(name.to_owned()))
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -50,12 +53,11 @@ impl HostScope {
 
     /// Whether a topic shows that it holds series of this host.
     pub(crate) fn has_series_topic(&self, topic: &[u8]) -> bool {
-        let source = std::str::from_utf8(topic)
+        std::str::from_utf8(topic)
             .ok()
-            .filter(|it| !it.starts_with(series::RULES_PREFIX))
-            .and_then(series::source);
-        source
-            .and_then(|it| it.split_once('/'))
+            .filter(|topic| !topic.starts_with(series::RULES_PREFIX))
+            .and_then(series::source)
+            .and_then(|source| source.split_once('/'))
             .is_some_and(|(_, instance)| self.has_instance(instance))
     }
 
@@ -63,14 +65,14 @@ impl HostScope {
     pub(crate) fn has_series_record(&self, topic: &str, payload: &[u8]) -> bool {
         topic.starts_with(series::PREFIX)
             && SeriesRecord::parse(topic, payload)
-                .is_some_and(|it| self.has_instance(&it.header.instance))
+                .is_some_and(|record| self.has_instance(&record.header.instance))
     }
 
     fn has_instance(&self, instance: &str) -> bool {
-        let with_port = instance
-            .rsplit_once(':')
-            .filter(|(_, port)| port.parse::<u16>().is_ok());
-        let host = with_port.map_or(instance, |(host, _)| host);
+        let host = match instance.rsplit_once(':') {
+            Some((host, port)) if port.parse::<u16>().is_ok() => host,
+            _ => instance,
+        };
         host.rsplit('@').next() == Some(self.name())
     }
 }

@@ -52,7 +52,8 @@ impl PasswordHasher {
             let salt = random_bytes::<16>();
             let (m, t, p) = COSTS;
             let hash = argon2id(&password, &salt, Params::new(m, t, p, None).ok()?)?;
-            let [salt, hash] = [&salt[..], &hash].map(|bytes| STANDARD_NO_PAD.encode(bytes));
+            let salt = STANDARD_NO_PAD.encode(salt);
+            let hash = STANDARD_NO_PAD.encode(hash);
             Some(format!("$argon2id$v=19$m={m},t={t},p={p}${salt}${hash}"))
         })
         .await

@@ -34,8 +34,15 @@ pub struct Principal {
 /// The account for which a principal works, as a jobs server does for the owner of a job.
 pub(crate) struct AccountRestriction {
     account: String,
-    /// The ACLs of the principal and of the account when they were last intersected, and the result.
-    cached: Mutex<[Acl; 3]>,
+    cached: Mutex<CachedIntersection>,
+}
+
+/// The intersection of two ACLs, which is computed again only when one of them changes.
+#[derive(Default)]
+struct CachedIntersection {
+    own: Acl,
+    other: Acl,
+    intersection: Acl,
 }
 
 impl Principal {
@@ -84,9 +91,9 @@ impl Principal {
     /// # Errors
     /// When the account does not exist.
     pub fn restricted_to(self, account: Option<&str>) -> Result<Self, AuthError> {
-        let restriction = account.map(|it| {
+        let restriction = account.map(|account| {
             Arc::new(AccountRestriction {
-                account: it.to_owned(),
+                account: account.to_owned(),
                 cached: Mutex::default(),
             })
         });
@@ -94,27 +101,32 @@ impl Principal {
             restriction,
             ..self
         };
-        principal.acl().map(|_| principal)
+        principal.acl()?;
+        Ok(principal)
     }
 
-    fn restrict(
-        &self,
-        own: Acl,
-        AccountRestriction { account, cached }: &AccountRestriction,
-    ) -> Result<Acl, AuthError> {
+    fn restrict(&self, own: Acl, restriction: &AccountRestriction) -> Result<Acl, AuthError> {
+        let AccountRestriction { account, cached } = restriction;
         let other = self.state.snapshot.borrow().acl_of(account)?;
         let other = other.ok_or_else(|| {
             AuthError::Unauthorized(format!("the account {account} does not exist"))
         })?;
         let mut cached = cached.lock();
-        if !cached[0].is_same(&own) || !cached[1].is_same(&other) {
+        if !cached.own.is_same(&own) || !cached.other.is_same(&other) {
             let intersection = own.restricted_to(&other);
-            *cached = [own, other, intersection];
+            *cached = CachedIntersection {
+                own,
+                other,
+                intersection,
+            };
         }
-        Ok(cached[2].clone())
+        Ok(cached.intersection.clone())
     }
 
-    fn with_account<T>(&self, f: impl FnOnce(&Arc<Account>) -> T) -> Result<Option<T>, AuthError> {
+    fn with_account<T>(
+        &self,
+        read: impl FnOnce(&Arc<Account>) -> T,
+    ) -> Result<Option<T>, AuthError> {
         let Some(identity) = &self.identity else {
             return Ok(None);
         };
@@ -130,7 +142,7 @@ impl Principal {
             .snapshot
             .borrow()
             .account_of(identity, now)?
-            .map(f))
+            .map(read))
     }
 
     /// Checks a permission, and records a denial in the audit log. `action` describes the request, as in `read a/b`.
@@ -146,13 +158,17 @@ impl Principal {
     ) -> Result<Acl, AuthError> {
         let error = match self.acl() {
             Ok(acl) if allows(&acl) => return Ok(acl),
-            Ok(_) => AuthError::Forbidden(format!(
-                "{} may not {action}: ask an administrator for the permission '{required}'",
-                self.restriction.as_ref().map_or_else(
-                    || self.name().to_owned(),
-                    |it| format!("{} (through {})", it.account, self.name())
-                )
-            )),
+            Ok(_) => {
+                let name = match &self.restriction {
+                    Some(restriction) => {
+                        format!("{} (through {})", restriction.account, self.name())
+                    }
+                    None => self.name().to_owned(),
+                };
+                AuthError::Forbidden(format!(
+                    "{name} may not {action}: ask an administrator for the permission '{required}'"
+                ))
+            }
             Err(error) => error,
         };
         Err(self.deny(&action.to_string(), error))
@@ -228,7 +244,7 @@ impl Principal {
             text,
             retry_after: Duration::from_secs(1),
         };
-        self.state.limiters.connect(self.name(), (port, limit), |count, usage| {
+        self.state.limiters.connect(self.name(), port, limit, |count, usage| {
             if count >= max {
                 let text = format!(
                     "{} has reached its limit of {max} connections to this broker: close one, or use another broker",
@@ -247,7 +263,7 @@ impl Principal {
     pub fn open_event_stream(&self, limit: usize) -> Result<ConnectionGuard, AuthError> {
         self.state
             .limiters
-            .connect(self.name(), (EVENT_STREAMS, limit), |_, usage| {
+            .connect(self.name(), EVENT_STREAMS, limit, |_, usage| {
                 // An account's first stream may replace one of another address.
                 self.check_quota(crate::SharedResource::EventStreams, usage, usage.own.min(1))
                     .map_err(|text| AuthError::RateLimited {
@@ -269,7 +285,9 @@ impl Principal {
             (&limiter.requests, 1, "requests"),
             (&limiter.bytes, bytes, "bytes"),
         ] {
-            if let Some(Err(wait)) = rate.as_ref().map(|rate| rate.try_acquire(amount)) {
+            if let Some(rate) = rate
+                && let Err(wait) = rate.try_acquire(amount)
+            {
                 let text = format!(
                     "{} has reached its limit of {unit} a second: slow down",
                     self.name()
@@ -296,17 +314,18 @@ impl Principal {
     /// protocols in which the client is slowed down by TCP backpressure.
     pub async fn throttle(&self, mut requests: u64, mut bytes: u64) {
         // The limits are looked up in each iteration, so a limit that is raised ends a long wait.
-        while (requests, bytes) != (0, 0)
+        while (requests > 0 || bytes > 0)
             && let Some(limiter) = self.limiter()
         {
             for (rate, remaining) in [
                 (&limiter.requests, &mut requests),
                 (&limiter.bytes, &mut bytes),
             ] {
-                match rate
-                    .as_ref()
-                    .map_or(Ok(*remaining), |rate| rate.try_acquire(*remaining))
-                {
+                let Some(rate) = rate else {
+                    *remaining = 0;
+                    continue;
+                };
+                match rate.try_acquire(*remaining) {
                     Ok(acquired) => *remaining -= acquired,
                     Err(wait) => sleep(wait).await,
                 }

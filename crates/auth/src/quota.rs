@@ -52,84 +52,97 @@ pub enum SharedResource {
     EventStreams,
 }
 
+/// The texts with which messages refer to a [`SharedResource`].
+struct ResourceDescription {
+    /// The value of the label `resource`.
+    name: &'static str,
+    /// What the limit counts.
+    unit: &'static str,
+    /// What a client can do when it has used its quota.
+    remedy: &'static str,
+}
+
 impl SharedResource {
-    /// Returns the value of the label `resource`, the unit of the limit, and how capacity is freed.
-    const fn describe(self) -> (&'static str, &'static str, &'static str) {
+    const fn describe(self) -> ResourceDescription {
         const FINISH: &str = "let workers finish messages, or purge the queue";
         match self {
-            Self::Topics => (
-                "topics",
-                "topics in a partition",
-                "use existing topics, or ask an administrator to delete old records",
-            ),
-            Self::Series => (
-                "series",
-                "active series (--max-series)",
-                "send fewer label values",
-            ),
-            Self::Partitions => (
-                "partitions",
-                "partitions",
-                "delete a stream, or ask an administrator to create this one",
-            ),
-            Self::StoredBytes => (
-                "stored_bytes",
-                "bytes that a partition of the stream default keeps",
-                "write more slowly, or create a stream for these topics",
-            ),
-            Self::Queues => ("queues", "queues in a partition", "delete a queue"),
-            Self::QueueBytes => (
-                "queue_bytes",
-                "bytes of unfinished messages in a partition",
-                FINISH,
-            ),
-            Self::QueueEntries => (
-                "queue_entries",
-                "bytes for tracking messages and deduplication ids in a partition",
-                FINISH,
-            ),
-            Self::RetainedBytes => (
-                "retained_bytes",
-                "bytes of retained messages",
-                "clear some with an empty retained message",
-            ),
-            Self::Sessions => (
-                "sessions",
-                "bytes of sessions and groups",
-                "delete some with `aklight consumers remove`, or wait until they expire",
-            ),
-            Self::GroupMembers => (
-                "group_members",
-                "bytes of members of Kafka groups",
-                "stop some consumers",
-            ),
-            Self::Transactions => (
-                "transactions",
-                "bytes of transactional ids and open transactions",
-                "use the same ids again, or wait until some have been idle for an hour",
-            ),
-            Self::Connections => (
-                "connections",
-                "connections to this port (--max-connections)",
-                "close one, or use another broker",
-            ),
-            Self::Subscriptions => (
-                "subscriptions",
-                "bytes of subscriptions",
-                "use wildcards, or another broker",
-            ),
-            Self::EventStreams => (
-                "event_streams",
-                "event streams",
-                "close a page of the web UI",
-            ),
+            Self::Topics => ResourceDescription {
+                name: "topics",
+                unit: "topics in a partition",
+                remedy: "use existing topics, or ask an administrator to delete old records",
+            },
+            Self::Series => ResourceDescription {
+                name: "series",
+                unit: "active series (--max-series)",
+                remedy: "send fewer label values",
+            },
+            Self::Partitions => ResourceDescription {
+                name: "partitions",
+                unit: "partitions",
+                remedy: "delete a stream, or ask an administrator to create this one",
+            },
+            Self::StoredBytes => ResourceDescription {
+                name: "stored_bytes",
+                unit: "bytes that a partition of the stream default keeps",
+                remedy: "write more slowly, or create a stream for these topics",
+            },
+            Self::Queues => ResourceDescription {
+                name: "queues",
+                unit: "queues in a partition",
+                remedy: "delete a queue",
+            },
+            Self::QueueBytes => ResourceDescription {
+                name: "queue_bytes",
+                unit: "bytes of unfinished messages in a partition",
+                remedy: FINISH,
+            },
+            Self::QueueEntries => ResourceDescription {
+                name: "queue_entries",
+                unit: "bytes for tracking messages and deduplication ids in a partition",
+                remedy: FINISH,
+            },
+            Self::RetainedBytes => ResourceDescription {
+                name: "retained_bytes",
+                unit: "bytes of retained messages",
+                remedy: "clear some with an empty retained message",
+            },
+            Self::Sessions => ResourceDescription {
+                name: "sessions",
+                unit: "bytes of sessions and groups",
+                remedy: "delete some with `aklight consumers remove`, or wait until they expire",
+            },
+            Self::GroupMembers => ResourceDescription {
+                name: "group_members",
+                unit: "bytes of members of Kafka groups",
+                remedy: "stop some consumers",
+            },
+            Self::Transactions => ResourceDescription {
+                name: "transactions",
+                unit: "bytes of transactional ids and open transactions",
+                remedy: "use the same ids again, or wait until some have been idle for an hour",
+            },
+            Self::Connections => ResourceDescription {
+                name: "connections",
+                unit: "connections to this port (--max-connections)",
+                remedy: "close one, or use another broker",
+            },
+            Self::Subscriptions => ResourceDescription {
+                name: "subscriptions",
+                unit: "bytes of subscriptions",
+                remedy: "use wildcards, or another broker",
+            },
+            Self::EventStreams => ResourceDescription {
+                name: "event_streams",
+                unit: "event streams",
+                remedy: "close a page of the web UI",
+            },
         }
     }
 
     /// Returns the value of the label `resource`.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        self.describe().0
+        self.describe().name
     }
 }
 
@@ -172,7 +185,7 @@ impl Principal {
     /// Records that a request was refused for the account's quota. Returns a message for the client.
     #[cold]
     pub fn refuse_over_quota(&self, resource: SharedResource, limit: u64) -> String {
-        let (name, unit, remedy) = resource.describe();
+        let ResourceDescription { name, unit, remedy } = resource.describe();
         let text = format!(
             "{} has used its quota of the {limit} {unit}: {remedy}",
             self.name()

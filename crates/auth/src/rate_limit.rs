@@ -84,8 +84,9 @@ impl<K: Hash + Eq + Clone> KeyedRateLimiter<K> {
         if self.limiter.len() >= KEYS_MAX {
             return Err(Duration::from_secs(1));
         }
-        let result = self.limiter.check_key(key);
-        result.map_err(|not_until| not_until.wait_time_from(self.limiter.clock().now()))
+        self.limiter
+            .check_key(key)
+            .map_err(|not_until| not_until.wait_time_from(self.limiter.clock().now()))
     }
 }
 
@@ -127,7 +128,10 @@ impl AccountLimiters {
 
     /// Returns an account's rate limiters, or `None` if it has no rate limit. Changing the limits resets the limiters.
     pub(crate) fn get(&self, name: &str, limits: AccountLimits) -> Option<Arc<AccountLimiter>> {
-        limits.requests_per_second.or(limits.bytes_per_second)?;
+        if limits.requests_per_second.is_none() && limits.bytes_per_second.is_none() {
+            return None;
+        }
+
         let mut limiters = self.limiters.lock();
         if let Some(limiter) = limiters
             .get(name)
@@ -157,7 +161,8 @@ impl AccountLimiters {
     pub(crate) fn connect<E>(
         &self,
         name: &str,
-        (port, limit): (&'static str, usize),
+        port: &'static str,
+        limit: usize,
         check: impl FnOnce(u64, QuotaUsage) -> Result<(), E>,
     ) -> Result<ConnectionGuard, E> {
         let mut counts = self.connections.lock();
@@ -166,17 +171,16 @@ impl AccountLimiters {
         let own = ports.get(port).copied().unwrap_or(0);
         let connections = ports
             .iter()
-            .filter(|it| *it.0 != EVENT_STREAMS)
-            .map(|it| it.1)
+            .filter(|(port, _)| **port != EVENT_STREAMS)
+            .map(|(_, count)| count)
             .sum();
-        check(
-            connections,
-            QuotaUsage {
-                own,
-                used,
-                limit: limit as u64,
-            },
-        )?;
+        let usage = QuotaUsage {
+            own,
+            used,
+            limit: limit as u64,
+        };
+        check(connections, usage)?;
+
         ports.insert(port, own + 1);
         Ok(ConnectionGuard {
             counts: self.connections.clone(),

@@ -55,10 +55,11 @@ impl AccountDirectory {
         // A login link that was used after the backup can be used again. Its account has a session that is not in the
         // backup.
         if replaced.has_used_link_unknown_to(self, now) {
-            let newer = replaced
-                .sessions()
-                .filter(|session| self.session(&session.id).is_none());
-            restored_access.extend(newer.map(|it| (it.name.clone(), RestoredAccess::Sessions)));
+            for session in replaced.sessions() {
+                if self.session(&session.id).is_none() {
+                    restored_access.push((session.name.clone(), RestoredAccess::Sessions));
+                }
+            }
         }
         restored_access
     }

@@ -109,10 +109,10 @@ fn derive(secret: &[u8; 32], label: &str) -> [u8; 32] {
     let mut bytes = [0; 32];
     let info = [label.as_bytes()];
     let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, SALT).extract(secret);
-    let expanded = extracted
+    extracted
         .expand(&info, hkdf::HKDF_SHA256)
-        .and_then(|key| key.fill(&mut bytes));
-    expanded.expect("the output has the length of one SHA-256 digest");
+        .and_then(|key| key.fill(&mut bytes))
+        .expect("the output has the length of one SHA-256 digest");
     bytes
 }
 
@@ -130,16 +130,11 @@ impl ClusterSecrets {
     /// Parses the text of a secret file. Returns `None` if it does not hold one or two secrets.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-        let secrets = lines.map(|line| {
-            STANDARD
-                .decode(line)
-                .ok()?
-                .try_into()
-                .ok()
-                .map(ClusterSecret::new)
-        });
-        let secrets: Vec<_> = secrets.collect::<Option<_>>()?;
+        let mut secrets = Vec::new();
+        for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
+            let bytes = STANDARD.decode(line).ok()?;
+            secrets.push(ClusterSecret::new(bytes.try_into().ok()?));
+        }
         (1..=2).contains(&secrets.len()).then_some(Self(secrets))
     }
 
@@ -229,10 +224,10 @@ fn create_atomically(path: &Path, text: &str) -> io::Result<()> {
         .open(&temp_path)?;
 
     // Unlike a rename, a link fails if another process has created the file in the meantime.
-    let linked = (file
+    let linked = file
         .write_all(text.as_bytes())
-        .and_then(|()| file.sync_all()))
-    .and_then(|()| fs::hard_link(&temp_path, path));
+        .and_then(|()| file.sync_all())
+        .and_then(|()| fs::hard_link(&temp_path, path));
     fs::remove_file(&temp_path)?;
     match linked {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),

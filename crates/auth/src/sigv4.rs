@@ -76,10 +76,9 @@ impl RequestSignature {
             )
         };
         let field = |name| {
-            let mut pairs = fields
+            fields
                 .split(',')
-                .filter_map(|field| field.trim().split_once('='));
-            pairs
+                .filter_map(|field| field.trim().split_once('='))
                 .find(|(found, _)| *found == name)
                 .map(|(_, value)| value)
                 .ok_or_else(malformed)
@@ -197,10 +196,12 @@ impl RequestSignature {
 impl SignedRequest<'_> {
     /// Returns the canonical value of a header: all of its values, with single spaces, and commas between them.
     fn header(&self, name: &str) -> String {
-        let values = self.headers.iter().filter(|(found, _)| *found == name);
-        let values =
-            values.map(|(_, value)| value.split_whitespace().collect::<Vec<_>>().join(" "));
-        values.collect::<Vec<_>>().join(",")
+        self.headers
+            .iter()
+            .filter(|(found, _)| *found == name)
+            .map(|(_, value)| value.split_whitespace().collect::<Vec<_>>().join(" "))
+            .collect::<Vec<_>>()
+            .join(",")
     }
 
     /// Returns the canonical path. It is encoded a second time for every service but S3. Unlike AWS, this function does
@@ -213,9 +214,11 @@ impl SignedRequest<'_> {
     }
 
     fn canonical_query(&self, encode: fn(&str) -> String) -> String {
-        let pairs = self.query.split('&').filter(|pair| !pair.is_empty());
-        let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        let mut pairs: Vec<_> = pairs
+        let mut pairs: Vec<_> = self
+            .query
+            .split('&')
+            .filter(|pair| !pair.is_empty())
+            .map(|pair| pair.split_once('=').unwrap_or((pair, "")))
             .map(|(name, value)| [encode(name), encode(value)])
             .collect();
         pairs.sort_unstable();
@@ -228,16 +231,15 @@ impl SignedRequest<'_> {
 
     /// Returns the hash of the body that was received. The hash that the client states in a header is not used.
     fn body_hash(&self) -> Result<String, AuthError> {
-        match (
-            self.header("x-amz-content-sha256") == UNSIGNED_PAYLOAD,
-            self.body,
-        ) {
-            (false, body) => Ok(sha256(body)),
-            (true, []) => Ok(UNSIGNED_PAYLOAD.to_owned()),
-            (true, _) => Err(AuthError::Unauthorized(format!(
-                "the signature must cover the body: do not send {UNSIGNED_PAYLOAD}"
-            ))),
+        if self.header("x-amz-content-sha256") != UNSIGNED_PAYLOAD {
+            return Ok(sha256(self.body));
         }
+        if !self.body.is_empty() {
+            return Err(AuthError::Unauthorized(format!(
+                "the signature must cover the body: do not send {UNSIGNED_PAYLOAD}"
+            )));
+        }
+        Ok(UNSIGNED_PAYLOAD.to_owned())
     }
 }
 

@@ -121,8 +121,8 @@ impl Claims {
         let secret = secrets
             .all()
             .iter()
-            .find(|secret| Some(&secret.id) == kid.as_ref());
-        let secret = secret.ok_or_else(invalid)?;
+            .find(|secret| Some(&secret.id) == kid.as_ref())
+            .ok_or_else(invalid)?;
 
         // The algorithm is fixed here. The one in the token's header is only compared with it.
         let mut validation = Validation::new(Algorithm::EdDSA);

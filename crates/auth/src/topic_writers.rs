@@ -50,12 +50,9 @@ impl TopicWriters {
     pub(crate) fn new(directory: &AccountDirectory) -> Self {
         let mut scopes = Vec::new();
         for account in directory.accounts() {
-            scopes.extend(
-                account
-                    .acl()
-                    .write_scopes()
-                    .map(|scope| (scope, account.name.clone())),
-            );
+            for scope in account.acl().write_scopes() {
+                scopes.push((scope, account.name.clone()));
+            }
         }
 
         scopes.sort_by_key(|(scope, _)| Reverse(scope.narrowness()));
@@ -73,6 +70,7 @@ impl TopicWriters {
                 .position(|(scope, _)| scope.contains(topic))
         };
         let index = *self.cache.entry(topic.to_owned()).or_insert_with(search);
-        Some(&self.scopes[index?].1)
+        let (_, account) = &self.scopes[index?];
+        Some(account)
     }
 }
