@@ -83,19 +83,18 @@ impl AdmissionPolicy {
             }
             Self::Reject { limiter, pre_auth } => {
                 // The pre-auth permit comes first, so that a client that is rejected evicts no authenticated one.
-                let pre_auth_permit = pre_auth
-                    .as_ref()
-                    .map(|limiter| {
-                        limiter
+                let pre_auth_permit = match pre_auth {
+                    Some(pre_auth) => Some(
+                        pre_auth
                             .try_acquire(peer.ip())
-                            .ok_or(RejectReason::PreAuthLimit)
-                    })
-                    .transpose()?;
-                let permit = limiter.try_acquire(peer.ip());
-                Ok((
-                    permit.ok_or(RejectReason::ConnectionLimit(limiter.limit()))?,
-                    pre_auth_permit,
-                ))
+                            .ok_or(RejectReason::PreAuthLimit)?,
+                    ),
+                    None => None,
+                };
+                let permit = limiter
+                    .try_acquire(peer.ip())
+                    .ok_or(RejectReason::ConnectionLimit(limiter.limit()))?;
+                Ok((permit, pre_auth_permit))
             }
         }
     }
@@ -130,10 +129,10 @@ impl AcceptLoop {
                 accept(&listeners, |error| handler.report_accept_error(error)).await;
             match admission.admit(peer).await {
                 Ok((permit, pre_auth_permit)) => {
-                    pre_auth_permit
-                        .iter()
-                        .chain([&permit])
-                        .for_each(|it| it.set_busy(false));
+                    if let Some(pre_auth_permit) = &pre_auth_permit {
+                        pre_auth_permit.set_busy(false);
+                    }
+                    permit.set_busy(false);
                     let connection = AcceptedConnection {
                         socket,
                         peer,

@@ -86,14 +86,12 @@ impl ConnectionLimiter {
     #[must_use]
     pub fn new(max: usize, idle_timeout: Duration, clock: SharedClock) -> Arc<Self> {
         let idle_timeout_us = u64::try_from(idle_timeout.as_micros()).unwrap_or(u64::MAX);
-        let max = AtomicUsize::new(max);
-        let state = Mutex::default();
         Arc::new(Self {
-            max,
+            max: AtomicUsize::new(max),
             idle_timeout_us,
             is_by_address: false,
             clock,
-            state,
+            state: Mutex::default(),
         })
     }
 
@@ -102,14 +100,12 @@ impl ConnectionLimiter {
     /// of a client that is about to send its credential.
     #[must_use]
     pub fn per_address(max: usize, clock: SharedClock) -> Arc<Self> {
-        let max = AtomicUsize::new(max);
-        let state = Mutex::default();
         Arc::new(Self {
-            max,
+            max: AtomicUsize::new(max),
             idle_timeout_us: 0,
             is_by_address: true,
             clock,
-            state,
+            state: Mutex::default(),
         })
     }
 
@@ -138,14 +134,17 @@ impl ConnectionLimiter {
                 return None;
             }
 
-            let eviction_candidate = self.eviction_candidate(&state.connections, now_us);
-            let id =
-                eviction_candidate.or_else(|| fair_share_candidate(&state.connections, peer_ip));
-            let Some(id) = id.filter(|_| state.closing < CLOSING_MAX) else {
-                // On an overloaded host, the search itself can take longer than its result is cached.
-                let expires_us = self.clock.monotonic_us() + REJECTION_CACHE_US;
-                state.last_rejection = Some((peer_ip, expires_us));
-                return None;
+            let candidate = self
+                .eviction_candidate(&state.connections, now_us)
+                .or_else(|| fair_share_candidate(&state.connections, peer_ip));
+            let id = match candidate {
+                Some(id) if state.closing < CLOSING_MAX => id,
+                _ => {
+                    // On an overloaded host, the search itself can take longer than its result is cached.
+                    let expires_us = self.clock.monotonic_us() + REJECTION_CACHE_US;
+                    state.last_rejection = Some((peer_ip, expires_us));
+                    return None;
+                }
             };
 
             if let Some(connection) = state.connections.remove(&id) {
@@ -206,9 +205,9 @@ impl ConnectionLimiter {
 /// Counts the permits of each client address.
 fn count_by_address(connections: &HashMap<u64, Arc<ConnectionState>>) -> HashMap<IpAddr, usize> {
     let mut counts = HashMap::new();
-    connections
-        .values()
-        .for_each(|connection| *counts.entry(connection.peer_ip).or_default() += 1);
+    for connection in connections.values() {
+        *counts.entry(connection.peer_ip).or_default() += 1;
+    }
     counts
 }
 
@@ -223,12 +222,23 @@ fn fair_share_candidate(
     let own_count = counts.get(&peer_ip).copied().unwrap_or_default();
     let (top_address, top_count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
     // With a difference of one, the two addresses would keep evicting each other's connections.
-    let candidates = connections
+    if top_count <= own_count + 1 {
+        return None;
+    }
+    connections
         .iter()
-        .filter(|(_, connection)| connection.peer_ip == top_address && top_count > own_count + 1);
-    candidates
+        .filter(|(_, connection)| connection.peer_ip == top_address)
         .min_by_key(|(_, connection)| connection.rank())
         .map(|(id, _)| *id)
+}
+
+/// The order in which connections are evicted, lowest first. The fields are compared in the order of their declaration.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct EvictionRank {
+    is_active: bool,
+    is_producer: bool,
+    is_valid: bool,
+    last_active_us: u64,
 }
 
 impl ConnectionState {
@@ -254,14 +264,13 @@ impl ConnectionState {
     }
 
     /// Returns the eviction rank. The connection with the lowest rank is evicted first.
-    fn rank(&self) -> (bool, bool, bool, u64) {
-        let load = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
-        (
-            self.is_active(),
-            load(&self.is_producer),
-            load(&self.is_valid),
-            self.last_active_us(),
-        )
+    fn rank(&self) -> EvictionRank {
+        EvictionRank {
+            is_active: self.is_active(),
+            is_producer: self.is_producer.load(Ordering::Relaxed),
+            is_valid: self.is_valid.load(Ordering::Relaxed),
+            last_active_us: self.last_active_us(),
+        }
     }
 }
 
@@ -316,10 +325,10 @@ impl ConnectionPermit {
     /// Returns for how long the client has not read its pending output, or `None` if no output is pending.
     #[must_use]
     pub(crate) fn stalled_for(&self) -> Option<Duration> {
-        let (limiter, _) = self
-            .owner
-            .as_ref()
-            .filter(|_| self.connection.is_stalled.load(Ordering::Relaxed))?;
+        let (limiter, _) = self.owner.as_ref()?;
+        if !self.connection.is_stalled.load(Ordering::Relaxed) {
+            return None;
+        }
         let stalled_us = self.connection.stalled_us.load(Ordering::Relaxed);
         Some(Duration::from_micros(
             limiter.clock.monotonic_us().saturating_sub(stalled_us),

@@ -72,7 +72,8 @@ const PAGE_BYTES: usize = 4096;
 pub fn reserve_aligned(bytes: &mut Vec<u8>, capacity: usize) {
     debug_assert!(bytes.is_empty(), "the buffer must be empty");
     if bytes.capacity().max(capacity) < FLUSH_BYTES {
-        return bytes.reserve_exact(capacity);
+        bytes.reserve_exact(capacity);
+        return;
     }
     bytes.reserve_exact(PAGE_BYTES + capacity);
     let pad = bytes.as_ptr().align_offset(PAGE_BYTES);
@@ -86,15 +87,27 @@ pub struct BatchLines {
     cache_key: CacheKey,
     base: Offset,
     text: Bytes,
-    /// One pair for each line: the position at which the line ends, and the numeric id of its topic.
-    lines: Vec<(u32, u32)>,
+    /// One entry for each line.
+    lines: Vec<LineEntry>,
     table_id: u64,
     /// The memory that the lines use, in bytes.
     memory_bytes: usize,
 }
 
 /// Identifies a batch, and whether its lines contain headers.
-type CacheKey = (PartitionId, RaftIndex, Term, bool);
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct CacheKey {
+    partition: PartitionId,
+    index: RaftIndex,
+    term: Term,
+    shows_headers: bool,
+}
+
+struct LineEntry {
+    /// The position in the text at which the line ends.
+    end: u32,
+    topic_id: u32,
+}
 
 impl BatchLines {
     /// The offset of the first record.
@@ -109,7 +122,7 @@ impl BatchLines {
 
     /// For each line, the numeric id of its topic.
     pub fn topics(&self) -> impl ExactSizeIterator<Item = u32> {
-        self.lines.iter().map(|(_, topic)| *topic)
+        self.lines.iter().map(|line| line.topic_id)
     }
 
     /// Returns the id of the table that assigned the topic ids of these lines. A topic id is valid only within that
@@ -121,7 +134,7 @@ impl BatchLines {
     /// Returns the position in the text at which a line begins.
     pub fn start(&self, line: usize) -> usize {
         line.checked_sub(1)
-            .map_or(0, |previous| self.lines[previous].0 as usize)
+            .map_or(0, |previous| self.lines[previous].end as usize)
     }
 
     /// The topic of a line.
@@ -182,7 +195,12 @@ impl FanoutCache {
         encode_line: impl FnMut(&mut Vec<u8>, Offset, &[u8], &RecordWithTopicId<'_>),
     ) -> Result<Option<Arc<BatchLines>>, BatchDecodeError> {
         let header = &batch.header;
-        let cache_key = (pending.partition, header.index, header.term, true);
+        let cache_key = CacheKey {
+            partition: pending.partition,
+            index: header.index,
+            term: header.term,
+            shows_headers: true,
+        };
         let mut state = self.state.lock();
         if let Some(cached) = state.get(cache_key) {
             return Ok(Some(cached));
@@ -216,7 +234,12 @@ impl FanoutCache {
         own_ids: &mut TopicIds,
     ) -> Result<Arc<BatchLines>, BatchDecodeError> {
         let header = &batch.header;
-        let cache_key = (partition, header.index, header.term, shows_headers);
+        let cache_key = CacheKey {
+            partition,
+            index: header.index,
+            term: header.term,
+            shows_headers,
+        };
         let is_near_end = end.0.saturating_sub(header.base_offset.0) <= CACHE_LAG_MAX;
         if !is_near_end || batch.body.len() > BATCH_BYTES_MAX {
             return own_ids.encode(cache_key, batch).map(Arc::new);
@@ -310,7 +333,7 @@ impl TopicIds {
         cache_key: CacheKey,
         batch: &Batch,
     ) -> Result<BatchLines, BatchDecodeError> {
-        let mut messages = MessageLineEncoder::new(cache_key.0, cache_key.3);
+        let mut messages = MessageLineEncoder::new(cache_key.partition, cache_key.shows_headers);
         self.encode_with(cache_key, batch, |text, offset, topic, record| {
             messages.put(
                 text,
@@ -348,11 +371,14 @@ impl TopicIds {
             encode_line(&mut text, offset, topic, &record);
             // The length of `text` fits into 32 bits, because the lines of a batch are shorter than a gigabyte
             // (`BODY_BYTES_MAX`).
-            lines.push(((text.len() - start) as u32, topic_id));
+            lines.push(LineEntry {
+                end: (text.len() - start) as u32,
+                topic_id,
+            });
             offset = offset.next();
         }
 
-        let memory_bytes = text.capacity() + lines.capacity() * size_of::<(u32, u32)>();
+        let memory_bytes = text.capacity() + lines.capacity() * size_of::<LineEntry>();
         let text = Bytes::from(text).slice(start..);
         Ok(BatchLines {
             cache_key,

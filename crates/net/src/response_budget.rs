@@ -138,10 +138,12 @@ impl BudgetState {
     /// Returns whether that target was reached.
     fn shrink_to(&mut self, bytes: usize, stall_timeout: Duration) -> bool {
         while self.bytes > bytes {
-            let stalls = self.responses.iter();
-            let stalls =
-                stalls.filter_map(|(id, (_, connection))| Some((connection.stalled_for()?, *id)));
-            let longest = stalls.max().filter(|(stall, _)| *stall >= stall_timeout);
+            let longest = self
+                .responses
+                .iter()
+                .filter_map(|(id, (_, connection))| Some((connection.stalled_for()?, *id)))
+                .max()
+                .filter(|(stall, _)| *stall >= stall_timeout);
             let Some(connection) = longest.and_then(|(_, id)| self.remove(id)) else {
                 return false;
             };
@@ -162,7 +164,8 @@ impl BudgetPermit {
     pub fn resize(&self, bytes: usize) {
         let state = &mut *self.budget.state.lock();
         if let Some((length, _)) = state.responses.get_mut(&self.id) {
-            state.bytes = state.bytes - std::mem::replace(length, bytes) + bytes;
+            state.bytes = state.bytes - *length + bytes;
+            *length = bytes;
         }
         state.shrink_to(HARD_LIMIT_BYTES, Duration::ZERO);
     }

@@ -242,9 +242,8 @@ impl FrameReader {
     /// # Errors
     /// When the connection breaks.
     pub async fn discard(&mut self) -> io::Result<()> {
-        tokio::io::copy(&mut self.reader, &mut tokio::io::sink())
-            .await
-            .map(drop)
+        tokio::io::copy(&mut self.reader, &mut tokio::io::sink()).await?;
+        Ok(())
     }
 
     /// Waits for the next frame.
@@ -262,22 +261,24 @@ impl FrameReader {
             // budget by sending only length fields.
             if self.buffer.len() >= READ_BYTES_MAX && self.large_frame.is_none() {
                 let bytes = u32::try_from(frame_length).map_err(io::Error::other)?;
-                let permit = self.budget.clone().acquire_many_owned(bytes).await;
-                self.large_frame = Some((
-                    permit.map_err(io::Error::other)?,
-                    Instant::now() + self.frame_timeout,
-                ));
+                let permit = self
+                    .budget
+                    .clone()
+                    .acquire_many_owned(bytes)
+                    .await
+                    .map_err(io::Error::other)?;
+                self.large_frame = Some((permit, Instant::now() + self.frame_timeout));
             }
 
             if self.buffer.is_empty() && self.read_bytes == READ_BYTES_MIN {
                 self.buffer = BytesMut::new();
             }
-            let missing = frame_length.saturating_sub(self.buffer.len());
-            self.buffer.reserve(if self.large_frame.is_some() {
-                missing
+            let additional = if self.large_frame.is_some() {
+                frame_length.saturating_sub(self.buffer.len())
             } else {
                 self.read_bytes
-            });
+            };
+            self.buffer.reserve(additional);
 
             let read = self.reader.read_buf(&mut self.buffer);
             let read = match self.large_frame {
@@ -324,10 +325,12 @@ impl FrameWriter {
                 return Ok(());
             }
 
-            match timeout_at(deadline, self.writer.write(rest)).await?? {
-                0 => return Err(io::ErrorKind::WriteZero.into()),
-                bytes => (self.written, self.deadline) = (self.written + bytes, None),
+            let written = timeout_at(deadline, self.writer.write(rest)).await??;
+            if written == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
             }
+            self.written += written;
+            self.deadline = None;
         }
     }
 

@@ -183,7 +183,7 @@ impl MaybeTlsAcceptor {
                 Arc::make_mut(&mut config).alpn_protocols = self
                     .alpn_protocols
                     .iter()
-                    .map(|it| it.as_bytes().to_vec())
+                    .map(|protocol| protocol.as_bytes().to_vec())
                     .collect();
             }
             handshake(socket, config).await

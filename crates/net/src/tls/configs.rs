@@ -89,8 +89,7 @@ impl PeerConfigs {
     ) -> Result<Self, Error> {
         let roots = Arc::new(secrets.root_store());
         let key = Arc::new(SingleCertAndKey::from(key));
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let verifier = verifier
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .build()
             .map_err(|error| Error::General(error.to_string()))?;
         let server = ServerConfig::builder_with_details(provider.clone(), Arc::new(FixedTime))
@@ -126,11 +125,12 @@ struct CertificateResolver {
 
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let user_cert = self
-            .user_cert
-            .as_ref()
-            .filter(|_| hello.server_name() != Some(BROKER_NAME));
-        user_cert.or(self.cluster_cert.as_ref()).cloned()
+        if let Some(user_cert) = &self.user_cert
+            && hello.server_name() != Some(BROKER_NAME)
+        {
+            return Some(user_cert.clone());
+        }
+        self.cluster_cert.clone()
     }
 }
 

@@ -70,10 +70,11 @@ impl<T: Clone + PartialEq> WatchedFile<T> {
     /// Returns the result of a poll if it is new and the poll before had the same result.
     fn debounce(&mut self, polled: Result<T, String>) -> Option<Result<T, String>> {
         let is_stable = std::mem::replace(&mut self.last_polled, polled) == self.last_polled;
-        (is_stable && self.last_polled != self.handled).then(|| {
-            self.handled = self.last_polled.clone();
-            self.last_polled.clone()
-        })
+        if !is_stable || self.last_polled == self.handled {
+            return None;
+        }
+        self.handled = self.last_polled.clone();
+        Some(self.last_polled.clone())
     }
 }
 
@@ -99,13 +100,17 @@ impl CertificateReloader {
         clock: SharedClock,
     ) -> Result<Self, CertificateError> {
         let user_pem = sources.read_user_cert().map_err(CertificateError)?;
-        let user_cert = user_pem.as_ref().map(parse_user_cert).transpose();
+        let user_cert = user_pem
+            .as_ref()
+            .map(parse_user_cert)
+            .transpose()
+            .map_err(CertificateError)?;
         let secrets = sources
             .secret_file
             .as_ref()
             .map(|_| (*authenticator.secrets()).clone());
         let mut reloader = Self {
-            user_cert: user_cert.map_err(CertificateError)?,
+            user_cert,
             user_pem: WatchedFile::new(user_pem),
             secrets: WatchedFile::new(secrets),
             configs: SharedConfigs::default(),
@@ -152,6 +157,7 @@ impl CertificateReloader {
             let Ok((secrets, user_cert)) = tokio::task::spawn_blocking(poll).await else {
                 return;
             };
+
             let secrets = self
                 .secrets
                 .debounce(secrets)
@@ -161,9 +167,10 @@ impl CertificateReloader {
                 .debounce(user_cert)
                 .map(|new| self.reload_user_cert(new?.as_ref()));
             let renewed = (self.now().abs_diff(self.issued_at) > RENEW_AFTER_SECONDS).then(|| {
-                self.issue()
-                    .map(|()| "the broker's certificate was renewed".to_owned())
+                self.issue()?;
+                Ok("the broker's certificate was renewed".to_owned())
             });
+
             for outcome in [secrets, user_cert, renewed].into_iter().flatten() {
                 match outcome {
                     Ok(text) => events.info("tls", text),
@@ -201,13 +208,14 @@ impl CertificateReloader {
         // If a secret was removed, this guard closes the connections between brokers. It does so after `issue`, so that
         // the brokers reconnect with the new settings.
         let _revoke_on_drop = is_removed.then(|| std::mem::take(&mut self.revoked).drop_guard());
-        self.issue().map(|()| text)
+        self.issue()?;
+        Ok(text)
     }
 
     fn reload_user_cert(&mut self, pem: Option<&CertAndKeyPem>) -> Result<String, String> {
         self.user_cert = pem.map(parse_user_cert).transpose()?;
-        self.issue()
-            .map(|()| "--tls-cert was read again".to_owned())
+        self.issue()?;
+        Ok("--tls-cert was read again".to_owned())
     }
 
     /// Issues a new certificate, and replaces the settings for new connections.
@@ -253,13 +261,15 @@ impl CertificateSources {
 
 /// Parses the user's certificate chain and private key. The errors of the PEM parser are not passed on, because they
 /// may quote a line of the key.
-fn parse_user_cert((chain, key): &CertAndKeyPem) -> Result<Arc<CertifiedKey>, String> {
+fn parse_user_cert(pem: &CertAndKeyPem) -> Result<Arc<CertifiedKey>, String> {
+    let (chain, key) = pem;
     let chain = CertificateDer::pem_slice_iter(chain)
         .collect::<Result<Vec<_>, _>>()
-        .ok();
-    let chain = (chain.filter(|chain| !chain.is_empty()))
+        .ok()
+        .filter(|chain| !chain.is_empty())
         .ok_or("--tls-cert must hold complete certificates in the PEM format")?;
-    let key = (PrivateKeyDer::from_pem_slice(key).ok())
+    let key = PrivateKeyDer::from_pem_slice(key)
+        .ok()
         .ok_or("--tls-key must hold a private key in the PEM format, without a passphrase")?;
     CertifiedKey::from_der(chain, key, &default_provider())
         .map(Arc::new)
