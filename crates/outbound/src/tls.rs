@@ -70,13 +70,14 @@ pub fn check_system_roots() -> Result<(), TlsError> {
 /// When the connection fails, or the server is not trusted for `host`.
 #[boxed]
 pub async fn start_tls(stream: TcpStream, host: &str) -> io::Result<TlsStream<TcpStream>> {
-    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
+    let name =
+        ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
     let config = SYSTEM_VERIFIER
         .clone()
         .client_config()
         .with_no_client_auth();
     TlsConnector::from(Arc::new(config))
-        .connect(name.map_err(io::Error::other)?, stream)
+        .connect(name, stream)
         .await
 }
 
@@ -91,10 +92,11 @@ impl TlsSettings {
         match (&self.cert_file, &self.key_file) {
             (None, None) => Ok(builder.with_no_client_auth()),
             (Some(chain), Some(path)) => {
-                let key = PrivateKeyDer::from_pem_file(path);
-                let key = key.map_err(|error| TlsError::File(path.clone(), error))?;
-                let config = builder.with_client_auth_cert(read_certificates(chain)?, key);
-                config.map_err(|_| TlsError::Identity)
+                let key = PrivateKeyDer::from_pem_file(path)
+                    .map_err(|error| TlsError::File(path.clone(), error))?;
+                builder
+                    .with_client_auth_cert(read_certificates(chain)?, key)
+                    .map_err(|_| TlsError::Identity)
             }
             _ => Err(TlsError::Identity),
         }
@@ -102,14 +104,13 @@ impl TlsSettings {
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-        .and_then(|all| {
-            if all.is_empty() {
-                Err(pem::Error::NoItemsFound)
-            } else {
-                Ok(all)
-            }
-        })
-        .map_err(|error| TlsError::File(path.to_owned(), error))
+    let file_error = |error| TlsError::File(path.to_owned(), error);
+    let certificates = CertificateDer::pem_file_iter(path)
+        .map_err(file_error)?
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(file_error)?;
+    if certificates.is_empty() {
+        return Err(file_error(pem::Error::NoItemsFound));
+    }
+    Ok(certificates)
 }
