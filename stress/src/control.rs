@@ -78,8 +78,8 @@ impl RunControl {
     /// Blocks during the idle phase. Returns false if the run has ended.
     pub(crate) fn wait_while_idle(&self) -> bool {
         let mut state = self.state.lock();
-        self.changed.wait_while(&mut state, |s| {
-            s.stop_reason.is_none() && s.phase == CpuPhase::Idle
+        self.changed.wait_while(&mut state, |state| {
+            state.stop_reason.is_none() && state.phase == CpuPhase::Idle
         });
         state.stop_reason.is_none()
     }
@@ -88,7 +88,7 @@ impl RunControl {
     pub(crate) fn wait_for_stop(&self, timeout: Duration) -> Option<StopReason> {
         let mut state = self.state.lock();
         self.changed
-            .wait_while_for(&mut state, |s| s.stop_reason.is_none(), timeout);
+            .wait_while_for(&mut state, |state| state.stop_reason.is_none(), timeout);
         state.stop_reason
     }
 }

@@ -59,8 +59,8 @@ fn cgroup_available(root: &Path, proc_cgroup: &str) -> Option<u64> {
     proc_cgroup
         .lines()
         .filter_map(|line| {
-            let mut parts = line.splitn(3, ':');
-            let (_, controllers, path) = (parts.next()?, parts.next()?, parts.next()?);
+            let (_hierarchy, rest) = line.split_once(':')?;
+            let (controllers, path) = rest.split_once(':')?;
             let is_v1 = controllers.split(',').any(|name| name == "memory");
             if !is_v1 && !controllers.is_empty() {
                 return None;

@@ -103,21 +103,20 @@ struct SizeArg {
 }
 
 fn parse_seconds(text: &str) -> Result<u64, &'static str> {
-    let duration = humantime::parse_duration(&with_default_unit(text, "s")).ok();
-    let seconds = duration
-        .filter(|it| it.subsec_nanos() == 0)
-        .map(|it| it.as_secs());
-    seconds
-        .filter(|it| (1..=SECONDS_MAX).contains(it))
+    humantime::parse_duration(&with_default_unit(text, "s"))
+        .ok()
+        .filter(|duration| duration.subsec_nanos() == 0)
+        .map(|duration| duration.as_secs())
+        .filter(|seconds| (1..=SECONDS_MAX).contains(seconds))
         .ok_or("write whole seconds from 1s to 1d")
 }
 
 fn parse_mib(text: &str) -> Result<u64, &'static str> {
-    let mib = with_default_unit(text, "MiB")
+    with_default_unit(text, "MiB")
         .parse()
         .ok()
-        .map(|size: ByteSize| size.0 / MIB);
-    mib.filter(|it| (1..=MIB_MAX).contains(it))
+        .map(|size: ByteSize| size.0 / MIB)
+        .filter(|mib| (1..=MIB_MAX).contains(mib))
         .ok_or("write a size from 1MiB to 1TiB")
 }
 

@@ -71,10 +71,9 @@ impl MemoryLoad {
         let mut round = 0_u8;
         while self.requested_mib > 0 && control.wait_for_stop(TOUCH_INTERVAL).is_none() {
             round = round.wrapping_add(1);
-            self.blocks
-                .lock()
-                .iter_mut()
-                .for_each(|block| touch(block, round));
+            for block in self.blocks.lock().iter_mut() {
+                touch(block, round);
+            }
         }
         Ok(())
     }
@@ -96,10 +95,10 @@ fn allocate_block(mib: u64) -> Option<Vec<u8>> {
 
 /// Writes different content to every page of the block, so that the kernel cannot merge any two pages of the block.
 fn touch(block: &mut [u8], round: u8) {
-    for (n, page) in block.chunks_mut(PAGE_BYTES).enumerate() {
+    for (index, page) in block.chunks_mut(PAGE_BYTES).enumerate() {
         page[0] = round;
         if let Some(number) = page.get_mut(1..9) {
-            number.copy_from_slice(&(n as u64).to_le_bytes());
+            number.copy_from_slice(&(index as u64).to_le_bytes());
         }
     }
     std::hint::black_box(block);

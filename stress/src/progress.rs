@@ -18,7 +18,8 @@ pub(crate) struct Progress {
     seconds: u64,
     bar: Option<ProgressBar>,
     next_line_ms: u64,
-    last_reading: (u64, f64),
+    last_reading_ms: u64,
+    last_cpu_seconds: f64,
     cpu_percent: f64,
 }
 
@@ -31,12 +32,12 @@ impl Progress {
             }
             bar
         });
-        let last_reading = (0, host_resources::cpu_seconds());
         Self {
             seconds,
             bar,
             next_line_ms: LINE_INTERVAL_MS,
-            last_reading,
+            last_reading_ms: 0,
+            last_cpu_seconds: host_resources::cpu_seconds(),
             cpu_percent: 0.0,
         }
     }
@@ -70,12 +71,12 @@ impl Progress {
     }
 
     fn measure(&mut self, elapsed_ms: u64) {
-        let (last_ms, last_cpu) = self.last_reading;
-        let span_ms = elapsed_ms.saturating_sub(last_ms);
+        let span_ms = elapsed_ms.saturating_sub(self.last_reading_ms);
         if span_ms >= CPU_WINDOW_MS {
-            let cpu = host_resources::cpu_seconds();
-            self.cpu_percent = (cpu - last_cpu) * 100_000.0 / span_ms as f64;
-            self.last_reading = (elapsed_ms, cpu);
+            let cpu_seconds = host_resources::cpu_seconds();
+            self.cpu_percent = (cpu_seconds - self.last_cpu_seconds) * 100_000.0 / span_ms as f64;
+            self.last_reading_ms = elapsed_ms;
+            self.last_cpu_seconds = cpu_seconds;
         }
     }
 }
