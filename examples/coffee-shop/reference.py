@@ -9,7 +9,8 @@ from pathlib import Path
 
 import duckdb
 
-HERE, DIR = Path(__file__).parent, Path(sys.argv[1])
+HERE = Path(__file__).parent
+DIR = Path(sys.argv[1])
 
 for table, columns in re.findall(r"TABLE (\w+) \((.*?)\)\s+STORED", (HERE / "tables.sql").read_text(), re.DOTALL):
     duckdb.execute(f"CREATE TABLE {table} ({columns})")

@@ -20,9 +20,12 @@ from support.flood import SMALL_RETENTION, SMALL_SEGMENTS, flood
 APPLICATIONS = ROOT / "tests/e2e/applications"
 # `.ci/run` installs applications/requirements.txt here.
 PYTHON = ROOT / "target/ci/applications/bin/python"
-PARTITIONS, KEYS = (0, 1), 4
+PARTITIONS = (0, 1)
+KEYS = 4
 # The events are years old and five seconds apart, so the broker's time would put them into other windows.
-FIRST_EVENT_MS, EVENT_INTERVAL_MS, WINDOW_MS = 1_500_000_000_000, 5000, 60_000
+FIRST_EVENT_MS = 1_500_000_000_000
+EVENT_INTERVAL_MS = 5000
+WINDOW_MS = 60_000
 # It is no multiple of the events in a window, so that each failure finds windows open.
 BATCH_SIZE = 50
 
@@ -45,7 +48,8 @@ def start_application(cluster, key, processes):
     assert PYTHON.exists(), f"{PYTHON} does not exist: run `.ci/run e2e` once"
 
     def start(script, directory, *arguments, port=0, **options):
-        cwd, env = processes.directory / directory, {"BROKERS": cluster.kafka_addresses, "KEY": key, "PORT": str(port)}
+        cwd = processes.directory / directory
+        env = {"BROKERS": cluster.kafka_addresses, "KEY": key, "PORT": str(port)}
         cwd.mkdir(exist_ok=True)
         return processes.start(directory, PYTHON, APPLICATIONS / script, *arguments, cwd=cwd, env=env, **options)
 
@@ -80,7 +84,10 @@ class Counter:
 
     def __init__(self, cluster, key):
         settings = kafka_clients.login(key) | {"reconnect.backoff.max.ms": 200}
-        self.cluster, self.sent, self.results, self.received = cluster, 0, {}, 0
+        self.cluster = cluster
+        self.sent = 0
+        self.results = {}
+        self.received = 0
         self.producer = kafka_clients.producer(cluster, settings | {"enable.idempotence": True})
         # It does not join the application's group, and only asks for its offsets.
         self.reader = kafka_clients.consumer(cluster, "counter", settings | {"enable.auto.commit": False})
@@ -126,7 +133,8 @@ class Counter:
         def is_complete():
             for record in self.reader.consume(1000, 0.1):
                 if not record.error():
-                    topic, value = record.topic(), json.loads(record.value())
+                    topic = record.topic()
+                    value = json.loads(record.value())
                     self.received += 1
                     self.results[topic].add((int(record.key()), *(value[field] for field in fields[topic])))
                     if wrong := self.results[topic] - expected[topic]:
@@ -236,7 +244,9 @@ def test_a_sparkplug_host_sees_no_break_in_the_sequence_of_an_edge_node(cluster,
     # MQTT messages are stored in partition 0. They have QoS 0, so a client's own broker is killed only in a pause.
     leader = cluster[wait_for(cluster[1].leader)]
     host_broker, node_broker = (broker for broker in cluster if broker is not leader)
-    host, expected, sent = start_application("sparkplug_host.py", "host", port=host_broker.mqtt_port), [], 0
+    host = start_application("sparkplug_host.py", "host", port=host_broker.mqtt_port)
+    expected = []
+    sent = 0
 
     def expect(*messages):
         expected.extend(messages)
@@ -245,7 +255,8 @@ def test_a_sparkplug_host_sees_no_break_in_the_sequence_of_an_edge_node(cluster,
 
     def report(count):
         nonlocal sent
-        numbers, sequence = range(sent, sent + count), expected[-1][1] + 1
+        numbers = range(sent, sent + count)
+        sequence = expected[-1][1] + 1
         print(*numbers, sep="\n", file=node.stdin, flush=True)
         expect(*(("DDATA" if n % 3 else "NDATA", (sequence + n - sent) % 256, n) for n in numbers))
         sent += count

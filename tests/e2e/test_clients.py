@@ -66,7 +66,9 @@ def test_mqtt_works_over_websockets_for_allowed_pages(broker):
 
     with pytest.raises(paho.WebsocketConnectionError):
         connect("https://evil.example.com")
-    client, payloads, payload = connect("http://127.0.0.1:3000"), [], bytes(range(256)) * 1000
+    client = connect("http://127.0.0.1:3000")
+    payloads = []
+    payload = bytes(range(256)) * 1000
     client.on_message = lambda _client, _data, message: payloads.append(message.payload)
     client.subscribe("dashboard", 1)
     client.publish("dashboard", payload, 1)
@@ -142,7 +144,8 @@ def test_an_oversized_kafka_record_is_refused_once(broker):
     user, password = broker.cluster.key.split(".")
     settings = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN", "message.max.bytes": 50_000_000}
     settings |= {"sasl.username": user, "sasl.password": password, "message.timeout.ms": TIMEOUT * 1000}
-    writer, errors = producer(broker.cluster, settings), []
+    writer = producer(broker.cluster, settings)
+    errors = []
     for size in (40_000_000, 1):
         writer.produce("large", b"x" * size, on_delivery=lambda error, _: errors.append(error and error.name()))
         writer.flush(TIMEOUT)

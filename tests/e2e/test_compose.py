@@ -91,7 +91,9 @@ class Load:
     """Produces records one after another, through any broker that accepts them, and keeps each ACK."""
 
     def __init__(self, project):
-        self.project, self.acks, self.sent = project, [], 0
+        self.project = project
+        self.acks = []
+        self.sent = 0
         self.stopped = threading.Event()
         self.thread = threading.Thread(target=self._run, daemon=True)
         self.thread.start()

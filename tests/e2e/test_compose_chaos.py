@@ -91,15 +91,14 @@ FAULTS = [(disconnect, 1), (disconnect, 1), (kill, 1), (kill, 1), (kill, 3), (pa
 
 
 def test_no_record_is_lost_or_duplicated(project, programs, processes, pytestconfig, scaled):
-    seconds, seed = (
-        scaled(FAULT_SECONDS) + RECOVERY_SECONDS,
-        pytestconfig.getoption("seed") or random.randrange(1_000_000),
-    )
+    seconds = scaled(FAULT_SECONDS) + RECOVERY_SECONDS
+    seed = pytestconfig.getoption("seed") or random.randrange(1_000_000)
     print(f"--seed={seed}")
     addresses = ",".join(f"127.0.0.1:{broker.port}" for broker in project.brokers)
     flags = [f"--against={addresses}", f"--duration={seconds}s", f"--seed={seed}", "--records-per-second=300"]
     load = processes.start("chaos", programs / "aklight-chaos", *flags)
-    rng, started = random.Random(seed), time.monotonic()
+    rng = random.Random(seed)
+    started = time.monotonic()
     while load.poll() is None and time.monotonic() - started < seconds - RECOVERY_SECONDS:
         fault, count = rng.choice(FAULTS)
         brokers = rng.sample(BROKERS, count)

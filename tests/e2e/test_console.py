@@ -36,7 +36,8 @@ pytestmark = pytest.mark.xdist_group("console")
 
 HOSTILE = "<img src=x onerror=alert(1)>"
 PROJECT = f"shop{os.getpid()}"
-WEB, REPORT = f"{PROJECT}-web", f"{PROJECT}-report"
+WEB = f"{PROJECT}-web"
+REPORT = f"{PROJECT}-report"
 # The fixture `examples` creates what these views show.
 VIEWS = {
     "overview": "#/",
@@ -61,7 +62,8 @@ VIEWS = {
 @pytest.fixture(scope="module")
 def system(module_processes, aklight):
     cluster = Cluster(module_processes, aklight, 1, "--self-scrape-interval=5s", auth=True, kafka=True).start()
-    broker, directory = cluster[1], module_processes.directory
+    broker = cluster[1]
+    directory = module_processes.directory
     for name, role in (("ada", "admin"), ("vic", "viewer")):
         broker.http("/auth/register", json={"username": name, "permissions": [role]})
     env = {"AKLIGHT_KEY": cluster.add_key("alerts", "--role=consumer"), "AKLIGHT_BROKERS": cluster.addresses}
@@ -233,7 +235,8 @@ def test_a_channel_is_added_and_tested_and_its_secret_is_not_shown(page, system)
 
 def test_a_rule_is_previewed_on_a_week_of_samples_and_then_notifies(page, system, screenshots):
     add_channel(system, "pager")
-    hour, now = 3_600_000, int(time.time() * 1000)
+    hour = 3_600_000
+    now = int(time.time() * 1000)
     samples = [f'{{"ts":{now - n * hour},"value":{90 if n in (30, 31, 100) else 5}}}\n' for n in range(160, 0, -1)]
     login = [f"--cluster-secret-file={system.cluster.secret_file}", f"--brokers={system.cluster.addresses}"]
     run(system.cluster.program, "produce", "metrics/shop/orders", "k", "-", *login, input="".join(samples))
@@ -468,7 +471,8 @@ def test_a_viewer_sees_every_view_and_can_change_nothing(viewer):
 @pytest.mark.usefixtures("examples")
 @pytest.mark.parametrize("device", ["page", "phone"])
 def test_every_view_is_accessible_and_fits_the_screen(device, request, system, screenshots):
-    page, violations = request.getfixturevalue(device), []
+    page = request.getfixturevalue(device)
+    violations = []
     for view in VIEWS.values():
         open_view(page, view)
         expect(page.locator("main .error")).to_have_count(0)

@@ -65,7 +65,9 @@ class StatsPoller(threading.Thread):
 
     def __init__(self, container):
         super().__init__(daemon=True)
-        self.container, self.readings, self.stopped = container, [], threading.Event()
+        self.container = container
+        self.readings = []
+        self.stopped = threading.Event()
         self.start()
 
     def run(self):
@@ -73,7 +75,8 @@ class StatsPoller(threading.Thread):
         while not self.stopped.wait(POLL_SECONDS):
             engine.request("GET", f"/containers/{self.container}/stats?stream=false&one-shot=true")
             stats = json.load(engine.getresponse())
-            cpu, memory = stats["cpu_stats"], stats["memory_stats"]
+            cpu = stats["cpu_stats"]
+            memory = stats["memory_stats"]
             inactive = memory["stats"].get("total_inactive_file", memory["stats"].get("inactive_file", 0))
             working_set = memory["usage"] - inactive if inactive < memory["usage"] else memory["usage"]
             self.readings.append(
@@ -92,7 +95,8 @@ class StatsPoller(threading.Thread):
 
     def percentages(self, start_ms, end_ms):
         """Returns CPU and memory use as `docker stats` shows them at the end of an interval."""
-        start, end = self.interpolate(start_ms), self.interpolate(end_ms)
+        start = self.interpolate(start_ms)
+        end = self.interpolate(end_ms)
         return {
             "cpu": (end["used"] - start["used"]) / (end["elapsed"] - start["elapsed"]) * 100,
             "memory": end["memory"],
@@ -111,7 +115,8 @@ def test_cpu_and_memory_agree_with_docker_stats(containers, broker, processes, a
             assert time.monotonic() < deadline, samples
             if (line := connection.receive()).startswith("MESSAGE"):
                 record = Record.parse(line)
-                (name, metric), sample = record.topic.split("/")[3:], json.loads(record.payload)
+                (name, metric) = record.topic.split("/")[3:]
+                sample = json.loads(record.payload)
                 if metric in ("cpu", "memory"):
                     samples[name][sample["ts"]][metric] = sample["value"]
     differences = {}

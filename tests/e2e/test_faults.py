@@ -31,7 +31,8 @@ def report(text, when=None):
 def disk(tmp_path_factory):
     """A file system of 1 GiB for AKLight's data."""
     directory = tmp_path_factory.mktemp("disk")
-    image, mount = directory / "image", directory / "mount"
+    image = directory / "image"
+    mount = directory / "mount"
     mount.mkdir()
     run("mkfs.ext4", "-q", "-m0", image, "1G")
     run("mount", "-o", "loop", image, mount)

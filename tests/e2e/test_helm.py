@@ -56,9 +56,11 @@ def start_brokers(node):
 
 
 def test_the_chart_monitors_pods_and_its_cluster_grows(node):
-    kubelet, tls = HTTPServer((node.address, 0), KubeletHandler), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    kubelet = HTTPServer((node.address, 0), KubeletHandler)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(node.server.certificate, node.server.key)
-    kubelet.socket, kubelet.api = tls.wrap_socket(kubelet.socket, server_side=True), node.server
+    kubelet.socket = tls.wrap_socket(kubelet.socket, server_side=True)
+    kubelet.api = node.server
     threading.Thread(target=kubelet.serve_forever, daemon=True).start()
     producers = {"kubelet": {"port": kubelet.server_port}, "env": {"AKLIGHT_SCRAPE_INTERVAL": "5s"}}
     values = {"producers": producers, "consumer": {"rules": RULES}, "jobs": {"workers": 2}}

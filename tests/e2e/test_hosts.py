@@ -9,7 +9,8 @@ import pytest
 
 from support import Record, run, wait_for
 
-KIB, GIB = 1 << 10, 1 << 30
+KIB = 1 << 10
+GIB = 1 << 30
 
 
 @pytest.fixture
@@ -47,7 +48,8 @@ def file_system(directory):
 def test_a_file_system_agrees_with_df_and_is_reported_when_it_becomes_read_only(
     broker, start_producer, mount, tmp_path
 ):
-    written, archive = tmp_path / "written", tmp_path / "archive"
+    written = tmp_path / "written"
+    archive = tmp_path / "archive"
     for directory, options in [(written, "loop"), (archive, "loop,ro")]:
         run("mkfs.ext4", "-q", f"{directory}.image", "16M")
         mount(f"{directory}.image", directory, "-o", options)

@@ -430,7 +430,8 @@ def test_each_compression_is_read_and_a_mixture_is_refused(jobs):
 
 def test_a_job_has_the_permissions_of_its_owner(processes, aklight, jobs_program):
     jobs = JobsDeployment(processes, aklight, jobs_program, auth=True)
-    broker, flag = jobs.cluster[1], "--permission={}".format
+    broker = jobs.cluster[1]
+    flag = "--permission={}".format
     user = ["read jobs/#", "write jobs/orders", "read shop/#", "write shop/out"]
     ada, bob = (f"--key={jobs.cluster.add_key(name, *map(flag, user))}" for name in ("ada", "bob"))
     viewer = jobs.cluster.add_key("viewer", "--role=viewer")
@@ -558,7 +559,8 @@ def test_a_job_survives_a_killed_process_and_is_published_once(jobs, victim, suc
     jobs.write("blocking.sh", BLOCKING_MAP)
     jobs.run_only()
     jobs.run_only("server1", victim)
-    started, resume = jobs.directory / "started", jobs.directory / "resume"
+    started = jobs.directory / "started"
+    resume = jobs.directory / "resume"
     started.write_text("")
     resume.unlink(missing_ok=True)
     job = jobs.write(f"{victim}.toml", f"from = 'shop/users'\nmap = 'blocking.sh'\ninto = 'out/{victim}'")
@@ -649,7 +651,8 @@ def test_a_continuous_count_survives_ten_kills(jobs, scaled):
     def send():
         """Sends `rate` records per second, and returns their number."""
         producer = jobs.start_aklight("produce", "ticks", stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
-        started, sent = time.monotonic(), 0
+        started = time.monotonic()
+        sent = 0
         while not stop.wait(max(0, started + sent / rate - time.monotonic())):
             producer.stdin.write("1\n" * (rate // 10))
             producer.stdin.flush()
@@ -675,7 +678,8 @@ def test_a_continuous_count_survives_ten_kills(jobs, scaled):
         sender = pool.submit(send)
         try:
             for _ in range(10):
-                runs, active = jobs.status("count")["runs"], jobs.last("jobs/server")["server"]
+                runs = jobs.status("count")["runs"]
+                active = jobs.last("jobs/server")["server"]
                 # This chooses the time of the kill within a run.
                 time.sleep(random.random())
                 jobs.kill(active)

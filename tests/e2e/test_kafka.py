@@ -95,7 +95,8 @@ def test_confluent_kafka_writes_and_reads_with_each_compression(shared_cluster):
         (b"", b"", [("a", b"1"), ("a", b""), ("b", None)]),
         (b"\0\xff", b"\n|" * 400_000, None),
     ]
-    writer, reader = producer(shared_cluster), consumer(shared_cluster, "edge")
+    writer = producer(shared_cluster)
+    reader = consumer(shared_cluster, "edge")
     started_ms = time.time_ns() // 1_000_000
     for key, value, headers in sent:
         writer.produce("edge", value, key, partition=0, headers=headers)
@@ -150,7 +151,8 @@ def test_a_group_shares_partitions_and_its_offsets_can_be_reset(shared_cluster):
 
 
 def test_an_admin_client_manages_topics(single_broker):
-    client, resource = admin_client(single_broker), admin.ConfigResource("topic", "new.one")
+    client = admin_client(single_broker)
+    resource = admin.ConfigResource("topic", "new.one")
 
     def result(futures):
         (future,) = futures.values()
@@ -188,7 +190,8 @@ def test_an_admin_client_manages_topics(single_broker):
 @shares_cluster
 def test_a_topic_with_one_partition_has_a_total_order(shared_cluster):
     create_topic(shared_cluster, "ordered", 1)
-    writer, reader = producer(shared_cluster), consumer(shared_cluster, "ordered")
+    writer = producer(shared_cluster)
+    reader = consumer(shared_cluster, "ordered")
     assert len(writer.list_topics("ordered", TIMEOUT).topics["ordered"].partitions) == 1
     for n in range(20):
         writer.produce("ordered", str(n), f"key{n}")
@@ -214,7 +217,8 @@ def test_unlimited_retention_keeps_a_record_while_another_topic_fills_the_log(st
 
 def test_the_lag_of_a_group_counts_only_the_records_of_its_topic(single_broker):
     produce(single_broker, "orders", ["1"])
-    reader, partition = consumer(single_broker, "g"), confluent.TopicPartition("orders", 0)
+    reader = consumer(single_broker, "g")
+    partition = confluent.TopicPartition("orders", 0)
     reader.subscribe(["orders"])
     reader.commit(consume(reader, 1)[0], asynchronous=False)
     produce(single_broker, "other", ["x"] * 5000)
@@ -303,7 +307,8 @@ def test_the_end_offset_of_an_idle_topic_follows_its_last_record(single_broker):
 
 
 def test_keys_authenticate_by_sasl_over_tls(start_cluster, aklight, tmp_path):
-    single_broker, ca_file = start_cluster(auth=True, kafka=True, mqtt=True), tmp_path / "ca.pem"
+    single_broker = start_cluster(auth=True, kafka=True, mqtt=True)
+    ca_file = tmp_path / "ca.pem"
     ca_file.write_text(run(aklight, "secret", "ca", "--cluster-secret-file", single_broker.secret_file))
     permissions = ("write shop/#", "read shop/public/#", "consumer shop-readers")
     key = single_broker.add_key("shop", *(f"--permission={permission}" for permission in permissions))
@@ -333,7 +338,9 @@ def test_keys_authenticate_by_sasl_over_tls(start_cluster, aklight, tmp_path):
 @pytest.mark.parametrize("kills", [2, pytest.param(30, marks=pytest.mark.full)])
 def test_an_idempotent_producer_survives_kills_of_leaders(cluster, scaled, kills):
     writer = producer(cluster, {"enable.idempotence": True, "linger.ms": 1, "reconnect.backoff.max.ms": 200})
-    sent, errors, stop = 0, [], threading.Event()
+    sent = 0
+    errors = []
+    stop = threading.Event()
 
     def write():
         nonlocal sent
@@ -384,7 +391,8 @@ def test_a_group_continues_without_a_rebalance_when_its_coordinator_is_killed(cl
         reader.commit(asynchronous=False)
         coordinator = cluster[cluster[1].http("/cluster").json()["groups"][0]["leader"]]
         coordinator.kill()
-        killed_at, survivor = time.monotonic(), cluster[coordinator.id % 3 + 1]
+        killed_at = time.monotonic()
+        survivor = cluster[coordinator.id % 3 + 1]
         for key in ("a", "b"):
             wait_for(lambda: survivor.request(f"PRODUCE|t|{key}|x").startswith("ACK"), interval=0.01)
         consume(reader, 2)
@@ -400,10 +408,13 @@ def test_a_group_continues_without_a_rebalance_when_its_coordinator_is_killed(cl
 @pytest.mark.full
 @pytest.mark.exclusive
 def test_one_confluent_client_writes_and_reads_millions_of_records(cluster, scaled):
-    count, value = scaled(2_000_000), b"x" * 100
+    count = scaled(2_000_000)
+    value = b"x" * 100
     for is_idempotent in (False, True):
         settings = {"acks": "all", "queue.buffering.max.messages": count, "enable.idempotence": is_idempotent}
-        writer, topic, started = producer(cluster, settings), f"fast{is_idempotent:d}", time.monotonic()
+        writer = producer(cluster, settings)
+        topic = f"fast{is_idempotent:d}"
+        started = time.monotonic()
         for _ in range(count):
             writer.produce(topic, value)
         assert writer.flush(120) == 0
@@ -411,9 +422,11 @@ def test_one_confluent_client_writes_and_reads_millions_of_records(cluster, scal
     reads = []
     for _ in range(5):
         # By default, librdkafka pauses for a second whenever 100,000 records wait in its queue.
-        reader, read = consumer(cluster, "g", {"fetch.queue.backoff.ms": 10, "enable.auto.commit": False}), 0
+        reader = consumer(cluster, "g", {"fetch.queue.backoff.ms": 10, "enable.auto.commit": False})
+        read = 0
         reader.assign([confluent.TopicPartition("fast0", partition, 0) for partition in (0, 1)])
-        started, cpu_before = time.monotonic(), time.process_time()
+        started = time.monotonic()
+        cpu_before = time.process_time()
         while read < count:
             assert time.monotonic() < started + 600, f"{read} of {count} records arrived"
             # With 10,000 records per call, Python's garbage collector halves the rate.
@@ -428,7 +441,8 @@ def test_one_confluent_client_writes_and_reads_millions_of_records(cluster, scal
 @pytest.mark.full
 def test_collectd_and_rsyslog_write_while_brokers_restart(cluster, processes, tmp_path, scaled):
     """Needs Debian's collectd-core and rsyslog-kafka."""
-    port, servers = free_port(), cluster.kafka_addresses
+    port = free_port()
+    servers = cluster.kafka_addresses
     (tmp_path / "collectd.conf").write_text(f"""
         BaseDir "{tmp_path}"\nPIDFile "{tmp_path}/collectd.pid"\nHostname "here"\nInterval 1
         LoadPlugin uptime\nLoadPlugin write_kafka
@@ -470,7 +484,8 @@ def test_the_suite_of_librdkafka_runs(start_cluster, pytestconfig):
 
     The output of each test is kept in librdkafka's directory.
     """
-    cluster, root = start_cluster(3, "--partitions=4", kafka=True), pytestconfig.getoption("librdkafka").resolve()
+    cluster = start_cluster(3, "--partitions=4", kafka=True)
+    root = pytestconfig.getoption("librdkafka").resolve()
     (root / "tests/test.conf").write_text(f"bootstrap.servers={cluster.kafka_addresses}\n")
     listed = re.findall(r"^\s+_TEST\((0\d{3})_\w+,([^)]*)", (root / "tests/test.c").read_text(), re.M)
     numbers = os.environ.get("TESTS", "").split() or sorted({n for n, flags in listed if "LOCAL" not in flags})

@@ -28,7 +28,8 @@ def create_topic(cluster, name, settings=None):
 
 def write(cluster, topic, times, settings=None):
     """Writes a record with each timestamp to partition 0. Returns the offset and the timestamp of each delivery."""
-    writer, deliveries = producer(cluster, settings), []
+    writer = producer(cluster, settings)
+    deliveries = []
     for time_ms in times:
         writer.produce(
             topic, "x" * 1000, partition=0, timestamp=time_ms, on_delivery=lambda *report: deliveries.append(report)
@@ -76,7 +77,8 @@ def test_a_topic_can_use_the_time_of_the_broker(cluster):
     for _, (kind, time_ms) in write(cluster, "events", [PAST]) + read(cluster, "events", 1):
         assert kind == confluent.TIMESTAMP_LOG_APPEND_TIME and abs(time_ms / 1000 - time.time()) < 600
     assert search(cluster, "events", [PAST + 1, time_ms + 1]) == [(0, time_ms), None]
-    client, partition = admin_client(cluster), confluent.TopicPartition("events", 0)
+    client = admin_client(cluster)
+    partition = confluent.TopicPartition("events", 0)
     (newest,) = client.list_offsets({partition: admin.OffsetSpec.max_timestamp()}).values()
     assert newest.exception().args[0].name() == "UNSUPPORTED_VERSION"
 
@@ -93,7 +95,8 @@ def test_a_part_of_a_large_batch_keeps_the_time_of_the_broker(cluster):
 @pytest.mark.parametrize("topic", ["events", "metrics.shared"])
 def test_a_search_by_time_finds_the_first_record_in_any_order(cluster, topic):
     create_topic(cluster, "events")
-    rng, stored = random.Random(1), []
+    rng = random.Random(1)
+    stored = []
     # Each round fills several ranges of the broker's index, and the second one extends that index.
     for start in (PAST, PAST + 1000):
         write(cluster, "metrics.other", [2 * PAST])

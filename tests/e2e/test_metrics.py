@@ -78,7 +78,9 @@ def format_result(prometheus, query):
 
 def test_queries_return_what_prometheus_returns(start_cluster, processes, pytestconfig):
     broker = start_cluster(1, "--series-retention=0", "--self-scrape-interval=0")[1]
-    text, prometheus, series = RECORDED_RESULTS.read_text(), start_prometheus(processes), []
+    text = RECORDED_RESULTS.read_text()
+    prometheus = start_prometheus(processes)
+    series = []
     for labels, row in re.findall(r"^series (\S+) (.*)", text, re.M):
         samples = [
             ((FIRST_SAMPLE_SECONDS + 15 * n) * 1000, value) for n, value in enumerate(row.split()) if value != "_"
@@ -114,7 +116,9 @@ def test_queries_return_what_prometheus_returns(start_cluster, processes, pytest
 def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(
     broker, application, processes, aklight, kills
 ):
-    url, exporter, statsd_port = broker.url, Exporter(lambda n: f"scrapes_total {n}\n"), free_port()
+    url = broker.url
+    exporter = Exporter(lambda n: f"scrapes_total {n}\n")
+    statsd_port = free_port()
     node_exporter, node_port = start_node_exporter(processes)
     flags = [f"--brokers={broker.address}", "--id=here", "--docker=off", f"--spool-dir={processes.directory}/spool"]
     flags += [f"--scrape=scraped=http://127.0.0.1:{node_port}/metrics", f"--statsd=127.0.0.1:{statsd_port}"]
@@ -175,7 +179,8 @@ def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_opentelemetry_exports_over_grpc_on_the_http_port(start_cluster, processes, aklight, tmp_path, scheme):
-    cluster, ca_file = start_cluster(auth=True), tmp_path / "ca.pem"
+    cluster = start_cluster(auth=True)
+    ca_file = tmp_path / "ca.pem"
     ca_file.write_text(run(aklight, "secret", "ca", f"--cluster-secret-file={cluster.secret_file}"))
     key = cluster.add_key("shop", "--permission=write metrics/series/shop/#")
     settings = {
@@ -220,8 +225,10 @@ def test_a_rule_fires_on_a_metric_of_opentelemetry(broker, application, processe
 
 
 def test_prometheus_authenticates_with_each_of_its_methods(start_cluster, processes, aklight, tmp_path):
-    cluster, ca_file = start_cluster(auth=True), tmp_path / "ca.pem"
-    key, port = cluster.add_key("watch", "--role=viewer"), cluster[1].http_port
+    cluster = start_cluster(auth=True)
+    ca_file = tmp_path / "ca.pem"
+    key = cluster.add_key("watch", "--role=viewer")
+    port = cluster[1].http_port
     secret = key.removeprefix("watch.")
     ca_file.write_text(run(aklight, "secret", "ca", f"--cluster-secret-file={cluster.secret_file}"))
     tls = {"tls_config": {"ca_file": str(ca_file), "server_name": "broker.aklight.invalid"}}
@@ -268,7 +275,9 @@ def missing_series(prometheus, queries):
 @pytest.mark.needs_option("dashboard")
 def test_the_queries_of_dashboards_return_what_prometheus_returns(broker, processes, pytestconfig):
     """Metrics that no exporter here has are synthesized."""
-    (_, node_port), exporter, own_port = start_node_exporter(processes), Exporter(lambda _: ""), free_port()
+    (_, node_port) = start_node_exporter(processes)
+    exporter = Exporter(lambda _: "")
+    own_port = free_port()
     variables = {"$node": f"127.0.0.1:{node_port}", "$job": "board", "$__rate_interval": "20s"}
     dashboards = {
         file.name: [
@@ -283,7 +292,8 @@ def test_the_queries_of_dashboards_return_what_prometheus_returns(broker, proces
     wait_for(lambda: len(values(prometheus, "up == 1")) == 3, what="all targets are scraped")
     missing = missing_series(prometheus, [query for queries in dashboards.values() for query in queries])
     exporter.text = lambda n: "".join(f"{series} {n * i * 1.37 + n % 3}\n" for i, series in enumerate(missing, 1))
-    start, last_scrapes = int(time.time()), 'timestamp(up{job=~"board|synthetic|prometheus"})'
+    start = int(time.time())
+    last_scrapes = 'timestamp(up{job=~"board|synthetic|prometheus"})'
     wait_for(lambda: min(values(broker.url, last_scrapes), default=0) > start + 62, 180, what="a minute is stored")
     print(f"{len(missing)} series are synthetic")
     print("dashboard, queries, equal, with values, values, largest relative difference")
@@ -308,14 +318,16 @@ def test_a_large_batch_is_accepted_and_excess_series_are_rejected(start_cluster,
         request = otlp.ExportMetricsServiceRequest()
         resource = request.resource_metrics.add()
         resource.resource.attributes.add(key="service.name").value.string_value = service
-        metrics, now_ns = resource.scope_metrics.add().metrics, time.time_ns()
+        metrics = resource.scope_metrics.add().metrics
+        now_ns = time.time_ns()
         for metric in range(100):
             points = metrics.add(name=f"synthetic.{metric}").gauge.data_points
             for n in range(100):
                 point = points.add(time_unix_nano=now_ns, as_double=n / 3)
                 for key, value in (("n", str(first + n)), ("route", "/pay")):
                     point.attributes.add(key=key).value.string_value = value
-        body, started = request.SerializeToString(), time.monotonic()
+        body = request.SerializeToString()
+        started = time.monotonic()
         response = broker.http("/v1/metrics", body, headers=PROTOBUF)
         milliseconds = (time.monotonic() - started) * 1000
         assert response.status == 200

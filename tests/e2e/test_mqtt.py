@@ -94,7 +94,8 @@ def test_an_offline_client_misses_nothing(broker, scaled, count):
     broker.cluster.start()
     before = peak = memory_mb(broker)
     with ThreadPoolExecutor() as pool:
-        started, received = time.monotonic(), pool.submit(run, "mosquitto_sub", *session, "-C", count)
+        started = time.monotonic()
+        received = pool.submit(run, "mosquitto_sub", *session, "-C", count)
         while not received.done():
             peak = max(peak, memory_mb(broker))
             time.sleep(0.02)
@@ -107,7 +108,9 @@ def test_sessions_survive_kills_of_their_broker(cluster, mqtt_client, scaled, ki
     # Both start at the same broker, and fail over together.
     reader = mqtt_client(cluster[1], "reader").subscribe("q/+", 2)
     writer = mqtt_client(cluster[1], "writer", version=MQTTv311)
-    sent, downtimes, stop = 0, [], threading.Event()
+    sent = 0
+    downtimes = []
+    stop = threading.Event()
 
     def write():
         nonlocal sent
@@ -123,7 +126,8 @@ def test_sessions_survive_kills_of_their_broker(cluster, mqtt_client, scaled, ki
         for _ in range(scaled(kills)):
             before = len(reader.messages)
             wait_for(lambda: len(reader.messages) > before + 200, what="messages arrive")
-            broker, connacks = reader.broker, len(reader.connacks)
+            broker = reader.broker
+            connacks = len(reader.connacks)
             broker.kill()
             killed_at = time.monotonic()
             wait_for(lambda: len(reader.connacks) > connacks, what="the session has failed over")
@@ -147,14 +151,16 @@ def test_sessions_survive_kills_of_their_broker(cluster, mqtt_client, scaled, ki
 def test_a_publisher_keeps_its_order_while_a_stream_claims_its_topics(start_cluster, mqtt_client, qos):
     cluster = start_cluster(3, mqtt=True)
     reader = mqtt_client(cluster[3], "reader").subscribe("edge/#", 1)
-    writer, sent = mqtt_client(cluster[2], "writer"), 0
+    writer = mqtt_client(cluster[2], "writer")
+    sent = 0
     with ThreadPoolExecutor() as pool:
         created = pool.submit(cluster[1].http, "/streams", json={"name": "edge", "topics": ["edge/#"]})
         remaining = 200
         while remaining:
             wait_for(lambda: sent - len(reader.messages) < 50, what="messages arrive", interval=0.001)
             writer.publish(f"edge/{sent % 7}", sent, qos)
-            sent, remaining = sent + 1, remaining - created.done()
+            sent = sent + 1
+            remaining = remaining - created.done()
     assert created.result().status == 201
     wait_for(lambda: len(reader.messages) >= sent, what="all messages have arrived")
     assert reader.numbers() == list(range(sent))
@@ -228,7 +234,8 @@ def test_expired_sessions_leave_no_state(broker, scaled, count, expiry_seconds, 
     before = memory_mb(broker)
     with ThreadPoolExecutor(32) as pool:
         list(pool.map(connect_once, range(scaled(count))))
-    stored, peak = wait_for(sessions, what="the sessions are counted"), memory_mb(broker)
+    stored = wait_for(sessions, what="the sessions are counted")
+    peak = memory_mb(broker)
     wait_for(lambda: sessions() == 0, scaled(expiry_seconds) + 120, what="all sessions have expired")
     # The broker returns memory to the system only after a pause.
     time.sleep(scaled(settle_seconds))
@@ -244,7 +251,9 @@ def test_expired_sessions_leave_no_state(broker, scaled, count, expiry_seconds, 
 def test_the_suite_of_eclipse_paho_passes(start_cluster, pytestconfig):
     # One test expects a limit of 60 s on the keep-alive.
     broker = start_cluster(1, "--mqtt-max-keepalive=60", mqtt=True)[1]
-    directory, passed, failed = pytestconfig.getoption("paho") / "interoperability", [], []
+    directory = pytestconfig.getoption("paho") / "interoperability"
+    passed = []
+    failed = []
     for file in ("client_test.py", "client_test5.py"):
         source = (directory / file).read_text().replace("port = 1883", f"port = {broker.mqtt_port}")
         for name in re.findall(r"^\s+def (test\w+)", source, re.M):

@@ -58,7 +58,8 @@ def test_late_samples_are_stored_and_evaluated_without_notifications(broker, pro
     def start(role, *flags, **options):
         return processes.start(role, aklight, role, f"--brokers={broker.address}", *flags, cwd=directory, **options)
 
-    directory, state_topic = processes.directory, f"metrics/docker/p/{container}/state"
+    directory = processes.directory
+    state_topic = f"metrics/docker/p/{container}/state"
     (directory / "rules.toml").write_text(RULES)
     start("producer", "--id=p", "--spool-dir=spool", f"--include={container}")
     flags = ["--id=c", "--offsets-dir=offsets", "--rules=rules.toml", "--samples"]

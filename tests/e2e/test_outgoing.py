@@ -86,11 +86,15 @@ def certificate(tmp_path):
 
 
 def test_exporters_are_scraped_with_the_settings_of_prometheus(broker, processes, aklight, start_server, certificate):
-    plain, secure, directory = start_server(), start_server(certificate), processes.directory
+    plain = start_server()
+    secure = start_server(certificate)
+    directory = processes.directory
     (directory / "token").write_text("s3cret\n")
-    target, tls = f"127.0.0.1:{plain.server_port}", {"scheme": "https", "target": f"localhost:{secure.server_port}"}
+    target = f"127.0.0.1:{plain.server_port}"
+    tls = {"scheme": "https", "target": f"localhost:{secure.server_port}"}
     # Without extensions, a certificate that is signed in this way has version 1.
-    old, request = directory / "old.pem", directory / "request.pem"
+    old = directory / "old.pem"
+    request = directory / "request.pem"
     run("openssl", "req", "-new", "-key", certificate[1], "-subj", "/CN=localhost", "-out", request)
     run("openssl", "x509", "-req", "-in", request, "-CA", certificate[0], "-CAkey", certificate[1], "-out", old)
     version_1 = tls | {"target": f"localhost:{start_server((old, certificate[1])).server_port}"}
@@ -147,7 +151,9 @@ def send_test_alert(broker, processes, aklight):
 def test_mail_and_webhooks_trust_a_self_signed_certificate_through_a_proxy(
     processes, start_server, certificate, send_test_alert, scheme, flag
 ):
-    port, webhook, proxy = free_port(), start_server(certificate), start_server()
+    port = free_port()
+    webhook = start_server(certificate)
+    proxy = start_server()
     flags = [
         "--nosetuid",
         f"--listen=127.0.0.1:{port}",

@@ -63,7 +63,8 @@ def test_any_broker_serves_a_partition_and_an_unreachable_one_is_an_error(start_
         assert subscriber.request("SUBSCRIBE|one/#") == "OK"
         produce(cluster[1], [f"PRODUCE|one/{n % 3}|k{n}|{n}" for n in range(40)])
         assert sorted(int(subscriber.receive().split("|")[-1]) for _ in range(40)) == list(range(40))
-    expected, query = records(cluster[1], "one/+"), send_samples(cluster[2])
+    expected = records(cluster[1], "one/+")
+    query = send_samples(cluster[2])
     assert len(expected) == 40 and len({record.partition for record in expected}) == 4
     for broker in cluster:
         assert (records(broker, "one/+"), query(broker)) == (expected, query(cluster[1]))
@@ -123,7 +124,8 @@ def test_a_new_broker_gets_its_data_at_the_rate_and_a_decommission_can_be_cancel
     cluster = start_cluster(3, "--rebalance-rate=2MiB")
     create_stream(cluster, "logs", "--partitions=4")
     produce(cluster[1], [f"PRODUCE|{it}|k{n}|{os.urandom(50_000).hex()}" for n in range(80) for it in ("logs/a", "a")])
-    started, new = time.monotonic(), cluster.add(4)
+    started = time.monotonic()
+    new = cluster.add(4)
     cluster.wait_until_balanced()
     wait_for(lambda: all(4 in group["voters"] for group in new.http("/cluster").json()["groups"][:3]))
     # Three replicas of `logs` and the stream `default` are 14 MB. A slow host can only take longer.
@@ -165,7 +167,8 @@ def test_replicas_follow_the_racks_and_are_drained_and_rebuilt(processes, akligh
     cluster.wait_until_ready()
     create_stream(cluster, "logs", "--partitions=6")
     produce(cluster[1], [f"PRODUCE|logs/a|k{n}|{n}" for n in range(60)])
-    expected, query = records(cluster[1], "logs/#"), send_samples(cluster[1])
+    expected = records(cluster[1], "logs/#")
+    query = send_samples(cluster[1])
     samples = query(cluster[1])
     cluster[1].http("/api/series/flush", b"")
     for node_id in (4, 5, 6):
@@ -196,7 +199,8 @@ def test_the_backup_of_a_running_cluster_restores_to_another_size(processes, akl
     tiering = [f"--object-store={objects}", "--local-retention-size=1MiB", "--local-series-retention=0s"]
     old = Cluster(processes, aklight, before, *tiering, auth=True).start()
     create_stream(old, "logs", "--partitions=2", "--replicas=3")
-    key, query = old.add_key("reader", "--permission=read logs/#"), send_samples(old[1])
+    key = old.add_key("reader", "--permission=read logs/#")
+    query = send_samples(old[1])
     produce(old[1], [f"PRODUCE|logs/a|k{n}|{os.urandom(20_000).hex()}" for n in range(100)])
     produce(old[1], [f"PRODUCE|$queue/work||{n}" for n in range(3)])
     with old[2].connect() as connection:
@@ -206,7 +210,9 @@ def test_the_backup_of_a_running_cluster_restores_to_another_size(processes, akl
         broker.http("/api/series/flush", b"")
     wait_for(lambda: all(list(objects.rglob(pattern)) for pattern in ("*.base", "*.block")))
     wait_for(lambda: all(it["remote_bytes"] for it in old[1].http("/streams/logs").json()["partitions"]))
-    expected, samples, backup = records(old[1], "logs/#"), query(old[1]), tmp_path / "backup.tar.gz"
+    expected = records(old[1], "logs/#")
+    samples = query(old[1])
+    backup = tmp_path / "backup.tar.gz"
     old[before].kill()
     assert old[1].http("/cluster/backup", json={"request": "metadata"}, key=key, check=False).status == 403
     assert "needs --cluster" in old.admin("backup", backup, fails=True)
@@ -218,7 +224,8 @@ def test_the_backup_of_a_running_cluster_restores_to_another_size(processes, akl
     shutil.rmtree(objects)
 
     new = Cluster(processes, aklight, after)
-    new.has_auth, new.key = True, old.key
+    new.has_auth = True
+    new.key = old.key
     truncated = tmp_path / "truncated.tar.gz"
     truncated.write_bytes(backup.read_bytes()[:-2000])
     assert "nothing was changed" in run(aklight, "restore", truncated, f"--dir={new[1].data_dir}", fails=True)
@@ -241,8 +248,11 @@ class Workload:
     """Clients of each kind, which repeat each write at another broker until it is acknowledged."""
 
     def __init__(self, cluster):
-        self.cluster, self.stopping, self.start_ms = cluster, threading.Event(), int(time.time()) * 1000 - DAY_MS
-        self.acknowledged, self.attempts = collections.Counter(), itertools.count()
+        self.cluster = cluster
+        self.stopping = threading.Event()
+        self.start_ms = int(time.time()) * 1000 - DAY_MS
+        self.acknowledged = collections.Counter()
+        self.attempts = itertools.count()
 
     def broker(self):
         brokers = list(self.cluster)
@@ -263,10 +273,8 @@ class Workload:
             wait_for(lambda: send(n), 180, what=f"record {n} of {topic} is acknowledged")
 
     def kafka(self):
-        settings, errors = (
-            kafka_clients.login(self.cluster.key) | {"enable.idempotence": True, "socket.timeout.ms": 8000},
-            [],
-        )
+        settings = kafka_clients.login(self.cluster.key) | {"enable.idempotence": True, "socket.timeout.ms": 8000}
+        errors = []
         producer = kafka_clients.producer(self.cluster, settings)
         for n in self.numbers("kafka"):
             producer.produce("orders", f"{n:01000}", key=str(n), on_delivery=lambda error, _: errors.append(error))
@@ -289,7 +297,8 @@ def test_a_cluster_grows_and_shrinks_under_load_and_faults(processes, aklight):
         create_stream(cluster, "logs", "--partitions=6")
         cluster.admin("stream", "add", "orders", "orders", "--partitions=6")
         produce(cluster[1], [f"PRODUCE|logs/old|k{n}|{os.urandom(50_000).hex()}" for n in range(300)])
-        query, load = send_samples(cluster[1], days=30), Workload(cluster)
+        query = send_samples(cluster[1], days=30)
+        load = Workload(cluster)
         samples = query(cluster[1])
         cluster[1].http("/api/series/flush", b"")
         clients = [executor.submit(load.line, topic) for topic in ("logs/line", "$queue/work")]

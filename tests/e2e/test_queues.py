@@ -30,9 +30,11 @@ WORKERS = 20
 GROUPS = 1000
 VISIBILITY_TIMEOUT_MS = 5000
 # The messages of one RECEIVE, and those that the sender sends before it reads their ACKs.
-RECEIVE_MAX, SEND_MAX = 50, 500
+RECEIVE_MAX = 50
+SEND_MAX = 500
 # The sender takes at least this long, and sends at most this many messages per second.
-SEND_SECONDS_MIN, RATE_MAX = 30, 5000
+SEND_SECONDS_MIN = 30
+RATE_MAX = 5000
 # The time between two faults. Every third fault hits a broker.
 FAULT_INTERVAL_SECONDS = 1.5
 # How long a fault waits for a worker that has messages in flight.
@@ -70,8 +72,10 @@ def with_reconnection(cluster, session):
 
 def sender(cluster, messages):
     """Sends each message until it is acknowledged, and logs its id."""
-    rate, started = min(RATE_MAX, messages / SEND_SECONDS_MIN), time.monotonic()
-    pending, sent = [], 0
+    rate = min(RATE_MAX, messages / SEND_SECONDS_MIN)
+    started = time.monotonic()
+    pending = []
+    sent = 0
 
     def session(connection):
         nonlocal sent
@@ -97,7 +101,8 @@ def sender(cluster, messages):
 def worker(cluster, index, pause_permits, acked):
     """Receives and acks messages. If it gets one of `pause_permits`, it stops itself between the two."""
     log = os.open(cluster.directory / f"worker.{index}.{time.monotonic_ns()}", os.O_WRONLY | os.O_CREAT)
-    connection_ids, in_flight = itertools.count(), []
+    connection_ids = itertools.count()
+    in_flight = []
 
     def record(*fields):
         os.write(log, (" ".join(map(str, fields)) + "\n").encode())
@@ -140,9 +145,13 @@ class Nemesis:
     """Runs the sender and the workers, and injects the faults."""
 
     def __init__(self, cluster):
-        self.cluster, self.victims = cluster, itertools.cycle(cluster)
-        self.pause_permits, self.acked = fork.Semaphore(0), fork.RawArray("q", WORKERS)
-        self.workers, self.resume_times, self.processes = {}, {}, []
+        self.cluster = cluster
+        self.victims = itertools.cycle(cluster)
+        self.pause_permits = fork.Semaphore(0)
+        self.acked = fork.RawArray("q", WORKERS)
+        self.workers = {}
+        self.resume_times = {}
+        self.processes = []
         self.faults = collections.Counter()
 
     def start(self, target, *arguments):
@@ -198,7 +207,8 @@ class Nemesis:
         sending = self.start(sender, messages)
         # A worker is paused just before a broker is killed, so that its messages are in flight during the election.
         faults = itertools.cycle((self.kill_worker, self.pause_worker, self.kill_broker))
-        progress, progress_time = 0, time.monotonic()
+        progress = 0
+        progress_time = time.monotonic()
         while time.monotonic() - progress_time < STALL_SECONDS_MAX:
             if sending.is_alive():
                 fault = next(faults)
@@ -207,7 +217,8 @@ class Nemesis:
             else:
                 self.sleep_and_resume_workers(0.5)
             if sum(self.acked) > progress:
-                progress, progress_time = sum(self.acked), time.monotonic()
+                progress = sum(self.acked)
+                progress_time = time.monotonic()
             # A message can be acked twice, so the count alone does not show that the queue is empty.
             is_idle = time.monotonic() - progress_time > 2 * VISIBILITY_TIMEOUT_MS / 1000
             if progress >= messages and is_idle and not sending.is_alive():
@@ -225,7 +236,10 @@ class History:
     def __init__(self, directory):
         self.ids = dict(map(int, line.split()) for line in (directory / "sent").read_text().splitlines())
         # By the number of the message; by connection; and the last two by queue and id.
-        self.deliveries, self.open, self.ack_sent, self.acked = collections.defaultdict(list), {}, {}, {}
+        self.deliveries = collections.defaultdict(list)
+        self.open = {}
+        self.ack_sent = {}
+        self.acked = {}
         for file, path in enumerate(directory.glob("worker.*")):
             with open(path) as lines:
                 for line in lines:
@@ -237,7 +251,9 @@ class History:
         if event == "open":
             self.open[file, fields[0]] = when
         elif event == "received":
-            queue, requested, connection = QUEUES.index(fields[0]), float(fields[1]), (file, fields[2])
+            queue = QUEUES.index(fields[0])
+            requested = float(fields[1])
+            connection = (file, fields[2])
             for task in fields[3:]:
                 receipt, group, number = task.split(",")
                 id_, attempt = map(int, receipt.split("."))
@@ -292,7 +308,8 @@ class History:
 
 
 def test_a_queue_keeps_its_guarantees_while_brokers_and_workers_are_killed(start_cluster, scaled):
-    cluster, messages = start_cluster(3, default_timeouts=True), scaled(MESSAGES)
+    cluster = start_cluster(3, default_timeouts=True)
+    messages = scaled(MESSAGES)
     nemesis = Nemesis(cluster)
     try:
         nemesis.run(messages)

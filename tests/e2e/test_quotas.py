@@ -33,7 +33,8 @@ class Attacker:
     def __init__(self, broker):
         permissions = ["write hog/#", "write $queue/hog", "write metrics/series/hog/#", "admin hog/#", "machine web1"]
         self.key = broker.cluster.add_key("hog", *(f"--permission={it}" for it in permissions))
-        self.broker, self.numbers = broker, itertools.count()
+        self.broker = broker
+        self.numbers = itertools.count()
 
     def send_until_refused(self, line, batch=500):
         """Sends the lines that `line` returns for new numbers, and returns the first error."""
@@ -99,12 +100,15 @@ class Victim:
             "machine db1",
         ]
         self.key = broker.cluster.add_key("shop", *(f"--permission={it}" for it in permissions))
-        self.broker, self.receiver, self.numbers = broker, receiver, itertools.count()
+        self.broker = broker
+        self.receiver = receiver
+        self.numbers = itertools.count()
         self.longest_request = self.longest_alert = 0
 
     def work(self):
         """Writes new topics and a new series, queries, uses a queue, and fires an alert."""
-        n, started = next(self.numbers), time.time()
+        n = next(self.numbers)
+        started = time.time()
         topic = f"metrics/docker/db1/c{n}/down"
         with Connection(self.broker.port, self.key) as connection:
             for line in [
@@ -137,7 +141,8 @@ def test_a_host_with_too_many_topics_does_not_silence_another(start_cluster, pro
     broker = start_cluster(1, auth=True)[1]
     with Receiver("127.0.0.1") as receiver:
         start_consumer(broker, processes, aklight, receiver)
-        attacker, victim = Attacker(broker), Victim(broker, receiver)
+        attacker = Attacker(broker)
+        victim = Victim(broker, receiver)
         attacker.report_containers(101_000, is_down=False)
         victim.work()
         wait_for(lambda: any("alert-state-quota" in text and "web1" in text for text in receiver.texts("")))
@@ -160,11 +165,13 @@ def test_one_account_cannot_hurt_another(start_cluster, processes, aklight, scal
     broker = start_cluster(1, "--self-scrape-interval=1s", *flags, auth=True)[1]
     with SlowReceiver("127.0.0.1") as receiver, ThreadPoolExecutor(1) as pool:
         start_consumer(broker, processes, aklight, receiver)
-        attacker, victim = Attacker(broker), Victim(broker, receiver)
+        attacker = Attacker(broker)
+        victim = Victim(broker, receiver)
         victim.work()
         attacker.report_containers(3000, is_down=True)
         victim.work()
-        refusals, deadline = {"connections": attacker.connections(victim.work)}, time.time() + scaled(seconds)
+        refusals = {"connections": attacker.connections(victim.work)}
+        deadline = time.time() + scaled(seconds)
         for count, resource in enumerate(itertools.cycle(resources)):
             if count >= len(resources) and time.time() > deadline:
                 break

@@ -97,7 +97,8 @@ class TestFromSource:
     def test_the_first_command_shows_this_host(self, readme, tmp_path, exporter_port, host_address):
         scrape = f"node=http://{host_address}:{exporter_port}"
         environment = os.environ | {"AKLIGHT_UP_DIR": str(tmp_path / "up"), "AKLIGHT_SCRAPE": scrape}
-        command, log = readme.find("cargo run"), tmp_path / "log"
+        command = readme.find("cargo run")
+        log = tmp_path / "log"
         with log.open("w") as output:
             up = subprocess.Popen(
                 f"exec {command}",

@@ -24,7 +24,10 @@ class FailoverConnection:
     """A line-protocol connection that fails over to the next broker when its own fails. It sends `handshake` first."""
 
     def __init__(self, cluster, key, handshake="PING|x"):
-        self._brokers, self._key, self._handshake, self._connection = itertools.cycle(cluster), key, handshake, None
+        self._brokers = itertools.cycle(cluster)
+        self._key = key
+        self._handshake = handshake
+        self._connection = None
 
     def call(self, method, line):
         """Returns the result of `Connection.request` or `Connection.listing`, or None if the connection has failed."""
@@ -47,8 +50,12 @@ class RecordLoad:
     """Sends numbered records one at a time. A record that is not acknowledged is not sent again."""
 
     def __init__(self, cluster, key):
-        self.cluster, self.key, self.connection = cluster, key, FailoverConnection(cluster, key)
-        self.sent, self.positions, self.ack_times = 0, {}, [time.monotonic()]
+        self.cluster = cluster
+        self.key = key
+        self.connection = FailoverConnection(cluster, key)
+        self.sent = 0
+        self.positions = {}
+        self.ack_times = [time.monotonic()]
 
     def step(self):
         self.sent += 1
@@ -80,8 +87,12 @@ class ConsumerLoad:
     BATCH_SIZE = 10
 
     def __init__(self, records, name):
-        self.records, self.name, self.brokers = records, name, itertools.cycle(records.cluster)
-        self.received, self.acked, self.received_after_ack = set(), set(), []
+        self.records = records
+        self.name = name
+        self.brokers = itertools.cycle(records.cluster)
+        self.received = set()
+        self.acked = set()
+        self.received_after_ack = []
         assert records.cluster[1].request(f"REGISTER_CONSUMER|{name}|1").startswith("OK|")
 
     def step(self):
@@ -123,7 +134,10 @@ class QueueLoad:
 
     def __init__(self, cluster, key):
         self.connection = FailoverConnection(cluster, key, "REGISTER_PRODUCER|rolling")
-        self.sent, self.ids, self.acked, self.received_after_done = 0, defaultdict(set), set(), []
+        self.sent = 0
+        self.ids = defaultdict(set)
+        self.acked = set()
+        self.received_after_done = []
 
     def step(self):
         if self.connection.request(f"PRODUCE_ONCE|{self.sent + 1}|$queue/rolling||{self.sent}")[0] == "ACK":
@@ -163,7 +177,10 @@ class KafkaLoad:
     """An idempotent producer, a group that reads and commits all the time, and one that pauses after ten records."""
 
     def __init__(self, cluster, key):
-        self.cluster, self.sent, self.errors, self.received = cluster, 0, [], []
+        self.cluster = cluster
+        self.sent = 0
+        self.errors = []
+        self.received = []
         self.settings = kafka_clients.login(key) | {"reconnect.backoff.max.ms": 200}
         self.producer = kafka_clients.producer(cluster, self.settings | {"enable.idempotence": True})
         for _ in range(10):
@@ -217,9 +234,11 @@ class MqttLoad:
     """A publisher and two subscribers with persistent sessions and QoS 2. One subscriber is offline until the end."""
 
     def __init__(self, cluster, key, mqtt_client):
-        self.connect, self.sent = lambda name: mqtt_client(cluster[1], name, key=key), 0
+        self.connect = lambda name: mqtt_client(cluster[1], name, key=key)
+        self.sent = 0
         self.connect("offline").subscribe("rolling/mqtt", 2).close()
-        self.subscriber, self.publisher = self.connect("online").subscribe("rolling/mqtt", 2), self.connect("publisher")
+        self.subscriber = self.connect("online").subscribe("rolling/mqtt", 2)
+        self.publisher = self.connect("publisher")
 
     def step(self):
         if self.sent - len(self.publisher.acks) < 5:
@@ -261,7 +280,9 @@ class RetainedMessages:
     """Retained messages of numbered topics."""
 
     def __init__(self, cluster, key, mqtt_client):
-        self.cluster, self.expected, names = cluster, {}, (f"retained{n}" for n in itertools.count())
+        self.cluster = cluster
+        self.expected = {}
+        names = (f"retained{n}" for n in itertools.count())
         self.connect = lambda broker: contextlib.closing(mqtt_client(broker, next(names), key=key))
         self.publish("original", *range(10))
 
@@ -290,7 +311,9 @@ class Workload:
     """Calls `step` of each load repeatedly, in a thread of its own, until the `with` block ends."""
 
     def __init__(self, *loads, pause_seconds=0.05):
-        self.loads, self._stop, self._pool = loads, threading.Event(), ThreadPoolExecutor(len(loads))
+        self.loads = loads
+        self._stop = threading.Event()
+        self._pool = ThreadPoolExecutor(len(loads))
         self._futures = [self._pool.submit(self._repeat, load, pause_seconds) for load in loads]
 
     def _repeat(self, load, pause_seconds):
@@ -324,9 +347,11 @@ def test_a_rolling_restart_under_load_loses_nothing(aklight, processes, mqtt_cli
     cluster.start()
     key = cluster.add_key("load", "--role=admin")
     records = RecordLoad(cluster, key)
-    active, paused = ConsumerLoad(records, "active"), ConsumerLoad(records, "paused")
+    active = ConsumerLoad(records, "active")
+    paused = ConsumerLoad(records, "paused")
     loads = [active, QueueLoad(cluster, key), KafkaLoad(cluster, key), MqttLoad(cluster, key, mqtt_client)]
-    idle_queue, retained = IdleQueue(cluster), RetainedMessages(cluster, key, mqtt_client)
+    idle_queue = IdleQueue(cluster)
+    retained = RetainedMessages(cluster, key, mqtt_client)
     with Workload(records, *loads) as workload:
         workload.wait_for_progress()
         wait_for(lambda: paused.step() or paused.acked, what="the paused consumer has stored offsets")
@@ -366,7 +391,8 @@ def test_a_running_cluster_gets_a_secret_and_then_requires_authentication(akligh
     key = new_secret(cluster.secret_file)
     with_secret = [aklight, "broker", f"--cluster-secret-file={cluster.secret_file}"]
     # On loopback, --require-auth makes a broker behave as a reachable one does without --insecure.
-    insecure, secure = [*with_secret, "--insecure"], [*with_secret, "--require-auth"]
+    insecure = [*with_secret, "--insecure"]
+    secure = [*with_secret, "--require-auth"]
 
     cluster.start()
     # From here on clients present the key. Brokers without authentication accept any.

@@ -55,8 +55,11 @@ class Installation:
     """A broker that requires keys, a consumer with the role `consumer`, and the receiver of its webhook."""
 
     def __init__(self, cluster, receiver):
-        self.cluster, self.broker, self.receiver = cluster, cluster[1], receiver
-        self.rules, self.key = cluster.directory / "rules", cluster.add_key("alerting", "--role=consumer")
+        self.cluster = cluster
+        self.broker = cluster[1]
+        self.receiver = receiver
+        self.rules = cluster.directory / "rules"
+        self.key = cluster.add_key("alerting", "--role=consumer")
         self.rules.mkdir()
 
     def start_consumer(self, directory="offsets"):
@@ -104,7 +107,8 @@ def small_filesystem(mount):
 
 
 def test_a_rule_file_notifies_a_webhook_when_a_file_system_fills(installation, processes, aklight, tmp_path):
-    mount, port = tmp_path / "mount", free_port()
+    mount = tmp_path / "mount"
+    port = free_port()
     (installation.rules / "published.yml").symlink_to(PUBLISHED_RULES)
     (installation.rules / "own.yml").write_text(FILESYSTEM_RULES.replace("MOUNT", str(mount)))
     with small_filesystem(mount):
@@ -148,7 +152,8 @@ def test_an_alert_survives_failed_queries_a_reload_and_a_takeover_and_can_be_mut
             last = installation.rule("Hot").get("lastEvaluation")
             wait_for(lambda: installation.rule("Hot").get("lastEvaluation") not in (last, None))
 
-    key, names = installation.cluster.key, ("Hot", "RecordedHot")
+    key = installation.cluster.key
+    names = ("Hot", "RecordedHot")
     (installation.rules / "joins.yml").write_text(FAILING_RULES)
     write("temperature", 70)
     write("sensor_info", 1, model="old")

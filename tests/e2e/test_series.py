@@ -12,7 +12,8 @@ import time
 from support import Broker, Cluster, run, wait_for
 from support.prometheus import api, compare_responses, remote_write, start_prometheus
 
-HOUR, DAY = 3600, 86400
+HOUR = 3600
+DAY = 86400
 # The seconds between two samples. Queries are evaluated at whole seconds and samples never are, so the results do not
 # depend on whether a window includes its start, which has changed in Prometheus 3.
 INTERVAL = 240
@@ -33,13 +34,18 @@ QUERIES = [
 
 def generate(start, end):
     """Returns labels and samples of 324 series, with counter resets, outages, gaps, churn and staleness markers."""
-    rng, series = random.Random(46), {}
+    rng = random.Random(46)
+    series = {}
     for host in range(HOSTS):
         # Counters restart at 1000, because Prometheus has changed how it extrapolates a counter that is near 0.
-        totals, down_until, gap_until, previous = [1000.0] * 6, 0, 0, {}
+        totals = [1000.0] * 6
+        down_until = 0
+        gap_until = 0
+        previous = {}
         for second in range(start, end, INTERVAL):
             if rng.random() < 0.004:
-                down_until, totals = second + rng.randint(1, 9) * INTERVAL, [1000.0] * 6
+                down_until = second + rng.randint(1, 9) * INTERVAL
+                totals = [1000.0] * 6
             if rng.random() < 0.002:
                 gap_until = second + rng.randint(1, 30) * INTERVAL
             if second < gap_until:
@@ -83,7 +89,8 @@ def block_files(broker):
 
 def kill_while_blocks_are_written(broker, path):
     """Sends a request, kills the broker as soon as that has created a file, and starts it again."""
-    before, responses = block_files(broker), []
+    before = block_files(broker)
+    responses = []
 
     def request():
         with contextlib.suppress(OSError):
@@ -173,7 +180,8 @@ def test_a_week_of_samples_gives_the_results_of_prometheus(processes, aklight, t
 
 
 def test_a_backup_has_the_blocks_and_the_head(start_cluster, aklight, tmp_path):
-    broker, now_ms = start_cluster()[1], int(time.time()) * 1000
+    broker = start_cluster()[1]
+    now_ms = int(time.time()) * 1000
     for age_days in (300, 0):
         remote_write(broker.url, [({"__name__": "m"}, [(now_ms - age_days * DAY * 1000, age_days + 1)])])
         if age_days:

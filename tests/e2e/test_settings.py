@@ -103,7 +103,8 @@ def test_replies_on_whatsapp_work_once_and_only_from_a_recipient(start_cluster):
     broker = cluster[1]
     cluster.add_key("alerts", "--role=consumer")
     with FakeTwilio("127.0.0.1") as twilio:
-        recipient, sender = twilio.env["TWILIO_TO_NUMBER"], twilio.env["TWILIO_FROM_NUMBER"]
+        recipient = twilio.env["TWILIO_TO_NUMBER"]
+        sender = twilio.env["TWILIO_FROM_NUMBER"]
         channel = {"type": "whatsapp", "account_sid": "ACfake", "auth_token": "secret", "from": sender, "to": recipient}
         broker.http("/settings/channels/phone", json=channel, method="PUT")
         cluster.admin("rules", "add", "hot", "--match=metrics/oven", "--fire=> 200")

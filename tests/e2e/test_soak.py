@@ -35,7 +35,9 @@ ALERT_SECONDS_MAX = 15
 SAMPLE_GAP_MS_MAX = 3000
 MEMORY_RATIO_MAX = 1.5
 # A broker accepts 4,096 clients. The attackers open more connections than that.
-IDLE_CLIENTS, IDLE_HTTP_CLIENTS, IDLE_PEERS = 4500, 300, 500
+IDLE_CLIENTS = 4500
+IDLE_HTTP_CLIENTS = 300
+IDLE_PEERS = 500
 U64_MAX = 2**64 - 1
 MALFORMED_PAYLOADS = [
     '{"state":"firing","rule":"r","topic":5,"ts":1}',
@@ -148,8 +150,11 @@ class Probes:
     """The legitimate clients."""
 
     def __init__(self, cluster, webhook, stop):
-        self.cluster, self.webhook, self.stop = cluster, webhook, stop
-        self.brokers, self.connection = itertools.cycle(cluster), None
+        self.cluster = cluster
+        self.webhook = webhook
+        self.stop = stop
+        self.brokers = itertools.cycle(cluster)
+        self.connection = None
 
     def repeat(self, probes, pause_seconds):
         """Runs the probes until `stop` is set, and returns the seconds that each run took."""
@@ -166,7 +171,8 @@ class Probes:
         """After a failure it connects to the next broker, as clients do."""
 
         def attempt():
-            connection, self.connection = self.connection or Connection(next(self.brokers).port, timeout=10), None
+            connection = self.connection or Connection(next(self.brokers).port, timeout=10)
+            self.connection = None
             response = connection.request("PRODUCE|soak/probe|k|x")
             assert response.startswith("ACK|"), response
             self.connection = connection
@@ -178,10 +184,8 @@ class Probes:
         self.cluster[1].http("/livez")
 
     def change_alert(self, value, state):
-        previous_count, payload = (
-            len(self.webhook.texts("/")),
-            json.dumps({"ts": int(time.time() * 1000), "value": value}),
-        )
+        previous_count = len(self.webhook.texts("/"))
+        payload = json.dumps({"ts": int(time.time() * 1000), "value": value})
         run(self.cluster.program, "produce", "--brokers", self.cluster.addresses, "soak/alert", "k", payload)
         wait_for(
             lambda: any("soak-alert" in text and state in text for text in self.webhook.texts("/")[previous_count:]),
@@ -198,7 +202,8 @@ def webhook():
 def test_hostile_clients_do_not_affect_legitimate_ones(
     open_files_limit, start_cluster, processes, aklight, webhook, scaled
 ):
-    cluster, directory = start_cluster(3, default_timeouts=True), processes.directory
+    cluster = start_cluster(3, default_timeouts=True)
+    directory = processes.directory
     (directory / "rules.toml").write_text('[[rule]]\nname = "soak-alert"\nmatch = "soak/alert"\nfire = "> 80"\n')
     common = ["--id=legitimate", f"--brokers={cluster.addresses}"]
     producer = ["producer", *common, "--docker=off", f"--spool-dir={directory}/spool"]
@@ -211,7 +216,8 @@ def test_hostile_clients_do_not_affect_legitimate_ones(
         return sum(broker.process.memory("VmRSS") for broker in cluster) / 2**20
 
     stop = threading.Event()
-    probes, attacks = Probes(cluster, webhook, stop), Attacks(stop)
+    probes = Probes(cluster, webhook, stop)
+    attacks = Attacks(stop)
     with browser.launch() as context, ThreadPoolExecutor(32) as pool:
         page = browser.open_page(context, cluster[1].url)
         browser.expect_connection(page, "live")
@@ -229,7 +235,8 @@ def test_hostile_clients_do_not_affect_legitimate_ones(
                 for number in range(512):
                     assert connection.request(f"PRODUCE|soak/filling|{number}|{'x' * 65_000}").startswith("ACK|")
             time.sleep(WARM_UP_SECONDS)
-            before_mib, attack_start_ms = memory_mib(), time.time() * 1000
+            before_mib = memory_mib()
+            attack_start_ms = time.time() * 1000
             attackers = [pool.submit(attacks.repeat, *attack) for attack in attacks.schedule(cluster)]
             page.wait_for_timeout(scaled(ATTACK_SECONDS) * 1000)
             browser.wait_for_js(page, "document.body.innerText.includes('legitimate')")

@@ -90,7 +90,8 @@ def cluster(module_processes, aklight):
 @pytest.fixture(scope="module")
 def clients(cluster):
     """A boto3 client for each broker."""
-    session, config = boto3.Session(), Config(max_pool_connections=LONG_POLLS)
+    session = boto3.Session()
+    config = Config(max_pool_connections=LONG_POLLS)
     return [session.client("sqs", endpoint_url=broker.url, config=config) for broker in cluster]
 
 

@@ -21,11 +21,13 @@ class S3Server:
     """SeaweedFS, with the bucket `data`. It checks the signatures of requests."""
 
     def __init__(self, processes):
-        self.processes, self.directory = processes, processes.directory / "s3"
+        self.processes = processes
+        self.directory = processes.directory / "s3"
         self.ports = {
             f"{part}.port{grpc}": free_port() for part in ("master", "volume", "filer", "s3") for grpc in ("", ".grpc")
         }
-        url, (name, secret) = f"http://127.0.0.1:{self.ports['s3.port']}", CREDENTIALS.values()
+        url = f"http://127.0.0.1:{self.ports['s3.port']}"
+        (name, secret) = CREDENTIALS.values()
         self.env = CREDENTIALS | {"AWS_ENDPOINT": url, "AWS_ALLOW_HTTP": "true"}
         config = botocore.config.Config(retries={"total_max_attempts": 1})
         self.client = boto3.client(

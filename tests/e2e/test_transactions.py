@@ -26,7 +26,8 @@ from support import ROOT, TIMEOUT, Cluster, kafka_clients, run, wait_for
 from support.kafka_clients import begin, transactional_producer
 from support.namespaces import NamespaceNetwork
 
-PARTITIONS, ACCOUNTS = 4, 40
+PARTITIONS = 4
+ACCOUNTS = 40
 TRANSFERS_PER_SECOND = 100
 
 
@@ -58,23 +59,29 @@ class Bank:
         for topic in ("transfers", "entries"):
             create_topic(cluster, topic, PARTITIONS)
         create_topic(cluster, "balances", PARTITIONS, settings={"cleanup": "compact", "compaction_lag_ms_max": 5000})
-        self.cluster, self.generator, self.started = cluster, generator, time.monotonic()
+        self.cluster = cluster
+        self.generator = generator
+        self.started = time.monotonic()
         self.settings = kafka_clients.login(key) | {"bootstrap.servers": cluster.kafka_addresses}
         settings = self.settings | {"socket.timeout.ms": 3000, "reconnect.backoff.max.ms": 200}
         self.producer = kafka_clients.producer(cluster, settings | {"enable.idempotence": True})
         self.reader = kafka_clients.consumer(cluster, "bank-restore", settings | {"enable.auto.commit": False})
         topics = ("entries", "balances")
         self.reader.assign([TopicPartition(it, n, OFFSET_BEGINNING) for it in topics for n in range(PARTITIONS)])
-        self.instances, self.starts = {f"bank-{n}": None for n in range(2)}, 0
+        self.instances = {f"bank-{n}": None for n in range(2)}
+        self.starts = 0
         # The entries that were not read yet, by transfer.
-        self.sent, self.pending = 0, {}
+        self.sent = 0
+        self.pending = {}
         self.max_pending = max_pending
-        self.balances, self.expected_balances = {}, collections.Counter()
+        self.balances = {}
+        self.expected_balances = collections.Counter()
 
     def send(self):
         due = (time.monotonic() - self.started) * TRANSFERS_PER_SECOND
         while self.sent < due and len(self.pending) < self.max_pending:
-            (source, target), amount = self.generator.sample(range(ACCOUNTS), 2), self.generator.randint(1, 1000)
+            (source, target) = self.generator.sample(range(ACCOUNTS), 2)
+            amount = self.generator.randint(1, 1000)
             transfer = {"number": self.sent, "source": source, "target": target, "amount": amount}
             self.producer.produce("transfers", json.dumps(transfer), partition=source % PARTITIONS)
             self.pending[self.sent] = {(source, -amount), (target, amount)}
@@ -96,7 +103,8 @@ class Bank:
             if record.topic() == "balances":
                 self.balances[int(record.key())] = value
                 continue
-            entries, entry = self.pending.get(value["transfer"], ()), (value["account"], value["amount"])
+            entries = self.pending.get(value["transfer"], ())
+            entry = (value["account"], value["amount"])
             if entry not in entries:
                 pytest.fail(f"an aborted or repeated entry at {record.partition()}:{record.offset()}: {value}")
             entries.remove(entry)
@@ -130,7 +138,8 @@ class Bank:
 def test_balances_are_exact_while_brokers_and_instances_are_killed_and_paused(start_cluster, request, scaled, seconds):
     seed = request.config.getoption("seed") or random.randrange(1 << 32)
     print(f"--seed={seed}")
-    cluster, generator = start_cluster(3, auth=True, kafka=True, default_timeouts=True), random.Random(seed)
+    cluster = start_cluster(3, auth=True, kafka=True, default_timeouts=True)
+    generator = random.Random(seed)
     # Unoptimized brokers on a slow host cannot keep the rate. Without a limit, their backlog grows with each fault.
     bank = Bank(cluster, generator, max_pending=math.inf if seconds else 4 * TRANSFERS_PER_SECOND)
     faults = collections.Counter()
@@ -182,7 +191,8 @@ def test_other_protocols_and_rules_see_only_committed_records(start_cluster, pro
     flags = [f"--offsets-dir={tmp_path}/offsets", f"--rules={tmp_path}/rules.toml", "--group-wait=0s"]
     processes.start("consumer", cluster.program, "consumer", *flags, env=env)
     subscriber = mqtt_client(cluster[2], "subscriber", key=cluster.key).subscribe("load", 1)
-    url, token = f"{cluster[3].url}/messages/messages/topic/load?from=start", f"Authorization: Bearer {cluster.key}"
+    url = f"{cluster[3].url}/messages/messages/topic/load?from=start"
+    token = f"Authorization: Bearer {cluster.key}"
     events = processes.start("events", "curl", "--silent", "--no-buffer", "--header", token, url)
 
     def is_hot():
@@ -274,7 +284,8 @@ def test_an_open_transaction_in_one_partition_keeps_the_records_of_all_from_dele
 
 def test_an_open_transaction_does_not_take_the_disk_from_other_streams(processes, aklight):
     cluster = Cluster(processes, aklight, 1, "--compression=none", auth=True, kafka=True)
-    broker, record = cluster[1], random.randbytes(250_000).hex()
+    broker = cluster[1]
+    record = random.randbytes(250_000).hex()
     broker.data_dir.mkdir()
     run("mount", "-t", "tmpfs", "-o", "size=256m", "small", broker.data_dir)
     try:
@@ -331,11 +342,9 @@ def test_a_backup_has_each_transaction_completely_or_not_at_all(start_cluster, p
         writer.commit_transaction(TIMEOUT)
 
     # Several transactions fit between the copies of the first and the last partition.
-    old, archive, partitions = (
-        start_cluster(brokers, auth=True, kafka=True),
-        tmp_path / "backup.tar.gz",
-        150 // brokers**2,
-    )
+    old = start_cluster(brokers, auth=True, kafka=True)
+    archive = tmp_path / "backup.tar.gz"
+    partitions = 150 // brokers**2
     create_topic(old, "wide", partitions)
     create_topic(old, "held")
     writer, holder = (transactional_producer(old, name, {"linger.ms": 0}) for name in ("writer", "holder"))
@@ -345,7 +354,8 @@ def test_a_backup_has_each_transaction_completely_or_not_at_all(start_cluster, p
     write_pair(writer, "0")
     flags = ["--cluster", f"--cluster-secret-file={old.secret_file}", f"--http={old[1].host}:{old[1].http_port}"]
     flags = flags if brokers > 1 else [f"--dir={old[1].data_dir}"]
-    backup, numbers = processes.start("backup", aklight, "backup", archive, *flags), itertools.count(1)
+    backup = processes.start("backup", aklight, "backup", archive, *flags)
+    numbers = itertools.count(1)
     while backup.poll() is None:
         write_pair(writer, str(next(numbers)))
     assert backup.returncode == 0
@@ -354,7 +364,8 @@ def test_a_backup_has_each_transaction_completely_or_not_at_all(start_cluster, p
         shutil.rmtree(broker.data_dir)
 
     new = Cluster(processes, aklight, 1, kafka=True)
-    new.has_auth, new.key = True, old.key
+    new.has_auth = True
+    new.key = old.key
     run(aklight, "restore", archive, f"--dir={new[1].data_dir}", *(["--node-id=1"] if brokers > 1 else []))
     new.start()
     transactional_producer(new, "holder")
@@ -398,7 +409,8 @@ def test_open_and_aborted_transactions_stay_invisible_through_tiering_and_a_move
 def is_coordinator(broker):
     """Sends DescribeGroups to one broker. A library would send it only to the coordinator."""
     token = f"\0root\0{broker.cluster.key}".encode()
-    sasl_handshake, sasl_authenticate = (17, 1, b"\0\5PLAIN"), (36, 0, struct.pack(">i", len(token)) + token)
+    sasl_handshake = (17, 1, b"\0\5PLAIN")
+    sasl_authenticate = (36, 0, struct.pack(">i", len(token)) + token)
     describe_groups = (15, 0, struct.pack(">ih1s", 1, 1, b"g"))
     with socket.create_connection((broker.host, broker.kafka_port), TIMEOUT) as connection:
         responses = connection.makefile("rb")
@@ -457,7 +469,8 @@ def test_the_position_of_a_consumer_passes_aborted_records_at_the_end(start_clus
     """Stream processors restore their state until the position is the high watermark."""
     cluster = start_cluster(kafka=True)
     create_topic(cluster, "changelog")
-    writer, reader = transactional_producer(cluster, "app"), kafka_clients.consumer(cluster, "g")
+    writer = transactional_producer(cluster, "app")
+    reader = kafka_clients.consumer(cluster, "g")
     begin(writer, "changelog", 1).commit_transaction()
     begin(writer, "changelog", 2, 3).abort_transaction()
     reader.assign([partition := TopicPartition("changelog", 0)])
@@ -478,7 +491,8 @@ def test_the_threads_of_a_broker_share_few_arenas_of_the_allocator(start_cluster
 
 def test_a_transaction_commits_the_offsets_of_a_pattern(start_cluster):
     cluster = start_cluster(1, auth=True, kafka=True)
-    writer, settings = transactional_producer(cluster, "app"), kafka_clients.login(cluster.key)
+    writer = transactional_producer(cluster, "app")
+    settings = kafka_clients.login(cluster.key)
     assert cluster[1].request("PRODUCE|sensors/a||21").startswith("ACK")
 
     def process_next(finish):

@@ -237,7 +237,8 @@ def test_the_exit_of_a_container_is_listed_with_its_last_minute(page):
 
 def test_a_tiny_memory_use_fills_its_chart(page, broker):
     """772 KiB are 0.00% of a large host, so the chart must use the bytes."""
-    key, payload = "large/small", data.percent(0, bytes=772 * 1024, limit_bytes=24 << 30)
+    key = "large/small"
+    payload = data.percent(0, bytes=772 * 1024, limit_bytes=24 << 30)
     send(
         broker, [(f"metrics/docker/{key}/memory", key, {"ts": now_ms() - age, **payload}) for age in (120000, 60000, 0)]
     )
@@ -251,7 +252,8 @@ def test_a_tiny_memory_use_fills_its_chart(page, broker):
 
 @uses_history
 def test_a_host_shows_its_usage_by_container_in_a_selected_range(history_page):
-    page, lines = history_page, history_page.locator(".plot path.line")
+    page = history_page
+    lines = history_page.locator(".plot path.line")
     # The host uses about 186% of one CPU, and has eight.
     assert 10 < float(page.inner_text(".hosts .cpu b").rstrip("%")) < 40
     page.click(f".hosts a[href='#/h/{PRODUCER}']")
@@ -438,7 +440,8 @@ def test_a_container_becomes_stale_and_disappears_when_it_is_removed(page, broke
 
 
 def test_a_stale_host_can_be_removed_until_it_reports_again(page, broker):
-    card, topic = row(page, "retired"), "metrics/docker/retired/cpu"
+    card = row(page, "retired")
+    topic = "metrics/docker/retired/cpu"
 
     def report(alert_state):
         alert = {"ts": now_ms(), "state": alert_state, "rule": "hot", "topic": topic, "severity": "warning"}
@@ -550,7 +553,8 @@ def malformed_records():
     texts += [b'{"state":"\\ud800"}', b'{"state":"firing","state":"ok"}', b"\xff\xfe", b'{"value":"\xff"}', b"\0"]
     texts += [b"[" * 100000 + b"]" * 100000, b'{"a":' * 50000 + b"1" + b"}" * 50000]
     texts += [b'{"__proto__":{"value":1},"value":1}']
-    now, container = now_ms(), data.container("thing", "odd:1", 5, 10)
+    now = now_ms()
+    container = data.container("thing", "odd:1", 5, 10)
     event = dict(ts=now, value=1, event="die", exit_code=1, oom_killed=1, failed=1, restarts=1, last_ts=now)
     valid = [
         *data.records_at(now, [container], "odd"),
@@ -622,7 +626,8 @@ def open_through_proxy(context, broker, containers, processes, tmp_path):
     """Returns a function that starts nginx with the given locations, and opens a path through it."""
 
     def start(locations, path="/", host="127.0.0.1"):
-        port, config = free_port(), tmp_path / "nginx.conf"
+        port = free_port()
+        config = tmp_path / "nginx.conf"
         kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         config.write_text(f"""
             daemon off; master_process off; pid {tmp_path}/nginx.pid; error_log stderr; events {{}}

@@ -21,7 +21,8 @@ from support.browser import (
     use_dialog,
 )
 
-PASSWORD, NEW_PASSWORD = "correct horse", "battery staple"
+PASSWORD = "correct horse"
+NEW_PASSWORD = "battery staple"
 # A pattern may contain almost any character.
 HOSTILE_PERMISSION = "read <img src=x onerror=alert(1)>"
 

@@ -23,10 +23,12 @@ pytestmark = [pytest.mark.full, pytest.mark.exclusive]
 LOGINS = 1000
 ATTACK_SECONDS = 600
 REQUEST_SECONDS_MAX = 30
-ONE_PORT_MIB_MAX, ALL_PORTS_MIB_MAX = 64, 128
+ONE_PORT_MIB_MAX = 64
+ALL_PORTS_MIB_MAX = 128
 # Startup logs about ten lines. Attackers add to them only on the ports of Kafka and MQTT, whose clients often show no
 # errors themselves: at most one line in ten seconds for each.
-STARTUP_LINES_MAX, LINES_PER_MINUTE_MAX = 20, 12
+STARTUP_LINES_MAX = 20
+LINES_PER_MINUTE_MAX = 12
 # The medians of the two kinds of login may differ by this fraction. Skipping the hash would make one of them 99 %
 # shorter.
 LOGIN_DIFFERENCE_MAX = 0.02
@@ -135,7 +137,8 @@ def mutate(rng, data):
 
 def attack(rng, port, inputs, stop):
     """Attacks a port until `stop` is set, and returns the number of connections."""
-    kept_open, count = collections.deque(), 0
+    kept_open = collections.deque()
+    count = 0
     while not stop.is_set():
         count += 1
         connection = socket.socket()
@@ -178,7 +181,8 @@ def test_the_time_of_a_failed_login_does_not_reveal_whether_the_user_exists(brok
     # With fewer logins, the medians would differ by chance.
     for _ in range(max(200, scaled(LOGINS))):
         for name in random.sample(list(milliseconds), 2):
-            form, started = {"username": name, "password": "a wrong password"}, time.perf_counter()
+            form = {"username": name, "password": "a wrong password"}
+            started = time.perf_counter()
             response = broker.http("/auth/login", json=form, key=None, check=False)
             milliseconds[name].append((time.perf_counter() - started) * 1000)
             assert response.status == 401
@@ -189,14 +193,16 @@ def test_the_time_of_a_failed_login_does_not_reveal_whether_the_user_exists(brok
 
 
 def test_attackers_store_nothing_and_exhaust_nothing(broker, scaled, pytestconfig):
-    seconds, seed = scaled(ATTACK_SECONDS), pytestconfig.getoption("seed") or random.randrange(1 << 32)
+    seconds = scaled(ATTACK_SECONDS)
+    seed = pytestconfig.getoption("seed") or random.randrange(1 << 32)
     print("seed", seed)
     ports = {"line": broker.port} | {
         name: getattr(broker, f"{name}_port") for name in ("http", "peer", "kafka", "mqtt")
     }
     if only := pytestconfig.getoption("attack_port"):
         ports = {only: ports[only]}
-    inputs, stop = corpus(broker.http("/openapi.json", key=None).json()["paths"]), threading.Event()
+    inputs = corpus(broker.http("/openapi.json", key=None).json()["paths"])
+    stop = threading.Event()
     with ThreadPoolExecutor(len(ports)) as pool:
         attacks = {
             name: pool.submit(attack, random.Random(f"{seed} {name}"), port, inputs[name], stop)

@@ -15,14 +15,16 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaExcepti
 
 SETTINGS = json.loads(os.environ["SETTINGS"]) | {"socket.timeout.ms": 3000, "reconnect.backoff.max.ms": 200}
 READER_SETTINGS = SETTINGS | {"enable.auto.commit": False, "auto.offset.reset": "earliest", "fetch.wait.max.ms": 50}
-PARTITIONS, BATCH_RECORDS = 4, 200
+PARTITIONS = 4
+BATCH_RECORDS = 200
 
 producer = Producer(SETTINGS | {"transactional.id": sys.argv[1], "transaction.timeout.ms": 6000})
 consumer = Consumer(READER_SETTINGS | {"group.id": "bank", "session.timeout.ms": 6000, "heartbeat.interval.ms": 500})
 restorer = Consumer(READER_SETTINGS | {"group.id": "bank-restore", "enable.partition.eof": True})
 uncommitted = Consumer(READER_SETTINGS | {"group.id": "bank-restore", "isolation.level": "read_uncommitted"})
 # The records of the next transaction, and the balances by partition and account.
-batch, balances = [], {}
+batch = []
+balances = {}
 transaction_numbers = itertools.count()
 
 
@@ -67,7 +69,8 @@ def process():
                 write_entry(value["number"], value["source"], -value["amount"])
                 write_entry(value["number"], value["target"], value["amount"])
             else:
-                accounts, account = changed[record.partition()], value["account"]
+                accounts = changed[record.partition()]
+                account = value["account"]
                 accounts[account] = accounts.get(account, 0) + value["amount"]
                 producer.produce("balances", str(accounts[account]), str(account), partition=record.partition())
         positions = {(record.topic(), record.partition()): record.offset() + 1 for record in batch}

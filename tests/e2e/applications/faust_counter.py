@@ -12,7 +12,8 @@ app = faust.App(
     topic_replication_factor=3,
     broker_commit_interval=1,
 )
-events, counts = app.topic("events", key_type=str), app.topic("counts", key_type=str)
+events = app.topic("events", key_type=str)
+counts = app.topic("counts", key_type=str)
 table = app.Table("table", default=int)
 
 

@@ -186,7 +186,8 @@ def accessibility_violations(page):
 
 def screenshot_views(context, url, directory, views):
     """Saves views in light, dark and narrow. `views` has the fragment of each by the name of its file."""
-    desktop, phone = {"viewport": DESKTOP}, {"viewport": PHONE, "device_scale_factor": 2, "is_mobile": True}
+    desktop = {"viewport": DESKTOP}
+    phone = {"viewport": PHONE, "device_scale_factor": 2, "is_mobile": True}
     for variant, theme, device in (("light", "light", desktop), ("dark", "dark", desktop), ("narrow", "light", phone)):
         with context.browser.new_context(storage_state=context.storage_state(), color_scheme=theme, **device) as other:
             page = open_page(other, url)

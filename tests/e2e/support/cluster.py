@@ -31,10 +31,13 @@ class Broker:
     """A member of a `Cluster`. Its ports and its data directory stay the same across restarts."""
 
     def __init__(self, cluster, node_id):
-        self.cluster, self.id, self.process = cluster, node_id, None
+        self.cluster = cluster
+        self.id = node_id
+        self.process = None
         self.host, self.prefix = cluster.network.add_host(node_id) if cluster.network else ("127.0.0.1", [])
         self.port, self.http_port, self.peer_port, self.kafka_port, self.mqtt_port = (free_port() for _ in range(5))
-        self.address, self.url = f"{self.host}:{self.port}", f"http://{self.host}:{self.http_port}"
+        self.address = f"{self.host}:{self.port}"
+        self.url = f"http://{self.host}:{self.http_port}"
         self.peer = f"{node_id}@{self.host}:{self.peer_port}"
         self.data_dir = cluster.directory / f"broker{node_id}"
 
@@ -120,8 +123,14 @@ class Cluster:
         network=None,
         default_timeouts=False,
     ):
-        self.processes, self.directory, self.program, self.flags = processes, processes.directory, program, flags
-        self.has_auth, self.has_kafka, self.has_mqtt, self.network = auth, kafka, mqtt, network
+        self.processes = processes
+        self.directory = processes.directory
+        self.program = program
+        self.flags = flags
+        self.has_auth = auth
+        self.has_kafka = kafka
+        self.has_mqtt = mqtt
+        self.network = network
         self.has_default_timeouts = default_timeouts
         self.secret_file = self.directory / "cluster.secret"
         self.key = new_secret(self.secret_file) if auth else None

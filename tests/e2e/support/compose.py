@@ -11,7 +11,8 @@ from support.wait import wait_for
 BROKERS = ("broker1", "broker2", "broker3")
 METRICS = ("cpu", "memory", "disk", "network")
 HOST_TOPICS = {f"metrics/docker/producer{n}/{metric}" for n in (1, 2) for metric in METRICS}
-FIRING, RESOLVED = "*** THRESHOLD EXCEEDED ***", "--- RESOLVED ---"
+FIRING = "*** THRESHOLD EXCEEDED ***"
+RESOLVED = "--- RESOLVED ---"
 
 # The projects that are in use. The report of a failure shows their logs.
 active_projects = []
@@ -21,7 +22,9 @@ class Project:
     """The Compose project `name` of `files` in `directory`. Leaving the `with` block removes it with its volumes."""
 
     def __init__(self, compose, directory, name, *files, env=None):
-        self.directory, self.name, self.env = directory, name, dict(env or {})
+        self.directory = directory
+        self.name = name
+        self.env = dict(env or {})
         self._command = [*compose.split(), "-p", name, *(f"--file={file}" for file in files)]
 
     def __enter__(self):

@@ -17,9 +17,12 @@ class JobsDeployment:
     """Everything runs in the directory of `processes`, which also holds the programs and the files of jobs."""
 
     def __init__(self, processes, aklight, jobs_program, size=1, auth=False):
-        self.processes, self.directory = processes, processes.directory
-        self.program, self.jobs_program = aklight, jobs_program
-        self.cluster, self.s3_port = Cluster(processes, aklight, size, auth=auth, kafka=True).start(), free_port()
+        self.processes = processes
+        self.directory = processes.directory
+        self.program = aklight
+        self.jobs_program = jobs_program
+        self.cluster = Cluster(processes, aklight, size, auth=auth, kafka=True).start()
+        self.s3_port = free_port()
         # The servers and workers that run, by name.
         self.running = {}
         self.environment = os.environ | {

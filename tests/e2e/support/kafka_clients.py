@@ -67,7 +67,8 @@ def create_topic(cluster, topic, partitions, config=None):
 
 def produce(cluster, topic, values, settings=None):
     """Writes the values to the partitions 0 and 1 alternately, and waits for the acknowledgements."""
-    writer, errors = producer(cluster, settings), []
+    writer = producer(cluster, settings)
+    errors = []
     for n, value in enumerate(values):
         writer.produce(topic, value, partition=n % 2, on_delivery=lambda error, _: errors.append(error))
     assert writer.flush(TIMEOUT) == 0 and not any(errors), set(map(str, errors))

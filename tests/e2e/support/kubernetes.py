@@ -17,8 +17,11 @@ class ApiServer:
     """etcd and kube-apiserver. The files `key` and `certificate` are valid for loopback and for `node_address`."""
 
     def __init__(self, processes, node_address):
-        directory, token, port = processes.directory, secrets.token_hex(), free_port()
-        self.key, self.certificate = directory / "server.key", directory / "server.crt"
+        directory = processes.directory
+        token = secrets.token_hex()
+        port = free_port()
+        self.key = directory / "server.key"
+        self.certificate = directory / "server.crt"
         extensions = [f"subjectAltName=IP:127.0.0.1,IP:{node_address}", "basicConstraints=critical,CA:FALSE"]
         flags = [
             "-keyout",
@@ -75,8 +78,12 @@ class DockerNode:
     """Runs the pods of workloads on a Docker network. Leaving the `with` block removes them."""
 
     def __init__(self, server, directory, address, images):
-        self.server, self.directory, self.address, self.images = server, directory, address, images
-        self.network, self.pods = f"aklight-e2e-pods-{os.getpid()}", {}
+        self.server = server
+        self.directory = directory
+        self.address = address
+        self.images = images
+        self.network = f"aklight-e2e-pods-{os.getpid()}"
+        self.pods = {}
 
     def __enter__(self):
         run("docker", "network", "create", self.network)
@@ -118,14 +125,14 @@ class DockerNode:
         """Returns the directory of a volume. As with `fsGroup`, it belongs to root and to the pod's group."""
         if "hostPath" in volume:
             return volume["hostPath"]["path"]
-        directory, files, mode = self.directory / pod / volume["name"], volume.get("files", {}), 0o644
+        directory = self.directory / pod / volume["name"]
+        files = volume.get("files", {})
+        mode = 0o644
         if "emptyDir" in volume:
             shutil.rmtree(directory, ignore_errors=True)
         elif "secret" in volume:
-            data, mode = (
-                self.server.get("secret", volume["secret"]["secretName"])["data"],
-                volume["secret"]["defaultMode"],
-            )
+            data = self.server.get("secret", volume["secret"]["secretName"])["data"]
+            mode = volume["secret"]["defaultMode"]
             files = {name: base64.b64decode(text).decode() for name, text in data.items()}
         elif "configMap" in volume:
             files = self.server.get("configmap", volume["configMap"]["name"])["data"]
@@ -140,7 +147,8 @@ class DockerNode:
     def _start_pod(self, pod, index, workload):
         spec = workload["template"]["spec"]
         volumes = spec["volumes"] + [claim["metadata"] for claim in workload.get("volumeClaimTemplates", [])]
-        directories, flags = {volume["name"]: self._volume(pod, volume) for volume in volumes}, []
+        directories = {volume["name"]: self._volume(pod, volume) for volume in volumes}
+        flags = []
         if account := spec.get("serviceAccountName"):
             files = {
                 "token": self.server.run("kubectl", "create", "token", account),

@@ -25,15 +25,20 @@ class MqttClient:
     """
 
     def __init__(self, broker, client_id, will=None, version=paho.MQTTv5, key=None):
-        self.broker, self.failover_enabled = broker, True
-        self.messages, self.connacks, self.acks = [], [], []
+        self.broker = broker
+        self.failover_enabled = True
+        self.messages = []
+        self.connacks = []
+        self.acks = []
         self._subscribed = threading.Event()
         if version == paho.MQTTv5:
             properties = Properties(PacketTypes.CONNECT)
             properties.SessionExpiryInterval = 3600
-            client_options, connect_options = {}, {"clean_start": False, "properties": properties}
+            client_options = {}
+            connect_options = {"clean_start": False, "properties": properties}
         else:
-            client_options, connect_options = {"clean_session": False}, {}
+            client_options = {"clean_session": False}
+            connect_options = {}
         self._paho = paho.Client(paho.CallbackAPIVersion.VERSION2, client_id, protocol=version, **client_options)
         self._paho.on_message = lambda _client, _data, message: self.messages.append(message)
         self._paho.on_publish = lambda _client, _data, _id, code, _properties: self.acks.append(code)

@@ -10,7 +10,9 @@ class NamespaceNetwork:
 
     def __init__(self):
         # 198.18.0.0/15 is reserved for benchmarks (RFC 2544).
-        self.name, self.subnet, self.hosts = f"ak{os.getpid()}", f"198.18.{os.getpid() % 256}", []
+        self.name = f"ak{os.getpid()}"
+        self.subnet = f"198.18.{os.getpid() % 256}"
+        self.hosts = []
 
     def __enter__(self):
         run("ip", "link", "add", self.name, "up", "type", "bridge")
@@ -27,7 +29,8 @@ class NamespaceNetwork:
 
     def add_host(self, number):
         """Returns the address of a new host, and the words that run a command on it."""
-        host, address = f"{self.name}-{number}", f"{self.subnet}.{number}"
+        host = f"{self.name}-{number}"
+        address = f"{self.subnet}.{number}"
         run("ip", "netns", "add", host)
         self.hosts.append(host)
         run("ip", "link", "add", host, "up", "master", self.name, "type", "veth", "peer", "name", "eth0", "netns", host)

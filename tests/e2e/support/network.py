@@ -121,7 +121,8 @@ def http(url, body=None, *, json=None, method=None, headers=None, key=None, chec
     """
     headers = ({"Authorization": f"Bearer {key}"} if key else {}) | (headers or {})
     if json is not None:
-        body, headers = jsonlib.dumps(json).encode(), {"Content-Type": "application/json"} | headers
+        body = jsonlib.dumps(json).encode()
+        headers = {"Content-Type": "application/json"} | headers
     try:
         stream = urllib.request.urlopen(urllib.request.Request(url, body, headers, method=method), timeout=timeout)
     except urllib.error.HTTPError as error:

@@ -21,7 +21,8 @@ PROTOBUF = {"Content-Type": "application/x-protobuf"}
 
 def api(url, path, method="POST", key=None, **fields):
     """Calls /api/v1/PATH as Grafana does, and returns the JSON of the response, also that of an error."""
-    url, form = f"{url}/api/v1/{path}", urllib.parse.urlencode(fields)
+    url = f"{url}/api/v1/{path}"
+    form = urllib.parse.urlencode(fields)
     url, body = (url, form.encode()) if method == "POST" else (f"{url}?{form}", None)
     response = http(url, body, key=key, check=False)
     assert response.body.startswith(b"{"), f"{url}: {response.status} {response.body[:500]}"
@@ -61,9 +62,14 @@ def compare_responses(expected, actual):
     if expected["status"] != "success" or actual["status"] != "success":
         is_equal = expected.get("errorType") == actual.get("errorType")
         return Comparison(None if is_equal else f"{expected!s:.200}, but got {actual!s:.200}", 0, 0)
-    expected, actual, count, largest = _points(expected), _points(actual), 0, 0
+    expected = _points(expected)
+    actual = _points(actual)
+    count = 0
+    largest = 0
     for key in sorted(expected.keys() | actual.keys()):
-        a, b, count = expected.get(key), actual.get(key), count + 1
+        a = expected.get(key)
+        b = actual.get(key)
+        count = count + 1
         if a != b:
             deviation = math.nan
             if a and b:
@@ -118,7 +124,8 @@ def remote_write(url, series, key=None, **options):
 
 def remote_write_2(url, series):
     """Like `remote_write`, in version 2.0. Each metric is described as a counter."""
-    symbols, parts = {"": 0}, []
+    symbols = {"": 0}
+    parts = []
     for labels, samples in series:
         texts = [text for name in sorted(labels) for text in (name, labels[name])]
         references = b"".join(encode_varint(symbols.setdefault(text, len(symbols))) for text in texts)
@@ -136,7 +143,8 @@ def scrape_config(job, port, **settings):
 
 def start_prometheus(processes, scrape_configs=(), remote_url=None, port=None):
     """Starts a Prometheus that scrapes once a second and writes all samples to `remote_url`. Returns its URL."""
-    address, config_file = f"127.0.0.1:{port or free_port()}", processes.directory / "prometheus.yml"
+    address = f"127.0.0.1:{port or free_port()}"
+    config_file = processes.directory / "prometheus.yml"
     config = {"global": {"scrape_interval": "1s"}, "scrape_configs": scrape_configs}
     if remote_url:
         queue = {"batch_send_deadline": "200ms", "max_backoff": "500ms", "max_shards": 1}
@@ -154,7 +162,8 @@ class Exporter(HTTPServer):
 
     def __init__(self, text):
         super().__init__(("127.0.0.1", 0), _ExporterHandler)
-        self.text, self.scrapes = text, 0
+        self.text = text
+        self.scrapes = 0
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
 

@@ -64,10 +64,14 @@ def samples(spec, ts):
         "restarts": dict(value=spec["restarts"], unit="count"),
     }
     if is_running:
-        cpu, cpus = spec["cpu"] * variation(spec, ts, 0.05 if spec["throttled"] else 0.25), spec["limit_cpus"] or 8
-        used, limit = int(spec["memory"] * MIB * variation(spec, ts, 0.03)), spec["limit_bytes"] or 16384 * MIB
-        tx, rx = spec["net"] * variation(spec, ts) * 0.7, spec["net"] * variation(spec, ts + 5000) * 0.3
-        read, written = spec["disk"] * variation(spec, ts, 0.6) * 0.2, spec["disk"] * variation(spec, ts + 9000, 0.8)
+        cpu = spec["cpu"] * variation(spec, ts, 0.05 if spec["throttled"] else 0.25)
+        cpus = spec["limit_cpus"] or 8
+        used = int(spec["memory"] * MIB * variation(spec, ts, 0.03))
+        limit = spec["limit_bytes"] or 16384 * MIB
+        tx = spec["net"] * variation(spec, ts) * 0.7
+        rx = spec["net"] * variation(spec, ts + 5000) * 0.3
+        read = spec["disk"] * variation(spec, ts, 0.6) * 0.2
+        written = spec["disk"] * variation(spec, ts + 9000, 0.8)
         total = ts % 10**8
         network = dict(rx_bytes=total, tx_bytes=total * 2, rx_errors=0, tx_errors=0, rx_dropped=0, tx_dropped=0)
         disk = dict(read_bytes=total, written_bytes=total * 3)
@@ -119,7 +123,8 @@ def rate(**directions):
 
 def info(spec, producer=PRODUCER, **fields):
     """Returns the record that describes a container. With `value=0`, it reports that the container was removed."""
-    ts, key = now_ms(), f"{producer}/{spec['name']}"
+    ts = now_ms()
+    key = f"{producer}/{spec['name']}"
     payload = dict(ts=ts, value=1, unit="present", id=f"c0ffee{sum(map(ord, spec['name'])):06}", source="cgroup v2")
     payload |= dict(created=ts - 90 * HOUR, started=ts - 26 * HOUR)
     payload |= {name: spec[name] for name in ("image", "limit_cpus", "limit_bytes")}
@@ -181,7 +186,8 @@ def custom_metrics(minutes):
 
 def events():
     """Returns the events of the container `report`, which was OOM-killed."""
-    now, key = now_ms(), f"{PRODUCER}/report"
+    now = now_ms()
+    key = f"{PRODUCER}/report"
     minute = [round(30 + 1.05 * second + 4 * math.sin(second), 1) for second in range(60)]
     last = dict(last_cpu=minute, last_memory=minute, last_ts=now - 601000)
     died = dict(exit_code=137, oom_killed=True, failed=1, restarts=3)
@@ -198,7 +204,8 @@ def alerts(producer=PRODUCER):
     now = now_ms()
 
     def alert(rule, subject, state, minutes, value, unit, limit, text):
-        rule, topic = f"container-{rule}", f"metrics/docker/{producer}/{subject}"
+        rule = f"container-{rule}"
+        topic = f"metrics/docker/{producer}/{subject}"
         payload = dict(ts=now, state=state, rule=rule, topic=topic, since=now - minutes * 60000, consumer="alerts")
         payload |= dict(severity="critical" if unit == "state" else "warning", value=value, unit=unit, limit=limit)
         payload["text"] = f"{subject.split('/')[0]} on {producer}{text}"

@@ -11,7 +11,8 @@ class Shell:
     """One bash process, so that variables and aliases last from one script to the next, as in a terminal."""
 
     def __init__(self, directory, scratch):
-        self.directory, self.scratch = directory, scratch
+        self.directory = directory
+        self.scratch = scratch
         self.process = subprocess.Popen(
             ["bash", "--norc"], cwd=directory, stdin=subprocess.PIPE, text=True, start_new_session=True
         )

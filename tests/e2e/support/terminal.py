@@ -10,9 +10,12 @@ from support.wait import wait_for
 
 COLUMNS = 150
 PALETTE = ["#1b1f27", "#e06c75", "#98c379", "#e5c07b", "#61afef", "#c678dd", "#56b6c2", "#d5d9e0"] * 2
-BACKGROUND, FOREGROUND = "#14171d", "#c9ced6"
+BACKGROUND = "#14171d"
+FOREGROUND = "#c9ced6"
 # In whole pixels, because charts would otherwise have visible seams. The font size is derived from the width.
-CELL_WIDTH, CELL_HEIGHT, MARGIN = 7, 15, 12
+CELL_WIDTH = 7
+CELL_HEIGHT = 15
+MARGIN = 12
 
 
 class Terminal:
@@ -57,7 +60,8 @@ class Terminal:
 
 def _to_html(lines):
     """Gives each cell a fixed position, so that the metrics of the font do not matter."""
-    rows, style = [], {}
+    rows = []
+    style = {}
     for line in lines:
         cells = []
         for escape, character in re.findall(r"\x1b\[([0-9;]*)m|([^\x1b])", line):

@@ -7,7 +7,8 @@ import urllib.parse
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import NamedTuple
 
-ACCEPTED, NO_RESPONSE = 201, "no response"
+ACCEPTED = 201
+NO_RESPONSE = "no response"
 # Twilio's error for a recipient outside WhatsApp's 24-hour window.
 OUTSIDE_WINDOW = 63016
 
@@ -26,10 +27,14 @@ class FakeTwilio(ThreadingHTTPServer):
 
     def __init__(self, address, faults=()):
         super().__init__((address, 0), _Handler)
-        self.posts, self.faults, self.outcome = [], list(faults), ACCEPTED
+        self.posts = []
+        self.faults = list(faults)
+        self.outcome = ACCEPTED
         # The messages that phones have sent, the newest first.
-        self.inbound, self.inbound_polls = [], 0
-        self.lock, self.closed = threading.Lock(), threading.Event()
+        self.inbound = []
+        self.inbound_polls = 0
+        self.lock = threading.Lock()
+        self.closed = threading.Event()
         # The settings of a consumer that uses this server.
         self.env = {
             "TWILIO_ACCOUNT_SID": "ACfake",

@@ -14,7 +14,9 @@ from kafka.record.util import calc_crc32c
 from support.hostile.http import gzip_bomb
 from support.hostile.values import OWN, Field, Request, exchange, integer, varint
 
-SASL_HANDSHAKE, API_VERSIONS, SASL_AUTHENTICATE = 17, 18, 36
+SASL_HANDSHAKE = 17
+API_VERSIONS = 18
+SASL_AUTHENTICATE = 36
 OPTIONAL_FIELDS = {"Assignments": [], "Configs": [], "ConfigurationKeys": [], "TransactionalId": OWN}
 EXAMPLES = {
     "Acks": -1,
@@ -45,7 +47,8 @@ def example_value(field, version, is_minimal):
     if is_minimal and field["name"] in OPTIONAL_FIELDS:
         return None if includes(field.get("nullableVersions", ""), version) else OPTIONAL_FIELDS[field["name"]]
 
-    name, kind = field["name"], field["type"].removeprefix("[]")
+    name = field["name"]
+    kind = field["type"].removeprefix("[]")
     if "fields" in field:
         value = example(field["fields"], version, is_minimal)
     elif kind == "records":
@@ -77,10 +80,12 @@ def bomb(codec):
 def record_batch(key, value, count, time, **codecs):
     """Encodes a batch with one record. If a codec is set, its records expand to far more than a broker accepts."""
     record = bytes(3) + b"".join(varint(2 * len(text)) + text for text in (key.encode(), value.encode())) + b"\0"
-    attributes, records = 0, varint(2 * len(record)) + record
+    attributes = 0
+    records = varint(2 * len(record)) + record
     for number, (codec, is_set) in enumerate(codecs.items(), 1):
         if is_set:
-            attributes, records = number, bomb(codec)
+            attributes = number
+            records = bomb(codec)
 
     no_producer = b"\xff" * 14
     content = integer(attributes, 2) + integer(count - 1, 4) + integer(time, 8) * 2 + no_producer

@@ -8,7 +8,8 @@ from paho.mqtt.properties import Properties
 from support.hostile.values import OWN, Field, Request, exchange, integer, varint
 
 SIZES = {"Byte": 1, "Two Byte Integer": 2, "Four Byte Integer": 4}
-PINGREQ, PINGRESP = b"\xc0\0", b"\xd0\0"
+PINGREQ = b"\xc0\0"
+PINGRESP = b"\xd0\0"
 # The flags of CONNECT: a user name, a password and a will.
 CONNECT_FLAGS = b"\xc4"
 # The low bits of the first byte. A PUBLISH is retained, and has QoS 1.

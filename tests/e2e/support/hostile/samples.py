@@ -15,7 +15,8 @@ from support.hostile.values import OWN, Field, Request, varint
 
 PROTOBUF = "application/x-protobuf"
 # These values stand for the time of sending, so that a sample does not conflict with that of an earlier request.
-NOW_MS, NOW_NS = 1_000_001, 1_000_002
+NOW_MS = 1_000_001
+NOW_NS = 1_000_002
 
 
 def with_current_time(value):
@@ -37,13 +38,17 @@ def encode_field(field, value):
             return b"".join(encode_field(field, item) for item in value)
         case dict() | str():
             content = encode(value) if isinstance(value, dict) else value.encode()
-            wire_type, content = 2, varint(len(content)) + content
+            wire_type = 2
+            content = varint(len(content)) + content
         case float():
-            wire_type, content = 1, struct.pack("<d", value)
+            wire_type = 1
+            content = struct.pack("<d", value)
         case _ if field.kind in (Type.TYPE_FIXED64, Type.TYPE_SFIXED64):
-            wire_type, content = 1, struct.pack("<Q", value % 2**64)
+            wire_type = 1
+            content = struct.pack("<Q", value % 2**64)
         case _:
-            wire_type, content = 0, varint(value << 1 ^ value >> 63 if field.kind == Type.TYPE_SINT32 else value)
+            wire_type = 0
+            content = varint(value << 1 ^ value >> 63 if field.kind == Type.TYPE_SINT32 else value)
     return varint(field.number << 3 | wire_type) + content
 
 

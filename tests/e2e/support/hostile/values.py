@@ -9,7 +9,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 # The name of everything that the hostile account owns, and of everything that the other account owns.
-OWN, OTHER = "shop", "bank"
+OWN = "shop"
+OTHER = "bank"
 # A client leaves after this many seconds, so a long poll does not hold up the test.
 CLIENT_TIMEOUT = 1.5
 REPEATS = 20_000
@@ -57,7 +58,8 @@ class Field(str):
 
     def __new__(cls, name, kind, number=0):
         field = super().__new__(cls, name)
-        field.kind, field.number = kind, number
+        field.kind = kind
+        field.number = number
         return field
 
 
