@@ -111,7 +111,9 @@ class Counter:
         names = {"events", *topics}
         wait_for(lambda: names <= set(self.producer.list_topics(timeout=TIMEOUT).topics), what=f"{names} exist")
         self.results = {topic: set() for topic in topics}
-        self.reader.assign([TopicPartition(topic, n, OFFSET_BEGINNING) for topic in topics for n in PARTITIONS])
+        self.reader.assign(
+            [TopicPartition(topic, partition, OFFSET_BEGINNING) for topic in topics for partition in PARTITIONS]
+        )
 
     def expected_counts(self):
         return {(number % KEYS, number, number // KEYS + 1) for number in range(self.sent)}
@@ -142,7 +144,9 @@ class Counter:
             return all(results == expected[topic] for topic, results in self.results.items())
 
         def committed():
-            partitions = self.reader.committed([TopicPartition("events", n) for n in PARTITIONS], TIMEOUT)
+            partitions = self.reader.committed(
+                [TopicPartition("events", partition) for partition in PARTITIONS], TIMEOUT
+            )
             return sum(partition.offset for partition in partitions)
 
         wait_for(is_complete, what=f"the results of {self.sent} events", interval=0.01)
@@ -195,7 +199,7 @@ def test_quix_streams_with_exactly_once_repeats_nothing_when_it_is_killed(cluste
         counter.send()
         first.send_signal(signal.SIGSTOP)
         view = cluster[1].http("/messages/transactions").json()["transactions"]
-        if any(it["status"] == "open" and "counts" in it["topics"] for it in view):
+        if any(transaction["status"] == "open" and "counts" in transaction["topics"] for transaction in view):
             return True
         first.send_signal(signal.SIGCONT)
 

@@ -40,7 +40,7 @@ def cli(cluster):
 def test_a_context_is_used_unless_an_address_is_given(cli, cluster):
     cli("context", "add", "down", f"--brokers=127.0.0.1:{free_port()}", "--key=a.b")
     listed = json.loads(cli("context", "list", "-o", "json"))
-    assert [(it["name"], it["current"]) for it in listed] == [("down", False), ("prod", True)]
+    assert [(context["name"], context["current"]) for context in listed] == [("down", False), ("prod", True)]
     assert (cluster.directory / "config/aklight/contexts.toml").stat().st_mode & 0o007 == 0
     assert json.loads(cli("query", "1 + 1", "-o", "json"))["result"][1] == "2"
     assert "no broker responds" in cli("fetch", "a", "--context=down", fails=True)
@@ -73,7 +73,7 @@ def test_a_purge_asks_on_a_terminal_and_prints_the_count(cli, cluster, tmp_path)
         terminal.wait_for(lambda screen: "(messages: 2)? [y/N]" in screen)
         terminal.press("Enter")
         terminal.wait_for(lambda screen: "status 1" in screen and screen.count("[y/N]") == 2)
-        assert [it["data"] for it in json.loads(cli("queue", "peek", "mails", "-o", "json"))] == ["a", "b"]
+        assert [message["data"] for message in json.loads(cli("queue", "peek", "mails", "-o", "json"))] == ["a", "b"]
         terminal.press("y", "Enter")
         terminal.wait_for(lambda screen: re.search(r"(?s)from mails: 2.*status 0.*from mails: 0", screen))
 

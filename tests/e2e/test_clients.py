@@ -25,7 +25,8 @@ typed = {"n": {"DataType": "Number", "StringValue": "7"}, "b": {"DataType": "Bin
 entries = [{"Id": str(n), "MessageBody": f"<{n}> & é\\r\\n", "MessageAttributes": typed} for n in range(10)]
 assert len(sqs.send_message_batch(QueueUrl=url, Entries=entries)["Successful"]) == 10
 messages = sqs.receive_message(QueueUrl=url, MaxNumberOfMessages=10, MessageAttributeNames=["All"])["Messages"]
-assert [(it["Body"], it["MessageAttributes"]) for it in messages] == [(it["MessageBody"], typed) for it in entries]
+received = [(message["Body"], message["MessageAttributes"]) for message in messages]
+assert received == [(entry["MessageBody"], typed) for entry in entries]
 sqs.delete_message(QueueUrl=url, ReceiptHandle=messages[0]["ReceiptHandle"])
 try:
     sqs.get_queue_url(QueueName="missing")

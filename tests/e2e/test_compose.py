@@ -166,8 +166,12 @@ def assert_consumed_exactly_once(project):
     assert not [position for position, count in Counter(consumed).items() if count > 1], "processed twice"
     stored = sorted(fetch(broker))
     for partition in last_offsets:
-        offsets = [offset for p, offset in consumed if p == partition]
-        expected = [offset for p, offset in stored if p == partition and offsets[0] <= offset <= offsets[-1]]
+        offsets = [offset for consumed_partition, offset in consumed if consumed_partition == partition]
+        expected = [
+            offset
+            for stored_partition, offset in stored
+            if stored_partition == partition and offsets[0] <= offset <= offsets[-1]
+        ]
         assert not set(expected) - set(offsets), f"records of partition {partition} were missed"
         assert offsets == expected
 
@@ -187,7 +191,7 @@ def assert_no_sample_is_lost(project, since_ms, late_min=0):
         for topic, samples in series.items():
             samples[:] = [sample for sample in samples if sample["ts"] >= since_ms]
             times = [since_ms, *sorted(sample["ts"] for sample in samples), time.time() * 1000 - SAMPLE_GAP_MS_MAX]
-            gap, start = max((b - a, a) for a, b in pairwise(times))
+            gap, start = max((later - earlier, earlier) for earlier, later in pairwise(times))
             assert gap <= SAMPLE_GAP_MS_MAX, f"{topic} has no sample for {gap:.0f} ms after {start}"
         return series
 
@@ -232,7 +236,7 @@ def test_the_brokers_form_one_cluster_that_rejects_fault_injection(project):
     assert len({view["cluster"] for view in views}) == 1
     for view in views:
         members = [(member["id"], member["state"], member["voter"], member["address"]) for member in view["brokers"]]
-        assert members == [(n, "alive", True, f"broker{n}:7000") for n in (1, 2, 3)]
+        assert members == [(node_id, "alive", True, f"broker{node_id}:7000") for node_id in (1, 2, 3)]
     response = project.brokers[0].http("/fault", json={"broker": 2, "fault": "dead"}, check=False)
     assert response.status == 403 and "--allow-faults" in response.json()["error"]
 

@@ -480,4 +480,6 @@ def test_every_view_is_accessible_and_fits_the_screen(device, request, system, s
         violations += accessibility_violations(page)
     assert not violations
     if screenshots and device == "page":
-        screenshot_views(page.context, system.broker.url, screenshots, {f"console-{k}": v for k, v in VIEWS.items()})
+        screenshot_views(
+            page.context, system.broker.url, screenshots, {f"console-{name}": view for name, view in VIEWS.items()}
+        )

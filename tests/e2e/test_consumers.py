@@ -19,7 +19,7 @@ def test_a_kafka_group_has_its_true_lag_and_can_be_reset(start_cluster):
 
     def lags():
         lists = [json.loads(consumers("list", "--output=json", broker=broker.id)) for broker in cluster]
-        return [(it["kind"], it["id"], it["lag"]) for listed in lists for it in listed]
+        return [(consumer["kind"], consumer["id"], consumer["lag"]) for listed in lists for consumer in listed]
 
     def read(count):
         reader = consumer(cluster, "billing", {"enable.auto.commit": False})

@@ -342,7 +342,7 @@ def test_the_web_ui_reconnects_after_its_broker_was_killed(project, page):
 
 
 @pytest.mark.parametrize(
-    ("rule", "service", "pattern"), EXPECTED_ALERTS, ids=[f"{r}-{s}" for r, s, _ in EXPECTED_ALERTS]
+    ("rule", "service", "pattern"), EXPECTED_ALERTS, ids=[f"{rule}-{service}" for rule, service, _ in EXPECTED_ALERTS]
 )
 def test_the_consumer_fires_an_alert(project, names, rule, service, pattern):
     def lines():

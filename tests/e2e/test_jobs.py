@@ -333,7 +333,9 @@ def test_an_invalid_record_is_named_or_skipped_or_becomes_a_dead_letter(jobs):
     jobs.produce("untidy/csv", ["1,a", '2,"open', "x,b", "1,2,3", "2,c"], "k")
     skip = " OPTIONS ('format.skip_invalid' 'true')"
     for name, columns in [("json", "(n INT)"), ("csv", "(n INT, t VARCHAR)")]:
-        statements = (create_table(it, columns, name, f"aklight:///untidy/{name}") for it in (f"{name}1", f"{name}2"))
+        statements = (
+            create_table(table, columns, name, f"aklight:///untidy/{name}") for table in (f"{name}1", f"{name}2")
+        )
         jobs.sql("".join(statements).removesuffix("; ") + skip, "--local")
     for number, names in enumerate([("server1",), WITH_WORKERS]):
         jobs.run_only(*names)
@@ -349,7 +351,7 @@ def test_an_invalid_record_is_named_or_skipped_or_becomes_a_dead_letter(jobs):
         jobs.aklight("job", "stop", name)
         assert (jobs.last(f"out/{name}"), jobs.status(name)["dead"]) == ({"n": 3}, len(invalid))
         dead_letters = json.loads(jobs.aklight("job", "dead-letters", name, "--output=json"))
-        assert [it["record"] for it in dead_letters] == invalid
+        assert [dead_letter["record"] for dead_letter in dead_letters] == invalid
         line = "FETCH|{topic}|{offset}|{partition}|1|0".format(**dead_letters[0]["location"])
         assert jobs.listing(line)[0].endswith("|hello")
 
@@ -383,7 +385,7 @@ def test_an_odd_field_of_a_built_in_table_is_null(jobs):
     jobs.run_only()
     now = int(time.time() * 1000)
     odd = ['"cpus":"many"', '"unit":{"a":1}', '"unit":"\\ud800"', '"usage_us":1e30']
-    jobs.produce("metrics/docker/odd/c/cpu", [f'{{"ts":{now + n},"value":1,{it}}}' for n, it in enumerate(odd)])
+    jobs.produce("metrics/docker/odd/c/cpu", [f'{{"ts":{now + n},"value":1,{field}}}' for n, field in enumerate(odd)])
     jobs.produce("events/docker/odd/c", ['{"value":1,"exit_code":1e30}', '{"value":1,"ts":9223372036854775807}'])
     for table, count in [("metrics.cpu", len(odd)), ("events", 2)]:
         assert [row["value"] for row in jobs.rows(f"select * from {table} where producer = 'odd'")] == [1] * count
@@ -634,7 +636,11 @@ def test_a_query_reads_partitions_that_are_on_other_brokers(processes, aklight, 
         jobs.produce("spread", [10**power], key)
 
     def leaders():
-        return {it["leader"] for it in jobs.cluster[1].http("/streams/spread").json()["partitions"] if it["end"] == 1}
+        return {
+            partition["leader"]
+            for partition in jobs.cluster[1].http("/streams/spread").json()["partitions"]
+            if partition["end"] == 1
+        }
 
     wait_for(lambda: leaders() == {1, 2, 3}, what="each broker has one record")
     jobs.sql(create_table("spread", "(n INT)", "CSV", "aklight:///spread"))

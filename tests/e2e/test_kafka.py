@@ -348,7 +348,9 @@ def test_an_idempotent_producer_survives_kills_of_leaders(cluster, scaled, kills
             # The limit bounds the backlog on a busy host.
             if len(writer) < 2000:
                 for n in range(sent, sent + 20):
-                    writer.produce("kills", str(n), partition=n % 2, on_delivery=lambda e, _: e and errors.append(e))
+                    writer.produce(
+                        "kills", str(n), partition=n % 2, on_delivery=lambda error, _: error and errors.append(error)
+                    )
                 sent += 20
             writer.poll(0)
 
@@ -469,7 +471,7 @@ def test_collectd_and_rsyslog_write_while_brokers_restart(cluster, processes, tm
             cluster[n // 200 % 3 + 1].start()
     for writer in writers:
         writer.stop()
-    logged = [int(n) for n in kcat(cluster, "-C", "-t", "syslog.here", "-e").split()]
+    logged = [int(line) for line in kcat(cluster, "-C", "-t", "syslog.here", "-e").split()]
     assert set(logged) == set(range(lines))
     samples = kcat(cluster, "-C", "-t", "collectd.here", "-e").splitlines()
     seconds = {int(line.split()[2]) for line in samples if line.strip()}
@@ -488,7 +490,9 @@ def test_the_suite_of_librdkafka_runs(start_cluster, pytestconfig):
     root = pytestconfig.getoption("librdkafka").resolve()
     (root / "tests/test.conf").write_text(f"bootstrap.servers={cluster.kafka_addresses}\n")
     listed = re.findall(r"^\s+_TEST\((0\d{3})_\w+,([^)]*)", (root / "tests/test.c").read_text(), re.M)
-    numbers = os.environ.get("TESTS", "").split() or sorted({n for n, flags in listed if "LOCAL" not in flags})
+    numbers = os.environ.get("TESTS", "").split() or sorted(
+        {number for number, flags in listed if "LOCAL" not in flags}
+    )
 
     def outcome(number):
         environment = dict(os.environ, TESTS=number, LD_LIBRARY_PATH=f"{root}/src:{root}/src-cpp")

@@ -52,7 +52,7 @@ def search(cluster, topic, times):
     partition = kafka.TopicPartition(topic, 0)
     found = [reader.offsets_for_times({partition: time_ms})[partition] for time_ms in times]
     reader.close()
-    return [it and (it.offset, it.timestamp) for it in found]
+    return [result and (result.offset, result.timestamp) for result in found]
 
 
 @pytest.mark.parametrize("codec", ["none", "lz4"])

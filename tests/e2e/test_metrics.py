@@ -97,7 +97,8 @@ def test_queries_return_what_prometheus_returns(start_cluster, processes, pytest
     # No window begins exactly at a sample, which only Prometheus 2 would include. It also extrapolates further back
     # than Prometheus 3 where a counter begins just above zero, as those of the job "web" do.
     queries = [
-        re.sub(r"\b(rate|increase)\((requests_total|wait_bucket)(\{.*?\})?", r'\1(\2{job="db"}', it) for it in queries
+        re.sub(r"\b(rate|increase)\((requests_total|wait_bucket)(\{.*?\})?", r'\1(\2{job="db"}', query)
+        for query in queries
     ]
     differences = {
         query: compare(
@@ -117,7 +118,7 @@ def test_three_senders_lose_and_duplicate_nothing_when_the_broker_is_killed(
     broker, application, processes, aklight, kills
 ):
     url = broker.url
-    exporter = Exporter(lambda n: f"scrapes_total {n}\n")
+    exporter = Exporter(lambda scrape: f"scrapes_total {scrape}\n")
     statsd_port = free_port()
     node_exporter, node_port = start_node_exporter(processes)
     flags = [f"--brokers={broker.address}", "--id=here", "--docker=off", f"--spool-dir={processes.directory}/spool"]
@@ -291,7 +292,9 @@ def test_the_queries_of_dashboards_return_what_prometheus_returns(broker, proces
     prometheus = start_prometheus(processes, jobs, broker.url, own_port)
     wait_for(lambda: len(values(prometheus, "up == 1")) == 3, what="all targets are scraped")
     missing = missing_series(prometheus, [query for queries in dashboards.values() for query in queries])
-    exporter.text = lambda n: "".join(f"{series} {n * i * 1.37 + n % 3}\n" for i, series in enumerate(missing, 1))
+    exporter.text = lambda scrape: "".join(
+        f"{series} {scrape * position * 1.37 + scrape % 3}\n" for position, series in enumerate(missing, 1)
+    )
     start = int(time.time())
     last_scrapes = 'timestamp(up{job=~"board|synthetic|prometheus"})'
     wait_for(lambda: min(values(broker.url, last_scrapes), default=0) > start + 62, 180, what="a minute is stored")

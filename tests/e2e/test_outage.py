@@ -82,7 +82,7 @@ def test_late_samples_are_stored_and_evaluated_without_notifications(broker, pro
 
     for metric in ("cpu", f"{container}/cpu", f"{container}/state"):
         samples = payloads(f"metrics/docker/p/{metric}")
-        gaps = sorted(b - a for a, b in pairwise(sorted(sample["ts"] for sample in samples)))
+        gaps = sorted(later - earlier for earlier, later in pairwise(sorted(sample["ts"] for sample in samples)))
         # A container has no CPU samples while it does not run.
         assert gaps[-2 if metric == f"{container}/cpu" else -1] <= SAMPLE_GAP_MS_MAX, metric
         assert gaps[0] > 0, f"{metric}: a sample is stored twice"

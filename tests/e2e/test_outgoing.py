@@ -116,7 +116,8 @@ def test_exporters_are_scraped_with_the_settings_of_prometheus(broker, processes
         "limited": {"sample_limit": 1},
     }
     configs = [
-        {"job_name": job, "static_configs": [{"targets": [it.pop("target", target)]}]} | it for job, it in jobs.items()
+        {"job_name": job, "static_configs": [{"targets": [settings.pop("target", target)]}]} | settings
+        for job, settings in jobs.items()
     ]
     (directory / "scrape.yml").write_text(json.dumps({"scrape_configs": configs}))
     flags = [f"--brokers={broker.address}", "--docker=off", f"--spool-dir={directory}/spool", "--scrape-interval=5s"]

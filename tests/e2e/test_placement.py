@@ -74,8 +74,8 @@ def test_any_broker_serves_a_partition_and_an_unreachable_one_is_an_error(start_
     topics = {f"one/mqtt{n}": n for n in range(12)}
     subscriber = mqtt_client(cluster[2], "subscriber", key=cluster.key).subscribe("one/+", 1)
     publisher = mqtt_client(cluster[1], "publisher", key=cluster.key)
-    for topic, n in topics.items():
-        publisher.publish(topic, n, 1, retain=True)
+    for topic, count in topics.items():
+        publisher.publish(topic, count, 1, retain=True)
     wait_for(lambda: sorted(subscriber.numbers()) == [*topics.values()])
     late = mqtt_client(cluster[4], "late", key=cluster.key).subscribe("one/+", 1)
     wait_for(lambda: sorted(late.numbers()) == [*topics.values()], what="the retained messages arrive")
@@ -116,14 +116,18 @@ def test_a_decommission_ends_only_when_no_group_depends_on_the_broker(start_clus
     assert "is decommissioned" in run(cluster.program, "cluster", "decommission", 2, "--yes", *flags)
     # Only a group's leader knows its members at once, so one view without the broker is enough.
     views = [cluster[node_id].http("/cluster").json() for node_id in (1, 3, 4)]
-    dependent = [{g["group"] for g in view["groups"] if 2 in g["voters"] + g["learners"]} for view in views]
+    dependent = [
+        {group["group"] for group in view["groups"] if 2 in group["voters"] + group["learners"]} for view in views
+    ]
     assert not set.intersection(*dependent)
 
 
 def test_a_new_broker_gets_its_data_at_the_rate_and_a_decommission_can_be_cancelled(start_cluster):
     cluster = start_cluster(3, "--rebalance-rate=2MiB")
     create_stream(cluster, "logs", "--partitions=4")
-    produce(cluster[1], [f"PRODUCE|{it}|k{n}|{os.urandom(50_000).hex()}" for n in range(80) for it in ("logs/a", "a")])
+    produce(
+        cluster[1], [f"PRODUCE|{topic}|k{n}|{os.urandom(50_000).hex()}" for n in range(80) for topic in ("logs/a", "a")]
+    )
     started = time.monotonic()
     new = cluster.add(4)
     cluster.wait_until_balanced()
@@ -174,11 +178,13 @@ def test_replicas_follow_the_racks_and_are_drained_and_rebuilt(processes, akligh
     for node_id in (4, 5, 6):
         cluster.add(node_id, f"--rack=r{node_id % 3}")
     cluster.wait_until_balanced()
-    assert all(sorted(it % 3 for it in replicas) == [0, 1, 2] for replicas in replicas_of(cluster[6], "logs"))
+    assert all(sorted(node_id % 3 for node_id in replicas) == [0, 1, 2] for replicas in replicas_of(cluster[6], "logs"))
 
     def has_one_log_for_each_replica():
         # The members of a group are those of its last heartbeat, which can be from before the end of a move.
-        replicas = sum(len(g["voters"]) + len(g["learners"]) for g in cluster.wait_until_balanced()["groups"][1:])
+        replicas = sum(
+            len(group["voters"]) + len(group["learners"]) for group in cluster.wait_until_balanced()["groups"][1:]
+        )
         return sum(len(list(broker.data_dir.glob("partition_*"))) for broker in cluster) == replicas
 
     wait_for(has_one_log_for_each_replica)
@@ -209,7 +215,7 @@ def test_the_backup_of_a_running_cluster_restores_to_another_size(processes, akl
     for broker in old:
         broker.http("/api/series/flush", b"")
     wait_for(lambda: all(list(objects.rglob(pattern)) for pattern in ("*.base", "*.block")))
-    wait_for(lambda: all(it["remote_bytes"] for it in old[1].http("/streams/logs").json()["partitions"]))
+    wait_for(lambda: all(partition["remote_bytes"] for partition in old[1].http("/streams/logs").json()["partitions"]))
     expected = records(old[1], "logs/#")
     samples = query(old[1])
     backup = tmp_path / "backup.tar.gz"
@@ -352,4 +358,4 @@ def test_a_cluster_grows_and_shrinks_under_load_and_faults(processes, aklight):
             count = results(api(broker.url, "query", key=cluster.key, query="sum(count_over_time(live[2d]))"))
             assert int(count[0]["value"][1]) == load.acknowledged["samples"]
         assert cluster[5].http("/messages/queues/work").json()["counts"]["ready"] == load.acknowledged["$queue/work"]
-        print(json.dumps(load.acknowledged), run(aklight, "debug", "verify", *(it.data_dir for it in cluster)))
+        print(json.dumps(load.acknowledged), run(aklight, "debug", "verify", *(broker.data_dir for broker in cluster)))

@@ -270,17 +270,21 @@ class History:
         return min(delivery.requested + (VISIBILITY_TIMEOUT_MS - 1) / 1000, self.open[delivery.connection])
 
     def is_acked(self, number):
-        return any((d.queue, d.id) in self.acked for d in self.deliveries.get(number, ()))
+        return any((delivery.queue, delivery.id) in self.acked for delivery in self.deliveries.get(number, ()))
 
     def overtakes(self, number, predecessor):
         """Whether a message was delivered while the message before it in its group was still in the queue."""
-        when = min((d.received for d in self.deliveries.get(number, ()) if not d.queue), default=None)
+        when = min(
+            (delivery.received for delivery in self.deliveries.get(number, ()) if not delivery.queue), default=None
+        )
         if when is None:
             return False
         earlier = self.deliveries.get(predecessor, ())
         is_done = self.ack_sent.get((0, self.ids[predecessor]), when + 1) <= when
-        is_dead = any(d.queue for d in earlier) and all(d.queue or self.in_flight_until(d) <= when for d in earlier)
-        return not (is_done or is_dead) or any(not d.queue and d.requested > when for d in earlier)
+        is_dead = any(delivery.queue for delivery in earlier) and all(
+            delivery.queue or self.in_flight_until(delivery) <= when for delivery in earlier
+        )
+        return not (is_done or is_dead) or any(not delivery.queue and delivery.requested > when for delivery in earlier)
 
     def violations(self, messages):
         """Returns the counts that must be 0."""
@@ -288,21 +292,27 @@ class History:
         for number in sorted(filter(group_of, self.ids), key=self.ids.get):
             groups[group_of(number)].append(number)
         neighbors = (pair for numbers in groups.values() for pair in zip(numbers[1:], numbers))
-        deliveries = [d for attempts in self.deliveries.values() for d in attempts]
+        deliveries = [delivery for attempts in self.deliveries.values() for delivery in attempts]
         pairs = [pair for attempts in self.deliveries.values() for pair in itertools.combinations(sorted(attempts), 2)]
-        same_queue = [(a, b) for a, b in pairs if a.queue == b.queue]
+        same_queue = [(earlier, later) for earlier, later in pairs if earlier.queue == later.queue]
         return {
             "not acknowledged": messages - len(self.ids),
             "lost": sum(not self.is_acked(number) for number in self.ids),
-            "stored twice": sum(a.id != b.id for a, b in same_queue),
+            "stored twice": sum(earlier.id != later.id for earlier, later in same_queue),
             "never sent": sum(
-                d.group != group_of(d.number) or not d.queue and self.ids.get(d.number) != d.id for d in deliveries
+                delivery.group != group_of(delivery.number)
+                or not delivery.queue
+                and self.ids.get(delivery.number) != delivery.id
+                for delivery in deliveries
             ),
-            "delivered after DONE": sum(d.requested > self.acked.get((d.queue, d.id), d.requested) for d in deliveries),
-            "delivered concurrently": sum(b.received < self.in_flight_until(a) for a, b in pairs),
+            "delivered after DONE": sum(
+                delivery.requested > self.acked.get((delivery.queue, delivery.id), delivery.requested)
+                for delivery in deliveries
+            ),
+            "delivered concurrently": sum(later.received < self.in_flight_until(earlier) for earlier, later in pairs),
             "out of order in a group": sum(self.overtakes(*pair) for pair in neighbors),
             "attempt repeated or decreasing": sum(
-                a.attempt == b.attempt or b.received < a.requested for a, b in same_queue
+                earlier.attempt == later.attempt or later.received < earlier.requested for earlier, later in same_queue
             ),
         }
 
@@ -320,8 +330,10 @@ def test_a_queue_keeps_its_guarantees_while_brokers_and_workers_are_killed(start
     assert all(nemesis.faults[fault] for fault in ("brokers killed", "workers killed", "workers paused"))
 
     history = History(cluster.directory)
-    by_attempts = collections.Counter(max(d.attempt for d in attempts) for attempts in history.deliveries.values())
-    dead_letters = sum(any(d.queue for d in attempts) for attempts in history.deliveries.values())
+    by_attempts = collections.Counter(
+        max(delivery.attempt for delivery in attempts) for attempts in history.deliveries.values()
+    )
+    dead_letters = sum(any(delivery.queue for delivery in attempts) for attempts in history.deliveries.values())
     print(*(f"{count} {fault}" for fault, count in nemesis.faults.items()), sep=", ")
     acked = sum(map(history.is_acked, history.ids))
     print(f"{len(history.ids)} sent, {acked} acked, {dead_letters} dead letters")

@@ -32,7 +32,7 @@ class SlowReceiver(Receiver):
 class Attacker:
     def __init__(self, broker):
         permissions = ["write hog/#", "write $queue/hog", "write metrics/series/hog/#", "admin hog/#", "machine web1"]
-        self.key = broker.cluster.add_key("hog", *(f"--permission={it}" for it in permissions))
+        self.key = broker.cluster.add_key("hog", *(f"--permission={permission}" for permission in permissions))
         self.broker = broker
         self.numbers = itertools.count()
 
@@ -42,7 +42,7 @@ class Attacker:
             while True:
                 connection.send(*(line(next(self.numbers)) for _ in range(batch)))
                 responses = [connection.receive() for _ in range(batch)]
-                if error := next((it for it in responses if it.startswith("ERR")), None):
+                if error := next((response for response in responses if response.startswith("ERR")), None):
                     return error
 
     def report_containers(self, count, is_down):
@@ -99,7 +99,7 @@ class Victim:
             "read #",
             "machine db1",
         ]
-        self.key = broker.cluster.add_key("shop", *(f"--permission={it}" for it in permissions))
+        self.key = broker.cluster.add_key("shop", *(f"--permission={permission}" for permission in permissions))
         self.broker = broker
         self.receiver = receiver
         self.numbers = itertools.count()
@@ -122,7 +122,9 @@ class Victim:
             assert connection.request(f"DONE|mails|{receipt}").startswith("OK")
         assert results(api(self.broker.url, "query", key=self.key, query=f'aklight_value{{topic="metrics/shop/{n}"}}'))
         self.longest_request = max(self.longest_request, time.time() - started)
-        request = wait_for(lambda: next((it for it in self.receiver.requests if topic in it.text), None), what=topic)
+        request = wait_for(
+            lambda: next((received for received in self.receiver.requests if topic in received.text), None), what=topic
+        )
         self.longest_alert = max(self.longest_alert, request.time - started)
 
 
@@ -188,9 +190,9 @@ def test_one_account_cannot_hurt_another(start_cluster, processes, aklight, scal
         for resource in ("connections", *resources):
             expected = "queue hog holds" if resource == "queue_bytes" else "hog has used its quota of the"
             assert expected in refusals[resource]
-        wait_for(lambda: any(it["rule"] == "quota-exceeded" and "hog" in it["text"] for it in alerts()))
-        assert any("a flood of alerts from web1" in it["text"] for it in alerts())
-        assert sum("/web1/" in it["topic"] for it in alerts()) < 1000
+        wait_for(lambda: any(alert["rule"] == "quota-exceeded" and "hog" in alert["text"] for alert in alerts()))
+        assert any("a flood of alerts from web1" in alert["text"] for alert in alerts())
+        assert sum("/web1/" in alert["topic"] for alert in alerts()) < 1000
     memory = broker.process.memory("VmHWM") >> 20
     print(f"requests {victim.longest_request:.2f} s, alerts {victim.longest_alert:.2f} s, broker {memory} MiB")
     # Times are compared only with optimized programs.

@@ -81,7 +81,7 @@ class Installation:
 
     def wait_for_alert(self, rule, state):
         def find():
-            return next((it for it in self.notified() if (it["rule"], it["state"]) == (rule, state)), None)
+            return next((alert for alert in self.notified() if (alert["rule"], alert["state"]) == (rule, state)), None)
 
         return wait_for(find, what=f"a notification that {rule} is {state}")
 
@@ -133,7 +133,9 @@ def test_a_rule_file_notifies_a_webhook_when_a_file_system_fills(installation, p
         assert (alert["severity"], alert["annotations"]["summary"]) == ("critical", f"{mount} has 2.344% left")
         assert alert["text"].endswith("; Delete files, or add a disk.")
         listed = installation.api("alerts")["data"]["alerts"]
-        assert [it["labels"] for it in listed if it["labels"]["alertname"] == "FilesystemFull"] == [alert["labels"]]
+        assert [entry["labels"] for entry in listed if entry["labels"]["alertname"] == "FilesystemFull"] == [
+            alert["labels"]
+        ]
         assert installation.rule("FilesystemFull")["state"] == "firing"
         assert results(installation.api("query", query='ALERTS{alertname="FilesystemFull", team="storage"}'))
         (mount / "large").unlink()

@@ -57,7 +57,7 @@ class S3Server:
     def keys(self, suffix):
         """Returns the size of each object with this suffix, by its key."""
         objects = self.client.list_objects_v2(Bucket="data", Prefix="aklight/").get("Contents", [])
-        return {it["Key"]: it["Size"] for it in objects if it["Key"].endswith(suffix)}
+        return {stored["Key"]: stored["Size"] for stored in objects if stored["Key"].endswith(suffix)}
 
 
 def payload(n):

@@ -47,14 +47,20 @@ def read_with_kcat(cluster, topic, isolation="read_committed"):
 
 
 def open_transactions(cluster):
-    return [(it["account"], it["id"]) for it in json.loads(cluster.admin("transactions", "--output=json"))]
+    return [
+        (transaction["account"], transaction["id"])
+        for transaction in json.loads(cluster.admin("transactions", "--output=json"))
+    ]
 
 
 class Bank:
     """Runs instances of applications/bank.py, sends transfers, and checks each entry as soon as it can be read."""
 
     def __init__(self, cluster, generator, max_pending):
-        permissions = [f"--permission={it}" for it in ("read #", "write #", "consumer bank", "consumer bank-restore")]
+        permissions = [
+            f"--permission={permission}"
+            for permission in ("read #", "write #", "consumer bank", "consumer bank-restore")
+        ]
         key = cluster.add_key("bank", *permissions)
         for topic in ("transfers", "entries"):
             create_topic(cluster, topic, PARTITIONS)
@@ -67,7 +73,9 @@ class Bank:
         self.producer = kafka_clients.producer(cluster, settings | {"enable.idempotence": True})
         self.reader = kafka_clients.consumer(cluster, "bank-restore", settings | {"enable.auto.commit": False})
         topics = ("entries", "balances")
-        self.reader.assign([TopicPartition(it, n, OFFSET_BEGINNING) for it in topics for n in range(PARTITIONS)])
+        self.reader.assign(
+            [TopicPartition(topic, partition, OFFSET_BEGINNING) for topic in topics for partition in range(PARTITIONS)]
+        )
         self.instances = {f"bank-{n}": None for n in range(2)}
         self.starts = 0
         # The entries that were not read yet, by transfer.
@@ -160,7 +168,10 @@ def test_balances_are_exact_while_brokers_and_instances_are_killed_and_paused(st
         def is_in_transaction():
             bank.send()
             bank.supervise_and_read()
-            return any(it["id"] == name for it in cluster[1].http("/messages/transactions").json()["transactions"])
+            return any(
+                transaction["id"] == name
+                for transaction in cluster[1].http("/messages/transactions").json()["transactions"]
+            )
 
         # It may not have any partitions yet.
         wait_for(is_in_transaction, interval=0.01)
@@ -226,7 +237,9 @@ def test_transactional_ids_belong_to_accounts_and_an_administrator_aborts_a_tran
         begin(writer, "orders", name)
     assert open_transactions(cluster) == [("market", "app"), ("shop", "app")]
     own = cluster[1].http("/messages/transactions", key=keys["shop"]).json()["transactions"]
-    assert [(it["account"], it["status"], it["topics"]) for it in own] == [("shop", "open", ["orders"])]
+    assert [(transaction["account"], transaction["status"], transaction["topics"]) for transaction in own] == [
+        ("shop", "open", ["orders"])
+    ]
     denied = cluster[1].http("/messages/transactions/abort", json={"id": "app"}, key=keys["shop"], check=False)
     assert denied.status == 403
     assert "give the account" in cluster.admin("transactions", "abort", "app", "--yes", fails=True)
@@ -308,7 +321,7 @@ def test_an_open_transaction_does_not_take_the_disk_from_other_streams(processes
 def test_an_account_cannot_fill_the_table_of_transactions(start_cluster):
     cluster = start_cluster(1, auth=True, kafka=True)
     create_topic(cluster, "input", 50)
-    permissions = [f"--permission={it}" for it in ("read #", "write #", "consumer g")]
+    permissions = [f"--permission={permission}" for permission in ("read #", "write #", "consumer g")]
     logins = {name: kafka_clients.login(cluster.add_key(name, *permissions)) for name in ("greedy", "modest")}
     offsets = [TopicPartition("input", n, 1, "x" * 4000) for n in range(50)]
     group = kafka_clients.consumer(cluster, "g", logins["modest"]).consumer_group_metadata()

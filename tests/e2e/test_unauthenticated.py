@@ -187,7 +187,11 @@ def test_the_time_of_a_failed_login_does_not_reveal_whether_the_user_exists(brok
             milliseconds[name].append((time.perf_counter() - started) * 1000)
             assert response.status == 401
     for name, times in milliseconds.items():
-        print(f"{len(times)} logins of {name}: quartiles", *(f"{q:.2f}" for q in statistics.quantiles(times)), "ms")
+        print(
+            f"{len(times)} logins of {name}: quartiles",
+            *(f"{quartile:.2f}" for quartile in statistics.quantiles(times)),
+            "ms",
+        )
     known, unknown = map(statistics.median, milliseconds.values())
     assert abs(known / unknown - 1) <= LOGIN_DIFFERENCE_MAX
 

@@ -160,7 +160,7 @@ def submit(scope, button, values=None):
     """Fills in the fields of a form by their labels, and presses a button."""
     for label, value in (values or {}).items():
         control = scope.get_by_label(label, exact=True).and_(scope.locator("input, select, textarea"))
-        (control.select_option if control.evaluate("it => it.tagName") == "SELECT" else control.fill)(value)
+        (control.select_option if control.evaluate("element => element.tagName") == "SELECT" else control.fill)(value)
     press(scope, button)
 
 
@@ -181,7 +181,7 @@ def accessibility_violations(page):
     if not page.evaluate("'axe' in window"):
         page.evaluate(AXE_SCRIPT)
     violations = page.evaluate("axe.run({ resultTypes: ['violations'] }).then(results => results.violations)")
-    return [(page.url, it["impact"], it["id"], it["nodes"][0]["html"]) for it in violations]
+    return [(page.url, violation["impact"], violation["id"], violation["nodes"][0]["html"]) for violation in violations]
 
 
 def screenshot_views(context, url, directory, views):

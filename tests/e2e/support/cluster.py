@@ -196,7 +196,11 @@ class Cluster:
         def balanced_view():
             view = next(iter(self)).http("/cluster").json()
             placed = [group for group in view["groups"] if group.get("stream") not in (None, "default", "state")]
-            assert not [g for g in view["groups"] if not g["leader"] or g["under_replicated"] or "target_replicas" in g]
+            assert not [
+                group
+                for group in view["groups"]
+                if not group["leader"] or group["under_replicated"] or "target_replicas" in group
+            ]
             counts = [sum(broker.id in group["voters"] for group in placed) for broker in self]
             assert sum(counts) == sum(len(group["voters"]) for group in placed), placed
             assert max(counts) - min(counts) <= 1 and (len(counts) <= 3 or min(counts) < len(placed)), counts

@@ -28,7 +28,7 @@ class ApiServer:
             self.key,
             "-out",
             self.certificate,
-            *(word for it in extensions for word in ("-addext", it)),
+            *(word for extension in extensions for word in ("-addext", extension)),
         ]
         run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=test", *flags)
         etcd, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
@@ -109,7 +109,9 @@ class DockerNode:
         probe = container[kind]
         if "exec" in probe:
             return self.exec(pod, *probe["exec"]["command"])
-        port = next(it["containerPort"] for it in container["ports"] if it["name"] == probe["httpGet"]["port"])
+        port = next(
+            declared["containerPort"] for declared in container["ports"] if declared["name"] == probe["httpGet"]["port"]
+        )
         template = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"
         address = run("docker", "inspect", f"--format={template}", f"{self.network}-{pod}").strip()
         return run("curl", "--fail", "--silent", "--noproxy", "*", f"http://{address}:{port}{probe['httpGet']['path']}")
@@ -176,15 +178,16 @@ class DockerNode:
         def arguments(container):
             env = {}
             expand = lambda text: re.sub(r"\$\((\w+)\)", lambda match: env.get(match[1], match[0]), text)  # noqa: E731
-            for it in container.get("env", []):
-                env[it["name"]] = (
-                    fields[it["valueFrom"]["fieldRef"]["fieldPath"]] if "valueFrom" in it else expand(it["value"])
+            for variable in container.get("env", []):
+                env[variable["name"]] = (
+                    fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+                    if "valueFrom" in variable
+                    else expand(variable["value"])
                 )
             words = [f"--env={name}={value}" for name, value in env.items()]
-            for it in container["volumeMounts"]:
-                words.append(
-                    f"--volume={directories[it['name']]}:{it['mountPath']}{':ro' if it.get('readOnly') else ''}"
-                )
+            for mount in container["volumeMounts"]:
+                mode = ":ro" if mount.get("readOnly") else ""
+                words.append(f"--volume={directories[mount['name']]}:{mount['mountPath']}{mode}")
             program, *rest = map(expand, container["command"])
             return [*flags, *words, f"--entrypoint={program}", self.images[container["image"]], *rest]
 

@@ -194,7 +194,13 @@ def events():
     payloads = [
         dict(ts=now - HOUR // 2, event="start", image="shop/report:0.4"),
         dict(ts=now - 601000, event="oom", image="shop/report:0.4", **last),
-        dict(ts=now - 600000, event="die", last_memory_bytes=[int(m * 1.28 * MIB) for m in minute], **died, **last),
+        dict(
+            ts=now - 600000,
+            event="die",
+            last_memory_bytes=[int(memory * 1.28 * MIB) for memory in minute],
+            **died,
+            **last,
+        ),
     ]
     return [(f"events/docker/{key}", key, dict(value=1, unit="event", **payload)) for payload in payloads]
 
